@@ -1,5 +1,6 @@
 //! Parses a runtime's call from the environment and the configuration. Unsupported settings are
-//! errors, except in DEL, which runtimes also call after a rejected ADD.
+//! errors, except in DEL: runtimes repeat the settings of a rejected ADD there, and DEL must
+//! succeed.
 
 use std::{collections::BTreeMap, net::IpAddr, path::PathBuf};
 
@@ -46,8 +47,8 @@ pub(crate) struct Call {
     pub(crate) verb: Verb,
 }
 
-/// The CNI command. `prev_result` is the result of the preceding plugins for ADD, and of the whole
-/// chain for CHECK.
+/// The CNI command. In ADD, `prev_result` is the result of the preceding plugins. In CHECK, it is
+/// the result of the whole plugin chain.
 #[derive(Debug)]
 pub(crate) enum Verb {
     Add {
@@ -71,7 +72,8 @@ pub(crate) enum Verb {
     },
 }
 
-/// The `dns` key, or the `dns` capability, which has other names for the same fields.
+/// DNS settings, from the configuration's `dns` key or from the runtime's `dns` capability. The
+/// aliases are the capability's names for the fields.
 #[derive(Debug, Default, Deserialize)]
 #[serde(default, deny_unknown_fields)]
 pub(crate) struct Dns {
@@ -298,7 +300,8 @@ fn addresses(ips: &[String]) -> Result<(Option<String>, Option<String>), Failure
     Ok((sorted.next(), sorted.next()))
 }
 
-/// Picks the requested MAC address. As for IP addresses, the capability takes precedence.
+/// Picks the requested MAC address. `runtimeConfig` takes precedence over `args.cni`, and both over
+/// `CNI_ARGS`.
 fn mac(config: &Value, from_args: Option<String>) -> Result<Option<String>, Failure> {
     let mac_in = |object| Ok(field(object, "mac")?.filter(|text: &String| !text.is_empty()));
     let from_config = mac_in(&config["runtimeConfig"])?.or(mac_in(&config["args"]["cni"])?);
@@ -334,7 +337,8 @@ fn port(mapping: &Mapping) -> Result<PortSpec, Failure> {
     Ok(PortSpec { protocol, target: mapping.container_port, published: mapping.host_port })
 }
 
-/// Parses a `hostIP`. As in the plugin `portmap`, `0.0.0.0` and `::` each stand for one family.
+/// Parses a `hostIP`. As in the plugin `portmap`, `0.0.0.0` means all IPv4 addresses, and `::` all
+/// IPv6 addresses.
 fn place(host_ip: &str) -> Result<Place, Failure> {
     if host_ip.parse::<IpAddr>().is_err() {
         return Err(unsupported("hostIP", host_ip, "give an address, like 127.0.0.1 or ::1"));
@@ -366,8 +370,8 @@ fn bindings(mappings: &[Mapping], ports: &[PortSpec]) -> Result<Bindings, Failur
 
 fn gc(config: &Value) -> Result<Verb, Failure> {
     let network = network(config)?;
-    // A missing list is an error, because it would detach everything. libcni writes an empty list
-    // as null.
+    // A missing list of valid attachments is an error, because treating it as empty would detach
+    // everything. Null is accepted, because libcni writes an empty list that way.
     let key = [VALID_ATTACHMENTS, "cni.dev/attachments"]
         .into_iter()
         .find(|key| config.get(key).is_some());

@@ -9,8 +9,8 @@ use serde::{Serialize, de::DeserializeOwned};
 
 use crate::failure::{Code, Failure};
 
-/// The timeout for a request. The daemon gives up sooner, unless hooks are slow. Kubelet waits
-/// twice as long.
+/// The timeout for a request. It is half of kubelet's timeout for the plugin. The daemon normally
+/// gives up first, unless the operator's hook programs are slow.
 const TIMEOUT: Duration = Duration::from_secs(60);
 /// The longest response that is read, in bytes.
 const RESPONSE_MAX: u64 = 16 << 20;
@@ -31,7 +31,8 @@ impl Daemon {
         Ok(Attached { netns: request.netns.clone(), ..attached })
     }
 
-    /// Fails if the daemon would drop a part of the request, as it does with unknown fields.
+    /// Fails if the request needs a feature that the daemon's release lacks. Such a daemon would
+    /// silently ignore the unknown fields.
     fn check_release(&self, request: &Attach) -> Result<(), Failure> {
         let feature = if request.bindings.needs_support() {
             "\"hostIP\" in portMappings"

@@ -15,7 +15,7 @@ pub(crate) enum Code {
     TryAgain = 11,
     /// STATUS found that an ADD would fail.
     Unavailable = 50,
-    /// The kernel or a hook refused.
+    /// The kernel or one of the operator's hook programs refused the operation.
     Failed = 100,
     /// An address, a port or a name is taken, or CHECK found a mismatch.
     Conflict = 101,

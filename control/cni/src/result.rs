@@ -11,11 +11,13 @@ use crate::{
 /// The address of the node's resolver in every namespace.
 const RESOLVER: &str = "127.0.0.11";
 
-/// Builds the result of ADD. It omits `gw0`, which belongs to no single network: runtimes would
-/// mistake its addresses for the container's.
+/// Builds the result of ADD.
 ///
-/// It has no gateway, because a network's gateway address routes nothing, and no default route,
-/// because that leads through `gw0` and changes with the namespace's other networks.
+/// The result omits `gw0`, the container's extra interface for its default route. It belongs to no
+/// single network, and runtimes would mistake its addresses for the container's.
+///
+/// The result names no gateway, because a network's gateway address routes nothing. It also omits
+/// the default route, which leads through `gw0` and changes with the namespace's other networks.
 pub(crate) fn for_add(
     version: &str,
     prev_result: Map<String, Value>,
@@ -47,7 +49,8 @@ pub(crate) fn for_add(
     };
     let mut options = dns.options.clone().unwrap_or_default();
     if !options.iter().any(|option| option.starts_with("ndots:")) {
-        // As for tasks, a name without a dot is first queried without the search list.
+        // With `ndots:0`, a name without a dot is first queried without the search list. Tasks get
+        // the same option.
         options.push("ndots:0".into());
     }
     let mut dns_result = json!({

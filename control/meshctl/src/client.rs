@@ -68,7 +68,7 @@ pub(crate) const NO_BODY: Option<&()> = None;
 
 /// The maximum number of attempts for an update that conflicts with concurrent updates.
 const UPDATE_ATTEMPTS_MAX: u32 = 5;
-/// The pause between two such attempts.
+/// The pause before an update that conflicted with a concurrent update is tried again.
 const RETRY_DELAY: Duration = Duration::from_millis(50);
 
 /// Whether an update was refused because the object had changed since it was read.
@@ -168,7 +168,8 @@ impl Client {
                     ));
                 }
                 Err(err) if attempts < UPDATE_ATTEMPTS_MAX && is_out_of_sequence(&err) => {
-                    // The other client may have more changes to make.
+                    // Another client has just changed the object. Give it time for further changes,
+                    // or the retry would conflict again.
                     tokio::time::sleep(RETRY_DELAY).await;
                 }
                 Err(err) => return Err(err),
@@ -325,7 +326,8 @@ impl Client {
                 }
                 Err(error) => error,
             };
-            // The request comes back only if none of it was sent, so it cannot apply twice.
+            // hyper returns the request only if none of it was sent, so a retry cannot make the
+            // daemon apply it twice.
             match error.take_message() {
                 Some(unsent) if is_reused => request = unsent,
                 _ => return Err(error.into_error()).with_context(|| self.connection_error()),

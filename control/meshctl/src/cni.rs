@@ -155,8 +155,8 @@ async fn check(CheckArgs { places, format }: &CheckArgs) -> Result<()> {
         };
         table.row(vec![path.display().to_string(), state.into(), message]);
     }
-    // These are only warnings: the operator may use another runtime, and most containers publish no
-    // ports.
+    // Missing podman settings are only warnings: the operator may use another runtime, and the
+    // setting for published ports does not matter to most containers.
     for advice in podman::advice() {
         table.row(vec![podman::SETTINGS.into(), "warning".into(), advice.into()]);
     }

@@ -105,7 +105,7 @@ struct Totals {
 
 impl Disk {
     fn totals(&self) -> [(&'static str, Totals); 4] {
-        // A shared layer is freed only with the last image that uses it.
+        // Only the unshared layers of images in use are subtracted from the reclaimable space.
         let used = self.images.iter().filter(|image| image.containers > 0);
         let unique_size = |image: &ImageSummary| {
             image.size.saturating_sub(u64::try_from(image.shared_size).unwrap_or(0))

@@ -124,7 +124,8 @@ async fn network(client: &Client, args: &NetworkArgs) -> Result<()> {
     Ok(())
 }
 
-/// The MTUs of the nodes that reported one. A path names its peer by id, and its relay by name.
+/// The link MTU of each node that reported one. They are indexed by both id and name, because a
+/// `NetworkPath` has its peer's id but its relay's name.
 #[derive(Default)]
 struct LinkMtus<'a> {
     by_id: HashMap<&'a str, u32>,
@@ -143,10 +144,12 @@ impl<'a> LinkMtus<'a> {
         links
     }
 
-    /// The size that should pass on a path of `node`. The node probes with the MTU of its own link,
-    /// but the link of the peer or of the relay may have a lower MTU, as a VPN's does.
+    /// Returns the packet size that should get from `node` to the peer of `path`. The node probes
+    /// with the MTU of its own link, but the peer or the relay may have a link with a lower MTU,
+    /// such as a VPN.
     fn expected_mtu(&self, node: &NodePaths, path: &NetworkPath) -> u32 {
-        // The probes of a relayed path leave room for the envelope.
+        // The size of the extra header on a relayed path. The node's probes are smaller than its
+        // MTU by this amount.
         let envelope = node.mtu.saturating_sub(path.probed_mtu);
         let peer = self.by_id.get(path.node_id.as_str());
         let relay = self.by_name.get(path.relay.as_str()).filter(|_| !path.relay.is_empty());
@@ -166,7 +169,7 @@ fn cause(path: &NetworkPath, expected: u32) -> Option<String> {
         )),
         "up" => None,
         "no keys" => Some(format!("no keys: {}", path.reason)),
-        // The reason already says where no reply arrives.
+        // The daemon's reason already describes the missing replies, so it needs no prefix.
         _ => Some(path.reason.clone()),
     }
 }

@@ -8,7 +8,7 @@ use crate::encoding::decode;
 #[derive(Debug, Clone, Copy)]
 pub(crate) enum BadName {
     Refuse,
-    /// Keeps the line and warns, because `--env-file` has always accepted such lines.
+    /// Keeps the line and warns. Rejecting it would break existing users of `--env-file`.
     Warn,
 }
 

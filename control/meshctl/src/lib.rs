@@ -5,7 +5,7 @@
 //! when `wait` times out, and 125 for a usage error. `task exec` and `lab exec` exit with the
 //! status of their command.
 
-// Text reaches the terminal through `output`, which escapes it.
+// All printing must go through the `output` module, which escapes control characters.
 #![warn(clippy::print_stdout, clippy::print_stderr)]
 
 mod audit;
@@ -229,8 +229,8 @@ pub fn parse_only(argv: &[String]) -> Result<(), clap::Error> {
 fn parse(argv: &[String]) -> Result<Cli, clap::Error> {
     match Cli::try_parse_from(argv) {
         Err(err) if err.kind() == ErrorKind::TooManyValues => {
-            // Switches that accept values make the help harder to read, so they are only a
-            // fallback.
+            // A boolean flag may have been given a value, so parse again with such values allowed.
+            // They are not allowed from the start, because they would clutter `--help`.
             let matches = with_valued_switches(Cli::command()).try_get_matches_from(argv);
             matches.and_then(|matches| Cli::from_arg_matches(&matches)).map_err(|_| err)
         }

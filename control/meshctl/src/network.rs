@@ -216,7 +216,8 @@ pub(crate) async fn run(client: &Client, command: Command) -> Result<()> {
     }
 }
 
-/// Lists the cluster's networks. A local network may have the same name as one of them.
+/// Lists the cluster's networks. The node's local networks are left out, because one of them may
+/// have the same name as a cluster network.
 pub(crate) async fn overlays(client: &Client) -> Result<Vec<Network>> {
     let mut networks: Vec<Network> = client.get("/networks").await?;
     networks.retain(|network| network.scope != "local");

@@ -109,7 +109,7 @@ const COLUMNS: &[(&str, &str)] = &[
     ("TLS STATUS", "TLSStatus"),
     ("SELF", "Self"),
 ];
-/// How many of the [`COLUMNS`] a table has by default. The next is added if any node is behind NAT.
+/// The table shows this many of the first [`COLUMNS`], and one more if any node is behind NAT.
 const DEFAULT_COLUMN_COUNT: usize = 6;
 const FILTERS: &[&str] = &["id", "label", "membership", "name", "node.label", "role"];
 const COUNTERS: &[(&str, &str)] = &[("COUNTER", "Counter"), ("KIND", "Kind"), ("VALUE", "Value")];
@@ -164,7 +164,8 @@ async fn list(client: &Client, args: ListArgs) -> Result<()> {
     let mut node_warnings = warnings::read(client, None).await?.unwrap_or_default();
     node_warnings.retain(|warning| nodes.iter().any(|node| warning.node_ids.contains(&node.id)));
     let has_nat = nodes.iter().any(|node| node.nat.is_some());
-    // Without NAT the rows have exactly the stock CLI's fields, also in JSON.
+    // If no node is behind NAT, omit the extra column even from JSON, so that the fields match the
+    // Docker CLI's.
     let columns = &COLUMNS[..DEFAULT_COLUMN_COUNT + usize::from(has_nat)];
     let mut table = Table::with_extra(columns, &COLUMNS[DEFAULT_COLUMN_COUNT + 1..]);
     for node in nodes {

@@ -14,8 +14,8 @@ use mesh_types::{
 use crate::client::Client;
 
 const FOR_POLICY: &str = "for network policy (label mesh.policy)";
-/// The service labels that an old daemon stores but ignores. Each text follows the words "too old"
-/// in the error message.
+/// The service labels that a daemon of an earlier release stores but ignores. The text beside each
+/// label completes the error message "this daemon is too old …".
 const LABELS: [(&str, &str); 12] = [
     (API_LABEL, "for the read-only socket (label mesh.api)"),
     (AUTOSCALE_LABEL, "for --autoscale (label mesh.autoscale)"),
@@ -31,25 +31,28 @@ const LABELS: [(&str, &str); 12] = [
     (DEVICES_LABEL, "for --device (label mesh.devices)"),
 ];
 
-/// The first setting among a service's labels that an old daemon would ignore.
+/// Finds the first service label that a daemon of an earlier release would ignore, and returns its
+/// description for [`check`].
 pub(crate) fn label<'a>(keys: impl IntoIterator<Item = &'a String>) -> Option<&'static str> {
     let find = |key: &String| LABELS.into_iter().find(|(label, _)| *label == key.as_str());
     keys.into_iter().find_map(find).map(|(_, setting)| setting)
 }
 
-/// The setting of these networks that an old daemon would ignore.
+/// Returns a description for [`check`] if any network has the label `mesh.policy`, which a daemon
+/// of an earlier release would ignore.
 pub(crate) fn networks<'a>(
     all: impl IntoIterator<Item = &'a NetworkCreate>,
 ) -> Option<&'static str> {
     all.into_iter().any(|network| network.labels.contains_key(POLICY)).then_some(FOR_POLICY)
 }
 
-/// The setting `--publish-ipv6`, if that flag is given.
+/// Returns a description for [`check`] if `--publish-ipv6` is given, which a daemon of an earlier
+/// release would ignore.
 pub(crate) fn publish_ipv6(flag: Option<bool>) -> Option<&'static str> {
     flag.and(Some("for --publish-ipv6"))
 }
 
-/// Fails if `setting` is present and the daemon would ignore it.
+/// Fails if `setting` is `Some` and the daemon's release is too old to support it.
 pub(crate) async fn check(client: &Client, setting: Option<&str>) -> Result<()> {
     let Some(setting) = setting else { return Ok(()) };
     let status: Status = client.get("/mesh/status").await?;

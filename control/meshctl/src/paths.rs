@@ -126,10 +126,11 @@ pub(crate) async fn stats(client: &Client, args: StatsArgs) -> Result<()> {
                 json!(path.auth_drops),
                 json!(path.mtu),
                 json!(path.round_trip.map(micros).unwrap_or_default()),
-                // A daemon that predates relays reports no route.
+                // A daemon of a release without relays leaves `route` empty, and all its paths are
+                // direct.
                 json!(if path.route.is_empty() { "direct" } else { path.route.as_str() }),
                 json!(path.relay),
-                // A daemon that predates the BPF path leaves this field empty.
+                // This field is empty if the daemon's release cannot encrypt in its BPF programs.
                 json!(Some(&*path.bpf_path).filter(|it| !it.is_empty()).unwrap_or(unknown)),
                 json!(path.bpf_sent_packets),
                 json!(path.bpf_received_packets),

@@ -20,8 +20,8 @@ use crate::{
     },
 };
 
-/// The limit for reading a file. It is above the size that the daemon accepts, so a truncated file
-/// is rejected.
+/// The maximum number of bytes read from a file. It exceeds the daemon's limit, so a file that is
+/// cut off here is rejected as too large rather than stored incomplete.
 const BYTES_MAX: u64 = 2 << 20;
 
 #[derive(Debug, Subcommand)]
@@ -69,8 +69,8 @@ pub(crate) struct CreateArgs {
     file: Option<String>,
 }
 
-/// Hides `--driver` for configs, which have no drivers. The flag is still parsed, so that the
-/// daemon can explain this.
+/// Hides `--driver` from the help for configs, which have no drivers. The flag is still parsed, so
+/// that the user gets the daemon's explanation rather than a usage error.
 pub(crate) fn hide_driver(create: clap::Command) -> clap::Command {
     create.mut_arg("driver", |arg| arg.hide(true))
 }

@@ -1,8 +1,11 @@
-//! Decides when a node tries which peer's private address, and which peers are its neighbours. This
-//! module does no IO and reads no clock: its caller makes the trials and passes the time in.
+//! Finds a node's neighbours: the peers behind NAT that it can reach at their private addresses.
 //!
-//! Two nodes are neighbours if each reaches the other at its private address, and is seen there
-//! with its own. One trial checks both directions, so both nodes learn the result together.
+//! Two nodes are neighbours if each reaches the other's private address, and its calls arrive there
+//! from its own private address. A *trial* is a call that tests this. It checks both directions, so
+//! both nodes learn the result together.
+//!
+//! This module decides when to try which peer. It does no IO and reads no clock: its caller makes
+//! the trials and passes the time in.
 
 use std::{collections::BTreeMap, net::IpAddr, time::Duration};
 
@@ -11,19 +14,22 @@ use mesh_types::{
     record::{NodeRecord, wide},
 };
 
-/// The maximum number of concurrent trials.
+/// The maximum number of peers whose private addresses are tried concurrently.
 pub const TRIALS_MAX: usize = 16;
-/// The pause after the first failed trial. Each further failure makes it four times as long.
+/// The pause after the first failed attempt to reach a peer's private address. Each further failure
+/// makes the pause four times as long.
 const FIRST_PAUSE: Duration = Duration::from_secs(1);
-/// The longest pause between trials of a peer that is not a neighbour, and of one that is.
+/// The longest pause between two tests of a peer's private address. The second value applies to a
+/// neighbour (a peer whose private address works), and the first to any other peer.
 const LONGEST_PAUSE: (Duration, Duration) = (Duration::from_secs(300), Duration::from_secs(10));
-/// Above this many peers the longest pauses grow, so that a node's rate of trials does not.
+/// Above this many peers, `LONGEST_PAUSE` is scaled with the number of peers, so that a node does
+/// not make more test calls per second in a larger cluster.
 const SMALL_CLUSTER: u32 = 20;
 
-/// The neighbours, each with the private address at which it answered.
+/// The peers that this node reaches at their private addresses, each with that address.
 pub type Found = BTreeMap<NodeNumber, IpAddr>;
 
-/// A trial to make.
+/// A call that tests whether this node and a peer reach each other at their private addresses.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct Trial {
     /// The peer's number.
@@ -43,7 +49,7 @@ pub enum Verdict {
     Near,
     /// The peer runs, but the private addresses do not work.
     Far,
-    /// The peer was not reached. It may be restarting, so it keeps its status.
+    /// The peer was not reached. It may only be restarting, so a neighbour stays a neighbour.
     Unknown,
 }
 
@@ -57,14 +63,15 @@ struct Peer {
     due: Option<Duration>,
 }
 
-/// The trials of one node.
+/// Tracks which peers this node reaches at their private addresses, and when to test each again.
 #[derive(Debug)]
 pub struct Neighbours {
     own: NodeNumber,
     /// This node's public and private address, if it is behind NAT.
     addresses: Option<(IpAddr, IpAddr)>,
     peers: BTreeMap<NodeNumber, Peer>,
-    /// The neighbours from before a restart, until there are records to check them against.
+    /// The neighbours that were saved before the daemon restarted. `set_nodes` checks them against
+    /// the node records and then empties this field.
     persisted: Found,
 }
 
@@ -111,7 +118,8 @@ impl Neighbours {
         trials.map(|trial| (trial.number, trial.private)).chain(self.persisted.clone()).collect()
     }
 
-    /// Returns the trial for a peer, if one makes sense.
+    /// Returns the [`Trial`] of a peer's private address. Returns `None` unless both nodes are
+    /// behind NAT and have different private addresses of the same family.
     #[must_use]
     pub fn trial_of(&self, id: NodeId) -> Option<Trial> {
         self.peers.values().map(|peer| peer.trial).find(|trial| trial.id == id)
@@ -136,7 +144,8 @@ impl Neighbours {
         let bits = |address| u128::from_be_bytes(wide(address));
         let is_due = |peer: &&mut Peer| !peer.lost && peer.due.is_some_and(|due| due <= now);
         let mut due: Vec<_> = self.peers.values_mut().filter(is_due).collect();
-        // Similar addresses prove nothing, but are the best guess at whom to try first.
+        // A peer with this node's public address, or a similar private address, is more likely to
+        // be on the same LAN, so it is tried earlier.
         due.sort_by_key(|peer| {
             let distance = bits(peer.trial.private) ^ bits(private);
             (peer.failures, !peer.trial.neighbour, peer.public != public, distance)

@@ -34,7 +34,8 @@ pub enum Standing {
     None,
     /// The caller is in the store. Only a manager can check this.
     Stored,
-    /// The store does not exclude the caller from raft, or the caller is still a raft member.
+    /// The caller may take part in raft: the store allows it to be a manager, or it is being
+    /// demoted and is still a raft member.
     Voice,
     /// The called node's records list the caller as a node.
     RecordedNode,

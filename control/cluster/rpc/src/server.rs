@@ -55,20 +55,22 @@ const CONNECTIONS_MAX: usize = 4096;
 const UNAUTHENTICATED_MAX: usize = 128;
 /// The maximum number of unauthenticated connections from one source address.
 const UNAUTHENTICATED_PER_SOURCE: usize = 32;
-/// The maximum number of connections from one node. A node holds a few to each peer, one per
-/// expected identity, and briefly more while it replaces them.
+/// The maximum number of connections from one node. A client opens one for each identity that it
+/// expects of the server (a certain node, any manager, any member), and briefly has more while it
+/// replaces them.
 const CONNECTIONS_PER_NODE: usize = 16;
 /// The budget for bodies that are being read concurrently on one connection, in KiB. Raft bodies
 /// come only from managers, and do not wait for this budget.
 const BODIES_KIB: u32 = 16 << 10;
 /// The maximum number of concurrent calls on one connection.
 const STREAMS: u32 = 256;
-/// The body budget and the limit on concurrent calls for a joiner's connection.
+/// The lower values that replace `BODIES_KIB` and `STREAMS` on the connection of a joining node.
 const JOINER_KIB: u32 = 1 << 10;
 const JOINER_STREAMS: u32 = 4;
 /// A joiner's connection is closed after this time, which is enough to join.
 const JOIN_TIMEOUT: Duration = Duration::from_secs(60);
-/// How often a connection's certificate is verified again, because the clock may be changed.
+/// How often a connection's certificate is verified again. A timer for its expiry is not enough,
+/// because the system clock may be changed.
 const REVERIFY_INTERVAL: Duration = Duration::from_secs(60);
 
 type Answer = Response<BoxBody<Bytes, Infallible>>;
@@ -177,7 +179,8 @@ async fn accept(
                 let _ = stream.set_nodelay(true);
                 (Box::new(stream) as Box<dyn Stream>, remote, handler.knows(remote.ip()))
             }),
-            // The manager has authenticated the caller.
+            // The manager that relays this tunnel has authenticated the caller, so the limits on
+            // unauthenticated connections do not apply.
             Some((stream, remote)) = tunnelled.recv() => {
                 Ok((Box::new(stream) as Box<dyn Stream>, remote, true))
             }
@@ -235,7 +238,8 @@ fn broken(why: impl std::fmt::Display) -> Ended {
     Ended::Broken(why.to_string())
 }
 
-/// The slots that a connection holds until its peer has authenticated as a member.
+/// A new connection's slots in the server's connection limits. The slots for unauthenticated
+/// connections are released once the peer has authenticated as a member.
 struct Admission {
     /// `None` if the connection comes from the address of a known node.
     _unauthenticated: Option<(OwnedSemaphorePermit, QuotaSlot<IpAddr>)>,
@@ -275,7 +279,8 @@ async fn connection(
     let certs = stream.get_ref().1.peer_certificates().unwrap_or_default();
     let certs: Vec<_> = certs.iter().map(|cert| cert.clone().into_owned()).collect();
     let peer = tls.peer(Some(&certs)).map_err(refused)?;
-    // A member releases its unauthenticated slot. A joiner keeps the slot, but for a limited time.
+    // A member's connection stops counting as unauthenticated. A joining node's connection still
+    // counts, so it is closed after `JOIN_TIMEOUT`.
     let (_slots, time_limit) = match &peer {
         Peer::Node(subject) => {
             let slot = shared.members.take(subject.node, CONNECTIONS_PER_NODE);

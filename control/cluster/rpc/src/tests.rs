@@ -333,7 +333,7 @@ async fn nodes_of_different_clusters_reject_each_other() {
     assert!(is_disconnected(
         &call_raw(&client(&foreign_node), server.address(), Expect::Member, Route::Report).await
     ));
-    // Our server does not trust that node either, even if the node trusts our root.
+    // Our server rejects the other cluster's node, even if that node trusts our root.
     let mut liar = foreign.node(2, Role::Manager);
     liar.ca_pem.clone_from(&ours.root.cert_pem);
     liar.cluster = ours.id;
@@ -455,7 +455,8 @@ async fn nodes_can_connect_during_a_root_rotation() {
                 "{client_stage} to {server_stage}: {answer:?}"
             );
         }
-        // The same holds for join tokens: the server's chain must lead to the root that they pin.
+        // A join token pins one root. The joining node must send the token only to a server whose
+        // certificate chain leads to that root.
         for (token, root) in [(0, old_id), (3, new_id)] {
             echo.calls.store(0, Ordering::SeqCst);
             let request = join_request();
@@ -495,7 +496,8 @@ async fn only_the_key_of_a_joiners_certificate_is_used() {
         joiner.call(server.address(), Expect::Manager, Route::Join, &join_request(), TIMEOUT).await;
     let presented = echo.joiner.lock().unwrap().clone().unwrap();
     assert_eq!(presented.public_key, key);
-    // The issued certificate contains none of those claims.
+    // The issued certificate must contain nothing that the joiner's self-issued certificate
+    // claimed.
     let subject = Subject { node: NodeId::from_bits(9), role: Role::Worker, cluster: cluster.id };
     let life = Duration::from_secs(7200);
     let pem = cluster.root.sign(subject, &presented.public_key, life, SystemTime::now()).unwrap();
@@ -576,7 +578,8 @@ async fn tls_1_2_and_no_certificate_are_refused() {
     let anonymous = builder(&rustls::version::TLS13).with_no_client_auth();
     for (config, alert) in [(old, "ProtocolVersion"), (anonymous, "CertificateRequired")] {
         let stream = TcpStream::connect(server.address()).await.unwrap();
-        // 35 encodes as `z`. An id needs a letter to be a valid DNS name.
+        // The node id serves as the TLS server name, which is invalid if it has only digits. The id
+        // 35 contains the letter `z`.
         let name = NodeId::from_bits(35).to_string().try_into().unwrap();
         let connected =
             tokio_rustls::TlsConnector::from(Arc::new(config)).connect(name, stream).await;
@@ -671,7 +674,7 @@ async fn silent_connections_time_out_and_do_not_block_members() {
     }
     call_raw(&caller, server.address(), Expect::Manager, Route::AntiEntropy).await.unwrap();
     drop(flood);
-    // New members can connect once those connections are closed.
+    // Once the unauthenticated connections are closed, another member must be able to connect.
     let other = client(&cluster.node(3, Role::Manager));
     let deadline = Instant::now() + TIMEOUT;
     while call_raw(&other, server.address(), Expect::Manager, Route::AntiEntropy).await.is_err() {

@@ -20,7 +20,8 @@ pub(crate) const HEADER: &str = "mesh-tunnel";
 /// The maximum number of bytes that are forwarded at once: the size of the largest TLS record.
 const CHUNK: usize = 16 << 10;
 
-/// Identifies a caller that waits at a manager. Only the called node can redeem it.
+/// Identifies a caller that waits at a manager for a tunnel. The called node presents the ticket to
+/// accept the tunnel, and no other node can use it.
 pub(crate) type Ticket = u64;
 
 /// The calls to a manager that make up a tunnel.
@@ -34,7 +35,8 @@ pub enum TunnelCall {
     Accept,
 }
 
-/// Joins the two bodies of a call into a byte stream, which ends when either body does.
+/// Joins a call's request body and response body into a two-way byte stream, which ends when either
+/// body does.
 pub(crate) fn join(
     outgoing: mpsc::Sender<Bytes>,
     mut incoming: impl Body<Data = Bytes> + Send + Unpin + 'static,

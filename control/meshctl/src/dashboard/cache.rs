@@ -66,8 +66,8 @@ impl Cache {
                 &format!("the daemon did not answer within {READ_TIMEOUT:?}: check meshd's log"),
             ),
         };
-        // After an error the page should recover soon. A timeout keeps the long pause, because the
-        // daemon may be overloaded.
+        // An error is cached only briefly, so that the page recovers soon. A timeout is cached as
+        // long as any slow reply, because the daemon may be overloaded.
         let lifetime = if reply.status == StatusCode::BAD_GATEWAY {
             view.interval()
         } else {

@@ -57,7 +57,8 @@ pub(super) fn route<B>(request: &Request<B>, token: &Token) -> Route {
     View::for_path(path).map_or(Route::Refused(StatusCode::NOT_FOUND, "no such view"), Route::View)
 }
 
-/// Any port is accepted, because the local end of an SSH tunnel may use a different port.
+/// Whether the `Host` header names the loopback interface. Any port is accepted, because the
+/// browser may connect through an SSH tunnel with a different local port.
 fn has_loopback_host<B>(request: &Request<B>) -> bool {
     let mut hosts = request.headers().get_all(header::HOST).iter().map(|host| host.to_str());
     let (Some(Ok(host)), None) = (hosts.next(), hosts.next()) else { return false };

@@ -19,14 +19,16 @@ use super::{
 };
 use crate::client::Client;
 
-/// Further connections wait in the kernel's queue.
+/// The maximum number of open connections. Further connections wait in the kernel's accept queue.
 const CONNECTIONS_MAX: usize = 64;
-/// Browsers send the cookies of all other programs on localhost, so this is generous.
+/// The maximum size of a request's headers. It is generous, because browsers also send the cookies
+/// of all other servers on localhost.
 const HEADER_BYTES_MAX: usize = 64 << 10;
 const HEADER_TIMEOUT: Duration = Duration::from_secs(10);
-/// Each connection carries one request, so this also disconnects a client that does not read.
+/// The maximum lifetime of a connection, which carries only one request. This also disconnects a
+/// client that never reads its response.
 const CONNECTION_TIMEOUT: Duration = Duration::from_secs(60);
-/// The pause after `accept` has failed, as it does without a free file descriptor.
+/// The pause after `accept` has failed, for example for lack of file descriptors.
 const ACCEPT_RETRY: Duration = Duration::from_millis(100);
 
 /// The headers of every response. With Trusted Types, the browser refuses to parse any string as
@@ -80,7 +82,7 @@ impl Server {
             .header_read_timeout(HEADER_TIMEOUT)
             .max_buf_size(HEADER_BYTES_MAX)
             .serve_connection(TokioIo::new(stream), service);
-        // A broken connection concerns only its client.
+        // Errors are ignored, because a broken connection affects no other client.
         let _ = timeout(CONNECTION_TIMEOUT, connection).await;
     }
 

@@ -9,7 +9,7 @@ use mesh_api::{Finding, Verdict};
 
 /// When a check has more passed or skipped rows than this, one summary row replaces them.
 const ROWS_MAX: usize = 3;
-/// A merged cell takes no further name once it has this many bytes.
+/// Once a table cell that lists names has this many bytes, further names are only counted.
 const CELL_MAX: usize = 16;
 
 /// Returns the rows to show, and a line about those that are left out.
@@ -23,7 +23,7 @@ pub(super) fn summarize(findings: &[Finding]) -> (Vec<Finding>, Option<String>) 
         rows.extend(collapse(&rest));
         return (rows, None);
     }
-    // A node that was not checked may hold another cause.
+    // Always show the nodes that were not checked, because they may hide another root cause.
     let (unchecked, rest): (Vec<&Finding>, Vec<_>) =
         rest.into_iter().partition(|it| it.check == "node" && it.result == Verdict::Skipped);
     rows.extend(merge(&unchecked));
@@ -43,7 +43,9 @@ pub(super) fn summarize(findings: &[Finding]) -> (Vec<Finding>, Option<String>) 
 fn merge(problems: &[&Finding]) -> Vec<Finding> {
     let mut groups = BTreeMap::new();
     for (index, it) in problems.iter().enumerate() {
-        // For these checks, two lists would suggest that every pair of their members is affected.
+        // These checks test a pair of nodes or servers, so only rows with the same target are
+        // merged. A row with several sources and several targets would suggest that every
+        // combination failed.
         let to = matches!(&*it.check, "manager" | "path" | "mtu" | "dns").then_some(&it.to);
         let key = (&it.check, it.result, &it.detail, to);
         groups.entry(key).or_insert((index, *it, Vec::new())).2.push(*it);

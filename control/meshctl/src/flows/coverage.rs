@@ -5,7 +5,8 @@ use std::collections::BTreeMap;
 use mesh_api::{Flows, NoFlows, UncountedNode};
 
 const SECOND: u64 = 1_000_000_000;
-/// The maximum number of nodes listed in a warning about short histories.
+/// The maximum number of nodes named in the warning that their flow counts cover too short a
+/// period.
 const NAMED_MAX: usize = 5;
 
 /// Formats nanoseconds in the two largest units: `45s`, `10m`, `1h5m`, `6d23h`.
@@ -56,7 +57,9 @@ pub(super) fn summary(report: &Flows, service: Option<&str>, denied: bool) -> St
 /// Returns a warning for each gap in the counts.
 pub(crate) fn warnings(report: &Flows) -> Vec<String> {
     let mut messages = uncounted(&report.uncounted);
-    // Nodes never start at the same moment, so without a window only large differences matter.
+    // Warn about nodes whose counts cover less than the requested period. If none was requested,
+    // expect half of the longest time that any node has watched flows: nodes never start at the
+    // same moment, so small differences are normal.
     let watched = report.nodes.iter().map(|node| node.watched).max().unwrap_or(0);
     let expected = report.window.unwrap_or(watched / 2);
     let mut short: BTreeMap<&str, Vec<String>> = BTreeMap::new();
@@ -84,7 +87,8 @@ pub(crate) fn warnings(report: &Flows) -> Vec<String> {
     messages
 }
 
-/// Returns a warning for each silent node, and one for all nodes of older releases.
+/// Returns a warning for each node that did not report its flows. Nodes whose release is too old to
+/// count flows share one warning.
 pub(crate) fn uncounted(nodes: &[UncountedNode]) -> Vec<String> {
     let (old, silent): (Vec<_>, Vec<_>) = nodes.iter().partition(|node| node.too_old);
     let mut messages: Vec<_> = (silent.iter())

@@ -25,7 +25,8 @@ pub(super) const FIELDS: &[(&str, &str)] = &[
     ("SERVER", "Server"),
     ("FORBIDDEN BY", "ForbiddenBy"),
 ];
-/// The default table. An address has up to 47 characters, so only the last column has addresses.
+/// The headings of the default table. Addresses appear only in the last column, because with up to
+/// 47 characters they would make any other column too wide.
 const HEADINGS: [&str; 7] =
     ["TIME", "NODE", "SOURCE", "DESTINATION", "PORT", "OUTCOME", "CONNECTION"];
 /// The initial widths of all columns but the last.
@@ -36,7 +37,8 @@ pub(super) async fn run(client: &Client, query: &str, format: &Format) -> Result
         Format::TableOf(_) => bail!(Usage(
             "--format: a stream cannot be aligned; leave out `table` before the template".into()
         )),
-        // This checks the template's fields before the first connection comes.
+        // Printing an empty table reports unknown fields in the template now, rather than when the
+        // first connection arrives.
         Format::Rows(_) => Table::new(FIELDS).print(format)?,
         Format::Table | Format::Json => {}
     }

@@ -52,7 +52,7 @@ const FIELDS: &[(&str, &str)] = &[
     ("SOURCE STACK", "SourceStack"),
     ("DESTINATION STACK", "DestinationStack"),
 ];
-/// How many of the fields the default table has.
+/// The default table shows this many of the first `FIELDS`.
 const COLUMNS: usize = 9;
 /// The default table of `--denied`.
 const DENIED_TABLE: &str = "table {{.Source}}\t{{.Destination}}\t{{.Port}}\t{{.Denied}}\t\
@@ -73,7 +73,7 @@ pub(crate) async fn run(client: &Client, args: FlowsArgs) -> Result<()> {
     result.map_err(explain_old_daemon)
 }
 
-/// Replaces the error of a daemon that has no route for flows.
+/// Turns an "unknown route" error into a message that the daemon is too old to show flows.
 pub(crate) fn explain_old_daemon(err: anyhow::Error) -> anyhow::Error {
     match cause_of(&err) {
         Some(ErrorCause::UnknownRoute) => {
@@ -137,7 +137,8 @@ pub(crate) fn label(violation: &FlowViolation) -> String {
     format!("{owner}'s {label}{}", if *audit { " (audit)" } else { "" })
 }
 
-/// Formats a peer. Only services and addresses appear without a remark in parentheses.
+/// Formats a flow's source or destination. Anything other than a service or an address gets a
+/// remark in parentheses.
 pub(crate) fn peer_name(peer: &FlowPeer) -> String {
     let name = &peer.name;
     match peer.kind {

@@ -1,4 +1,5 @@
-//! The stock CLI's contexts. Both clients use the same files, so a renewal serves both.
+//! The Docker CLI's contexts. `docker` and `meshctl` read the same files, so a renewed certificate
+//! takes effect for both.
 
 use std::{
     fs::{self, DirBuilder},
@@ -15,9 +16,9 @@ use crate::{Usage, login, private_file};
 
 /// The name that stands for no context.
 pub(super) const DEFAULT: &str = "default";
-/// The file that describes a context, also in a bundle.
+/// The name of the file that describes a context. A user's bundle of credentials contains it too.
 pub(crate) const META: &str = "meta.json";
-/// The field of a context's metadata that marks it as made from a bundle.
+/// The metadata field that marks a context as created by `meshctl user`.
 const USER_FIELD: &str = "MeshUser";
 
 /// A context, which may not exist yet.
@@ -59,8 +60,8 @@ impl Context {
         })
     }
 
-    /// Returns the context selected by `docker context use`, if it came from a bundle. Any other
-    /// context probably points to Docker's own engine, and must not redirect meshctl.
+    /// Returns the context selected by `docker context use`, if `meshctl user` created it. Any
+    /// other context probably points to Docker's own engine, and must not redirect meshctl.
     pub(super) fn current() -> Option<Self> {
         let context = Self::named(&login::current_context()?).ok()?;
         context.meta().ok()?["Metadata"][USER_FIELD].is_string().then_some(context)
@@ -92,7 +93,7 @@ impl Context {
         for (name, text) in credentials.files() {
             private_file::replace(&self.tls_dir.join(name), text.as_bytes())?;
         }
-        // This file comes last, because the context exists once it does.
+        // Write `meta.json` last: as soon as it exists, clients treat the context as complete.
         private_file::replace(&self.meta_dir.join(META), meta.to_string().as_bytes())
     }
 }

@@ -119,7 +119,8 @@ impl fmt::Display for Host {
 pub(crate) fn split(text: &str) -> Option<(String, Option<u16>)> {
     let authority: Authority = text.parse().ok()?;
     let (host, port) = (authority.host(), authority.port_u16());
-    // `Authority` treats an invalid port as absent.
+    // `Authority` treats an invalid port as absent. So if it found no port, the host must be the
+    // whole text.
     let valid = !host.is_empty() && !text.contains('@') && (port.is_some() || host == text);
     valid.then(|| (host.trim_matches(['[', ']']).to_owned(), port))
 }

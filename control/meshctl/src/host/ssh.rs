@@ -19,7 +19,8 @@ impl Ssh {
         let (login, socket) = text.split_once('/').unwrap_or((text, ""));
         let (user, host) = login.rsplit_once('@').unwrap_or(("", login));
         let (host, port) = split(host)?;
-        // The node's shell reads the socket's path, and a `ProxyCommand` the other parts.
+        // Reject shell metacharacters. The socket's path goes through the node's shell, and a
+        // `ProxyCommand` may pass the user and the host to a local shell.
         if !(is_plain(user, "@") && is_plain(&host, ":") && is_plain(socket, "/")) {
             return None;
         }

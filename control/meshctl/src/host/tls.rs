@@ -17,12 +17,13 @@ pub(crate) const CERT: &str = "cert.pem";
 pub(crate) const KEY: &str = "key.pem";
 const CONNECT_TIMEOUT: Duration = Duration::from_secs(15);
 
-/// The roots that a user trusts, its certificate and its key, all PEM.
+/// A user's trusted root certificates, client certificate and private key, all in PEM.
 #[derive(Default)]
 pub(crate) struct Credentials {
     pub(crate) ca: String,
     pub(crate) cert: String,
-    /// Empty in a bundle for a key that stayed on the user's machine.
+    /// The private key. A user's bundle of credentials leaves it empty if the key was generated on
+    /// the user's machine and never left it.
     pub(crate) key: String,
 }
 

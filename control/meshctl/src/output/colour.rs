@@ -9,7 +9,7 @@ use anstyle::{AnsiColor, Style};
 pub(crate) enum Tint {
     /// A healthy state.
     Good,
-    /// A transitional state, or one that the operator chose.
+    /// A transitional state, or a state that the operator asked for, such as a drained node.
     Notice,
     /// A failure.
     Bad,

@@ -34,7 +34,8 @@ pub(super) fn escaped_lines(text: &str) -> String {
     text.split("\r\n").map(lines).collect::<Vec<_>>().join("\r\n")
 }
 
-/// Escapes all keys and strings of an object, for a template that lays them out in lines.
+/// Escapes control characters in all keys and strings of an object, so that they cannot break a
+/// template's layout.
 pub(super) fn escaped_fields(value: &Value) -> Value {
     match value {
         Value::String(text) => escaped(text).into(),

@@ -1,5 +1,6 @@
-//! Writes to the terminal. Messages are escaped here, because they quote what containers, labels
-//! and registries supply. Only [`verbatim`] and [`prompt`] pass their text on unchanged.
+//! Writes to the terminal. Control characters are escaped here, because messages quote untrusted
+//! text from containers, labels and registries. Only [`verbatim`] and [`prompt`] pass their text on
+//! unchanged.
 
 use std::io::{self, Write as _};
 

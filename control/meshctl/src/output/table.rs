@@ -86,7 +86,8 @@ impl Table {
                 let heading = template.render_heading(&self.headings()).map_err(usage_error)?;
                 let mut lines = vec![split(&heading)];
                 if let Err(err) = objects.try_for_each(|object| {
-                    // Only the template's own tabs and line ends may start cells and rows.
+                    // The rendered text is split into cells at tabs and into rows at newlines, so
+                    // those characters must be escaped in the data.
                     let rendered = template.render(&escaped_fields(&object))?;
                     lines.extend(rendered.split('\n').map(split));
                     Ok(())

@@ -131,7 +131,8 @@ fn list(workloads: &[WorkloadPolicy], args: &LsArgs) -> Result<()> {
     table.print(&args.format)
 }
 
-/// A row for each direction, or one row if both are open.
+/// Returns one row for the inbound rules and one for the outbound rules, or a single row if the
+/// workload is unrestricted in both directions.
 fn rows(workload: &WorkloadPolicy, limit: usize) -> Vec<Vec<String>> {
     let WorkloadPolicy { name, kind, mode, inbound, outbound, closed_by, .. } = workload;
     let remark = if *kind == FlowPeerKind::Attachment { " (attachment)" } else { "" };

@@ -34,7 +34,8 @@ pub(crate) fn compose(suggestion: &PolicySuggestion, stack: &str) -> Vec<String>
     let mut entries = Vec::new();
     for it in &suggestion.services {
         let key = it.service.strip_prefix(stack).and_then(|rest| rest.strip_prefix('_'));
-        // A service without the stack's prefix was labelled by hand, and is in no Compose file.
+        // A service whose name lacks the stack's prefix got its stack label by hand, so a Compose
+        // file cannot refer to it. Print a commented-out command for it instead.
         let Some(key) = key.filter(|_| !it.labels.is_empty()) else {
             lines.extend(comments(it).chain(command(it).map(|command| format!("# {command}"))));
             continue;
@@ -51,8 +52,8 @@ pub(crate) fn compose(suggestion: &PolicySuggestion, stack: &str) -> Vec<String>
     lines
 }
 
-/// A shell script that labels the services outside stacks. In a stack, the next deployment would
-/// undo the change.
+/// Returns a shell script that labels the services that belong to no stack. Services in stacks get
+/// no command, because the next `stack deploy` would undo it.
 pub(super) fn commands(suggestion: &PolicySuggestion) -> Vec<String> {
     let mut lines = header_comments(suggestion);
     let (standalone, stacked): (Vec<_>, Vec<_>) =

@@ -33,8 +33,8 @@ impl AutoscaleArgs {
     }
 }
 
-/// Refuses to set the replicas of a spec that is autoscaled. The daemon only warns, because it
-/// cannot distinguish this request from the deployment of a stack.
+/// Refuses to set the replicas of an autoscaled service. The daemon only warns about that, because
+/// it cannot tell manual scaling from a `stack deploy`, which also sends replicas and must succeed.
 pub(super) fn check_manual_scaling(spec: &Value, name: &str) -> Result<()> {
     let label = spec["Labels"][AUTOSCALE_LABEL].as_str().unwrap_or(OFF);
     ensure!(
@@ -45,7 +45,7 @@ pub(super) fn check_manual_scaling(spec: &Value, name: &str) -> Result<()> {
     Ok(())
 }
 
-/// The line below the tasks of an autoscaled service.
+/// Returns the line about autoscaling that is printed below a service's list of tasks.
 pub(super) fn describe(name: &str, status: &AutoscaleStatus, now: Timestamp) -> String {
     let AutoscaleStatus { min, max, last_decision } = status;
     let Some(AutoscaleDecision { at, from, to, reason }) = last_decision else {

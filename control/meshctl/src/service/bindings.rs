@@ -1,10 +1,10 @@
-//! Keeps the `mesh.publish-on` label in sync with a service's ports. The label binds published
-//! ports to *places*: addresses or links.
+//! Keeps the `mesh.publish-on` label in sync with a service's ports. The label restricts published
+//! ports to *places*: a node's addresses or interfaces.
 //!
-//! The label is edited and not rewritten, so entries that the user wrote keep their meaning. An
-//! entry names a port by its published number, or by its target if the cluster chooses the number.
-//! Such an entry also matches other ports with that target, so the result is checked: each port
-//! must answer at exactly the places that were asked for.
+//! The label is edited rather than rebuilt, so entries that the user wrote keep their meaning. An
+//! entry names a port by its published number, or by its target port if the cluster chooses the
+//! number. An entry that names a target port matches every port with that target. So the result is
+//! checked: each port must be published at exactly the requested places.
 
 use std::{
     collections::{BTreeMap, BTreeSet},
@@ -19,13 +19,14 @@ use mesh_types::{
 
 use super::publish::Published;
 
-/// A service's label while its ports change.
+/// Edits a service's `mesh.publish-on` label as ports are added and removed.
 #[derive(Debug)]
 pub(super) struct Places {
     original: Option<String>,
     bindings: Bindings,
     is_changed: bool,
-    /// Each port, with the addresses and links that are requested for that port specifically.
+    /// Each port, with the addresses and interfaces requested for it. Label entries that name no
+    /// port are not included.
     ports: BTreeMap<PortSpec, BTreeSet<Place>>,
 }
 
@@ -42,23 +43,27 @@ impl Places {
         Ok(Self { original: label.map(str::to_owned), bindings, is_changed: false, ports })
     }
 
-    /// The addresses and links that are requested for this port specifically.
+    /// The addresses and interfaces requested for this port, ignoring label entries that name no
+    /// port.
     pub(super) fn explicit(&self, port: PortSpec) -> BTreeSet<Place> {
         self.ports.get(&port).cloned().unwrap_or_default()
     }
 
-    /// The places at which a port of the service answers. Empty if it answers everywhere.
+    /// The addresses and interfaces on which a port is published. Empty if it is published on all.
     fn effective(&self, port: PortSpec) -> BTreeSet<Place> {
         let explicit = Some(self.explicit(port)).filter(|explicit| !explicit.is_empty());
         explicit.unwrap_or_else(|| places(&self.bindings, port, |binding| !binding.names_ports()))
     }
 
-    /// Adds a port, or a place to a port. A port that answered everywhere then answers only there.
+    /// Adds a port if it is new, and publishes it on `place`, an address or interface. A port that
+    /// was published on all addresses becomes restricted to `place`.
     pub(super) fn add(&mut self, port: PortSpec, place: Option<&Place>) {
         let before = if self.ports.contains_key(&port) {
             self.effective(port)
         } else {
-            // Skip entries that belong to another port, whose published number the cluster chooses.
+            // The new port adopts the label entries that match it. But an entry that names only a
+            // target port is skipped if it belongs to an existing port without a fixed published
+            // number.
             let is_taken = |binding: &Binding| {
                 binding.published.is_none()
                     && self.ports.keys().any(|other| other.published == 0 && binding.matches(other))
@@ -72,13 +77,15 @@ impl Places {
         }
     }
 
-    /// Whether a port is limited to places that include this one.
+    /// Whether `place` is among the addresses and interfaces to which the port is restricted.
     pub(super) fn has(&self, port: PortSpec, place: &Place) -> bool {
         self.effective(port).contains(place)
     }
 
-    /// Removes one place of a port, or all. Returns whether the port must be removed too: without
-    /// its last place it would answer everywhere.
+    /// Unpublishes a port on one address or interface, or on all if `place` is `None`.
+    ///
+    /// Returns true if none is left. The caller must then remove the port, because a port without a
+    /// restriction is published everywhere.
     pub(super) fn remove(&mut self, port: PortSpec, place: Option<&Place>) -> bool {
         let mut rest = self.effective(port);
         rest.retain(|other| place.is_some_and(|place| place != other));
@@ -92,7 +99,8 @@ impl Places {
         is_last
     }
 
-    /// Restores a removed entry's bindings for all ports except `port`.
+    /// `binding` has been removed from the label to unbind `port`. Adds entries for the other ports
+    /// that it covered.
     fn rebind_others(&mut self, binding: &Binding, port: PortSpec) {
         self.is_changed = true;
         let by_published = binding.published.is_some();
@@ -103,7 +111,8 @@ impl Places {
         for part in below.into_iter().chain(above).filter(|part| !part.is_empty()) {
             let mut rest = binding.clone();
             *(if by_published { &mut rest.published } else { &mut rest.target }) = Some(part);
-            // The cluster may have chosen a number in this range.
+            // Keep this part of the range if another port may use it. That includes any port whose
+            // published number the cluster chooses, because the number may be in the range.
             let is_for =
                 |other: &PortSpec| rest.matches(other) || (by_published && other.published == 0);
             if self.ports.keys().any(is_for) {
@@ -124,7 +133,7 @@ impl Places {
         }
     }
 
-    /// Adds an entry for one port. Consecutive ports share a range.
+    /// Adds a label entry for one port, or extends an entry whose range ends just before that port.
     fn bind(&mut self, port: PortSpec, place: Place) {
         self.is_changed = true;
         let number = if port.published == 0 { port.target } else { port.published };
@@ -168,7 +177,7 @@ impl Places {
     }
 }
 
-/// The places of the entries that match a port and pass `filter`.
+/// The addresses and interfaces of the label entries that match `port` and pass `filter`.
 fn places(
     bindings: &Bindings,
     port: PortSpec,
@@ -178,7 +187,7 @@ fn places(
     matching.map(|binding| binding.place.clone()).collect()
 }
 
-/// A port as `--publish` writes it.
+/// Formats a port in the syntax of `--publish`.
 pub(super) fn name(port: PortSpec) -> String {
     match port.published {
         0 => format!("{}/{}", port.target, port.protocol),
@@ -186,8 +195,8 @@ pub(super) fn name(port: PortSpec) -> String {
     }
 }
 
-/// Returns the ports of a new spec, and adds their places to its labels. A port that is given with
-/// several places is one port.
+/// Returns the ports of a new spec, and records their addresses and interfaces in the label
+/// `mesh.publish-on`. A port that is requested on several addresses is returned once.
 pub(crate) fn gather(requested: Vec<Published>, labels: &mut Map) -> Result<Vec<Port>, String> {
     if requested.iter().all(|entry| entry.place.is_none()) {
         return Ok(requested.into_iter().map(|entry| entry.port).collect());

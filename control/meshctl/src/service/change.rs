@@ -88,7 +88,7 @@ pub(super) struct ChangeArgs {
 pub(super) type Networks = BTreeMap<String, String>;
 
 impl ChangeArgs {
-    /// Returns the first setting among the flags that an old daemon would ignore.
+    /// Returns the first setting among the flags that a daemon of an earlier release would ignore.
     pub(super) fn new_setting(&self) -> Result<Option<&'static str>> {
         let mut keys: Vec<String> = self.balance.labels()?.into_keys().collect();
         keys.extend(self.rules.labels()?.into_keys());
@@ -137,8 +137,8 @@ impl ChangeArgs {
         self.restart(spec)
     }
 
-    /// Pins `--image` to a digest, unless the service runs a host program, whose image is only a
-    /// label.
+    /// Pins `--image` to a digest, unless the service runs a host program, for which no image is
+    /// pulled.
     pub(super) async fn pin(&mut self, client: &Client, service: &str) -> Result<()> {
         let Some(image) = &self.image else { return Ok(()) };
         let current: Value = client.get(&format!("/services/{}", escape(service))).await?;
@@ -186,7 +186,7 @@ impl ChangeArgs {
         } else if self.image.is_some()
             && let Some(Value::Object(placement)) = spec.pointer_mut("/TaskTemplate/Placement")
         {
-            // These platforms belonged to the previous image.
+            // The new image's platforms are unknown, and the previous image's no longer apply.
             placement.remove("Platforms");
         }
         Ok(())

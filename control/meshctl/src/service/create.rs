@@ -300,8 +300,8 @@ fn dns_config(servers: &[IpAddr], search: Vec<String>, options: Vec<String>) -> 
     (config != DnsConfig::default()).then_some(config)
 }
 
-/// Sets the default parallelism of 1 explicitly, because for other clients a policy without a
-/// parallelism means all tasks at once.
+/// Sets the default parallelism of 1 explicitly, because other clients read a missing parallelism
+/// as "update all tasks at once".
 fn with_parallelism(policy: Option<UpdateConfig>) -> Option<UpdateConfig> {
     policy.map(|config| UpdateConfig { parallelism: config.parallelism.or(Some(1)), ..config })
 }

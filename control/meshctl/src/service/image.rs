@@ -6,9 +6,11 @@ use serde_json::Value;
 
 use crate::{client::Client, login, output::warning};
 
-/// Returns the image pinned to its digest, so that all nodes always run the same image, and the
-/// platforms that it supports. If the registry does not answer, returns the name unchanged, with a
-/// warning if the name is ambiguous.
+/// Returns the image's name pinned to its digest, and the image's platforms. Pinning makes all
+/// nodes run the same image.
+///
+/// If the registry does not answer, returns the name unchanged, and warns unless the name is an id
+/// or already has a digest.
 pub(crate) async fn resolved(client: &Client, image: &str) -> (String, Vec<Platform>) {
     let path = format!("/distribution/{image}/json");
     // A damaged credentials file is not an error here, because the image may be public.
@@ -20,7 +22,7 @@ pub(crate) async fn resolved(client: &Client, image: &str) -> (String, Vec<Platf
             (with_digest(image, digest), platforms(&distribution["Platforms"]))
         }
         Err(error) => {
-            // A digest or an id means the same image on every node.
+            // A digest or an id needs no warning, because it means the same image on every node.
             if !image.contains('@') && ImageId::parse(image).is_none() {
                 warning(format!(
                     "cannot resolve image {image} to a digest ({}): each node asks the registry \
@@ -39,11 +41,13 @@ fn platforms(entries: &Value) -> Vec<Platform> {
     for platform in entries.as_array().into_iter().flatten() {
         let text = |key: &str| platform[key].as_str().unwrap_or_default().to_owned();
         let mut platform = Platform { architecture: text("architecture"), os: text("os") };
-        // Such an entry is not an image, but an attestation for the other entries.
+        // An entry with an `unknown` platform is not an image, but an attestation for the other
+        // entries.
         if platform.architecture == "unknown" || platform.os == "unknown" {
             continue;
         }
-        // Kernels report a variant such as armv7l instead of `arm`, so this name would not match.
+        // Nodes report a variant such as `armv7l`, so `arm` would match no node. An empty
+        // architecture matches all.
         if platform.architecture == "arm" {
             platform.architecture.clear();
         }
@@ -63,7 +67,7 @@ pub(crate) fn same_image(a: &str, b: &str) -> bool {
 fn normalized(image: &str) -> String {
     let is_host = |first: &str| first == "localhost" || first.contains(['.', ':']);
     let on_hub = ["docker.io/", "index.docker.io/"].iter().find_map(|hub| image.strip_prefix(hub));
-    // `docker.io/a.b/c` is not `a.b/c`.
+    // Keep the prefix of `docker.io/a.b/c`: without it, `a.b` would be read as a registry's host.
     let on_hub =
         on_hub.filter(|rest| !rest.split_once('/').is_some_and(|(first, _)| is_host(first)));
     let name = on_hub.unwrap_or(image);

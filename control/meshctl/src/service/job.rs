@@ -24,8 +24,8 @@ pub(crate) fn completed(run: &JobStatus) -> String {
     format!("{}/{} completed", run.completed_tasks, run.total_tasks)
 }
 
-/// Returns the error that holds up a run: the newest one in any slot or node that has not
-/// completed.
+/// Returns the error that holds up a job's run: the newest task error among the slots (or nodes,
+/// for a global job) that have no completed task yet.
 pub(crate) fn problem<'a>(
     run: &JobStatus,
     tasks: impl Iterator<Item = &'a Task>,
@@ -69,9 +69,10 @@ pub(crate) async fn current_run(client: &Client, service: &Service) -> Result<Op
     ))))
 }
 
-/// Waits until a job is complete, or until one of its tasks reaches an earlier state that is listed
-/// in `target_states`. One task suffices, because a job's tasks need not all run at once. Returns
-/// an error if the job ends with failed tasks.
+/// Waits until a job is complete. Returns an error if the job ends with failed tasks.
+///
+/// If `target_states` includes a state before `complete`, the wait ends as soon as any task is in
+/// one of `target_states`. One task suffices, because a job's tasks need not all run at once.
 pub(super) async fn wait(
     client: &Client,
     id: &str,

@@ -82,7 +82,8 @@ fn heading(balancing: &ServiceBalancing) -> Vec<String> {
     lines
 }
 
-/// Returns warnings for the facts that the table cannot show.
+/// Returns the daemon's warnings, plus warnings about unreachable backends and about nodes whose
+/// flows are not counted.
 fn warnings(balancing: &ServiceBalancing) -> Vec<String> {
     let mut messages = balancing.warnings.clone();
     let mut unreachable: BTreeMap<&str, BTreeSet<&str>> = BTreeMap::new();

@@ -34,7 +34,8 @@ impl PortChangeArgs {
         self.publish_add.iter().flatten().any(|added| added.place.is_some())
     }
 
-    /// Applies the flags to a spec's ports, and to the label that has their places.
+    /// Applies the flags to a spec's ports, and to the label `mesh.publish-on`, which restricts
+    /// ports to addresses or interfaces.
     pub(super) fn apply(&self, spec: &mut Value) -> Result<()> {
         if self.publish_add.is_empty() && self.publish_rm.is_empty() {
             return Ok(());
@@ -107,15 +108,16 @@ fn add(ports: &mut Vec<Entry>, places: &mut Places, added: &Published) {
     }
 }
 
-/// The places of a port as lists show them: `*` stands for all.
+/// The addresses and interfaces on which a port is published, for display. `*` stands for all.
 pub(super) fn place_names(port: &Port) -> impl Iterator<Item = &str> {
     port.publish_on.iter().map(String::as_str).chain(port.publish_on.is_empty().then_some("*"))
 }
 
-/// Formats published ports: `*:8080->80/tcp`, or `127.0.0.1:8080->80/tcp` for each place.
-/// Consecutive ports become a range: `*:8000-8010->80-90/tcp`.
+/// Formats published ports as `*:8080->80/tcp`. A port that is restricted to addresses or
+/// interfaces appears once for each: `127.0.0.1:8080->80/tcp`. Consecutive ports become a range:
+/// `*:8000-8010->80-90/tcp`.
 pub(crate) fn listed(ports: &[Port]) -> String {
-    // Host ports are shown with their tasks.
+    // Ports with `mode=host` are left out, because task lists such as `service ps` show them.
     let ingress = ports.iter().filter(|port| port.publish_mode != "host");
     let mut sorted = Vec::new();
     for port in ingress {
@@ -147,7 +149,8 @@ mod tests {
         change: PortChangeArgs,
     }
 
-    /// Returns the ports and the label after an update. `+` adds a port and `-` removes one.
+    /// Returns the ports and the `mesh.publish-on` label after an update. In `flags`, `+` adds a
+    /// port and `-` removes one.
     fn changed(ports: &str, label: &str, flags: &str) -> Result<(String, String)> {
         let flag = |flag: &str| match flag.split_at(1) {
             ("+", port) => format!("--publish-add={port}"),

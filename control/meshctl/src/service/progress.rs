@@ -60,7 +60,7 @@ pub(crate) struct WaitArgs {
 pub(crate) struct View {
     /// The number of tasks that should run.
     desired: usize,
-    /// The number of tasks that are running or have completed for good.
+    /// The number of tasks that are running, or have completed and will not be restarted.
     running: usize,
     /// The state of each place (slot or node), and a detail such as an error or a pull's progress.
     places: BTreeMap<Place, (String, String)>,
@@ -79,7 +79,7 @@ impl View {
         self.running == self.desired
     }
 
-    /// Describes the progress, and names the first place that has a problem.
+    /// Describes the progress, and names the first slot or node whose task has a problem.
     pub(crate) fn summary(&self) -> String {
         let problem = self.places.iter().find(|(_, (_, err))| !err.is_empty());
         let problem = problem.map(|(place, (_, err))| format!(" ({}: {err})", place.1));
@@ -123,7 +123,8 @@ pub(crate) async fn wait(client: &Client, id: &str, goal: Goal, args: WaitArgs) 
     until_ctrl_c(id, converge(client, id, goal, Reporter::new(args.quiet))).await
 }
 
-/// Waits for several services concurrently, so that their monitor periods overlap.
+/// Waits for several services concurrently. Each must stay stable for a while, and in sequence
+/// those waits would add up.
 pub(crate) async fn wait_for_all(
     client: &Client,
     services: Vec<(String, Goal)>,
@@ -176,7 +177,7 @@ pub(crate) async fn wait_for_state(
         let reached =
             view.places.values().filter(|(state, _)| target_states.contains(&&state[..])).count();
         let unplaced = view.desired == 0 && is_global(&service);
-        // An update in progress may still be rolled back.
+        // Keep waiting while an update is in progress, because it may still be rolled back.
         if reached.min(view.started) >= view.desired && !unplaced && update != Update::InProgress {
             return Ok(());
         }
@@ -232,7 +233,8 @@ async fn converge(client: &Client, id: &str, goal: Goal, mut reporter: Reporter)
         }
         let converged = view.running == view.desired && (view.desired > 0 || !is_global(&service));
         if converged && update != Update::InProgress {
-            // A completed update has already monitored its tasks.
+            // The leader completes an update only after it has watched the new tasks for failures,
+            // so there is no need to watch them again.
             let done = update == Update::Complete && stable_since.is_none();
             let monitor = if done { Duration::ZERO } else { monitor(&service) };
             let since = *stable_since.get_or_insert_with(Instant::now);
@@ -329,16 +331,19 @@ fn is_final(task: &Task) -> bool {
     }
 }
 
-/// Counts one task per place: the task with the earliest desired state, and among those the one
-/// that has progressed least. Tasks on nodes that are down are ignored.
+/// Computes a service's progress from one task per slot or node. Tasks on nodes that are down are
+/// ignored.
+///
+/// Among several tasks, the one with the earliest desired state counts. Ties go to a task that has
+/// ended and will not be replaced, and then to the task that has progressed least.
 fn view(tasks: Vec<Task>, nodes: &[Node], replicas: Option<u64>) -> View {
     let up: BTreeSet<&str> =
         nodes.iter().filter(|node| node.status.state != "down").map(|node| &node.id[..]).collect();
     let rank = |state: &str| STATES.iter().position(|known| *known == state).unwrap_or(usize::MAX);
     let running_rank = rank("running");
     let mut chosen: BTreeMap<Place, Task> = BTreeMap::new();
-    // The errors of each place's tasks, by creation time. A replacement task that is merely waiting
-    // has no error of its own.
+    // The task errors of each slot or node, by creation time. A replacement task that is still
+    // waiting has no error of its own, so its predecessor's error is shown.
     let mut failures: BTreeMap<Place, BTreeMap<String, String>> = BTreeMap::new();
     for task in tasks {
         if !task.node_id.is_empty() && !up.contains(&task.node_id[..]) {
@@ -427,7 +432,8 @@ impl Reporter {
         Self { name: Some(name.to_owned()), quiet, ..Self::default() }
     }
 
-    /// Whether this display prints [`View::summary`], which includes the old tasks.
+    /// Whether this display prints [`View::summary`], which needs the count of tasks of earlier
+    /// specs.
     fn shows_old(&self) -> bool {
         self.name.is_some() && !self.quiet
     }
@@ -549,7 +555,8 @@ fn place_status((state, err): &(String, String)) -> String {
     if err.is_empty() { state.clone() } else { format!("{state}: {err}") }
 }
 
-/// The templates are constants. If one did not parse, indicatif's default style would be used.
+/// Builds a progress bar's style. Falls back to indicatif's default if `template` does not parse,
+/// which should not happen because callers pass constants.
 fn style(template: &str) -> ProgressStyle {
     ProgressStyle::with_template(template).unwrap_or_else(|_| ProgressStyle::default_bar())
 }

@@ -214,7 +214,8 @@ fn ordered(tasks: Vec<Task>, services: &BTreeMap<String, String>) -> Vec<(String
         let service = services.get(&task.service_id).unwrap_or(&task.service_id);
         let slot = match task.slot {
             Some(slot) => slot.to_string(),
-            // The stock CLI uses the id here too. The node's name has its own column.
+            // A task without a slot is named after its node's id, as in the Docker CLI. The node's
+            // name has its own column.
             None => task.node_id.clone(),
         };
         format!("{service}.{slot}")

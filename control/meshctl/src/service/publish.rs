@@ -26,7 +26,7 @@ impl EndpointMode {
     }
 }
 
-/// A port as a flag or a Compose file gives it.
+/// A published port, as written in a flag or a Compose file.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub(crate) struct Published {
     pub(crate) port: Port,
@@ -35,8 +35,8 @@ pub(crate) struct Published {
 }
 
 impl Published {
-    /// The port's protocol and numbers. The parser or the daemon has checked them, and the default
-    /// protocol is TCP.
+    /// Returns the port's protocol (TCP by default) and numbers. The numbers fit in `u16`, because
+    /// the parser or the daemon has already checked them.
     pub(crate) fn key(&self) -> PortSpec {
         let number = |port: u32| u16::try_from(port).unwrap_or(0);
         PortSpec {
@@ -48,13 +48,14 @@ impl Published {
 }
 
 /// Parses `[[PLACE:]PUBLISHED:]TARGET[/PROTOCOL]`, where ports may be ranges, or
-/// `published=…,target=…,protocol=…,mode=…,host_ip=…`. After a place, `PUBLISHED` may be empty.
+/// `published=…,target=…,protocol=…,mode=…,host_ip=…`. `PLACE` is an address or an interface. If it
+/// is given, `PUBLISHED` may be empty.
 pub(crate) fn parse(text: &str) -> Result<Vec<Published>, String> {
     if text.contains('=') { long(text).map(|port| vec![port]) } else { short(text) }
 }
 
-/// Parses an address or the name of a link. An empty text is refused, because an unset variable
-/// must not publish a port everywhere.
+/// Parses an address or an interface name. An empty text is refused: it may come from an unset
+/// variable, as in `$IP:80:80`, and must not publish the port on all addresses.
 pub(crate) fn place(text: &str) -> Result<Place, String> {
     if text.is_empty() {
         return Err("the address is empty: give one, or leave it out to publish everywhere".into());

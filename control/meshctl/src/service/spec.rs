@@ -5,7 +5,7 @@ use anyhow::{Context, Result, bail};
 use mesh_api::{Service, ServiceSpec, strip_nulls};
 use serde_json::{Map, Value, json};
 
-/// The container label that chooses the executor.
+/// The container label that decides whether tasks run as containers or as host programs.
 pub(super) const RUNTIME_LABEL: &str = "mesh.runtime";
 
 /// Deserializes the fields of a service's spec that meshctl knows.

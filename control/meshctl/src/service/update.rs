@@ -220,7 +220,7 @@ fn edit(
 }
 
 /// Merges the given fields into an update or rollback policy. The default parallelism of 1 is set
-/// explicitly, because for other clients a policy without a parallelism means all tasks at once.
+/// explicitly, because other clients read a missing parallelism as "update all tasks at once".
 fn policy(spec: &mut Value, key: &str, changes: Option<UpdateConfig>) -> Result<()> {
     let Some(changes) = changes else { return Ok(()) };
     let fields = object(spec, &[key])?;

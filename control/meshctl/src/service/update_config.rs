@@ -101,7 +101,8 @@ fn non_default(config: UpdateConfig) -> Option<UpdateConfig> {
     (config != UpdateConfig::default()).then_some(config)
 }
 
-/// The conversion loses nothing, because [`duration`] returns at most 63 bits, as Go does.
+/// Converts nanoseconds to the API's signed type. The value always fits, because [`duration`]
+/// returns at most 63 bits, as Go does.
 fn nanos(nanos: u64) -> i64 {
     i64::try_from(nanos).unwrap_or(i64::MAX)
 }

@@ -46,9 +46,10 @@ pub(super) async fn run(client: &Client, args: WhyArgs) -> Result<()> {
         ]);
     }
     table.print(&args.format)?;
-    // A suitable node is not enough: a task may fail there, or may have no address yet.
+    // Also print the service's warnings. Even with a suitable node, a task may fail there or may
+    // have no address yet.
     let service_warnings = warnings::read(client, Some(&service.id)).await?;
-    // The brief text omits the advice to run this command.
+    // Prefer a warning's brief text, because the full text tells the user to run this very command.
     warnings::print(service_warnings.into_iter().flatten().map(|it| it.brief.unwrap_or(it.text)));
     Ok(())
 }

@@ -1,7 +1,8 @@
 //! The keys `privileged` and `devices` of a service.
 //!
-//! `docker stack` ignores both, so many working files have them. They take effect only if a node
-//! allows what they ask for. Otherwise the service is deployed without them, with a warning.
+//! `docker stack` ignores both keys, so many working files contain them, and they must not fail a
+//! deployment. A key takes effect only if some node allows that access. Otherwise the service is
+//! deployed without it, with a warning.
 
 use anyhow::{Error, Result};
 use mesh_api::Map;
@@ -10,7 +11,7 @@ use mesh_types::host_access::{AllowedAccess, HostAccess};
 use super::{load::objects_mut, yaml::Node};
 use crate::{client::Client, output::warning, service::access::AccessArgs};
 
-/// Adds the keys to the service's labels.
+/// Converts a service's `privileged` and `devices` keys to labels.
 pub(super) fn label(service: &Node, labels: &mut Map) -> Result<()> {
     let devices = service.items("devices").iter().map(|device| short_form(device).parse());
     let device = devices.collect::<Result<_, String>>().map_err(Error::msg)?;
@@ -23,7 +24,8 @@ pub(super) fn short_form(device: &Node) -> String {
     parts.collect::<Vec<_>>().join(":")
 }
 
-/// Removes the keys that no node of the cluster allows, and prints a warning for each.
+/// Removes each `privileged` or `devices` key that no node of the cluster allows, and prints a
+/// warning for it.
 pub(super) async fn retain_allowed(client: &Client, file: &mut Node) -> Result<()> {
     if !objects_mut(file, "services").any(|(_, service)| refusal(service, &[]).is_some()) {
         return Ok(());
@@ -37,8 +39,10 @@ pub(super) async fn retain_allowed(client: &Client, file: &mut Node) -> Result<(
     Ok(())
 }
 
-/// Removes the keys that no node allows, and returns the warnings. Each key can be checked
-/// separately, because a node that allows privileged tasks also allows every device.
+/// Removes each `privileged` or `devices` key that no node allows, and returns the warnings.
+///
+/// The two keys are checked separately. If both pass, some node allows them together, because a
+/// node that allows privileged tasks also allows every device.
 pub(super) fn remove_denied(file: &mut Node, nodes: &[AllowedAccess]) -> Vec<String> {
     let mut warnings = Vec::new();
     for (name, service) in objects_mut(file, "services") {
@@ -58,7 +62,8 @@ pub(super) fn remove_denied(file: &mut Node, nodes: &[AllowedAccess]) -> Vec<Str
     warnings
 }
 
-/// Why the service's keys cannot take effect on any of the nodes.
+/// Returns why no node allows the service's `privileged` and `devices` keys, or `None` if some node
+/// does.
 fn refusal(service: &Node, nodes: &[AllowedAccess]) -> Option<String> {
     let mut labels = Map::new();
     let labelled = label(service, &mut labels).map_err(|err| err.to_string());

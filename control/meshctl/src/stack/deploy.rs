@@ -98,7 +98,8 @@ pub(super) async fn run(client: &Client, args: DeployArgs) -> Result<()> {
     let names = match apply_all(client, &args, desired, &steps, &mut applied).await {
         Ok(names) => names,
         Err(err) if applied.is_empty() => return Err(err),
-        // The error comes first, so the message starts the same way as when nothing was changed.
+        // Put the list of applied changes after the error, so that the message begins the same
+        // whether or not anything was applied.
         Err(err) => {
             bail!(
                 "{}; applied so far: {}; deploy again to resume",
@@ -158,8 +159,8 @@ async fn apply_all(
     applied: &mut Vec<String>,
 ) -> Result<Vec<(String, Goal)>> {
     let mut ids = external_secrets_and_configs(client, &desired).await?;
-    // Do this before anything is removed: a secret or config whose file has changed aborts the
-    // deployment.
+    // Apply secrets and configs before services are pruned. They are immutable, so a changed file
+    // aborts the deployment, and nothing should have been removed by then.
     for (kind, definitions) in [(Kind::Secret, &desired.secrets), (Kind::Config, &desired.configs)]
     {
         for definition in definitions {
@@ -177,7 +178,8 @@ async fn apply_all(
         existing = defined;
     }
     let networks: Vec<Network> = client.get(&with_stack_filter("/networks", &args.stack)?).await?;
-    // The daemon repeats a network's warning for each service that joins it.
+    // `Printer` drops duplicates, because the daemon repeats a network's warning for each service
+    // that joins the network.
     let mut warnings = Printer::default();
     for network in &desired.networks {
         if let Some(existing) = networks.iter().find(|existing| existing.name == network.name) {
@@ -211,7 +213,9 @@ async fn apply_all(
             }
             None => (create(client, args, spec, applied, &mut warnings).await?, true),
         };
-        // If an earlier rollback led to the spec in the file, this deployment has not failed.
+        // If an earlier rollback restored the spec that the file has now, no update was sent, and
+        // the service still reports that rollback. The wait must not take it for a failure of this
+        // deployment.
         let status = previous.and_then(|previous| previous.update_status.as_ref());
         let rolled_back = status.is_some_and(|status| status.state.starts_with("rollback"));
         let goal = if rolled_back && !changed { Goal::Rollback } else { Goal::Update };
@@ -270,8 +274,8 @@ async fn create_or_update(
     let path = format!("{}/{}", kind.path(), escape(name));
     match client.get::<Secret>(&path).await {
         Ok(existing) => {
-            // The API never returns a secret's content, so the daemon compares it during the
-            // update.
+            // Only a config can be compared here. The API never returns a secret's content, so a
+            // secret is always sent as an update, and the daemon compares it.
             if existing.spec.data.is_some() && existing.spec == *desired {
                 return Ok(existing.id);
             }
@@ -364,7 +368,8 @@ pub(super) async fn pin(
         container.image.clone_from(&deployed.image);
         platforms = previous.task_template.placement.clone().unwrap_or_default().platforms;
     }
-    // The stock CLI shortens names. Another spelling is no reason to update a service.
+    // Keep the deployed spelling if it names the same image. The Docker CLI shortens image names,
+    // and that difference alone must not update the service.
     if let Some(deployed) =
         previous.and_then(|previous| previous.task_template.container_spec.as_ref())
         && same_image(&deployed.image, &container.image)
@@ -415,9 +420,10 @@ async fn update(
     pin(client, args.images, &mut spec, Some(&previous)).await;
     spec.task_template.force_update = previous.task_template.force_update;
     let state = service.update_status.as_ref().map_or("", |status| &status.state);
-    // A paused update or rollback is retried.
+    // If an update or rollback is paused, send even an unchanged spec, to retry it.
     let is_unpaused = !["paused", "rollback_paused"].contains(&state);
-    // Any update runs an unscheduled job again, so force an update only if the job failed.
+    // `--with-registry-auth` normally forces an update, to send the credentials. But any update
+    // reruns a job that has no schedule, so such a job is forced only if its last run failed.
     let unscheduled = service.job_status.as_ref().filter(|run| run.next_execution.is_empty());
     let must_resend = unscheduled.map_or(args.with_registry_auth, |run| {
         run.failed_tasks > 0 && run.failed_tasks + run.completed_tasks == run.total_tasks

@@ -104,7 +104,8 @@ pub(super) async fn run(client: &Client, args: DiffArgs) -> Result<()> {
     Ok(())
 }
 
-/// A comparison with redacted specs would invent some changes and miss others.
+/// Fails if the daemon redacts this stack's specs for the user. A comparison with redacted specs
+/// would show false changes and miss real ones.
 fn check_not_redacted(user: &User, stack: &str) -> Result<()> {
     let is_own = user.spec.stacks.contains(stack) || user.owned_stacks.contains(stack);
     let (role, name) = (&user.spec.role, &user.name);

@@ -1,8 +1,9 @@
-//! Guards external objects whose `name` is empty, for example because a variable is unset.
+//! Checks external volumes, networks, secrets and configs whose `name` is empty, for example
+//! because a variable is unset.
 //!
-//! The name of such an object is its key in the file, such as `data`. Earlier releases used
-//! `STACK_data`, and services may have written to that volume. A deployment must not silently
-//! switch them to the other object.
+//! Such an object is named after its key in the file, such as `data`. Earlier releases used
+//! `STACK_data` instead, and services may have written to a volume of that name. A deployment must
+//! not silently move those services from `STACK_data` to `data`.
 
 use anyhow::Result;
 use mesh_api::{Network, ServiceSpec, VolumeNodes};
@@ -39,7 +40,8 @@ pub(super) fn find(stack: &str, file: &Node) -> Vec<Unnamed> {
     found
 }
 
-/// Returns a refusal for each object that a deployment of `desired` would switch.
+/// Returns an error message for each external object with an empty `name` for which deploying
+/// `desired` would move services from `STACK_key` (the name in earlier releases) to `key`.
 pub(super) async fn switches(
     client: &Client,
     stack: &str,
@@ -67,7 +69,8 @@ pub(super) async fn switches(
     Ok(refusals)
 }
 
-/// Finds a volume in the cluster. A daemon of an earlier release knows only its own volumes.
+/// Finds the nodes that have a volume. A daemon of an earlier release can answer only for its own
+/// node.
 async fn volume_nodes(client: &Client, name: &str) -> Result<VolumeNodes> {
     let name = escape(name);
     match client.get::<VolumeNodes>(&format!("/mesh/volume/{name}/nodes")).await {
@@ -83,8 +86,11 @@ async fn volume_nodes(client: &Client, name: &str) -> Result<VolumeNodes> {
 }
 
 impl Unnamed {
-    /// Whether this is a volume that the stack starts to use, while the file does not also mount
-    /// the former volume on purpose. `stack rm` may have left the former volume on any node.
+    /// Whether this is a volume that `desired` mounts and `deployed` does not.
+    ///
+    /// The caller must then search the nodes for `self.former`, the volume's name in earlier
+    /// releases, because `stack rm` may have left data there. Returns false if `desired` also
+    /// mounts `self.former`, since the file then uses both on purpose.
     pub(super) fn is_first_use(&self, deployed: &[ServiceSpec], desired: &[ServiceSpec]) -> bool {
         let Self { kind, name, former } = self;
         let used = |specs: &[ServiceSpec], name: &str| {
@@ -93,7 +99,8 @@ impl Unnamed {
         *kind == "volume" && used(desired, name) && !used(deployed, name) && !used(desired, former)
     }
 
-    /// Returns a warning if some nodes could not report whether they have the former volume.
+    /// Returns a warning if some nodes could not report whether they have the volume under the name
+    /// that earlier releases gave it.
     pub(super) fn unchecked_warning(&self, unknown: &[String]) -> Option<String> {
         let Self { name, former, .. } = self;
         (!unknown.is_empty()).then(|| {
@@ -105,8 +112,11 @@ impl Unnamed {
         })
     }
 
-    /// Explains why deploying `desired` would switch this object, if it would. `left_on`: the nodes
-    /// that have the former volume, if this is its [first use](Self::is_first_use).
+    /// Returns an error message if deploying `desired` would move services to this object from the
+    /// one that earlier releases used (`self.former`).
+    ///
+    /// `left_on` lists the nodes that have a volume named `self.former`. It is empty unless
+    /// [`Self::is_first_use`] is true.
     pub(super) fn switch(
         &self,
         deployed: &[ServiceSpec],
@@ -119,7 +129,8 @@ impl Unnamed {
         if desired.iter().all(|spec| count(spec, name) == 0) {
             return None;
         }
-        // The file may also use the former name on purpose, under another key.
+        // The file may still use the name of earlier releases (`former`) on purpose, under another
+        // key. So look for a service that would use it fewer times than it does now.
         let drops_former = |old: &&ServiceSpec| {
             let new = desired.iter().find(|new| new.name == old.name);
             count(old, former) > new.map_or(0, |new| count(new, former))

@@ -141,7 +141,7 @@ impl<'a, 'r> Reuse<'a, 'r> {
     }
 }
 
-/// Whether two values are equal, wherever they are written.
+/// Whether two values are equal, ignoring their positions in the files.
 fn same(a: &Node, b: &Node) -> bool {
     super::print::yaml(a, true) == super::print::yaml(b, true)
 }

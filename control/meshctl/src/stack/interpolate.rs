@@ -13,7 +13,8 @@ pub(super) type Lookup<'a> = &'a dyn Fn(&str) -> Option<String>;
 pub(super) struct Findings {
     /// Variables that are used but not set.
     pub(super) unset: Vec<String>,
-    /// Defaults whose `$` was probably meant as a variable or an escape.
+    /// Warnings about a `$` in the default of `${NAME:-default}`. It is taken literally, but was
+    /// probably meant as a variable or an escape.
     pub(super) warnings: Vec<String>,
 }
 
@@ -68,7 +69,8 @@ fn substitute(
         let Some((operation, after)) = after.split_once('}') else {
             bail!("{at}: `{text}`: the `}}` of `${{{name}` is missing; for a `$` write `$$`");
         };
-        // The stock CLI ends the default at the inner `}`, and keeps the outer one as text.
+        // Reject nesting such as `${A:-${B}}`. The Docker CLI would end the default at the first
+        // `}`, and keep the second as text.
         if operation.contains("${") {
             bail!("{at}: `{text}`: a default is plain text here, without variables");
         }
@@ -124,7 +126,9 @@ fn value(name: &str, lookup: Lookup<'_>, findings: &mut Findings) -> String {
     })
 }
 
-/// Whether a default has `$$`, or names a variable that is set. A password hash has neither.
+/// Whether the author probably expected substitution inside the default of `${NAME:-default}`: it
+/// contains `$$`, or names a variable that is set. Any other `$`, as in a password hash, is
+/// probably meant literally.
 fn expects_substitution(default: &str, lookup: Lookup<'_>) -> bool {
     let is_set = |after: &str| !name(after).0.is_empty() && lookup(name(after).0).is_some();
     default.contains("$$") || default.split('$').skip(1).any(is_set)

@@ -68,7 +68,7 @@ impl Loader<'_> {
         Ok(merged)
     }
 
-    /// Parses one file and normalizes it, as far as that needs no other file.
+    /// Parses one file, and does the normalization steps that need no other file.
     pub(super) fn parse_normalized(&mut self, name: &str, bytes: &[u8]) -> Result<Node> {
         let text = decode(bytes).with_context(|| format!("cannot read {name}"))?;
         let mut file = parse(name, &text, &mut self.warnings)?;
@@ -220,8 +220,8 @@ pub(super) fn objects_mut<'a>(
     all.unwrap_or_default().iter_mut().map(|(name, node)| (name.as_str(), node))
 }
 
-/// Removes empty driver names. An unset variable leaves such a name, and it means the default
-/// driver.
+/// Removes empty driver names, so that the default driver is used. They typically come from an
+/// unset variable.
 fn drop_empty_drivers(node: &mut Node) {
     for key in ["driver", "template_driver"] {
         if has_text(node, key, "") {
@@ -315,7 +315,8 @@ fn check(file: &Node) -> Result<()> {
         for (kind, used, at) in
             networks.chain(used("secrets")).chain(used("configs")).chain(mounted)
         {
-            // Docker would mount a new anonymous volume here, which hides the named volume's data.
+            // Reject an empty `source`. For a volume, Docker would mount a new anonymous one, and
+            // the service would not see the intended volume's data.
             if used.is_empty() {
                 bail!("{at}: services.{name}.{kind} has an empty `source`: is a variable not set?");
             }

@@ -42,7 +42,8 @@ pub(super) fn merge(base: &mut Node, overlay: Node, kind: Kind) {
         Kind::Texts | Kind::Hosts | Kind::List(_) => items(base).extend(list(overlay)),
         Kind::Tolerant(inner) => merge(base, overlay, *inner),
         Kind::Ports => {
-            // The later file's entries for a port replace all earlier ones, whatever their places.
+            // The later file's entries for a port replace all earlier entries for it, even those
+            // with another `host_ip`.
             let new = list(overlay.clone());
             let replaced: BTreeSet<String> = new.iter().map(port_key).collect();
             items(base).retain(|port| !replaced.contains(&port_key(port)));
@@ -67,8 +68,8 @@ fn port_key(port: &Node) -> String {
     format!("{:?} {target:?} {protocol}", port_of("published"))
 }
 
-/// Sorts the lists of a service that is in two files as the stock CLI does, so that switching
-/// clients does not replace tasks.
+/// Sorts the lists of a service that was merged from two files. The order matches the Docker CLI's,
+/// because otherwise switching clients would change the spec and replace the tasks.
 fn sort(service: &mut Node) {
     for (list, key) in [("volumes", "target"), ("secrets", "source"), ("configs", "source")] {
         if let Some(list) = service.get_mut(list) {

@@ -128,8 +128,8 @@ pub(super) fn normalize(
             };
             named_entries(networks, Kind::Fields(NETWORK_OPTIONS), &at, path, warnings)?
         }
-        // `docker stack` ignores the list form, so existing files have such lists, even with
-        // cycles.
+        // Ignore `depends_on` as a list, as `docker stack` does. Existing files have such lists,
+        // even with cycles, and must still deploy.
         (Kind::Dependencies, Value::List(_)) => {
             warnings.push(format!(
                 "{at}: {path} is ignored as a list; to wait, write \

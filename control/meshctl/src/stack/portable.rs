@@ -1,7 +1,8 @@
 //! Prepares a loaded file for `stack config`, so that `docker stack` accepts the output.
 //!
-//! Docker validates a file against the schema of its `version`. Loading writes out long forms and
-//! joins lists, which that schema may not allow even though it allowed the original files.
+//! Docker validates a file against the schema of its `version`. Our loader expands short syntax and
+//! concatenates the lists of several files. That schema may reject the result even though it
+//! accepted the original files.
 
 use std::collections::BTreeSet;
 
@@ -15,17 +16,19 @@ use super::{
 };
 use crate::service::bytes;
 
-/// Version 3.8 has all long forms, and all keys except those in [`LATER_KEYS`].
+/// The lowest minor version of the Compose format to print. Version 3.8 allows the long syntax of
+/// every key, and has all keys except those in [`LATER_KEYS`].
 const LONG_FORMS: u8 = 8;
 
-/// Keys of a service, with the minor version that introduced each.
+/// The service keys that are newer than Compose format 3.8, each with the minor version that
+/// introduced it.
 const LATER_KEYS: [(&[&str], u8); 3] = [
     (&["deploy", "resources", "limits", "pids"], 9),
     (&["healthcheck", "start_interval"], 12),
     (&["oom_score_adj"], 13),
 ];
 
-/// Changes the form of a file, and never its meaning.
+/// Rewrites a file so that Docker's schema accepts it, without changing its meaning.
 pub(super) fn make_portable(file: &mut Node) {
     raise_version(file);
     objects_mut(file, "networks").for_each(|(_, network)| families_to_options(network));
@@ -47,8 +50,9 @@ pub(super) fn make_portable(file: &mut Node) {
     }
 }
 
-/// Raises `version` no further than needed, because an older `docker` refuses a newer version. No
-/// version, and `3` alone, already mean the newest.
+/// Raises `version` to the lowest one that allows the file's content, because an older `docker`
+/// refuses newer versions. A missing version or a bare `3` is left alone, since both mean the
+/// newest.
 fn raise_version(file: &mut Node) {
     let minor = |version: String| version.strip_prefix("3.")?.parse::<u8>().ok();
     let Some(written) = file.text("version").and_then(minor) else { return };
@@ -63,8 +67,8 @@ fn raise_version(file: &mut Node) {
     file.set("version", Value::Text(format!("3.{minor}")));
 }
 
-/// Docker's schema has no `host_ip`, so the label takes its place. Ports that a deployment would
-/// refuse stay as they are.
+/// Moves each port's `host_ip`, which Docker's schema lacks, to the label `mesh.publish-on`.
+/// Changes nothing if the ports are invalid.
 fn places_to_label(name: &str, service: &mut Node) {
     if service.items("ports").iter().all(|port| port.get("host_ip").is_none()) {
         return;
@@ -82,7 +86,7 @@ fn places_to_label(name: &str, service: &mut Node) {
     }
 }
 
-/// Docker's schema has only the short form of a device.
+/// Converts devices to `SOURCE:TARGET:PERMISSIONS`, the only form that Docker's schema allows.
 fn shorten_devices(service: &mut Node) {
     if let Some(Node { value: Value::List(devices), .. }) = service.get_mut("devices") {
         for device in devices {

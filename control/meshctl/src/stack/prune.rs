@@ -9,12 +9,13 @@ use mesh_types::stop::GRACE_DEFAULT;
 use super::{is_ended, wait_until_ended, with_stack_filter};
 use crate::{client::Client, output::print_line};
 
-/// How long a task's end may take to be reported after its grace period.
+/// How long to wait, beyond a task's stop grace period, for the report that it has ended.
 const REPORT_TIMEOUT: Duration = Duration::from_secs(30);
 
-/// Removes `services`, and waits for those of their tasks that write to a volume or a bind mount. A
-/// node delays only its own new tasks, but a renamed service may reach the same files from another
-/// node.
+/// Removes `services`, and waits for their tasks with a writable volume or bind mount to end.
+///
+/// Otherwise the old and new tasks of a renamed service could write to the same files at once. A
+/// node prevents that among its own tasks, but a new task may reach the files from another node.
 pub(super) async fn prune(
     client: &Client,
     stack: &str,

@@ -47,11 +47,11 @@ pub(super) enum Kind {
     Fields(Fields),
     /// Like `Fields`, but a bare string is short for a mapping with only the given key.
     FieldsOr(&'static str, Fields),
-    /// Like `Checked`, but the key seldom does what the user intends. It takes effect, with a
-    /// warning that names the alternative.
+    /// Like `Checked`, but for a key that seldom does what the user intends. The key still takes
+    /// effect, with a warning that names the alternative.
     Discouraged(fn(&str) -> Result<(), String>, &'static str),
-    /// A key that `docker stack` ignores, so working files may have any value there. A value of
-    /// another kind is ignored with a warning.
+    /// A key that mesh uses but `docker stack` ignores, so working files may have any value there.
+    /// A value that does not fit the inner kind is ignored with a warning rather than rejected.
     Tolerant(&'static Self),
     /// A key that has no meaning in a cluster. It is ignored with a warning.
     Ignored(&'static str),
@@ -150,7 +150,7 @@ pub(super) const SERVICE: Fields = &[
     ("shm_size", Ignored("mount a tmpfs of that size at /dev/shm")),
     ("tmpfs", Ignored("use volumes, with `type: tmpfs`")),
     ("userns_mode", Ignored("")),
-    // Ignoring these keys would change how the service runs.
+    // These keys are refused, because ignoring them would change how the service runs.
     ("cpu_quota", Refused(RESOURCES_INSTEAD)),
     ("cpu_shares", Refused(RESOURCES_INSTEAD)),
     ("cpus", Refused(RESOURCES_INSTEAD)),
@@ -167,7 +167,8 @@ pub(super) const SERVICE: Fields = &[
     ("volumes_from", Refused("define a volume in the top-level `volumes`")),
 ];
 
-/// The short form `SOURCE:TARGET:PERMISSIONS` is kept whole in `source`.
+/// The keys of a `devices` entry. A string `SOURCE:TARGET:PERMISSIONS` is stored unsplit in
+/// `source`.
 const DEVICE: Fields = &[("permissions", Text), ("source", Text), ("target", Text)];
 
 const DEPLOY: Fields = &[

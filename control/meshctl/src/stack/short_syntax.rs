@@ -10,14 +10,16 @@ use crate::service::{Published, published};
 
 /// The mount propagation modes.
 const PROPAGATIONS: [&str; 6] = ["private", "rprivate", "shared", "rshared", "slave", "rslave"];
-/// Mount options that matter only on other kinds of machine. They are accepted and ignored.
+/// Mount options that are accepted and ignored, such as SELinux relabelling and Docker Desktop's
+/// cache modes.
 const IGNORED_OPTIONS: [&str; 7] =
     ["z", "Z", "cached", "delegated", "consistent", "default", "volume-nocopy=false"];
 /// Common octal file modes. If one of them is written as a decimal number, it is surely a mistake.
 const MODES: [i128; 16] =
     [400, 440, 444, 600, 640, 644, 660, 664, 666, 700, 744, 750, 755, 770, 775, 777];
 
-/// Builds a long form at the position of `origin`. Null fields are omitted.
+/// Builds the mapping that a short syntax expands to, with the file position of `origin`. Null
+/// fields are omitted.
 fn long(origin: &Node, fields: impl IntoIterator<Item = (&'static str, Value)>) -> Node {
     let present = fields.into_iter().filter(|(_, value)| *value != Value::Null);
     let field =

@@ -137,7 +137,7 @@ impl Converter<'_> {
         }
         let data = node.text("file").map(|file| read(&file)).transpose();
         let data = data.map_err(|err| anyhow!("{at}: {kind}.{name}: {err:#}"))?;
-        // The API would treat empty data as "unchanged".
+        // Reject an empty file, because in an update the API would treat empty data as "unchanged".
         if data.as_ref().is_some_and(Vec::is_empty) {
             bail!("{at}: {kind}.{name}: its file is empty");
         }
@@ -157,7 +157,8 @@ impl Converter<'_> {
         let placement = deploy.get("placement").unwrap_or(&empty);
         let image = node.text("image").unwrap_or_default();
         let mut labels = self.labels(Some(deploy));
-        // The daemon would refuse this service only after other services' rules have been applied.
+        // Validate the network policy labels now. The daemon would reject them only midway through
+        // the deployment, after other services' rules have been applied.
         if let Some((label, why)) = service::rules::invalid_label(&labels) {
             let at = &deploy.get("labels").and_then(|all| all.get(label)).unwrap_or(deploy).at;
             bail!("{at}: services.{name}: {why}");
@@ -573,8 +574,8 @@ pub(super) fn port(node: &Node) -> Result<Published> {
     Ok(Published { port, place: place.transpose()? })
 }
 
-/// Returns a service's ports, and adds their places to its labels. The ports are sorted first, so
-/// that reordering them in the file changes neither.
+/// Returns a service's ports, and records their `host_ip` values in the label `mesh.publish-on`.
+/// The ports are sorted first, so that reordering them in the file does not change the spec.
 pub(super) fn ports(name: &str, node: &Node, labels: &mut Map) -> Result<Vec<Port>> {
     let mut ports = node.items("ports").iter().map(port).collect::<Result<Vec<_>>>()?;
     ports.sort_by_key(|Published { port, place }| {

@@ -339,7 +339,8 @@ fn ports_in_other_bases_are_parsed_or_reported() {
         let long = |number| ports(&format!("{{target: {number}, published: {number}}}"));
         assert_eq!(long(number), long("8080"), "{number}");
     }
-    // YAML 1.1 would read this as the base-60 number 1342.
+    // Unquoted, `22:22` must still be a port mapping, although YAML 1.1 reads it as the base-60
+    // number 1342.
     assert_eq!(ports("22:22"), ports("'22:22'"));
     let reported = reported(&file_with("ports: [0x1F90:80]"));
     assert!(
@@ -645,7 +646,8 @@ fn objects_of_earlier_releases_are_not_switched_silently() {
     former[0].task_template.networks[0].target = "n1".into();
     let networks =
         [mesh_api::Network { id: "n1".into(), name: "app_x".into(), ..Default::default() }];
-    // The guard also holds for the output of `stack config`.
+    // Pass the file through `stack config` first: the empty names must still be detected in its
+    // output.
     let file = load_in("/srv", &[config(&[&with_externals(empty)]).as_bytes()]).0.unwrap();
     let unnamed = super::empty_name::find("app", &file);
     assert_eq!(unnamed.len(), 4);

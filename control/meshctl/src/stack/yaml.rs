@@ -112,7 +112,8 @@ impl Node {
 /// Parses the first non-empty document of a file. Warnings about ignored parts are added to
 /// `warnings`.
 pub(super) fn parse(file: &str, text: &str, warnings: &mut Vec<String>) -> Result<Node> {
-    // Standard YAML is never rewritten.
+    // Text that fails to parse may use syntax that only Docker accepts, so it is rewritten to
+    // standard YAML. Valid text is left untouched.
     let is_standard = Parser::new_from_str(text).all(|event| event.is_ok());
     let rewritten = (!is_standard).then(|| standardized(text));
     let text = rewritten.as_deref().unwrap_or(text);
@@ -376,7 +377,7 @@ mod tests {
         assert_eq!(read("a: 22:22\nb: on"), "{a=22:22 b=on}");
     }
 
-    /// Each text gives the same values in `docker stack config`.
+    /// The expected values are those that `docker stack config` prints for these inputs.
     #[test]
     fn nonstandard_yaml_is_parsed_like_docker() {
         for (text, standard) in [

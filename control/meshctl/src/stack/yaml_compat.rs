@@ -4,7 +4,8 @@
 //! and allows `"a"#comment`, `[cat, -]`, `"it\'s"` and a tab after a colon. The rewritten text has
 //! the same values on the same lines, so that our parser's errors still point to the right place.
 
-/// Indentation is added only up to this size, so that a crafted file cannot fill the memory.
+/// No more indentation is added once the output has this size, so that a crafted file cannot
+/// exhaust memory.
 const BYTES_MAX: usize = 16 << 20;
 
 /// Returns the text in standard YAML. Anything else that is wrong is left for the parser to report.
@@ -31,7 +32,7 @@ fn is_blank(c: char) -> bool {
     c == ' ' || c == '\t'
 }
 
-/// Whether a token ends where this text begins.
+/// Whether `text` is empty or starts with whitespace, and so ends the preceding token.
 fn is_separator(text: &str) -> bool {
     text.is_empty() || text.starts_with([' ', '\t', '\n'])
 }
@@ -93,7 +94,8 @@ impl Scanner<'_> {
         }
     }
 
-    /// Copies one token. Returns whether more deeply indented lines after it are plain text.
+    /// Copies one token. Returns true for a plain or block scalar, whose text may continue on more
+    /// deeply indented lines.
     fn block_token(&mut self, first: char) -> bool {
         match first {
             '&' | '!' | '*' => self.copy_while(|c| !is_blank(c)),
@@ -151,7 +153,8 @@ impl Scanner<'_> {
                     self.copy();
                     self.copy();
                 }
-                // A doubled `'` is copied as the end of one string and the start of another.
+                // The escape `''` needs no special case: it is copied as the end of one string and
+                // the start of another.
                 _ if c == quote => return self.copy(),
                 _ => self.copy(),
             }
@@ -197,8 +200,8 @@ impl Scanner<'_> {
                 ':' if self.at(":") => return,
                 '#' if self.out.ends_with([' ', '\t']) => return,
                 ',' | '[' | ']' | '{' | '}' if in_flow => {
-                    // The parser rejects a value whose last word is `-` directly before these
-                    // characters.
+                    // Our YAML parser rejects a lone `-` directly before a comma or bracket, as in
+                    // `[cat, -]`, so insert a space.
                     if self.out.ends_with('-') {
                         self.out.push(' ');
                     }

@@ -70,7 +70,7 @@ async fn authorize(
 ) -> Result<Route, RpcError> {
     let unknown_route = Some(route.is_none());
     let Some(route) = route.filter(|route| route.policy().caller.is(peer)) else {
-        // Managers of earlier releases match this text.
+        // Do not change this text: managers of earlier releases recognise the error by it.
         let denied = RpcError::new(RpcErrorKind::Denied, format!("{peer} may not call {path}"));
         return Err(RpcError { unknown_route, ..denied });
     };

@@ -42,7 +42,8 @@ pub struct Joiner {
 /// caller's certificate and checked the call against its [policy](crate::Route::policy).
 #[async_trait]
 pub trait RpcHandler: Send + Sync + 'static {
-    /// Returns an error unless the caller has this standing on this node.
+    /// Checks that this node's current state confirms what `standing` requires of the caller, for
+    /// example that the caller is still in the store.
     async fn vouch(&self, from: Subject, standing: Standing) -> Result<(), RpcError>;
 
     /// Whether this address belongs to a node of the cluster. Handshakes from such an address do
@@ -106,13 +107,13 @@ pub trait RpcHandler: Send + Sync + 'static {
         request: DoctorRequest,
     ) -> Result<DoctorResponse, RpcError>;
 
-    /// The configured and the effective MTU of this node's link.
+    /// The configured MTU of this node's uplink, and the real MTU if probes show that it is lower.
     async fn link(&self, from: Subject, request: LinkRequest) -> Result<LinkResponse, RpcError>;
 
     /// The resource usage of tasks on this node.
     async fn usage(&self, from: Subject, request: UsageRequest) -> Result<UsageResponse, RpcError>;
 
-    /// Runs one step of a trace.
+    /// Runs one step of a packet trace (`meshctl trace`).
     async fn trace(&self, _: TraceRequest) -> Result<TraceResponse, RpcError> {
         Err(RpcError::new(RpcErrorKind::Unavailable, "this node has no data plane"))
     }
@@ -127,7 +128,8 @@ pub trait RpcHandler: Send + Sync + 'static {
         Err(RpcError::new(RpcErrorKind::Unavailable, "this node has no data plane"))
     }
 
-    /// Streams individual connections. The server drops the stream when the caller disconnects.
+    /// Streams each new connection of this node's workloads, for `meshctl flows --follow`. The
+    /// server drops the stream when the caller disconnects.
     async fn connections(
         &self,
         _: ConnectionsRequest,
@@ -135,7 +137,7 @@ pub trait RpcHandler: Send + Sync + 'static {
         Err(RpcError::new(RpcErrorKind::Unavailable, "this node has no data plane"))
     }
 
-    /// Whether this node has a volume.
+    /// Whether the requested volume exists on this node.
     async fn volume(&self, _: VolumeRequest) -> Result<VolumeResponse, RpcError> {
         Err(RpcError::new(RpcErrorKind::Unavailable, "this node has no volumes"))
     }
@@ -162,7 +164,8 @@ pub trait RpcHandler: Send + Sync + 'static {
         request: SecretRequest,
     ) -> Result<SecretResponse, RpcError>;
 
-    /// Creates, removes or lists the caller's own attachments.
+    /// Creates, removes or lists the calling node's attachments: its containers that use an overlay
+    /// network but are not tasks.
     async fn attachments(
         &self,
         _: Subject,
@@ -176,7 +179,8 @@ pub trait RpcHandler: Send + Sync + 'static {
         Err(RpcError::new(RpcErrorKind::Unavailable, "this node follows no managers"))
     }
 
-    /// Answers a trial of this node's private address, which came from the address `remote`.
+    /// Answers a peer that tests whether the two nodes reach each other at their private addresses.
+    /// `remote` is the source address of the call.
     async fn neighbour(
         &self,
         _: Subject,

@@ -1,6 +1,6 @@
-//! A manager's part in [RPC tunnels](crate::tunnel). It pairs a caller with the called node, and
-//! makes the request body of each the response body of the other. So no task copies bytes, and
-//! HTTP/2's flow control reaches from end to end.
+//! A manager's part in [RPC tunnels](crate::tunnel). The caller and the called node each send the
+//! manager a request, and each gets the other's request body as its response body. So no tokio task
+//! copies bytes, and HTTP/2's flow control reaches from end to end.
 
 use std::{
     collections::HashMap,
@@ -29,18 +29,20 @@ use crate::{
 
 /// How long a caller waits for the called node to accept.
 const ACCEPT_TIMEOUT: Duration = Duration::from_millis(2500);
-/// The maximum number of tunnels through one manager that a node has opened or accepted. It leaves
-/// some streams of the node's connection for other calls.
+/// The maximum number of tunnels that one node may open or accept through one manager. Each takes
+/// an HTTP/2 stream, so this is below the connection's stream limit, to leave room for other calls.
 const TUNNELS_PER_NODE: usize = 240;
 /// The maximum number of tunnels through one manager from one node to another. The called node
-/// serves no more, and a single caller must not be able to use up that node's share.
+/// would refuse further connections from that caller anyway. The limit also keeps one caller from
+/// using up the called node's `TUNNELS_PER_NODE`.
 const TUNNELS_PER_PAIR: usize = super::CONNECTIONS_PER_NODE;
 /// The maximum number of tunnels through one manager.
 const TUNNELS_MAX: usize = 8192;
 
 const _: () = assert!(TUNNELS_PER_NODE < super::STREAMS as usize);
 
-/// The nodes that listen at this manager, and the callers that wait for them.
+/// The nodes that wait at this manager for incoming tunnels, and the callers whose tunnels have not
+/// been accepted yet.
 pub(super) struct Tunnels {
     state: Mutex<State>,
     per_pair: Arc<Quotas<(NodeId, NodeId)>>,
@@ -90,7 +92,8 @@ impl Body for RelayedBody {
     }
 }
 
-/// Withdraws a ticket when its caller stops waiting, for whatever reason.
+/// When dropped, removes a caller from the table of callers that wait for their tunnels to be
+/// accepted.
 struct TicketGuard<'a>(&'a Tunnels, (NodeId, Ticket));
 
 impl Drop for TicketGuard<'_> {
@@ -151,8 +154,8 @@ impl Tunnels {
         Ok(Response::new(BoxBody::new(relayed)))
     }
 
-    /// Registers a listener. It replaces the node's earlier listener, whose connection a NAT router
-    /// may have dropped silently.
+    /// Registers the stream on which a node is told of incoming tunnels. It replaces the node's
+    /// earlier stream, whose connection a NAT router may have dropped silently.
     fn listen(self: Arc<Self>, subject: Subject, mut request: Incoming) -> Answer {
         let (tickets, body) = frames::channel();
         let node = subject.node;
@@ -165,7 +168,8 @@ impl Tunnels {
             (number, waiting.map(|(_, ticket)| *ticket).collect::<Vec<_>>())
         };
         tokio::spawn(async move {
-            // These tickets may have been lost with the earlier connection.
+            // Announce the callers that are already waiting. Their tickets may have been sent on
+            // the node's previous connection and lost with it.
             for ticket in waiting {
                 let _ = tickets.send(&ticket).await;
             }
@@ -204,7 +208,7 @@ impl Tunnels {
         };
         let _waiting = TicketGuard(self, (to, ticket));
         let answered = timeout(ACCEPT_TIMEOUT, async move {
-            // If this fails, the node's next listener gets the ticket.
+            // A failure can be ignored: `listen` sends the ticket again when the node reconnects.
             let _ = listener.tickets.send(&ticket).await;
             answer.await
         });

@@ -13,14 +13,14 @@ use crate::{
 
 const LOOPBACK: IpAddr = IpAddr::V4(std::net::Ipv4Addr::LOCALHOST);
 const PUBLIC: IpAddr = IpAddr::V4(std::net::Ipv4Addr::new(127, 0, 0, 2));
-/// The outbound-only node.
+/// The id of the node that can open connections but accepts none.
 const OUTBOUND_ONLY: u64 = 5;
 
 fn id(n: u64) -> NodeId {
     NodeId::from_bits(n.into())
 }
 
-/// Managers 1 and 2, and an outbound-only node that listens at both.
+/// Managers 1 and 2, and a node that accepts no connections and waits at both for RPC tunnels.
 struct Site {
     cluster: Cluster,
     managers: Vec<(RpcServer, Arc<Echo>)>,
@@ -59,7 +59,7 @@ impl Site {
         SocketAddr::new(PUBLIC, self.target.0.address().port())
     }
 
-    /// Sends `body` to the outbound-only node until it comes back.
+    /// Sends `body` to the node behind NAT, and retries until the node echoes it.
     async fn assert_echoes(&self, caller: &RpcClient, body: Bytes) {
         let (at, expect, started) =
             (self.public(), Expect::Node(id(OUTBOUND_ONLY)), Instant::now());

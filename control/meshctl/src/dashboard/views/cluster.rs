@@ -16,7 +16,7 @@ use crate::{
 pub(super) struct Cluster {
     /// The name of the node whose daemon answers.
     node: String,
-    /// Empty on a worker and without a quorum. The warnings then say why.
+    /// Empty if the daemon is a worker or the cluster has no quorum. The warnings then say why.
     nodes: Vec<Node>,
     services: Vec<Service>,
     warnings: Vec<Warning>,

@@ -1,4 +1,5 @@
-//! The recent connections between peers, as in `meshctl flows`.
+//! The recent connections between services, containers, nodes and external addresses, as in
+//! `meshctl flows`.
 
 use std::cmp::Reverse;
 
@@ -17,7 +18,7 @@ const FLOWS_MAX: usize = 2000;
 pub(super) struct Flows {
     minutes: i64,
     flows: Vec<Flow>,
-    /// Why connections are missing.
+    /// Messages that explain why the list of flows is incomplete.
     notes: Vec<String>,
 }
 
@@ -39,7 +40,8 @@ struct Flow {
 #[derive(Serialize)]
 #[serde(rename_all = "camelCase")]
 struct Violation {
-    /// The id of the end whose label forbids the flow.
+    /// The id of the flow's source or destination, whichever has the network policy label that
+    /// forbids the flow.
     owner: String,
     text: String,
     audit: bool,
@@ -63,11 +65,13 @@ pub(super) async fn read(client: &Client) -> Result<Flows> {
             0,
             format!("{FLOWS_MAX} of {total} flows are shown; `meshctl flows` lists all"),
         );
-        // Neither a scan nor a crawler may push the flows between services off the map.
+        // Flows with an end outside the cluster sort last, and so are cut first. Otherwise a port
+        // scan or a crawler could push the flows between services off the page.
         report.flows.sort_by_key(|flow| {
             let ends = [flow.source.kind, flow.destination.kind];
             let is_allowed = flow.forbidden_by.is_empty();
-            // A service's own forbidden calls have priority, whatever their destination.
+            // A forbidden flow that starts inside the cluster is not sorted last, even if its
+            // destination is outside.
             let is_outside = ends[0] == api::FlowPeerKind::Outside
                 || (is_allowed && ends[1] == api::FlowPeerKind::Outside);
             (is_outside, is_allowed, flow.denied == 0, flow.refused == 0, Reverse(flow.connections))

@@ -13,7 +13,8 @@ use crate::{
     service::logs::{Frames, id_in, split_word},
 };
 
-/// The tasks share this many lines, because the daemon applies `tail` to each task.
+/// The total number of lines to request. It is divided by the number of tasks, because the daemon
+/// applies `tail` to each task.
 const LINES_REQUESTED: usize = 400;
 const LINES_PER_TASK_MAX: usize = 50;
 const LINES_MAX: usize = 200;
@@ -22,7 +23,7 @@ const LINE_CHARS_MAX: usize = 2000;
 #[derive(Default, Serialize)]
 pub(super) struct Log {
     lines: VecDeque<Line>,
-    /// Why lines are missing, or empty.
+    /// The error that left the log incomplete. Empty if there was none.
     error: String,
 }
 

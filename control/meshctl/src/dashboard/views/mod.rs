@@ -17,7 +17,8 @@ use serde_json::to_vec;
 
 use crate::client::Client;
 
-/// A parsed id is the only part of a browser's request that reaches the daemon.
+/// A set of data that the page can request. Nothing of the browser's request is passed to the
+/// daemon except the parsed service id.
 #[derive(Clone, PartialEq, Eq, PartialOrd, Ord)]
 pub(super) enum View {
     Cluster,

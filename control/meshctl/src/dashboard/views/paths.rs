@@ -9,7 +9,7 @@ use serde::Serialize;
 
 use crate::{client::Client, output::natural_key};
 
-/// The matrix grows with the square of this number.
+/// The maximum number of nodes in the page's matrix of paths, which has a cell for each pair.
 const NODES_MAX: usize = 40;
 
 #[derive(Serialize)]

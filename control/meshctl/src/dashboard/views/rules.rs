@@ -14,10 +14,11 @@ const RULES_MAX: usize = 200;
 #[serde(rename_all = "camelCase")]
 pub(super) struct Rules {
     audit: bool,
-    /// `None` if the direction is open.
+    /// The rules for incoming connections. `None` if all are allowed.
     inbound: Option<Vec<Rule>>,
     outbound: Option<Vec<Rule>>,
-    /// The networks that close both directions.
+    /// The service's networks that have `mesh.policy=deny`. They deny all of its incoming and
+    /// outgoing connections that no rule allows.
     closed_by: Vec<String>,
     omitted: usize,
 }
@@ -25,7 +26,7 @@ pub(super) struct Rules {
 #[derive(Serialize)]
 struct Rule {
     text: String,
-    /// Whether the rule names services or containers, and none exists.
+    /// Whether the rule refers to services or containers, but matches none that exists.
     unmatched: bool,
 }
 

@@ -18,7 +18,7 @@ const TASKS_MAX: usize = 200;
 pub(super) struct Details {
     labels: api::Map,
     vips: Vec<String>,
-    /// The tasks that should run, by slot, and then the earlier tasks.
+    /// The tasks that should run, ordered by slot, followed by the replaced and stopped tasks.
     tasks: Vec<Task>,
     omitted: usize,
     /// How many running tasks have the service's current spec.
