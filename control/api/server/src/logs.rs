@@ -135,9 +135,11 @@ pub(super) async fn task(
     start(node_api, target, options, is_raw(tty, &headers))
 }
 
-/// Docker sends a terminal's output without frames, and its clients decide by the spec how to read
-/// it. Every release of `meshctl` expects frames, which it uses to separate the lines of different
-/// tasks.
+/// Whether to send the output without Docker's stream frames.
+///
+/// Docker sends the output of a task with a terminal unframed, and its clients expect that when the
+/// spec has `TTY` set. But every release of `meshctl` always expects frames, which it uses to
+/// separate the lines of different tasks.
 fn is_raw(tty: bool, headers: &HeaderMap) -> bool {
     let agent = headers.get(header::USER_AGENT);
     tty && !agent.is_some_and(|agent| agent.as_bytes().starts_with(b"meshctl/"))
@@ -355,7 +357,8 @@ impl Collector {
         self.send_backlog(&mut sources, &mut next).await?;
         if self.options.follow {
             if self.options.tail.is_some() {
-                // Lines that `tail` skipped must stay skipped when a task's stream is reopened.
+                // Resume tasks that have sent no line yet from the time of this request. Otherwise
+                // reopening their streams would send the old lines that `tail` skipped.
                 for task in sources.iter().flat_map(|source| &source.tasks) {
                     next.entry(task.task).or_insert(begun_ns.max(since_ns));
                 }
@@ -413,7 +416,8 @@ impl Collector {
     ) -> Result<(), Disconnected> {
         let mut lines = Vec::new();
         loop {
-            // The earliest line is known only when every source has a line or has caught up.
+            // To know which line is the earliest, wait until every source has delivered a line or
+            // has no existing lines left.
             for source in &mut *sources {
                 while source.waiting.is_empty() && !source.caught_up {
                     if !lines.is_empty() {
@@ -471,7 +475,8 @@ impl Collector {
                 },
                 _ = ticks.tick() => {
                     let target = self.target;
-                    // Without a leader, carry on with the streams that are open.
+                    // Without a leader the store cannot be read for new tasks, so carry on with the
+                    // streams that are open.
                     let Ok((tasks, finished)) = read(&self.node_api, |store| {
                         (placed_tasks(store, target), target.is_finished(store))
                     }) else { continue };

@@ -61,7 +61,7 @@ pub async fn serve(listener: TcpListener, node_api: Arc<dyn NodeApi>) {
                 .header_read_timeout(HEADER_TIMEOUT)
                 .max_buf_size(HEAD_BYTES_MAX)
                 .keep_alive(false);
-            // The scraper notices a failure itself.
+            // Ignore a failed connection: the scraper sees the failure itself.
             let _ =
                 timeout(CONNECTION_TIMEOUT, http.serve_connection(TokioIo::new(stream), service))
                     .await;

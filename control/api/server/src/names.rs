@@ -23,7 +23,8 @@ pub(super) fn generate(random: u128, is_taken: impl Fn(&str) -> bool) -> String 
     if !is_taken(&name) {
         return name;
     }
-    // Some number is free, since there are fewer services than numbers.
+    // Append the first number that makes the name unique. The search always succeeds, since there
+    // are fewer services than numbers.
     let numbers = (1..=u32::MAX).map(|number| format!("{name}{number}"));
     numbers.into_iter().find(|name| !is_taken(name)).unwrap_or(name)
 }

@@ -41,9 +41,10 @@ use super::{
     wait_while,
 };
 
-/// Tasks of removed services hold their networks until they have ended. `docker stack rm` removes
-/// the networks right after the services, so a removal waits for the tasks' grace period and then
-/// this much longer. (Docker removes the network under the tasks.)
+/// How long the removal of a network waits for its tasks to end, on top of their grace period.
+///
+/// `docker stack rm` removes the networks right after the services, whose tasks still use them
+/// until they have ended. (Docker does not wait: it removes the network while the tasks still run.)
 const REMOVAL_MARGIN: Duration = Duration::from_secs(30);
 
 /// Returns this node's id if it is a manager.
@@ -59,7 +60,8 @@ fn node_networks(node_api: &Shared) -> Result<Arc<dyn Networks>, ApiError> {
     node_api.networks().ok_or_else(|| ApiError::unavailable(reason))
 }
 
-/// The networks that do not come from the store, with their containers.
+/// The networks that this node knows without the cluster's store, with their containers: its local
+/// networks and, on a worker, the overlays that it is attached to.
 fn node_local_view(node_api: &Shared) -> Vec<api::Network> {
     let Some(networks) = node_api.networks() else { return Vec::new() };
     let mut all = Vec::from_iter(networks.local().iter().map(local_network::local));
@@ -73,8 +75,8 @@ fn node_local_view(node_api: &Shared) -> Vec<api::Network> {
 /// name.
 async fn find_on_node(node_api: &Shared, needle: &str) -> Option<NetworkId> {
     let (id, name) = node_api.networks()?.find(needle).ok()?;
-    // An overlay's name takes precedence over an id prefix. Look in the store, because the node's
-    // records may not have the overlay yet.
+    // If `needle` matched only as an id prefix, an overlay with exactly that name wins. Look for it
+    // in the store, because the node's records may not have the overlay yet.
     let is_prefix = name != needle && display_id(id) != needle;
     let yields = is_prefix
         && node_api.catch_up().await.is_ok()
@@ -124,7 +126,8 @@ fn used(store: &Store, id: NetworkId) -> bool {
 }
 
 fn matches(filters: &Filters, network: &api::Network, is_used: impl Fn() -> bool) -> bool {
-    // The test scans all tasks, and a client can send thousands of values.
+    // Call `is_used` at most once: it scans all tasks, and a client can send thousands of values
+    // for the filter `dangling`.
     let is_used = std::cell::LazyCell::new(is_used);
     filters.any("driver", |driver| network.driver == driver)
         && filters.any("scope", |scope| network.scope == scope)
@@ -141,7 +144,8 @@ pub(super) async fn inspect(
 ) -> Result<Json<api::Network>, ApiError> {
     let missing = || ApiError::not_found(format!("network {id} not found"));
     let scope = match params.text("scope") {
-        // Earlier releases of `meshctl` deploy a stack on `host` only if it has this scope.
+        // Earlier releases of `meshctl` deploy a stack on the network `host` only if its scope is
+        // `swarm`, so a manager defaults to that scope.
         "" if id == api::HOST_NETWORK && manager(&node_api).is_some() => "swarm",
         "global" => "swarm",
         scope => scope,
@@ -160,7 +164,8 @@ pub(super) async fn inspect(
     if id == api::HOST_NETWORK {
         return Ok(Json(convert::host::network()));
     }
-    // The stock CLI uses this scope to look up a network that a service is to join.
+    // The Docker CLI sends `scope=swarm` to look up a network that a service is to join. If that is
+    // a predefined network that services cannot use, say so instead of "not found".
     if params.text("scope") == "swarm"
         && let Some(unsupported) = convert::network::predefined_error(&id)
     {
@@ -210,7 +215,7 @@ pub(super) async fn create(
     }
     node_api.catch_up().await?;
     let spec = convert::network::spec(request)?;
-    // Use Docker's status and message for these two cases.
+    // Outside a cluster and on a worker, refuse with the same status and message as Docker.
     match node_api.local().swarm {
         SwarmState::Inactive => {
             return Err(ApiError { status: StatusCode::FORBIDDEN, ..ApiError::not_in_swarm() });
@@ -236,7 +241,8 @@ pub(super) async fn create(
     if let Some(networks) = node_api.networks().filter(|_| is_attachable) {
         networks.wait_for_overlay(id).await;
     }
-    // The network exists now, so a store that cannot be read is not an error.
+    // The network has been created, so the request must succeed. If the store cannot be read, only
+    // the warnings are omitted.
     let warning = read(&node_api, |store| {
         let network = store.networks.get(&id)?;
         let mut all = policy::of_network(network);
@@ -248,7 +254,8 @@ pub(super) async fn create(
     Ok((StatusCode::CREATED, Json(created)))
 }
 
-/// In Docker the engine itself reports that a network exists, so that message has no gRPC prefix.
+/// Removes the gRPC prefix from an "already exists" error. Docker's message has no such prefix,
+/// because it comes from the engine and not from a manager's gRPC API.
 fn without_grpc(err: ApiError) -> ApiError {
     if err.cause == Some(api::ErrorCause::AlreadyExists) { err.without_grpc() } else { err }
 }
@@ -284,7 +291,8 @@ pub(super) async fn remove(
     Ok(StatusCode::NO_CONTENT)
 }
 
-/// Whether the node has a cluster whose networks it cannot see now.
+/// Whether overlays may exist that this node cannot see, because its membership is pending, locked,
+/// failed or removed.
 fn may_hide_overlays(node_api: &Shared) -> bool {
     !matches!(node_api.local().swarm, SwarmState::Inactive | SwarmState::Active(_))
 }
@@ -294,7 +302,8 @@ fn removal_timeout<'a>(tasks: impl Iterator<Item = &'a TaskSpec>) -> Duration {
     tasks.map(TaskSpec::grace_period).max().unwrap_or_default().saturating_add(REMOVAL_MARGIN)
 }
 
-/// Whether the network is held only by tasks of removed services, on nodes that can stop them.
+/// Whether waiting will free the network: its only remaining tasks belong to removed services, and
+/// run on nodes that can stop them.
 fn will_be_released(store: &Store, id: NetworkId) -> bool {
     let joins = |service: &Service| service.spec.networks.iter().any(|to| to.network == id);
     let will_end = |task: &Task| {

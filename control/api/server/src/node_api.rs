@@ -42,7 +42,8 @@ use super::{
     events::{Feed, LocalEvents},
 };
 
-/// A node's connections. The stream ends if the node is lost, and dropping it unsubscribes.
+/// A live stream of the connections that a node sees. It ends if the node becomes unreachable, and
+/// dropping it unsubscribes.
 pub type ConnectionStream = futures::stream::BoxStream<'static, ConnectionBatch>;
 
 /// The operations that the handlers need from the node.
@@ -62,7 +63,8 @@ pub trait NodeApi: Send + Sync + 'static {
         None
     }
 
-    /// The external namespaces that are attached on this node.
+    /// The network namespaces of other container runtimes that are attached to overlays on this
+    /// node.
     ///
     /// # Errors
     /// [`ApiError::not_in_swarm`].
@@ -102,9 +104,11 @@ pub trait NodeApi: Send + Sync + 'static {
     /// acknowledged.
     async fn catch_up(&self) -> Result<(), ApiError>;
 
-    /// Tests a root certificate and the `external` CAs. Afterwards `external` holds the CAs that
-    /// sign for that root or for a root that is still in use. Returns `None` if that root is
-    /// already the signing root.
+    /// Prepares a rotation to the root certificate `root`, and tests it with the `external` CAs.
+    /// Returns `None` if `root` already signs the cluster's certificates.
+    ///
+    /// Afterwards `external` holds only the CAs that sign for `root` or for a root that is still in
+    /// use.
     ///
     /// # Errors
     /// 400 if nodes would not get working certificates.
@@ -381,7 +385,7 @@ pub struct EngineFacts {
     pub advice: Vec<String>,
     /// The name of IPVS's network namespace, if IPVS balances published ports.
     pub ipvs_netns: Option<String>,
-    /// The node's other current warnings.
+    /// The node's current warnings, apart from those in `advice`.
     pub warnings: Vec<NodeWarning>,
     /// The kernel features that confine containers, in the form of `docker info`: `name=apparmor`.
     pub security: Vec<String>,
@@ -389,7 +393,7 @@ pub struct EngineFacts {
     pub can_limit: [bool; 3],
     /// Whether containers can be bound to CPUs.
     pub has_cpusets: bool,
-    /// The cgroup version that enforces these limits.
+    /// The cgroup version that enforces the resource limits of tasks.
     pub cgroup_version: u32,
     /// The defaults for a cluster that this node creates.
     pub cluster: ClusterSpec,
@@ -403,7 +407,7 @@ pub struct EngineFacts {
     pub insecure_registries: Vec<String>,
     /// The proxy for registries over HTTP, with its user name and password masked.
     pub http_proxy: String,
-    /// The same for HTTPS.
+    /// The proxy for registries over HTTPS, with its user name and password masked.
     pub https_proxy: String,
     /// The hosts that are reached without a proxy.
     pub no_proxy: String,
@@ -422,7 +426,7 @@ pub enum SwarmState {
     Active(Membership),
     /// The membership cannot be resumed. Holds the reason.
     Error(String),
-    /// The cluster has removed this node. Holds the remedy.
+    /// The cluster has removed this node. The text tells the operator what to do.
     Removed(String),
 }
 
@@ -439,7 +443,7 @@ pub struct Membership {
     pub role: Role,
     /// The advertised address.
     pub address: IpAddr,
-    /// The private side, if the node is behind NAT.
+    /// The node's private addresses, if it is behind NAT.
     pub nat: Option<Nat>,
     /// The managers that this node knows, including itself if it is a manager.
     pub managers: Vec<(NodeId, SocketAddr)>,
@@ -475,7 +479,8 @@ pub struct Leadership {
 /// An address of a node, as the user gave it.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub enum NodeAddress {
-    /// An address of this host or, if it is advertised, one that NAT maps to this host.
+    /// An IP address of this host. An advertised address may instead be a public one that NAT maps
+    /// to this host.
     Ip(IpAddr),
     /// The address of the network interface with this name.
     Link(String),
@@ -502,7 +507,8 @@ pub struct InitRequest {
     pub addresses: Addresses,
     /// Whether the first node takes tasks.
     pub availability: Availability,
-    /// Whether the client named an availability. If not, `force_new` keeps the node's own.
+    /// Whether the client set `availability`. If not, a request with `force_new` keeps the node's
+    /// current availability.
     pub availability_given: bool,
     /// The operator's settings, with defaults filled in.
     pub spec: ClusterSpec,
@@ -514,7 +520,7 @@ pub struct InitRequest {
     pub root: Option<OwnRoot>,
 }
 
-/// Which root is to sign after an update.
+/// Which root certificate is to sign the nodes' certificates after a cluster update.
 #[derive(Debug, Clone)]
 pub enum NextRoot {
     /// The current root.
@@ -681,7 +687,7 @@ pub struct NodeStats {
 pub struct Counter {
     /// A name in snake case. A drop counter is named after the reason for the drop.
     pub name: String,
-    /// Packets or events since the programs were loaded.
+    /// Packets or events since the BPF programs were loaded.
     pub value: u64,
     /// Whether it counts dropped packets.
     pub is_drop: bool,

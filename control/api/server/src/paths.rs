@@ -16,7 +16,7 @@ use super::{ApiError, Shared, access::Access, convert, read, request::Params};
 
 /// How many nodes are queried concurrently.
 const CONCURRENCY: usize = 16;
-/// The longest that the summary may delay the response that it is part of.
+/// How long `/info` and `/networks/{id}` wait for their summary of the encrypted paths.
 const SUMMARY_TIMEOUT: Duration = Duration::from_secs(1);
 
 /// `GET /mesh/network-paths[?probe=true]`: each node's report on its paths. A node that does not
@@ -51,7 +51,8 @@ pub(super) async fn list(
                 Some(reason) => Err(ApiError::unavailable(reason)),
                 None => node_api.paths(Some(id), probe).await,
             };
-            // Peers keep trying to reach a node that has left until it is removed.
+            // Hide the paths to nodes that have left the cluster. Their peers keep trying those
+            // paths until the nodes are removed.
             answer
                 .iter_mut()
                 .for_each(|response| response.paths.retain(|path| !left.contains(&path.node)));
@@ -154,8 +155,8 @@ fn summary(
     }
 }
 
-/// Formats the summary as one of the engine's security options, whose name and profile
-/// `docker info` shows.
+/// Formats the encryption summary as an entry of `SecurityOptions` in `/info`. `docker info` shows
+/// the `name` and the `profile` of each entry.
 pub(super) fn security_option(info: &api::EncryptionInfo) -> String {
     let api::EncryptionInfo { backend, cipher, epoch: _, mtu } = info;
     let mut profile = match &backend[..] {

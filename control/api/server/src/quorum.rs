@@ -13,7 +13,8 @@ use super::{ApiError, Shared, node_api::Leadership, read};
 pub(super) enum Departure {
     /// The manager takes part in raft until its vote has been removed.
     Demotion,
-    /// The other managers ignore the manager at once, while its vote still counts.
+    /// The node is removed from the cluster. The other managers ignore it at once, but raft still
+    /// counts it when it computes the quorum.
     Removal,
 }
 
@@ -29,9 +30,10 @@ pub(super) async fn check(
         let others: Vec<Node> = managers.filter(|node| node.id != id).cloned().collect();
         (store.nodes.get(&id).cloned(), others)
     })?;
-    // The store refuses an unknown node and the last manager, with Docker's messages.
+    // Nothing to check for an unknown node or the last manager: the store will refuse the change
+    // itself, with Docker's message.
     let Some(node) = node.filter(|_| !others.is_empty()) else { return Ok(()) };
-    // A node that was just demoted may still have its vote.
+    // A worker needs the check too if it was just demoted and still has its raft vote.
     let votes = node_api.leadership().is_some_and(|known| known.voters.contains(&node.number));
     if node.spec.role == Role::Worker && !votes {
         return Ok(());
@@ -61,7 +63,7 @@ fn preserves_quorum(
 }
 
 fn refusal(name: &str, silent: &[&str], departure: Departure) -> String {
-    // Clients match Docker's sentence about the raft.
+    // Keep Docker's words "can't remove member from the raft": clients search for them.
     let summary = match departure {
         Departure::Demotion => {
             format!("node {name} can't be demoted: can't remove member from the raft")
@@ -94,7 +96,8 @@ mod tests {
     #[test]
     fn a_removal_needs_a_quorum_of_all_and_a_demotion_of_the_rest() {
         let number = |n: u64| NodeNumber::new(n).unwrap();
-        // The nodes numbered up to `voters` vote, and those up to `answer` answer.
+        // Nodes `1..=voters` are raft voters, and nodes `1..=answer` respond to the probe.
+        // `demoted` and `removed` say whether `node` may be demoted or removed.
         for (voters, answer, quorum, node, demoted, removed) in [
             (2, 2, 2, 1, true, false),
             (2, 2, 2, 2, true, false),
@@ -102,11 +105,13 @@ mod tests {
             (3, 3, 2, 1, true, true),
             (3, 2, 2, 2, false, false),
             (3, 2, 2, 3, true, true),
-            // The node to remove may only be slow, and the quorum may depend on it.
+            // Node 2 does not respond, but must stay: it may only be slow, and the quorum may
+            // depend on it.
             (3, 1, 2, 2, false, false),
             (4, 4, 3, 1, true, true),
             (4, 3, 3, 1, true, false),
-            // A fourth manager was just removed, and its vote still counts.
+            // The quorum is 3 of these 3 voters, because raft still counts a fourth manager that
+            // was just removed.
             (3, 3, 3, 1, true, false),
         ] {
             let probed = Leadership {

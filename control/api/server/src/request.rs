@@ -62,7 +62,8 @@ impl<S: Send + Sync> FromRequest<S> for Body {
                 format!("the request body did not arrive within {} s", BODY_TIMEOUT.as_secs()),
             )
         };
-        // Either the limit was exceeded, or the connection broke and no client reads the response.
+        // Report every read error as "too large". The only other cause is a broken connection, and
+        // then no client reads the response.
         let bytes = bytes.map_err(timed_out)?.map_err(|_| too_large())?;
         let media = content_type.split(';').next().unwrap_or_default().trim();
         if !bytes.is_empty() && !media.eq_ignore_ascii_case("application/json") {
@@ -156,7 +157,8 @@ impl Params {
     }
 }
 
-/// Matches as many of Docker's name filters do: exactly, or as an unanchored regular expression.
+/// Whether `text` equals `wanted`, or matches it as an unanchored regular expression. Many of
+/// Docker's name filters work this way.
 pub(super) fn like(wanted: &str, text: &str) -> bool {
     wanted == text || Regex::new(wanted).is_ok_and(|wanted| wanted.is_match(text))
 }

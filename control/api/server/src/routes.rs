@@ -24,7 +24,8 @@ use super::{
 pub enum Needs {
     /// Nothing: the handler runs in any state of the node, without waiting for the store.
     Nothing,
-    /// On a manager, a store with every acknowledged write. The handler runs on other nodes too.
+    /// On a manager, the request first waits until the store has every acknowledged write. On other
+    /// nodes the handler runs at once.
     Store,
     /// A manager with a quorum and a current store.
     Manager,
@@ -33,7 +34,7 @@ pub enum Needs {
 /// A route without its handler.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct Rule {
-    /// The method. `GET` comes with `HEAD`.
+    /// The method. A `GET` route also answers `HEAD`.
     pub method: &'static str,
     /// The path, as a pattern.
     pub path: &'static str,
@@ -86,7 +87,7 @@ fn table() -> Vec<Row> {
         row(POST, "/images/prune", Admin, (Nothing, 0), images::prune),
         row(GET, "/images/get", Admin, (Nothing, 0), images::get),
         row(GET, "/images/search", Admin, (Nothing, 0), unsupported::refuse),
-        // The handler streams an archive of any size.
+        // The body limit does not apply: the handler streams an archive of any size.
         row(POST, "/images/load", Admin, (Nothing, 0), images::load),
         row(GET, "/images/{*image}", Admin, (Nothing, 0), images::read),
         row(POST, "/images/{*image}", Admin, (Nothing, 0), images::change),
@@ -216,7 +217,8 @@ fn table() -> Vec<Row> {
         row(POST, "/mesh/attachments/detach", Admin, (Nothing, JSON), attachments::detach),
         row(POST, "/mesh/attachments/check", Admin, (Nothing, JSON), attachments::check),
         row(GET, "/mesh/attachments/ready", Admin, (Nothing, 0), attachments::ready),
-        // These diagnostics help to find out why there is no quorum.
+        // These diagnostics must work without a quorum, because they help to find out why there is
+        // none.
         row(GET, "/mesh/network-paths", Viewer, (Nothing, 0), paths::list),
         row(GET, "/mesh/audit", Admin, (Nothing, 0), audit::list),
         row(GET, "/mesh/doctor", Admin, (Nothing, 0), doctor::diagnose),
@@ -258,7 +260,8 @@ pub(super) fn escape_slashes_in_name(mut request: Request) -> Request {
         let name = uri.path().strip_prefix(start)?.strip_suffix(end)?;
         Some((end.len(), format!("{start}{}{end}", name.replace('/', "%2F"))))
     };
-    // Prefer the route with the longest suffix, or else the verb would become part of the name.
+    // Prefer the route with the longest suffix after the name. Otherwise a suffix like `/json`
+    // would be taken as part of the name.
     let escaped = rules().filter_map(escaped).max_by_key(|(length, _)| *length);
     let query = uri.query().map_or(String::new(), |query| format!("?{query}"));
     if let Some(uri) = escaped.and_then(|(_, path)| format!("{path}{query}").parse().ok()) {
@@ -267,7 +270,8 @@ pub(super) fn escape_slashes_in_name(mut request: Request) -> Request {
     request
 }
 
-/// Runs the handler if the request meets its rule. The audit trail sees the request either way.
+/// Runs the handler if the request meets its route's requirements. The audit trail sees the request
+/// either way.
 async fn guard(
     State((node_api, rule)): State<(Shared, Rule)>,
     mut request: Request,
@@ -285,11 +289,13 @@ async fn guard(
     response
 }
 
-/// Checks a request against its rule, and gives it its body limit and its rights.
+/// Checks the node's state and the caller's role against the route's rule. Adds the body limit and
+/// the caller's rights to the request's extensions.
 async fn check(node_api: &Shared, rule: Rule, request: &mut Request) -> Result<(), ApiError> {
     request.extensions_mut().insert(BodyLimit(rule.body));
     admit(node_api, rule.needs).await?;
-    // The store has caught up by now, so a write never passes with rights that were taken away.
+    // Look up the caller's rights after `admit` has brought the store up to date, so that a write
+    // never passes with revoked rights.
     let access = Access::for_caller(node_api, request.extensions().get().copied())?;
     access.check_route(&rule)?;
     request.extensions_mut().insert(access);

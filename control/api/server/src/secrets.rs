@@ -24,8 +24,9 @@ use super::{
 };
 
 /// How long the removal of a secret or config waits for the service update that replaces it.
-/// Clients consider an update done once its tasks run, a moment before it can no longer be rolled
-/// back.
+///
+/// Clients consider an update done once its tasks run. But for a moment longer the update can still
+/// be rolled back, which would need the old secret or config.
 const UPDATE_TIMEOUT: Duration = Duration::from_secs(30);
 
 /// Whether a request is about secrets or configs, according to its path.
@@ -145,7 +146,8 @@ pub(super) async fn update(
         let templating = input.templating.as_ref().map(|it| &it.name).filter(|it| !it.is_empty());
         let same_templating = match templating {
             Some(name) => stored.spec.template && name == convert::secrets::GOLANG,
-            // A client that sends only labels does not ask to turn templating off.
+            // A missing `Templating` means "off" only if the request has data or a driver. A
+            // request with only labels leaves templating unchanged.
             None => !stored.spec.template || (data.is_none() && driver.is_none()),
         };
         if input.name != stored.spec.name || !same || !same_driver || !same_templating {
@@ -178,7 +180,8 @@ pub(super) async fn remove(
     Ok(StatusCode::NO_CONTENT)
 }
 
-/// Whether the secret or config is held only by running updates, which might roll back to it.
+/// Whether the secret or config is still needed only because running service updates might roll
+/// back to it.
 fn will_be_released(store: &Store, id: SecretId) -> bool {
     let mut held = store.may_return_to(id).peekable();
     held.peek().is_some()

@@ -74,8 +74,9 @@ pub(super) async fn inspect(
     })?
 }
 
-/// The current warnings about a service's spec, or none if the store cannot be read. Warnings about
-/// the networks that the service had `joined` before are left out.
+/// The current warnings about a service's spec, or none if the store cannot be read. `joined` lists
+/// the networks that the service was already on; warnings about their overlapping subnets are left
+/// out.
 fn standing_warnings(node_api: &Shared, id: ServiceId, joined: &[NetworkId]) -> Vec<String> {
     let found = read(node_api, |store| {
         let service = store.services.get(&id)?;
@@ -136,7 +137,8 @@ fn refuse_name_or_mode_change(spec: &ServiceSpec, before: &ServiceSpec) -> Resul
 /// Keeps the stored task spec if the client's template is unchanged, even if an older release
 /// interpreted that template differently. So scaling a service does not replace its running tasks.
 fn preserve_task_spec(spec: &mut ServiceSpec, before: &ServiceSpec) {
-    // The stock CLI adds the default tag to whatever it sends back, and drops `docker.io/library/`.
+    // Keep the stored image name if the new one differs only in spelling. The Docker CLI adds
+    // `:latest` to the name that it sends back, and drops `docker.io/library/`.
     let image = |spec: &ServiceSpec| spec.task.image.parse::<Reference>().ok();
     if spec.task.image.strip_suffix(":latest") == Some(&before.task.image)
         || image(before).is_some_and(|old| image(spec) == Some(old))
@@ -149,7 +151,8 @@ fn preserve_task_spec(spec: &mut ServiceSpec, before: &ServiceSpec) {
     };
     if template(before).is_some_and(|old| template(spec) == Some(old)) {
         let input = std::mem::replace(&mut spec.task, before.task.clone());
-        // Clients send these outside the template.
+        // These fields come from outside `TaskTemplate`, so they may have changed although the
+        // template has not. Take their new values.
         (spec.task.host_ports, spec.task.host_network) = (input.host_ports, input.host_network);
         spec.task.container.reads_api = input.container.reads_api;
         if HostAccess::from_labels(&spec.labels) != HostAccess::from_labels(&before.labels) {
@@ -231,7 +234,8 @@ pub(super) async fn update(
                     previous if from_previous => previous.as_deref(),
                     _ => Some(&service.spec),
                 };
-                // The stored credentials may be an admin's, with access to other repositories too.
+                // A non-admin keeps the stored registry credentials only if the image's repository
+                // stays the same. They may be an admin's, with access to other repositories too.
                 let before = before.filter(|it| access.is_admin() || share_repository(it, &spec));
                 preserve_task_spec(&mut spec, &service.spec);
                 volumes::inherit(&mut spec, &service.spec);
@@ -246,7 +250,8 @@ pub(super) async fn update(
     })??;
     let known = standing_warnings(&node_api, id, &joined);
     let outcome = access.propose(&node_api, command).await?;
-    // The update is committed, so a store that cannot be read only means no warnings.
+    // The update is committed, so the request must succeed. If the store cannot be read, only the
+    // warnings are omitted.
     let updated = read(&node_api, |store| {
         let current = store.services.get(&id)?;
         let opened = policy::of_update(store, current, &enforced);

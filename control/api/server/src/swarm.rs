@@ -45,16 +45,17 @@ pub(super) async fn init(
     let node = if request.spec.external_cas.is_empty() {
         node_api.init(request).await?
     } else {
-        // Run in a task, so that a client that disconnects cannot leave a cluster with the wrong
-        // root.
+        // Spawn the work, so that it completes even if the client disconnects. Otherwise the
+        // cluster could be left with its temporary, generated root certificate.
         let joined = tokio::spawn(init_with_external_ca(node_api, request)).await;
         joined.map_err(|error| ApiError::internal(error.to_string()))??
     };
     Ok(Json(node.to_string()))
 }
 
-/// Creates the cluster with a generated root and rotates it at once, so that the external CAs are
-/// tested as in any rotation. No client has a join token until then.
+/// Creates the cluster with a generated root certificate, then rotates to the external CAs' root at
+/// once. This tests the external CAs as any rotation does. No client has a join token before the
+/// rotation.
 async fn init_with_external_ca(
     node_api: Shared,
     mut request: InitRequest,
@@ -77,7 +78,7 @@ async fn rotate_to_external_ca(
 ) -> Result<(), ApiError> {
     let cluster = || read(node_api, |store| store.cluster.clone())?.ok_or_else(ApiError::no_leader);
     let rotation = node_api.next_root(&cluster()?, root, &mut external).await?;
-    // Read the cluster again, since the external CAs may have taken a while.
+    // Read the cluster again: it may have changed while the external CAs were tested.
     let current = cluster()?;
     let (version, mut spec) = (current.meta.version, Box::new(current.spec));
     spec.external_cas = external;
@@ -142,7 +143,7 @@ pub(super) async fn update(
     };
     let rotation = node_api.next_root(&cluster, root, &mut spec.external_cas).await?;
 
-    // All input has been validated by now.
+    // The writes begin only here, after all validation, so invalid input changes nothing.
     if spec != cluster.spec {
         let (version, spec) = (cluster.meta.version, Box::new(spec));
         node_api.propose(Command::UpdateCluster { version, spec }).await?;

@@ -181,7 +181,8 @@ pub(super) async fn info(State(node_api): State<Shared>, access: Access) -> Json
 fn registries(engine: &EngineFacts) -> Value {
     let (networks, names): (Vec<&String>, Vec<&String>) =
         engine.insecure_registries.iter().partition(|entry| entry.contains('/'));
-    // Clients parse only standard CIDR notation. Loopback networks are always insecure.
+    // Normalize the networks, because clients parse only standard CIDR notation. Also list the
+    // loopback networks, whose registries never need a valid certificate.
     let networks = networks.into_iter().filter_map(|entry| entry.parse::<IpNetwork>().ok());
     let networks = networks.map(|network| network.to_string());
     let networks = ["::1/128", "127.0.0.0/8"].map(str::to_owned).into_iter().chain(networks);

@@ -40,7 +40,8 @@ pub(super) async fn list(
             find::service(store, name).map(|service| service.id)
         })?;
         let nodes = resolve(&filters, "node", |name| find::node(store, name).map(|node| node.id))?;
-        // Clients poll for one service's tasks while it converges, which must not scan all tasks.
+        // With a service filter, visit only those services' tasks. Clients poll this way while a
+        // service converges, so a scan of all tasks would be too costly.
         let mut tasks: Vec<&Task> = match &services {
             Some(ids) => ids.iter().flat_map(|id| store.tasks.of(*id)).collect(),
             None => store.tasks.values().collect(),
@@ -71,7 +72,8 @@ fn matches(filters: &Filters, store: &Store, task: &Task) -> bool {
     filters.any("id", |id| task.id.to_string().starts_with(id))
         && filters.any("name", |name| task.name().starts_with(name))
         && filters.any("desired-state", |state| match (state, convert::task::desired(task)) {
-            // Include tasks that wait for their restart delay, or for their removal.
+            // `running` also matches tasks that wait out their restart delay, and `shutdown` also
+            // matches tasks that wait to be removed.
             ("running", TaskState::Ready) | ("shutdown", TaskState::Remove) => true,
             (state, desired) => {
                 state == desired.name() || state == convert::task::goal(task).name()

@@ -16,7 +16,8 @@ pub(super) async fn disk(State(node_api): State<Shared>) -> Result<Json<Value>, 
         move || {
             let state_dir = Path::new(&state_dir);
             let raft = bytes(&state_dir.join("raft"))?;
-            // Skip what is counted elsewhere. Images have very many files, and known sizes.
+            // Skip the directories that the response counts separately. Walking the images would
+            // also be slow, and their sizes are already known.
             let others = entries(state_dir)?.into_iter().filter(|entry| {
                 !["containers", "images", "raft", "tasks", "volumes"]
                     .iter()

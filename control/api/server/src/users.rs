@@ -24,7 +24,8 @@ use super::{
 
 /// The default and maximum lifetime of a user's certificate.
 const LIFETIME_MAX: Duration = Duration::from_secs(90 * 24 * 3600);
-/// A certificate's dates are in whole seconds.
+/// The minimum lifetime of a user's certificate. It cannot be less, because a certificate's dates
+/// are in whole seconds.
 const LIFETIME_MIN: Duration = Duration::from_secs(1);
 
 /// Signs users' certificates. A certificate identifies nobody until the store lists it.
@@ -41,8 +42,8 @@ pub trait Issuer: Send + Sync {
         lifetime: Duration,
     ) -> Result<UserCertificate, ApiError>;
 
-    /// Returns the digest of the certificate `held` (PEM), and the certificate to use from now on,
-    /// which may have been issued earlier.
+    /// Renews `held`, the user's current certificate in PEM. Returns the digest of `held`, and the
+    /// certificate to use from now on, which may have been issued before this call.
     ///
     /// # Errors
     /// 400 if `held` is not a valid certificate of this user.
@@ -136,7 +137,8 @@ pub(super) async fn inspect_self(access: Access) -> Result<Json<api::User>, ApiE
     Ok(Json(to_api(caller(&access)?)))
 }
 
-/// `POST /mesh/self/renew`. Every role may make this one write: it keeps the key and the rights.
+/// `POST /mesh/self/renew`. This is the only write that every role may make, because a renewal
+/// changes neither the user's key nor the user's rights.
 pub(super) async fn renew(
     State(node_api): State<Shared>,
     access: Access,

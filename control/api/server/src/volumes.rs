@@ -33,7 +33,8 @@ impl From<VolumeError> for ApiError {
         let VolumeError::InUse { name, users } = error else {
             return Self::new(status, error.to_string());
         };
-        // A volume's users are tasks, but clients expect container ids.
+        // The volume store identifies the containers that use a volume by task id, but clients
+        // expect container ids.
         let id = |user: &str| user.parse().map_or_else(|_| user.to_owned(), TaskId::container_id);
         let users = users.split(", ").map(id).collect::<Vec<_>>().join(", ");
         Self::new(status, VolumeError::InUse { name, users }.to_string())
@@ -64,8 +65,8 @@ fn to_api(volume: Volume) -> api::Volume {
 }
 
 /// Lists the volumes on this node's disk with their sizes, for `GET /system/df`. This walks whole
-/// directory trees. As in Docker, volumes with options are left out: their servers may be slow or
-/// unreachable.
+/// directory trees. As in Docker, volumes with driver options are left out: they may be network
+/// mounts, whose servers may be slow or unreachable.
 pub(super) fn usage(volumes: &Volumes) -> Vec<api::Volume> {
     let with_usage = |volume: Volume| {
         let usage = api::VolumeUsage { size: volume.size(), ref_count: volume.users.len() };
@@ -204,7 +205,8 @@ fn prune_matching(
                 pruned.volumes_deleted.push(volume.name);
                 pruned.space_reclaimed += bytes;
             }
-            // The volume came into use or was removed meanwhile, or its users are unknown.
+            // Skip a volume that came into use or was removed meanwhile. Also skip one whose record
+            // is damaged, since it may be in use.
             Err(
                 VolumeError::Damaged { .. }
                 | VolumeError::InUse { .. }

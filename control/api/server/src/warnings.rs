@@ -22,9 +22,11 @@ use super::{
     request::Params,
 };
 
-/// Lists the cluster's warnings, or only this node's if the store cannot be read. With `service`,
-/// lists the warnings of that service and of the nodes that run its tasks. With `network`, lists
-/// what its subnet overlaps; the nodes themselves report that only seconds after its creation.
+/// Lists the cluster's warnings, or only this node's if the store cannot be read.
+///
+/// With `service`, lists the warnings of that service and of the nodes that run its tasks. With
+/// `network`, lists what that network's subnet overlaps. This works at once for a new network,
+/// whereas the nodes take some seconds to report an overlap.
 pub(super) async fn list(
     State(node_api): State<Shared>,
     access: Access,
@@ -80,7 +82,8 @@ fn of_service(
     found.retain(|warning| match &warning.service {
         Some((id, _)) => *id == service.id,
         None => {
-            // One warning covers both ends of a lossy path.
+            // A lossy path has a single warning for both of its nodes, so keep the warning also if
+            // the service runs on the peer.
             let peer = warning.peer.filter(|_| warning.kind == Kind::PathLoss.name());
             warning.nodes.iter().map(|(node, _)| *node).chain(peer).any(|it| hosts.contains(&it))
         }

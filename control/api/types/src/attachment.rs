@@ -64,7 +64,7 @@ pub struct Attach {
     pub service: Option<String>,
     /// The ports of this node that are forwarded to the container.
     pub ports: Vec<PortSpec>,
-    /// Where those ports answer.
+    /// The node's addresses and links that `ports` are bound to.
     #[serde(skip_serializing_if = "Bindings::is_empty")]
     pub bindings: Bindings,
     /// The DNS servers for names outside the cluster. They replace the node's servers.

@@ -19,6 +19,6 @@ pub struct Audit {
     pub local_only: bool,
     /// The nodes whose records are missing.
     pub missing: Vec<UncountedNode>,
-    /// By node, how many records its daemon could not store since its start.
+    /// For each node, how many audit records its daemon has failed to store since it started.
     pub unstored: BTreeMap<String, u64>,
 }

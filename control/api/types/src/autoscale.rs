@@ -10,7 +10,7 @@ pub struct AutoscaleStatus {
     pub min: u64,
     /// The maximum number of replicas.
     pub max: u64,
-    /// Absent until the load has changed the number of replicas.
+    /// The autoscaler's last change. Absent until it has changed the number of replicas.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub last_decision: Option<AutoscaleDecision>,
 }

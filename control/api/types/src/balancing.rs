@@ -21,10 +21,11 @@ pub struct ServiceBalancing {
     /// How long a client without new connections keeps its backend, in nanoseconds.
     #[serde(skip_serializing_if = "is_default")]
     pub affinity_timeout: u64,
-    /// The backends that a node tries first: `node` or `label:KEY`. Empty if all are equal.
+    /// Which backends a node prefers: its own (`node`), or those on nodes with the same value of a
+    /// label (`label:KEY`). Empty if there is no preference.
     #[serde(skip_serializing_if = "is_default")]
     pub prefer: String,
-    /// The service's tasks by slot, then its attachments.
+    /// The service's tasks in slot order, then the attached containers that are its backends.
     pub backends: Vec<Backend>,
     /// The nodes whose flows are not counted.
     pub uncounted: Vec<UncountedNode>,
@@ -49,7 +50,8 @@ pub struct Backend {
     pub addresses: Vec<String>,
     /// `starting`, `active`, `draining` or `unreachable`.
     pub state: String,
-    /// The names of the nodes whose data path probes to the backend's node get no answer.
+    /// The names of the nodes that cannot reach the backend's node: their probes through the tunnel
+    /// get no answer.
     pub unreachable_from: Vec<String>,
     /// The backend's share of new flows while it is active, relative to the other weights.
     pub weight: u32,

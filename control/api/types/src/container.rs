@@ -15,7 +15,7 @@ pub struct ContainerSummary {
     /// A single name, with a leading slash.
     pub names: Vec<String>,
     pub image: String,
-    /// Empty for host programs.
+    /// The image's id; empty for a task that runs a program of the host instead of an image.
     #[serde(rename = "ImageID")]
     pub image_id: String,
     pub command: String,
@@ -126,7 +126,7 @@ pub struct Container {
     pub path: String,
     pub args: Vec<String>,
     pub state: ContainerState,
-    /// The image's id; empty for host programs.
+    /// The image's id; empty for a task that runs a program of the host instead of an image.
     pub image: String,
     pub resolv_conf_path: String,
     pub hostname_path: String,
@@ -401,13 +401,14 @@ pub struct TaskStats {
     pub error: String,
     /// CPU time, in percent of one CPU.
     pub cpu_percent: f64,
-    /// The CPU limit in CPUs, or 0 without a limit; `None` from a manager of release 1 or 2.
+    /// The CPU limit in CPUs, or 0 without a limit; `None` if the manager's release is too old to
+    /// report it (1 or 2).
     pub cpu_limit: Option<f64>,
     /// The share of scheduler periods in which the task was paused at its CPU limit, in percent;
     /// `None` without a limit, or if the task's node runs release 1 or 2.
     pub throttled_percent: Option<f64>,
-    /// How long the task has been paused since its start, summed over CPUs, in nanoseconds; `None`
-    /// whenever `ThrottledPercent` is.
+    /// How long the task has been paused at its CPU limit since its start, summed over CPUs, in
+    /// nanoseconds. It is `None` if `ThrottledPercent` is `None`.
     pub throttled_time: Option<u64>,
     /// Memory usage in bytes, excluding reclaimable page cache.
     pub memory: u64,

@@ -60,7 +60,7 @@ pub struct HostSettings {
     pub init: Option<bool>,
     /// Rows and columns.
     pub console_size: [u16; 2],
-    /// The client writes this file.
+    /// The path of `--cidfile`. The client writes this file, not the daemon.
     #[serde(rename = "ContainerIDFile")]
     pub container_id_file: String,
     pub runtime: String,

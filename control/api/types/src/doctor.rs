@@ -19,7 +19,7 @@ pub struct Finding {
     /// Whether the check passed, but its detail is worth reading.
     #[serde(default, skip_serializing_if = "std::ops::Not::not")]
     pub note: bool,
-    /// Whether another finding, which has failed, names the cause of this result.
+    /// Whether this result is only a consequence of a failure that another finding reports.
     #[serde(default, skip_serializing_if = "std::ops::Not::not")]
     pub secondary: bool,
 }

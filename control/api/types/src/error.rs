@@ -51,8 +51,9 @@ impl ErrorBody {
 
 /// Derives the causes that clients need from an error that has only a message.
 ///
-/// Decides by text: Docker and the releases up to level 2 send only a message. These are their
-/// exact messages, compared from the start so that no object's name can match.
+/// Decides by text: Docker and mesh's releases 1 and 2 send no cause. Their exact messages are
+/// matched from the start of the text, so that an object's name inside a message cannot cause a
+/// false match.
 pub(crate) fn legacy_cause(message: &str) -> Option<ErrorCause> {
     match message {
         "page not found" => Some(ErrorCause::UnknownRoute),

@@ -17,7 +17,7 @@ pub struct Event {
     /// have `pull`.
     pub action: String,
     pub actor: Actor,
-    /// `swarm`, or `local` for the daemon's own.
+    /// `swarm` for the cluster's events, or `local` for this node's own events.
     #[serde(rename = "scope")]
     pub scope: String,
     /// Unix seconds.

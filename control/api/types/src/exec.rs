@@ -23,7 +23,8 @@ pub struct ExecRequest {
     pub terminal: Option<[u16; 2]>,
 }
 
-/// What a frame of an exec stream carries. 0–3 are those of Docker's multiplexed stream.
+/// What a frame of an exec stream carries. The values 0–3 mean the same as in Docker's multiplexed
+/// stream.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash)]
 #[repr(u8)]
 pub enum FrameKind {

@@ -34,13 +34,13 @@ pub enum NoFlows {
     Filtered,
     /// Some nodes did not report, and the others have no matching flow.
     Uncounted,
-    /// `denied` was asked for, and no service or attachment has rules.
+    /// The request asked only for `denied` flows, but no service or attachment has policy rules.
     NoRules,
-    /// `denied` was asked for, and the rules allowed all the matching flows.
+    /// The request asked only for `denied` flows, but the policy rules allowed all matching flows.
     AllAllowed,
 }
 
-/// What a node's counts cover.
+/// The period and the completeness of one node's connection counts.
 #[derive(Debug, Clone, PartialEq, Eq, Default, Serialize, Deserialize)]
 #[serde(rename_all = "PascalCase", default)]
 pub struct FlowNode {
@@ -64,17 +64,20 @@ pub struct Flow {
     pub destination: FlowPeer,
     /// `tcp`, `udp` or `sctp`.
     pub protocol: String,
-    /// The server's own port. Null stands for all ports beyond a node's limit.
+    /// The port on which the server listens. A node tracks a limited number of ports, and sums up
+    /// the rest in a flow whose port is null.
     pub port: Option<u16>,
     /// Attempts to connect, including the refused and the denied ones.
     pub connections: u64,
     /// The attempts that reached a closed port, or a service without a backend.
     pub refused: u64,
-    /// The attempts that rules dropped.
+    /// The connection attempts that network policy dropped.
     pub denied: u64,
-    /// The attempts that rules in audit mode forbid. An attempt that both ends forbid counts once.
+    /// The connection attempts that network policy forbids but let pass, because the rules are in
+    /// audit mode. An attempt that both ends forbid counts once.
     pub audited: u64,
-    /// The labels that denied or audited them, the client's first.
+    /// The policy labels that forbade the denied or audited attempts. The client's label comes
+    /// first.
     #[serde(skip_serializing_if = "is_default")]
     pub forbidden_by: Vec<FlowViolation>,
     /// New connections per second, averaged over the last minute.
@@ -83,8 +86,8 @@ pub struct Flow {
     pub last_seen: String,
 }
 
-/// A label whose rules forbid a connection. On a network with `mesh.policy=deny`, a missing label
-/// forbids everything.
+/// A network policy label whose rules forbid a connection. It may be a label that is not set: on a
+/// network with `mesh.policy=deny`, that forbids every connection.
 #[derive(Debug, Clone, PartialEq, Eq, Default, Serialize, Deserialize)]
 #[serde(rename_all = "PascalCase", default)]
 pub struct FlowViolation {
@@ -92,7 +95,7 @@ pub struct FlowViolation {
     pub workload: String,
     /// The client's `mesh.allow-to`, or the server's `mesh.allow-from`.
     pub label: String,
-    /// Whether the rules were in audit mode.
+    /// Whether the rules were in audit mode, which counts forbidden connections but lets them pass.
     pub audit: bool,
     /// When the label last forbade a connection, in RFC 3339.
     pub last_seen: String,
@@ -104,8 +107,8 @@ pub struct FlowViolation {
 pub struct FlowPeer {
     /// What the peer is.
     pub kind: FlowPeerKind,
-    /// The peer's name, or its address if it is outside. Empty for an unknown peer, and for the
-    /// outside addresses beyond a node's limit.
+    /// The peer's name, or its address if it is outside the cluster. Empty for an unknown peer, and
+    /// for the outside addresses that a node summed up because it had too many to track.
     pub name: String,
     /// The id of the service, attachment or node, unless it was removed.
     #[serde(rename = "ID", skip_serializing_if = "is_default")]
@@ -157,7 +160,8 @@ pub enum FlowEvent {
         /// How many events are missing.
         count: u64,
     },
-    /// A node's connections are missing until a [`FlowEvent::Following`] names it.
+    /// This node's connections are missing from the stream, until a later [`FlowEvent::Following`]
+    /// lists the node.
     Uncounted(UncountedNode),
     /// A type that a later release added.
     #[serde(other)]

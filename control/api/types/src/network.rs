@@ -69,7 +69,7 @@ pub struct SubnetStatus {
     /// The addresses that are leased or reserved.
     #[serde(rename = "IPsInUse")]
     pub ips_in_use: u64,
-    /// The addresses that can still be leased, or the largest value if there are more.
+    /// The number of addresses that can still be leased, capped at `u64::MAX`.
     #[serde(rename = "DynamicIPsAvailable")]
     pub dynamic_ips_available: u64,
 }

@@ -31,7 +31,7 @@ pub struct Node {
     pub nat: Option<NatInfo>,
 }
 
-/// A mesh extension: the private side of a node behind NAT.
+/// A mesh extension: the private address and the reachability of a node behind NAT.
 #[derive(Debug, Clone, PartialEq, Eq, Default, Serialize, Deserialize)]
 #[serde(rename_all = "PascalCase", default)]
 pub struct NatInfo {
@@ -42,7 +42,7 @@ pub struct NatInfo {
 }
 
 impl NatInfo {
-    /// The kind of the node, as the manual calls it.
+    /// The node's kind of NAT, in the manual's words: `outbound-only` or `1:1`.
     #[must_use]
     pub fn kind(&self) -> &'static str {
         if self.outbound_only { "outbound-only" } else { "1:1" }
@@ -92,7 +92,8 @@ pub struct NodeDescription {
     pub engine: EngineDescription,
     #[serde(rename = "TLSInfo")]
     pub tls_info: TlsInfo,
-    /// A mesh extension: the range of the tasks' `gw0`, if it is not the cluster's.
+    /// A mesh extension: the address range for the tasks' default-route interfaces (`gw0`), if this
+    /// node does not use the cluster's range.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub gateway_range: Option<String>,
     /// A mesh extension: the node runs privileged tasks.

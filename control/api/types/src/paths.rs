@@ -6,7 +6,7 @@ use serde::{Deserialize, Serialize};
 #[derive(Debug, Clone, PartialEq, Eq, Default, Serialize, Deserialize)]
 #[serde(rename_all = "PascalCase", default)]
 pub struct NetworkPaths {
-    /// All nodes of the cluster, by number.
+    /// All nodes of the cluster, ordered by node number.
     pub nodes: Vec<NodePaths>,
 }
 
@@ -82,23 +82,25 @@ pub struct NetworkPath {
     pub relay: String,
     /// Packets of the peer that this node forwarded as a relay.
     pub forwarded_packets: u64,
-    /// Bytes of those packets.
+    /// The size of the `forwarded_packets`, in bytes.
     pub forwarded_bytes: u64,
-    /// `on` if single packets take the BPF path, or else why not, such as `off` or `relayed`; empty
-    /// if the daemon predates the BPF path.
+    /// `on` if the BPF programs encrypt single packets to this peer themselves, bypassing the
+    /// packet process. Otherwise the reason why not, such as `off` or `relayed`. Empty if the
+    /// daemon's release lacks the feature.
     #[serde(rename = "BPFPath")]
     pub bpf_path: String,
-    /// How many of the sent packets took the BPF path.
+    /// How many of the sent packets were encrypted in BPF rather than by the packet process.
     #[serde(rename = "BPFSentPackets")]
     pub bpf_sent_packets: u64,
-    /// How many of the received packets took the BPF path.
+    /// How many of the received packets were decrypted in BPF rather than by the packet process.
     #[serde(rename = "BPFReceivedPackets")]
     pub bpf_received_packets: u64,
     /// The packet loss; `None` if the path is new or down, or its node runs release 1 or 2.
     pub loss: Option<mesh_types::path::Loss>,
 }
 
-/// How a node encrypts: all its traffic in `GET /info`, one network in `GET /networks/{id}`.
+/// How a node encrypts traffic. `GET /info` summarizes all its traffic, and `GET /networks/{id}`
+/// the traffic of one network.
 #[derive(Debug, Clone, PartialEq, Eq, Default, Serialize, Deserialize)]
 #[serde(rename_all = "PascalCase", default)]
 pub struct EncryptionInfo {

@@ -15,17 +15,17 @@ pub struct WorkloadPolicy {
     /// The stack that the service belongs to.
     #[serde(skip_serializing_if = "is_default")]
     pub stack: String,
-    /// `enforce` or `audit`, or `open` if neither direction is closed.
+    /// `enforce` or `audit`, or `open` if neither inbound nor outbound connections are restricted.
     pub mode: String,
-    /// Who may connect to the workload. Null if the direction is open.
+    /// Who may connect to the workload. Null if inbound connections are not restricted.
     pub inbound: Option<Vec<PolicyRule>>,
-    /// Where the workload may connect. Null if the direction is open.
+    /// Where the workload may connect. Null if outbound connections are not restricted.
     pub outbound: Option<Vec<PolicyRule>>,
     /// The workload's networks that have `mesh.policy=deny`.
     pub closed_by: Vec<String>,
 }
 
-/// One rule of a label.
+/// One rule of the label `mesh.allow-from` or `mesh.allow-to`.
 #[derive(Debug, Clone, PartialEq, Eq, Default, Serialize, Deserialize)]
 #[serde(rename_all = "PascalCase", default)]
 pub struct PolicyRule {
@@ -44,9 +44,10 @@ pub struct PolicyCheck {
     pub source: String,
     /// The server, with the port.
     pub destination: String,
-    /// The strictest result of the ends.
+    /// The overall result: the strictest one in `ends`.
     pub result: PolicyResult,
-    /// The ends that are workloads, the client first.
+    /// The verdicts of the client's and then the server's rules. An end that is neither a service
+    /// nor an attached container has no entry.
     pub ends: Vec<PolicyEnd>,
     /// What else decides whether the connection works.
     pub notes: Vec<String>,
@@ -56,9 +57,10 @@ pub struct PolicyCheck {
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
 #[serde(rename_all = "snake_case")]
 pub enum PolicyResult {
-    /// A rule allows the connection, or the direction is open.
+    /// A rule allows the connection, or connections in this direction are not restricted.
     Allowed,
-    /// No rule allows the connection, which passes because of audit mode.
+    /// No rule allows the connection, but it passes because the rules are only audited, not
+    /// enforced.
     Audited,
     /// The connection is dropped.
     Denied,
@@ -74,7 +76,8 @@ pub struct PolicyEnd {
     pub label: String,
     /// What this end does with the connection.
     pub result: PolicyResult,
-    /// The rule that allows the connection, if the direction is closed and has one.
+    /// The rule that allows the connection. Empty if no rule does, or if this direction is not
+    /// restricted.
     #[serde(default, skip_serializing_if = "is_default")]
     pub rule: String,
     /// The reason for the result, as a sentence.

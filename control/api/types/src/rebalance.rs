@@ -2,7 +2,7 @@
 
 use serde::{Deserialize, Serialize};
 
-/// The moves of one service: those just planned, or those that have not ended.
+/// The task moves that rebalance one service: those just planned, or those that have not ended.
 #[derive(Debug, Clone, PartialEq, Eq, Default, Serialize, Deserialize)]
 #[serde(rename_all = "PascalCase", default)]
 pub struct Rebalance {

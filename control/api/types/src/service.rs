@@ -1,5 +1,5 @@
-//! `/services`. Only what the daemon implements is typed here; the daemon refuses the rest of a
-//! spec by name, and echoes specs from the JSON as it was sent.
+//! `/services`. Only the fields that the daemon implements have types here. It refuses a spec that
+//! uses other fields, with an error that names them. Responses repeat a spec's JSON as it was sent.
 
 use serde::{Deserialize, Serialize};
 use serde_json::Value;
@@ -36,7 +36,8 @@ pub struct Service {
     /// Only for autoscaled services.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub autoscale_status: Option<AutoscaleStatus>,
-    /// The spec predates templates, so its `{{…}}` placeholders are not expanded.
+    /// The spec was stored by a release without templates, so its `{{…}}` placeholders are not
+    /// expanded.
     #[serde(skip_serializing_if = "is_default")]
     pub plain_templates: bool,
     /// Warnings about published ports that do not work on some nodes, because another program bound

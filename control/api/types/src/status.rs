@@ -19,9 +19,9 @@ pub struct NodeStats {
 #[derive(Debug, Clone, PartialEq, Eq, Default, Serialize, Deserialize)]
 #[serde(rename_all = "PascalCase", default)]
 pub struct Counter {
-    /// For drops, the reason.
+    /// The counter's name. A drop counter is named after the reason for the drop.
     pub name: String,
-    /// Packets or events since the programs were loaded.
+    /// Packets or events since the BPF programs were loaded.
     pub value: u64,
     /// Whether the counter counts dropped packets.
     pub drop: bool,
@@ -33,7 +33,7 @@ pub struct Counter {
 pub struct Status {
     /// The daemon's version.
     pub version: String,
-    /// The level of the daemon's release. It is 0 up to release 2, which does not report it.
+    /// The feature level of the daemon's release; 0 for releases 1 and 2, which do not report it.
     pub daemon_level: u8,
     /// `inactive`, `pending`, `locked`, `active` or `error`.
     pub state: String,
@@ -61,8 +61,8 @@ pub struct Status {
 }
 
 impl Status {
-    /// Whether the daemon runs release 1 or 2. It would accept and ignore IPv6 settings, port
-    /// bindings, affinity and preference.
+    /// Whether the daemon runs release 1 or 2. Such a daemon silently ignores IPv6 settings, port
+    /// bindings, client affinity and backend preference.
     #[must_use]
     pub fn is_before_level_3(&self) -> bool {
         self.daemon_level < 3

@@ -21,7 +21,8 @@ pub struct Swarm {
     pub default_addr_pool: Option<Vec<String>>,
     pub subnet_size: u8,
     pub data_path_port: u16,
-    /// A mesh extension: the range of the tasks' `gw0` on nodes that join.
+    /// A mesh extension: the address range that joining nodes use for their tasks' default-route
+    /// interfaces (`gw0`).
     #[serde(skip_serializing_if = "String::is_empty")]
     pub gateway_range: String,
     /// Omitted in `GET /info`.

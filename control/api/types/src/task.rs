@@ -29,7 +29,7 @@ pub struct Task {
     /// The job run that the task belongs to.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub job_iteration: Option<Version>,
-    /// Docker's spelling.
+    /// The task's interfaces. The odd plural in `NetworksAttachments` is Docker's.
     #[serde(rename = "NetworksAttachments")]
     pub networks_attachments: Vec<NetworkAttachment>,
     /// The generic resources of its node that the task was assigned.
@@ -47,7 +47,8 @@ pub struct TaskStatus {
     pub message: String,
     #[serde(skip_serializing_if = "is_default")]
     pub err: String,
-    /// A mesh extension: a cause that programs can match instead of `Err` and `Message`.
+    /// A mesh extension: a machine-readable cause, so that clients need not parse `Err` and
+    /// `Message`.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub cause: Option<mesh_types::Cause>,
     #[serde(skip_serializing_if = "Option::is_none")]

@@ -25,7 +25,7 @@ pub struct Trace {
     pub from: String,
     /// A description of the destination.
     pub to: String,
-    /// `IPv4` or `IPv6`. It is empty from release 2, which traces only IPv4.
+    /// `IPv4` or `IPv6`. Empty if the daemon runs release 2, which traces only IPv4.
     pub family: String,
     /// What the BPF programs observed, in order.
     pub steps: Vec<TraceHop>,
@@ -58,9 +58,9 @@ pub enum TraceResult {
     Delivered,
     /// A reset or an ICMP error came back.
     Refused,
-    /// One of mesh's programs dropped the packet or its reply.
+    /// One of mesh's BPF programs dropped the packet or its reply.
     Dropped,
-    /// The packet or its reply never reached the next program.
+    /// The packet or its reply never reached the next BPF program on its path.
     Lost,
     /// The packet reached its destination or left the cluster, and no reply came back.
     Unanswered,
@@ -72,7 +72,7 @@ pub enum TraceResult {
     Unknown,
 }
 
-/// What one program did with the packet.
+/// What one BPF program did with the packet.
 #[derive(Debug, Clone, PartialEq, Eq, Default, Serialize, Deserialize)]
 #[serde(rename_all = "PascalCase", default)]
 pub struct TraceHop {
@@ -94,7 +94,7 @@ pub struct TraceHop {
     pub size: u16,
     /// The counters of `node stats` that the packet incremented.
     pub counters: Vec<String>,
-    /// A description of what the program did with the packet.
+    /// A description of what the BPF program did with the packet.
     pub decision: String,
 }
 

@@ -26,7 +26,8 @@ pub struct User {
     pub certificates: Vec<UserCertificate>,
 }
 
-/// A user's rights. An unknown field is an error, because a misspelt limit must not be dropped.
+/// A user's rights. An unknown field is an error, because ignoring a misspelt restriction would
+/// give the user too many rights.
 #[derive(Debug, Clone, PartialEq, Eq, Default, Serialize, Deserialize)]
 #[serde(rename_all = "PascalCase", default, deny_unknown_fields)]
 pub struct UserSpec {
@@ -86,6 +87,6 @@ pub struct IssuedCertificate {
     pub trust_root: String,
     /// The manager that answered, as `HOST:PORT`.
     pub addr: String,
-    /// Whether that manager has `api_addr` set.
+    /// Whether the manager at `addr` serves the remote API, which needs its option `api_addr`.
     pub listening: bool,
 }

@@ -20,7 +20,7 @@ pub struct Warning {
     pub peer_id: String,
     /// One line: where, what, why, and what to do.
     pub text: String,
-    /// The cause of the task that the warning quotes, if it quotes a task.
+    /// If the warning quotes a task's error, the machine-readable cause of that error.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub cause: Option<mesh_types::Cause>,
     /// `Text` without the advice to run `meshctl service why`, if `Text` has that advice.

@@ -1,8 +1,9 @@
-//! What a deployer may do to the store.
+//! What a user with the role `deployer` may do to the store.
 //!
-//! The checks read commands, in which names are already resolved to ids, so no spelling of a
-//! request can get around them. [`stacks`] decides who owns an object. `fields` classifies each
-//! field of a spec as free, or as needing a [`Grant`].
+//! The checks look at store commands, not at HTTP requests. Names are resolved to ids by then, so
+//! naming an object differently cannot get around them. [`stacks`] decides who owns an object.
+//! `fields` decides which fields of a spec any deployer may set, and which need a [`Grant`] from an
+//! admin.
 
 mod fields;
 pub mod stacks;
@@ -31,7 +32,7 @@ use crate::{
 pub enum Denial {
     #[error("only an admin may {0}")]
     AdminOnly(&'static str),
-    /// Holds the object's kind and name.
+    /// The object is in none of the user's stacks. Holds the object's kind and name.
     #[error("{0} is not in any of this user's stacks")]
     ForeignObject(String),
     #[error("the stack {} is not this user's: choose another name, or ask an admin", quoted(.0))]
@@ -46,7 +47,8 @@ pub enum Denial {
 }
 
 fn flags(grants: &BTreeSet<Grant>) -> String {
-    // An admin may paste the flags into a shell, and the deployer has chosen their values.
+    // Quote the values for a shell: the deployer has chosen them, and an admin may paste these
+    // flags into a command line.
     let flag = |grant: &Grant| {
         let text = grant.to_string();
         let is_plain = text.chars().all(|it| it.is_ascii_alphanumeric() || "=/-_.:".contains(it));
@@ -58,11 +60,13 @@ fn flags(grants: &BTreeSet<Grant>) -> String {
     grants.iter().map(flag).collect()
 }
 
-/// The stack and volumes that a deployer must claim before its command is proposed.
+/// The stack and volumes that must be recorded as a deployer's own before the deployer's command is
+/// proposed.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Claim {
     pub stack: String,
-    /// The store does not know the nodes' volumes. The caller must check that none of these exists.
+    /// The volumes to claim. The caller must check that none of them exists on any node, because
+    /// the store does not know the nodes' volumes.
     pub volumes: BTreeSet<String>,
 }
 
@@ -149,8 +153,10 @@ fn own_service<'a>(store: &'a Store, user: &User, id: ServiceId) -> Result<&'a S
     check_own(user, "service", &service.spec.name, &service.spec.labels).map(|()| service)
 }
 
-/// Rejects a version newer than the stored one, which could match the service after a later,
-/// unchecked change.
+/// Finds a service of the user for an update that is based on `version`.
+///
+/// A version newer than the stored one is rejected. The service could reach that version before the
+/// command is applied, and the update would then replace a spec that these checks never saw.
 fn own_service_at<'a>(
     store: &'a Store,
     user: &User,
@@ -161,8 +167,9 @@ fn own_service_at<'a>(
     if version > service.meta.version { Err(Denial::Stale) } else { Ok(service) }
 }
 
-/// A deployer may still scale and restart a service to which an admin gave extra privileges. Any
-/// other change could run the deployer's code with those privileges.
+/// Checks a deployer's update of a service. Scaling and restarting are always allowed, even if an
+/// admin gave the service extra privileges. Any other change gets the full check, because it could
+/// run the deployer's code with those privileges.
 fn check_update(
     store: &Store,
     user: &User,

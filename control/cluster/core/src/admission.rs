@@ -11,19 +11,22 @@ use serde::{Deserialize, Serialize};
 
 use crate::model::Role;
 
-/// Ends every refusal of a join that is about addresses.
+/// The pointer to the manual that ends the error message when a join is refused because of its
+/// addresses.
 pub const SEE: &str = "See /usr/share/doc/mesh/docs/troubleshooting.md#a-refused-join";
 
-/// The facts that a joining node reports about itself for the call back.
+/// What a joining node reports about itself, for the manager that connects back to verify its
+/// address.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Applicant {
     /// The node's own address from which it calls the manager.
     pub source: IpAddr,
-    /// Whether the node encrypts with the kernel, which cannot follow a router's changing ports.
+    /// Whether the node uses the kernel's encryption, which cannot cope with a NAT router that
+    /// changes the node's ports.
     pub kernel_backend: bool,
 }
 
-/// The addresses of a join, as the manager knows them before the call back.
+/// A joining node's addresses, before the manager has verified them by connecting back.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct Claim {
     /// The role that the token grants.
@@ -38,7 +41,7 @@ pub struct Claim {
     pub port: u16,
 }
 
-/// Who answered a call back.
+/// Who answered when the manager connected back to a joining node's address.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub enum Answer {
     /// The joining node, which accepted the connection at this address of its own.
@@ -58,7 +61,7 @@ pub struct Placement {
     pub address: SocketAddr,
     /// The public address of the tunnel endpoint.
     pub vtep: IpAddr,
-    /// The private side, if the node is behind NAT or outbound-only.
+    /// The node's private addresses, if it is behind NAT or accepts no inbound connections.
     pub nat: Option<Nat>,
 }
 
@@ -78,15 +81,17 @@ impl Claim {
         }
     }
 
-    /// The placement of a node of an earlier release, which does not wait for a call back.
+    /// The addresses as claimed, without verification. They are used for a node of an earlier
+    /// release, which does not wait for the manager to connect back.
     #[must_use]
     pub fn unverified(&self) -> Placement {
         let address = SocketAddr::new(self.address(), self.port);
         Placement { address, vtep: self.vtep.unwrap_or(address.ip()), nat: None }
     }
 
-    /// Decides the placement from the answer at `port`. Pass the first of [`Self::ports`] at which
-    /// the node did not answer, or any port if it answered at all of them.
+    /// Decides which addresses to store for the node, from who answered when the manager connected
+    /// back at `port`. Pass the first of [`Self::ports`] at which the node did not answer, or any
+    /// port if it answered at all of them.
     ///
     /// # Errors
     /// The cause of the refusal and its remedy.
@@ -122,7 +127,8 @@ impl Claim {
             false => format!("let firewalls and routers pass TCP port {port} to this machine"),
         };
         let remedy = match self.advertised {
-            // Other machines may answer at a router's address, but not at the node's own.
+            // Something else answered at the node's own address. That would be normal at a NAT
+            // router's address, but here it suggests a duplicate address.
             _ if is_taken && public == applicant.source => "Two machines may have this address: \
                 give this one another, or name another with --advertise-addr"
                 .to_owned(),
@@ -191,7 +197,8 @@ mod tests {
         let nat = Some(Nat { address: PRIVATE, vtep: PRIVATE, outbound_only: false });
         let named = Claim { advertised: Some(PUBLIC), seen: OTHER, ..PLAIN };
         for claim in [PLAIN, named, Claim { vtep: Some(PUBLIC), role: Role::Manager, ..named }] {
-            // The address at which the call arrives counts, not the one from which the node calls.
+            // The node connects from `OTHER`, but accepts the manager's connection at `PRIVATE`.
+            // `PRIVATE` must be stored as its private address.
             assert_eq!(place(claim, OTHER, Answer::Joiner(PRIVATE)), Ok(Placement { nat, ..flat }));
         }
         let separate_vtep =

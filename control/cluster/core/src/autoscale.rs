@@ -27,7 +27,7 @@ use crate::{
 
 /// The time between two measurements.
 pub const INTERVAL: Duration = Duration::from_secs(2);
-/// After a longer pause between two measurements, the history says nothing about the present.
+/// If two measurements are further apart than this, the load history is outdated and is discarded.
 const PAUSE_MAX: Duration = Duration::from_secs(10);
 /// How long measurements may be missing without a warning.
 const WARN_AFTER: Duration = Duration::from_secs(30);
@@ -41,7 +41,7 @@ pub struct Probe {
     pub services: Vec<ServiceId>,
 }
 
-/// The parts of a [`Probe`] that its node has answered.
+/// One node's answer to a [`Probe`]. It may lack some of the requested measurements.
 #[derive(Debug, Clone, PartialEq, Eq, Default)]
 pub struct Reading {
     pub tasks: BTreeMap<TaskId, Usage>,
@@ -71,13 +71,14 @@ pub fn probes(store: &Store) -> BTreeMap<NodeId, Probe> {
             }
         }
     }
-    // Waiting for a silent daemon would delay every measurement. Its answers still count as
-    // missing.
+    // Skip nodes whose daemon is unresponsive, because waiting for them would delay every
+    // measurement. Their readings still count as missing.
     probes.retain(|id, _| store.nodes.get(id).is_some_and(|node| !node.is_daemon_silent()));
     probes
 }
 
-/// The leader's history of the load. A new leader has no history, so it starts a new calm period.
+/// The leader's history of the load. A new leader has no history, so it removes no tasks until it
+/// has itself seen low load for a service's whole `calm` period.
 #[derive(Debug, Default)]
 pub struct Autoscaler {
     measured_at: Duration,

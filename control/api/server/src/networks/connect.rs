@@ -76,7 +76,8 @@ pub(crate) async fn connect(
     complete(networks.connect(task, Join { id: Some(id), network, ..join })).await
 }
 
-/// `POST /networks/{id}/disconnect`. No endpoint outlives its container, so `Force` adds nothing.
+/// `POST /networks/{id}/disconnect`. `Force` is ignored: no endpoint outlives its container, so
+/// there are no stale endpoints to remove.
 pub(crate) async fn disconnect(
     State(node_api): State<Shared>,
     Path(network): Path<String>,
@@ -102,7 +103,8 @@ async fn complete(
     Ok(StatusCode::OK)
 }
 
-/// Finds a container whose networks may change. A task has the networks of its service.
+/// Finds the standalone container to connect or disconnect. A service's task is refused, because
+/// only a service update can change its networks.
 async fn standalone(
     node_api: &Shared,
     container: &str,

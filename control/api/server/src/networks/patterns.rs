@@ -1,7 +1,7 @@
 //! The filters `id` and `name` of a list of networks, which are regular expressions.
 //!
-//! A few bytes of an expression can take a tenth of a second to compile, and any task with the
-//! read-only socket can send them. So they are compiled once, before the store is locked.
+//! Even a short expression can take a tenth of a second to compile, and any task with the read-only
+//! API socket can send one. So each is compiled once per request, before the store is locked.
 
 use regex::bytes::{Regex, RegexBuilder};
 
@@ -9,7 +9,7 @@ use crate::{ApiError, access::Access, request::Filters};
 
 /// The maximum total length of one filter's expressions for non-admins, in bytes.
 const TEXT_MAX: usize = 256;
-/// The maximum size of one such expression once it is compiled, in bytes.
+/// The maximum compiled size of one expression from a non-admin, in bytes.
 const COMPILED_MAX: usize = 64 << 10;
 
 /// The values of one filter. A value that is not a regular expression matches as a substring.
@@ -41,7 +41,8 @@ impl<'a> Patterns<'a> {
         Ok(Self(all))
     }
 
-    /// Whether one of the values matches, or there is none.
+    /// Whether one of the filter's values matches `text`. A filter without values matches
+    /// everything.
     pub(super) fn matches(&self, text: &str) -> bool {
         self.0.is_empty()
             || self.0.iter().any(|(value, expression)| match expression {

@@ -15,7 +15,8 @@ use tokio::sync::mpsc;
 
 use super::{ApiError, ConnectionStream, NodeStats};
 
-/// The output parameter for an answer. It stays `None` if the node is too old for the question.
+/// The output parameter for an answer. It stays `None` if the node's release is too old to know the
+/// question.
 pub type Answer<'a, T> = &'a mut Option<T>;
 
 /// A request with the output parameter for its answer. This pairs the two types without a generic

@@ -1,4 +1,5 @@
-//! `policy check`: finds the two ends that a user named, and applies their rules. It does no IO.
+//! `policy check`: finds the client and the server that a user named, and applies their network
+//! policy rules. It does no IO.
 
 use std::{collections::BTreeSet, net::IpAddr};
 
@@ -16,7 +17,7 @@ use super::{
 };
 use crate::{ApiError, doctor::plan::listed};
 
-/// One end, as the user has named it.
+/// The client or the server of the connection to check, as the user has named it.
 #[derive(Debug)]
 enum End<'a> {
     Workload(&'a Workload),
@@ -105,8 +106,8 @@ impl<'a> Query<'a> {
                 "give the client without a port and the server with one, as in `api db:5432`",
             ));
         }
-        // The server's name is resolved in the client's stack, as in the client's rules. If the
-        // client's name is ambiguous, it is resolved in the server's stack.
+        // Look up the server's name in the client's stack, as the client's policy rules do. If the
+        // client's own name is ambiguous, look it up in the server's stack.
         let stack_of = |end: &End| end.workload()?.stack.clone();
         let client = find(all, &from.peer, None).or_else(|error| {
             let stack = find(all, &to.peer, None).ok().as_ref().and_then(stack_of).ok_or(error)?;
@@ -127,7 +128,8 @@ impl<'a> Query<'a> {
             )));
         }
         let mut port = to.ports.map(|it| (it.protocol, it.first));
-        // A client outside the cluster calls the published port, and the rules see its target.
+        // A client outside the cluster calls the published port, but rules apply to the target
+        // port, so translate it.
         if let (End::Address(_), End::Workload(server)) = (&client, &server) {
             port = port.map(|called| target_of(server, called).unwrap_or(called));
         }
@@ -162,8 +164,9 @@ impl<'a> Query<'a> {
         if let End::Address(address) = self.server { self.node_at(address) } else { None }
     }
 
-    /// The connections that the filters see if the client is on this node. A call to another node's
-    /// published port leaves the cluster and enters it again.
+    /// The connections that the policy filters see if the client is on `node`. A call to another
+    /// node's published port counts as two: from the client to that node's address, and from an
+    /// outside address to the backend.
     fn legs(&self, node: NodeId, address: IpAddr) -> Vec<Connection<'_>> {
         let (client, server) = (self.client.remote(address), self.server.remote(address));
         let direct = Connection::new(client, server, self.port);
@@ -242,7 +245,8 @@ impl<'a> Query<'a> {
     }
 }
 
-/// The target of a published port, unless the port's number is a target itself.
+/// Translates a published port of `server` to its target port. Returns `None` if `port` is not
+/// published, or if it is also one of the server's target ports.
 fn target_of(server: &Workload, port: Port) -> Option<Port> {
     let (spec, _) = server.ports.iter().find(|(it, _)| (it.protocol, it.published) == port)?;
     server.targets().all(|target| target != port).then_some((spec.protocol, spec.target))

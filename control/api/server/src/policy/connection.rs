@@ -11,18 +11,20 @@ use mesh_types::policy::{
 use super::workloads::{Port, Workload, Workloads};
 use crate::doctor::plan::listed;
 
-/// A suggested fix includes a full command only if the label has fewer rules than this.
+/// A suggested fix includes a full command only if the policy label to change has fewer rules than
+/// this.
 const COMMAND_RULES_MAX: usize = 16;
 
-/// A connection as one node's filter sees it.
+/// A connection as one node's network policy filter sees it.
 #[derive(Debug, Clone, Copy)]
 pub(crate) struct Connection<'a> {
     client: Remote<'a>,
     server: Remote<'a>,
     /// The server's own port, or `None` for a ping.
     port: Option<Port>,
-    /// The address and published port that the client called on its own node. The client's rules
-    /// may allow these instead of the backend.
+    /// The node address and published port that the client called, if they are on the client's own
+    /// node. The client's outbound rules may allow either this address and port, or the backend
+    /// behind them.
     called: Option<(Remote<'a>, Port)>,
 }
 
@@ -54,7 +56,8 @@ impl<'a> Connection<'a> {
         }
     }
 
-    /// The verdicts of the ends that are workloads, the client's first.
+    /// The policy verdicts of the client and then the server. An end that is neither a service nor
+    /// an attached container has no verdict.
     pub(crate) fn ends(&self, all: &Workloads) -> Vec<PolicyEnd> {
         let directions = [Direction::Outbound, Direction::Inbound];
         directions.into_iter().filter_map(|direction| self.end(all, direction)).collect()

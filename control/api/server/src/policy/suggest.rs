@@ -1,8 +1,8 @@
 //! `policy suggest`: derives policy labels from observed flows. It does no IO.
 //!
 //! Applying a suggestion must neither cut traffic nor weaken protection. New rules are therefore
-//! suggested in audit mode. A service that already enforces its rules keeps its labels and gets
-//! only notes.
+//! suggested in audit mode, which counts violations but drops nothing. For a service that already
+//! enforces its rules, the suggestion has notes but changes no label.
 
 use std::{
     collections::{BTreeMap, BTreeSet},
@@ -23,9 +23,11 @@ use super::{
 };
 use crate::doctor::plan::listed;
 
-/// If one port has more outside addresses than this, `outside` replaces them.
+/// If a port would need rules for more addresses outside the cluster than this, one rule with the
+/// selector `outside` is suggested instead.
 const ADDRESSES_MAX: usize = 16;
-/// A placeholder for the outside addresses that a node counted together in one row.
+/// A placeholder for addresses outside the cluster that a node did not record individually, but
+/// summed up in one flow.
 const OTHER_ADDRESSES: IpAddr = IpAddr::V4(Ipv4Addr::UNSPECIFIED);
 
 /// Suggests labels for the services of a stack, or for all services.
@@ -208,7 +210,8 @@ impl Draft<'_> {
     /// Returns the reason not to suggest a rule for a flow that no existing rule matches, if any.
     fn exclusion(&self, flow: &Flow, ports: PortRange, peer: &RulePeer) -> Option<Remark> {
         let was_denied = flow.forbidden_by.iter().any(|it| !it.audit);
-        // A connection that began before the time window appears as a flow with zero attempts.
+        // A flow with zero connection attempts belongs to a connection that began before the time
+        // window, so it counts as passed unless it was denied.
         let has_passed = flow.connections > flow.refused.saturating_add(flow.denied)
             || (flow.connections == 0 && !was_denied);
         let is_still_denied = || {
@@ -222,8 +225,9 @@ impl Draft<'_> {
         if !has_passed {
             return Some(Remark::Refused);
         }
-        // Flows record no DNS name, and sometimes no address. The node knew both, so a name or
-        // range rule may have matched there even though it does not match here.
+        // A flow record has no DNS name, and sometimes no address. The node's filter knew both, so
+        // a rule for a name or an address range may have allowed the connection although it does
+        // not match the record.
         let may_match = |existing: &ResolvedRule| match existing.rule.peer {
             RulePeer::Name(_) => matches!(peer, RulePeer::Range(_) | RulePeer::Outside),
             RulePeer::Range(_) => matches!(peer, RulePeer::Outside | RulePeer::OwnNode),
@@ -297,8 +301,9 @@ fn merge_port_ranges(rules: BTreeSet<(RulePeer, PortRange)>) -> Vec<Rule> {
     joined
 }
 
-/// One end of a flow as rules see it. Workloads are found by name, so the flows of a stack that was
-/// removed and deployed again still count.
+/// Converts one end of a flow to the form that rules are matched against. Services and attached
+/// containers are looked up by name and not by id, so the flows of a stack that was removed and
+/// deployed again still count.
 fn remote(all: &Workloads, end: &FlowPeer) -> Option<Remote<'static>> {
     match end.kind {
         Kind::Service | Kind::Attachment | Kind::Unknown => {

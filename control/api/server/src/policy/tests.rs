@@ -22,9 +22,11 @@ use super::{
 
 const NAMES: [&str; 6] = ["shop_web", "shop_api", "shop_db", "blog_db", "backup", "box"];
 
-/// The nodes n1 and n2 have 192.0.2.1 and 192.0.2.2. The workloads of [`NAMES`] run on n1, and
-/// have the service ids and the addresses 10.0.1.N from 1 on. `shop_web` publishes 8080:80,
-/// `blog_db` is alone on its network, and `box` is an attachment.
+/// A cluster with the nodes n1 (192.0.2.1) and n2 (192.0.2.2), in which all workloads of [`NAMES`]
+/// run on n1.
+///
+/// The Nth workload, counted from 1, has the service id N and the address 10.0.1.N. `shop_web`
+/// publishes 8080:80, `blog_db` is alone on its network, and `box` is an attached container.
 pub(crate) fn cluster() -> Workloads {
     let mut all = Workloads::default();
     for n in [1u8, 2] {
@@ -102,7 +104,8 @@ fn both_ends_decide_for_every_kind_of_peer() {
         ("own-node", "web:80", &[Allowed]),
         ("n2", "n2:8080", &[Allowed]),
         ("n1", "n2:8080", &[Denied]),
-        // Only the client's own node knows which task calls a published port.
+        // `api` runs on n1, so only n1 knows that `api` is the caller. n2 sees just n1's address,
+        // which the rules of `web` do not allow.
         ("api", "n1:8080", &[Allowed, Allowed]),
         ("api", "n2:8080", &[Allowed, Denied]),
     ] {

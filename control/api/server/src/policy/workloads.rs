@@ -1,4 +1,5 @@
-//! A snapshot of the services and attachments in the store, with their rules.
+//! A snapshot of the services and attached containers in the store, with their network policy
+//! rules.
 
 use std::{
     collections::{BTreeMap, BTreeSet},
@@ -25,7 +26,8 @@ pub(crate) type Port = (Protocol, u16);
 #[derive(Debug, Default)]
 pub(crate) struct Workloads {
     by_identity: BTreeMap<Identity, Workload>,
-    /// The names are in lower case. An attachment that is a service's backend maps to that service.
+    /// The identities by kind and lower-case name. The name of an attached container that is a
+    /// service's backend maps to that service.
     by_name: BTreeMap<(Kind, String), Identity>,
     /// Each node's name and addresses, the advertised address first.
     pub(super) nodes: BTreeMap<NodeId, (String, [IpAddr; 2])>,
@@ -33,7 +35,8 @@ pub(crate) struct Workloads {
     pub(super) networks: BTreeSet<String>,
 }
 
-/// A service, or an attachment that is not a backend of any service.
+/// What network policy applies to: a service, or an attached container that is not a backend of any
+/// service.
 #[derive(Debug, Clone, Default)]
 pub(crate) struct Workload {
     pub(crate) identity: Identity,
@@ -47,13 +50,14 @@ pub(crate) struct Workload {
     pub(crate) endpoints: Vec<EndpointId>,
     /// Its VIPs, and its tasks' addresses on overlay networks.
     pub(crate) addresses: Vec<IpAddr>,
-    /// Its published ports. A host port has the node on which it answers.
+    /// Its published ports. A port with `mode=host` is paired with the one node on which it
+    /// answers.
     pub(crate) ports: BTreeSet<(PortSpec, Option<NodeId>)>,
-    /// Its rules. The default value leaves both directions open.
+    /// Its policy rules. The default value allows all inbound and outbound connections.
     pub(crate) policy: PolicyRecord,
     /// The names of its networks that have `mesh.policy=deny`.
     pub(crate) closed_by: Vec<String>,
-    /// The services that have an attachment's other interfaces as backends.
+    /// For an attached container: the services that use some of its interfaces as backends.
     pub(crate) serves: Vec<Identity>,
 }
 
@@ -66,7 +70,8 @@ impl Workloads {
         all.add_services(store);
         all.add_attachments(store);
         let may_deny = store.networks.values().any(|it| it.spec.labels.contains_key(POLICY));
-        // Each look-up scans all workloads, so workloads with the same networks share the result.
+        // `closing_networks` scans all workloads, so cache its result for workloads with the same
+        // networks.
         let mut cache = BTreeMap::new();
         for record in records(store) {
             let Some(workload) = all.by_identity.get_mut(&record.workload) else { continue };
@@ -110,8 +115,8 @@ impl Workloads {
             let served = spec.interfaces.iter().map(|it| attachment.services.get(&it.ifname));
             let owners: Vec<_> =
                 served.map(|it| it.map_or(own, |id| Identity::of_service(*id))).collect();
-            // `gw0` and the host ports belong to the first service with this attachment as a
-            // backend.
+            // If the attachment is a backend of services, its default-route interface (`gw0`) and
+            // its host ports count as part of the first of those services.
             let gateway = owners.iter().copied().find(|it| *it != own).unwrap_or(own);
             self.by_name.insert((Kind::Attachment, spec.name.to_ascii_lowercase()), gateway);
             if owners.contains(&own) {
@@ -175,8 +180,8 @@ impl Workloads {
         })
     }
 
-    /// How the rules of `owner` name `peer`. There is no such name if a service of the owner's
-    /// stack hides the peer.
+    /// The selector with which a rule of `owner` can refer to `peer`. Returns `None` if the peer's
+    /// name would resolve to another service, in the owner's stack.
     pub(super) fn rule_peer(&self, owner: &Workload, peer: &Workload) -> Option<RulePeer> {
         if peer.kind == Kind::Attachment {
             return Some(RulePeer::Container(peer.name.clone()));
@@ -205,7 +210,8 @@ impl Workload {
         self.name.strip_prefix(self.stack.as_deref()?)?.strip_prefix('_')
     }
 
-    /// The mode, or `None` if both directions are open.
+    /// Whether the rules are enforced or only audited; `None` if neither inbound nor outbound
+    /// connections are restricted.
     pub(super) fn mode(&self) -> Option<Mode> {
         let PolicyRecord { mode, inbound, outbound, .. } = &self.policy;
         (inbound.is_some() || outbound.is_some()).then_some(*mode)

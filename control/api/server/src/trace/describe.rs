@@ -1,4 +1,4 @@
-//! Describes a journey: each step, the result, and advice. It does no IO.
+//! Puts a traced packet's path into words: each step, the result, and advice. It does no IO.
 
 use std::{collections::BTreeSet, net::SocketAddr};
 
@@ -27,8 +27,8 @@ pub(super) struct Evidence<'a> {
     pub(super) probed: bool,
     /// What the probe's socket received.
     pub(super) probe_result: Option<&'a ProbeResult>,
-    /// The nodes that reported all their sightings. A missing sighting is evidence only on these
-    /// nodes.
+    /// The nodes whose reports of matching packets are complete. Only on these nodes does a missing
+    /// report prove that the packet did not pass.
     pub(super) watched: BTreeSet<NodeId>,
     pub(super) firewalls: &'a Firewalls,
 }
@@ -42,7 +42,7 @@ fn verdict(result: TraceResult, summary: impl Into<String>, advice: impl Into<St
 
 const BY_PROCESS: &str = "encrypted by the packet process";
 
-/// Names the component that encrypts a packet that leaves by the encrypted link.
+/// Names the component that encrypts an outgoing packet of an encrypted network.
 fn encrypted_by(event: &NodeEvent) -> &'static str {
     if event.counted("bpf_encrypted") {
         "encrypted in BPF"
@@ -53,7 +53,7 @@ fn encrypted_by(event: &NodeEvent) -> &'static str {
     }
 }
 
-/// Names the component that decrypted a packet that arrives on the encrypted link.
+/// Names the component that decrypted an incoming packet of an encrypted network.
 fn decrypted_by(event: &NodeEvent) -> &'static str {
     if event.counted("bpf_decrypted") {
         "decrypted in BPF"
@@ -64,7 +64,8 @@ fn decrypted_by(event: &NodeEvent) -> &'static str {
     }
 }
 
-/// The encrypted link of the kernel backend. Any other is the packet process's TAP.
+/// The device that carries encrypted networks if the kernel encrypts them. If that device has
+/// another name, it is the packet process's TAP.
 const KERNEL_LINK: &str = "mesh-esp";
 
 impl Evidence<'_> {
@@ -109,11 +110,14 @@ impl Evidence<'_> {
         })
     }
 
-    /// The verdict if the address is in the sender's own subnet, but no endpoint there has it.
+    /// The verdict if the destination address is in the sender's own subnet, but no endpoint there
+    /// has it.
     fn hidden_by_subnet(&self) -> Option<Verdict> {
         let subnet = self.plan.subnet.as_ref().filter(|subnet| !subnet.is_taken)?;
         let last = self.journey.steps.last()?;
-        // On `gw0` every address resolves, so there the packet itself is dropped.
+        // Usually the ARP request or neighbour solicitation is dropped. On a task's default-route
+        // interface (`gw0`) those are always answered, so the packet itself is dropped, as
+        // `gateway_peer`.
         let is_on_link = last.sighting.before.kind.asks_for_mac()
             || last.sighting.reason.as_ref().is_some_and(|it| it.name == "gateway_peer");
         (is_on_link && last.fate() == Fate::Dropped).then(|| {
@@ -122,7 +126,8 @@ impl Evidence<'_> {
         })
     }
 
-    /// The verdict if the kernel has reported which chain stopped the packet or its answer.
+    /// The verdict if the kernel has reported which nftables chain stopped the packet or its
+    /// answer.
     fn stopped_by_firewall(&self, result: TraceResult) -> Option<Verdict> {
         let verb = match result {
             TraceResult::Answered | TraceResult::Delivered | TraceResult::Dropped => return None,
@@ -137,8 +142,9 @@ impl Evidence<'_> {
             ))
         };
         let (node, (drop, is_answer)) = match self.plan.origin {
-            // A host's own packet passes its output chain before any program sees it. Only a
-            // probe's filter has the source port, which rules out other senders.
+            // The host's output chain can drop the host's own packet before any BPF program sees
+            // it. Look for such a drop only if the trace sent the packet: only then does the trace
+            // filter by source port, which rules out other senders' drops.
             Origin::Node(node) if self.probed && self.journey.steps.is_empty() => {
                 let to = SocketAddr::new(*self.plan.addresses.first()?, self.plan.port);
                 (node, (self.firewalls.find(node, |it| it.dst == to)?, false))
@@ -184,14 +190,15 @@ impl Evidence<'_> {
         }
     }
 
-    /// Describes a program's actions in their order. `next` is the following step.
+    /// Describes in order what a BPF program did with the packet. `next` is the following step.
     fn decision(&self, event: &NodeEvent, next: Option<&NodeEvent>, answer: bool) -> String {
         let Sighting { place, before, after, reason, .. } = &event.sighting;
         let fate = event.fate();
         let unwrapped = *place == Place::LinkIn && before.tunnelled && fate != Fate::Host;
         let enters = event.counted("mesh_in");
-        // When a routed task's packet is refused, the refusal enters the mesh on its way back to
-        // the task.
+        // `mesh_in` counts packets to published ports, and packets to tasks' externally routed IPv6
+        // addresses. If a packet from such an address is refused, the refusal on its way back
+        // counts too, and must not be labelled "published port".
         let has_task = |address| self.directory.routed_at(address).is_some();
         let is_refusal = reason.is_some() && has_task(before.src.ip());
         let is_routed = enters && (is_refusal || has_task(receiver(before)));
@@ -249,7 +256,9 @@ impl Evidence<'_> {
         if event.counted("tunnel_fragmented") {
             parts.push("the tunnel's packet is fragmented".to_owned());
         }
-        // Without the BPF path, no program runs at the TAP's egress.
+        // While encryption in BPF is off, no BPF program runs at the TAP's egress to report the
+        // encryption. If the next step decrypts the packet, infer that the packet process encrypted
+        // it.
         let was_decrypted = next.is_some_and(|next| next.sighting.place == Place::SealedIn);
         if was_decrypted && *place != Place::SealedOut && self.watched.contains(&event.node) {
             parts.push(BY_PROCESS.to_owned());
@@ -269,7 +278,8 @@ impl Evidence<'_> {
         }
     }
 
-    /// The route of an encrypted packet to the next node, if its sender has reported that.
+    /// Whether an encrypted packet goes to the next node directly or through a relay, if the
+    /// sending node has reported that.
     fn route(&self, event: &NodeEvent) -> Option<&PathRoute> {
         let next = self.next_node(event).filter(|_| event.is_encrypted())?;
         self.directory.routes.get(&(event.node, next))
@@ -280,7 +290,7 @@ impl Evidence<'_> {
             .map_or("another node".to_owned(), |node| self.directory.node_name(node))
     }
 
-    /// The verdict if no program saw the packet.
+    /// The verdict if no BPF program saw the packet.
     fn unseen_verdict(&self) -> Verdict {
         let from = &self.plan.from;
         let advice = match (&self.plan.origin, self.probed) {
@@ -356,7 +366,8 @@ impl Evidence<'_> {
                 Fate::Out => !after.tunnelled && outside,
                 _ => false,
             };
-        // Not every ICMP error is delivered to the socket.
+        // The kernel does not deliver every ICMP error to the probe's socket, so an error that
+        // reached the sender counts as an answer even if the socket saw nothing.
         let is_error = after.kind.is_error();
         let received =
             self.probe_result.is_some_and(|received| !matches!(received, ProbeResult::Unsent(_)));
@@ -414,8 +425,8 @@ impl Evidence<'_> {
             ),
         };
         let answer = self.journey.answer().first().map(|event| &event.sighting.before);
-        // TCP and SCTP refuse with packets of their own. So an ICMP refusal comes from a firewall,
-        // or from IPVS without a backend.
+        // A closed TCP or SCTP port answers with RST or ABORT, not with ICMP. So an ICMP refusal
+        // comes from a firewall, or from IPVS without a backend.
         let connects = self.plan.transport.connects();
         let is_filtered = connects && last_request.fate() != Fate::Ipvs;
         let protocol = if self.plan.transport == Transport::Sctp { "SCTP" } else { "TCP" };
@@ -483,7 +494,7 @@ impl Evidence<'_> {
         (result, summary, advice)
     }
 
-    /// Whether a packet that was left to a host is addressed to that host.
+    /// Whether a packet that was passed to a host's network stack is addressed to that host.
     fn is_for_host(&self, event: &NodeEvent) -> bool {
         let own = self
             .directory
@@ -492,7 +503,8 @@ impl Evidence<'_> {
         own || matches!(event.sighting.place, Place::LinkIn | Place::Loopback)
     }
 
-    /// The verdict if the packet was sent to a watched node, which never saw it.
+    /// The verdict if the packet was sent to a node that never saw it, although that node's reports
+    /// are complete.
     fn lost_between(&self, last: &NodeEvent, subject: &str) -> Verdict {
         let (from, to) = (self.directory.node_name(last.node), self.next_name(last));
         let Sighting { after, link, .. } = &last.sighting;

@@ -22,7 +22,7 @@ use crate::{
     policy::workloads::Workloads,
 };
 
-/// The level of the first release that traces IPv6 and SCTP.
+/// The feature level of the first release that can trace IPv6 and SCTP.
 const IPV6_AND_SCTP_LEVEL: u8 = 3;
 /// The length of an abbreviated id in the CLI's tables.
 const SHORT_ID: usize = 12;
@@ -39,8 +39,8 @@ pub(super) struct Directory {
     pub(super) network_names: BTreeMap<NetworkId, String>,
     /// Whether published ports answer on IPv6.
     pub(super) publish_ipv6: bool,
-    /// The encrypted routes from one node to another. Only the senders that were queried have
-    /// entries.
+    /// Whether encrypted packets from one node to another go directly or through a relay. Only the
+    /// sending nodes that were queried have entries.
     pub(super) routes: BTreeMap<(NodeId, NodeId), PathRoute>,
     /// The rules of network policy.
     pub(super) workloads: Workloads,
@@ -54,15 +54,15 @@ pub(super) struct Host {
     pub(super) name: String,
     /// The addresses that the store has, followed by those that the node has reported.
     pub(super) addresses: Vec<IpAddr>,
-    /// Whether its release traces neither IPv6 nor SCTP.
+    /// Whether the node's release is too old to trace IPv6 and SCTP.
     pub(super) is_old: bool,
     /// Whether the node accepts no inbound connections. Only such a node may need a relay.
     pub(super) outbound_only: bool,
-    /// Why the node is not called, if it is down.
+    /// Why the node is down, if it is. A trace sends no requests to such a node.
     pub(super) down_reason: Option<String>,
 }
 
-/// A task that has a node, or an attachment.
+/// A task that is assigned to a node, or an attached container.
 #[derive(Debug)]
 pub(super) struct Party {
     /// All names that it can be found by. The first name is the one that is shown.
@@ -71,20 +71,21 @@ pub(super) struct Party {
     pub(super) services: Vec<ServiceId>,
     /// Empty if the task uses its host's network.
     pub(super) interfaces: Vec<Interface>,
-    /// The network and subnet of its `gw0`. The network is `ingress`, or `None` for the gateway
-    /// range.
+    /// The network and subnet of its default-route interface (`gw0`). The network is `ingress`, or
+    /// `None` if the address is from the gateway range, which serves tasks without published ports.
     pub(super) gateway_subnet: Option<(Option<NetworkId>, IpNetwork)>,
     pub(super) host_ports: Vec<PortSpec>,
-    /// The addresses and links that those ports are bound to.
+    /// The addresses and links that `host_ports` are bound to.
     pub(super) bindings: Bindings,
 }
 
 #[derive(Debug)]
 pub(super) struct Interface {
     pub(super) endpoint: EndpointId,
-    /// `None` for a `gw0` interface.
+    /// The interface's network; `None` for the default-route interface (`gw0`).
     pub(super) network: Option<NetworkId>,
-    /// The IPv4 address comes first. A `gw0` has an IPv6 address here only on a routed network.
+    /// The IPv4 address comes first. For the default-route interface (`gw0`), an IPv6 address is
+    /// listed only if it is routed outside the cluster.
     pub(super) addresses: Vec<IpAddr>,
 }
 
@@ -96,7 +97,7 @@ pub(super) struct ServiceEntry {
     pub(super) stack: Option<String>,
     pub(super) networks: Vec<ServiceNetwork>,
     pub(super) ports: Vec<PortSpec>,
-    /// The addresses and links that those ports are bound to.
+    /// The addresses and links that `ports` are bound to.
     pub(super) bindings: Bindings,
 }
 
@@ -128,14 +129,15 @@ impl Party {
         networks.filter(move |network| self.address_on(*network, family).is_some())
     }
 
-    /// The IPv6 address at which the outside reaches it, if it is on a routed network.
+    /// Its IPv6 address that hosts outside the cluster can reach directly. Only tasks and
+    /// attachments on a routed network have one.
     pub(super) fn routed(&self) -> Option<IpAddr> {
         let gateway = self.interfaces.iter().find(|it| it.network.is_none())?;
         gateway.addresses.iter().copied().find(IpAddr::is_ipv6)
     }
 
-    /// Whether an address identifies this task or attachment. The IPv4 address of a `gw0` does not,
-    /// because every node may use the same one.
+    /// Whether an address identifies this task or attachment. The IPv4 address of its default-route
+    /// interface (`gw0`) does not, because tasks on other nodes may have the same address.
     pub(super) fn has(&self, address: IpAddr) -> bool {
         self.interfaces.iter().any(|it| match it.network {
             Some(_) => it.addresses.contains(&address),
@@ -228,7 +230,7 @@ impl Directory {
         self.services.iter().any(|service| !service.bindings.is_empty())
     }
 
-    /// The task or attachment that has this routed address.
+    /// The task or attachment that has this externally routed IPv6 address.
     pub(super) fn routed_at(&self, address: IpAddr) -> Option<&Party> {
         self.parties.iter().find(|party| party.routed() == Some(address))
     }

@@ -14,7 +14,7 @@ const DROPS_MAX: usize = 4096;
 #[derive(Debug, Default)]
 pub(super) struct Firewalls {
     drops: Vec<(NodeId, FirewallDrop)>,
-    /// The nodes that may have dropped more packets than `drops` has.
+    /// The nodes whose firewalls may have dropped packets that are missing from `drops`.
     incomplete: BTreeSet<NodeId>,
 }
 
@@ -26,7 +26,8 @@ impl Firewalls {
         self.incomplete.extend(self.drops.drain(..excess).map(|(node, _)| node));
     }
 
-    /// Whether a watched node's nftables is known to have dropped no matching packet.
+    /// Whether it is certain that a node's nftables dropped no matching packet. The node must have
+    /// taken part in the trace.
     pub(super) fn dropped_nothing(&self, node: NodeId) -> bool {
         !self.incomplete.contains(&node) && self.find(node, |_| true).is_none()
     }
@@ -48,7 +49,8 @@ impl Firewalls {
         is_answer: bool,
     ) -> Option<(&FirewallDrop, bool)> {
         let flow = if is_answer { (packet.dst, packet.src) } else { (packet.src, packet.dst) };
-        // The host may have masqueraded the client's address, or redirected the server's address.
+        // Require only one of the two addresses to match: the host may have masqueraded the
+        // client's address, or redirected the server's.
         let is_flow = |client: SocketAddr, server: SocketAddr| {
             (client.port(), server.port()) == (flow.0.port(), flow.1.port())
                 && (client == flow.0 || server == flow.1)

@@ -23,14 +23,14 @@ const STEPS_MAX: usize = 32;
 /// The destination MAC of frames for IPVS.
 const IPVS: Mac = Mac([0x0a, 0, 0, 0, 0, 0]);
 
-/// A sighting, and the node that reported it.
+/// One BPF program's record of a packet, and the node that reported it.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub(super) struct NodeEvent {
     pub(super) node: NodeId,
     pub(super) sighting: Sighting,
 }
 
-/// What a program did with a packet.
+/// What a BPF program did with a packet.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(super) enum Fate {
     Dropped,
@@ -48,7 +48,7 @@ pub(super) enum Fate {
     Host,
     /// Sent the packet to the link chosen by the host's routes.
     Routed,
-    /// Let the packet leave by the link.
+    /// Saw the packet at the egress of a host's link, and let it leave.
     Out,
 }
 
@@ -75,14 +75,16 @@ impl NodeEvent {
         }
     }
 
-    /// Whether the packet went to the encrypted link.
+    /// Whether the packet went to the device that carries encrypted networks.
     pub(super) fn is_encrypted(&self) -> bool {
         self.counted("to_sealed") || self.sighting.place == Place::SealedOut
     }
 
-    /// Whether the packet is meant for another node. A switch floods a frame to all its ports once
-    /// the receiver's MAC has aged out, as happens with a dead node. Such a copy is not part of the
-    /// path.
+    /// Whether this node got only a flooded copy of a packet that is meant for another node. Such a
+    /// copy is not part of the path.
+    ///
+    /// A switch floods a frame to all its ports once the receiver's MAC has aged out, as happens
+    /// with a dead node.
     pub(super) fn is_stray(&self, directory: &Directory) -> bool {
         let Sighting { place, action, before, .. } = &self.sighting;
         let addressee = || match before.tunnelled {
@@ -93,13 +95,14 @@ impl NodeEvent {
             && addressee().is_some_and(|node| node != self.node)
     }
 
-    /// Whether this is the first sighting of a packet that the plan looks for. `port` is the
+    /// Whether this event can be the first step of the packet that `plan` traces. `port` is the
     /// probe's source port.
     pub(super) fn begins(&self, plan: &Plan, port: Option<u16>) -> bool {
         let Sighting { place, before: packet, action, .. } = &self.sighting;
         let at_origin = match (&plan.origin, place) {
             (Origin::Task(_, own), Place::Task) => {
-                // A task that forges its MAC is recognised by its probe's port.
+                // The source MAC identifies the sending task, unless the task forges it. So for a
+                // probe, accept any MAC and rely on the check of the source port below.
                 own.iter().any(|id| Mac::from(*id) == packet.from_mac)
                     || (port.is_some() && !packet.kind.asks_for_mac())
             }
@@ -110,8 +113,8 @@ impl NodeEvent {
             _ => false,
         };
         let is_request = match (packet.kind, plan.transport) {
-            // If the ARP request or neighbour solicitation is dropped, the packet itself is never
-            // sent.
+            // A dropped ARP request or neighbour solicitation counts as the first step, because the
+            // packet itself is then never sent.
             (Kind::Arp | Kind::Solicitation, _) => *action == Action::Drop,
             (Kind::Syn, Transport::Tcp)
             | (Kind::Init, Transport::Sctp)
@@ -162,7 +165,8 @@ impl<'a> Journey<'a> {
 
     /// The first sighting of the answer to the packet that was forwarded in step `last`.
     fn answer_to(&self, last: &NodeEvent, events: &'a [NodeEvent]) -> Option<&'a NodeEvent> {
-        // An outside host's answer to a routed address may enter the cluster at any node.
+        // If the packet left the cluster, look for the answer on other nodes too: an answer to a
+        // task's externally routed IPv6 address may enter at any node.
         let has_left = last.fate() == Fate::Out && !last.sighting.after.tunnelled;
         let enters = |NodeEvent { sighting, .. }: &NodeEvent| {
             (sighting.place, sighting.action) == (Place::LinkIn, Action::Redirect)
@@ -192,7 +196,8 @@ impl<'a> Journey<'a> {
         last
     }
 
-    /// The earliest sighting that fits, and that is later than all steps so far on the same node.
+    /// The earliest event that satisfies `fits` and is later than all steps so far on the same
+    /// node.
     fn earliest(
         &self,
         events: &'a [NodeEvent],
@@ -211,8 +216,8 @@ impl<'a> Journey<'a> {
 
     fn next_step(&self, last: &NodeEvent, events: &'a [NodeEvent]) -> Option<&'a NodeEvent> {
         let sent = &last.sighting.after;
-        // Skip the first byte of the destination MAC: on its TAP, the packet process changes that
-        // byte to mark a routing mesh frame that another node relayed.
+        // The comparison ignores the first byte of the destination MAC. The packet process changes
+        // that byte on its TAP, to mark a routing mesh frame that another node relayed.
         let in_tunnel = |Sighting { before, place, .. }: &Sighting| {
             let unwrapped = matches!(place, Place::Device | Place::SealedIn | Place::SealedOut);
             (before.tunnelled || unwrapped)
@@ -254,7 +259,8 @@ fn is_same(a: &Packet, b: &Packet) -> bool {
     let identity = |p: &Packet| (p.kind, p.id, p.sequence);
     // A host may fragment a packet, or reassemble it and fragment it differently.
     let fits = a.length == b.length || a.fragment || b.fragment;
-    // All datagrams from unconnected sockets have the IP identification 0, so compare their ports.
+    // All datagrams from unconnected sockets have the IP identification 0, so only their ports tell
+    // them apart.
     let ports_agree = a.id != 0
         || a.sequence != 0
         || (a.src.port(), a.dst.port()) == (b.src.port(), b.dst.port());

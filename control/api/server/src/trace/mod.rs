@@ -1,9 +1,9 @@
 //! `GET /mesh/trace`: follows one packet and its answer over all nodes that they pass.
 //!
-//! [`plan`] decides which nodes look for which packets, [`journey`] joins their sightings, and
-//! [`describe`] describes the result. This file polls the nodes in rounds. Nodes are not polled at
-//! the same instant, so an earlier hop may be reported one round after a later hop. That is why the
-//! verdict waits for one more round.
+//! [`plan`] decides which nodes look for which packets, [`journey`] joins the nodes' reports into a
+//! path, and [`describe`] puts the result into words. This file polls the nodes repeatedly. They
+//! are not polled at the same instant, so an earlier hop may be reported one poll after a later
+//! hop. That is why all nodes are polled once more before the verdict.
 
 mod describe;
 mod directory;
@@ -60,13 +60,13 @@ const ANSWER_TIMEOUT: Duration = Duration::from_secs(3);
 /// The default timeout when the trace watches for a packet instead of sending one.
 const WATCH_TIMEOUT: Duration = Duration::from_secs(60);
 const TIMEOUT_MAX: Duration = Duration::from_secs(600);
-/// The pause between two rounds.
+/// The pause between two polls of the nodes.
 const POLL_INTERVAL: Duration = Duration::from_millis(100);
 /// The timeout of the DNS look-up for a name outside the cluster.
 const DNS_TIMEOUT: Duration = Duration::from_secs(3);
 /// The maximum number of nodes in one trace.
 const NODES_MAX: usize = 128;
-/// The maximum number of sightings that are kept once the packet has been seen.
+/// The maximum number of packet reports that are kept once the traced packet has been seen.
 const SIGHTINGS_MAX: usize = 1 << 16;
 /// The maximum length of `from` and of `to`, in bytes.
 const NAME_MAX: usize = 300;
@@ -97,7 +97,8 @@ pub(super) async fn run(
             traced = tracer.follow(&progress) => traced,
             () = progress.closed() => Err(String::new()),
         };
-        // End the trace on the nodes first: a client that has the result may trace again at once.
+        // End the trace on the nodes before sending the result. A node runs one trace at a time,
+        // and a client that has the result may start the next at once.
         tracer.nodes.end().await;
         let last = match traced {
             Ok(trace) => TraceProgress { trace: Some(trace), ..TraceProgress::default() },
@@ -207,13 +208,13 @@ struct Nodes {
     id: u64,
     /// Every node that may have begun the trace, and whether it still takes part.
     participants: Vec<(NodeId, bool)>,
-    /// The nodes whose sightings are missing or incomplete, and why.
+    /// The nodes whose packet reports are missing or incomplete, and why.
     unwatched: BTreeMap<NodeId, String>,
 }
 
 impl Nodes {
-    /// Runs on each participating node the step that `step` returns for it, if any. A node that
-    /// fails takes no further part.
+    /// Sends each participating node the request `step(node)`, unless that is `None`. A node that
+    /// fails takes no further part in the trace.
     async fn round(
         &mut self,
         step: impl Fn(NodeId) -> Option<TraceStep>,
@@ -243,7 +244,8 @@ impl Nodes {
     }
 
     async fn end(&mut self) {
-        // A node that timed out may still have begun. Tell it to end, but do not wait for it again.
+        // A node that timed out may still have started tracing. Tell it to stop, but do not wait
+        // for it again.
         for &(node, _) in self.participants.iter().filter(|(_, active)| !active) {
             let (node_api, id) = (self.node_api.clone(), self.id);
             let request = TraceRequest { id, step: TraceStep::End };
@@ -280,8 +282,8 @@ impl Tracer {
         if port.is_some() {
             self.nodes.round(|node| (Some(node) == origin).then_some(TraceStep::Send)).await;
         } else {
-            // A packet that came before all nodes were watching cannot be followed, so it must not
-            // start a journey.
+            // Fetch the early reports now, so that the loop below does not pick the packet to trace
+            // from them. A packet that came before all nodes were watching cannot be followed.
             self.poll_reports(&mut reports).await;
             let waiting = format!("a packet from {} to {}", self.plan.from, self.plan.to);
             let _ = progress.send(TraceProgress { waiting, ..TraceProgress::default() }).await;
@@ -348,7 +350,8 @@ impl Tracer {
             let over_limit = (self.nodes.participants.len() >= NODES_MAX)
                 .then(|| format!("a trace watches at most {NODES_MAX} nodes"));
             let host = self.directory.host(node);
-            // An old node could not even read the request.
+            // Leave out a node whose release cannot trace this protocol: it could not even decode
+            // the request.
             let newer_protocol =
                 self.plan.newer_protocol().filter(|_| host.is_some_and(|host| host.is_old));
             let old = newer_protocol
@@ -379,7 +382,8 @@ impl Tracer {
         self.can_begin().map(|()| port)
     }
 
-    /// Fails if no participating node could have the first sighting of the packet.
+    /// Fails if the node where the packet starts does not take part in the trace. If the packet may
+    /// start at any node, one participating node is enough.
     fn can_begin(&self) -> Result<(), String> {
         let first = |node: NodeId| self.plan.origin.node().is_none_or(|origin| origin == node);
         if self.nodes.participants.iter().any(|(node, active)| *active && first(*node)) {

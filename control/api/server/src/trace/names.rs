@@ -74,15 +74,17 @@ pub(super) fn shared_alias(
     })
 }
 
-/// A subnet of the sender that contains the destination. The sender never routes such an address to
-/// the outside.
+/// A subnet of the sender that contains the destination address. A packet to such an address never
+/// leaves the cluster.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub(super) struct OwnSubnet {
     address: IpAddr,
     range: IpNetwork,
-    /// The network's name, or `None` for the gateway range.
+    /// The network's name; `None` for the gateway range, from which tasks without published ports
+    /// get the address for their default route.
     network: Option<String>,
-    /// Whether it is the subnet of `gw0`, which is chosen once, when the cluster is created.
+    /// Whether this is the subnet of the task's default-route interface (`gw0`), which is chosen
+    /// once, when the cluster is created.
     is_fixed: bool,
     /// Whether a task or a service has the address on that network.
     pub(super) is_taken: bool,

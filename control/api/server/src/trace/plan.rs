@@ -28,9 +28,9 @@ use crate::{
 /// Where the packet is first seen.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub(super) enum Origin {
-    /// At one of these interfaces.
+    /// At one of these interfaces of the sending task.
     Task(NodeId, Vec<EndpointId>),
-    /// Where the node's host sends it.
+    /// Where it leaves this node's own network stack.
     Node(NodeId),
     /// Where it enters the cluster: at this node, or at any node.
     Outside(Option<NodeId>),
@@ -66,10 +66,11 @@ pub(super) struct Plan {
     pub(super) overlay: bool,
     /// The nodes that the packet may pass. The origin's node comes first.
     pub(super) nodes: Vec<NodeId>,
-    /// Why the published port may not answer at the destination, and what to do. It explains the
-    /// result if the packet is left to the host.
+    /// Why the published port may not answer at the destination address, and what to do. The trace
+    /// shows this if the packet went to the host's network stack instead of a backend.
     pub(super) closed: Option<(String, String)>,
-    /// Set if the destination is an address, or an outside name, in a subnet of the sender.
+    /// The sender's subnet that contains the destination, if the destination was given as an
+    /// address or as an external DNS name.
     pub(super) subnet: Option<OwnSubnet>,
     /// A note if the destination is an alias of several services.
     pub(super) shared_alias: Option<String>,
@@ -79,7 +80,7 @@ pub(super) struct Plan {
 enum Source<'a> {
     Task(&'a Party),
     Node(&'a Host),
-    /// This client, or any client.
+    /// A client outside the cluster with this address, or with any address if `None`.
     Outside(Option<IpAddr>),
 }
 
@@ -87,9 +88,9 @@ enum Source<'a> {
 enum Destination<'a> {
     /// Addresses on one of the sender's networks, and their possible backends.
     Overlay(NetworkId, Vec<IpAddr>, Vec<&'a Party>),
-    /// An address of this node, or of any node.
+    /// An address of the given node, or of any node if none is given.
     Node(Option<&'a Host>, Option<IpAddr>),
-    /// The address of a task on a routed network, which the sender is not on.
+    /// A task's externally routed IPv6 address, on a network that the sender is not on.
     Routed(IpAddr, &'a Party),
     Outside(IpAddr),
 }
@@ -141,7 +142,8 @@ impl Plan {
         match destination {
             Destination::Overlay(network, addresses, parties) => {
                 if let Source::Task(task) = source {
-                    // DNS may have chosen the family, and a filter cannot mix two families.
+                    // Take the client's address from the destination's family, which a DNS look-up
+                    // may have chosen. A trace filter cannot mix IPv4 and IPv6.
                     let family = addresses.first().copied().map(Family::of);
                     plan.client = task.address_on(network, family);
                 }
@@ -158,7 +160,8 @@ impl Plan {
             }
             Destination::Outside(address) => {
                 plan.addresses.push(address);
-                // The answer to a routed address may enter the cluster at any node.
+                // If the sender has an externally routed IPv6 address, watch all nodes: the answer
+                // may enter the cluster at any of them.
                 let is_routed = matches!(source, Source::Task(task) if task.routed().is_some());
                 if is_routed && address.is_ipv6() {
                     plan.nodes.extend(directory.hosts.iter().map(|host| host.id));
@@ -211,15 +214,16 @@ impl Plan {
         if host.is_none() {
             self.nodes.extend(directory.hosts.iter().map(|host| host.id));
         }
-        // Without a destination address, the unspecified address stands for the whole family.
+        // If the destination is any address of a node, pass `0.0.0.0` or `::`, which stands for all
+        // addresses of that family.
         let called = self.addresses.first().copied().unwrap_or(self.family.unspecified());
         self.closed =
             published.and_then(|(description, exposure)| closed(&description, &exposure, called));
         Ok(())
     }
 
-    /// Adds the backends of a node's port. If mesh publishes that port, returns its description and
-    /// where it answers.
+    /// Extends the plan to the backends behind a port of a node. If mesh publishes that port,
+    /// returns its description and the addresses at which it answers.
     fn target_published_port(
         &mut self,
         directory: &Directory,
@@ -233,7 +237,8 @@ impl Plan {
             self.nodes.extend(directory.parties_of(service.id).map(|party| party.node));
             (service.name.as_str(), &service.bindings, spec)
         } else {
-            // A task on its host's network binds its ports itself.
+            // Skip tasks on the host's network: they bind their ports themselves, so mesh forwards
+            // nothing to them.
             let is_on_host = |party: &&Party| {
                 !party.interfaces.is_empty() && host.is_none_or(|host| host.id == party.node)
             };
@@ -245,7 +250,7 @@ impl Plan {
         Some((description, Exposure::new(bindings, spec, directory.publish_ipv6)))
     }
 
-    /// Names the traced protocol if nodes of release 2 cannot trace it.
+    /// Names the traced protocol if it is one that older releases cannot trace: IPv6 or SCTP.
     pub(super) fn newer_protocol(&self) -> Option<&'static str> {
         match (self.family, self.transport) {
             (Family::V6, _) => Some("IPv6"),
@@ -254,16 +259,17 @@ impl Plan {
         }
     }
 
-    /// The packets that the programs are to report: those of a probe from this port, or those of
-    /// the watched sender. The filter covers more than the one flow, since NAT changes addresses
-    /// and ports.
+    /// Selects the packets that the BPF programs are to report: those from the source port `probe`
+    /// or, without a probe, those from the plan's sender. The filter matches more than the traced
+    /// flow, since NAT changes addresses and ports.
     pub(super) fn filter(&self, probe: Option<u16>) -> Filter {
         let (end, any) = (SocketAddr::new, self.family.unspecified());
         let client = self.client.unwrap_or(any);
         let first = self.addresses.first().copied().unwrap_or(any);
         let flows = match probe {
             Some(port) => [(end(any, port), end(any, 0)); 2],
-            // The second flow is for a task that is its own backend: it sees the VIP as the client.
+            // The second flow covers a task that calls a VIP and is itself chosen as the backend.
+            // It then receives the packet with the VIP as the source.
             None if self.overlay => {
                 [(end(client, 0), end(any, self.port)), (end(first, 0), end(client, self.port))]
             }
@@ -311,7 +317,7 @@ fn no_task(service: &ServiceEntry) -> ApiError {
 }
 
 fn source<'a>(directory: &'a Directory, name: &str) -> Result<Source<'a>, ApiError> {
-    // A task on its host's network sends as its node does.
+    // A task on its host's network has no interfaces of its own, so treat its node as the sender.
     let to_source = |party: &'a Party| match directory.host(party.node) {
         Some(host) if party.interfaces.is_empty() => Source::Node(host),
         _ => Source::Task(party),
@@ -357,7 +363,8 @@ fn destination<'a>(
         return destination;
     }
     let (mut service, party) = (service_named(directory, name), party_named(directory, name));
-    // Outside the alias's network, a name with a dot is treated as an external DNS name.
+    // As a last resort, try the services' aliases on all networks. Skip this for a name with a dot:
+    // to a sender that is not on the alias's network, that is an external DNS name.
     if service.is_none()
         && party.is_none()
         && host_named(directory, name).is_none()
@@ -474,7 +481,8 @@ fn at_address<'a>(
         return Ok(Destination::Routed(address, party));
     }
     Ok(match (directory.host_at(address), source) {
-        // Nodes have more addresses than the cluster knows.
+        // If the sender is outside the cluster, assume that an unknown address belongs to some
+        // node: the cluster does not know all addresses of its nodes.
         (host @ Some(_), _) | (host, Source::Outside(_)) => Destination::Node(host, Some(address)),
         (None, _) => Destination::Outside(address),
     })

@@ -1,4 +1,5 @@
-//! Names the label and the rules behind a packet that was denied or audited. It does no IO.
+//! Names the network policy label and rules that forbade a traced packet, whether it was dropped or
+//! only audited. It does no IO.
 //!
 //! The BPF programs report only that policy forbade a packet. The rules are looked up in the store.
 
@@ -15,13 +16,16 @@ use crate::policy::{
     workloads::Workload,
 };
 
-/// The counter of packets that pass only because of audit mode.
+/// The counter of packets that network policy forbids, but that pass because the rules are in audit
+/// mode.
 pub(super) const AUDITED: &str = "policy_audited";
 const DNS_RULE_NOTE: &str = "a rule with a DNS name allows only the addresses that the service has \
     resolved on that node, and a trace does not ask its resolver: use --watch";
 
 impl Evidence<'_> {
-    /// Replaces the general description of a denial, and adds a note for each end that audited.
+    /// If network policy dropped the packet, replaces the generic summary with one that names the
+    /// rules. Also adds a note if the client's or the server's rules let it pass only because of
+    /// audit mode.
     pub(super) fn with_rules(&self, mut trace: Trace) -> Trace {
         let request = self.journey.request();
         let audited = request.iter().filter(|event| event.counted(AUDITED));
@@ -67,7 +71,8 @@ impl Evidence<'_> {
 
     fn sender(&self) -> Option<&Workload> {
         let first = &self.journey.steps.first()?.sighting;
-        // An attachment with a fixed MAC is known by its address.
+        // An attached container may have a MAC that the user chose, which names no endpoint. So
+        // fall back to the source address.
         let by_address = || self.directory.workloads.at_address(first.before.src.ip());
         self.owner_of(first.before.from_mac).or_else(by_address)
     }
@@ -76,7 +81,7 @@ impl Evidence<'_> {
         self.connection_at(event).map(|it| it.ends(&self.directory.workloads)).unwrap_or_default()
     }
 
-    /// The connection as the filter of one step saw it.
+    /// The connection as the network policy filter saw it at one step of the path.
     fn connection_at(&self, event: &NodeEvent) -> Option<Connection<'static>> {
         let (Sighting { place, before, after, .. }, workloads) =
             (&event.sighting, &self.directory.workloads);

@@ -24,7 +24,8 @@ pub(super) fn literal(text: &str) -> Option<IpAddr> {
 }
 
 impl Target {
-    /// An address in `from` or in `to` chooses the family, just as `family` does.
+    /// Parses the destination `to`. An IP address in `from` or `to` selects IPv4 or IPv6, as an
+    /// explicit `family` does.
     pub(super) fn parse(
         from: &str,
         to: &str,

@@ -1,4 +1,4 @@
-//! Tests plans, journeys and their descriptions on a made-up cluster of three nodes.
+//! Tests how traces are planned, reconstructed and described, on a made-up cluster of three nodes.
 
 mod causes;
 mod policy;
@@ -92,8 +92,9 @@ fn cluster() -> Directory {
     }
 }
 
-/// The same cluster, where the network of `web` has IPv6 too, and that of `db` has only IPv6 and is
-/// routed. The nodes have reported the addresses 2001:db8::N, and all have fd99::1.
+/// Like `cluster()`, but `web`'s network is dual-stack, and `db`'s network has only externally
+/// routed IPv6 addresses. Node N has reported the address 2001:db8::N, and every node has also
+/// reported fd99::1.
 fn dual_stack() -> Directory {
     let mut directory = cluster();
     let (first, second) = (directory.networks[0].0, directory.networks[1].0);
@@ -343,8 +344,8 @@ fn event(
     NodeEvent { node: node(n), sighting }
 }
 
-/// `front.1` calls the VIP of `web` over a clear network, and is answered. The clock of n2 is far
-/// behind.
+/// `front.1` calls the VIP of `web` over an unencrypted network, and is answered. The clock of n2
+/// is far behind.
 fn call() -> Vec<NodeEvent> {
     use Action::{Pass, Redirect};
     let (front, web) = (Mac::from(endpoint(1)), Mac::from(endpoint(2)));
@@ -546,7 +547,8 @@ fn a_firewall_that_rejects_is_not_taken_for_a_closed_port() {
     events.push(event((2, 2, Place::Task), (error, error), Action::Redirect, &["to_tunnel"]));
     let trace = traced(&events, Some(ProbeResult::Refused), &[1, 2]);
     assert!(trace.summary.starts_with("a firewall rejected it, at web.1 on n2"), "{trace:?}");
-    // A host's answers to its own tasks pass no program.
+    // No BPF program sees a host's answer to its own task, so only the probe's socket reports the
+    // refusal. The trace must still blame n1's firewall.
     let steps = [event((1, 1, Place::Task), (request, request), Action::Pass, &[])];
     let trace = traced(&steps, Some(ProbeResult::Refused), &[1, 2]);
     assert!(trace.summary.starts_with("the firewall of n1 rejected it"), "{trace:?}");

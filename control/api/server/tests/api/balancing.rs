@@ -19,7 +19,8 @@ use serde_json::{Value, json};
 
 use super::{Server, message, web};
 
-/// A manager of this release with the network `app`. Tasks move only by `tick`.
+/// A manager of this release with the network `app`. Tasks change state only when the test calls
+/// `tick`.
 pub(super) async fn manager(name: &str) -> (Server, NodeId) {
     let server = Server::manager(name).await;
     server.tasks[1].abort();
@@ -164,7 +165,8 @@ async fn flows_are_summed_over_networks_and_the_nodes_that_answer() {
     let on_app = first.iter().find(|it| app["Id"] == it.network.to_string()).unwrap();
     assert_eq!(report["Backends"][0]["Addresses"], json!([on_app.address]));
 
-    // w2, the only other node that reached the backends, stops responding.
+    // w1 cannot reach the backends on m1, and w2, which could, stops responding. So web.1 must now
+    // be shown as unreachable.
     let old = worker(&server, 3, NodeState::Ready, Level::FIRST).await;
     worker(&server, 4, NodeState::Down, Level::OWN).await;
     let stop = TaskChange::Desire { id: second[0].task, state: TaskState::Shutdown };

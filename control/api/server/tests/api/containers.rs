@@ -279,7 +279,8 @@ async fn an_exec_is_created_started_and_inspected() {
         server.post(&create_path, json!({"Cmd": ["id"], "DetachKeys": "ctrl-"})).await.0,
         400
     );
-    // The output has frames despite the terminal, because the start turns `Tty` off.
+    // The exec is created with a terminal, but the start request has `Tty: false`, so the output
+    // must still come in frames.
     let command = json!({"Cmd": ["id"], "AttachStdout": true, "Tty": true});
     let (status, created) = server.post(&create_path, command).await;
     assert_eq!(status, 201);

@@ -62,19 +62,21 @@ struct State {
     silent: bool,
     /// The node still knows a leader, but that leader no longer answers.
     behind: bool,
-    /// Each node's future answers about its flows, last first. `None` means that the node is too
-    /// old. A node without answers does not respond.
+    /// Each node's queued answers to requests for its flow counts, in reverse order. `None`
+    /// simulates a release that is too old for the request. A node with no answers left does not
+    /// respond.
     loads: BTreeMap<NodeId, Vec<Option<LoadsResponse>>>,
     traffic: BTreeMap<NodeId, NodeTraffic>,
 }
 
-/// A fake node's state for traffic requests. A node without this state acts as too old for them.
+/// A fake node's state for traffic requests. A node without this state answers as if its release
+/// were too old for such requests.
 #[derive(Debug, Default)]
 pub(crate) struct NodeTraffic {
     pub(crate) report: TrafficReport,
     /// The latest request for the report.
     pub(crate) request: TrafficRequest,
-    /// The sender of the latest stream.
+    /// The sending end of the connection stream that was opened last.
     pub(crate) follower: Option<mpsc::Sender<ConnectionBatch>>,
 }
 
@@ -251,7 +253,7 @@ impl Fake {
         self.state.lock().unwrap()
     }
 
-    /// One round of the stand-in orchestrator.
+    /// Runs the stand-in orchestrator once.
     pub(crate) fn tick(&self) {
         let mut state = self.lock();
         if state.store.cluster.is_some() && state.role == Role::Manager {
@@ -282,7 +284,8 @@ impl Fake {
         self.lock().loads.insert(node, answers.iter().rev().cloned().collect());
     }
 
-    /// Reads or changes a node's traffic. From then on the node answers calls about it.
+    /// Reads or changes a fake node's traffic state. After the first call the node answers traffic
+    /// requests.
     pub(crate) fn traffic_of<T>(&self, node: NodeId, f: impl FnOnce(&mut NodeTraffic) -> T) -> T {
         f(self.lock().traffic.entry(node).or_default())
     }

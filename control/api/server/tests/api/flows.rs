@@ -1,4 +1,5 @@
-//! The sums and the stream of the connections that the nodes report.
+//! `/mesh/flows` and `/mesh/flows/follow`: the totals and the live stream of the connections that
+//! the nodes report.
 
 use std::time::Duration;
 
@@ -192,7 +193,7 @@ async fn an_empty_response_has_a_reason() {
     }
 }
 
-/// Returns the next event, and skips the headers and the sizes of chunks.
+/// Returns the next event of the stream, skipping HTTP headers and chunk sizes.
 async fn next(lines: &mut Lines<BufReader<UnixStream>>) -> Value {
     loop {
         let line = timeout(TIMEOUT, lines.next_line()).await.unwrap().unwrap().unwrap();
@@ -215,7 +216,7 @@ async fn a_stream_reports_its_gaps_and_ends_with_its_client() {
     assert_eq!(next(&mut lines).await, following);
     assert_eq!(next(&mut lines).await["Reason"], "node w1 is down");
 
-    // The service is newer than the stream.
+    // The service is created after the stream was opened. The events must still show its name.
     let key = row(Peer::Node, create_web(&server).await).key;
     let client = "127.0.0.1:8080".parse().unwrap();
     let event = Connection { at_ms: 0, key, client, server: client, outcome: Outcome::Opened };

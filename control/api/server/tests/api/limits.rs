@@ -1,4 +1,5 @@
-//! The limits on clients: the rule of every route, and connections that exceed their limits.
+//! The limits on clients: each route's requirements and body limit, and connections that exceed
+//! their limits.
 
 use std::time::Duration;
 
@@ -122,7 +123,8 @@ async fn unsupported_docker_features_are_refused_by_name() {
         assert!(message(&answer).starts_with(&expected), "{method} {path}: {answer}");
     }
     assert_eq!(server.get("/plugins").await, (200, json!([])));
-    // With any other status, `docker inspect` would stop its search here.
+    // `docker inspect` tries each kind of object in turn. Any status but 404 would make it stop at
+    // plugins.
     assert_eq!(server.get("/plugins/a/b/json").await.0, 404);
     assert_eq!(server.get("/swarm/unlockkey").await, (200, json!({"UnlockKey": ""})));
     let (status, answer) = server.post("/swarm/unlock", json!({"UnlockKey": "x"})).await;

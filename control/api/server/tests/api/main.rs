@@ -156,7 +156,8 @@ async fn every_supported_version_prefix_works() {
     }
 }
 
-/// A user may give an image's name where a container's is expected.
+/// A user may give an image's name, like `library/nginx`, where a container's is expected. The
+/// error must say that the object is unknown, not the route.
 #[tokio::test]
 async fn names_with_slashes_are_unknown_names() {
     let server = Server::start("slashes");
@@ -435,7 +436,7 @@ async fn tasks_are_filtered_by_the_server() {
     assert_eq!((status, message(&answer)), (500, "Invalid desired-state filter: 'x'"));
     assert_eq!(tasks(json!({"desired-state": ["running"]})).await.1, all);
     assert_eq!(tasks(json!({"desired-state": ["pending", "orphaned"]})).await, (200, json!([])));
-    // The labels are the service's, not the container's.
+    // The label filter must match the service's labels, not the container's.
     assert_eq!(tasks(json!({"label": ["tier=front"]})).await.1, all);
     assert_eq!(tasks(json!({"label": ["mesh.runtime"]})).await.1, json!([]));
     assert_eq!(tasks(json!({"bogus": ["x"]})).await.0, 400);
@@ -464,7 +465,8 @@ async fn tasks_that_a_rollback_keeps_are_up_to_date() {
     spec["UpdateConfig"] = json!({"Parallelism": 1});
     server.post("/services/create", spec.clone()).await;
     converged().await;
-    // The first new task waits for a node, so the second old task stays.
+    // No node meets this constraint, so the update stalls at the first new task and the second old
+    // task keeps running. After the rollback it must count as up to date.
     spec["TaskTemplate"]["Placement"]["Constraints"] = json!(["node.hostname==nosuch"]);
     for query in ["", "&rollback=previous"] {
         let (_, service) = server.get("/services/a").await;
@@ -728,7 +730,8 @@ async fn a_port_held_by_a_host_program_gets_a_warning() {
     assert_eq!(other["Warnings"], Value::Null);
 }
 
-/// Whether a service answers elsewhere depends on the nodes that are up.
+/// The warning about an occupied port says that the service answers on other nodes only while
+/// another node is up.
 #[tokio::test]
 async fn a_port_warning_reports_whether_other_nodes_answer() {
     let server = Server::manager("free").await;
@@ -747,7 +750,8 @@ async fn a_port_warning_reports_whether_other_nodes_answer() {
     }
 }
 
-/// A client that got an error would retry, and its retry would be refused.
+/// The node loses its leader right after the update is committed. The request must succeed: after
+/// an error the client would retry with an outdated version, and be refused.
 #[tokio::test]
 async fn a_committed_update_succeeds_despite_losing_the_leader() {
     let server = Server::manager("done").await;
@@ -760,7 +764,8 @@ async fn a_committed_update_succeeds_despite_losing_the_leader() {
     assert_eq!(status, 200, "{answer}");
 }
 
-/// The warning is based on the node's last report, and comes almost at once.
+/// The node does not answer the query for its occupied ports. The creation must still return
+/// quickly, with a port warning from the node's last report.
 #[tokio::test]
 async fn an_unresponsive_node_does_not_stall_service_creation() {
     let server = Server::manager("silent").await;

@@ -1,5 +1,5 @@
-//! The removal of networks that tasks still hold, subnets that overlap those of the nodes, and the
-//! addresses of dual-stack networks.
+//! The removal of networks that tasks still use, subnets that overlap the nodes' own subnets, and
+//! the addresses of dual-stack networks.
 
 use std::time::Duration;
 

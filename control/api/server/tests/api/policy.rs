@@ -4,7 +4,8 @@ use serde_json::{Value, json};
 
 use super::{Server, balancing::manager, message, web};
 
-/// `shop_api` is open. `shop_web` has inbound rules, publishes a port, and is on a denying network.
+/// A manager with the stack `shop`. `shop_api` has no policy rules. `shop_web` has inbound rules,
+/// publishes a port, and is on a network with `mesh.policy=deny`.
 async fn shop(name: &str) -> Server {
     let (server, _) = manager(name).await;
     let network = json!({"Name": "back", "Driver": "overlay", "Labels": {"mesh.policy": "deny"}});

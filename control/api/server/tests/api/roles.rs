@@ -1,4 +1,4 @@
-//! Tries every route and every guarded field as every role.
+//! Tries every route, and every spec field that needs a permission, as every user role.
 
 mod audit;
 mod fields;
@@ -23,7 +23,8 @@ use crate::{Server, message};
 const STACK: &str = "com.docker.stack.namespace";
 const CONTAINER: &str = "/TaskTemplate/ContainerSpec";
 
-/// The routes of the lesser roles. They are repeated here, so that opening a route takes two edits.
+/// The routes that viewers may call; `DEPLOYER` has the additional routes for deployers. Both
+/// repeat the router's table on purpose, so that no single edit can open a route to non-admins.
 const VIEWER: &[&str] = &[
     "GET /_ping",
     "GET /version",
@@ -204,7 +205,8 @@ async fn every_route_admits_exactly_its_roles() {
             _ => UserRole::Admin,
         };
         assert_eq!(rule.role, min_role, "{route}");
-        // This is not a valid image name, so no registry is asked.
+        // Turn a placeholder like `{name}` into `-name-`. That is not a valid image name, so no
+        // handler contacts a registry.
         let route = route.replace(['{', '}'], "-").replace('*', "");
         for (role, user) in &users {
             let status = user.send(&route, &body).await.status();

@@ -1,7 +1,8 @@
-//! The allow-list of a deployer's specs.
+//! Decides which fields of a spec any deployer may set, and which need an admin's grant.
 //!
 //! Each spec is destructured without `..`, so a new field does not compile until it is classified
-//! here. Bind a field to `_` only if no value of it reaches the node or another stack.
+//! here. Binding a field to `_` lets every deployer set it. Do that only if none of its values
+//! gives access to the node or to another stack.
 
 use std::collections::BTreeSet;
 
@@ -27,7 +28,8 @@ use crate::{
     store::Store,
 };
 
-/// The `mesh.*` labels that need no grant. The last three set fields that need a grant themselves.
+/// The `mesh.*` labels that a deployer may set without a grant for the label. The last three are
+/// safe here because the spec fields that they set need grants of their own.
 const FREE_LABELS: &[&str] = &[
     "mesh.allow-from",
     "mesh.allow-to",
@@ -47,7 +49,8 @@ const FREE_LABELS: &[&str] = &[
     DEVICES_LABEL,
     PRIVILEGED_LABEL,
 ];
-/// Every container has these by default. Careful specs drop all capabilities and add some back.
+/// The capabilities that a deployer may add without a grant, since every container has them by
+/// default. A spec needs to add them if it first drops all capabilities.
 const FREE_CAPABILITIES: &[&str] = &[
     "AUDIT_WRITE",
     "CHOWN",
@@ -64,9 +67,11 @@ const FREE_CAPABILITIES: &[&str] = &[
     "SETUID",
     "SYS_CHROOT",
 ];
-/// The other drivers write to a socket of the node, or connect from the node's own network.
+/// The log drivers that need no grant. All others write to a socket on the node, or connect from
+/// the node's own network.
 const FREE_LOG_DRIVERS: &[&str] = &["json-file", "local", "none"];
-/// The options of a log driver without a name go to the node's default driver, whichever it is.
+/// The log options that need no grant if the spec names no log driver. They then go to the node's
+/// default driver, so they must be harmless with every driver.
 const FREE_LOG_OPTIONS: &[&str] = &["max-size", "max-file", "mode", "max-buffer-size", "tag"];
 const FREE_NETWORK_OPTIONS: &[&str] = &["encrypted", "com.docker.network.driver.mtu"];
 
@@ -79,7 +84,8 @@ pub(super) struct Review<'a> {
     stack: &'a str,
     /// Other users' stacks whose names extend this stack's prefix, as `shop_eu` does for `shop`.
     nested: Vec<&'a str>,
-    /// The peers that the policy rules of other users' services name.
+    /// The peers that other users' services allow in their network policy rules. The deployer must
+    /// not be able to pose as one of them.
     trusted: Vec<RulePeer>,
     missing: BTreeSet<Grant>,
     new_volumes: BTreeSet<String>,
@@ -110,7 +116,8 @@ impl<'a> Review<'a> {
             review.name(name);
         }
         review.trusted_labels(labels, before.map(|before| &before.labels));
-        // A label that has no effect yet would take effect at an admin's next update.
+        // Check the host access that the labels ask for, even if the task spec does not have it
+        // yet: an admin's next update would put the labels into effect.
         review.host_access(&HostAccess::from_labels(labels).unwrap_or_default());
         review.task(task);
         review.ports(ports);
@@ -143,7 +150,9 @@ impl<'a> Review<'a> {
         }
         let mut review = Self::begin(store, user, "network", name, labels)?;
         review.name(name);
-        // A chosen subnet can take a whole pool, or hide outside addresses from a shared proxy.
+        // Choosing the subnet needs a grant. It could use up a whole address pool, or cover
+        // external addresses, which a shared proxy that joins the network could then no longer
+        // reach.
         let has_subnet = subnet.is_some()
             || ipv6.as_ref().is_some_and(|ipv6| {
                 let Ipv6Spec { subnet, gateway: _, ip_range: _, only: _, routed } = ipv6;
@@ -162,13 +171,15 @@ impl<'a> Review<'a> {
         spec: &'a SecretSpec,
         new_labels: Option<&'a Labels>,
     ) -> Result<Option<Claim>, Denial> {
-        // A template reads only the secrets and configs of its own task.
+        // Templating needs no grant: a template can read only the secrets and configs of the task
+        // that uses it.
         let SecretSpec { name, labels, data: _, template: _, driver, template_options: _ } = spec;
         let mut review = Self::begin(store, user, kind.name(), name, new_labels.unwrap_or(labels))?;
         if new_labels.is_none() {
             review.name(name);
         }
-        // The labels tell a driver which value to fetch.
+        // A secret driver chooses the value to fetch by the secret's labels. So changing the labels
+        // needs the same grant as creating the secret.
         if let Some(driver) = driver.as_ref().filter(|_| new_labels != Some(labels)) {
             review.need(GrantKind::SecretDriver, driver);
         }
@@ -221,7 +232,7 @@ impl<'a> Review<'a> {
         }
     }
 
-    /// Whether a name belongs to this stack, however its templates expand.
+    /// Whether a name belongs to this stack, no matter what its `{{…}}` templates expand to.
     fn has_name(&self, name: &str) -> bool {
         // Most names are case-insensitive, so the comparison with other stacks must be too.
         let lower = name.to_ascii_lowercase();
@@ -248,8 +259,11 @@ impl<'a> Review<'a> {
         }
     }
 
-    /// A service keeps the labels that it has. Otherwise any deployer could block another's updates
-    /// by naming one of them in a rule.
+    /// Requires a grant for each new or changed label that another user's policy rule selects,
+    /// because the label would make that rule allow this service.
+    ///
+    /// Labels that the service already has are exempt. Otherwise any deployer could block another's
+    /// updates by naming one of those labels in a rule.
     fn trusted_labels(&mut self, labels: &Labels, before: Option<&Labels>) {
         for (key, value) in labels {
             let selects = |peer: &RulePeer| {
@@ -263,7 +277,8 @@ impl<'a> Review<'a> {
         }
     }
 
-    /// A published port must not impersonate a node's SSH, DNS or API.
+    /// Requires a grant to publish a port at which a service could impersonate a node's SSH, DNS or
+    /// API: the ports below 1024 except 80 and 443, and 2375 and 2376.
     fn ports(&mut self, ports: &[PortSpec]) {
         for PortSpec { protocol: _, target: _, published } in ports {
             if !matches!(published, 0 | 80 | 443 | 1024..=2374 | 2377..) {
@@ -282,7 +297,8 @@ impl<'a> Review<'a> {
         }
         let mut others = store.services.values().filter(|it| !is_own(user, &it.spec.labels));
         if is_foreign || others.any(|it| it.spec.networks.iter().any(|to| to.network == *network)) {
-            // Such an alias would shadow an external name for the network's other members.
+            // The network is shared with other users. An alias with a dot or a wildcard needs a
+            // grant, because it would shadow an external DNS name for their services.
             for alias in aliases.iter().filter(|alias| alias.contains(['.', '*'])) {
                 self.need(GrantKind::Name, alias);
             }
@@ -316,7 +332,8 @@ impl<'a> Review<'a> {
         } = task;
         match runtime {
             Runtime::Process => self.need(GrantKind::HostPrograms, ""),
-            // An id finds any image of a node, whoever pulled it.
+            // An image id needs a grant: it can select any image on a node, including one that
+            // another user pulled.
             Runtime::Oci if ImageId::parse(image).is_some() => self.need(GrantKind::Image, image),
             Runtime::Oci => {}
         }
@@ -343,14 +360,14 @@ impl<'a> Review<'a> {
             node_names: _,
             cap_add,
             cap_drop: _,
-            // Validation admits only the sysctls of the container's own namespaces.
+            // No grant is needed: validation admits only sysctls of the container's own namespaces.
             sysctls: _,
             ulimits,
             oom_score_adj,
             swap_bytes: _,
             swappiness: _,
             mounts,
-            // No client can set this: see `volumes`.
+            // No client can set this field. The module `access::volumes` computes it.
             plain_volumes: _,
             payloads: secret_refs,
             health: _,
@@ -381,7 +398,8 @@ impl<'a> Review<'a> {
             self.mount(mount);
         }
         for reference in secret_refs {
-            // The store refuses a reference whose name or kind is not that of its id.
+            // Checking by id is enough: the store refuses a reference whose name or kind does not
+            // match the object with that id.
             if !self.store.payloads.get(&reference.id).is_some_and(|it| may_use(self.user, it)) {
                 self.need(secret_grant(reference.kind), &reference.name);
             }
@@ -429,8 +447,11 @@ impl<'a> Review<'a> {
         }
     }
 
-    /// A stack that an admin assigned includes its existing volumes. A deployer who names a stack
-    /// gets only new volumes, because the name could be that of a removed stack or Compose project.
+    /// Checks that the deployer may mount the named volume.
+    ///
+    /// If an admin assigned the stack to the deployer, its existing volumes are allowed. If the
+    /// deployer chose the stack's name, a volume must be new when the deployer first uses it: an
+    /// existing one could be left over from a removed stack or Compose project of the same name.
     fn volume(&mut self, name: &str) {
         let User { rights, owns, .. } = self.user;
         let is_assigned = rights.stacks.contains(self.stack);
@@ -443,7 +464,8 @@ impl<'a> Review<'a> {
     }
 }
 
-/// Whether a value has a template that the deployer could make expand to anything, as by a label.
+/// Whether a value has a template whose expansion the deployer controls, such as one that inserts a
+/// label's value.
 pub(super) fn is_steerable(value: &str) -> bool {
     const FIXED: [&str; 4] = [".Task.Slot", ".Task.ID", ".Node.ID", ".Node.Hostname"];
     let mut actions = value.split("{{").skip(1).map(|rest| rest.split_once("}}"));
@@ -454,7 +476,7 @@ fn has_only(options: &Labels, allowed: &[&str]) -> bool {
     options.keys().all(|key| allowed.contains(&key.as_str()))
 }
 
-/// Whether a rule trusts a stack, or one of its services, by name.
+/// Whether a network policy rule's peer names this stack, or one of its services.
 fn names_stack(peer: &RulePeer, stack: &str) -> bool {
     match peer {
         RulePeer::Stack(name) => name == stack,

@@ -33,15 +33,17 @@ fn objects(store: &Store) -> impl Iterator<Item = (&String, &Labels)> {
     services.chain(removed).chain(networks).chain(secrets)
 }
 
-/// The stacks that have an object or a deployer, and are not this user's.
+/// The stacks that are taken by others: those that have a stored object or a deployer, except this
+/// user's own.
 pub(super) fn foreign<'a>(store: &'a Store, user: &User) -> BTreeSet<&'a str> {
     let deployed = objects(store).filter_map(|(_, labels)| labels.get(STACK_LABEL));
     let owned = store.users.values().flat_map(|it| it.rights.stacks.iter().chain(it.owns.keys()));
     deployed.chain(owned).map(String::as_str).filter(|stack| !user.deploys(stack)).collect()
 }
 
-/// Whether the user may become the owner of a stack. `shop` and `shop_eu` exclude each other,
-/// because both could name a volume `shop_eu_data`. The store calls this while it applies the log.
+/// Whether the user may become the owner of a stack. `shop` and `shop_eu` cannot go to different
+/// users, because both could name a volume `shop_eu_data`. The store calls this while it applies
+/// the raft log, so it must be deterministic.
 pub(crate) fn is_free_for(store: &Store, user: &User, stack: &str) -> bool {
     let stack = stack.to_ascii_lowercase();
     let overlaps = |other: &str| {

@@ -1,9 +1,10 @@
 //! Prevents a deployer from using the mount options of existing volumes.
 //!
-//! A volume keeps the options that it was created with, so its name alone can refer to any path of
-//! a node. Asking the nodes beforehand would miss templates, nodes that join later, and volumes
-//! that are created later. So the spec lists [`Container::plain_volumes`], and the node checks them
-//! when it mounts them.
+//! A volume keeps the options that it was created with, and they can bind any path of a node. So
+//! merely naming a volume can give access to that path. Asking the nodes beforehand would miss
+//! templated names, nodes that join later, and volumes that are created later. So the spec lists
+//! the volumes that must have no options in [`Container::plain_volumes`], and the node checks each
+//! when it mounts it.
 
 use std::collections::BTreeSet;
 
@@ -12,16 +13,17 @@ use mesh_types::{container::Container, spec::ServiceSpec, template::quoted};
 use super::{Denial, fields::is_steerable, only_scales};
 use crate::model::{GrantKind, User};
 
-/// Carries the restrictions over to an updated spec. An admin's update keeps them too, because the
-/// tasks still run the deployer's code.
+/// Carries `plain_volumes`, the volumes that must have no options, over to an updated spec. An
+/// admin's update keeps the list too, because the tasks still run the deployer's code.
 pub fn inherit(spec: &mut ServiceSpec, before: &ServiceSpec) {
     let (container, plain) = (&mut spec.task.container, &before.task.container.plain_volumes);
     let inherited = container.volumes_without_options().filter(|name| plain.contains(*name));
     container.plain_volumes = inherited.cloned().collect();
 }
 
-/// Restricts the volumes of a spec that a deployer writes. Scaling changes nothing, and a restart
-/// only applies new grants.
+/// Sets `plain_volumes`, the volumes that must have no options, in a spec that a deployer writes.
+/// An update that only scales leaves the list unchanged. One that only restarts removes the volumes
+/// for which the user now has a grant.
 pub fn restrict(user: &User, spec: &mut ServiceSpec, before: Option<&ServiceSpec>) {
     let ungranted: BTreeSet<_> = ungranted(user, &spec.task.container).cloned().collect();
     match before.filter(|before| only_scales(before, spec)) {
@@ -31,7 +33,8 @@ pub fn restrict(user: &User, spec: &mut ServiceSpec, before: Option<&ServiceSpec
     }
 }
 
-/// Checks that a stored spec is as restricted as if this user had written it.
+/// Checks that a stored spec's `plain_volumes` lists every volume whose options this user may not
+/// use, as it would if the user had written the spec.
 pub(super) fn check(user: &User, spec: &ServiceSpec) -> Result<(), Denial> {
     let container = &spec.task.container;
     let unrestricted =
@@ -48,8 +51,8 @@ pub(super) fn check(user: &User, spec: &ServiceSpec) -> Result<(), Denial> {
     Err(Denial::NotGranted { object, grants })
 }
 
-/// The volumes whose options the user may not use. `volume=*` does not count, because the admin who
-/// gave it has not reviewed any particular volume.
+/// The volumes whose mount options the user may not use. The wildcard grant `volume=*` does not
+/// allow options, because the admin who gave it has not reviewed any particular volume.
 fn ungranted<'a>(user: &'a User, container: &'a Container) -> impl Iterator<Item = &'a String> {
     let has_all = user.rights.allow(&GrantKind::VolumeOptions.of(""));
     container.volumes_without_options().filter(move |name| {

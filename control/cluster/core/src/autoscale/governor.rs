@@ -11,10 +11,12 @@ use mesh_types::autoscale::{Autoscale, Metric};
 
 use crate::model::ScalingStep;
 
-/// The number of samples that are smoothed. Most of them must be high to add tasks.
+/// The number of recent samples over which the load is smoothed. Tasks are added only if most of
+/// these samples are too high.
 const WINDOW: usize = 5;
-/// The factor by which the load may exceed its target. Tasks are removed only if the others stay
-/// within the target itself, so noise smaller than this gap cannot reverse a decision.
+/// The factor by which the load must exceed its target before tasks are added. Tasks are removed
+/// only if the remaining ones would stay at or below the target. So noise smaller than the gap
+/// between these two thresholds cannot reverse a decision.
 const TOLERANCE: f64 = 1.1;
 
 /// The load of a whole service.
@@ -22,7 +24,7 @@ const TOLERANCE: f64 = 1.1;
 pub(super) struct Demand {
     pub(super) metric: Metric,
     pub(super) target: u64,
-    /// The number of tasks that would each have exactly the target load.
+    /// The total load divided by the target load per task: how many tasks the load needs.
     pub(super) tasks: f64,
 }
 
@@ -35,7 +37,7 @@ impl Demand {
         self.tasks.ceil() as u64
     }
 
-    /// For example, `cpu reached 93% per replica (target 70%)`.
+    /// Describes the load per replica, as in `cpu reached 93% per replica (target 70%)`.
     fn describe(self, verb: &str, replicas: u64) -> String {
         let Self { metric, target, tasks } = self;
         let per_replica = (tasks * target as f64 / replicas as f64 * 10.0).round() / 10.0;
@@ -49,8 +51,8 @@ impl Demand {
 pub(super) struct Governor {
     pub(super) settings: Autoscale,
     recent: VecDeque<Demand>,
-    /// The numbers of replicas that were needed within the calm period, each with the last time and
-    /// the demand at that time.
+    /// Each replica count that the load called for during the last `settings.calm`, with the latest
+    /// time and demand at which it did. The service is not scaled below the highest count.
     needed: BTreeMap<u64, (Duration, Demand)>,
     calm_since: Duration,
 }
@@ -60,12 +62,13 @@ impl Governor {
         Self { settings, recent: VecDeque::new(), needed: BTreeMap::new(), calm_since: now }
     }
 
-    /// Keeps all replicas for another calm period.
+    /// Restarts the wait before scaling down: no replica is removed for another `settings.calm`.
     pub(super) fn restart_calm(&mut self, now: Duration) {
         self.calm_since = now;
     }
 
-    /// Records a sample. A decision is repeated until `replicas` shows it.
+    /// Records a sample, and decides whether to scale. Later calls repeat a decision until
+    /// `replicas`, the current count, reflects it.
     pub(super) fn decide(
         &mut self,
         demand: Demand,
@@ -77,8 +80,8 @@ impl Governor {
         let mut sorted = Vec::from(self.recent.clone());
         sorted.sort_by(|a, b| b.compare(a));
         let median = *sorted.get(WINDOW / 2)?;
-        // The median hides bursts and the start of a rise. The mean includes them, but is used only
-        // to prevent scaling down.
+        // Scaling up uses the median, which ignores bursts and the start of a rise. Scaling down
+        // also considers the mean, so that those do keep tasks from being removed.
         let mean = sorted.iter().map(|it| it.tasks).sum::<f64>() / sorted.len() as f64;
         let sustained = Demand { tasks: mean.max(median.tasks), ..median };
         self.needed.insert(self.settings.bound(sustained.replicas()), (now, sustained));

@@ -1,7 +1,8 @@
 //! Turns two readings of the nodes' counters into the demand on a service.
 //!
-//! The demand is a sum, not an average. So it does not change while new tasks start, or when old
-//! connections stay on the old tasks, and a missing reading can only make it too low.
+//! The demand is the sum of the tasks' loads, not their average. So it does not change while new
+//! tasks start, or when old connections stay on the old tasks. A missing reading can only make it
+//! too low, never too high.
 
 use std::collections::BTreeSet;
 
@@ -31,12 +32,14 @@ pub(crate) fn full_cpu(spec: &TaskSpec) -> u64 {
     configured.into_iter().find(|nano_cpus| *nano_cpus > 0).unwrap_or(ONE_CPU)
 }
 
-/// A lost node has no load. If its silence counted, one dead machine would stop all scaling down.
+/// Whether to expect readings from a node: not if it is lost or has left. A missing reading blocks
+/// scaling down, so otherwise one dead machine would block it for good.
 fn may_have_load(node: &Node) -> bool {
     !node.status.lost && !node.status.has_left()
 }
 
-/// The nodes that may balance flows. Each counts only its own.
+/// The nodes that may balance flows. All must be asked, because each counts only the flows that it
+/// balanced itself.
 pub(super) fn balancers(store: &Store) -> impl Iterator<Item = NodeId> {
     store.nodes.values().filter(|node| may_have_load(node)).map(|node| node.id)
 }
@@ -54,13 +57,14 @@ pub(super) fn serving(store: &Store, service: ServiceId) -> impl Iterator<Item =
 pub(super) struct Sample {
     /// The demand by the metric that needs the most tasks.
     pub(super) demand: Demand,
-    /// The nodes whose share is not included.
+    /// The nodes whose readings are missing, so that `demand` lacks their load.
     pub(super) missing: BTreeSet<NodeId>,
     /// Whether the real demand may be higher.
     pub(super) is_lower_bound: bool,
 }
 
-/// The load of a task or a balancer on this node, if it is known.
+/// A node, and one part of a service's load there: a task's CPU use, or the flows that the node
+/// balanced. The load is `None` if the reading is missing.
 type Share = (NodeId, Option<f64>);
 
 /// Two consecutive measurements of the cluster.
@@ -91,14 +95,16 @@ impl Meter<'_> {
         let demand = demands.max_by(Demand::compare)?;
         let is_warming_up = settings.targets.contains_key(&Metric::Cpu)
             && tasks.iter().any(|(_, task)| self.is_warming_up(task));
-        // When most tasks have failed, the rest are saturated and understate the demand.
+        // Tasks at or above their target load may be saturated, as when most others have failed.
+        // Their measured load then understates the demand.
         let is_saturated = demand.tasks >= tasks.len() as f64;
         let is_lower_bound = !missing.is_empty() || is_warming_up || is_saturated;
         Some(Sample { demand, missing, is_lower_bound })
     }
 
     fn is_warming_up(&self, task: &Task) -> bool {
-        // Another manager may have recorded the start time, and its clock may be ahead.
+        // Use `abs_diff`, because the start time may be in the future: another manager, whose clock
+        // is ahead, may have recorded it.
         task.running.is_some_and(|(_, since_ms)| self.now_ms.abs_diff(since_ms) < WARM_UP_MS)
     }
 
@@ -112,7 +118,8 @@ impl Meter<'_> {
     }
 
     fn flows(&self, service: ServiceId, count: Count) -> Vec<Share> {
-        // Attachments can be backends too, but their flows need no task.
+        // Leave out the flows to backends that are attached containers: they put no load on the
+        // service's tasks.
         let all = backends(self.store, service).into_iter();
         let attached = all.filter(|it| !self.store.tasks.contains_key(&it.task));
         let attached: BTreeSet<_> = attached.map(|it| it.id).collect();

@@ -1,5 +1,6 @@
-//! A closed loop of the autoscaler, the store and the scheduler, under seeded steps, waves and
-//! noise. New tasks start late, burn CPU at first, and cannot use more than one CPU.
+//! Simulates the autoscaler, the store and the scheduler in a closed loop. The load changes in
+//! steps and waves, with seeded noise. New tasks start after a delay, burn CPU at first, and cannot
+//! use more than one CPU.
 
 use std::f64::consts::TAU;
 
@@ -18,11 +19,11 @@ pub(super) fn web(settings: &str) -> ServiceSpec {
     spec
 }
 
-/// Two nodes, and a service with 2 to 12 replicas and a calm period of a minute.
+/// Two nodes, and a service with 2 to 12 replicas that scales down after a minute of low load.
 pub(super) struct World {
     pub(super) bench: Bench,
     pub(super) autoscaler: Autoscaler,
-    /// A node that answers no probe.
+    /// A node that answers no request for measurements.
     pub(super) unresponsive: Option<NodeId>,
     counters: Readings,
 }
@@ -96,7 +97,8 @@ impl World {
     }
 }
 
-/// Runs a scenario for each metric and seed. The scenario gets a source of factors near 1.
+/// Runs a scenario for each metric and seed. The scenario gets a generator of random factors near
+/// 1, with which it adds noise to the load.
 fn with_noise(scenario: impl Fn(&mut World, &mut dyn FnMut() -> f64)) {
     for target in TARGETS {
         for seed in 0..8 {

@@ -6,7 +6,8 @@ use proptest::{collection::vec, prelude::*, sample::select};
 use super::*;
 use crate::policy::suggest::suggest;
 
-/// An empty name stands for the addresses that a node has merged into one row.
+/// The flow peer with this name. An empty name stands for the outside addresses that a node has
+/// summed up in one flow.
 fn peer(name: &str) -> FlowPeer {
     let kind = match name {
         "box" => Kind::Attachment,

@@ -4,7 +4,7 @@ use mesh_types::trace::FirewallDrop;
 
 use super::*;
 
-/// Describes a probe of `front.1` that ends at its first program.
+/// Describes a probe from `front.1` that only the first BPF program on its path sees.
 fn one_step(to: &str, kind: Kind, action: Action, firewalls: &Firewalls) -> Trace {
     let sent = packet(kind, ("172.30.0.9:40000", to), (Mac::from(endpoint(1)), Mac::GATEWAY));
     let mut steps = [event((1, 1, Place::Task), (sent, sent), action, &[])];

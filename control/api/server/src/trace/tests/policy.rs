@@ -9,7 +9,8 @@ use mesh_types::{
 use super::*;
 use crate::policy::{tests::label, workloads::Workload};
 
-/// `front` may call nothing, and `web` takes only `db`.
+/// The test cluster with policy rules: `front` may connect to nothing, and `web` accepts
+/// connections only from `db`.
 fn with_rules() -> Directory {
     let mut directory = cluster();
     for (service, party) in directory.services.iter().zip(&directory.parties) {

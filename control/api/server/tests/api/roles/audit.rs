@@ -57,7 +57,7 @@ async fn every_route_records_its_refusal() {
 
 #[tokio::test]
 async fn no_confidential_value_is_recorded() {
-    // This is valid base64 too.
+    // The value is also valid base64, so it can be sent as a secret's `Data`.
     const VALUE: &str = "hunter22";
     let server = cluster("audit-values").await;
     let local = Client::new(&server, Caller::Local { uid: Some(7) });

@@ -1,4 +1,4 @@
-//! The fields of specs that need a grant.
+//! The spec fields that a deployer may set only with an explicit grant.
 
 use mesh_control::model::{GrantKind, UserRole};
 use serde_json::{Value, json};

@@ -1,4 +1,5 @@
-//! The error of a failed move can quote a task's output.
+//! Who may see why rebalancing failed to move a task. The error is confidential, because it can
+//! quote the task's output.
 
 use mesh_control::{
     command::{Command, TaskChange},

@@ -89,7 +89,8 @@ async fn an_image_that_the_registry_withholds_needs_a_grant() {
     let grant = format!("image={image}");
     let deployer = Client::deployer(&server, "shop", &[]).await;
     deployer.expect(201, CREATE, &service("shop", "public")).await;
-    // No service names the image, but any node may still hold it.
+    // The private image must be refused although no service uses it: a node may still have a copy,
+    // which would run without a pull.
     let spec = |image: &str| with_field(service("shop", "a"), "Image", json!(image));
     for image in [format!("{image}:2"), format!("{image}@sha256:{}", "a".repeat(64))] {
         let refusal = deployer.expect(403, CREATE, &spec(&image)).await;
@@ -110,7 +111,8 @@ async fn only_its_own_grant_gives_the_socket() {
     deployer.expect(403, CREATE, &reader("b")).await;
     deployer.update(403, "shop_a", "Args", json!(["other"])).await;
     deployer.update(200, "shop_a", "/Labels", json!({STACK: "shop"})).await;
-    // The task with the socket has not been replaced yet.
+    // The label is gone, but the running task still has the API socket, so an exec in it must be
+    // refused.
     deployer.expect(403, "POST /mesh/task/shop_a.1/exec", &json!({"Cmd": ["id"]})).await;
     deployer.update(403, "shop_a", LABEL, json!("read")).await;
     deployer.update(403, "shop_a", "Labels/mesh.api", json!("read")).await;

@@ -1,4 +1,5 @@
-//! Which volumes the nodes are told to refuse if they have options.
+//! Tests a service's `plain_volumes`: the volumes that a node must refuse to mount if they have
+//! driver options.
 
 use mesh_control::model::UserRole;
 use mesh_server::NodeApi;
