@@ -32,25 +32,31 @@ use crate::{
     store::{ObjectId, Store},
 };
 
-/// How many tombstones, and how many gaps, are kept. A node that is further behind than the oldest
-/// receives its scopes in full.
+/// How many tombstones of removed records are kept, and how many ranges of skipped revisions. A
+/// node whose revision is older than what is kept receives all its records again, instead of only
+/// the changes.
 const TOMBSTONES_MAX: usize = 65_536;
 
-/// The records derived from a store, each with the revision of its last change, plus tombstones.
-/// Every manager keeps a log and updates it after one or more applied entries. The changes of
-/// several entries count as made at the last revision. Objects that were created and removed in
-/// between are never seen, so a node that another manager brought to a skipped revision receives
-/// its scopes in full.
+/// The records derived from a store, each with the revision of its last change, plus tombstones of
+/// removed records.
 ///
-/// A log that starts from a store at revision R, after a manager starts or installs a snapshot,
-/// knows no removals before R. Nodes at an earlier revision also receive their scopes in full.
+/// Every manager keeps such a log, and updates it after applying one or more raft entries. An
+/// update that covers several entries dates all their changes to the last revision, and skips the
+/// revisions before it.
+///
+/// In these cases the log cannot tell what a node must remove, so the node receives all its records
+/// again:
+/// - Another manager brought the node to a revision that this log skipped. The node may hold
+///   records that were created and removed between two updates of this log.
+/// - The node's revision is older than the log, which begins when the manager starts or installs a
+///   snapshot.
 #[derive(Debug)]
 pub struct RecordLog {
     /// The store's revision at the last update.
     revision: Revision,
     /// Removals at or before this revision are forgotten.
     floor: Revision,
-    /// The cluster's level at the last update.
+    /// The cluster's feature level ([`Store::level`]) at the last update.
     level: Level,
     /// Whether the log has been updated at least once.
     is_initialized: bool,
@@ -58,7 +64,8 @@ pub struct RecordLog {
     changed: BTreeSet<(Revision, RecordKey)>,
     tombstones: BTreeMap<RecordKey, Revision>,
     tombstones_by_revision: BTreeSet<(Revision, RecordKey)>,
-    /// Revisions that were skipped: strictly between key and value.
+    /// The ranges of revisions that the log skipped because one update covered several raft
+    /// entries. Each range lies strictly between its key and its value.
     gaps: BTreeMap<Revision, Revision>,
     /// The keys of the records that each object produces.
     sources: BTreeMap<ObjectId, Vec<RecordKey>>,
@@ -100,8 +107,9 @@ impl RecordLog {
         } else if self.revision.next() != Some(store.revision) {
             self.gaps.insert(self.revision, store.revision);
         }
-        // Nodes may hold records from an older manager, which lack the fields that it did not
-        // derive.
+        // The feature level rose, so the managers were upgraded. Nodes may still hold records from
+        // a manager of the older release, which lack the newer fields. Raising `floor` sends them
+        // all records again.
         if std::mem::replace(&mut self.level, store.level) < store.level {
             self.floor = store.revision;
         }
@@ -145,10 +153,13 @@ impl RecordLog {
         self.compact();
     }
 
-    /// Derives the records of all nodes. If a machine rejoined under a new id, its newest node owns
-    /// the tunnel address. A node that is down yields the address to a live node that has it now.
-    /// Any change to any node may change the owner, and nodes are few, so all are recomputed.
-    /// Outbound-only nodes share their routers' addresses, and own none.
+    /// Derives the records of all nodes.
+    ///
+    /// If several nodes have the same tunnel address, as after a machine rejoined under a new id,
+    /// only one of them gets a record: a live node wins over a node that is down, and otherwise the
+    /// newest node wins. A change to any node may change the winner, and nodes are few, so all are
+    /// recomputed. Outbound-only nodes always get a record, because they may share the address of
+    /// their NAT router.
     fn derive_nodes(&mut self, store: &Store, changes: &BTreeSet<ObjectId>) {
         let mut owners: BTreeMap<IpAddr, (bool, NodeNumber)> = BTreeMap::new();
         let claim = |node: &Node| (!node.is_down(), node.number);
@@ -166,8 +177,9 @@ impl RecordLog {
         }
     }
 
-    /// The delta that brings a node at revision `from`, which holds the scopes `held`, up to date
-    /// on the scopes `wanted`.
+    /// The delta that brings a node from revision `from` up to date. A scope is a group of records:
+    /// the cluster-wide ones, or one network's. The node already has the scopes `held`, and needs
+    /// the scopes `wanted`.
     ///
     /// A node that is ahead of this manager receives nothing new. That includes new scopes, because
     /// their records would be older than the node's revision.
@@ -282,7 +294,8 @@ impl RecordLog {
 /// Sorts before every other key.
 const FIRST_KEY: RecordKey = RecordKey::Node(NodeNumber::MIN);
 
-/// The tasks of the changed services whose records hold bindings, which follow the service's label.
+/// The changed services' tasks that have host ports. Their records must be derived again, because a
+/// label of the service says to which addresses or links those ports are bound.
 fn with_host_ports(store: &Store, changes: &BTreeSet<ObjectId>) -> Vec<TaskId> {
     let services = changes.iter().filter_map(|change| match change {
         ObjectId::Service(id) => Some(*id),
@@ -407,12 +420,13 @@ fn endpoint_records(store: &Store, task: &Task) -> Vec<Record> {
         .collect()
 }
 
-/// An attachment's endpoints look like a task's, so nodes of every release can read them.
+/// The records of an attachment: a container on an overlay network that is not a task. They look
+/// like a task's endpoints, so nodes of every release can read them.
 fn attachment_records(store: &Store, attachment: &Attachment) -> Vec<Record> {
     let Attachment { id, node, spec, leases, services } = attachment;
     let Some(node) = store.nodes.get(node) else { return Vec::new() };
     let record = |(index, lease): (usize, &EndpointLease)| {
-        // `gw0` is the last lease, and has no entry in `interfaces`.
+        // The last lease is for the gateway interface `gw0`, which has no entry in `interfaces`.
         let interface = spec.interfaces.get(index);
         let names = interface.map(|it| std::iter::once(&spec.name).chain(&it.aliases).cloned());
         Some(Record::Endpoint(EndpointRecord {
@@ -425,8 +439,8 @@ fn attachment_records(store: &Store, attachment: &Attachment) -> Vec<Record> {
             task_name: spec.name.clone(),
             service: interface.and_then(|it| services.get(&it.ifname)).map_or(NO_SERVICE, |id| *id),
             state: match interface.is_some_and(|it| it.starting) {
-                // An attachment is never replaced, but DNS and VIPs exclude it as they exclude a
-                // task.
+                // An attached container is not replaced when its node is down, as a task would be.
+                // Mark it as draining, so that DNS and VIPs still exclude it.
                 _ if node.is_down() => EndpointState::Draining,
                 true => EndpointState::Starting,
                 false => EndpointState::Ready,
@@ -575,7 +589,8 @@ fn touched(store: &Store, id: ObjectId) -> Vec<TaskId> {
     }
 }
 
-/// A task's assignment. A node that does not understand the task is told to end it.
+/// A task's assignment. If the node's release is too old for the task, the assignment tells the
+/// node to end it.
 fn assignment(store: &Store, task: &Task) -> Option<TaskAssignment> {
     let node = assigned_node(task)?;
     let understood = store.nodes.get(&node).is_some_and(|node| node.understands(&task.spec));

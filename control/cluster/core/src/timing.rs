@@ -17,9 +17,12 @@ pub struct Timers {
     /// The minimum time that a follower waits after its leader's lease has expired before it starts
     /// an election. The default is 300 ms.
     pub election_min: Duration,
-    /// The maximum of that wait, and also the length of the lease: a voter that heard from its
-    /// leader within this time votes for no other. The default is 550 ms. So a dead leader is
-    /// replaced after 0.85–1.1 s, and a busy machine may delay heartbeats for as long.
+    /// The maximum time that a follower waits after its leader's lease has expired before it starts
+    /// an election. It is also the length of the lease: a voter that heard from its leader within
+    /// this time votes for no other.
+    ///
+    /// The default is 550 ms. So a dead leader is replaced after 0.85–1.1 s, and a busy leader's
+    /// heartbeats may be that late without causing an election.
     pub election_max: Duration,
     /// The timeout of a proposal, including retries across changes of leader. The default is 5 s.
     pub propose: Duration,

@@ -11,9 +11,9 @@ use thiserror::Error;
 use crate::model::{Cluster, Role};
 
 const PREFIX: &str = "SWMTKN-1-";
-/// 36^50 > 2^256 > 36^49.
+/// The number of base-36 digits that hold 256 bits: 36^50 > 2^256 > 36^49.
 const DIGEST_DIGITS: usize = 50;
-/// 36^25 > 2^128 > 36^24.
+/// The number of base-36 digits that hold 128 bits: 36^25 > 2^128 > 36^24.
 const SECRET_DIGITS: usize = 25;
 const DIGITS: &[u8; 36] = b"0123456789abcdefghijklmnopqrstuvwxyz";
 
@@ -63,7 +63,8 @@ impl JoinToken {
     }
 }
 
-/// The role that a secret grants. Both secrets are always compared, in constant time.
+/// The role that a secret grants. It is always compared with both the worker and the manager
+/// secret, in constant time.
 ///
 /// # Errors
 /// [`InvalidToken`] if the secret matches neither role.
@@ -171,7 +172,7 @@ mod tests {
         let token = JoinToken { digest: [0xff; 32], secret: [0xff; 16] };
         let text = token.to_string();
         assert_eq!(text.len(), PREFIX.len() + 50 + 1 + 25);
-        // 2^128 - 1, in the same encoding as ids.
+        // The secret is 2^128 - 1, written in base 36 as ids are.
         assert!(text.ends_with("-f5lxx1zz5pnorynqglhzmsp33"), "{text}");
         assert!(text[..text.len() - 1].parse::<JoinToken>().is_err());
         let beyond = format!("{}4", &text[..text.len() - 1]);

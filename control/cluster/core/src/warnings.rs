@@ -161,7 +161,7 @@ pub struct Warning {
     pub peer: Option<NodeId>,
     /// The whole line.
     pub text: String,
-    /// The cause of the task whose error the warning quotes, if any.
+    /// If the warning quotes a task's error, the cause of that error.
     pub cause: Option<Cause>,
     /// The line without the advice to run `service why`. `None` if the line has no such advice.
     pub brief: Option<String>,
@@ -237,7 +237,7 @@ pub fn of_nodes(store: &Store, own: Option<Own<'_>>) -> Vec<Warning> {
             advice: &description.advice,
         };
         let own = own.filter(|own| own.node == node.id);
-        // The last report of a silent daemon is stale.
+        // Skip a node whose daemon no longer reports, because its stored warnings are stale.
         if own.is_none() && node.is_down() && !node.is_cut_off() {
             continue;
         }
@@ -291,8 +291,8 @@ fn has_status_problem(node: &Node) -> bool {
     node.is_down() || !node.status.message.is_empty()
 }
 
-/// The name or id to use for this node in a suggested command. A machine that has joined again
-/// leaves a node of the same name behind, and that name then means the running one.
+/// The name or id to use for this node in a suggested command. It is the id if two nodes share the
+/// name, as after a machine has joined again, because the name would select the running node.
 fn command_argument(store: &Store, node: &Node) -> String {
     let is_namesake = |other: &Node| other.id != node.id && other.name() == node.name();
     match store.nodes.values().any(is_namesake) {
@@ -316,7 +316,8 @@ fn node_away(store: &Store, private_only: &PrivateOnly, node: &Node) -> Option<W
                 private_only.why(node.id).unwrap_or("`meshctl doctor` checks each path")
             )
         }
-        // A machine outside the cluster that has taken the address looks like a dead node.
+        // A node also looks dead if a machine outside the cluster has taken its address, so the
+        // advice covers that case.
         Silent::Both | Silent::Nothing => format!(
             "; check the machine, its link, and that no other machine has its address. If it is \
              gone for good: `meshctl node rm -f {argument}`"

@@ -89,7 +89,8 @@ pub(crate) fn swim_config(timings: &Timings, nodes: usize) -> foca::Config {
             .and_then(NonZeroU8::new)
             .unwrap_or(NonZeroU8::MAX),
         suspect_to_down_after: timings.suspicion,
-        // Instances are numbered, so forgetting a dead instance early does no harm.
+        // Each new instance of a daemon has a higher `Member::bump`, and so wins over the old one.
+        // Forgetting a dead instance early therefore does no harm.
         remove_down_after: Some(Duration::from_secs(600)),
         max_packet_size: non_zero(MAX_DATAGRAM - OVERHEAD - 1),
         notify_down_members: true,
@@ -97,7 +98,8 @@ pub(crate) fn swim_config(timings: &Timings, nodes: usize) -> foca::Config {
             frequency: timings.sync,
             num_members: non_zero(1),
         }),
-        // `send_hellos` does this instead, and also covers nodes that were never members.
+        // Off, because `send_hellos` already contacts dead members, and also nodes that were never
+        // members.
         periodic_announce_to_down_members: None,
         periodic_gossip: Some(PeriodicParams {
             frequency: timings.gossip,

@@ -40,7 +40,7 @@ pub enum Event {
     /// The node announced that it leaves, or was removed from the store. If the announcement is
     /// lost, the event is `Down` instead.
     Left(NodeNumber),
-    /// A new instance of the node replaced the known instance. If the node was down, `Up` follows.
+    /// The node's daemon restarted or rejoined. If the node was down, `Up` follows.
     Restarted(NodeNumber),
     /// A node sent a new hint about one of its endpoints, or about another node's data path.
     Hint(Hint),
@@ -61,7 +61,7 @@ pub enum Reject {
     /// The sender has this node's own number.
     #[error("the sender claims to be this node")]
     OwnNumber,
-    /// A sync request names another sender than the node that its stream authenticated.
+    /// The sender named in a sync request differs from the node that the connection authenticated.
     #[error("node {0} sent a datagram in the name of another node")]
     Name(NodeId),
     /// foca rejected the message.
@@ -69,9 +69,9 @@ pub enum Reject {
     Refused(String),
 }
 
-/// The most nodes to which `Hello` is sent in one round.
+/// The most nodes to which `Hello` is sent each time its timer fires.
 const HELLO_FANOUT: usize = 3;
-/// The distance that is assumed of a member until it has been measured.
+/// The distance (network round-trip time) that is assumed for a member until it has been measured.
 const UNKNOWN_DISTANCE: Duration = Duration::from_millis(300);
 
 /// One member's view of the membership.
@@ -92,7 +92,8 @@ pub struct Gossip {
     timers: BinaryHeap<Reverse<Scheduled>>,
     scheduled: u64,
     suspicions: Suspicions,
-    /// `None` if the caller measures no distances, and all members count as near.
+    /// The network round-trip time to each member. `None` if the caller does not measure it; all
+    /// members then get the timeouts of a LAN.
     distances: Option<Distances>,
     extended_probe: Option<ExtendedProbe>,
     /// When the last authentic message came from each member.
@@ -104,7 +105,8 @@ pub struct Gossip {
     seeds: Vec<SocketAddr>,
     next_hello: Duration,
     hints: Hints,
-    /// The nodes whose data paths this node reports as silent.
+    /// The nodes whose data paths do not answer this node's probes. This node reports them to all
+    /// members.
     silent: BTreeSet<NodeNumber>,
     next_sync: Duration,
     /// The preferred peer for the next sync, if it is still active: a member that has just come up.
@@ -238,7 +240,7 @@ impl Gossip {
     /// removed. Listed nodes that are not members are sent `Hello` until they join.
     pub fn set_members(&mut self, now: Duration, expected: BTreeMap<NodeNumber, Expected>) {
         let config = swim_config(&self.timings, expected.len());
-        // Only the number of transmissions changes, which foca allows at any time.
+        // This cannot fail: only `max_transmissions` changes, which foca allows at any time.
         let _ = self.swim.set_config(config);
         self.expected = Some(expected);
         let expected = &self.expected;
@@ -257,8 +259,9 @@ impl Gossip {
         self.next_hello = now;
     }
 
-    /// Sets the members' distances, which extend their probes and suspicions. A member that is not
-    /// listed is assumed to be distant. Before the first call, all members count as near.
+    /// Sets each member's distance (network round-trip time), which lengthens the timeouts for
+    /// probing and suspecting that member. A member that is not listed is assumed to be distant.
+    /// Before the first call, all members count as near.
     pub fn set_distances(&mut self, distances: Distances) {
         self.distances = Some(distances);
     }
@@ -301,7 +304,8 @@ impl Gossip {
                 Ok(())
             }
             Message::Keepalive { from, to } => {
-                // The sender has not noticed that this node restarted.
+                // If the keep-alive is addressed to an earlier instance of this node, the sender
+                // has missed a restart. Announce the current instance to it.
                 let own = *self.swim.identity();
                 if to.number == own.number && to != own {
                     self.announce_to(now, from)
@@ -325,6 +329,7 @@ impl Gossip {
         if self.next_timer().is_some_and(|due| now.saturating_sub(due) > self.timings.probe_period)
         {
             // This process was stalled, so the suspects' replies may still be unread in the socket.
+            // Restart their timeouts instead of declaring them dead.
             self.suspicions.restart(now);
         }
         while self.timers.peek().is_some_and(|Reverse(next)| next.at <= now) {
@@ -366,7 +371,8 @@ impl Gossip {
         if !self.routes.needs_mapping(member) {
             return direct;
         }
-        // Datagrams for an outbound-only member go through forwarders, which may be anywhere.
+        // Datagrams for an outbound-only member are relayed by other members, which may be
+        // anywhere. So assume the largest known distance.
         known.values().copied().fold(direct, Duration::max)
     }
 
@@ -533,7 +539,8 @@ impl Gossip {
                 let distance = self.distance(member_id.number);
                 self.suspicions.open(now, timer, distance);
             } else {
-                // foca's probe period cannot change after the start, but the cluster's size can.
+                // The probe period depends on the cluster's size, but foca does not allow changing
+                // it after the start. So override the delay of foca's probe timer here.
                 let after = match timer {
                     Timer::ProbeRandomMember(_) => {
                         self.timings.probe_period_of(self.swim.num_members() + 1)
@@ -546,8 +553,8 @@ impl Gossip {
             }
         }
         if rejoined {
-            // A new instance starts disconnected. foca reconnects when it applies updates, even an
-            // empty list.
+            // After this node rejoins under a new identity, foca considers itself disconnected.
+            // Applying updates reconnects it, even if the list is empty.
             let _ = self.swim.apply_many(std::iter::empty(), false, &mut self.effects);
             self.drain(now, down_event);
         }

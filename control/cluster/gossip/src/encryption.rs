@@ -139,7 +139,8 @@ fn derive(secret: &[u8; 32], salt: &[u8; SALT_LEN]) -> LessSafeKey {
     LessSafeKey::new(UnboundKey::from(okm))
 }
 
-/// Reads the sender's count from a datagram. It is authentic only if the datagram decrypts.
+/// Reads the sender's datagram counter from the header. The value is authentic only if the datagram
+/// decrypts.
 pub(crate) fn counter_of(datagram: &[u8]) -> Option<u64> {
     datagram.get(..HEADER_LEN)?.last_chunk().copied().map(u64::from_be_bytes)
 }

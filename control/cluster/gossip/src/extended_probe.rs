@@ -12,8 +12,8 @@ use foca::{Header, Message as Swim, ProbeNumber, Timer};
 
 use crate::{config::Timings, member::Member};
 
-/// A probe lasts longer by this multiple of the member's distance. That leaves time for an indirect
-/// probe, which takes two round trips and starts after one.
+/// The probe of a distant member is extended by this multiple of its round-trip time. That leaves
+/// time for an indirect probe, which starts after one round trip and takes two more.
 const DISTANCE_FACTOR: u32 = 3;
 
 /// The unanswered probe of a distant member.
@@ -26,9 +26,9 @@ pub(crate) struct ExtendedProbe {
     repeat_at: Duration,
     repeat_every: Duration,
     deadline: Duration,
-    /// foca's timer that starts the indirect probe, if it is due.
+    /// foca's timer that starts the indirect probe, if it has expired and is being held back.
     indirect: Option<Timer<Member>>,
-    /// foca's timer that ends the probe, if it is due.
+    /// foca's timer that ends the probe, if it has expired and is being held back.
     end: Option<Timer<Member>>,
 }
 
@@ -62,7 +62,7 @@ impl ExtendedProbe {
         None
     }
 
-    /// Whether a packet is the answer, from the member itself or through another.
+    /// Whether a packet answers this probe, either directly or through another member.
     pub(crate) fn is_answered_by(&self, header: &Header<Member>) -> bool {
         let (from, number) = match &header.message {
             Swim::Ack(number) => (&header.src, number),

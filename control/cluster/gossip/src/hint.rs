@@ -14,12 +14,12 @@ use mesh_types::{EndpointId, NodeNumber};
 
 /// The most hints stored per owner. All nodes evict the same hints, in whatever order they arrive.
 pub const MAX_PER_OWNER: usize = 1024;
-/// The number of members to which a hint is sent in each round.
+/// The number of members to which a hint is sent in each gossip interval.
 pub(crate) const FANOUT: usize = 4;
 /// The most hints in one datagram. With the sender and the encryption overhead, they take less than
 /// 1,000 bytes.
 pub(crate) const PER_DATAGRAM: usize = 32;
-/// The most datagrams that are filled with hints in one round.
+/// The most datagrams that are filled with hints in one gossip interval.
 const BATCHES_MAX: usize = 4;
 
 /// The state of an endpoint or a data path.
@@ -38,7 +38,7 @@ pub enum HintState {
 pub enum Subject {
     /// An endpoint of the hint's owner.
     Endpoint(EndpointId),
-    /// The data path of another node, which the hint's owner watches.
+    /// The data path of another node, which the hint's owner probes.
     DataPath(NodeNumber),
 }
 
@@ -140,7 +140,7 @@ impl Hints {
             .filter(|(_, pending)| pending.due <= now)
             .map(|(key, pending)| (pending.times, *key))
             .collect();
-        // The newest hints go first. Hints that do not fit wait for the next round.
+        // The newest hints go first. Hints that do not fit wait for the next gossip interval.
         due.sort_by_key(|(times, key)| (std::cmp::Reverse(*times), *key));
         let later = due.split_off(due.len().min(BATCHES_MAX * PER_DATAGRAM));
         for (_, key) in &later {

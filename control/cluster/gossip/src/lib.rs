@@ -25,7 +25,8 @@ mod suspicion;
 mod sync;
 pub mod wire;
 
-// Released code names these modules by their former paths.
+// These modules belong to `mesh-paths`. The re-export is for code written against earlier releases,
+// which imports them from this crate.
 #[doc(hidden)]
 pub use mesh_paths::{path_mtu, probe};
 
@@ -39,6 +40,6 @@ pub use self::{
     sync::{MAX_SYNC, SyncCall},
 };
 
-// The former name of the module.
+// An alias for code written against earlier releases, which calls this module `seal`.
 #[doc(hidden)]
 pub use self::encryption as seal;

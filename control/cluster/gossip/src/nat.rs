@@ -1,11 +1,12 @@
 //! Decides where a datagram for a member goes when the cluster spans NAT.
 //!
-//! A neighbour gets its datagrams at its private address. An outbound-only member has no address: a
-//! datagram reaches it only through the mapping that its outgoing datagrams have opened in its
-//! router. The cost of a mapping towards every member would grow with the cluster, and a restart of
-//! the router would break all mappings. So each outbound-only member has a few *forwarders*, to
-//! which it sends frequent keep-alives. Other members send through those, unless they have just
-//! received a datagram from the member itself.
+//! A *neighbour*, a member on the same private network, gets its datagrams at its private address.
+//! An *outbound-only* member has no reachable address: a datagram reaches it only through a NAT
+//! mapping that its outgoing datagrams have opened in its router. The cost of a mapping towards
+//! every member would grow with the cluster, and a restart of the router would break all mappings.
+//! So each outbound-only member sends frequent keep-alives to only a few members, its *forwarders*.
+//! Other members send through the forwarders, unless they have just received a datagram from the
+//! member itself.
 
 use std::{
     collections::{BTreeMap, BTreeSet},
@@ -17,22 +18,25 @@ use mesh_types::NodeNumber;
 
 use crate::member::Member;
 
-/// The number of forwarders of an outbound-only member.
+/// How many members relay datagrams to each outbound-only member.
 const FORWARDERS: usize = 3;
 /// The interval of keep-alives. It is a fraction of the time for which a suspect may be silent, so
 /// a router that forgets its mappings does not cause a member to be declared dead.
 pub(crate) const KEEPALIVE: Duration = Duration::from_millis(250);
-/// For this long after a datagram, its source is preferred to a forwarder.
+/// For this long after a datagram arrives from an outbound-only member, datagrams for that member
+/// go straight to its source address, not through a forwarder.
 const FRESH_FOR: Duration = Duration::from_millis(500);
-/// A source is not used after this time. Linux, for example, keeps an unanswered mapping for 30 s.
+/// The source address of an outbound-only member's last datagram is not used after this time,
+/// because the NAT mapping may be gone. Linux, for example, keeps an unanswered mapping for 30 s.
 const EXPIRES_AFTER: Duration = Duration::from_secs(20);
 
 /// What a member knows about NAT in its cluster. The default describes a cluster without NAT.
 #[derive(Debug, Clone, PartialEq, Eq, Default)]
 pub struct Topology {
-    /// The outbound-only nodes, which may include this node and its neighbours.
+    /// The nodes behind NAT that accept no incoming connections. The set may include this node, and
+    /// nodes in `neighbours`.
     pub outbound_only: BTreeSet<NodeNumber>,
-    /// The private addresses of this node's neighbours.
+    /// The nodes that this node reaches at their private addresses, with those addresses.
     pub neighbours: BTreeMap<NodeNumber, SocketAddr>,
 }
 
@@ -40,17 +44,18 @@ pub struct Topology {
 #[derive(Debug, Clone, Copy)]
 struct Source {
     address: SocketAddr,
-    /// The sender's instance and its count of datagrams.
+    /// The sender's `bump` and its datagram counter, which together show which datagram is newer.
     order: (u64, u64),
     at: Duration,
 }
 
-/// The topology, and the sources of outbound-only members.
+/// The cluster's NAT topology, and the addresses from which outbound-only members last sent.
 #[derive(Debug, Default)]
 pub(crate) struct Routes {
     topology: Topology,
     sources: BTreeMap<NodeNumber, Source>,
-    /// The time of the latest datagram or timer, by which sources age.
+    /// The time of the latest datagram or timer. The age of learned source addresses is measured
+    /// against it.
     pub(crate) now: Duration,
     /// The sender and the source of the datagram that is being handled.
     pub(crate) reply_to: Option<(NodeNumber, SocketAddr)>,
@@ -66,14 +71,14 @@ impl Routes {
         self.topology = topology;
     }
 
-    /// Whether datagrams for a node need a mapping in its router.
+    /// Whether a node can be reached only through a NAT mapping that it has opened in its router.
     pub(crate) fn needs_mapping(&self, number: NodeNumber) -> bool {
         self.topology.outbound_only.contains(&number)
             && !self.topology.neighbours.contains_key(&number)
     }
 
-    /// Records the source of an authentic datagram that names this very instance as its receiver.
-    /// Only the sender's newest datagram counts, so a delayed datagram changes no route.
+    /// Records the source address of an authentic datagram that is addressed to this node's current
+    /// instance. Only the sender's newest datagram counts, so a delayed datagram changes no route.
     pub(crate) fn learn(&mut self, from: &Member, count: u64, address: SocketAddr) {
         let (now, order) = (self.now, (from.bump, count));
         let is_older = |known: &Source| known.order < order || now > known.at + EXPIRES_AFTER;
@@ -82,12 +87,14 @@ impl Routes {
         }
     }
 
-    /// Returns the address of a node that needs no mapping. `public` is the node's own claim.
+    /// Returns the address of a directly reachable node: its private address if this node can reach
+    /// that, or else `public`, the address that the node advertises.
     pub(crate) fn address(&self, number: NodeNumber, public: SocketAddr) -> SocketAddr {
         self.topology.neighbours.get(&number).copied().unwrap_or(public)
     }
 
-    /// Returns the source of an outbound-only node, if a datagram has just come from there.
+    /// Returns the source address of an outbound-only node's last datagram, if that datagram has
+    /// just arrived.
     pub(crate) fn fresh_source(&self, number: NodeNumber) -> Option<SocketAddr> {
         let answered = self.reply_to.filter(|(sender, _)| *sender == number);
         answered.map(|(_, source)| source).or_else(|| self.source(number, FRESH_FOR))
@@ -104,8 +111,9 @@ impl Routes {
         (self.now <= source.at + age).then_some(source.address)
     }
 
-    /// Picks the forwarders of node `node` by rendezvous hashing. So members that agree on who is
-    /// active agree on the forwarders, and a forwarder's death does not change the others.
+    /// Picks the members that relay datagrams to the outbound-only `node`, by rendezvous hashing.
+    /// So members that agree on who is active pick the same forwarders, and one forwarder's death
+    /// does not change the others.
     pub(crate) fn forwarders(
         &self,
         node: NodeNumber,
@@ -121,7 +129,8 @@ impl Routes {
     }
 }
 
-/// Mixes two numbers with the finalizer of SplitMix64. All versions must compute the same.
+/// Mixes two numbers with the finalizer of SplitMix64. The result must not change between releases,
+/// or nodes would pick different forwarders.
 fn rank(node: NodeNumber, forwarder: NodeNumber) -> u64 {
     let mixed = node.get().rotate_left(32) ^ forwarder.get();
     let mixed = (mixed ^ (mixed >> 30)).wrapping_mul(0xbf58_476d_1ce4_e5b9);

@@ -16,8 +16,8 @@ use mesh_types::NodeNumber;
 
 use crate::member::Member;
 
-/// How many extra windows a node that receives from no member waits before it declares a suspect
-/// dead.
+/// If this node hears from no member at all, the fault may be its own. It then waits this many
+/// extra suspicion timeouts before it declares a suspect dead.
 const MAX_ISOLATED_WINDOWS: u8 = 3;
 
 /// One member that this node suspects.
@@ -27,7 +27,7 @@ pub(crate) struct Suspicion {
     pub(crate) incarnation: Incarnation,
     /// foca's timer. Returning it to foca declares the member dead.
     timer: Timer<Member>,
-    /// The length of a window, which includes the suspect's distance.
+    /// How long the suspect must stay silent to be declared dead. A distant suspect gets longer.
     window: Duration,
     since: Duration,
     next_ask: Duration,
@@ -105,8 +105,8 @@ impl Suspicions {
         self.open.values().map(|s| s.next_ask.min(s.deadline)).min()
     }
 
-    /// Restarts every window. Call this after a stall of this node, because the silence of other
-    /// members during a stall proves nothing.
+    /// Restarts the timeout of every suspicion. Call this after a stall of this node, because the
+    /// silence of other members during a stall proves nothing.
     pub(crate) fn restart(&mut self, now: Duration) {
         for suspicion in self.open.values_mut() {
             suspicion.since = now;

@@ -29,9 +29,9 @@ pub const MAX_SYNC: usize = 8 << 20;
 /// The largest encoded size of a member update, which is the size with an IPv6 address.
 const UPDATE_LEN: usize = 8 + 16 + 8 + 1 + 16 + 2 + 3;
 const HINT_LEN: usize = 1 + 8 + 8 + 8 + 1;
-/// The most members in a state: twice the largest cluster, to leave room for dead members.
+/// The most members in a sync message: twice the largest cluster, to leave room for dead members.
 const MAX_MEMBERS: usize = 20_000;
-/// The most hints in a state: as many as fit into the rest of [`MAX_SYNC`].
+/// The most hints in a sync message: as many as fit into [`MAX_SYNC`] beside the members.
 pub(crate) const MAX_HINTS: usize = (MAX_SYNC - 1024 - MAX_MEMBERS * UPDATE_LEN) / HINT_LEN;
 
 pub(crate) type Digest = [u8; 16];

@@ -31,7 +31,7 @@ const FORWARDED: u8 = 18;
 /// Marks a message that travels to an outbound-only member through another member.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum Envelope {
-    /// Asks the receiver to pass the message on to this node.
+    /// Asks the receiver to pass the message on to the node with this number.
     Forward(NodeNumber),
     /// The message was passed on, and is never passed on again.
     Forwarded,
@@ -90,7 +90,8 @@ pub enum Message {
         /// At most 255 hints.
         hints: Vec<Hint>,
     },
-    /// Keeps the mapping from an outbound-only member to one of its forwarders open.
+    /// Keeps a NAT mapping open from an outbound-only member to a member that relays datagrams to
+    /// it.
     Keepalive {
         /// The outbound-only member.
         from: Member,
@@ -152,7 +153,7 @@ impl Message {
         }
     }
 
-    /// Returns the instance for which the message was made, if it names one.
+    /// Returns the member to which the message is addressed, if it names one.
     pub(crate) fn receiver(&self) -> Option<&Member> {
         match self {
             Self::Swim(packet) => Some(&packet.header.dst),
@@ -557,7 +558,8 @@ pub(crate) mod tests {
         fn a_truncated_message_is_refused(message in message(), at: prop::sample::Index) {
             let bytes = message.encode();
             let cut = &bytes[..at.index(bytes.len())];
-            // The list of updates, with its count, is the only part that may be missing entirely.
+            // A truncated message must not decode, unless what was cut off is exactly the list of
+            // updates with its count.
             match (Message::decode(cut), &message) {
                 (Err(_), _) => {}
                 (Ok(Message::Swim(got)), Message::Swim(sent)) => {

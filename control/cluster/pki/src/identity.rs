@@ -69,7 +69,8 @@ pub struct Identity {
     pub key_pem: Zeroizing<String>,
     /// Encrypts the raft log and other data at rest. This key never leaves the node.
     pub data_key: [u8; 32],
-    /// Whether the two keys are encrypted on disk, and whether they are available in memory.
+    /// Whether `key_pem` and `data_key` are encrypted on disk, and whether they are available in
+    /// memory.
     pub lock: Lock,
 }
 

@@ -61,7 +61,8 @@ impl Root {
     }
 }
 
-/// Copies a root's subject so that it encodes to the same bytes again.
+/// Converts a root's subject to rcgen's type. The result must encode to the same bytes, because it
+/// becomes the issuer name in the certificates that the root signs.
 pub(super) fn name(root: &X509Certificate<'_>) -> Result<DistinguishedName, PkiError> {
     let copy = || {
         let mut name = DistinguishedName::new();

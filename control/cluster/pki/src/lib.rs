@@ -193,8 +193,8 @@ fn root_params(cluster: ClusterId, now: SystemTime, path_length: u8) -> Certific
     params.is_ca = IsCa::Ca(BasicConstraints::Constrained(path_length));
     params.key_usages = vec![KeyUsagePurpose::KeyCertSign, KeyUsagePurpose::CrlSign];
     params.distinguished_name = DistinguishedName::new();
-    // Use Go's attribute order and string type, because CFSSL re-encodes the name when it signs
-    // this root.
+    // An external CFSSL CA re-encodes the name when it cross-signs this root. Use the attribute
+    // order and string type of Go's encoder, so that the name's bytes stay the same.
     let text = |text: &str| text.try_into().map_or_else(|_| text.into(), DnValue::PrintableString);
     params.distinguished_name.push(DnType::OrganizationName, text(&cluster.to_string()));
     params.distinguished_name.push(DnType::CommonName, text("swarm-ca"));

@@ -175,7 +175,7 @@ pub fn web_client(root: &str, caller: Option<&Identity>) -> Result<Arc<ClientCon
 /// The TLS configuration of a listener.
 #[derive(Debug, Clone)]
 pub struct ServerTls {
-    /// `None` while the node is locked.
+    /// `None` while the node's key is still encrypted by autolock.
     pub config: Option<Arc<ServerConfig>>,
     verifier: Arc<MemberOrJoiner>,
 }
@@ -248,7 +248,8 @@ impl MemberOrJoiner {
 
 impl ClientCertVerifier for MemberOrJoiner {
     fn root_hint_subjects(&self) -> &[DistinguishedName] {
-        // Send no CA hints: a joiner would conclude that its certificate is not acceptable.
+        // Send no list of acceptable CAs: a joining node would conclude that its self-signed
+        // certificate is not acceptable.
         &[]
     }
 
@@ -287,7 +288,7 @@ impl ClientCertVerifier for MemberOrJoiner {
 /// The TLS configuration of a client: its own certificate and the roots that it trusts.
 #[derive(Debug, Clone)]
 pub struct ClientTls {
-    /// `None` while the node is locked.
+    /// `None` while the node's key is still encrypted by autolock.
     certs: Option<Arc<Chain>>,
     trust: Trust,
 }

@@ -70,7 +70,8 @@ impl Root {
         let key = SubjectPublicKeyInfo::from_der(key.der()).map_err(&failed)?;
         let mut params = leaf_params((name, UNIT, cluster), ExtendedKeyUsagePurpose::ClientAuth);
         set_validity(&mut params, now, lifetime);
-        // Managers check only the expiry, and clients derive the time to renew from both dates.
+        // Undo the backdating. It is not needed, because managers check only the expiry. And it
+        // would make clients renew early, because they compute the renewal time from both dates.
         params.not_before += BACKDATE;
         let cert = params.signed_by(&key, &self.issuer().map_err(&failed)?).map_err(&failed)?;
         let end = validity(cert.der())?.1.duration_since(UNIX_EPOCH).unwrap_or_default();
@@ -79,8 +80,11 @@ impl Root {
     }
 
     /// Returns a certificate from this root for the key of `current`, with over half its lifetime
-    /// left. One of `known` is preferred: a CI job that starts from the same bundle each time would
-    /// otherwise push the user's other certificates out of the store.
+    /// left.
+    ///
+    /// A suitable certificate in `known` is reused. Otherwise a CI job that always starts with the
+    /// same old certificate would get a new one on each run, and push the user's other certificates
+    /// out of the store.
     ///
     /// # Errors
     /// [`PkiError`] if the root or a certificate is unusable.

@@ -33,9 +33,10 @@ fn now() -> std::time::Instant {
     std::time::Instant::now()
 }
 
-/// For each multiple of this distance, every timeout grows by its LAN value.
+/// Each step of this size in the round-trip time to the farthest manager lengthens every timeout by
+/// its value on a LAN.
 const DISTANCE_STEP: Duration = Duration::from_millis(100);
-/// The largest stretch, which a distance of one second reaches.
+/// The largest factor by which the clock is slowed. A round-trip time of one second reaches it.
 const STRETCH_MAX: u32 = 11;
 
 tokio::task_local! {
@@ -49,9 +50,9 @@ pub(crate) struct Clock(watch::Sender<Rate>);
 /// How the clock has run since its rate last changed.
 #[derive(Debug, Clone, Copy)]
 struct Rate {
-    /// The real time of that change.
+    /// The real time when the rate last changed.
     since: std::time::Instant,
-    /// The clock's reading at that time.
+    /// The clock's reading when the rate last changed.
     reading: Instant,
     /// How many real seconds a second of the clock takes.
     stretch: u32,
@@ -70,7 +71,8 @@ impl Clock {
         Self(watch::Sender::new(Rate { since, reading: Instant(since), stretch: 1 }))
     }
 
-    /// Sets the rate that suits the distance of the farthest manager.
+    /// Sets the clock's rate to suit `distance`, the network round-trip time to the farthest
+    /// manager.
     pub(crate) fn set_distance(&self, distance: Duration) {
         let steps = u32::try_from(distance.as_millis() / DISTANCE_STEP.as_millis());
         let stretch = steps.unwrap_or(u32::MAX).saturating_add(1).min(STRETCH_MAX);
@@ -99,8 +101,8 @@ impl Clock {
         self.0.borrow().stretch > 1
     }
 
-    /// Waits for `interval` of real time, and then until the clock is slowed down, if it is not
-    /// already.
+    /// Sleeps for `interval` of real time. If the clock then runs at normal speed, keeps waiting
+    /// until it is slowed down.
     pub(crate) async fn tick_while_slow(&self, interval: Duration) {
         sleep(interval).await;
         // This cannot fail, since `self` holds the sender.

@@ -92,7 +92,8 @@ pub(crate) fn openraft(config: &RaftConfig) -> Result<Arc<Config>, ConfigError> 
         election_timeout_min: millis(timers.election_min),
         election_timeout_max: millis(timers.election_max),
         enable_pre_vote: Some(true),
-        // A restarted leader must win an election like any node, so raft's usual proof holds.
+        // A restarted leader must win a new election instead of resuming its leadership. That is
+        // standard raft, which the safety proof covers.
         enable_leader_restore: Some(false),
         snapshot_policy: SnapshotPolicy::LogsSinceLast(config.snapshot_entries),
         max_in_snapshot_log_to_keep: TRAILING_ENTRIES.min(config.snapshot_entries),

@@ -222,7 +222,8 @@ impl Disk {
     pub(crate) fn committed(&self) -> Option<LogId> {
         let mut length = [0; 4];
         self.committed.read_exact_at(&mut length, 0).ok()?;
-        // The record has about fifty bytes, so a corrupt length is capped.
+        // The record has about fifty bytes. Cap the length, so that a corrupt one causes no huge
+        // allocation.
         let mut ciphertext = vec![0; usize::try_from(u32::from_le_bytes(length)).ok()?.min(4096)];
         self.committed.read_exact_at(&mut ciphertext, 4).ok()?;
         self.meta.decrypt(COMMITTED, &ciphertext).ok()

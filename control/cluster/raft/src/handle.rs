@@ -114,8 +114,8 @@ impl std::ops::Deref for TransportBox {
 }
 
 impl Inner {
-    /// Extends a LAN timeout by the extra time that an election takes at the managers' current
-    /// distance.
+    /// Extends a LAN timeout by the extra time that an election takes when the managers are far
+    /// apart.
     fn extended(&self, lan_timeout: Duration) -> Duration {
         let election = self.config.timers.election_max * 3;
         lan_timeout + (self.clock.real(election) - election)
@@ -161,7 +161,8 @@ impl Raft {
             Ok::<_, StartError>((disk, machine))
         });
         let (disk, machine) = opened.await.map_err(|error| {
-            // The database panics on corrupt pages.
+            // The database library panics on corrupt pages, so a panic here points to a damaged
+            // file.
             StartError::Raft(format!(
                 "the file in {dir_name} is damaged ({error}). Remove this manager from the cluster \
                  on another manager, run `swarm leave --force` here, and join again, or restore a \
@@ -382,8 +383,10 @@ impl Raft {
     }
 
     /// Turns a proposal into a log entry. The entry must not be too large, contain a command that
-    /// can never succeed, or use a feature that another manager does not understand yet. The level
-    /// only rises, so whatever the local store's level allows is allowed in every later entry.
+    /// can never succeed, or use a feature that another manager does not understand yet.
+    ///
+    /// Checking features against this node's possibly stale store is safe, because the cluster's
+    /// feature level only rises.
     fn prepare_write(&self, proposal: Proposal) -> Result<Write, ProposeError> {
         let Proposal { now_ms, command } = proposal;
         let level = self.read(|store| command.check(store).map(|()| store.level))?;
@@ -452,13 +455,14 @@ impl Raft {
     }
 
     /// Asks every voter now, and returns those whose raft answers within `timeout`, this node
-    /// included. [`Leadership::reachable`] still lists a voter for a moment after it has died.
+    /// included. The result is fresher than [`Leadership::reachable`], which still lists a voter
+    /// for a moment after it has died.
     pub async fn probe_voters(&self, timeout: Duration) -> BTreeSet<NodeNumber> {
         let (me, transport) = (self.number(), &*self.0.transport);
         let timeout = self.0.extended(timeout);
         let voters = self.0.leadership.borrow().voters.clone();
-        // Every release answers a pre-vote, and it changes nothing on the voter. With term 0 and
-        // an empty log it is never granted.
+        // Use a pre-vote request as the ping: every release answers it, and it changes nothing on
+        // the voter. With term 0 and an empty log it is never granted.
         let request = &VoteRequest::<Types>::new(Vote::new(0, me.get()), None);
         let probes = voters.into_iter().map(|(number, address)| async move {
             if number == me {
@@ -509,8 +513,8 @@ impl Raft {
         metrics.membership_config.membership().get_node(&number.get()).is_some()
     }
 
-    /// Whether a node is neither a voter nor a learner, and that membership has been applied. From
-    /// then on, no other node depends on its vote or its log.
+    /// Whether a node is neither a voter nor a learner, and the entry that removed it has been
+    /// applied. From then on, no other node depends on its vote or its log.
     #[must_use]
     pub fn is_out(&self, number: NodeNumber) -> bool {
         let metrics = self.0.core.metrics();
@@ -577,15 +581,15 @@ impl Raft {
         Ok(())
     }
 
-    /// Sets whether this node starts an election when it has no leader, which it does by default. A
-    /// node that was removed while offline is still a voter in its own log, and would request votes
-    /// forever.
+    /// Sets whether this node starts an election when it has no leader, which it does by default.
+    /// Turn this off for a node that was removed while offline: it is still a voter in its own log,
+    /// and would request votes forever.
     pub fn set_electable(&self, electable: bool) {
         self.0.core.runtime_config().elect(electable);
     }
 
-    /// Sets the distance of the farthest other manager: its round-trip time beyond that of a LAN.
-    /// Each 100 ms extends the heartbeat and election [timeouts](crate::Timers) by their LAN value.
+    /// Sets by how much the round-trip time to the farthest other manager exceeds a LAN's. Each 100
+    /// ms lengthens the heartbeat and election [timeouts](crate::Timers) by their value on a LAN.
     pub fn set_distance(&self, distance: Duration) {
         self.0.clock.set_distance(distance);
     }
@@ -621,8 +625,9 @@ fn fresh_id() -> Result<WriteId, ProposeError> {
     Ok(id)
 }
 
-/// Sends heartbeats at the interval of a LAN while the clock runs slower. A follower's timeouts may
-/// be shorter than its leader's: it has measured a shorter distance, or runs an older release.
+/// Keeps sending heartbeats at the LAN interval while openraft's clock is slowed for distant
+/// managers. Otherwise a follower with shorter timeouts would start elections. A follower has
+/// shorter timeouts if it measured a shorter round-trip time, or runs an older release.
 async fn run_extra_heartbeats(core: Core, clock: Clock, interval: Duration) {
     loop {
         clock.tick_while_slow(interval).await;
@@ -655,15 +660,17 @@ impl Watcher {
         loop {
             self.publish(&metrics.borrow_and_update());
             server.borrow_and_update();
-            // Every heartbeat response changes `metrics`. While there is a quorum, it is enough to
-            // watch the server metrics (leader and voters). The tick detects silent peers.
+            // Every heartbeat response changes `metrics`, so wake on those changes only while there
+            // is no quorum. With a quorum, `server` (leader and voters) is enough, and `tick`
+            // detects peers that stop answering.
             let settled = self.sender.borrow().has_quorum;
             if self.disk.bytes_since_snapshot() > self.snapshot_bytes
                 && let Err(error) = self.core.trigger().snapshot().await
             {
                 tracing::warn!(%error, "cannot trigger a snapshot");
             }
-            // Silence can also end the quorum, and it causes no metrics update.
+            // The quorum is also lost when peers stop answering. That changes no metric, so check
+            // on a timer.
             let tick = tokio::time::sleep(self.time_limit / 4);
             tokio::select! {
                 changed = metrics.changed(), if !settled => if changed.is_err() { break },

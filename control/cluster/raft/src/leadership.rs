@@ -18,8 +18,9 @@ use crate::{
 /// This node's view of the leadership.
 #[derive(Debug, Clone, PartialEq, Eq, Default)]
 pub struct Leadership {
-    /// This node is the leader, and a majority answered it recently. The leader loops run while
-    /// this is true. Raft itself rejects or fences anything that they propose afterwards.
+    /// This node is the leader, and a majority answered it recently. The scheduler and the other
+    /// leader loops run while this is true. Raft itself rejects or fences anything that they
+    /// propose after the leadership is lost.
     pub me_leader: bool,
     /// The leader and its address for other managers. `None` during an election, and when the
     /// leader has been silent for a while.

@@ -129,7 +129,8 @@ impl State {
     }
 }
 
-/// An append that is not yet on disk: its completion callback and its share of the unwritten limit.
+/// An append that is not yet on disk: its completion callback, and its share of the
+/// [`UNWRITTEN_KIB`] budget.
 struct PendingAppend {
     notify: IOFlushed<Types>,
     _permit: OwnedSemaphorePermit,
@@ -217,8 +218,8 @@ fn list(dir: &Path) -> io::Result<Vec<(u64, PathBuf)>> {
 }
 
 impl Log {
-    /// Opens the segment files in `dir` and validates every entry. Only a `fresh` log may have
-    /// none.
+    /// Opens the segment files in `dir` and validates every entry. A directory without segment
+    /// files is an error, unless the log is `fresh`.
     pub(crate) fn open(
         dir: &Path,
         cipher: Arc<RecordCipher>,
@@ -408,14 +409,16 @@ impl Shared {
             let segment = self.read(*first, path, later, &mut state)?;
             state.segments.push_back(segment);
         }
-        // A log that was never purged may start at any index, so only a purged log is checked.
+        // Check that no entries are missing between the last purged entry and the first file. A log
+        // that was never purged may start at any index, so it cannot be checked.
         if state.purged.is_some()
             && state.segments.front().is_some_and(|segment| segment.first > purged_to)
         {
             return Err(self.malformed(purged_to, "it is missing: the first file is gone"));
         }
         if state.written() < purged_to {
-            // A snapshot came from the leader, but the log was not yet restarted after it.
+            // A snapshot from the leader purged past the end of the log, and the daemon stopped
+            // before it replaced the old files. Replace them now.
             let fresh = self.create(purged_to, FILE_BYTES)?;
             for segment in state.segments.drain(..).filter(|segment| segment.path != fresh.path) {
                 fs::remove_file(&segment.path).map_err(self.io_error(&segment.path))?;
@@ -763,7 +766,8 @@ impl RaftLogStorage<Types> for LogStore {
     }
 
     async fn read_committed(&mut self) -> io::Result<Option<LogId>> {
-        // After a power cut, the hint may be missing or ahead of the log.
+        // The commit index is saved without a sync, so after a power cut it may be missing or ahead
+        // of the log.
         let last = self.disk.log().log_state().last_log_id.map(|id| id.index);
         Ok(self.disk.committed().filter(|committed| Some(committed.index) <= last))
     }

@@ -239,8 +239,10 @@ impl RaftNetworkV2<Types> for Peer {
         request: AppendEntriesRequest<Types>,
         option: RPCOption,
     ) -> Result<AppendEntriesResponse<Types>, RPCError<Types>> {
-        // A heartbeat uses openraft's own timeout. Entries need longer, because they wait for the
-        // peer's disk. On a long path, a commit notification also needs time for a retransmission.
+        // An empty append on a LAN, such as a heartbeat, uses openraft's own timeout. Appends with
+        // entries need longer, because they wait for the peer's disk. Between distant managers,
+        // empty appends get longer too: they announce commits, and need time for a TCP
+        // retransmission.
         let timeout = if request.entries.is_empty() && !self.network.clock.is_slow() {
             option.hard_ttl()
         } else {

@@ -97,7 +97,7 @@ pub fn stage(config: &RaftConfig, store: Store) -> Result<(), DiskError> {
     write().map_err(|error| cannot_open(&path, error))
 }
 
-/// Replaces the log by this voter's seed, if there is one.
+/// Replaces the log by the snapshot that [`stage`] prepared for this voter, if there is one.
 pub(crate) fn install(dir: &Path, voter: NodeNumber, key: &[u8; 32]) -> Result<(), DiskError> {
     let path = path(dir, voter);
     let failed = |error: io::Error| cannot_open(&path, error);
@@ -124,6 +124,7 @@ pub(crate) fn install(dir: &Path, voter: NodeNumber, key: &[u8; 32]) -> Result<(
     if let Some(last) = &snapshot.meta.last_log_id {
         disk.meta().save_purged(last)?;
     }
-    // Sync the removal: a seed that reappeared after a power cut would erase all later writes.
+    // Sync the removal. If the staged snapshot reappeared after a power cut, it would be installed
+    // again and erase all later writes.
     fs::remove_file(&path).and_then(|()| File::open(dir)?.sync_all()).map_err(failed)
 }

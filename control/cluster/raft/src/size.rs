@@ -16,21 +16,24 @@ use crate::{
     types::{Write, encode},
 };
 
-/// The limit of one object. An entry is at most twice as large, so an append of
-/// [`crate::log::APPEND_BYTES`] and one more entry fits into the 16 MiB that every release accepts.
+/// The size limit of one object. A log entry is at most twice as large, because it holds a
+/// service's spec in two forms. So an append of [`crate::log::APPEND_BYTES`] plus one more entry
+/// fits into the 16 MiB request that every release accepts.
 const OBJECT_BYTES: usize = 2 << 20;
 
-/// The limit on the total size of the copies of a large spec in its service's tasks. With the five
-/// ended tasks that a slot keeps by default, the copies stay within the 256 MiB of a
-/// snapshot that every release accepts.
+/// Each task stores a copy of its spec. This limits the total size of those copies for a service
+/// with a large spec. Even with the five ended tasks that each slot keeps by default, the copies
+/// fit into the 256 MiB snapshot that every release accepts.
 const COPIES_BYTES: u64 = 32 << 20;
 
 fn encoded_bytes(value: &impl Serialize) -> Result<usize, ProposeError> {
     Ok(encode(value).map_err(|error| ProposeError::Stopped(error.to_string()))?.len())
 }
 
+/// Checks a write against [`OBJECT_BYTES`], and returns the size of its log entry.
+///
 /// A service's spec is stored twice: parsed, and as the JSON that `inspect` returns. The user sent
-/// it once, so the limit applies to each form and not to their sum. Returns the entry's size.
+/// it once, so the limit applies to each form and not to their sum.
 pub(crate) fn check(write: &Write) -> Result<usize, ProposeError> {
     let entry = encoded_bytes(write)?;
     let json = match &write.proposal.command {
@@ -46,9 +49,11 @@ pub(crate) fn check(write: &Write) -> Result<usize, ProposeError> {
     Ok(entry)
 }
 
-/// Each task stores its own spec, and a manager cannot catch up from a snapshot that is too large.
-/// Earlier releases accepted an `entry` of up to [`OBJECT_BYTES`] with any number of tasks, so only
-/// larger ones are checked.
+/// Rejects a service whose tasks' copies of the spec would exceed [`COPIES_BYTES`]. They could make
+/// the snapshot too large to send to a manager that must catch up.
+///
+/// `entry` is the size of the log entry. Entries of up to [`OBJECT_BYTES`] are not checked, because
+/// earlier releases accepted them with any number of tasks.
 pub(crate) fn check_copies(
     command: &Command,
     entry: usize,
@@ -67,7 +72,8 @@ pub(crate) fn check_copies(
     }
 }
 
-/// A service that is over the limit already may stay as large as it is, or shrink.
+/// Checks the total size of the spec's copies in a service's tasks. A service that is already over
+/// the limit may stay as large as it is, or shrink.
 fn check_growth(
     spec: &ServiceSpec,
     old: Option<&ServiceSpec>,

@@ -188,8 +188,9 @@ pub(crate) fn snapshot_of(store: Store) -> Result<Vec<u8>, CodecError> {
     encode(&Image { store, ..Image::default() })
 }
 
-/// Encodes a snapshot. From level 2 on, the first byte is the level. Versions that predate levels
-/// therefore reject the snapshot, instead of silently dropping the fields that they do not know.
+/// Encodes a snapshot. If the store's feature level is 2 or higher, the level is written as the
+/// first byte. Release 1 cannot decode that, so it rejects the snapshot instead of silently
+/// dropping the fields that it does not know.
 fn encode(image: &Image) -> Result<Vec<u8>, CodecError> {
     let level = image.store.level;
     let mut data = if level > Level::FIRST { vec![level.get()] } else { Vec::new() };
@@ -199,7 +200,8 @@ fn encode(image: &Image) -> Result<Vec<u8>, CodecError> {
 
 fn restore(meta: &SnapshotMeta, data: &[u8]) -> io::Result<State> {
     let (level, image) = match data.split_first() {
-        // An image is a msgpack map, whose first byte is at least 0x80.
+        // An encoded `Image` is a msgpack map, whose first byte is at least 0x80. So a lower first
+        // byte must be the feature level.
         Some((level @ 2..0x80, image)) => (Level::from(*level), image),
         _ => (Level::FIRST, data),
     };
@@ -209,8 +211,8 @@ fn restore(meta: &SnapshotMeta, data: &[u8]) -> io::Result<State> {
     Ok(State { image, applied: meta.last_log_id, membership: meta.last_membership.clone() })
 }
 
-/// Rejects a level above this version's. A manager must not run on a store that it only partly
-/// understands.
+/// Rejects a feature level that is higher than this release supports. A manager must not run on a
+/// store that it only partly understands.
 fn require_supported(level: Level) -> io::Result<()> {
     if level <= Level::OWN {
         return Ok(());

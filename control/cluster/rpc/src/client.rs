@@ -207,7 +207,8 @@ impl RpcClient {
         self.connect((address, Expect::Node(node)), paths).await.is_ok()
     }
 
-    /// Returns the address that a new connection to a node tries first, unless it takes a tunnel.
+    /// Returns the address that a new connection to a node tries first, or `None` if it first tries
+    /// a tunnel through a manager.
     #[must_use]
     pub fn first_address(&self, address: SocketAddr, node: NodeId) -> Option<IpAddr> {
         match self.directory().paths(address, Expect::Node(node)).first()? {
@@ -223,13 +224,13 @@ impl RpcClient {
         *self.task_client() = None;
     }
 
-    /// Sets the distance of the node at each address: its round-trip time beyond that of a LAN.
+    /// Sets each node's distance, by address: how much longer its round-trip time is than on a LAN.
     pub fn set_distances(&self, distances: HashMap<IpAddr, Duration>) {
         self.shared.distances.set(distances);
     }
 
-    /// Extends a LAN timeout for the distance to `address`. Every call extends its timeout this
-    /// way.
+    /// Extends a LAN timeout to allow for the round-trip time to `address`. Every call extends its
+    /// timeout this way.
     #[must_use]
     pub fn timeout(&self, address: SocketAddr, lan_timeout: Duration) -> Duration {
         self.shared.distances.extend(address.ip(), lan_timeout)
@@ -402,7 +403,8 @@ impl RpcClient {
         Ok((writer.then(), FrameReader::new(response, FRAME_LIMIT)))
     }
 
-    /// Sends a request, and returns the response's body. `header` is for the calls of tunnels.
+    /// Sends a request, and returns the response's body. Only tunnel calls set `header`, which is
+    /// sent as [`tunnel::HEADER`].
     async fn send(
         &self,
         key: Key,

@@ -56,7 +56,8 @@ impl Directory {
         self.nodes.get(&self.own?)
     }
 
-    /// Replaces the public address of this node or of a neighbour by the private one.
+    /// Maps a public address to the private one, if it belongs to this node or to a peer that has
+    /// answered at its private address.
     #[must_use]
     pub fn localize(&self, ip: IpAddr) -> IpAddr {
         let is_near = |(id, node): &(NodeId, &BehindNat)| node.neighbour || self.own == Some(*id);
@@ -76,8 +77,9 @@ impl Directory {
         if node.neighbour {
             paths.insert(0, private);
         } else if self.is_manager(id) && self.own_node().is_some_and(|own| own.may_reach(node)) {
-            // A new node needs a manager before it can find neighbours, and many routers do not
-            // loop packets back to their own public address.
+            // Fall back to the manager's private address, although it is untested. A new node needs
+            // a manager before it can test private addresses. And if both are behind one router,
+            // the public address may fail, because many routers lack hairpin NAT.
             paths.push(private);
         }
         paths
@@ -144,7 +146,8 @@ mod tests {
         ManagerAddress { node: id(n), number, address: public(n), private: None }
     }
 
-    /// Managers 2 and 3 are behind 1:1 NAT. Worker 1 is outbound-only, behind the router of 2.
+    /// The directory of node `own`. Managers 2 and 3 are behind 1:1 NAT. Worker 1 is outbound-only,
+    /// behind the same router as manager 2.
     fn seen_by(own: u8) -> Directory {
         let node = |n, router, outbound_only| {
             let (public, private) = (public(router).ip(), private(n).ip());

@@ -7,11 +7,11 @@ use std::{
     time::Duration,
 };
 
-/// A call gets this many more round trips. On a new connection it takes three, for TCP, TLS and
-/// the request. An RPC tunnel doubles that, and a lost segment costs two more.
+/// A call's timeout is extended by this many round trips. A call on a new connection takes three,
+/// for TCP, TLS and the request. An RPC tunnel doubles that, and a lost segment costs two more.
 const ROUND_TRIPS: u32 = 8;
 
-/// The distance of the node at each address: its round-trip time beyond that of a LAN.
+/// Each node's distance, by address: how much longer its round-trip time is than on a LAN.
 #[derive(Debug, Default)]
 pub(crate) struct Distances(RwLock<HashMap<IpAddr, Duration>>);
 
@@ -20,7 +20,8 @@ impl Distances {
         *self.0.write().unwrap_or_else(PoisonError::into_inner) = distances;
     }
 
-    /// Returns the timeout of a call to `address`. An unknown address may be as far as any other.
+    /// Returns the timeout of a call to `address`. An unknown address is assumed to be as far away
+    /// as the farthest known one.
     pub(crate) fn extend(&self, address: IpAddr, lan_timeout: Duration) -> Duration {
         let distances = self.0.read().unwrap_or_else(PoisonError::into_inner);
         let distance = distances.get(&address).or_else(|| distances.values().max());

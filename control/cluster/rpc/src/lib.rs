@@ -69,7 +69,7 @@ pub enum Route {
     Loads,
     /// Reads a node's audit trail.
     Audit,
-    /// Reads a node's counts of connections between workloads.
+    /// Reads a node's counts of connections between services or attached containers.
     Traffic,
     /// Streams the individual connections that a node sees.
     Connections,
@@ -85,7 +85,8 @@ pub enum Route {
     Payloads,
     /// A node passes on a request from the read-only socket of one of its tasks.
     TaskApi,
-    /// A node creates, removes or lists its attachments.
+    /// A node creates, removes or lists its attachments: its containers on overlay networks that
+    /// are not tasks.
     Attachments,
     /// A manager is recovering the cluster, or announces that it has recovered it.
     Recovery,
@@ -186,7 +187,8 @@ impl Route {
             Self::Trace | Self::Audit => 16 << 10,
             Self::TaskApi => 128 << 10,
             Self::Neighbour => 1 << 10,
-            // A tunnel's body is passed on, never collected.
+            // A tunnel's body is streamed and never buffered whole, so this limit does not apply to
+            // it.
             Self::Tunnel(_) => 0,
             Self::Report => 4 * MIB,
             Self::Join | Self::Session | Self::Exec | Self::Renew | Self::Logs => MIB,
@@ -209,8 +211,8 @@ pub struct RpcError {
     pub kind: RpcErrorKind,
     /// The human-readable description.
     pub message: String,
-    /// Whether the peer does not know the route. Releases up to level 2 do not send this. It is a
-    /// field because those releases could not decode a new [`RpcErrorKind`].
+    /// Whether the peer does not know the route. Releases 1 and 2 do not send this. It is a field
+    /// because those releases could not decode a new [`RpcErrorKind`].
     #[serde(default)]
     pub unknown_route: Option<bool>,
 }
@@ -239,8 +241,8 @@ impl RpcError {
 
     /// Whether the peer is too old to know the call.
     ///
-    /// Decides by text: releases up to level 2 reject an unknown route with the same message as a
-    /// forbidden one, and send nothing else.
+    /// Decides by text: releases 1 and 2 do not send `unknown_route`, so the message is the only
+    /// sign. They use the same message for an unknown route as for a forbidden one.
     #[must_use]
     pub fn is_unknown_route(&self) -> bool {
         let by_text = || self.kind == RpcErrorKind::Denied && self.message.contains("may not call");

@@ -68,7 +68,8 @@ pub struct JoinRequest {
     /// A signing request (PEM) for the node's key, in case the cluster has an external CA.
     #[serde(default)]
     pub csr: Option<String>,
-    /// Set if the node waits for a call back. Nodes up to level 2 do not.
+    /// Set if the node waits for the manager to check its address by connecting back to it. Nodes
+    /// of releases 1 and 2 never set this.
     #[serde(default)]
     pub call_back: Option<Applicant>,
 }
@@ -117,7 +118,8 @@ pub struct JoinResponse {
     pub keys: ClusterKeys,
     /// The address under which the cluster knows the node.
     pub address: SocketAddr,
-    /// The node's private addresses, if the call back found NAT or did not reach the node.
+    /// The node's private addresses. Set if the manager, when it connected back to the node, found
+    /// NAT or could not reach the node.
     #[serde(default)]
     pub nat: Option<Nat>,
     /// Whether the managers forget the node if it leaves before its first session, or never opens
@@ -126,7 +128,7 @@ pub struct JoinResponse {
     pub provisional: bool,
     /// VXLAN's UDP port.
     pub data_path_port: u16,
-    /// The range of `gw0` that the node is to use.
+    /// The address range that the node must use for its tasks' gateway interfaces (`gw0`).
     #[serde(default)]
     pub gateway_range: GatewayRange,
     /// The cluster's settings for encrypted networks.
@@ -155,7 +157,7 @@ impl std::fmt::Debug for JoinResponse {
 pub struct SessionRequest {
     /// The revision of the node's records.
     pub revision: Revision,
-    /// The scopes that the node holds at that revision.
+    /// The groups of records (cluster-wide, or of one network) that the node has at `revision`.
     pub scopes: BTreeSet<Scope>,
     /// The node's description of itself.
     pub description: NodeDescription,
@@ -201,10 +203,11 @@ pub struct NodeUpdate {
     /// The cluster's settings for encrypted networks.
     #[serde(default)]
     pub encryption: Option<Encryption>,
-    /// The manager knows no leader with a quorum, so no decisions are being made.
+    /// The manager knows no leader with a quorum, so no tasks are being scheduled or replaced.
     #[serde(default)]
     pub undecided: bool,
-    /// The names of services, which the resolver uses to explain its answers.
+    /// The names of all services. The DNS resolver uses them to explain why a name does not
+    /// resolve.
     #[serde(default)]
     pub services: Option<ServiceNames>,
 }
@@ -278,41 +281,46 @@ pub struct ReportRequest {
     /// From a manager to the leader: the nodes that recently reported to that manager.
     #[serde(default)]
     pub heard: Vec<NodeId>,
-    /// The nodes whose data path recently answered a probe from the reporter. From a manager to the
-    /// leader, this covers the probes of all nodes that report to that manager.
+    /// The nodes whose data path recently answered a probe from the sending node. When a manager
+    /// reports to the leader, this covers the probes of all nodes that report to that manager.
     #[serde(default)]
     pub reached: Vec<NodeId>,
-    /// The nodes whose data path does not answer the reporter. `None` if the reporter is a manager
-    /// that forwards other nodes' reports, or runs a version that does not send this field.
+    /// The nodes whose data path does not answer the sending node's probes. `None` if the sender is
+    /// a manager that forwards other nodes' reports, or runs a release without this field.
     #[serde(default)]
     pub missed: Option<Vec<NodeId>>,
     /// From a manager to the leader: `missed` for each node in `heard`. Empty lists are omitted.
     #[serde(default)]
     pub missed_by: Vec<(NodeId, Vec<NodeId>)>,
-    /// The nodes whose data path answers the reporter's encrypted probes, but not unencrypted ones.
+    /// The nodes whose data path answers the sending node's encrypted probes, but not its
+    /// unencrypted ones.
     #[serde(default)]
     pub sealed_only: Vec<NodeId>,
-    /// From a manager to the leader: `sealed_only` for each node, in the form of `missed_by`.
+    /// From a manager to the leader: `sealed_only` for each node in `heard`. Empty lists are
+    /// omitted.
     #[serde(default)]
     pub sealed_only_by: Vec<(NodeId, Vec<NodeId>)>,
     /// The nodes in `missed` that answer unencrypted probes: only their encrypted port is silent.
     #[serde(default)]
     pub clear_only: Vec<NodeId>,
-    /// From a manager to the leader: `clear_only` for each node, in the form of `missed_by`.
+    /// From a manager to the leader: `clear_only` for each node in `heard`. Empty lists are
+    /// omitted.
     #[serde(default)]
     pub clear_only_by: Vec<(NodeId, Vec<NodeId>)>,
     /// From a manager to the leader: `acked` for each node that reports to that manager.
     #[serde(default)]
     pub acks: Vec<(NodeId, Revision)>,
-    /// The round-trip time in milliseconds, beyond that of a LAN, of the reporter's heartbeats.
-    /// From a manager to the leader: that of each node in `heard`, both legs together. Zeros are
-    /// omitted.
+    /// How many milliseconds longer the round trip of the sending node's heartbeats takes than on a
+    /// LAN. When a manager reports to the leader, this has a value for each node in `heard`,
+    /// covering the whole way from that node through the manager to the leader. Zeros are omitted.
     #[serde(default)]
     pub distances_ms: Vec<(NodeId, u32)>,
-    /// A random number that the reporting daemon drew at its start: see [`mesh_control::copies`].
+    /// A random number that the sending daemon drew at its start. It reveals two machines that run
+    /// as the same node: see [`mesh_control::clones`].
     #[serde(default)]
     pub daemon: Option<u64>,
-    /// The level that the reporter supports. The leader needs this from every manager.
+    /// The feature level that the sending node's release supports. The leader needs it from every
+    /// manager before it raises the cluster's level.
     #[serde(default)]
     pub level: Level,
 }
@@ -322,7 +330,8 @@ pub struct ReportRequest {
 pub struct ReportResponse {
     /// The manager's revision.
     pub revision: Revision,
-    /// The cluster's level. At a higher level, the store keeps more of the node's description.
+    /// The feature level that all managers support. At a higher level, the store keeps more fields
+    /// of the node's description.
     #[serde(default)]
     pub level: Level,
     /// The manager's clock, ms since the epoch.
@@ -349,7 +358,8 @@ pub struct StatsResponse {
     /// The revision that the node has applied to its kernel.
     #[serde(default)]
     pub applied: Option<Revision>,
-    /// Maps each published port that a host program already held, such as `22/tcp`, to the program.
+    /// The published ports, such as `22/tcp`, that another program on the host bound first, each
+    /// with that program's name.
     #[serde(default)]
     pub held_ports: BTreeMap<String, String>,
 }
@@ -371,7 +381,7 @@ pub struct ExecRequest {
     pub tty: Option<(u16, u16)>,
     /// Whether stdin is connected.
     pub stdin: bool,
-    /// Whether the caller can read [`ExecOutput::Error`]. Releases up to level 2 cannot.
+    /// Whether the caller can read [`ExecOutput::Error`]. Releases 1 and 2 cannot.
     #[serde(default)]
     pub causes: bool,
 }
@@ -436,15 +446,16 @@ pub struct RenewResponse {
 /// The request of [`Route::Neighbour`](super::Route::Neighbour).
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
 pub struct NeighbourRequest {
-    /// Whether this call tests the reverse direction, for a trial that the called node began.
+    /// Whether this is a call back: the called node has just tried the caller's private address,
+    /// and this call tests the opposite direction.
     pub reverse: bool,
 }
 
 /// The answer to a [`NeighbourRequest`].
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
 pub struct NeighbourResponse {
-    /// Whether the call came from the caller's private address, and the reverse direction works
-    /// too.
+    /// Whether the call came from the caller's private address, and the called node can reach that
+    /// address too.
     pub near: bool,
 }
 
@@ -468,7 +479,8 @@ pub struct VolumeResponse {
 pub struct RecoveryRequest {
     /// The first revision after the recovery.
     pub revision: Revision,
-    /// The managers to which a node with a lower revision switches.
+    /// The managers of the recovered cluster. A node whose records are older than `revision`
+    /// switches to them.
     pub managers: Vec<ManagerAddress>,
 }
 
@@ -507,8 +519,9 @@ pub enum AttachmentsRequest {
         #[serde(default)]
         service: Option<String>,
     },
-    /// Checks whether ports may be published on one address. A manager of an earlier release cannot
-    /// read this request, whereas it would accept `Set` and drop the bindings.
+    /// Checks whether a published port may be bound to a single host address. It is a separate
+    /// request so that a manager of an earlier release fails to decode it. Such a manager would
+    /// accept `Set`, and silently ignore the addresses.
     MayBind,
 }
 

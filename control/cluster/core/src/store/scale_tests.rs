@@ -19,8 +19,8 @@ use crate::{
 
 const REPLICAS: u64 = 10;
 
-/// A store, and the state that a manager derives from it after each write. [`Bench`] would copy the
-/// store for each command.
+/// A store, and the state that a manager derives from it after each write. The tests do not use
+/// [`Bench`] for this, because it copies the whole store for each command.
 struct Manager {
     store: Store,
     memory: LeaderMemory,
@@ -71,7 +71,7 @@ impl Manager {
     }
 }
 
-/// Starts services that each have a VIP and a port. Returns the time of each.
+/// Starts services that each have a VIP and a port. Returns how long each start took.
 fn start_services(count: u16) -> Vec<Duration> {
     let mut bench = Bench::with_ipv6_nodes(10, ClusterSpec::default());
     let app = bench.create_network(1, network("app", None));

@@ -59,7 +59,8 @@ impl Store {
         Ok(Outcome::Done)
     }
 
-    /// Only services block the removal. Tasks of an older spec already have the data.
+    /// Removes a secret or config, unless a service uses it or may roll back to it. Tasks of an
+    /// older spec do not block the removal, because they already have the data.
     pub(super) fn remove_secret(&mut self, id: SecretId) -> Result<Outcome, Rejection> {
         let secret = self.payloads.get(&id).ok_or_else(|| not_found(id))?;
         let (kind, name) = (secret.kind.name(), &secret.spec.name);
@@ -99,8 +100,8 @@ impl Store {
         })
     }
 
-    /// Rejects references that match no secret or config by kind, id and name, and references that
-    /// are too large in total.
+    /// Checks that each reference matches a secret or config by kind, id and name, and that the
+    /// referenced data is not too large in total.
     pub(super) fn check_secret_refs(&self, wanted: &[SecretRef]) -> Result<(), Rejection> {
         let find = |wanted: &SecretRef| {
             let found = self.payloads.get(&wanted.id);
@@ -258,8 +259,9 @@ mod tests {
         let used = error_text(bench.apply(remove(2)));
         assert_eq!(used, "config 'conf' is in use by the following service: s1");
 
-        // Changing the references replaces the tasks. The config must stay available for a rollback
-        // until the update is complete. Once it is removed, a rollback is rejected.
+        // Dropping the config from the spec replaces the tasks. Until that update is complete, the
+        // config must stay available for a rollback. Once the config is removed, a rollback must be
+        // rejected.
         bench.run();
         let before = bench.live(web)[0].id;
         bench.update_service(web, |spec| spec.task.container.payloads = vec![key]).unwrap();

@@ -23,7 +23,8 @@ use crate::{
     policy::{enforced_on, opened_since},
 };
 
-/// Which of a spec's labels are in effect: see [`Service::binds`] and [`Service::has_policy`].
+/// Whether a spec's port binding label and its network policy labels are applied or ignored: see
+/// [`Service::binds`] and [`Service::has_policy`].
 #[derive(Clone, Copy)]
 struct InEffect {
     bindings: bool,
@@ -120,7 +121,8 @@ impl Store {
         self.check_nodes(spec, in_effect, Some(old))?;
         let ports = self.choose_ports(id, spec, &old.ports)?;
         let vips = self.choose_vips(spec, &old.vips)?;
-        // A task depends on its task spec, and on which interfaces it has.
+        // Tasks must be replaced if their task spec or their interfaces change. The interfaces
+        // depend on the networks, and on whether the service publishes any port.
         let outdated = old.spec.task != spec.task
             || old.spec.networks != spec.networks
             || old.ports.is_empty() != ports.is_empty();
@@ -152,8 +154,8 @@ impl Store {
             };
             match (next, service.update.as_ref().and_then(|update| update.completed_ms)) {
                 (Some(state), _) => service.begin(at, state, "update in progress".into()),
-                // Clients that wait for this change must not mistake an earlier update's completion
-                // for its completion.
+                // This change starts no update. Clear the status of the earlier, completed update,
+                // or a waiting client would take it for the result of this change.
                 (None, Some(_)) => service.update = None,
                 (None, None) => {}
             }
@@ -228,8 +230,9 @@ impl Store {
 
     /// Restores the previous spec, using its rollback policy.
     ///
-    /// If an automatic rollback fails, the rejection's text is stored in the update's status. So
-    /// rewording any rejection of [`Self::replace_spec`] makes the stores of mixed versions differ.
+    /// If an automatic rollback fails, the rejection's text is stored in the update's status. So do
+    /// not reword the rejections of [`Self::replace_spec`]: managers of different releases would
+    /// store different texts, and their stores would diverge.
     fn roll_back(
         &mut self,
         at: ApplyContext,
@@ -325,7 +328,7 @@ impl Store {
         Ok(())
     }
 
-    /// Checks that every node can work with what a spec adds to `old`.
+    /// Checks that every node supports the features that `spec` uses and the `old` service did not.
     fn check_nodes(
         &self,
         spec: &ServiceSpec,
@@ -362,8 +365,10 @@ impl Store {
         };
         for port in ports.iter().filter(|port| port.published != 0) {
             let key = (port.protocol, port.published);
-            // A node that joined later may reserve a port that is already published. That must not
-            // block updates of the service. (Release 1 rejects such an update.)
+            // A node that joined later may use an already published port for mesh itself, for
+            // example as its ESP port. That conflict must not block updates that keep the port.
+            // While a manager may still run release 1, such an update is rejected, as that release
+            // does.
             let is_unchanged = self.level > Level::FIRST && before.contains(&key);
             if let Some(purpose) = reserved(self, key).filter(|_| !is_unchanged) {
                 return Err(Rejection::Invalid(format!(
@@ -391,8 +396,8 @@ impl Store {
         let mut leased_before = leased_by_target(old, requested_before);
         let more = (self.level >= Level::from(3)).then_some(MORE_LEASED_PORTS);
         let lowest = *more.as_ref().unwrap_or(&LEASED_PORTS).start();
-        // A number that was passed over stays taken, so each search goes on where the last one
-        // ended. A service may ask for thousands of ports.
+        // A service may ask for thousands of ports, so each search for a free number continues
+        // where the previous search ended. The numbers that it skipped are still taken.
         let mut unused = BTreeMap::new();
         for port in ports.iter_mut().filter(|port| port.published == 0) {
             let protocol = port.protocol;
@@ -404,7 +409,9 @@ impl Store {
                 std::iter::from_fn(|| numbers.pop_front())
                     .find(|number| is_free((protocol, *number)))
             });
-            // Managers below level 3 lease a reserved port, and all must choose the same one.
+            // Managers of releases before feature level 3 do not skip the ports that mesh itself
+            // uses. All managers must choose the same port, so skip those ports only once the whole
+            // cluster is at level 3.
             let is_usable = |key: PortKey| {
                 is_free(key) && (self.level < Level::from(3) || reserved(self, key).is_none())
             };
@@ -450,7 +457,8 @@ impl Store {
         if spec.endpoint_mode == EndpointMode::Dnsrr {
             return Ok(Vec::new());
         }
-        // Release 1 has no VIP on the ingress network. Its services get one at their next update.
+        // Release 1 leases no VIP on the ingress network, so none is leased until all managers are
+        // newer. Services from before that upgrade get the VIP at their next update.
         let published = !spec.ports.is_empty() && self.level > Level::FIRST;
         let ingress = self.ingress().filter(|_| published).map(|network| network.id);
         let joined = spec.networks.iter().map(|attachment| attachment.network);
@@ -495,8 +503,8 @@ impl Store {
                 network.lease(*vip, Holder::Vip(id));
             }
         }
-        // Grow only after all VIPs are leased: a network's usage count assumes that each holder has
-        // an address of every family.
+        // Add subnets to nearly full networks only after all VIPs are leased. A network's count of
+        // used addresses assumes that each lease holder already has an address of every family.
         for (network, _) in new {
             self.grow(at, *network);
         }
@@ -525,8 +533,9 @@ impl Service {
     }
 }
 
-/// The published numbers that a service may keep for ports without a number, by protocol and target
-/// port. `old` are its ports, and `requested` those of its spec.
+/// The published port numbers that an updated service may reuse for ports whose spec gives no
+/// number, keyed by protocol and target port. `old` holds the ports that the service published so
+/// far, and `requested` the ports as its old spec listed them.
 fn leased_by_target(old: &[PortSpec], requested: &[PortSpec]) -> BTreeMap<PortKey, VecDeque<u16>> {
     let requested: BTreeSet<&PortSpec> = requested.iter().collect();
     let mut leased: BTreeMap<PortKey, VecDeque<u16>> = BTreeMap::new();
@@ -538,12 +547,13 @@ fn leased_by_target(old: &[PortSpec], requested: &[PortSpec]) -> BTreeMap<PortKe
     leased
 }
 
-/// Each slot gets a task. More tasks would swamp the store.
+/// The most replicas of one service. Each replica is a task in the store, and more would swamp it.
 pub(crate) const MAX_REPLICAS: u64 = 10_000;
 
 /// The gossip port.
 pub(super) const MEMBERSHIP_PORT: u16 = 7946;
-/// The UDP port inside ESP. Unencrypted packets for this port are dropped.
+/// The destination port of the UDP packets that travel encrypted inside ESP. Unencrypted packets
+/// for this port are dropped.
 pub(super) const ESP_INNER_PORT: u16 = 4790;
 
 /// The port on which a node receives packets of encrypted networks. A node that reports no port may
@@ -558,7 +568,8 @@ pub(super) fn reserved(store: &Store, key: (Protocol, u16)) -> Option<&'static s
     let data = store.cluster.as_ref().map_or(4789, |cluster| cluster.spec.data_path_port);
     match key {
         (Protocol::Tcp, 2377) => Some("its managers"),
-        // In release 1, managers use no other port.
+        // Release 1 reserves only port 2377 for managers, so other manager ports are reserved only
+        // once all managers are newer.
         (Protocol::Tcp, port) if store.level > Level::FIRST && is_manager_port(store, port) => {
             Some("its managers")
         }

@@ -41,8 +41,8 @@ pub struct Table<R: Row> {
     rows: BTreeMap<R::Id, R>,
     /// An index that is rebuilt from the rows on deserialisation. It is not replicated state.
     ranks: BTreeMap<R::Rank, R::Id>,
-    /// The index of ports, also rebuilt on deserialisation. No entry has the id `None`, which is
-    /// the lower bound of a search for a port.
+    /// The rows by port. This index is rebuilt on deserialisation. The id is always `Some`: it is
+    /// an `Option` only so that a range search can start at `(port, None)`.
     ports: BTreeSet<(PortKey, Option<R::Id>)>,
     touched: BTreeSet<R::Id>,
 }
@@ -82,8 +82,9 @@ impl<R: Row> Table<R> {
         entries.filter_map(|(_, id)| self.rows.get(id.as_ref()?))
     }
 
-    /// The numbers in `range` that no row but `except` has as a port, in ascending order. One walk
-    /// through the index is much cheaper than a look-up for each number.
+    /// The port numbers in `range` that no row uses, in ascending order. The ports of the row
+    /// `except` count as unused. One walk through the index is much cheaper than a look-up for each
+    /// number.
     pub(super) fn unused_ports(
         &self,
         protocol: Protocol,
@@ -100,7 +101,7 @@ impl<R: Row> Table<R> {
         })
     }
 
-    /// The rows from this rank on, in rank order.
+    /// The rows in the order of the sorted index, starting at the key `from`.
     fn ranked(&self, from: R::Rank) -> impl Iterator<Item = (&R::Rank, &R)> {
         self.ranks.range(from..).filter_map(|(rank, id)| Some((rank, self.rows.get(id)?)))
     }
@@ -248,7 +249,7 @@ impl Table<Attachment> {
     }
 }
 
-/// Sorted by service, then by place, oldest first.
+/// Sorted by service, then by slot or node, oldest first.
 impl Row for Task {
     type Id = TaskId;
     type Rank = (ServiceId, Option<Place>, Revision, TaskId);
@@ -263,13 +264,13 @@ impl Row for Task {
 }
 
 impl Table<Task> {
-    /// The tasks of a service, grouped by place, oldest first within each place.
+    /// The tasks of a service, grouped by slot or node, oldest first within each group.
     pub fn of(&self, service: ServiceId) -> impl Iterator<Item = &Task> {
         let tasks = self.ranked((service, None, Revision::MIN, TaskId::from_bits(0)));
         tasks.take_while(move |((key, ..), _)| *key == service).map(|(_, task)| task)
     }
 
-    /// The tasks of one place of a service, the oldest first.
+    /// A service's tasks in one slot or on one node, the oldest first.
     pub(crate) fn at(
         &self,
         service: ServiceId,
@@ -281,7 +282,8 @@ impl Table<Task> {
             .map(|(_, task)| task)
     }
 
-    /// Whether a task waits for an earlier task of its place to end.
+    /// Whether a task waits for an earlier task of the same slot (or node, in a global service) to
+    /// end.
     #[must_use]
     pub fn waits(&self, task: &Task) -> bool {
         let is_stopping = |other: &Task| {

@@ -72,8 +72,9 @@ impl Store {
         });
         // A job's task may have completed since the leader decided to replace it.
         let done = service.job.is_some() && past.iter().any(|task| service.is_completed_by(task));
-        // A place has at most one live task, plus the task that it takes over from. So a decision
-        // that was made twice from the same view is harmless.
+        // A slot (or node, in a global service) has at most one live task, plus the task that is
+        // being replaced. So if the leader proposes the same creation twice, the second has no
+        // effect.
         if unknown || taken || done || self.tasks.contains_key(&id) {
             return;
         }
@@ -136,8 +137,9 @@ impl Store {
         }
     }
 
-    /// Chooses a task's share of its node's generic resources. The leader accounts for the amounts.
-    /// For named resources, this picks names that no other task on the node holds.
+    /// Chooses a task's share of its node's generic resources, such as GPUs. The leader's scheduler
+    /// has already checked that the node has enough left. For named resources, this picks names
+    /// that no other task on the node holds.
     fn choose_generic(
         &self,
         task: &Task,
@@ -286,11 +288,12 @@ impl Store {
         }
     }
 
-    /// Counts a new task as a failure of the update if it ended by itself within the monitoring
-    /// period. Each place counts only once.
+    /// Counts a task of the new spec as a failure of its service's update, if the task ended by
+    /// itself within the monitoring period. Each slot or node counts only once.
     fn count_failure(&mut self, at: ApplyContext, id: TaskId) {
         let Some(task) = self.tasks.get(&id) else { return };
-        // `get_mut` marks the service as changed, so only an update in progress gets that far.
+        // `get_mut` marks the service as changed, so first check with `get` that an update is in
+        // progress.
         let update = self.services.get(&task.service).and_then(|service| service.active_rollout());
         let Some((_, policy)) = update else { return };
         let monitor_ms = u64::try_from(policy.monitor.as_millis()).unwrap_or(u64::MAX);
@@ -330,7 +333,8 @@ impl Store {
     }
 }
 
-/// Records a task as a failure of its service's update, unless its place already has a failure.
+/// Records a task as a failure of its service's update, unless a failure is already recorded for
+/// the task's slot or node.
 fn record_update_failure(at: ApplyContext, service: &mut Service, task: &Task, overdue: bool) {
     let (slot, node) = (task.slot, task.node.filter(|_| task.slot.is_none()));
     if !service.update_failures.iter().any(|known| (known.slot, known.node) == (slot, node)) {
@@ -339,7 +343,7 @@ fn record_update_failure(at: ApplyContext, service: &mut Service, task: &Task, o
     }
 }
 
-/// A new task with the desired state `Running` and no predecessor in its place.
+/// A new task with the desired state `Running`, which replaces no earlier task.
 pub(crate) fn first_task(
     at: ApplyContext,
     id: TaskId,
@@ -388,7 +392,7 @@ struct TaskRequest {
     replaces: Option<TaskId>,
 }
 
-/// The restart count of a place, including its next task, and when counting began. The count resets
+/// The restart count for the task that replaces `before`, and when counting began. The count resets
 /// when the restart policy's window passes or the spec changes.
 fn next_attempt(before: &Task, spec_version: Revision, now_ms: u64) -> (u64, u64) {
     let ended_by_itself = matches!(
@@ -405,7 +409,7 @@ fn next_attempt(before: &Task, spec_version: Revision, now_ms: u64) -> (u64, u64
 }
 
 impl Task {
-    /// Orders the tasks of a place by creation.
+    /// A key that sorts tasks by creation, oldest first.
     #[must_use]
     pub fn age(&self) -> (Revision, TaskId) {
         (self.made, self.id)

@@ -122,7 +122,8 @@ fn older_managers_get_only_main_routes_and_no_overlap() {
     bench.apply(Command::RaiseLevel(Level::from(2))).unwrap();
     let mut node = new_node(2, Role::Worker);
     node.description.dns_servers.insert("10.0.1.53".parse().unwrap());
-    // A VPN's table covers the whole pool.
+    // A route outside the main routing table, such as a VPN's, covers the whole address pool. Older
+    // managers do not know such routes, so it must not affect the choice of subnets.
     node.description.extra_routes.insert("10.0.0.0/8".parse().unwrap());
     bench.apply(Command::AddNode(Box::new(node)).fit(bench.store.level).unwrap()).unwrap();
     let app = bench.create_network(1, network("app", None));
@@ -242,7 +243,8 @@ fn address_exhaustion_is_reported_on_the_task_and_heals() {
     let small = bench.create_network(1, network("app", Some("10.0.1.0/29")));
     let web = bench.create_service(1, service("web", 6, &[small]));
     bench.run();
-    // Six host addresses, less the gateway and the VIP.
+    // The /29 has six host addresses. The gateway and the VIP take two, which leaves four for
+    // tasks.
     assert_eq!(bench.running(web), 4);
     let waiting: Vec<_> =
         bench.live(web).into_iter().filter(|t| t.status.state == TaskState::New).collect();
@@ -500,14 +502,16 @@ fn roles_change_and_a_demoted_manager_is_rejected() {
     assert_eq!(bench.store.nodes[&second].voter().get(), 2);
     change(&mut bench, second, Role::Manager).unwrap();
     assert!(bench.store.may_be_manager(second));
-    // The new voter number appears in no earlier log entry.
+    // A promoted node gets a fresh raft voter number, which no earlier log entry mentions. Its node
+    // number stays.
     assert_eq!(bench.store.nodes[&second].voter().get(), 3);
     assert_eq!(bench.store.nodes[&second].number.get(), 2);
     change(&mut bench, first, Role::Worker).unwrap();
     assert!(!bench.store.may_be_manager(first));
     let last = change(&mut bench, second, Role::Worker);
     assert_eq!(error_text(last), "attempting to demote the last manager of the swarm");
-    // A demoted manager stays rejected after its removal, although it has a manager's certificate.
+    // A demoted manager still has a manager's certificate. It must not count as a manager, even
+    // after its node is removed from the store.
     bench.apply(Command::RemoveNode { id: first, force: true }).unwrap();
     assert!(!bench.store.may_be_manager(first));
     bench.apply(Command::AddNode(Box::new(new_node(3, Role::Worker)))).unwrap();
@@ -604,7 +608,7 @@ fn an_address_belongs_to_one_node() {
     bench.apply(Command::AddNode(Box::new(new))).unwrap();
 }
 
-/// For example, after DHCP assigns a new address.
+/// A worker's address changes, for example, when DHCP assigns a new one.
 #[test]
 fn a_worker_moves_to_an_address_that_nobody_has() {
     let mut bench = Bench::with_nodes(3);
@@ -616,7 +620,8 @@ fn a_worker_moves_to_an_address_that_nobody_has() {
     assert!(error_text(bench.apply(to(1, 9))).contains("is a manager"));
     bench.apply(to(2, 9)).unwrap();
     assert_eq!(bench.store.nodes[&node_id(2)].address, ([192, 0, 2, 9], 2377).into());
-    // Once node 3 is down, node 2 owns the address, although node 3 is newer.
+    // Once node 3 is down, node 2 may take its address. The newer of two nodes with one address
+    // normally gets the record, but here node 2 must get it, because it is up.
     bench.node_state(3, NodeState::Down);
     bench.apply(to(2, 3)).unwrap();
     let mut log = RecordLog::default();
@@ -665,7 +670,8 @@ fn leased_ports_go_on_below_their_range_once_it_is_used_up() {
     }
 }
 
-/// If the search restarted for each port, the update would take hours.
+/// Also guards the speed of leasing: if the search for a free number restarted for each port, this
+/// test would take hours.
 #[test]
 fn one_service_can_lease_all_ports_and_keep_them() {
     let mut bench = Bench::with_current_nodes(1);

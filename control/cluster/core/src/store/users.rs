@@ -14,9 +14,11 @@ use crate::{
 const USERS_MAX: usize = 1000;
 /// The maximum length of the name of a user or a stack.
 const NAME_MAX: usize = 63;
-/// The maximum number of one user's stacks, of its grants, and of one owned stack's volumes.
+/// The maximum length of each of these lists: a user's stacks, a user's grants, and the volumes of
+/// a stack that a user owns.
 const LIST_MAX: usize = 256;
-/// A renewal leaves the earlier certificates valid, because a Docker context may still hold one.
+/// The most certificates of one user. A user can have several because a renewal leaves the earlier
+/// certificates valid: a Docker context may still hold one.
 const CERTIFICATES_MAX: usize = 8;
 
 impl Store {

@@ -34,8 +34,10 @@ pub(crate) fn hostname(store: &Store, task: &Task, node: &Node) -> Option<String
     (!name.eq_ignore_ascii_case(hostname) && !name.eq_ignore_ascii_case(short)).then_some(name)
 }
 
-/// The host name and architecture of each node. Nodes change often and these values rarely, and the
-/// store has no index of tasks by node.
+/// The last seen host name and architecture of each node, which `--hostname` templates can use.
+///
+/// Finding a node's tasks takes a scan of all tasks. Nodes change often and these values rarely, so
+/// comparing the values avoids most scans.
 #[derive(Debug, Default)]
 pub(super) struct HostnameInputs(BTreeMap<NodeId, (String, String)>);
 
@@ -46,7 +48,8 @@ impl HostnameInputs {
         store: &Store,
         changes: &BTreeSet<ObjectId>,
     ) -> Vec<TaskId> {
-        // A fixed name depends only on the node, which it must not equal.
+        // A change of the service affects only host names with templates. A change of the node
+        // affects fixed names too, because a name that equals the node's is left out of the record.
         let is_template = |task: &&Task| task.spec.container.templates;
         let mut tasks: Vec<&Task> = Vec::new();
         for change in changes {
@@ -62,7 +65,8 @@ impl HostnameInputs {
         named.map(|task| task.id).collect()
     }
 
-    /// Stores a node's values, and returns whether they replace different ones.
+    /// Remembers a node's host name and architecture. Returns whether the node was already known
+    /// with different values.
     fn update(&mut self, store: &Store, id: NodeId) -> bool {
         let Some(node) = store.nodes.get(&id) else {
             self.0.remove(&id);
@@ -122,7 +126,8 @@ mod tests {
         assert_eq!(follow(&bench.store, &mut log, &mut set), ["db-1.n1", "db-2.n1"]);
         assert_eq!(set.services[&(app, db)].stack.as_deref(), Some("shop"));
 
-        // A manager that starts now derives these names, so one that has run all along must too.
+        // Rename the node, then change the service's label. The host names must follow both
+        // changes, or this manager would disagree with a freshly started one.
         describe(&mut bench, "n9");
         assert_eq!(follow(&bench.store, &mut log, &mut set), ["db-1.n9", "db-2.n9"]);
         bench

@@ -28,7 +28,8 @@ impl Board {
         self.seen.is_empty()
     }
 
-    /// Returns the events since the last poll. It examines only what changed and what has warnings.
+    /// Returns the events since the last poll. Warnings are recomputed only for objects that
+    /// changed or already have warnings.
     pub fn poll(&mut self, store: &Store, now_ms: u64) -> Vec<Event> {
         let changes = self.polled.replace(store.revision).and_then(|at| store.changes(at));
         let mut sources: BTreeSet<Option<ServiceId>> = self.seen.keys().copied().collect();
@@ -45,12 +46,14 @@ impl Board {
         if nodes_changed {
             sources.extend(store.services.keys().copied().map(Some).chain([None]));
         }
-        // The rules of other services may name a service that was removed.
+        // A service was removed. The network policy rules of other services may still name it, so
+        // check those services again.
         if sources.iter().flatten().any(|id| !store.services.contains_key(id)) {
             sources
                 .extend(store.services.values().filter(|it| it.has_policy).map(|it| Some(it.id)));
         }
-        // The warnings about old nodes also depend on services and tasks.
+        // The warning about the DNS resolvers of older releases also depends on services and tasks,
+        // so recompute the node warnings (`None`).
         if !sources.is_empty() && old_resolvers::exist(store) {
             sources.insert(None);
         }

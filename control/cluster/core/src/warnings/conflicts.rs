@@ -15,8 +15,9 @@ use crate::{model::Node, store::Store};
 /// two machines.
 #[must_use]
 pub fn all(store: &Store) -> Vec<Warning> {
-    // Two machines with one address can both stay ready, if each keeps a session with another
-    // manager. This pass finds those without a search for each healthy node.
+    // Two machines with one address can both stay ready, if they have sessions with different
+    // managers. `owners` finds such duplicates in one pass, which avoids searching all nodes for
+    // each healthy node.
     let mut owners = BTreeMap::new();
     let suspect = |node: &&Node| {
         let is_taken = |ip| *owners.entry(ip).or_insert(node.id) != node.id;
@@ -36,7 +37,8 @@ pub fn all(store: &Store) -> Vec<Warning> {
     pairs.into_iter().map(|(pair, address)| warning(pair, address)).chain(copied).collect()
 }
 
-/// `swarm leave` on the copy would take the original out of the cluster too.
+/// The warning about a node whose machine was cloned. It does not advise `swarm leave` on the
+/// clone, because that would take the original out of the cluster too.
 fn copied(node: &Node) -> Warning {
     let text = format!(
         "two machines run as node {}, and claim its address {}: one is a clone with the other's \
@@ -59,8 +61,9 @@ fn warning(pair: [(&str, NodeId); 2], address: IpAddr) -> Warning {
     Warning { nodes, ..Warning::new(Kind::AddressConflict, &text) }
 }
 
-/// The remedy for a silent node whose address another node has by now. The managers cannot
-/// distinguish a machine that joined again from two machines of which only one sends heartbeats.
+/// The remedy for a node that is down while a live node has its address. The text covers two cases
+/// that the managers cannot tell apart: the same machine has joined again, or two machines share
+/// the address and only one sends heartbeats.
 #[must_use]
 pub fn superseded(store: &Store, node: &Node) -> Option<String> {
     let (other, address) = store.conflicting_node(node)?;

@@ -26,7 +26,8 @@ fn warning(store: &Store, network: &Network, family: Family) -> Option<Warning> 
     if !is_full(held) {
         return None;
     }
-    // These VIPs give way to tasks.
+    // VIPs on the ingress network are released when tasks need their addresses, so they do not
+    // count as used.
     if store.is_vip_optional(network) {
         let vips = network.leases.values().filter(|holder| matches!(holder, Holder::Vip(_)));
         if !is_full(held.saturating_sub(vips.count() as u128)) {

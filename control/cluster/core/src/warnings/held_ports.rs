@@ -1,4 +1,5 @@
-//! Published ports that a program on a node bound first. The service does not answer on them there.
+//! Warnings about published ports that another program on a node bound first. On that node, the
+//! service does not answer on those ports.
 
 use std::collections::BTreeMap;
 
@@ -19,8 +20,9 @@ pub fn known(store: &Store, service: &Service) -> Vec<String> {
     warnings(service, &reports.collect::<Vec<_>>())
 }
 
-/// One sentence for each program, with its ports and nodes. Each entry of `nodes` has a node's
-/// name, whether the node is down, and its held ports.
+/// One sentence for each program that occupies ports of the service, naming the ports and nodes.
+/// Each entry of `nodes` has a node's name, whether the node is down, and the ports that other
+/// programs occupy there.
 #[must_use]
 pub fn warnings(service: &Service, nodes: &[(&str, bool, &Held)]) -> Vec<String> {
     let ports = service.ports.iter().map(|port| {

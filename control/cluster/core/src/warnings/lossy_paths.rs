@@ -6,8 +6,9 @@ use mesh_types::NodeId;
 
 use super::{Kind, NodeWarning};
 
-/// Of the two reports about a path, keeps the report that points at the node with more lossy paths.
-/// The reports that one node's bad link causes then merge into one line, which names that node.
+/// Both ends of a lossy path report it, and each blames its peer. This keeps only the report that
+/// blames the node with more lossy paths. If one node has a bad link, the remaining reports all
+/// name that node, and merge into one line.
 pub(super) fn deduplicate(reports: &mut Vec<(NodeWarning, NodeId, &str)>) {
     let path = |(warning, node, _): &(NodeWarning, NodeId, &str)| {
         Some((*node, warning.peer.filter(|_| warning.kind == Kind::PathLoss.name())?))

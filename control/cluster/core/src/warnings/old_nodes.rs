@@ -5,7 +5,8 @@ use crate::{level::Level, model::Node, store::Store};
 
 pub(super) fn all(store: &Store) -> Vec<Warning> {
     let mut old: Vec<&Node> = store.older_nodes(Level::has_ipv6).collect();
-    // Below that level, the cluster uses no feature that old nodes lack.
+    // Until all managers run a release with IPv6, the cluster uses no feature that nodes of earlier
+    // releases lack.
     if old.is_empty() || !store.level.has_ipv6() {
         return Vec::new();
     }
@@ -14,7 +15,8 @@ pub(super) fn all(store: &Store) -> Vec<Warning> {
         "so published ports do not answer on IPv6 there, and tasks there refuse IPv6 clients"
             .to_owned()
     });
-    // Such a node cannot join, but a node can be downgraded in place.
+    // A node that is too old for a feature in use cannot join. But a member can be downgraded, so
+    // this must still be checked.
     let newest = old.iter().map(|node| node.description.level).max().unwrap_or_default();
     let unsupported = store.unsupported_feature_in_use(newest);
     let unsupported =

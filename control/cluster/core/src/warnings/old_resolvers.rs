@@ -1,7 +1,9 @@
-//! Names that tasks on a worker of an earlier release do not resolve as docs/names.md says.
+//! Warns about DNS names that resolve differently from docs/names.md on workers of an earlier
+//! release.
 //!
-//! Such a worker's resolver knows no host names and no stacks. Its tasks get the answers that they
-//! got before the upgrade, so they are neither refused nor moved.
+//! Such a worker's resolver knows neither tasks' host names nor stacks. Its tasks still get the
+//! same answers as before the managers' upgrade, so the scheduler neither avoids the worker nor
+//! moves tasks off it.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -15,19 +17,21 @@ use crate::{
     stream::hostname,
 };
 
-/// The first level whose resolver knows host names and stacks.
+/// The first feature level at which a node's DNS resolver knows tasks' host names and stacks.
 const LEVEL: u8 = 3;
 
 fn is_old(node: &Node) -> bool {
     node.description.level.get() < LEVEL && !node.status.has_left()
 }
 
-/// Whether all managers send the new names, and some node ignores them.
+/// Whether all managers put host names and stacks into the records, while some node's release is
+/// too old to use them.
 pub(super) fn exist(store: &Store) -> bool {
     store.level >= Level::from(LEVEL) && store.nodes.values().any(is_old)
 }
 
-/// Names the old nodes with tasks that get other answers than on a new node.
+/// The warning that lists the nodes of earlier releases whose tasks get different DNS answers than
+/// they would on an upgraded node.
 pub(super) fn warning(store: &Store) -> Option<Warning> {
     if !exist(store) {
         return None;

@@ -18,7 +18,8 @@ use crate::{
 
 /// Routes with a shorter prefix are treated as default routes. VPNs install such routes.
 const WIDEST_ROUTE: u8 = 8;
-/// The first level whose tasks answer clients of published ports in their own subnets.
+/// The first feature level at which a task can answer a client of a published port even if the
+/// client's address lies in one of the task's subnets.
 const REPLY_RULES_LEVEL: u8 = 3;
 
 /// A host's route or DNS server that overlaps a subnet.
@@ -53,8 +54,9 @@ impl fmt::Display for Overlap {
     }
 }
 
-/// What to do about an overlap. The ingress network cannot be removed, and each node routes the
-/// addresses that its tasks have there.
+/// What to do about an overlap. The ingress network needs different advice: it cannot be removed,
+/// and the overlap also affects the hosts, because each node has routes to its tasks' ingress
+/// addresses.
 #[must_use]
 pub fn remedy(ingress: bool) -> &'static str {
     if ingress {
@@ -92,7 +94,8 @@ fn of_subnet(store: &Store, network: &Network, subnet: IpNetwork) -> Option<Stri
     ))
 }
 
-/// The warning for a node whose range of `gw0` covers something that its host uses.
+/// The warning for a node whose address range for the tasks' gateway interfaces (`gw0`) covers
+/// addresses that the host uses.
 pub(super) fn of_gateway_range(node: &NodeDescription) -> Option<NodeWarning> {
     let range = node.gateway_range;
     let text = format!(
@@ -103,7 +106,8 @@ pub(super) fn of_gateway_range(node: &NodeDescription) -> Option<NodeWarning> {
     Some(NodeWarning::new(Kind::SubnetOverlap, &text))
 }
 
-/// What an overlap means on the nodes that have no reply rules.
+/// The extra text for an overlap warning if some nodes run an earlier release: tasks on those nodes
+/// also cannot answer clients of published ports in the overlapping subnet.
 fn of_old_nodes(store: &Store) -> Option<String> {
     let is_old =
         |node: &&Node| node.description.level.get() < REPLY_RULES_LEVEL && !node.status.has_left();
@@ -118,8 +122,9 @@ fn of_old_nodes(store: &Store) -> Option<String> {
     })
 }
 
-/// The warnings for those networks of a service whose subnet the user chose. The `docker` CLI
-/// prints the warnings of a new service, and drops that of a new network.
+/// The overlap warnings for a service's networks that have a user-chosen subnet. They are reported
+/// with the service because the `docker` CLI prints warnings when it creates a service, but not
+/// when it creates a network.
 ///
 /// The networks in `before` are skipped, because checking a network scans all nodes' routes.
 #[must_use]

@@ -13,15 +13,16 @@ use crate::{
     store::{ObjectId, Store},
 };
 
-/// The warnings for the answer to a service's creation or update.
+/// The warnings to return in the API response when a service is created or updated.
 #[must_use]
 pub fn of_service(store: &Store, service: &Service) -> Vec<String> {
     let named = |text| format!("service {}: {text}", service.spec.name);
     ignored_labels(store, service).into_iter().map(named).collect()
 }
 
-/// The warning for the answer to an update or a rollback, if it opens one of the directions that
-/// the service enforced `before`.
+/// The warning to return if an update or a rollback lifts the service's network policy for inbound
+/// or outbound connections. `before` lists the directions that the policy restricted before the
+/// change.
 #[must_use]
 pub fn of_update(store: &Store, service: &Service, before: &[Direction]) -> Option<String> {
     let opened = connections(&opened_since(store, service.id, before))?;
@@ -98,7 +99,9 @@ pub(super) fn ignored_labels(store: &Store, service: &Service) -> Vec<String> {
     all
 }
 
-/// This is not part of [`of_service`], because a stack's services are created one after another.
+/// Warns about policy rules that name a service that does not exist. [`of_service`] omits this
+/// warning, because a stack's services are created one after another, so a rule may name a service
+/// that is about to be created.
 pub(super) fn unknown_peers(store: &Store, service: &Service) -> impl Iterator<Item = String> {
     Direction::BOTH.into_iter().filter_map(|direction| {
         let unknown = unknown_services(store, service.id, direction);

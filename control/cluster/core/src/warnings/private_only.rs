@@ -1,10 +1,10 @@
 //! Nodes that are known only by a private address, in a cluster whose managers have public ones.
 //!
-//! This happens when a node joins at a manager's private address, since the manager then sees the
-//! node's private address and can call it back there. Nodes elsewhere have no route to that
-//! address. Even nodes of the same network drop its clear packets if they are behind NAT, because
-//! the node sends to their public addresses, so that its packets arrive from its own public
-//! address. All of that looks like a firewall.
+//! This happens when a node joins at a manager's private address: the manager then sees the node's
+//! private address, and can connect back to it. Nodes at other sites have no route to that address.
+//! Even peers on the same private network drop the node's unencrypted packets if they are behind
+//! NAT: the node sends to their public addresses, so its packets arrive from its public address,
+//! which the peers do not know. To a user, both failures look like a firewall.
 
 use std::{
     collections::{BTreeMap, BTreeSet},
@@ -28,7 +28,8 @@ pub fn is_private(ip: IpAddr) -> bool {
     }
 }
 
-/// What to do about a private-only node. `manager` is the public address of a manager.
+/// What to do about a node that is known only by a private address. `manager` is the public address
+/// of a manager.
 #[must_use]
 pub fn remedy(manager: SocketAddr) -> String {
     format!("leave, and join again at {manager} or with --advertise-addr and its public address")
@@ -39,7 +40,8 @@ pub fn remedy(manager: SocketAddr) -> String {
 pub struct PrivateOnly(BTreeMap<NodeId, String>);
 
 impl PrivateOnly {
-    /// Finds the private-only nodes. There are none unless a manager is behind NAT.
+    /// Finds the nodes that are known only by a private address. There are none unless a manager is
+    /// behind NAT.
     #[must_use]
     pub fn of(store: &Store) -> Self {
         let nodes = || store.nodes.values().filter(|node| !node.status.has_left());
@@ -62,13 +64,15 @@ impl PrivateOnly {
         Self(unmapped.filter(|node| is_private(node.address.ip())).map(explain).collect())
     }
 
-    /// The cause and the remedy, if this node is private-only.
+    /// The cause and the remedy, if this node is known only by a private address.
     #[must_use]
     pub fn why(&self, node: NodeId) -> Option<&str> {
         self.0.get(&node).map(String::as_str)
     }
 
-    /// The private-only end of a silent path. Two private-only nodes should reach each other.
+    /// Of two nodes that cannot reach each other, returns the node that is known only by a private
+    /// address. Returns `None` if neither is, and also if both are, because two such nodes should
+    /// reach each other.
     #[must_use]
     pub fn blamed(&self, one: NodeId, other: NodeId) -> Option<NodeId> {
         match [one, other].map(|node| self.0.contains_key(&node)) {
@@ -78,9 +82,9 @@ impl PrivateOnly {
         }
     }
 
-    /// Removes the warnings about silent paths that private-only nodes explain from `reports`,
-    /// which pairs each warning with its reporter. Returns one warning for each of those nodes
-    /// instead.
+    /// Removes from `reports` the warnings about unreachable peers that are due to a node being
+    /// known only by a private address. Returns one warning for each such node instead. `reports`
+    /// pairs each warning with the node that reported it.
     pub(super) fn explain(
         &self,
         store: &Store,

@@ -125,8 +125,8 @@ fn logs(task: &Task) -> String {
 
 /// The error of an unhealthy task in plain words.
 ///
-/// Decides by text: Docker's API fixes the words before the health check's output. They are left
-/// out here; the remedy does not depend on them.
+/// Decides by text: Docker's API prescribes the prefix that comes before the health check's output.
+/// This function only replaces that prefix; the choice of the remedy does not depend on it.
 fn unhealthy(err: &str) -> String {
     match err.split_once("unhealthy container") {
         Some((_, output)) => format!("its health check fails{output}"),

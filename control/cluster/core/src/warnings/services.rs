@@ -21,7 +21,7 @@ use crate::{
 
 /// A task that has run this long is healthy, regardless of its predecessors' failures.
 const SETTLED_MS: u64 = 60_000;
-/// Older failures are ignored for a place whose task is running.
+/// Once a slot or node has a running task again, its failures that are older than this are ignored.
 const RECENT_MS: u64 = 5 * 60_000;
 
 /// How long a program may take to become healthy, unless its start period is longer.
@@ -31,7 +31,7 @@ const HANG_TIMEOUT: Duration = Duration::from_secs(30);
 /// The timeout for an image pull, which reports no progress while it unpacks a layer.
 const PULL_HANG_TIMEOUT: Duration = Duration::from_secs(600);
 
-/// The tasks of one place, the newest first.
+/// A service's tasks in one slot or on one node, the newest first.
 type History<'a> = Vec<&'a Task>;
 
 /// The warnings of one service, except those that nodes report.
@@ -59,7 +59,8 @@ pub fn of_service(store: &Store, service: &Service, now_ms: u64) -> Vec<Warning>
         held_ports::known(store, service).into_iter().map(|text| (Kind::PortHeld, text.into())),
     );
     found.extend(autoscaling(store, service).map(|text| (Kind::Autoscale, text.into())));
-    // An update places all tasks anew, and may leave a service that cannot be rebalanced again.
+    // Report a failed rebalance only if it is newer than the spec. An update reschedules all tasks,
+    // and the new spec may not allow the further rebalance that would clear the warning.
     let rebalance = store.rebalances.get(&service.id);
     if let Some(failed) =
         rebalance.filter(|it| it.failures > 0 && it.planned > service.spec_version)
@@ -128,7 +129,8 @@ fn places(store: &Store, service: ServiceId) -> Vec<History<'_>> {
 
 fn update(service: &Service) -> Option<String> {
     let (update, name) = (service.update.as_ref()?, &service.spec.name);
-    // An automatic rollback discards the failed spec, so there is no previous spec.
+    // Only an automatic rollback discards the spec that it undoes. So a missing previous spec means
+    // that the update failed, and not that the user asked for the rollback.
     let failed = service.previous_spec.is_none();
     let retry = "fix the cause, and update it again";
     let (summary, remedy) = match update.state {
@@ -174,11 +176,13 @@ fn is_pulling(task: &Task) -> bool {
     task.status.cause == Some(Cause::Pulling)
 }
 
-/// Whether a task is hung. The timeout counts from the task's last change, not from its last change
-/// of state, because the task may have been told to wait until then.
+/// Whether a starting task is hung. The timeout counts from the last change to any field of the
+/// task, not only to its observed state, because the managers may have only just allowed it to
+/// start.
 fn is_hung(task: &Task, now_ms: u64) -> bool {
     let mut allowed = if is_pulling(task) { PULL_HANG_TIMEOUT } else { HANG_TIMEOUT };
-    // The image may define a health check too, which the store does not know about.
+    // Allow time for a first health check even if the spec has none: the image may define one,
+    // which the store does not know about.
     if task.status.state == TaskState::Starting {
         let check = task.spec.container.health.as_ref();
         let period = check.and_then(|check| check.start_period).unwrap_or_default();
@@ -203,7 +207,8 @@ fn has_problem(task: &Task, now_ms: u64) -> bool {
     !is_quiet || is_hung(task, now_ms)
 }
 
-/// The task that explains why a place has no running task: the current task or its predecessor.
+/// The task that explains why a slot or node has no running task: the current task or its
+/// predecessor.
 fn explaining_task<'a>(tasks: &[&'a Task], now_ms: u64) -> Option<&'a Task> {
     let at = tasks.iter().position(|task| is_wanted(task))?;
     let (task, before) = (tasks[at], tasks.get(at + 1).copied());
@@ -247,7 +252,7 @@ fn missing(
     Some(diagnosis.prefixed(&format!("{running} of {desired} tasks run")))
 }
 
-/// For each lost node, explains why no node accepts the successors of its tasks.
+/// For each node that is down, explains why no other node accepts the replacements of its tasks.
 fn not_replaced(store: &Store, places: &[History<'_>]) -> Vec<Diagnosis> {
     let mut waiting: BTreeMap<&str, Vec<&Task>> = BTreeMap::new();
     for tasks in places {
@@ -272,8 +277,8 @@ fn not_replaced(store: &Store, places: &[History<'_>]) -> Vec<Diagnosis> {
     waiting.into_iter().filter_map(describe).collect()
 }
 
-/// For each node whose silent daemon holds up tasks, says how many tasks wait and how to end the
-/// wait.
+/// New tasks may have to wait for a node whose daemon does not answer to stop the old tasks. For
+/// each such node, says how many tasks wait and how to end the wait.
 fn waiting<'a>(
     store: &'a Store,
     service: &Service,
@@ -308,8 +313,8 @@ fn waiting<'a>(
     })
 }
 
-/// Reports problems of places that have a running task, since a crash loop looks healthy between
-/// crashes.
+/// Reports problems of slots or nodes that do have a running task, since a crash loop looks healthy
+/// between crashes.
 fn failing(store: &Store, places: &[History<'_>], now_ms: u64) -> Option<Diagnosis> {
     let age = |task: &Task| now_ms.saturating_sub(task.status.since_ms);
     let (mut troubled, mut failed) = (Vec::new(), Vec::new());
@@ -319,14 +324,16 @@ fn failing(store: &Store, places: &[History<'_>], now_ms: u64) -> Option<Diagnos
         if !task.status.err.is_empty() {
             troubled.push(task);
         }
-        // Newer tasks beside the running task, as in a start-first update.
+        // Also report problems of tasks that are newer than the running task. A start-first update
+        // has such tasks.
         let next = tasks[..at].iter().filter(|next| is_wanted(next) && has_problem(next, now_ms));
         troubled.extend(next.copied());
         let is_recent_failure =
             |old: &&Task| has_failed(old) && age(old) < RECENT_MS && old.spec == task.spec;
         let before: History<'_> =
             tasks[at + 1..].iter().copied().take_while(is_recent_failure).collect();
-        // A single crash may be an accident, but a node that rejects the task is not.
+        // A single crash may be an accident, so it takes two for a warning. A node's rejection of
+        // the task is no accident, so one is enough.
         let rejected = before.first().is_some_and(|old| old.status.state == TaskState::Rejected);
         if age(task) < SETTLED_MS && (before.len() > 1 || rejected) {
             failed.extend(before);
@@ -340,7 +347,8 @@ fn failing(store: &Store, places: &[History<'_>], now_ms: u64) -> Option<Diagnos
     Some(diagnosis.prefixed(&format!("{} in trouble", tasks(troubled.len()))))
 }
 
-/// Explains what holds up a job's run: the newest problem of a place that has not completed.
+/// Explains what holds up a job's run: the newest problem among the slots or nodes that have no
+/// completed task yet.
 fn job(
     store: &Store,
     service: &Service,

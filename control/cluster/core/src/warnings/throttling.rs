@@ -7,18 +7,20 @@ use mesh_types::usage::Usage;
 
 /// The shortest interval between two samples that are compared.
 const INTERVAL_MIN: Duration = Duration::from_secs(4);
-/// An interval is throttled if the task was paused in this share of its periods, and for
-/// [`PAUSED_PERCENT`] of the time. A task that is nearly idle has too few periods for their share
-/// alone to be meaningful.
+/// The interval between two samples counts as throttled if the task was paused in at least this
+/// share of its cgroup's CPU periods, and for [`PAUSED_PERCENT`] of the time. The second condition
+/// is needed because a nearly idle task runs in too few periods for the share to be meaningful.
 const PERIODS_PERCENT: f64 = 25.0;
 const PAUSED_PERCENT: u32 = 10;
-/// Throttling is sustained once [`BEGIN`] of this many latest intervals are throttled.
+/// How many recent sampling intervals are considered. Throttling counts as sustained once [`BEGIN`]
+/// of them are throttled.
 const INTERVALS: usize = 8;
 const BEGIN: usize = 4;
 /// Throttling has ended after this many intervals in a row without it.
 const END: usize = 3;
-/// [`END`] doubles whenever the warning returns, at most this often. Otherwise a periodic load
-/// would write to the managers' log in every cycle.
+/// Each time the warning returns, the number of unthrottled intervals that ends it ([`END`])
+/// doubles, up to this many times. Otherwise a periodic load would raise and clear the warning in
+/// every cycle, and each change is a write to the raft log.
 const DOUBLINGS_MAX: u32 = 5;
 
 /// The recent throttling of one task.

@@ -18,8 +18,8 @@ use crate::{
 /// About this many members, out of the whole cluster, sync with a member that has just come up.
 const JOIN_SYNC_PEERS: f64 = 3.0;
 
-/// The longest delay before such a sync. A member that has just come up delays its own first sync
-/// in the same way, so that its view can settle.
+/// The longest delay before a sync with a member that has just come up. That member delays its own
+/// first sync in the same way, so that its view can settle.
 const JOIN_SYNC_DELAY: Duration = Duration::from_millis(200);
 
 impl Gossip {

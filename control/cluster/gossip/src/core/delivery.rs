@@ -15,14 +15,16 @@ use crate::{
 };
 
 impl Gossip {
-    /// Sets which nodes are outbound-only, and which are neighbours. Call this before
-    /// [`set_members`](Self::set_members) lists such a node.
+    /// Sets which nodes are outbound-only (accept no connections), and which are neighbours
+    /// (reached at their private address). Call this before [`set_members`](Self::set_members)
+    /// lists such a node.
     pub fn set_topology(&mut self, now: Duration, topology: Topology) {
         self.routes.set(now, self.swim.identity().number, topology);
     }
 
-    /// Handles one datagram whose source is unknown. Outbound-only members are not answered
-    /// directly then: see [`handle_datagram_from`](Self::handle_datagram_from).
+    /// Handles one datagram whose source address is unknown. Without that address, an outbound-only
+    /// sender behind NAT cannot be answered directly: see
+    /// [`handle_datagram_from`](Self::handle_datagram_from).
     ///
     /// # Errors
     /// [`Reject`] says why the datagram was dropped. The caller only needs to count it.
@@ -30,8 +32,8 @@ impl Gossip {
         self.receive(now, None, datagram)
     }
 
-    /// Handles one datagram. The encrypted part names the sender. The source matters only if the
-    /// sender is outbound-only.
+    /// Handles one datagram. The encrypted part names the sender, so `source` is used only to reach
+    /// an outbound-only sender through its NAT router.
     ///
     /// # Errors
     /// [`Reject`] says why the datagram was dropped. The caller only needs to count it.
@@ -61,7 +63,8 @@ impl Gossip {
         self.accept(now, &sender)?;
         let source = match envelope {
             None => source,
-            // The source address belongs to the forwarder.
+            // The source address belongs to the member that relayed the datagram, so it is no route
+            // to the sender.
             Some(Envelope::Forwarded) => None,
             Some(Envelope::Forward(to)) => {
                 if let Some(address) = self.routes.fallback_address(to) {
@@ -70,8 +73,9 @@ impl Gossip {
                 return Ok(());
             }
         };
-        // All members share the key, so a datagram for another member or for an earlier instance
-        // could be replayed here from anywhere. Such a datagram is answered, but changes no route.
+        // Learn the sender's address only from datagrams that are addressed to this instance of
+        // this node. All members share the key, so a datagram for another member or an earlier
+        // instance could be replayed here from any address. Such a datagram is still answered.
         if let (Some(source), Some(count)) = (source, encryption::counter_of(datagram))
             && message.receiver() == Some(self.swim.identity())
         {
@@ -98,15 +102,15 @@ impl Gossip {
         }
     }
 
-    /// Returns a member's distance. A detour through a forwarder adds at most the forwarder's
-    /// distance.
+    /// Returns a member's distance (network round-trip time). If another member relays the
+    /// datagrams, the detour adds at most the distance to that forwarder.
     pub(super) fn distance(&self, member: NodeNumber) -> Duration {
         let forwarders = self.routes.needs_mapping(member).then(|| self.other_forwarders(member));
         let detours = forwarders.iter().flatten().map(|it| self.direct_distance(it.number));
         self.direct_distance(member) + detours.max().unwrap_or_default()
     }
 
-    /// Lists the forwarders of a node, except this member.
+    /// Lists the members that relay datagrams to an outbound-only node, leaving out this member.
     fn other_forwarders(&self, node: NodeNumber) -> Vec<Member> {
         let own = *self.swim.identity();
         let active = self.swim.iter_members().map(|member| *member.id()).chain([own]);
@@ -124,7 +128,7 @@ impl Gossip {
         healthy.choose(&mut self.rng).or_else(|| others.iter().choose(&mut self.rng)).copied()
     }
 
-    /// Sends keep-alives to this node's forwarders, if they are due.
+    /// Sends keep-alives, if they are due, to the members that relay datagrams to this node.
     pub(super) fn send_keepalives(&mut self, now: Duration) {
         if self.routes.next_keepalive.is_none_or(|due| now < due) {
             return;
@@ -145,8 +149,10 @@ impl Gossip {
     }
 }
 
-/// Wraps a payload for a forwarder. Only foca fills datagrams completely, and such a packet loses
-/// its last update, which is larger than the envelope. Updates are sent many times.
+/// Wraps a payload in an envelope that asks another member to relay it to `to`.
+///
+/// Only a foca packet can be too full for the envelope. Its last membership update is then dropped,
+/// which frees enough room. The loss is harmless, because each update is sent many times.
 fn enveloped(to: NodeNumber, payload: &[u8]) -> Vec<u8> {
     let wrapped = Envelope::Forward(to).wrap(payload);
     if wrapped.len() + OVERHEAD > MAX_DATAGRAM

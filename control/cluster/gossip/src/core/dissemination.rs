@@ -26,7 +26,7 @@ impl Gossip {
         self.hints.merge(now, hint, transmissions);
     }
 
-    /// Sets which of the data paths that this node watches are silent. Changes are spread to all
+    /// Sets the peers whose data paths do not answer this node's probes. Changes are spread to all
     /// members.
     pub fn set_silent(&mut self, now: Duration, silent: BTreeSet<NodeNumber>) {
         let before = std::mem::replace(&mut self.silent, silent);
@@ -36,8 +36,9 @@ impl Gossip {
         }
     }
 
-    /// Maps each node whose data path is reported silent to the members that report it. Only
-    /// reports of active members count, because other nodes cannot retract theirs.
+    /// Maps each node whose data path reportedly does not answer probes to the members that report
+    /// it. Only reports from active members count, because a dead node could never retract its
+    /// report.
     #[must_use]
     pub fn accusations(&self) -> BTreeMap<NodeNumber, BTreeSet<NodeNumber>> {
         let own = self.swim.identity().number;
@@ -69,7 +70,8 @@ impl Gossip {
                 continue;
             }
             match hint.subject {
-                // This hint in our name is from an earlier instance of this node, or is forged.
+                // This hint names this node as its author, so it is from before a restart or
+                // rejoin, or is forged. If it is wrong, send a correction.
                 Subject::DataPath(peer) if hint.owner == own => {
                     if self.silent.contains(&peer) != (hint.state == HintState::Dead) {
                         self.report_data_path(now, peer);
@@ -84,8 +86,9 @@ impl Gossip {
     fn report_data_path(&mut self, now: Duration, peer: NodeNumber) {
         let own = *self.swim.identity();
         let subject = Subject::DataPath(peer);
-        // The generation must exceed those of earlier instances, even if their hints have not
-        // arrived yet.
+        // The new hint must win over the hints that this node sent before a restart, even those
+        // that it has not received back yet. So the generation is at least `bump`, which starts
+        // from the wall clock.
         let known = self.hints.generation(own.number, subject);
         let generation = known.map_or(0, |known| known.saturating_add(1)).max(own.bump);
         let state = match self.silent.contains(&peer) {

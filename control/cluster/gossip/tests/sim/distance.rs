@@ -15,8 +15,8 @@ fn spread(seed: u64, count: u64, far: u64) -> Sim {
     sim
 }
 
-/// Whether any node is suspected within `time`. To refute a suspicion takes a round trip, so these
-/// steps miss none.
+/// Whether any node is suspected within `time`. Checking every 200 ms misses no suspicion, because
+/// refuting one takes a round trip to a distant node, which is longer.
 fn is_anybody_suspected(sim: &mut Sim, time: Duration) -> bool {
     let end = sim.now + time;
     while sim.now < end {
@@ -44,7 +44,8 @@ fn members_that_have_not_been_measured_may_be_far() {
         sim.with_node(n, |node, _| node.set_distances(BTreeMap::new()));
     }
     assert!(!is_anybody_suspected(&mut sim, 600 * SEC));
-    // The timers of a LAN do not suffice here.
+    // As a control, let the nodes measure LAN distances and then move them apart. Their timeouts
+    // are now too short, so a node must be suspected.
     sim.far.clear();
     (1..=5).for_each(|n| sim.measure(n));
     sim.far.extend(1..=5);

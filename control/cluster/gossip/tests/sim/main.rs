@@ -342,7 +342,7 @@ fn run_random_faults(seed: u64) {
         assert_eq!(false_death, None, "a live node was declared dead (when, which)");
     }
     sim.cut.clear();
-    // Two rounds of anti-entropy, with their jitter.
+    // Allow two intervals between full-state syncs, each up to 20 % longer because of jitter.
     let limit = Timings::LAN.sync.mul_f64(2.4);
     sim.await_within(limit, "all agree again", |sim| sim.has_converged() && sim.same_hints());
 }

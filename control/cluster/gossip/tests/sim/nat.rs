@@ -1,4 +1,5 @@
-//! Clusters with outbound-only members, whose routers pass only answers, from random ports.
+//! Clusters with outbound-only members. Their NAT routers map outgoing datagrams to random ports,
+//! and let only replies in.
 
 use std::{collections::BTreeMap, net::SocketAddr, time::Duration};
 

@@ -31,7 +31,8 @@ pub(crate) struct Sim {
     pub(crate) now: Duration,
     pub(crate) rng: StdRng,
     pub(crate) loss: f64,
-    /// The nodes that are 150 ms from all others, give or take 30 ms, and lose 2 % more.
+    /// The distant nodes. Their messages to and from all others take 150 ± 30 ms longer, and suffer
+    /// 2 % more packet loss.
     pub(crate) far: BTreeSet<u64>,
     pub(crate) nodes: BTreeMap<u64, Gossip>,
     /// When each node's timer is due. Entries that no longer match `woken_at` are skipped.

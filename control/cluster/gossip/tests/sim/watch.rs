@@ -1,4 +1,5 @@
-//! Data path probes and the hints about them, in clusters where each node has only a few watchers.
+//! Data path probes and the hints about them, in clusters where each node is probed by only a few
+//! others.
 
 use std::{
     collections::{BTreeMap, BTreeSet},
@@ -145,13 +146,14 @@ fn a_dead_node_is_withdrawn_everywhere_in_about_a_second_with_few_watchers() {
         assert!(took_most <= Duration::from_millis(800), "99 % after {took_most:?}");
         assert!(all <= SEC, "all after {all:?}");
         assert!(back <= SEC, "back after {back:?}");
-        // All nodes keep probing the recovered node for a while.
+        // All nodes keep probing the recovered node for a while, so the limit on the probe rate
+        // allows for those extra probes.
         watch.run(SEC);
         let before = watch.sent;
         watch.run(SEC);
         assert!((watch.sent - before) / NODES as u64 <= per_node + 11);
-        // After three lost probes in a row a watcher may briefly withdraw a healthy node, but no
-        // other node follows.
+        // A node that loses three probes in a row may briefly take a healthy peer out of its load
+        // balancing. No other node may follow its example.
         assert!((1..=NODES as u64).all(|n| watch.withdrawn_by(n) <= 1));
     }
 }
@@ -161,7 +163,8 @@ fn a_distant_dead_node_is_withdrawn_everywhere_in_three_seconds_with_few_watcher
     const NODES: u64 = 40;
     for seed in 1..=3 {
         let mut watch = Watch::new(seed, NODES, Limits { peers: 20, ..Limits::DEFAULT });
-        // The nodes start over, far apart.
+        // Move the nodes far apart, and reset their probes so that they forget what they measured
+        // on the LAN.
         watch.sim.far.extend(1..=NODES);
         let nodes = (1..=NODES).map(|n| (number(n), vtep_of(n))).collect();
         for probes in watch.probes.values_mut() {

@@ -19,7 +19,8 @@ pub enum Lock {
     Off,
     /// The keys are encrypted with this key on disk, and available in memory.
     Unlocked(UnlockKey),
-    /// Only this ciphertext (base64) is available. The identity's two key fields are blank.
+    /// The keys are available only as this ciphertext (base64). The identity's `key_pem` and
+    /// `data_key` are blank.
     Locked(String),
 }
 
@@ -48,7 +49,8 @@ impl Identity {
         Some(Self { key_pem, data_key: *data_key, lock: Lock::Unlocked(key), ..self.clone() })
     }
 
-    /// Returns both keys encrypted, as autolock stores them on disk, or `None` without autolock.
+    /// Returns the data key and the TLS key encrypted, as autolock stores them on disk, or `None`
+    /// without autolock.
     pub(super) fn encrypted_keys(&self) -> io::Result<Option<String>> {
         match &self.lock {
             Lock::Off => Ok(None),

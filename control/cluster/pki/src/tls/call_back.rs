@@ -1,5 +1,7 @@
-//! TLS for the call back, by which a manager checks that an address leads to a joining node. The
-//! joining node is the server here. It has no certificate of the cluster yet, so the manager
+//! TLS for the connection that a manager opens back to a joining node, to check that an address
+//! leads to that node.
+//!
+//! The joining node is the server here. It has no certificate of the cluster yet, so the manager
 //! recognises it by its key.
 
 use std::{sync::Arc, time::SystemTime};
@@ -32,9 +34,11 @@ pub fn server(key_pem: &str) -> Result<Arc<ServerConfig>, TlsError> {
     Ok(Arc::new(config))
 }
 
-/// Builds the manager's configuration. Its handshake proves only that the server has the key of the
-/// certificate that it presents, so the caller must compare that key. The manager presents no
-/// certificate.
+/// Builds the configuration with which a manager connects back to a joining node. The manager
+/// presents no certificate.
+///
+/// The handshake proves only that the server has the key of the certificate that it presents. The
+/// caller must check that this is the joining node's key.
 ///
 /// # Errors
 /// [`TlsError`] if the provider lacks TLS 1.3.

@@ -28,8 +28,10 @@ use crate::{Root, failed, set_validity, user};
 pub const SERVER_LIFE: Duration = Duration::from_secs(48 * 3600);
 
 /// Builds the listener's configuration, with a new certificate for `names`: host names and
-/// addresses. Each root in `former` cross-signs `root`, for the clients that trust only that former
-/// root. OpenSSL tries only the first cross-signed certificate.
+/// addresses.
+///
+/// Each root in `former` cross-signs `root`, for the clients that trust only that former root. The
+/// order of `former` matters, because OpenSSL clients try only the first cross-signed certificate.
 ///
 /// The handshake proves only that the client has the key of the certificate that it presents, so
 /// the caller must find that certificate in the store.
@@ -65,8 +67,8 @@ pub fn server(
     Ok(Arc::new(config))
 }
 
-/// Accepts a certificate with the subject of a user. An expired or revoked certificate passes
-/// too, because a TLS alert could not tell its holder what to do.
+/// Accepts any certificate with the subject of a user. An expired or revoked certificate passes too
+/// and is refused after the handshake, because a TLS alert could not tell its holder what to do.
 #[derive(Debug)]
 struct UserSubjectVerifier {
     cluster: ClusterId,
@@ -75,7 +77,8 @@ struct UserSubjectVerifier {
 
 impl ClientCertVerifier for UserSubjectVerifier {
     fn root_hint_subjects(&self) -> &[DistinguishedName] {
-        // With hints, Go's client would withhold a certificate from an earlier root.
+        // Send no list of acceptable CAs. Given one, Go's TLS client would withhold a certificate
+        // that an earlier root signed.
         &[]
     }
 

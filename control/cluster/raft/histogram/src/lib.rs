@@ -1,8 +1,8 @@
-//! Stands in for the crate of this name, with which openraft counts the sizes of its batches.
+//! Stands in for the crate `base2histogram`, with which openraft counts the sizes of its batches.
 //!
-//! The original builds tables for sixteen resolutions with its first histogram, although openraft
-//! uses only one. That costs each manager 26 MiB for unused statistics. This crate has the part of
-//! the interface that openraft needs, with one resolution: powers of two.
+//! When its first histogram is created, the original builds tables for sixteen resolutions,
+//! although openraft uses only one. That costs each manager 26 MiB for unused statistics. This
+//! crate has the part of the interface that openraft needs, with one resolution: powers of two.
 
 use std::{fmt, marker::PhantomData};
 

@@ -68,7 +68,7 @@ async fn a_returning_node_does_not_disrupt_the_leader() {
     assert!(now.me_leader && now.term == term, "{now:?}");
 }
 
-/// The latency is that of a link halfway around the world.
+/// The simulated latency matches a link halfway around the world.
 #[tokio::test(flavor = "multi_thread")]
 async fn managers_far_from_each_other_keep_their_leader() {
     let net = Net::group("far", 3, 1000).await;
@@ -108,7 +108,8 @@ async fn a_write_for_one_term_never_reaches_the_next_leader() {
         now_ms: 0,
         command: Command::RotateToken { role: Role::Worker, secret: [secret; 16] },
     };
-    // The test's store has no cluster, so a rejection proves that the write was applied.
+    // The test's store has no cluster, so it rejects this command. That rejection proves that the
+    // write got through raft to the store.
     let result = leader.propose_leading(term, rotate_token(1)).await;
     assert!(matches!(result, Err(ProposeError::Rejected(_))), "{result:?}");
     let follower = net.nodes().into_iter().find(|(other, _)| *other != id).unwrap().1;
@@ -187,7 +188,8 @@ async fn a_late_node_is_brought_up_by_a_snapshot() {
     net.heal();
     reached(&net.node(late), revision).await;
     assert_eq!(net.settled(&[1, 2, 3]).await.len(), 120);
-    // The late node has stored a snapshot, and stays consistent after a restart.
+    // The node that was isolated must have caught up from a snapshot and stored it. It must still
+    // agree with the others after a restart.
     net.stop(late).await;
     let disk = Disk::open(&net.config(late).dir, &[9; 32]).unwrap();
     assert!(disk.snapshot().unwrap().is_some());
@@ -234,7 +236,8 @@ async fn a_request_to_a_stopped_leader_is_retried_on_its_successor() {
     let net = Net::group("ended", 3, 1000).await;
     let (id, leader) = net.leader(0, TIMEOUT).await;
     let follower = net.node(id % 3 + 1);
-    // After the shutdown, the old leader still answers calls, with an error.
+    // After the shutdown, the old leader still answers calls, with an error. The follower must
+    // retry on the new leader instead of returning that error.
     leader.shutdown().await;
     follower.read_barrier().await.unwrap();
     write(&follower, 1).await.unwrap();
@@ -318,7 +321,7 @@ async fn a_manager_that_lost_its_disk_refuses_to_start() {
     assert_eq!(raft.writes(), leader.writes());
 }
 
-/// Builds a report of about `bytes` bytes.
+/// Builds a proposal of about `bytes` bytes.
 fn large_proposal(bytes: usize) -> Proposal {
     let status = NodeStatus { message: "x".repeat(bytes), ..NodeStatus::default() };
     let id = mesh_types::NodeId::from_bits(1);

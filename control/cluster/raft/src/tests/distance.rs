@@ -54,7 +54,8 @@ async fn far_managers_serve_and_replace_a_dead_leader() {
     assert_eq!(follower.writes().len(), 2);
 }
 
-/// The followers run an older release, or have not measured anything yet.
+/// Followers have shorter timeouts than their leader if they run an older release, or have not
+/// measured round-trip times yet.
 #[tokio::test]
 async fn a_leader_with_long_timeouts_keeps_followers_with_short_ones() {
     let time = Simulated::start();

@@ -167,8 +167,8 @@ impl Histories {
         }
     }
 
-    /// Reads the label, and replaces it unless it has changed since. The read may be stale, because
-    /// the version check decides.
+    /// Reads the label, and replaces it unless it has changed since. A stale read is harmless,
+    /// because the store then rejects the write for its outdated version.
     async fn swap(&self, raft: &Raft) {
         let seen = |store: &Store| Some((label(store)?, store.nodes.get(&NODE)?.meta.version));
         // A node that has just started has a stale or empty store.

@@ -1,4 +1,5 @@
-//! Aim: a version never accepts data of a higher level, either from the log or from a snapshot.
+//! Aim: a manager never accepts data that needs a newer release (a higher feature level), either
+//! from the log or from a snapshot.
 
 use std::time::Duration;
 

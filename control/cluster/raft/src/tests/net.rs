@@ -86,7 +86,7 @@ impl Tcp {
     fn delay(&mut self, from: u64, to: u64) -> Duration {
         let jitter = self.rng.below(u64::try_from(self.jitter.as_micros()).unwrap());
         let mut delay = self.min_delay + Duration::from_micros(jitter);
-        // Linux waits for a round trip and at least 200 ms more.
+        // Linux retransmits after a round trip plus at least 200 ms.
         let mut retransmission = (self.min_delay + self.jitter) * 2 + Duration::from_millis(200);
         while self.rng.below(1000) < self.loss {
             delay += retransmission;
@@ -154,8 +154,9 @@ impl Links {
     }
 }
 
-/// A cut link returns no error. Either the caller's timeout expires, or the transport's keep-alive
-/// breaks the connection first (as for a snapshot, whose timeout is 15 s).
+/// Simulates a call over a cut link, which hangs instead of failing at once. It ends when the
+/// caller's timeout expires or the transport's keep-alive breaks the connection. The keep-alive
+/// comes first for a snapshot, whose timeout is 15 s.
 async fn silence(timeout: Duration) -> TransportError {
     let keep_alive = Duration::from_secs(2);
     sleep(timeout.min(keep_alive)).await;

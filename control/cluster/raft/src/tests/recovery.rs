@@ -25,10 +25,12 @@ async fn a_survivor_keeps_its_whole_log_and_grows_a_new_group() {
     let ahead = Revision::new(1 << 40).unwrap();
     store.revision = ahead;
     stage(&RaftConfig { dir: old.dir.clone(), ..new.clone() }, store).unwrap();
-    // A crash before the new number is in use leaves the old log.
+    // Until raft starts under the new voter number, the old log must stay readable, in case of a
+    // crash.
     assert_eq!(salvage(&old).await.unwrap().revision, salvaged);
 
-    // A crash while the seed is being installed leaves a partial database.
+    // Simulate a crash while the staged snapshot is installed, which leaves a partial database. The
+    // next start must still succeed.
     fs::rename(&old.dir, &new.dir).unwrap();
     fs::write(new.dir.join("raft.redb"), "torn").unwrap();
     write(&net.start(7).await, 2).await.unwrap();

@@ -20,7 +20,8 @@ thread_local! {
 struct Timers {
     now: Instant,
     due: BTreeMap<Instant, Vec<oneshot::Sender<()>>>,
-    /// Whether each jump waits a moment, for the threads that write to disk in real time.
+    /// Whether to sleep briefly after each jump of the simulated time, so that the threads that
+    /// write to disk can keep up.
     paced: bool,
 }
 
@@ -37,7 +38,8 @@ pub(crate) fn sleep(duration: Duration) -> impl Future<Output = ()> + Send + 'st
         let (wake, woken) = oneshot::channel();
         timers.due.entry(timers.now + duration).or_default().push(wake);
         async move {
-            // The timers are dropped only when the test ends.
+            // An error means that the timers were dropped because the test is ending. The sleep
+            // must then never finish.
             if woken.await.is_err() {
                 std::future::pending::<()>().await;
             }
@@ -57,13 +59,15 @@ impl Simulated {
                 if paced {
                     tokio::time::sleep(Duration::from_millis(1)).await;
                 }
-                // A task that yields runs again when the others have nothing left to do.
+                // Yield, so that all other tasks run until they are idle before the time jumps
+                // again.
                 yield_now().await;
             }
         }))
     }
 
-    /// Lets a time pass as fast as the CPU allows. Nothing may need the disk meanwhile.
+    /// Lets `duration` of simulated time pass as fast as the CPU allows. Nothing may wait for the
+    /// disk meanwhile, because the disk works in real time.
     pub(crate) async fn skip(&self, duration: Duration) {
         timers(|timers| timers.paced = false);
         sleep(duration).await;
@@ -79,7 +83,8 @@ impl Drop for Simulated {
 }
 
 impl Timers {
-    /// Fires the next timers for which somebody still waits. Returns whether time is paced.
+    /// Advances the time to the next timers that a task still awaits, and fires them. Returns
+    /// `self.paced`.
     fn jump(&mut self) -> bool {
         while let Some((at, wakes)) = self.due.pop_first() {
             if wakes.into_iter().filter_map(|wake| wake.send(()).ok()).count() > 0 {

@@ -93,7 +93,8 @@ impl RpcClient {
         match path {
             Path::Public(address) => self.handshake(tcp(None, address).await?, expect, None).await,
             Path::Private(address, node) => {
-                // A neighbour checks that calls come from this node's private address.
+                // Bind to this node's private address, because the peer checks that calls over the
+                // private network come from there.
                 let from = self.directory().own_node().map(|own| own.private);
                 self.handshake(tcp(from, address).await?, expect, Some(node)).await
             }

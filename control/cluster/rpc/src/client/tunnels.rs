@@ -1,4 +1,5 @@
-//! The two ends of an RPC tunnel: the caller's, and that of the outbound-only node.
+//! The client side of RPC tunnels. Both the caller and the outbound-only node that it calls connect
+//! to a manager, which joins the two streams.
 
 use std::{collections::BTreeMap, time::Duration};
 
@@ -19,11 +20,12 @@ use crate::{
     tunnel::{self, Ticket, TunnelCall},
 };
 
-/// The first and the longest pause before a node listens at a manager again.
+/// The initial and the maximum pause before an outbound-only node reconnects to a manager to wait
+/// for tunnels.
 const BACKOFF: (Duration, Duration) = (Duration::from_millis(50), Duration::from_secs(1));
 /// The pause after a manager has answered that this node is not in the cluster.
 const PAUSE_WHEN_REMOVED: Duration = Duration::from_secs(60);
-/// The maximum size of an encoded ticket, in bytes.
+/// The maximum encoded size, in bytes, of the ticket by which a manager announces a waiting caller.
 const TICKET_LIMIT: usize = 16;
 
 /// The pool key of a tunnel has the manager's id, unlike the keys of sessions and raft. So tunnels
@@ -33,7 +35,8 @@ fn key(manager: ManagerAddress) -> super::Key {
 }
 
 impl RpcClient {
-    /// Opens one end of a tunnel. `header` is the node to reach, or the ticket to accept.
+    /// Opens one end of a tunnel. A caller sets `header` to the id of the node to reach. That node
+    /// accepts by setting `header` to the ticket that the manager sent it.
     pub(super) async fn tunnel(
         &self,
         manager: ManagerAddress,
@@ -46,8 +49,8 @@ impl RpcClient {
         Ok(tunnel::join(outgoing, incoming))
     }
 
-    /// Returns a task that listens at every manager while this node is outbound-only, and passes
-    /// the callers' tunnels to `inlet`. The task runs until it is dropped.
+    /// Returns a task that, while this node is outbound-only, stays connected to every manager and
+    /// passes incoming tunnels to `inlet`. The task runs until it is dropped.
     pub fn accept_tunnels(&self, inlet: Inlet) -> impl Future<Output = ()> + Send + use<> {
         let (client, mut directory) = (self.clone(), self.shared.directory.subscribe());
         async move {
@@ -94,7 +97,8 @@ impl RpcClient {
         }
     }
 
-    /// Accepts a tunnel for each of the manager's tickets, until the stream of tickets ends.
+    /// Waits for callers at one manager, which sends a ticket for each. Accepts a tunnel for each
+    /// ticket, until the manager's stream ends.
     async fn listen(&self, manager: ManagerAddress, inlet: &Inlet) -> Result<(), CallError> {
         let (_open, body) = frames::bytes();
         let (route, body) = (Route::Tunnel(TunnelCall::Listen), BoxBody::new(body));
