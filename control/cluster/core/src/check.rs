@@ -60,7 +60,8 @@ impl Command {
                 refuse(networks::spec_error(spec))?;
                 policy::check_network(store, spec)
             }
-            // Unlike `Command::fit`, this names the old nodes. At higher levels the store checks.
+            // `Command::fit` would also refuse IPv6 here, but this error names the nodes that need
+            // an upgrade. Once all managers support IPv6, `Store::apply` makes this check instead.
             Self::UpdateCluster { spec, .. } if !store.level.has_ipv6() => {
                 store.check_publish_ipv6(spec)
             }
@@ -74,8 +75,8 @@ impl Command {
     }
 }
 
-/// Validates the task of a standalone container, by the rules for the only task of a service.
-/// Returns the error message if it is invalid.
+/// Validates the task of a standalone container as if it were the only task of a service. Returns
+/// the error message if it is invalid.
 #[must_use]
 pub fn task_error(task: &TaskSpec) -> Option<String> {
     let service = ServiceSpec {
@@ -112,7 +113,8 @@ fn check_service(
     }
     refuse(ports::bindings_error(spec, &old.map(Service::bindings).unwrap_or_default()))?;
     refuse(disabled_ipv6::bindings_error(spec))?;
-    // At lower levels the store must accept the label as older managers do, without its effect.
+    // Until all managers support port bindings, `Store::apply` must accept and ignore the label, as
+    // older managers do. So the label has to be refused here, before it reaches the log.
     if store.level.has_bindings() { Ok(()) } else { store.check_nodes_bind() }
 }
 
@@ -144,8 +146,8 @@ fn errors(spec: &ServiceSpec) -> Vec<String> {
     } = &spec.task;
     let mut errors = Vec::new();
     if spec.ports.len() > PORTS_MAX {
-        // The message omits the count, so that a service with too many ports can shed them
-        // gradually.
+        // An update is accepted if it causes no new error message. This message omits the port
+        // count, so that a service with too many ports can remove them a few at a time.
         errors
             .push(format!("too many published ports for one service: publish at most {PORTS_MAX}"));
     }

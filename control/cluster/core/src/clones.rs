@@ -8,8 +8,9 @@ use std::{collections::BTreeMap, time::Duration};
 
 use mesh_types::NodeId;
 
-/// How long a node counts as cloned after an earlier daemon's number reappears. Two machines with
-/// one address take turns only as fast as their neighbours' ARP caches change.
+/// How long a node counts as cloned after reports switch back to a daemon that had been replaced.
+/// It is long because two machines with one IP address alternate only as often as their neighbours'
+/// ARP caches change.
 const HOLD_TIME: Duration = Duration::from_secs(60);
 
 /// The daemons that have reported to one manager. Clones choose the same manager, since the order
@@ -21,7 +22,7 @@ pub struct CloneDetector(BTreeMap<NodeId, Daemons>);
 struct Daemons {
     latest: u64,
     previous: Option<u64>,
-    /// When the previous daemon last came back.
+    /// When the `previous` daemon last reported again after another daemon had replaced it.
     reappeared_at: Option<Duration>,
 }
 
@@ -45,7 +46,8 @@ impl CloneDetector {
         reappeared_at.is_some_and(|at| now.saturating_sub(at) < HOLD_TIME)
     }
 
-    /// Forgets the nodes that were removed, once there are more entries than `nodes`.
+    /// Forgets removed nodes. Does nothing until there are more entries than `nodes`, the number of
+    /// nodes in the cluster.
     pub fn prune(&mut self, nodes: usize, exists: impl Fn(&NodeId) -> bool) {
         if self.0.len() > nodes {
             self.0.retain(|node, _| exists(node));

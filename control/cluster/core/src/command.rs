@@ -90,7 +90,8 @@ pub enum Command {
         /// The whole new spec.
         spec: Box<ServiceSpec>,
     },
-    /// Returns to the previous spec, by the rollback policy.
+    /// Restores the service's previous spec. Its tasks are replaced according to the rollback
+    /// policy.
     RollBackService {
         id: ServiceId,
         /// The service's version when the user read it.
@@ -102,13 +103,13 @@ pub enum Command {
     Autoscale { service: ServiceId, version: Revision, step: ScalingStep },
     /// Starts to move tasks of a service, unless some are moving already.
     Rebalance { service: ServiceId, moves: Moves },
-    /// The leader's decisions, as one transaction. A change is skipped if its task is gone or has
-    /// moved on, so a decision from a stale view does no harm.
+    /// The leader's decisions, as one transaction. A change is skipped if its task is gone or is
+    /// already in a later state, so a decision based on stale data does no harm.
     ChangeTasks(Vec<TaskChange>),
     /// A node's reports about its tasks. A state lower than the stored state is stale and is
     /// dropped.
     ReportTasks {
-        /// The reporter; reports about other nodes' tasks are dropped.
+        /// The node that sent the reports. Reports about other nodes' tasks are dropped.
         node: NodeId,
         statuses: Vec<(TaskId, TaskStatus)>,
     },
@@ -157,7 +158,8 @@ pub enum Command {
     },
     /// Turns autolock on, replaces its key, or turns it off.
     SetUnlockKey(Option<UnlockKey>),
-    /// Raises the cluster's level. All managers must already understand the new level.
+    /// Raises the cluster's feature level (`Store::level`). All managers must already support the
+    /// new level.
     RaiseLevel(Level),
     /// Creates a secret or a config.
     CreatePayload {
@@ -176,9 +178,10 @@ pub enum Command {
     },
     /// Removes a secret or config that no service refers to.
     RemovePayload { id: SecretId },
-    /// Creates or changes an attachment. Its existing interfaces keep their leases.
+    /// Creates or changes an attachment: a container that joins overlay networks but is not a task.
+    /// Its existing interfaces keep their leases.
     Attach {
-        /// The requesting node, which has the namespace.
+        /// The requesting node, which hosts the container's network namespace.
         node: NodeId,
         /// A fresh id, or the id of one of the node's attachments.
         id: TaskId,
@@ -206,7 +209,8 @@ pub enum UserChange {
         version: Revision,
         rights: Box<Rights>,
     },
-    /// Adds a certificate. Expired certificates are dropped, and so is the oldest of too many.
+    /// Adds a certificate and drops the user's expired ones. If the user still has too many, the
+    /// oldest is dropped too.
     AddCertificate {
         certificate: UserCertificate,
         /// Whether all other certificates stop working.
@@ -214,7 +218,8 @@ pub enum UserChange {
     },
     /// Adds the successor of a certificate, unless that certificate has been revoked meanwhile.
     Renew { replaces: [u8; 32], certificate: UserCertificate },
-    /// Makes a deployer the owner of a stack that is free or already its own, and of new volumes.
+    /// Makes a user with the deployer role the owner of a stack and of new volumes. The stack must
+    /// be free, or already belong to that user.
     Claim { stack: String, volumes: BTreeSet<String> },
     /// Removes the user. Its stacks keep running.
     Remove,
@@ -321,8 +326,9 @@ pub enum TaskChange {
         desired: TaskState,
         /// The restart delay's end.
         start_at_ms: Option<u64>,
-        /// The one live task of the same place that the new task may run beside, in order to take
-        /// over from it.
+        /// In a start-first replacement, the live task in the same slot or on the same node that
+        /// the new task will take over from. It is the only task there that the new task may run
+        /// beside.
         replaces: Option<TaskId>,
     },
     /// Tries again to take the leases of a `New` task.
@@ -334,7 +340,7 @@ pub enum TaskChange {
         id: TaskId,
         /// The reason.
         err: String,
-        /// The machine-readable reason. Only a cluster of level 3 writes it.
+        /// The machine-readable reason. It is written only if `Store::level` is at least 3.
         #[serde(default, skip_serializing_if = "Option::is_none")]
         cause: Option<mesh_types::Cause>,
     },
@@ -351,10 +357,10 @@ pub enum TaskChange {
     },
     /// Lets a draining task's node stop the task, because all nodes know that it is draining.
     Release { id: TaskId },
-    /// A task missed the progress deadline of its service's update. Only a cluster of level 2 has
-    /// such deadlines.
+    /// A task missed the progress deadline of its service's update. Such deadlines need a
+    /// `Store::level` of at least 2.
     Overdue { id: TaskId },
-    /// A job's schedule starts its next run. Only a cluster of level 2 has jobs.
+    /// Starts the next run of a scheduled job. Jobs need a `Store::level` of at least 2.
     RunJob {
         service: ServiceId,
         /// The service's version at the time of the decision, so that a repeated decision starts

@@ -234,7 +234,8 @@ trait EventSource {
     fn identity(&self) -> Labels;
     fn fields(&self) -> BTreeMap<&'static str, String>;
 
-    /// Why the cluster itself has changed the object after this version, if it has.
+    /// The reason for an automatic change to the object, such as autoscaling, if one was made after
+    /// the given version.
     fn reason(&self, _after: Revision) -> Option<String> {
         None
     }

@@ -152,7 +152,8 @@ pub(crate) struct Bench {
     pub(crate) store: Store,
     pub(crate) now_ms: u64,
     pub(crate) memory: LeaderMemory,
-    /// Turns off the automatic acknowledgements of nodes.
+    /// If set, the test supplies the nodes' acknowledgements. Otherwise every node acknowledges
+    /// each revision at once.
     pub(crate) manual_acks: bool,
     ids: u128,
 }
@@ -175,7 +176,7 @@ impl Bench {
         bench
     }
 
-    /// Like [`Self::with_nodes`], with the store and all nodes at this version's level.
+    /// Like [`Self::with_nodes`], but the store and all nodes have this build's feature level.
     pub(crate) fn with_current_nodes(count: u8) -> Self {
         let mut bench = Self::with_nodes(count);
         bench.apply(Command::RaiseLevel(Level::OWN)).unwrap();
@@ -262,7 +263,8 @@ impl Bench {
         self.apply(Command::UpdateService { id, version: meta.version, spec: Box::new(spec) })
     }
 
-    /// Runs one round. Returns whether it proposed anything, and the next wake-up time.
+    /// Runs the leader's `decide` once and applies its commands. Returns whether there were any,
+    /// and the next wake-up time.
     pub(crate) fn round(&mut self) -> (bool, Option<u64>) {
         if !self.manual_acks {
             let all = self.store.nodes.keys();
@@ -286,7 +288,7 @@ impl Bench {
         (busy, decision.wake_at_ms)
     }
 
-    /// Runs rounds until there is nothing to do, and panics if that takes too many.
+    /// Runs the leader's `decide` until it proposes nothing. Panics if that takes too many calls.
     pub(crate) fn settle(&mut self) -> Option<u64> {
         for _ in 0..8 {
             let (busy, wake) = self.round();

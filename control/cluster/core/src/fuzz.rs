@@ -6,7 +6,7 @@ use crate::{
     model::{NodeStatus, Role},
 };
 
-/// Short histories that seed the fuzzer.
+/// Short command sequences that seed the fuzzer.
 #[must_use]
 pub fn examples() -> Vec<Vec<Command>> {
     let app = network_id(1);

@@ -55,7 +55,7 @@ use crate::{
     store::Store,
 };
 
-/// The result of one round.
+/// The result of one call of [`decide`].
 #[derive(Debug, Clone, PartialEq, Eq, Default)]
 pub struct Decision {
     /// Proposals to make, in order.
@@ -64,8 +64,9 @@ pub struct Decision {
     pub wake_at_ms: Option<u64>,
 }
 
-/// Runs one round. It is level-triggered: call it on every change of the store and at `wake_at_ms`.
-/// It returns no commands if nothing is left to do. `new_id` generates ids.
+/// Runs the leader's loops once, which is called a round. It is level-triggered: call it on every
+/// change of the store and at `wake_at_ms`. It returns no commands if nothing is left to do.
+/// `new_id` generates ids.
 pub fn decide(
     store: &Store,
     memory: &mut LeaderMemory,
@@ -124,7 +125,8 @@ fn allocate(round: &mut Round<'_>, all: &BTreeMap<ServiceId, Places<'_>>) {
             task.status.state <= TaskState::Pending && task.desired <= TaskState::Running
         };
         for task in places.values().flatten().filter(is_waiting) {
-            // Any released lease may unblock this task.
+            // Any service may release a lease that this task needs, so check the task again next
+            // time.
             round.requeue();
             if task.status.state == TaskState::New
                 && !round.ends(task.id)

@@ -85,7 +85,7 @@ impl Level {
         self >= Self(3)
     }
 
-    /// Whether a node's arrival schedules automatic rebalancing.
+    /// Whether automatic rebalancing is scheduled when a node joins or returns.
     pub(crate) fn has_rebalancing(self) -> bool {
         self >= Self(3)
     }
@@ -138,13 +138,15 @@ impl Level {
         self >= Self(3)
     }
 
-    /// Whether a task's gateway interface can be `eth0`. An older node would not add the
-    /// alternative name `gw0`, and would pass the wrong name to its hooks.
+    /// Whether a task's gateway interface can be named `eth0` instead of `gw0`. A node of an older
+    /// release would not add `gw0` as an alternative name, and would pass the wrong name to its
+    /// hooks.
     pub(crate) fn renames_gateways(self) -> bool {
         self >= Self(3)
     }
 
-    /// Whether a joining node takes the cluster's range for `gw0`.
+    /// Whether a joining node adopts the cluster's address range for its tasks' gateway interfaces
+    /// (`gw0`).
     pub(crate) fn takes_gateway_range(self) -> bool {
         self >= Self(3)
     }
@@ -194,7 +196,8 @@ impl Command {
     pub fn fit(mut self, level: Level) -> Result<Self, Rejection> {
         match &mut self {
             Self::Init(init) => init.first.description.downgrade(level),
-            // A node behind NAT cannot work without its private addresses, so it is refused below.
+            // Do not strip the NAT fields, because a node behind NAT cannot work without them.
+            // Keeping them makes the requirement check below refuse the node.
             Self::AddNode(new) if new.description.nat.is_some() && !level.has_nat() => {}
             Self::AddNode(new) | Self::RedeemJoinToken { node: new, .. } => {
                 new.description.downgrade(level);
@@ -311,8 +314,8 @@ fn service(spec: &ServiceSpec) -> Option<Requirement> {
     let autoscale = Autoscale::from_labels(labels).map(|_| Requirement(Level(3), "--autoscale"));
     let rebalance =
         auto_rebalances(spec).then_some(Requirement(Level(3), "the label mesh.rebalance"));
-    // The labels for port bindings and network policy are handled by `Command::check` instead. It
-    // can see whether the service already had them under an older release.
+    // The labels for port bindings and network policy are checked by `Command::check`, not here. It
+    // has the store, so it can allow labels that the service already had under an older release.
     task(task_spec).max(job).max(deadline).max(drain).max(autoscale).max(rebalance).max(sctp(ports))
 }
 
@@ -332,7 +335,8 @@ fn attachment(spec: &AttachmentSpec) -> Option<Requirement> {
     Some(Requirement(Level(2), "an attachment")).max(address6).max(places).max(sctp(&spec.ports()))
 }
 
-/// The level that the managers, and the node that runs the task, must understand.
+/// The feature level that a task's spec requires, both of the managers and of the node that runs
+/// the task.
 fn task(spec: &TaskSpec) -> Option<Requirement> {
     let TaskSpec {
         image,
@@ -367,8 +371,8 @@ fn task(spec: &TaskSpec) -> Option<Requirement> {
     let host_ports =
         (!host_ports.is_empty()).then_some(Requirement(Level(2), "--publish mode=host"));
     let host_network = host_network.then_some(Requirement(Level(2), "--network host"));
-    // Only an id with the `sha256:` prefix counts. Plain hex digits are also a valid image name,
-    // such as a commit hash, which old nodes may already be running.
+    // Only the `sha256:` prefix marks an image id here. Plain hex digits, such as a commit hash,
+    // are also a valid image name, and nodes of older releases may already run such an image.
     let is_id = matches!(ImageId::parse(image), Some(ImageId::Prefixed(_)));
     let by_id = *runtime == Runtime::Oci && is_id;
     let by_id = by_id.then_some(Requirement(Level(3), "an image's id in place of its name"));
@@ -436,7 +440,8 @@ fn cluster(spec: &ClusterSpec) -> Option<Requirement> {
         reschedule_after_secs: _,
         encryption: _,
         external_cas,
-        // Cleared by `Command::fit`.
+        // These settings require no feature level, because `Command::fit` clears them if the
+        // managers are too old.
         inert: _,
         gateway_range,
         publish_ipv6,
@@ -495,7 +500,7 @@ impl NodeDescription {
         }
     }
 
-    /// The description as a store at `level` holds it.
+    /// The description without the fields that are newer than `level`.
     #[must_use]
     pub fn at(mut self, level: Level) -> Self {
         self.downgrade(level);
@@ -508,7 +513,8 @@ impl NodeStatus {
     fn downgrade(&mut self, to: Level) {
         let Self { state, message: _, lost: _, silent, since_ms } = self;
         if to < Level(2) {
-            // Earlier versions never move a node from `Disconnected` back to ready, or on to lost.
+            // A leader of release 1 would leave a node `Disconnected` forever, so store `Down`
+            // instead.
             if *state == NodeState::Disconnected {
                 *state = NodeState::Down;
             }
@@ -516,7 +522,7 @@ impl NodeStatus {
         }
     }
 
-    /// The status as a store at `level` holds it.
+    /// The status without the fields and values that are newer than `level`.
     #[must_use]
     pub fn at(mut self, level: Level) -> Self {
         self.downgrade(level);

@@ -76,7 +76,8 @@ fn new_features_wait_for_the_level() {
     assert_eq!(create.clone().fit(bench.store.level), Ok(create));
 }
 
-/// Release 1 would never declare a disconnected node lost.
+/// At level 1, `Disconnected` must be written as `Down`, because a leader of release 1 would never
+/// declare a disconnected node lost.
 #[test]
 fn node_statuses_use_only_values_that_all_managers_know() {
     let new = NodeStatus {
@@ -116,7 +117,8 @@ fn a_task_goes_only_where_it_is_understood() {
     assert_eq!(bench.running(web), 1);
     let assigned = assignments(&bench.store, node_id(2));
     assert_eq!((assigned[0].spec.constraints.len(), assigned[0].desired), (1, TaskState::Running));
-    // The node is downgraded. It receives nothing that it cannot read, and stops the task.
+    // The node is downgraded to an older release. It must receive only what that release can read,
+    // so it stops the task.
     report_description(&mut bench, 2, labelled);
     let assigned = assignments(&bench.store, node_id(2));
     assert_eq!(
@@ -210,7 +212,8 @@ fn a_drain_timeout_needs_new_managers_and_reaches_old_workers() {
     bench.apply(update(&bench, "90s").fit(Level(3)).unwrap()).unwrap();
     bench.run();
     assert_eq!(assigned(&bench), [(task, TaskState::Running, 90)], "the same task runs on");
-    // An earlier release stored any value. The service keeps the default, and can be updated.
+    // An earlier release stored the label without validating it. A service with an invalid value
+    // must use the default timeout, and must still accept updates.
     bench.apply(update(&bench, "long")).unwrap();
     assert_eq!(assigned(&bench), [(task, TaskState::Running, 10)]);
     assert_eq!(update(&bench, "long").check(&bench.store), Ok(()));

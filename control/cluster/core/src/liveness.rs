@@ -37,18 +37,18 @@ const LOST_AFTER: Duration = Duration::from_secs(15);
 /// The leader stops waiting for a node's acknowledgements after this long without a heartbeat.
 const SILENT_AFTER: Duration = Duration::from_secs(2);
 
-/// A node's timeouts are extended by this multiple of its distance. That is enough for TCP to
-/// retransmit a segment that is lost three times in a row.
+/// A node's timeouts are extended by this multiple of its extra round-trip time compared with a
+/// LAN. That is enough for TCP to retransmit a segment that is lost three times in a row.
 const DISTANCE_FACTOR: u32 = 10;
-/// The maximum that a node's distance adds to its timeout.
+/// The most that a long round-trip time can add to a node's timeout.
 const EXTENSION_MAX: Duration = Duration::from_secs(5);
 
 /// The assumed age of the last heartbeat of a node that has sent none. It is too old for the node
 /// to become ready, and too recent for it to become disconnected.
 const INITIAL_SILENCE: Duration = Duration::from_millis(2100);
 
-/// A gap this long between polls means that this manager was stalled, which alone explains the
-/// missing heartbeats.
+/// A gap this long between polls means that this manager itself was stalled. Heartbeats missed
+/// during the gap are then not held against the nodes.
 const STALL_THRESHOLD: Duration = Duration::from_secs(3);
 
 /// The heartbeats and probe results of all nodes. Times are [`Duration`]s since a moment an hour
@@ -56,7 +56,8 @@ const STALL_THRESHOLD: Duration = Duration::from_secs(3);
 #[derive(Debug, Default)]
 pub struct Liveness {
     last_heartbeat: BTreeMap<NodeId, Duration>,
-    /// The round-trip time of each distant node's heartbeats, beyond that of a LAN.
+    /// For each distant node, how much longer its heartbeats' round trip takes than it would on a
+    /// LAN.
     distances: BTreeMap<NodeId, Duration>,
     /// When each node's data path last answered a probe.
     reached: BTreeMap<NodeId, Duration>,
@@ -64,7 +65,8 @@ pub struct Liveness {
     missed: Missed,
     /// For each reporting node, the peers that answer only encrypted probes.
     encrypted_only: Missed,
-    /// For each reporting node, those of its `missed` peers that do answer clear probes.
+    /// For each reporting node, the peers that answer its unencrypted probes but not its encrypted
+    /// ones.
     clear_only: Missed,
     /// When each cut-off node became unreachable for most other nodes.
     cut_off_since: BTreeMap<NodeId, Duration>,
@@ -104,7 +106,8 @@ impl Liveness {
         *at = (*at).max(now);
     }
 
-    /// Records the round-trip time of a node's heartbeats to this manager, beyond that of a LAN.
+    /// Records how much longer the round trip of a node's heartbeats to this manager takes than it
+    /// would on a LAN.
     pub fn set_distance(&mut self, node: NodeId, distance: Duration) {
         if distance.is_zero() {
             self.distances.remove(&node);
@@ -119,7 +122,7 @@ impl Liveness {
         self.distances.get(node).copied().unwrap_or_default()
     }
 
-    /// How much longer than on a LAN a node's daemon may be silent.
+    /// The extra time that a node's heartbeat timeouts get because of its long round-trip time.
     fn extension(&self, node: &NodeId) -> Duration {
         self.distance(node).saturating_mul(DISTANCE_FACTOR).min(EXTENSION_MAX)
     }
@@ -143,8 +146,8 @@ impl Liveness {
             | record_report(&mut self.encrypted_only, reporter, encrypted_only)
     }
 
-    /// The two sets given to [`Self::misses`], for each node with a heartbeat within the last
-    /// `window`.
+    /// For each node with a heartbeat within the last `window`, the peers that do not answer it,
+    /// and the peers that answer only encrypted probes. See [`Self::misses`].
     pub fn missed(&self, now: Duration, window: Duration) -> (PeerReports, PeerReports) {
         let recent = self.recent(now, window);
         let collect = |missed: &Missed| {
@@ -155,14 +158,15 @@ impl Liveness {
         (collect(&self.missed), collect(&self.encrypted_only))
     }
 
-    /// Nodes reached within the last `window`.
+    /// The nodes whose data path answered a probe within the last `window`.
     pub fn recently_reached(&self, now: Duration, window: Duration) -> Vec<NodeId> {
         recent(&self.reached, now, window)
     }
 
-    /// The nodes without a heartbeat for two seconds, or longer if they are distant. Other nodes
-    /// are preferred for new tasks, and these nodes' acknowledgements are not waited for unless
-    /// this manager is [listening](Self::listening).
+    /// The nodes that have sent no heartbeat for two seconds, or longer if they are distant.
+    ///
+    /// The scheduler avoids these nodes. The leader waits for their acknowledgements only just
+    /// after its election or a stall: see [`Self::listening`].
     pub fn silent(&self, store: &Store, now: Duration) -> BTreeSet<NodeId> {
         let is_silent = |node: &NodeId| {
             let limit = SILENT_AFTER + self.extension(node);
@@ -189,8 +193,9 @@ impl Liveness {
         }
     }
 
-    /// Records which of a node's unreachable peers do answer clear probes. That changes no verdict,
-    /// only the port that the verdict's message names.
+    /// Records the peers that answer `reporter`'s unencrypted probes but not its encrypted ones.
+    /// They still count as unreachable. This only decides which UDP port their status message
+    /// names.
     pub fn reaches_clear_only(&mut self, reporter: NodeId, peers: BTreeSet<NodeId>) {
         record_report(&mut self.clear_only, reporter, peers);
     }
@@ -204,8 +209,9 @@ impl Liveness {
         reporters.iter().filter_map(report_of).collect()
     }
 
-    /// Which ports of a node are silent, according to most of the nodes that cannot reach it.
-    /// Outbound-only nodes have no clear paths, so their reports are ignored.
+    /// Which of a node's tunnel ports do not answer, according to most of the nodes that cannot
+    /// reach it. Reports from outbound-only nodes are ignored, because they have no unencrypted
+    /// tunnels.
     fn silent_ports(&self, store: &Store, node: &NodeId, paths: &Paths) -> SilentPorts {
         let has_clear =
             |reporter: &NodeId| !store.nodes.get(reporter).is_some_and(|it| it.is_outbound_only());
@@ -255,7 +261,8 @@ impl Liveness {
             let Some(verdict) = observed.evaluate(&node.status, lost_after) else { continue };
             let ports = || self.silent_ports(store, id, &paths);
             let mut status = verdict.status(store, node, ports, now_ms).at(store.level);
-            // A new leader cannot tell which ports are silent until the nodes have reported.
+            // The message names the ports that do not answer. A new leader does not know them until
+            // the nodes have reported, so it keeps the previous message.
             let still_cut = [status.silent, node.status.silent] == [Silent::DataPath; 2];
             if still_cut && observed.missed.is_none() {
                 status.message.clone_from(&node.status.message);
@@ -267,9 +274,9 @@ impl Liveness {
         reports
     }
 
-    /// The `encrypted_only` reports, except those from nodes whose clear probes no `live` peer
-    /// answers. Such a node most likely has a firewall that drops its own outgoing packets, so its
-    /// peers are not to blame.
+    /// The `encrypted_only` reports that can be trusted. A node's report is dropped if no `live`
+    /// peer answers its unencrypted probes. That node's own firewall most likely drops its outgoing
+    /// packets, so its peers are not to blame.
     fn credible_encrypted_only(&self, live: &BTreeSet<NodeId>) -> Missed {
         let answered = |reporter: &NodeId, encrypted_only: &BTreeSet<NodeId>| {
             let missed = self.missed.get(reporter);
@@ -282,9 +289,9 @@ impl Liveness {
         credible.map(|(reporter, peers)| (*reporter, peers.clone())).collect()
     }
 
-    /// Extends the `encrypted` verdict with the results of clear probes. Returns one verdict based
-    /// on all reports, and one based only on the credible reports. Outbound-only nodes have no
-    /// clear paths, so reports from and about them are ignored.
+    /// Adds the results of unencrypted probes to the `encrypted` verdict. Returns two verdicts: one
+    /// from all reports, and one from only [`Self::credible_encrypted_only`]. Outbound-only nodes
+    /// have no unencrypted tunnels, so reports from and about them are ignored.
     fn evaluate_with_clear(
         &self,
         store: &Store,
@@ -334,12 +341,13 @@ impl Liveness {
             }
             return paths;
         }
-        // Even if clear packets are dropped almost everywhere, a node that answers no probes at all
-        // is cut off.
+        // If unencrypted packets are dropped almost everywhere, judge by the encrypted probes
+        // alone. A node that does not answer those either still counts as unreachable.
         let missed = if all.is_outage { encrypted.missed } else { blamed.missed };
         self.cut_off_since.retain(|node, _| missed.contains(node));
         for node in missed {
-            // Peers probe a joining node before it is up, so its timer does not run yet.
+            // Peers probe a joining node before it is up. That time must not count as being
+            // unreachable, so keep resetting the node's timer.
             let state = store.nodes.get(&node).map(|node| node.status.state);
             let joining = state == Some(NodeState::Unknown) && !live.contains(&node);
             let since = self.cut_off_since.entry(node).or_insert(now);
@@ -370,8 +378,9 @@ fn merge_reports(a: &Missed, b: &Missed) -> Missed {
     all
 }
 
-/// Whether any task is on a clear network. The task's node does not matter. Otherwise a cut-off
-/// node would count as healthy once its tasks had moved, and would receive new tasks.
+/// Whether any task in the cluster is on an unencrypted network. If this were checked per node, a
+/// node that drops unencrypted packets would count as healthy once its tasks had moved away, and
+/// would receive new tasks.
 fn clear_networks_are_used(store: &Store) -> bool {
     let mut clear = store.networks.values().filter(|network| !network.spec.encrypted);
     clear
@@ -383,11 +392,12 @@ fn clear_networks_are_used(store: &Store) -> bool {
 struct Paths {
     /// Most nodes are unreachable.
     most_dead: bool,
-    /// Most nodes are unreachable if clear probes count too.
+    /// Most nodes are unreachable if unanswered unencrypted probes count too.
     most_encrypted_only: bool,
-    /// The unreachable nodes, once most nodes have been unreachable for long enough to report it.
+    /// The unreachable nodes during an outage of most nodes. Empty until the outage has lasted for
+    /// `DATA_PATH_TIMEOUT`.
     dead: BTreeSet<NodeId>,
-    /// The nodes that are unreachable only for clear packets.
+    /// The nodes that are unreachable only for unencrypted packets.
     encrypted_only: BTreeSet<NodeId>,
 }
 
@@ -466,7 +476,8 @@ impl Observations {
             Some(_) if is_cut_off => true,
             Some(_) if is_joining && !daemon_down => return None,
             Some(_) if was_missed => true,
-            // The node crashed. Reports that its data path answered date from before the crash.
+            // The daemon has just timed out and probes fail too, so assume that the node crashed.
+            // Any recent report that its data path answered dates from before the crash.
             Some(_) if daemon_down && !was_silent => true,
             None if is_inconclusive && was_missed => true,
             _ => daemon_down && unreached >= DAEMON_TIMEOUT,
@@ -485,9 +496,10 @@ impl Observations {
         let duration = if daemon_down { silent } else { missed.unwrap_or_default() };
         let is_overdue =
             fully_silent >= lost_after || missed.is_some_and(|duration| duration >= lost_after);
-        // Once a node is lost and its daemon is silent, even its tasks that write files are
-        // replaced. So the daemon must have been silent for all of `lost_after`, even if the node
-        // was already lost for being cut off: such a node still runs its tasks.
+        // A lost node with a silent daemon is presumed dead, so even its tasks that write files are
+        // replaced. That is safe only after the daemon has been silent for all of `lost_after`.
+        // Having been lost earlier for an unreachable data path does not shorten the wait, because
+        // such a node still runs its tasks.
         let lost = match daemon_down {
             true => {
                 before.lost && before.silent != Silent::DataPath

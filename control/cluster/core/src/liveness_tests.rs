@@ -100,7 +100,8 @@ fn a_node_whose_daemon_alone_is_silent_is_not_lost() {
     assert_eq!(changes, [both(NodeState::Disconnected), both(NodeState::Down)]);
 }
 
-/// A stale report that the node's data path answered arrives while its daemon times out.
+/// A node crashes, and a stale report that its data path answered arrives before its daemon times
+/// out. Its status must still say that both the daemon and the data path are silent.
 #[test]
 fn a_crashed_node_is_never_reported_as_answering() {
     let (mut liveness, mut store) = (Liveness::default(), store());
@@ -117,7 +118,8 @@ fn a_crashed_node_is_never_reported_as_answering() {
 fn a_stalled_manager_disconnects_no_node() {
     let (mut liveness, mut store) = (Liveness::default(), store());
     assert_eq!(watch(&mut liveness, &mut store, &[NODE], 0..2), [READY]);
-    // The process was stopped for half a minute, and polls before it receives any heartbeat.
+    // The manager was paused for half a minute, and polls before it receives any heartbeat. It must
+    // not blame the node.
     assert_eq!(watch(&mut liveness, &mut store, &[], 32..35), []);
     // Silence that continues after the manager has resumed does count.
     let changes = watch(&mut liveness, &mut store, &[], 35..37);
@@ -151,7 +153,8 @@ fn three_nodes() -> (Store, [NodeId; 3]) {
     (store, [NODE, OTHERS[0], OTHERS[1]])
 }
 
-/// For example, when a firewall drops the node's tunnels, or its address has changed.
+/// A node can send heartbeats while its data path is unreachable, for example if a firewall drops
+/// its tunnel packets or its address has changed.
 #[test]
 fn a_node_that_most_cannot_reach_is_cut_off_despite_heartbeats() {
     let mut liveness = Liveness::default();
@@ -182,7 +185,8 @@ fn a_node_that_most_cannot_reach_is_cut_off_despite_heartbeats() {
     let message = &store.nodes[&NODE].status.message;
     assert!(message.ends_with("it cannot encrypt packets: UDP port 4500 is in use"), "{message}");
 
-    // A new leader has not received the peers' reports yet.
+    // A new leader has not received the peers' reports yet, and must leave the node's status
+    // unchanged.
     let mut liveness = Liveness::default();
     liveness.lead(&store, at(8));
     assert_eq!(watch(&mut liveness, &mut store, &all, 8..10), []);
@@ -197,7 +201,8 @@ fn a_node_that_most_cannot_reach_is_cut_off_despite_heartbeats() {
     assert_eq!(watch(&mut liveness, &mut store, &all, 27..28), [READY]);
 }
 
-/// The node still runs its tasks, so the successors of tasks that write files must wait.
+/// A node with an unreachable data path still runs its tasks, also while its daemon restarts.
+/// Presuming it dead would start a second writer for each task that writes files.
 #[test]
 fn a_node_that_is_cut_off_is_not_presumed_dead_while_its_daemon_restarts() {
     // The daemon stops just before the node is lost, or long after.
@@ -214,7 +219,7 @@ fn a_node_that_is_cut_off_is_not_presumed_dead_while_its_daemon_restarts() {
         assert_eq!(changes, [both(NodeState::Disconnected)], "stopped at {stop} s");
         let changes = watch(&mut liveness, &mut store, &all, stop + 10..60);
         assert_eq!(changes, [(NODE, NodeState::Down, Silent::DataPath)]);
-        // A daemon that stays away is given up after the usual time.
+        // If the daemon does not return, the node is presumed dead after the usual timeout.
         let changes = watch(&mut liveness, &mut store, &OTHERS, 60..74);
         assert_eq!(changes, [both(NodeState::Disconnected)]);
         assert_eq!(watch(&mut liveness, &mut store, &OTHERS, 74..90), [both(NodeState::Down)]);
@@ -225,7 +230,7 @@ fn others(all: &[NodeId], node: NodeId) -> BTreeSet<NodeId> {
     all.iter().copied().filter(|other| *other != node).collect()
 }
 
-/// A clear network, and a task on it.
+/// Creates an unencrypted network with a task on it.
 fn use_a_clear_network(store: &mut Store) {
     let network = NetworkId::from_bits(5);
     let spec = NetworkSpec {
@@ -261,7 +266,8 @@ fn use_a_clear_network(store: &mut Store) {
     apply(store, Command::ChangeTasks(vec![create, TaskChange::Allocate { id: task }]));
 }
 
-/// For example, when a firewall drops only UDP port 4789.
+/// A node answers only encrypted probes, for example because a firewall drops VXLAN's UDP port
+/// 4789. That matters only if some task is on an unencrypted network.
 #[test]
 fn a_node_that_drops_clear_probes_is_cut_off_if_clear_networks_are_used() {
     let mut liveness = Liveness::default();
@@ -292,8 +298,8 @@ fn a_node_that_drops_clear_probes_is_cut_off_if_clear_networks_are_used() {
     assert!(message.contains("UDP port 4789") && message.contains("nothing is moved"), "{message}");
 }
 
-/// For example, when most hosts drop their outgoing clear packets. The host that does not is
-/// healthy.
+/// Two of three hosts drop their own outgoing unencrypted packets, so they report that no peer
+/// answers. The third host is healthy and must not be blamed.
 #[test]
 fn reports_of_a_node_without_clear_answers_are_ignored() {
     let mut liveness = Liveness::default();
@@ -320,7 +326,8 @@ fn mostly_dead_paths_are_reported_but_move_no_tasks() {
     assert!(store.nodes.values().all(|node| node.status.message.contains("nothing is moved")));
 }
 
-/// Peers learn of the node, and probe it, before it is up.
+/// Peers probe a joining node before it is up. Those failed probes must not mark it as
+/// disconnected.
 #[test]
 fn a_node_that_joins_is_ready_once_it_answers() {
     let mut liveness = Liveness::default();
@@ -354,7 +361,8 @@ fn a_far_node_may_be_silent_for_longer_and_a_near_one_may_not() {
     assert_eq!(watch(&mut liveness, &mut store, &[NODE], 6..8), disconnected(far));
 }
 
-/// Three ordinary nodes and three outbound-only ones, all ready, with a task on a clear network.
+/// Three ordinary nodes and three outbound-only ones, all ready, with a task on an unencrypted
+/// network.
 fn with_outbound_only_nodes(liveness: &mut Liveness) -> (Store, Vec<NodeId>) {
     let (mut store, ordinary) = three_nodes();
     use_a_clear_network(&mut store);
@@ -371,7 +379,8 @@ fn with_outbound_only_nodes(liveness: &mut Liveness) -> (Store, Vec<NodeId>) {
     (store, all)
 }
 
-/// A neighbour mistakes an outbound-only node for an ordinary one, and probes it in the clear.
+/// A peer may mistake an outbound-only node for an ordinary one, and send it unencrypted probes.
+/// Their failure must not count against the node.
 #[test]
 fn only_encrypted_probes_count_for_an_outbound_only_node() {
     let mut liveness = Liveness::default();

@@ -266,11 +266,11 @@ pub struct ClusterSpec {
     /// Servers that sign the nodes' certificates in place of the managers.
     #[serde(default)]
     pub external_cas: Vec<ExternalCa>,
-    /// Settings that are only stored and shown.
+    /// Swarm settings that have no effect in mesh. They are only stored and shown.
     #[serde(default)]
     pub inert: InertSettings,
-    /// The range of `gw0` for nodes that join. A cluster of an earlier release has none, and uses
-    /// the default.
+    /// The address range that joining nodes use for their tasks' gateway interfaces (`gw0`). A
+    /// cluster created by an earlier release has none, and uses the default.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub gateway_range: Option<GatewayRange>,
     /// Whether published ports answer on the nodes' IPv6 addresses. A cluster of an earlier release
@@ -347,7 +347,8 @@ pub struct Network {
     pub more_subnets: Vec<Subnet>,
     /// The holder of each leased address. The map guarantees that an address has only one.
     pub leases: BTreeMap<IpAddr, Holder>,
-    /// Where the next search for a free primary address begins, so that addresses are reused late.
+    /// Where the next search for a free address begins, so that a released address is not reused
+    /// soon. A dual-stack network uses this cursor for IPv4.
     pub cursor: u128,
     /// The search cursor for the IPv6 addresses of a dual-stack network.
     #[serde(default, skip_serializing_if = "Option::is_none")]
@@ -396,14 +397,14 @@ pub struct Service {
     /// VIPs, in the order of `spec.networks` (and the ingress network when ports are published). A
     /// dual-stack network has two entries, of which the first is IPv4.
     pub vips: Vec<(NetworkId, IpAddr)>,
-    /// Published ports with the leased ones filled in.
+    /// The published ports, including the port numbers that the cluster chose.
     pub ports: Vec<PortSpec>,
     /// Marks a service that is being removed. This version never sets it: a removed service leaves
     /// the store at once.
     pub removing: bool,
     /// The status of the last update or rollback.
     pub update: Option<UpdateStatus>,
-    /// The failures of that update, at most one for each slot or node.
+    /// The task failures of the last update or rollback, at most one for each slot or node.
     pub update_failures: Vec<UpdateFailure>,
     /// The current run, if the service is a job.
     #[serde(default)]
@@ -413,22 +414,23 @@ pub struct Service {
     #[serde(default, skip_serializing_if = "std::ops::Not::not")]
     pub gateway_as_eth0: bool,
     /// Whether the label `mesh.publish-on` of `spec` is in effect. A value that an earlier release
-    /// stored is ignored: any word parses as a link's name, so the upgrade could otherwise close
-    /// the service's ports.
+    /// stored is ignored. Any word parses as an interface name, so the upgrade could otherwise bind
+    /// the service's ports to an interface that does not exist.
     #[serde(default, skip_serializing_if = "std::ops::Not::not")]
     pub binds: bool,
-    /// Like `binds`, for `previous_spec`.
+    /// Whether the label `mesh.publish-on` of `previous_spec` was in effect.
     #[serde(default, skip_serializing_if = "std::ops::Not::not")]
     pub previous_binds: bool,
     /// Whether `spec` has policy labels that are in effect. Labels that an earlier release stored
     /// are ignored until one is added or changed: the upgrade alone must not cut traffic.
     #[serde(default, skip_serializing_if = "std::ops::Not::not")]
     pub has_policy: bool,
-    /// Like `has_policy`, for `previous_spec`.
+    /// Whether `previous_spec` has policy labels that were in effect.
     #[serde(default, skip_serializing_if = "std::ops::Not::not")]
     pub previous_has_policy: bool,
-    /// The directions that an automatic rollback has opened. No client gets a response for such a
-    /// rollback, so `status` warns until the next update.
+    /// The traffic directions in which an automatic rollback has removed the service's network
+    /// policy. There is no API response to carry a warning, so `status` warns until the next
+    /// update.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
     pub opened_by_rollback: Vec<Direction>,
     /// Set while the label `mesh.autoscale` is in effect. A label that an earlier release stored is
@@ -571,10 +573,11 @@ pub struct Task {
     /// The states that the task went through and their times (ms), newest last. Shown by `service
     /// ps` and `doctor`.
     pub history: Vec<(TaskState, u64)>,
-    /// The log index that created the task. It orders the tasks of a place regardless of the
+    /// The log index that created the task. It orders the tasks of a slot or node regardless of the
     /// proposers' clocks.
     pub made: Revision,
-    /// How many restarts of this place, within the restart policy's window, led to this task.
+    /// How many restarts in this slot or on this node led to this task. Only restarts within the
+    /// restart policy's window count.
     pub attempts: u64,
     /// When counting `attempts` began, in ms since the epoch.
     pub attempts_since_ms: u64,
@@ -590,9 +593,9 @@ pub struct Task {
     /// The ports that the task holds on its node, from its assignment until it has ended.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
     pub host_ports: Vec<PortSpec>,
-    /// The bindings of `host_ports`, copied from the service when it changes its host ports or is
-    /// removed. Until then the service's label applies. Without the copy, a bound port would answer
-    /// on all addresses until the task has ended.
+    /// The addresses and links that `host_ports` are bound to. Normally the service's label decides
+    /// that. Its bindings are copied here when the service changes its host ports or is removed.
+    /// Without the copy, a bound port would answer on all addresses until the task has ended.
     #[serde(default, skip_serializing_if = "Bindings::is_empty")]
     pub bindings: Bindings,
     /// The task's share of its node's generic resources.

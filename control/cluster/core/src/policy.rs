@@ -1,7 +1,8 @@
 //! Network policy: turns the labels of services and networks into the records that nodes enforce.
 //!
-//! A workload is a service, or an attachment with an interface that is no service's backend. Here
-//! it is named by its [`ObjectId`].
+//! Rules apply to workloads. A workload is a service, or an attached container with at least one
+//! interface that is not a backend of a service. This module identifies a workload by its
+//! [`ObjectId`].
 
 mod index;
 pub(crate) mod labels;
@@ -25,15 +26,16 @@ use crate::{
     store::{ObjectId, Store},
 };
 
-/// The records of all workloads that have a closed direction, as they are sent to nodes.
+/// The policy records that are sent to nodes: one for each workload whose inbound or outbound
+/// connections are restricted.
 #[must_use]
 pub fn records(store: &Store) -> Vec<PolicyRecord> {
     let derived = PolicyIndex::default().update(store, None);
     derived.into_iter().filter_map(|(_, record)| record).collect()
 }
 
-/// The record of one workload, or `None` if both of its directions are open. This reads all
-/// services, so use [`records`] for more than a few workloads.
+/// The policy record of one workload, or `None` if none of its connections are restricted. This
+/// reads all services, so use [`records`] for more than a few workloads.
 #[must_use]
 pub fn record_of(store: &Store, identity: Identity) -> Option<PolicyRecord> {
     let workload = find(store, identity)?;
@@ -45,7 +47,8 @@ pub fn record_of(store: &Store, identity: Identity) -> Option<PolicyRecord> {
     derive(store, workload, is_closed, |selector| selected_by.identities(&selector))
 }
 
-/// The sorted names of the networks whose label `mesh.policy=deny` closes a workload.
+/// The sorted names of a workload's networks that have the label `mesh.policy=deny`, and so deny
+/// its connections by default.
 #[must_use]
 pub fn closing_networks(store: &Store, identity: Identity) -> Vec<String> {
     let ids = find(store, identity).map(|it| denying_networks(store, it)).unwrap_or_default();
@@ -53,8 +56,8 @@ pub fn closing_networks(store: &Store, identity: Identity) -> Vec<String> {
     BTreeSet::from_iter(names).into_iter().collect()
 }
 
-/// The networks that close a workload. A service counts as a member while any of its tasks or
-/// attachments is one, because all of them share one identity.
+/// A workload's networks that have the label `mesh.policy=deny`. A service is on a network as long
+/// as any of its tasks or attachments is, because they all share one policy identity.
 pub(crate) fn denying_networks(store: &Store, workload: ObjectId) -> BTreeSet<NetworkId> {
     let mut members = vec![workload];
     if let ObjectId::Service(id) = workload {
@@ -65,14 +68,16 @@ pub(crate) fn denying_networks(store: &Store, workload: ObjectId) -> BTreeSet<Ne
     all.filter(|(closed, _)| *closed == workload).map(|(_, network)| network).collect()
 }
 
-/// The directions in which a service's present spec denies connections. Audit mode has none.
+/// The directions in which a service's current spec denies connections. Empty in audit mode, which
+/// denies nothing.
 #[must_use]
 pub fn enforced_directions(store: &Store, service: &Service) -> Vec<Direction> {
     enforced_on(store, service.id, &service.spec.networks)
 }
 
-/// Like [`enforced_directions`], for a task on these networks. The store calls this while it
-/// applies the log, so the result must not depend on the syntax of rules.
+/// Like [`enforced_directions`], for a task on these networks. It must not parse the rules: the
+/// store calls it while applying the log, and managers of different releases might parse them
+/// differently.
 pub(crate) fn enforced_on(
     store: &Store,
     id: ServiceId,
@@ -87,14 +92,14 @@ pub(crate) fn enforced_on(
         .collect()
 }
 
-/// The directions that a service enforced `before` and no longer enforces.
+/// The directions in which a service's policy was enforced `before`, but no longer is.
 pub(crate) fn opened_since(store: &Store, id: ServiceId, before: &[Direction]) -> Vec<Direction> {
     let Some(service) = store.services.get(&id) else { return Vec::new() };
     let current = enforced_directions(store, service);
     before.iter().copied().filter(|direction| !current.contains(direction)).collect()
 }
 
-/// The service names in a service's rules that no service has.
+/// The services that this service's rules name, but that do not exist.
 pub(crate) fn unknown_services(store: &Store, id: ServiceId, direction: Direction) -> Vec<String> {
     let Some(service) = ServiceView::get(store, id) else { return Vec::new() };
     let exists = |name: &str| {
@@ -109,7 +114,7 @@ pub(crate) fn unknown_services(store: &Store, id: ServiceId, direction: Directio
     BTreeSet::from_iter(names).into_iter().collect()
 }
 
-/// The service's part of a name such as `tasks.db` or `db.app`, which the cluster's DNS answers.
+/// Extracts the service name from a cluster-internal DNS name: `db` from `tasks.db` or `db.app`.
 pub fn service_in_name(name: &str, is_network: impl Fn(&str) -> bool) -> Option<&str> {
     let rest = name.strip_prefix("tasks.").unwrap_or(name);
     match rest.split_once('.') {
@@ -118,8 +123,9 @@ pub fn service_in_name(name: &str, is_network: impl Fn(&str) -> bool) -> Option<
     }
 }
 
-/// The ranges and DNS names in a service's rules that lie inside its own networks. They allow
-/// nothing, because peers there are known by their identity.
+/// The address ranges and DNS names in a service's rules that lie inside its own networks. Such
+/// rules allow nothing, because peers on those networks are matched by workload identity, not by
+/// address.
 pub(crate) fn ineffective_peers(
     store: &Store,
     service: &Service,
@@ -203,12 +209,14 @@ fn find(store: &Store, identity: Identity) -> Option<ObjectId> {
     workloads(store).find(|workload| identity_of(*workload) == Some(identity))
 }
 
-/// Whether one of an attachment's interfaces has the attachment's own identity.
+/// Whether an attachment is a workload of its own, because at least one of its interfaces is not a
+/// backend of a service.
 fn is_workload(attachment: &Attachment) -> bool {
     attachment.services.len() < attachment.spec.interfaces.len()
 }
 
-/// The workloads that are closed because this object is on a denying network, with that network.
+/// For each network with `mesh.policy=deny` that this object is on, the workloads whose connections
+/// are therefore denied by default. Each is paired with the network.
 fn closed_by(store: &Store, object: ObjectId) -> Vec<(ObjectId, NetworkId)> {
     let of_service = |id: ServiceId, joined: &[NetworkAttachment]| {
         Vec::from_iter(joined.iter().map(|it| (ObjectId::Service(id), it.network)))
@@ -237,8 +245,8 @@ fn closed_by(store: &Store, object: ObjectId) -> Vec<(ObjectId, NetworkId)> {
     joined.into_iter().flatten().filter(|(_, network)| store.denies(*network)).collect()
 }
 
-/// A workload's record. `is_closed` says whether a network closes the workload, and `select` finds
-/// the workloads that a selector matches.
+/// Builds a workload's policy record. `is_closed` says whether the workload is on a network with
+/// `mesh.policy=deny`. `select` finds the workloads that a selector matches.
 fn derive(
     store: &Store,
     workload: ObjectId,

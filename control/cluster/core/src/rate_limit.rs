@@ -81,8 +81,8 @@ impl<S: Ord + Copy> Allowances<S> {
         if !self.total.take(self.total_rate, now) {
             return Err(Exceeded::Total(self.total.wait(self.total_rate, now)));
         }
-        // Forget sources that have fully recovered. So the map never holds more sources than the
-        // total limit admits in the time that one source takes to recover.
+        // Forget sources whose full burst is available again. That bounds the map: it holds at most
+        // as many sources as the total limit admits while one source's burst refills.
         self.sources.retain(|_, allowance| allowance.full_at > now);
         self.sources.entry(source).or_default().take(self.source_rate, now);
         Ok(())
@@ -137,8 +137,8 @@ mod tests {
                 now += Duration::from_millis(millis);
                 taken += u32::from(allowances.take(source, now).is_ok());
                 prop_assert!(total_rate.every * taken.saturating_sub(total_rate.burst) <= now);
-                // A source recovers in three seconds, in which the total limit admits 15 actions
-                // plus its burst.
+                // A source's burst refills in three seconds. In that time the total limit admits 15
+                // actions plus its own burst, which bounds the number of remembered sources.
                 prop_assert!(allowances.sources.len() <= 25);
             }
         }

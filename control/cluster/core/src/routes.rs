@@ -11,7 +11,8 @@ use crate::store::subnets::{address, span, within};
 /// kept exact for as long as possible.
 const PRIVATE: [&str; 5] =
     ["10.0.0.0/8", "172.16.0.0/12", "192.168.0.0/16", "100.64.0.0/10", "fc00::/7"];
-/// The shortest prefix that routes are widened to. At this length, any set of routes fits.
+/// The shortest prefix that routes are widened to. There are so few /8 networks that any set of
+/// routes then fits the size limit.
 const PREFIX_MIN: u8 = 8;
 
 /// The shortest and the longest pause between two reports of a node's routes.
@@ -35,10 +36,11 @@ impl Backoff {
     }
 }
 
-/// Covers the routes with at most `max` networks. `max` must be at least 1024. If there are too
-/// many routes, adjacent routes are merged. If that is not enough, routes are widened, public
-/// ranges first. A subnet that overlaps none of the result overlaps none of the routes, default
-/// routes aside.
+/// Covers the routes with at most `max` networks. `max` must be at least 1024.
+///
+/// If there are too many routes, adjacent routes are merged. If that is not enough, routes are
+/// widened, public ranges first. The result covers every route except default routes, so a subnet
+/// that avoids the result also avoids those routes.
 #[must_use]
 pub fn condensed(routes: &BTreeSet<IpNetwork>, max: usize) -> BTreeSet<IpNetwork> {
     if routes.len() <= max {
@@ -127,7 +129,8 @@ mod tests {
         let quarters = ["10.1.0.0/26", "10.1.0.64/26", "10.1.0.128/26", "10.1.0.192/26"];
         assert_eq!(merged(&quarters), nets(&["10.1.0.0/24"]));
         assert_eq!(merged(&["10.0.0.0/8", "10.1.0.0/16", "10.9.9.9/32"]), nets(&["10.0.0.0/8"]));
-        // These are not merged: not halves of one network, different families, and halves of a /0.
+        // These pairs must stay separate: networks that are not the two halves of one network,
+        // networks of different families, and the halves of a /0.
         for unmergeable in [
             ["10.1.1.0/24", "10.1.2.0/24"],
             ["a::/16", "10.0.0.0/16"],

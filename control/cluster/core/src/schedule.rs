@@ -8,7 +8,7 @@ use croner::Cron;
 
 /// The label of a job with its cron expression, in UTC.
 pub const LABEL: &str = "mesh.schedule";
-/// Enough to list every minute and every hour.
+/// The maximum length of a cron expression. It is enough to list every minute and every hour.
 const BYTES_MAX: usize = 512;
 
 /// The first scheduled time after `after_ms`, in ms since the epoch.

@@ -38,10 +38,11 @@ use crate::{
     stream::{NodeTasks, RecordLog, assignments},
 };
 
-/// Takes a few seconds in an unoptimised build.
+/// The default number of seeds to simulate. They take a few seconds in an unoptimised build.
 const SEEDS: u64 = 200;
 
-/// `MESH_SIM_SEEDS` seeds from `MESH_SIM_SEED` on, if they are set.
+/// The seeds to run. The environment variable `MESH_SIM_SEED` overrides the first seed, and
+/// `MESH_SIM_SEEDS` their number.
 fn seeds(default: u64) -> std::ops::Range<u64> {
     let variable = |name| std::env::var(name).ok().map(|text| text.parse::<u64>().unwrap());
     let first = variable("MESH_SIM_SEED").unwrap_or(0);
@@ -112,7 +113,8 @@ impl Sim {
         self.bench.store.nodes.keys().copied().collect()
     }
 
-    /// Applies a command that may be rejected. The bench checks that a rejection leaves no trace.
+    /// Applies a command that may be rejected. `Bench::apply` checks that a rejection changes no
+    /// object.
     fn try_apply(&mut self, command: Command) {
         let _ = self.bench.apply(command);
     }
@@ -186,8 +188,8 @@ impl Sim {
         }
     }
 
-    /// Runs one round of the leader, and checks that it stops no task that a node may still balance
-    /// to.
+    /// Runs the leader's `decide` once, and checks that it stops no task to which a node may still
+    /// send new connections.
     fn round(&mut self) {
         let before = self.bench.store.clone();
         self.bench.round();
@@ -391,7 +393,8 @@ impl Sim {
             // An update stays in progress while a task waits for capacity.
             let waits = wanted.iter().any(|task| lacks_capacity(task));
             assert!(waits || service.active_rollout().is_none(), "{service:#?}");
-            // The old task also keeps running until there is capacity for its successor.
+            // In a start-first update, the old task keeps running while its successor waits for
+            // capacity. Count such a pair only once.
             let successors =
                 wanted.iter().filter(|task| lacks_capacity(task) && task.replaces.is_some());
             let successors =
@@ -417,7 +420,8 @@ impl Sim {
     }
 }
 
-/// No round lets a stop-first successor start while the task that it follows is known to run.
+/// Checks that the leader never lets a stop-first successor start while its predecessor is known to
+/// run.
 fn check_stop_first(before: &Store, after: &Store) {
     let started = |task: &&Task| {
         let waited = before.tasks.get(&task.id).is_none_or(|was| was.desired < TaskState::Running);
@@ -503,7 +507,8 @@ fn check_leases(store: &Store) {
     assert_eq!(store.local_gateways.values().map(BTreeMap::len).sum::<usize>(), local);
 }
 
-/// Checks that a network's subnets are its own, and that it counts its leases correctly.
+/// Checks that a network's subnets overlap no other subnet, and that it counts its leases
+/// correctly.
 fn check_subnets(store: &Store, network: &Network) {
     for subnet in network.subnets() {
         let all = store.networks.values().flat_map(Network::subnets);
@@ -643,7 +648,7 @@ fn random_histories_preserve_the_invariants_and_converge() {
     }
 }
 
-/// Tasks that connections are balanced to.
+/// The number of the service's tasks that receive new connections.
 fn serving(bench: &Bench, id: ServiceId) -> usize {
     let tasks = bench.live(id);
     let ready = |task: &&&Task| {

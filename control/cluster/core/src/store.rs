@@ -76,7 +76,7 @@ const MORE_LEASED_PORTS: std::ops::RangeInclusive<u16> = 20_000..=29_999;
 pub struct Store {
     /// The log index of the last entry applied.
     pub revision: Revision,
-    /// The level that every manager understands.
+    /// The cluster's feature level: the set of features that every manager supports.
     #[serde(default)]
     pub level: Level,
     /// The cluster, once initialised.
@@ -97,10 +97,10 @@ pub struct Store {
     /// The users of the remote API.
     #[serde(default, skip_serializing_if = "BTreeMap::is_empty")]
     pub users: BTreeMap<UserId, User>,
-    /// The former roots that users' bundles may still trust, newest first.
+    /// The former root certificates that users of the remote API may still trust, newest first.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
     pub retired_roots: Vec<RetiredRoot>,
-    /// Node-local `gw0` addresses in use, by node.
+    /// For each node, the node-local addresses that its tasks' gateway interfaces (`gw0`) use.
     pub local_gateways: BTreeMap<NodeId, BTreeMap<IpAddr, TaskId>>,
     /// The tasks that hold host ports, by node.
     #[serde(default, skip_serializing_if = "BTreeMap::is_empty")]
@@ -108,7 +108,7 @@ pub struct Store {
     /// The services whose tasks are about to move, are moving, or have failed to move.
     #[serde(default, skip_serializing_if = "BTreeMap::is_empty")]
     pub rebalances: BTreeMap<ServiceId, Rebalance>,
-    /// The join tokens that expire, including some that have lapsed.
+    /// The temporary join tokens, including some that have expired or are used up.
     #[serde(default, skip_serializing_if = "BTreeMap::is_empty")]
     pub join_tokens: BTreeMap<TokenId, TemporaryToken>,
     /// See [`Store::changes`].
@@ -138,8 +138,8 @@ impl Store {
     /// Applies one log entry atomically. A rejected proposal leaves the objects untouched, but the
     /// revision still advances.
     ///
-    /// Managers of several versions must reach the same store. So behaviour that differs from the
-    /// last release begins at a [`Level`] ([`crate::level`]).
+    /// Managers of several versions must reach the same store. So any behaviour that differs from
+    /// the last release must be conditional on the store's feature [`Level`]: see [`crate::level`].
     ///
     /// # Errors
     /// A [`Rejection`], which is the same on every manager.

@@ -1,7 +1,7 @@
-//! Refuses autoscaling that could never follow the load.
+//! Refuses autoscaling settings with which the replica count could never follow the load.
 //!
-//! The store also uses these rules to decide whether a label takes effect, so changing them needs a
-//! new level.
+//! The store also uses these rules to decide whether the autoscaling label takes effect. All
+//! managers must decide alike, so changing the rules needs a new feature level (`Store::level`).
 
 use mesh_types::{
     autoscale::{AUTOSCALE_LABEL, Autoscale, Metric, OFF},
@@ -10,11 +10,13 @@ use mesh_types::{
 
 use crate::{autoscale::full_cpu, store::MAX_REPLICAS};
 
-/// The highest target, in percent of the CPU limit. A task could not exceed a higher target by the
-/// autoscaler's tolerance.
+/// The highest CPU target, in percent of the CPU limit. The autoscaler adds replicas only when
+/// usage exceeds the target by a tolerance. With a higher target, tasks would hit their limit
+/// first.
 const TARGET_PERCENT_MAX: u64 = 90;
 
-/// The settings that a spec asks for, or the message that refuses them.
+/// Parses the spec's autoscaling label. Returns `None` if autoscaling is off, and an error message
+/// if the settings are invalid.
 pub(crate) fn settings(spec: &ServiceSpec) -> Result<Option<Autoscale>, String> {
     let Some(text) = spec.labels.get(AUTOSCALE_LABEL).filter(|text| *text != OFF) else {
         return Ok(None);

@@ -34,8 +34,8 @@ const SYSCTLS: &[&str] = &[
 const OWN_SYSCTLS: &[(&str, &str, &str)] =
     &[("ipv4", "rp_filter", "0"), ("ipv6", "accept_ra", "0")];
 
-/// Refuses a mount that would take the place of the read-only socket. A bind of Docker's socket may
-/// stay, because the node makes that one read-only.
+/// Refuses a mount at the path where the label `mesh.api` puts the read-only API socket. A bind
+/// mount of Docker's socket is allowed there, because the node turns it into the read-only socket.
 fn api_socket_error(mount: &Mount) -> Option<String> {
     let is_socket = |path: &str| DOCKER_SOCKETS.map(Path::new).contains(&Path::new(path));
     let is_api = matches!(&mount.source, MountSource::Bind { path, .. } if is_socket(path));

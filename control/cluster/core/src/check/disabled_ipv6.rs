@@ -32,12 +32,13 @@ pub(super) fn networks_error(store: &Store, spec: &ServiceSpec) -> Option<String
 /// The sysctl that disables IPv6 on the interface that serves a task's published ports, if any.
 pub(crate) fn sysctl_for_ports(spec: &ServiceSpec) -> Option<String> {
     let container = &spec.task.container;
-    // A task without networks may call its gateway interface `eth0`.
+    // In a task without networks, the gateway interface may be named `eth0` instead of `gw0`.
     let on_eth0 = || container.ipv6_disabled_by("eth0").filter(|_| spec.networks.is_empty());
     container.ipv6_disabled_by(GATEWAY_IFNAME).or_else(on_eth0)
 }
 
-/// Why a service that disables IPv6 cannot publish on the addresses and links that it names.
+/// Returns an error message if a service disables IPv6 in its tasks, but binds a published port to
+/// an IPv6 address.
 pub(super) fn bindings_error(spec: &ServiceSpec) -> Option<String> {
     let name = sysctl_for_ports(spec)?;
     let mut places = Bindings::from_labels(&spec.labels).ok()?.0.into_iter().map(|it| it.place);

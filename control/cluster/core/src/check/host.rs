@@ -2,7 +2,8 @@
 
 use mesh_types::spec::ServiceSpec;
 
-/// Every task carries its own list, in the store and in its endpoint's record.
+/// The maximum number of host-mode ports of a service. It is low because the list is copied for
+/// every task, both in the store and in the record of the task's endpoint.
 const HOST_PORTS_MAX: usize = 1024;
 
 /// All validation errors, one sentence each.

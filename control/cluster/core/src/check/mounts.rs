@@ -62,8 +62,9 @@ fn mount_error(mount: &Mount) -> Option<String> {
 /// Why a path is not a valid mount target, if it is not.
 pub(super) fn target_error(target: &str) -> Option<String> {
     let quoted_path = quoted(target);
-    // The first component identifies `/` and `/proc`. Mounts in `/proc` could hide the kernel's
-    // view of the container and undermine its confinement.
+    // `/` and everything in `/proc` are refused, and the first path component is enough to detect
+    // both. A mount in `/proc` could hide the kernel's view of the container and undermine its
+    // confinement.
     let components = Path::new(target).components();
     let mut names = components.filter(|part| matches!(part, std::path::Component::Normal(_)));
     let first = names.next().map(|part| part.as_os_str().to_owned());

@@ -16,8 +16,8 @@ use crate::{
 
 /// The maximum number of rules in one label.
 const RULES_MAX: usize = 16_384;
-/// The maximum number of `stack=` and `label=` rules in one label. The record lists the matching
-/// services once for each of them.
+/// The maximum number of `stack=` and `label=` rules in one label. Each such rule adds the list of
+/// all matching services to the policy record that is sent to nodes.
 const GROUP_RULES_MAX: usize = 256;
 
 pub(super) fn check_service(
@@ -55,8 +55,9 @@ pub(super) fn check_network(store: &Store, spec: &NetworkSpec) -> Result<(), Rej
     Err(Rejection::Invalid(format!("invalid label {POLICY} of network {}: {reason}", spec.name)))
 }
 
-/// At lower levels the store must accept the labels as older managers do, without their effect. So
-/// they are refused here. At higher levels the store checks the nodes.
+/// Refuses the policy labels until all managers support network policy. `Store::apply` cannot do
+/// that, because it must accept and ignore the labels as older managers do. Once all managers
+/// support policy, `Store::apply` itself checks that every node can enforce it.
 fn check_level(store: &Store) -> Result<(), Rejection> {
     if store.level.has_policy() { Ok(()) } else { store.check_nodes_enforce() }
 }

@@ -6,13 +6,14 @@ use mesh_types::{
     spec::{PortSpec, ServiceSpec},
 };
 
-/// The ports of both modes.
+/// The service's published ports, in both ingress mode and host mode.
 pub(super) fn all(spec: &ServiceSpec) -> impl Iterator<Item = &PortSpec> {
     spec.ports.iter().chain(&spec.task.host_ports)
 }
 
-/// SCTP's checksum covers the ports and the whole payload, and cannot be updated in part. It does
-/// not cover the addresses, so only those are translated.
+/// Refuses an SCTP port whose published number differs from its target. SCTP's checksum covers the
+/// ports and the whole payload, and cannot be updated incrementally. So the data plane translates
+/// only the addresses, which the checksum does not cover.
 pub(crate) fn sctp_error(port: &PortSpec) -> Option<String> {
     let PortSpec { protocol, target, published } = *port;
     if protocol != Protocol::Sctp || published == target {
@@ -28,8 +29,9 @@ pub(crate) fn sctp_error(port: &PortSpec) -> Option<String> {
     ))
 }
 
-/// An existing binding (in `before`) may outlive its port, because the stock CLI's `--publish-rm`
-/// does not update the label.
+/// Validates the label that binds published ports to addresses and links. A new binding must name a
+/// published port. An existing binding (in `before`) may outlive its port, because the Docker CLI's
+/// `--publish-rm` does not update the label.
 pub(super) fn bindings_error(spec: &ServiceSpec, before: &Bindings) -> Option<String> {
     let is_unused = |binding: &&Binding| {
         !before.0.contains(binding) && !all(spec).any(|port| binding.matches(port))

@@ -70,8 +70,8 @@ impl FreeCapacity {
         }
         let all = places.values().flat_map(BTreeMap::values);
         let mut successors: Vec<_> = all.flat_map(|tasks| successors(tasks)).collect();
-        // Start-first successors come first. Their predecessors were stopped because there was room
-        // for them, so they must not lose that room.
+        // Reserve for start-first replacements before all others. Each old task was stopped only
+        // because its replacement would then fit, so no other task may take that capacity.
         successors.sort_by_key(|(new, _)| (new.replaces.is_none(), new.age()));
         for (new, old) in successors {
             capacity.reserve_for(store, old, new);
@@ -88,8 +88,9 @@ impl FreeCapacity {
         fits
     }
 
-    /// Like [`Self::reserve_for`], but for a successor that is being created, and only for this
-    /// round. Returns the node and the amount taken from its free capacity.
+    /// Like [`Self::reserve_for`], but for a successor that is not in the store yet. The
+    /// reservation lasts only for this call of `decide`. Returns the node and the amount taken from
+    /// its free capacity.
     pub(super) fn hold(
         &mut self,
         store: &Store,
@@ -175,8 +176,8 @@ impl FreeCapacity {
     }
 }
 
-/// The tasks of a place that wait for a node, oldest first. Each is paired with its predecessor,
-/// which has been told to stop or has already ended.
+/// Among the tasks of one slot or node, those that wait to be scheduled, oldest first. Each is
+/// paired with its predecessor, which has been told to stop or has already ended.
 fn successors<'a>(tasks: &[&'a Task]) -> Vec<(&'a Task, &'a Task)> {
     let waits = |task: &Task| {
         // A new task counts only if it is not waiting for something else, such as an address.
@@ -196,7 +197,7 @@ fn successors<'a>(tasks: &[&'a Task]) -> Vec<(&'a Task, &'a Task)> {
     tasks.iter().enumerate().filter(|(_, task)| waits(task)).filter_map(pair).collect()
 }
 
-/// The name of memory among the resources that a node lacks.
+/// The resource name that is reported when a node has too little memory for a task.
 pub(super) const MEMORY: &str = "memory";
 
 fn lacking<'a>(free: &ResourceSet, wanted: &'a ResourceSet) -> Vec<&'a str> {

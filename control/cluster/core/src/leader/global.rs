@@ -16,7 +16,8 @@ pub(super) fn plan(round: &mut Round<'_>, service: &Service, places: &Places<'_>
     let mut states = PlaceStates::default();
     for (place, tasks) in places {
         let (Place::Node(node), Some(task)) = (place, occupant(tasks)) else { continue };
-        // An up-to-date task is checked against its own spec, so that it can stay on its node.
+        // An up-to-date task is checked against its own spec, not the service's. The two can differ
+        // in ways that must not evict the task, such as the list of platforms.
         let needs = if service.outdates(task) { service.into() } else { task.into() };
         if round.evicts(*node, needs) {
             for task in tasks.iter().filter(|task| task.desired <= TaskState::Running) {
@@ -32,7 +33,8 @@ pub(super) fn plan(round: &mut Round<'_>, service: &Service, places: &Places<'_>
         }
         let mut state = restart::reconcile(round, service, *place, tasks, task);
         if state == PlaceState::Moving && round.is_daemon_silent(*node) {
-            // The task catches up when its node returns. The update does not wait for that.
+            // The node's daemon is unreachable. Its task is updated when the daemon returns, and
+            // the rest of the update does not wait for that.
             state = PlaceState::Settled;
         }
         states.record(*place, state);

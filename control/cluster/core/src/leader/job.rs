@@ -19,10 +19,10 @@ use crate::{
     store::Store,
 };
 
-/// The state of a place in the current run.
+/// The state of one slot or node in the job's current run.
 #[derive(Debug, Clone, Copy)]
 enum Stage<'a> {
-    /// The place has no task yet.
+    /// The slot or node has no task yet.
     Open,
     /// The task is running or starting.
     Active(&'a Task),
@@ -65,12 +65,12 @@ impl<'a> Stage<'a> {
     }
 }
 
-/// The task of a place that succeeded in the current run.
+/// Among the tasks of one slot or node, the task that succeeded in the job's current run.
 pub(super) fn completed<'a>(service: &Service, tasks: &[&'a Task]) -> Option<&'a Task> {
     tasks.iter().rev().find(|task| service.is_completed_by(task)).copied()
 }
 
-/// Whether the service is a job that includes this place.
+/// Whether the service is a job that includes this slot or node.
 pub(super) fn has_place(store: &Store, service: &Service, place: Place) -> bool {
     match (service.spec.mode, place) {
         (ServiceMode::ReplicatedJob { completions, .. }, Place::Slot(slot)) => slot < completions,
@@ -90,7 +90,8 @@ pub(super) fn follow_schedule(round: &mut Round<'_>, service: &Service) {
         return round.wake(due_ms);
     }
     let run = JobProgress::of(round.store, service).unwrap_or_default();
-    // A task that fits nowhere must not stop the schedule for all others.
+    // A task that no node accepts must not block future runs. So a run also counts as finished when
+    // only such tasks are left.
     let live = || round.store.tasks.of(service.id).filter(|task| !task.status.state.is_final());
     let stuck =
         |task: &Task| task.status.state < TaskState::Assigned && !task.status.err.is_empty();
@@ -138,8 +139,9 @@ pub(super) fn replicated(
             Stage::Failed(_) | Stage::Complete(_) => {}
         }
     }
-    // Two runs at once would exceed the limit, and might work on the same data. A task whose daemon
-    // is silent keeps running, so it is waited for too.
+    // Wait for the previous run's tasks to end. Two runs at once would exceed `max_concurrent`, and
+    // might work on the same data. That includes tasks whose node's daemon is unreachable, because
+    // they keep running.
     let may_still_run =
         |task: &Task| succession::blocks(round.store, task, task.node, round.now_ms);
     if places.values().flatten().any(|task| service.outdates(task) && may_still_run(task)) {
@@ -158,7 +160,8 @@ fn admits_more_nodes(store: &Store, service: &Service) -> bool {
         || store.tasks.of(service.id).all(|task| service.outdates(task))
 }
 
-/// Creates all tasks of a run in one round, because the stock CLI counts them only once.
+/// Runs a global job. All tasks of a run are created at once, because the Docker CLI counts them
+/// only once and would miss later ones.
 pub(super) fn global(round: &mut Round<'_>, service: &Service, places: &Places<'_>) {
     retire(round, service, places);
     let open = admits_more_nodes(round.store, service);
@@ -183,11 +186,11 @@ pub(super) fn global(round: &mut Round<'_>, service: &Service, places: &Places<'
 /// The progress of a job's current run, counted in places (slots or nodes).
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Default)]
 pub struct JobProgress {
-    /// All places of the run.
+    /// The number of slots or nodes in the run.
     pub total: u64,
-    /// The places whose task succeeded.
+    /// The number of slots or nodes whose task succeeded.
     pub completed: u64,
-    /// The places that the restart policy gave up on.
+    /// The number of slots or nodes whose task failed and will not be restarted.
     pub failed: u64,
 }
 

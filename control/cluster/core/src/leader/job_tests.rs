@@ -16,7 +16,8 @@ fn job(max_concurrent: u64, completions: u64) -> ServiceSpec {
     ServiceSpec { mode, ..service("job", 0, &[]) }
 }
 
-/// The cluster keeps no history: a job must not depend on one.
+/// Starts a job in a cluster whose task history limit is 0, to show that jobs do not depend on that
+/// history.
 fn started(nodes: u8, spec: ServiceSpec) -> (Bench, ServiceId) {
     let mut bench = Bench::with_nodes(nodes);
     let cluster = bench.store.cluster.clone().unwrap();
@@ -40,7 +41,7 @@ fn end_all(bench: &mut Bench, id: ServiceId, state: TaskState) -> Vec<u64> {
     tasks.into_iter().filter_map(|(slot, _)| slot).collect()
 }
 
-/// Completed, failed, total.
+/// The job's progress as `(completed, failed, total)`.
 fn counts(bench: &Bench, id: ServiceId) -> (u64, u64, u64) {
     let progress = JobProgress::of(&bench.store, &bench.store.services[&id]).unwrap();
     (progress.completed, progress.failed, progress.total)

@@ -1,4 +1,4 @@
-//! What the leader remembers from one round to the next.
+//! What the leader remembers from one call of `decide` to the next.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -13,19 +13,20 @@ use crate::level::Level;
 pub struct LeaderMemory {
     /// The revision that each node reports to have applied to its kernel.
     pub acked: BTreeMap<NodeId, Revision>,
-    /// Nodes that have been silent for two seconds. Their acknowledgements are not waited for.
+    /// Nodes that have sent no heartbeat for two seconds. The leader does not wait for their
+    /// acknowledgements.
     pub silent: BTreeSet<NodeId>,
-    /// The leader is new. Silent nodes may have reported to its predecessor, so they are still
-    /// waited for.
+    /// Whether this leader is so new that the nodes in `silent` may just have sent their heartbeats
+    /// to the previous leader. If so, it still waits for their acknowledgements.
     pub listening: bool,
-    /// Raft's voters and learners, and the level that each reported to this leader.
+    /// Raft's voters and learners, and the feature level that each reported to this leader.
     pub members: BTreeMap<NodeNumber, Level>,
     pub(super) work_queue: WorkQueue,
 }
 
 #[cfg(any(test, feature = "fuzz"))]
 impl LeaderMemory {
-    /// A copy without the cache of earlier rounds, so that the next round scans everything.
+    /// A copy without cached results, so that the next call of `decide` scans everything.
     pub(crate) fn without_cache(&self) -> Self {
         let Self { acked, silent, listening, members, work_queue: _ } = self;
         Self {

@@ -22,7 +22,8 @@ impl Node {
         self.status.state == NodeState::Ready && self.spec.availability == Availability::Active
     }
 
-    /// Whether the node's daemon is silent, so that it receives no commands now.
+    /// Whether the node's daemon has stopped sending heartbeats, and so cannot receive commands
+    /// now.
     pub(crate) fn is_daemon_silent(&self) -> bool {
         self.is_down() && !self.is_cut_off()
     }
@@ -80,8 +81,8 @@ impl Needs<'_> {
             && !self.lacks_policy(store, node)
     }
 
-    /// Whether the node would ignore rules that the task must follow. Such a node cannot join, but
-    /// a node can be downgraded in place.
+    /// Whether the task has network policy rules that the node's release is too old to enforce.
+    /// Such a node cannot join, but a member can be downgraded, so the scheduler must still check.
     pub(super) fn lacks_policy(self, store: &Store, node: &Node) -> bool {
         !node.description.level.has_policy()
             && !enforced_on(store, self.service, self.networks).is_empty()
@@ -102,7 +103,8 @@ impl Needs<'_> {
         store: &'s Store,
         node: &Node,
     ) -> Option<&'s Network> {
-        // Finding the ingress network takes a search, which few nodes need.
+        // Finding the ingress network takes a search. The iterator is lazy, so the search runs only
+        // for the few nodes that may be unable to reach a network.
         let is_on_ingress =
             move |store: &&Store| self.on_ingress || store.any_routed(self.networks);
         let ingress = std::iter::once(store).filter(is_on_ingress).filter_map(Store::ingress);
@@ -129,7 +131,8 @@ pub(super) fn reaches_max_per_node(task: &TaskSpec, replicas: impl FnOnce() -> u
     max > 0 && replicas() as u64 >= max
 }
 
-/// If only a node's daemon is silent, the time at which its unstarted tasks are moved elsewhere.
+/// For a node whose daemon is disconnected but whose data path still works, the time at which its
+/// unstarted tasks are moved to other nodes.
 pub(super) fn reconnect_deadline_ms(node: &Node) -> Option<u64> {
     let only_daemon_silent = node.status.state == NodeState::Disconnected && node.serves();
     Some(node.status.since_ms.filter(|_| only_daemon_silent)?.saturating_add(RECONNECT_TIMEOUT_MS))

@@ -9,10 +9,10 @@ use crate::{
     store::Store,
 };
 
-/// The tasks of one service by place, oldest first.
+/// The tasks of one service by slot or node, oldest first.
 pub(super) type Places<'a> = BTreeMap<Place, Vec<&'a Task>>;
 
-/// Groups the tasks of a service by place.
+/// Groups the tasks of a service by slot or node.
 pub(super) fn places(store: &Store, service: ServiceId) -> Places<'_> {
     let mut places = Places::new();
     for task in store.tasks.of(service) {
@@ -23,8 +23,8 @@ pub(super) fn places(store: &Store, service: ServiceId) -> Places<'_> {
     places
 }
 
-/// The current task of a place: the newest task whose desired state is at most `Running`, even if
-/// it has ended.
+/// The current task of a slot or node: the newest task whose desired state is at most `Running`,
+/// even if it has ended.
 pub(super) fn occupant<'a>(tasks: &[&'a Task]) -> Option<&'a Task> {
     tasks.iter().rev().find(|task| task.desired <= TaskState::Running).copied()
 }

@@ -1,5 +1,5 @@
 //! Deletes ended tasks: those marked for removal, those of services and slots that no longer exist,
-//! and the oldest beyond each place's history limit.
+//! and the oldest ones when a slot or node exceeds the task history limit.
 
 use std::collections::BTreeMap;
 
@@ -31,15 +31,18 @@ pub(super) fn plan(round: &mut Round<'_>, all: &BTreeMap<ServiceId, Places<'_>>)
                 0
             };
             let current = occupant(tasks).filter(|_| service_exists);
-            // The last failed attempt to replace the task determines the next attempt's delay.
+            // Keep the last failed replacement of the current task, because the next attempt's
+            // delay is computed from it.
             let attempt = current.and_then(|task| restart::last_attempt(tasks, task));
-            // Without its completed task, the job would run in this place again.
+            // Keep a job's completed task. Without it, the job would run again in this slot or on
+            // this node.
             let result = job.and_then(|job| job::completed(job, tasks));
             let needed = [current, attempt, result].map(|task| task.map(|task| task.id));
             let ended: Vec<&Task> = tasks
                 .iter()
                 .filter(|task| task.status.state.is_final() && !needed.contains(&Some(task.id)))
-                // `service ps` shows this task as the reason for the pause.
+                // Keep a task whose failure paused the update, so that `service ps` can show the
+                // reason.
                 .filter(|task| limit == 0 || service.is_none_or(|it| it.paused_by(task).is_none()))
                 .filter(|task| !service.is_some_and(|service| service.paced_by(task)))
                 .copied()
@@ -54,7 +57,8 @@ pub(super) fn plan(round: &mut Round<'_>, all: &BTreeMap<ServiceId, Places<'_>>)
     }
 }
 
-/// Whether a slot was scaled away or a node was removed. Such a place keeps no history.
+/// Whether the slot was removed by scaling down, or the node was removed from the cluster. None of
+/// its ended tasks are kept then.
 fn is_vacant(round: &Round<'_>, place: Place, tasks: &[&Task]) -> bool {
     match place {
         Place::Slot(_) => occupant(tasks).is_none(),

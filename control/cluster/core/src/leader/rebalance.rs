@@ -25,7 +25,7 @@ use crate::{
 enum Progress<'a> {
     /// The move of this task has not begun.
     Waiting(&'a Task),
-    /// The move counts against the parallelism.
+    /// The move is in progress, and counts against the update policy's parallelism.
     Busy,
     /// The new task serves, and its monitoring period has not ended.
     Monitored,
@@ -41,7 +41,8 @@ pub(super) fn start_due(store: &Store, now_ms: u64) -> (Vec<Command>, Option<u64
     let (due, later): (Vec<_>, Vec<_>) = times
         .filter(|(service, _)| !has_unfinished_update(service))
         .partition(|(_, due_ms)| *due_ms <= now_ms);
-    // The label may have been removed since the node arrived.
+    // A node's arrival scheduled this rebalancing. The service's rebalancing label may have been
+    // removed since, so check it again.
     let labelled = due.iter().map(|(service, _)| *service).filter(|it| auto_rebalances(&it.spec));
     let mut plans = plan_moves(store, labelled);
     let commands = due.iter().map(|(service, _)| Command::Rebalance {
@@ -51,8 +52,8 @@ pub(super) fn start_due(store: &Store, now_ms: u64) -> (Vec<Command>, Option<u64
     (commands.collect(), later.iter().map(|(_, due_ms)| *due_ms).min())
 }
 
-/// A paused update counts too. Its tasks cannot move, so a plan made now would leave a new node
-/// empty.
+/// Whether an update or rollback is running or paused. The service's tasks cannot be moved in
+/// either case, so a rebalancing plan made now would leave a new node empty.
 fn has_unfinished_update(service: &Service) -> bool {
     let finished = [UpdateState::Completed, UpdateState::RollbackCompleted];
     service.update.as_ref().is_some_and(|update| !finished.contains(&update.state))
@@ -110,7 +111,7 @@ fn progress<'a>(
     if let Some(new) = tasks.iter().find(is_successor) {
         return started_progress(round, service, new, tasks);
     }
-    // An update, a restart or a drain replaces the task anyway.
+    // Drop the move if an update, a restart or a node drain replaces the task anyway.
     let stays = |task: &&Task| {
         (task.id, task.status.state) == (id, TaskState::Running)
             && plan::leaves_no_volume(task)

@@ -43,10 +43,11 @@ pub(super) fn plan(round: &mut Round<'_>, service: &Service, places: &Places<'_>
         let must_leave = !task.status.state.is_final() && round.leaves(task);
         let serves = task.status.state == TaskState::Running;
         let is_unreachable = serves && round.is_unreachable(task);
-        // The successor may use the same files, on any node. Two writers at once would corrupt
-        // them.
+        // A task with a persistent mount may share its files with its successor, even across nodes.
+        // Two writers would corrupt the files, so such a task may have to stop first.
         let is_exclusive = succession::is_exclusive(round.store, task);
-        // A task that is merely hard to reach is not stopped while no other node would accept it.
+        // A task that most nodes cannot reach may still serve some clients. Force it to move only
+        // if another node would accept it.
         let must_move = must_leave
             || is_unreachable
                 && round.store.nodes.values().any(|node| accepts(round.store, node, task.into()));
@@ -60,8 +61,8 @@ pub(super) fn plan(round: &mut Round<'_>, service: &Service, places: &Places<'_>
             restart::replace(round, service, place, tasks, task, Pause::NONE);
             states.mark_moving(place);
         } else if (must_leave || is_unreachable) && !is_exclusive {
-            // The node is drained, no longer suitable, or cut off. Start the successor first, to
-            // avoid a gap in service.
+            // The node is drained, no longer suitable, or unreachable for most other nodes. Start
+            // the successor first, to avoid a gap in service.
             restart::replace_start_first(round, service, place, tasks, task);
             states.mark_moving(place);
         } else {
@@ -71,8 +72,9 @@ pub(super) fn plan(round: &mut Round<'_>, service: &Service, places: &Places<'_>
     }
     let missing = replicas.saturating_sub(slots.len());
     let free: Vec<u64> = (1..).filter(|slot| !slots.contains_key(slot)).take(missing).collect();
-    // A task that writes files and is still stopping in a vacated slot counts as a replica until it
-    // has ended. Otherwise scaling down and up again would start its replacement in another slot.
+    // A task that writes to a persistent mount counts as a replica until it has ended, even if
+    // scaling down has removed its slot. Otherwise scaling up again would start a second writer in
+    // another slot while the first is still stopping.
     let is_vacated = |place: &Place| {
         matches!(place, Place::Slot(slot)
             if !slots.contains_key(slot) && free.binary_search(slot).is_err())

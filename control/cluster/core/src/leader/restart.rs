@@ -16,7 +16,8 @@ use crate::{
 /// The cap of the exponential backoff, unless the policy's own delay is longer.
 const PAUSE_MAX_MS: u64 = 5 * 60_000;
 
-/// The minimum interval between new tasks in one place, even if the policy has no delay.
+/// The minimum interval between new tasks of one slot or node, even if the restart policy has no
+/// delay.
 const MIN_INTERVAL_MS: u64 = 1_000;
 
 /// The restart policy's decision about a task that ended.
@@ -35,7 +36,8 @@ pub(super) fn restart_verdict(task: &Task, now_ms: u64) -> Verdict {
         // The task was lost with its node, so it did not fail.
         return Verdict::Restart(Pause::NONE);
     }
-    // Evaluate the window at the time the task ended, so that the verdict never changes later.
+    // Check whether the restart policy's window had expired when the task ended, not whether it has
+    // now. That way the verdict never changes later.
     let attempts = if task.window_over(task.status.since_ms) { 0 } else { task.attempts };
     let should_restart = policy.should_restart(task.status.state) && !policy.is_spent(attempts);
     if should_restart { Verdict::Restart(pause_after(task, now_ms)) } else { Verdict::Done }
@@ -67,8 +69,8 @@ fn pause_after(task: &Task, now_ms: u64) -> Pause {
         return Pause { ms: delay_ms.max(pace_ms), until: TaskState::Ready };
     }
     let last_ms = task.start_at_ms.map_or(0, |start_ms| start_ms.saturating_sub(created_ms));
-    // All attempts must fit into the window. Otherwise the count would keep resetting and never
-    // reach the limit.
+    // Cap the backoff so that all allowed attempts fit into the restart policy's window. Otherwise
+    // the attempt count would keep resetting and never reach its limit.
     let policy = &task.spec.restart;
     let max_ms =
         policy.limit().zip(policy.window_ms()).map_or(PAUSE_MAX_MS, |(max_attempts, window_ms)| {
@@ -85,7 +87,7 @@ pub(super) fn ran(task: &Task) -> bool {
     task.running.is_some() || status.exit_code.is_some() || status.state == TaskState::Complete
 }
 
-/// The state of a place, as far as it affects the pace of an update.
+/// The state of a slot or node, as far as it affects the pace of an update.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(super) enum PlaceState {
     /// Nothing to wait for.
@@ -96,9 +98,9 @@ pub(super) enum PlaceState {
     Outdated,
 }
 
-/// Reconciles the current task of a place that the service keeps. Replaces the task if it has
-/// ended, or if it is out of date and not running. A running out-of-date task is replaced by
-/// [`super::update`], at the policy's pace.
+/// Reconciles the current task of a slot or node that the service still uses. Replaces the task if
+/// it has ended, or if it is out of date and not running. A running out-of-date task is replaced by
+/// [`super::update`], at the update policy's pace.
 pub(super) fn reconcile(
     round: &mut Round<'_>,
     service: &Service,
@@ -129,7 +131,9 @@ pub(super) fn reconcile(
             PlaceState::Moving
         }
         (false, TaskState::Running) if round.serves(task) => PlaceState::Settled,
-        // The task waits for leases that the update itself may free. `stopping` covers that case.
+        // The task waits for leases, which the update may free by stopping other tasks. So it must
+        // not block the update. While an old task is still stopping, the separate `stopping` check
+        // paces the update.
         (false, TaskState::New) if !task.status.err.is_empty() => PlaceState::Settled,
         (false, _) => PlaceState::Moving,
     }
@@ -176,8 +180,8 @@ pub(super) fn predecessor<'a>(tasks: &[&'a Task], occupant: &Task) -> Option<&'a
     tasks.iter().find(live).copied()
 }
 
-/// Marks tasks that ended before their successor took over as shut down, so that they are not
-/// restarted.
+/// Sets the desired state `Shutdown` on tasks that ended before their successor took over, so that
+/// they are not restarted.
 pub(super) fn retire_ended(round: &mut Round<'_>, tasks: &[&Task], current: &Task) {
     for task in tasks.iter().filter(|task| task.id != current.id) {
         if task.desired <= TaskState::Running && task.status.state.is_final() {
@@ -186,8 +190,8 @@ pub(super) fn retire_ended(round: &mut Round<'_>, tasks: &[&Task], current: &Tas
     }
 }
 
-/// Handles two live tasks in one place. The new task takes over once it serves. If it cannot, the
-/// old task stays.
+/// Advances a start-first replacement. The old task is stopped once the new task serves traffic. If
+/// the new task fails, the old task stays.
 pub(super) fn hand_over(round: &mut Round<'_>, service: &Service, old: &Task, new: &Task) {
     let state = new.status.state;
     let is_abandoned = state.is_final()
@@ -204,7 +208,8 @@ pub(super) fn hand_over(round: &mut Round<'_>, service: &Service, old: &Task, ne
 /// then reserved for the new task. An old task that must leave its node is stopped even if no
 /// successor fits.
 fn is_stuck(round: &mut Round<'_>, old: &Task, new: &Task) -> bool {
-    // Rebalancing cancels the move instead of stopping the old task.
+    // A rebalancing move is optional: if its new task cannot start, the move is cancelled and the
+    // old task keeps running.
     let is_optional = round.store.destination(old.service, old.id).is_some();
     let waits = !new.status.err.is_empty() && !is_held(new) && !is_optional;
     match new.status.state {
@@ -216,7 +221,7 @@ fn is_stuck(round: &mut Round<'_>, old: &Task, new: &Task) -> bool {
     }
 }
 
-/// Whether a task of the place is stopping, on a node that can report its end.
+/// Whether one of these tasks is stopping, on a node that can report its end.
 pub(super) fn stopping(round: &Round<'_>, tasks: &[&Task]) -> bool {
     let ending = tasks.iter().filter(|task| task.desired > TaskState::Running);
     ending
@@ -244,15 +249,16 @@ pub(super) fn release(round: &mut Round<'_>, tasks: &[&Task]) {
     }
 }
 
-/// Whether a task is held back from scheduling.
+/// Whether a task must not be scheduled yet, because it is waiting out a restart backoff.
 pub(super) fn is_held(task: &Task) -> bool {
     task.desired < TaskState::Ready
 }
 
-/// Records once why a task is held back, and clears the reason when the task is `due`.
+/// Writes into a task's status that it is waiting out a restart backoff, and clears that message
+/// when the task is `due` to start.
 fn explain(round: &mut Round<'_>, task: &Task, before: Option<&Task>, due: bool) {
-    // A leader of release 1 interprets any reason as a lack of capacity, and would stop the serving
-    // task to make room.
+    // Write no message on a start-first successor while a manager of release 1 could become the
+    // leader. It would take any message for a lack of capacity, and stop the old task to make room.
     if task.replaces.is_some() && round.store.level == Level::FIRST {
         return;
     }

@@ -127,7 +127,8 @@ fn a_task_that_never_ran_is_retried_on_another_node() {
     assert_ne!(newest(&bench, web).node, failed.node);
 }
 
-/// The old task keeps serving meanwhile.
+/// When start-first replacements keep failing, their delay must double each time, and the old task
+/// must keep serving.
 #[test]
 fn attempts_to_take_over_are_paced_too() {
     let (mut bench, web) = bench(Duration::from_secs(5));
@@ -173,7 +174,8 @@ fn each_node_of_a_global_service_has_its_own_backoff() {
     assert_eq!(start_ms(2), Some(first_ms + 5_000));
 }
 
-/// If attempts were too far apart for their window, the count would keep resetting.
+/// The backoff must stay short enough for all attempts to fit into the restart policy's window.
+/// Otherwise the attempt count would keep resetting.
 #[test]
 fn the_attempt_limit_is_reached_despite_the_backoff() {
     for (attempts, window) in [(3, 30), (5, 120), (2, 4)] {

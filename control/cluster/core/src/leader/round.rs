@@ -1,4 +1,5 @@
-//! The state of one round: its view of nodes and tasks, and the changes proposed so far.
+//! The state of one round, that is, one call of `decide`: its view of nodes and tasks, and the
+//! changes proposed so far.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -37,21 +38,23 @@ impl Pause {
     pub(super) const NONE: Self = Self { ms: 0, until: TaskState::Ready };
 }
 
-/// The revision that all awaited nodes have applied. `None` if no node is awaited.
+/// The highest revision that all nodes have applied, ignoring nodes that are down or have stopped
+/// sending heartbeats. `None` if that leaves no node.
 pub(super) fn acked(store: &Store, memory: &LeaderMemory) -> Option<u64> {
     let silent = |node: &Node| memory.silent.contains(&node.id) && !memory.listening;
     let awaited = store.nodes.values().filter(|node| !node.is_down() && !silent(node));
     awaited.map(|node| memory.acked.get(&node.id).map_or(0, |revision| revision.get())).min()
 }
 
-/// One round of the leader's loops.
+/// The state of one pass through the leader's loops, that is, one call of `decide`.
 pub(super) struct Round<'a> {
     pub(super) store: &'a Store,
     pub(super) now_ms: u64,
     new_id: &'a mut dyn FnMut() -> u128,
     changes: Vec<TaskChange>,
     ending: BTreeSet<TaskId>,
-    /// Tasks that this round creates in empty places. They are scheduled in the same round.
+    /// New tasks for slots or nodes that had none. The scheduler assigns them in the same call of
+    /// `decide`, before they reach the store.
     pub(super) created: Vec<Task>,
     /// The service that is being examined.
     service: ServiceId,
@@ -59,7 +62,8 @@ pub(super) struct Round<'a> {
     /// See [`acked`].
     acked: Option<u64>,
     pub(super) memory: &'a LeaderMemory,
-    /// The free capacity at the start of the round, less what is reserved for successors.
+    /// The nodes' free capacity when `decide` was called, less what is reserved for replacement
+    /// tasks.
     pub(super) capacity: FreeCapacity,
 }
 
@@ -95,7 +99,7 @@ impl<'a> Round<'a> {
         self.service = service;
     }
 
-    /// Makes the next round examine the current service again.
+    /// Makes the next call of `decide` examine the current service again.
     pub(super) fn requeue(&mut self) {
         self.follow_ups.requeued.insert(self.service);
     }
@@ -113,7 +117,7 @@ impl<'a> Round<'a> {
         is_applied
     }
 
-    /// Whether a task runs and the nodes balance to it.
+    /// Whether a task is running and the nodes have added it to their load balancers.
     pub(super) fn serves(&mut self, task: &Task) -> bool {
         task.status.state == TaskState::Running
             && task.running.is_none_or(|(revision, since_ms)| self.is_applied(revision, since_ms))
@@ -133,13 +137,14 @@ impl<'a> Round<'a> {
         }
     }
 
-    /// Whether this round has requested the task's end.
+    /// Whether [`Self::end`] was called for the task during this call of `decide`.
     pub(super) fn ends(&self, id: TaskId) -> bool {
         self.ending.contains(&id)
     }
 
-    /// Creates a task in a place. The task starts after the pause, and only once the place's
-    /// earlier tasks have ended (stop-first), except for the task that it `replaces` (start-first).
+    /// Creates a task for a slot or node. It starts after the pause, once all earlier tasks of that
+    /// slot or node have ended. In a start-first replacement, it does not wait for the task that it
+    /// `replaces`.
     pub(super) fn create(
         &mut self,
         service: &Service,
@@ -162,8 +167,8 @@ impl<'a> Round<'a> {
         if replaces.is_none()
             && let Some(old) = earlier.iter().rev().find(|task| task.node.is_some())
         {
-            // Reserve the old task's capacity now, although the new task is scheduled in a later
-            // round.
+            // Reserve the old task's capacity now, so that no other task takes it before a later
+            // call of `decide` schedules the new task.
             self.capacity.hold(self.store, old, service.id, service.into());
         }
         let id = TaskId::from_bits((self.new_id)());

@@ -24,13 +24,17 @@ use crate::{
     store::{Claim, Claims},
 };
 
-/// This many failures of the same spec within [`FAILURE_WINDOW_MS`] rank a node last (Swarm's
-/// numbers). One failure is enough if the task never ran, because the next attempt is delayed, and
-/// a node with a full disk has the fewest tasks and would be chosen again.
+/// A node is ranked last once this many tasks with the same spec have failed on it within
+/// [`FAILURE_WINDOW_MS`]. Both values match Swarm's.
+///
+/// One failure is enough if the task never ran, because each retry then costs a longer delay. A
+/// broken node, such as one with a full disk, has the fewest tasks and would otherwise get every
+/// retry.
 const FAILURES_MAX: usize = 5;
 const FAILURE_WINDOW_MS: u64 = 5 * 60 * 1000;
 
-/// A node's `gw0` range has room for this many tasks.
+/// The maximum number of tasks on a node. It is limited by the node's address range for the tasks'
+/// gateway interfaces (`gw0`).
 const NODE_TASKS_MAX: usize = 65_000;
 
 pub(super) fn plan(round: &mut Round<'_>, all: &BTreeMap<ServiceId, Places<'_>>) {
@@ -62,7 +66,7 @@ pub(super) fn plan(round: &mut Round<'_>, all: &BTreeMap<ServiceId, Places<'_>>)
     }
 }
 
-/// The usage of nodes, including this round's assignments.
+/// The usage of nodes, including assignments that are not in the store yet.
 struct NodeUsage {
     /// The number of tasks on each node.
     load: BTreeMap<NodeId, usize>,
@@ -159,8 +163,8 @@ fn spread(round: &mut Round<'_>, service: ServiceId, tasks: &[&Task], usage: &mu
         .filter(|(_, (_, _, load, _))| *load < NODE_TASKS_MAX);
     let preferences = current.map_or(&[][..], |service| &service.spec.task.spread);
     let mut tree = SpreadTree::new(nodes, preferences);
-    // No capacity is freed during a round. So once a task is refused, every equivalent task is
-    // refused for the same reason.
+    // No capacity is freed while the scheduler runs. So once a task is refused, every equivalent
+    // task is refused for the same reason.
     type TaskClass = (Revision, Option<NodeId>, Option<NodeId>, Option<TaskId>);
     let mut refused: BTreeMap<TaskClass, Failure> = BTreeMap::new();
     for task in tasks {
@@ -307,7 +311,8 @@ fn refusal(
     Failure::new(cause, format!("no suitable node ({}){colon}{failing}", reasons.join("; ")))
 }
 
-/// Picks one of the nodes' causes for refusing a task. A lack of capacity comes first.
+/// Picks the cause to report when nodes refuse a task for different causes. A lack of capacity
+/// takes priority.
 pub(crate) fn easiest_to_fix(causes: impl Iterator<Item = Cause>) -> Cause {
     const ORDER: [Cause; 5] = [
         Cause::InsufficientMemory,

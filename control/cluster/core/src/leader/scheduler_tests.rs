@@ -118,7 +118,8 @@ fn max_replicas_per_node_is_enforced() {
     assert_eq!(bench.running(web), 5);
 }
 
-/// Waiting tasks and new tasks count against the same limit.
+/// A node returns while one task is waiting and another is being created. Both count against the
+/// per-node limit, so the node must get only one.
 #[test]
 fn max_replicas_per_node_is_enforced_on_a_returning_node() {
     let mut bench = Bench::with_nodes(2);
@@ -216,11 +217,12 @@ fn constraints_and_runtimes_choose_nodes() {
     assert_eq!(nodes("engine.labels.disk==ssd", Runtime::Process), [2]);
     assert_eq!(nodes("node.ip==0.0.0.0/0", Runtime::Process), [1, 2]);
     assert_eq!(nodes("node.ip!=0.0.0.0/0", Runtime::Process), [0; 0]);
-    // The second node has no containers.
+    // The second node cannot run containers.
     assert_eq!(nodes("node.platform.os==linux", Runtime::Oci), [1]);
 }
 
-/// Clients do not always get the platforms from the registry, although the image is the same.
+/// A client does not always get an image's platforms from the registry, so the list can change
+/// while the image stays the same. Such an update must replace no task.
 #[test]
 fn platforms_alone_replace_no_task() {
     for (mode, left) in [(ServiceMode::Replicated { replicas: 2 }, 2), (ServiceMode::Global, 1)] {
@@ -245,7 +247,8 @@ fn platforms_alone_replace_no_task() {
     }
 }
 
-/// Start-first would otherwise wait forever for capacity that only the old task's end can free.
+/// If the old task were not stopped, the new task would wait forever for the capacity that the old
+/// task holds.
 #[test]
 fn start_first_stops_the_old_task_if_both_do_not_fit() {
     let full = |spec: &mut ServiceSpec| spec.task.resources.reserved.nano_cpus = 3 * CPU;

@@ -23,7 +23,8 @@ fn announce(bench: &mut Bench, number: u128, shutting_down: bool) {
     bench.run();
 }
 
-/// A service of each mode that no restart policy would bring back.
+/// Creates a service of each mode. Restarts are disabled, so no replacement task can be due to the
+/// restart policy.
 fn services(bench: &mut Bench) -> [ServiceId; 4] {
     let modes = [
         (1, ServiceMode::Replicated { replicas: 2 }),

@@ -10,8 +10,8 @@ use crate::{
     model::{Stop, Task},
 };
 
-/// Tasks of a node that is lost for this long are orphaned, and their leases are released (Swarm's
-/// number).
+/// Once a node has been lost for this long, its tasks are orphaned and their leases are released.
+/// The value matches Swarm's.
 const ORPHAN_AFTER_MS: u64 = 24 * 60 * 60 * 1000;
 
 pub(super) fn plan(round: &mut Round<'_>, all: &BTreeMap<ServiceId, Places<'_>>) {
@@ -41,7 +41,8 @@ fn may_have_connections(round: &Round<'_>, task: &Task) -> bool {
 fn orphan(round: &mut Round<'_>, task: &Task) {
     let assigned_node = task.node.filter(|_| task.status.state >= TaskState::Assigned);
     let Some(node) = assigned_node.and_then(|node| round.store.nodes.get(&node)) else { return };
-    // A node that is only cut off still reports on its tasks.
+    // Skip a node whose data path is unreachable but whose daemon is connected, because it still
+    // reports on its tasks.
     let Some(since_ms) = node.lost_since_ms.filter(|_| !node.is_cut_off()) else { return };
     let deadline = since_ms.saturating_add(ORPHAN_AFTER_MS);
     if round.now_ms >= deadline {

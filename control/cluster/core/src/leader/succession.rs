@@ -29,8 +29,8 @@ pub(super) struct Successor {
 }
 
 impl Successor {
-    /// Whether one of the `earlier` tasks of the place, given oldest first, keeps the successor
-    /// from starting.
+    /// Whether one of the `earlier` tasks of the same slot or node keeps the successor from
+    /// starting. `earlier` must be sorted oldest first.
     pub(super) fn must_wait(self, store: &Store, earlier: &[&Task], now_ms: u64) -> bool {
         self.blocker(store, earlier, now_ms).is_some()
     }
@@ -38,7 +38,8 @@ impl Successor {
     /// The oldest of the `earlier` tasks that keeps the successor from starting.
     fn blocker<'a>(self, store: &Store, earlier: &[&'a Task], now_ms: u64) -> Option<&'a Task> {
         // Ignore tasks that are older than the last task that ran, so that a task that drains for a
-        // long time does not delay restarts. Exclusive tasks are never ignored.
+        // long time does not delay restarts. Never ignore a task that needs exclusive access to its
+        // files.
         let last_run = earlier.iter().rposition(|task| task.running.is_some()).unwrap_or(0);
         let found = earlier.iter().enumerate().find(|(index, old)| {
             Some(old.id) != self.replaces
@@ -66,24 +67,27 @@ pub(super) fn blocks(
         // A start-first service scales up again without waiting for the tasks that it scaled down.
         return stop_first || old.desired != TaskState::Remove;
     }
-    // The daemon is silent, so the old task cannot be stopped. Unless the task was reported as
-    // running, it may never have reached the node. In that case, wait only if it could corrupt
-    // files, or if the successor is on the same node and could not start anyway.
+    // The node's daemon is unreachable, so the old task cannot be stopped. A stop-first successor
+    // waits if the old task was reported as running. Without that report, the old task may never
+    // have reached the node. Then wait only if two writers could corrupt files, or if the successor
+    // is on the same node and could not start anyway.
     let same_node = successor_node == Some(node.id) && old.status.state > TaskState::Assigned;
     same_node || is_exclusive(store, old) || (stop_first && old.status.state == TaskState::Running)
 }
 
-/// Whether a task writes files that no other task of its place may use at the same time.
+/// Whether a task writes files that no other task of its slot or node may use at the same time.
 pub(super) fn is_exclusive(store: &Store, task: &Task) -> bool {
     task.spec.container.has_persistent_mount()
         && update_order(store, task) == UpdateOrder::StopFirst
 }
 
-/// The time by which an exclusive task must have stopped, if its node is leaving the cluster.
+/// If a task needs exclusive access to its files and its node is leaving the cluster, the time by
+/// which the task must have stopped.
 ///
 /// A leaving node counts as lost at once, but still stops its tasks gracefully and reports when
-/// they end. The deadline allows twice the time that this takes: if the node's session breaks, the
-/// node first waits that long for the managers, and only then stops the tasks by itself.
+/// they end. The deadline allows twice the time of a graceful stop. If the node's session breaks,
+/// the node spends the first half waiting for the managers, and the second half stopping the tasks
+/// by itself.
 pub(super) fn leave_deadline_ms(store: &Store, task: &Task) -> Option<u64> {
     let node = node_of(store, task).filter(|node| node.status.has_left())?;
     let since_ms = node.lost_since_ms.filter(|_| is_exclusive(store, task))?;
@@ -123,13 +127,15 @@ pub fn awaited_node<'a>(store: &'a Store, task: &Task) -> Option<&'a Node> {
     let place = store.tasks.at(task.service, task.place());
     let earlier: Vec<&Task> = place.take_while(|old| old.id != task.id).collect();
     let successor = Successor { node: task.node, replaces: task.replaces };
-    // The wait for a leaving node ends by itself, so `u64::MAX` treats its deadline as expired.
+    // Do not report a node that is leaving the cluster, because that wait has a deadline. Passing
+    // `u64::MAX` as the time treats the deadline as expired.
     let old = successor.blocker(store, &earlier, u64::MAX)?;
     node_of(store, old).filter(|node| node.is_daemon_silent())
 }
 
-/// The node of an exclusive task that was scaled down, but cannot be stopped because the node's
-/// daemon is silent. Scaling up again creates no replacement until the task's end is reported.
+/// The task's node, if the task was scaled down but may still be writing to its files because the
+/// node's daemon is unreachable. Scaling up again creates no replacement until the task's end is
+/// reported.
 pub(crate) fn node_of_unstopped_writer<'a>(store: &'a Store, task: &Task) -> Option<&'a Node> {
     let node =
         node_of(store, task).filter(|node| node.is_daemon_silent() && !node.is_presumed_dead());

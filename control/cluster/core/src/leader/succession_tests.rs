@@ -1,4 +1,4 @@
-//! Two tasks of one place never run at once, unless the service asks for that.
+//! Two tasks of one slot or node never run at once, unless the service asks for that.
 
 use mesh_types::{
     ServiceId,

@@ -74,7 +74,8 @@ fn scaling_down_removes_tasks_that_are_not_running_first() {
     assert_eq!(remaining, survivors);
 }
 
-/// A task on a silent node would keep running anyway.
+/// Scaling down must remove tasks from nodes that send heartbeats. A task on an unreachable node
+/// could not be stopped, and would keep running.
 #[test]
 fn scaling_down_prefers_responsive_nodes() {
     let mut bench = Bench::with_nodes(3);
@@ -228,7 +229,8 @@ fn a_drained_node_is_left_without_delay() {
     assert_eq!(bench.running(global), 2);
 }
 
-/// For example, a database whose volume is on a file server.
+/// The old task must stop before its successor starts, because both may write the same files. An
+/// example is a database whose volume is on a file server.
 #[test]
 fn a_task_that_writes_files_is_replaced_stop_first() {
     for (read_only, is_exclusive) in [(false, true), (true, false)] {
@@ -394,7 +396,8 @@ fn a_draining_task_stops_once_all_nodes_have_acknowledged() {
     bench.memory.acked.insert(node_id(1), at);
     bench.settle();
     assert_eq!(assigned_state(&bench), TaskState::Running, "one of two nodes knows");
-    // The other node is silent, so it is not waited for, unless the leader is too new to know that.
+    // Node 2 stops sending heartbeats. A new leader must still wait for its acknowledgement, but an
+    // established leader must not.
     bench.memory.silent.insert(node_id(2));
     bench.memory.listening = true;
     bench.settle();
@@ -483,13 +486,14 @@ fn tasks_leave_a_cut_off_node_only_if_they_fit_elsewhere() {
     assert_eq!((bench.live(web).len(), bench.running(web)), (3, 3));
     assert!(live(&bench, web).iter().all(|(_, node)| *node != on_node));
     assert_eq!(live(&bench, global), before[1], "no other node could have it");
-    // The pinned task keeps running beside a successor that fits nowhere else.
+    // The task that is pinned to the unreachable node keeps running, because no other node accepts
+    // its successor.
     assert_eq!(bench.running(pinned), 1);
     let err = wanted(&bench, pinned).into_iter().find_map(|task| {
         (task.status.state == TaskState::Pending).then(|| task.status.err.clone())
     });
     assert!(err.is_some_and(|err| err.contains("1 down")), "{:?}", bench.live(pinned));
-    // That is still true a day later.
+    // A day later, the tasks on the unreachable node must still be running.
     bench.now_ms += 25 * 3600 * 1000;
     bench.run();
     assert_eq!((bench.running(pinned), bench.running(global)), (1, 3));
@@ -498,7 +502,8 @@ fn tasks_leave_a_cut_off_node_only_if_they_fit_elsewhere() {
     assert_eq!((bench.live(pinned).len(), bench.running(pinned)), (1, 1));
 }
 
-/// For example, while the daemon is upgraded.
+/// A daemon that is away only briefly, for example for an upgrade, keeps the tasks that were
+/// assigned to it.
 #[test]
 fn a_daemon_that_comes_back_soon_starts_its_tasks() {
     let mut bench = Bench::with_nodes(2);
@@ -518,10 +523,12 @@ fn a_daemon_that_comes_back_soon_starts_its_tasks() {
     assert_eq!((on_node(&bench), bench.running(web)), (0, 2));
 }
 
-/// Tasks on that node keep serving. They cannot be told to stop now, and perhaps never.
+/// Tasks on a node whose daemon is down keep serving, and it may never be possible to stop them.
+/// The update must complete without waiting for them.
 #[test]
 fn a_rollout_skips_a_node_whose_daemon_is_down() {
-    // Stop-first replicas wait for that node: see `succession_tests`.
+    // Replicated stop-first services are left out, because they do wait for the node.
+    // `succession_tests` covers them.
     for (order, mode) in [
         (UpdateOrder::StartFirst, replicas(3)),
         (UpdateOrder::StartFirst, ServiceMode::Global),
@@ -603,7 +610,8 @@ fn a_failing_update_rolls_back() {
         assert_eq!(bench.running(web), 3);
         assert!(bench.live(web).iter().all(|task| task.spec.command == ["server"]));
         let survivors = bench.live(web).iter().filter(|task| untouched.contains(&task.id)).count();
-        // Tasks that the update never reached are kept, and start-first stopped none.
+        // Old tasks that the update never reached must survive. With start-first, all old tasks
+        // survive.
         assert_eq!(survivors, if order == UpdateOrder::StartFirst { 3 } else { 2 });
     }
 }

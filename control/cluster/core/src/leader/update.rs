@@ -23,7 +23,7 @@ use crate::{
     model::{Place, Service, Task, UpdateFailure, UpdateState},
 };
 
-/// The places of a service that are not settled.
+/// The slots or nodes of a service that an update has yet to change or wait for.
 #[derive(Debug, Default)]
 pub(super) struct PlaceStates {
     moving: BTreeSet<Place>,
@@ -32,13 +32,13 @@ pub(super) struct PlaceStates {
 }
 
 impl PlaceStates {
-    /// A task of the place is starting or stopping.
+    /// Records that a task of this slot or node is starting or stopping.
     pub(super) fn mark_moving(&mut self, place: Place) {
         self.moving.insert(place);
     }
 
-    /// The place cannot be changed yet. It does not count against the parallelism, but the update
-    /// is not complete.
+    /// Records that this slot or node cannot be changed yet. It does not count against the update's
+    /// parallelism, but keeps the update from completing.
     pub(super) fn mark_deferred(&mut self, place: Place) {
         self.deferred.insert(place);
     }
@@ -67,7 +67,8 @@ pub(super) fn plan(
 ) {
     let Some((state, policy)) = service.active_rollout() else { return };
     for (place, tasks) in places {
-        // An update skips a task that lacks an address, unless the update has a progress deadline.
+        // An update waits for a task that has no address yet only if a progress deadline limits the
+        // wait.
         let unallocated = occupant(tasks).filter(|task| task.status.state == TaskState::New);
         let awaited = unallocated.is_some_and(|task| service.deadline_ms(task).is_some());
         if awaited || restart::stopping(round, tasks) {
@@ -100,7 +101,8 @@ pub(super) fn plan(
         stable_ms = since_ms.saturating_add(monitor_ms).max(stable_ms);
         steps.push((*place, since_ms));
     }
-    // Without this delay, an update that continues after failures would stop all tasks at once.
+    // The update's delay also applies after a failed task. Otherwise an update that continues after
+    // failures would stop all tasks at once.
     steps.extend(service.update_failures.iter().filter_map(|failure| {
         let task = round.store.tasks.get(&failure.task)?;
         Some((failed_place(failure)?, task.running.map_or(task.status.since_ms, |(_, ms)| ms)))
@@ -200,7 +202,8 @@ fn change(service: &Service, state: UpdateState, message: String) -> TaskChange 
     TaskChange::Update { service: service.id, spec_version: service.spec_version, state, message }
 }
 
-/// The serving task of a place. During a start-first handover, that is the old task.
+/// The task that serves traffic for a slot or node. During a start-first handover, that is the old
+/// task.
 pub(super) fn serving<'a>(tasks: &[&'a Task]) -> Option<&'a Task> {
     let current = occupant(tasks)?;
     let old = restart::predecessor(tasks, current);

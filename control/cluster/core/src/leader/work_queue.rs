@@ -1,9 +1,11 @@
-//! Chooses the services that a round examines, so that unchanged services add nothing to its cost.
+//! Chooses the services that each call of `decide` examines, so that unchanged services cost
+//! nothing.
 //!
-//! A service leaves the queue once a round has proposed no change for it, and it waits for no
+//! A service leaves the queue once `decide` proposes no change for it and it waits for no
 //! acknowledgement, capacity or lease. It is queued again when the service or one of its tasks
-//! changes, or when its wake-up time arrives. All services are queued when a node changes, when a
-//! node's acknowledgements are awaited again, or when a cluster-wide setting changes.
+//! changes, or when its wake-up time arrives. All services are queued when a node or a cluster-wide
+//! setting changes, or when the leader resumes waiting for the acknowledgements of a node that was
+//! silent.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -15,11 +17,12 @@ use crate::{
     store::{ObjectId, Store},
 };
 
-/// The state that one round leaves for the next. When it is empty, the next round scans everything.
+/// The state that one call of `decide` leaves for the next. When it is empty, the next call scans
+/// everything.
 #[derive(Debug, Default)]
 pub(super) struct WorkQueue {
     seen: Option<(Revision, SharedSettings)>,
-    /// The revision that all awaited nodes had applied at the last round.
+    /// The revision that all responsive nodes had applied at the last call of `decide`.
     acked: Option<u64>,
     requeued: BTreeSet<ServiceId>,
     /// The wake-up times of services, in ms since the epoch.
@@ -37,7 +40,7 @@ struct SharedSettings {
     task_history: Option<u32>,
 }
 
-/// The services that a round wants examined again, in the next round or at a given time.
+/// The services to examine again, either in the next call of `decide` or at a given time.
 #[derive(Debug, Default)]
 pub(super) struct FollowUps {
     pub(super) requeued: BTreeSet<ServiceId>,
@@ -118,7 +121,7 @@ impl WorkQueue {
         self.requeued = follow_ups.requeued;
     }
 
-    /// When the next round is due if nothing changes.
+    /// When `decide` must run again even if nothing changes.
     pub(super) fn wake_at_ms(&self) -> Option<u64> {
         self.by_time
             .first()

@@ -20,8 +20,8 @@ pub(super) struct Verdict {
     pub(super) is_outage: bool,
 }
 
-/// `live` are the nodes with recent heartbeats. Reports from other nodes are stale and are
-/// ignored.
+/// Finds the nodes that most other nodes cannot reach. Only reports from `live` nodes, those with
+/// recent heartbeats, count. Other reports are stale.
 pub(super) fn evaluate(live: &BTreeSet<NodeId>, missed: &Missed) -> Verdict {
     let mut accusers: BTreeMap<NodeId, usize> = BTreeMap::new();
     for (reporter, peers) in missed.iter().filter(|(reporter, _)| live.contains(reporter)) {
@@ -84,7 +84,8 @@ mod tests {
         assert_eq!(evaluate(&set(1..=4), &missed), Verdict::default());
     }
 
-    /// The node's daemon died along with its data path, and reports nothing.
+    /// A node's daemon dies along with its data path, so it reports nothing. The other nodes'
+    /// reports must be enough to find it unreachable.
     #[test]
     fn a_silent_node_is_unreachable_by_the_reports_of_live_nodes() {
         let missed = Missed::from([(NodeId::from_bits(1), set([2]))]);

@@ -19,7 +19,8 @@ pub struct Attachment {
     pub node: NodeId,
     /// The request, with all addresses filled in.
     pub spec: AttachmentSpec,
-    /// One lease for each interface, in the same order, followed by the lease of `gw0`.
+    /// One lease for each of `spec.interfaces`, in the same order, followed by the lease of the
+    /// gateway interface `gw0`.
     pub leases: Vec<EndpointLease>,
     /// The service that an interface is a backend of, by interface name.
     pub services: BTreeMap<String, ServiceId>,
@@ -32,8 +33,8 @@ pub struct AttachmentSpec {
     pub container: String,
     /// The attachment's name in DNS.
     pub name: String,
-    /// Whether the namespace gets `gw0` and the default route. Ignored if all its networks are
-    /// internal.
+    /// Whether the namespace gets the gateway interface `gw0` and the default route. Ignored if all
+    /// its networks are internal.
     pub way_out: bool,
     /// One interface for each network.
     pub interfaces: Vec<Interface>,
@@ -60,7 +61,7 @@ pub struct Interface {
     pub service: Option<String>,
     /// Ports of the node that are forwarded to the namespace.
     pub ports: Vec<PortSpec>,
-    /// Where those ports answer.
+    /// The node's addresses and links on which `ports` are published.
     #[serde(default, skip_serializing_if = "Bindings::is_empty")]
     pub bindings: Bindings,
     /// The interface is not set up yet, so its service sends it no traffic.
@@ -90,7 +91,8 @@ impl AttachmentSpec {
         Bindings(self.interfaces.iter().flat_map(|it| it.bindings.0.iter().cloned()).collect())
     }
 
-    /// The ports of all interfaces, without duplicates. Runtimes pass every port to every network.
+    /// The ports of all interfaces, without duplicates. Duplicates are common, because container
+    /// runtimes repeat all ports in the CNI call for each network.
     #[must_use]
     pub fn ports(&self) -> Vec<PortSpec> {
         let mut ports: Vec<PortSpec> =

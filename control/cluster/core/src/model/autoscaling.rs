@@ -21,7 +21,8 @@ pub struct Scaled {
     pub reason: String,
     /// The time in ms since the epoch.
     pub at_ms: u64,
-    /// The service's versions that differ only by autoscaling. This change wrote the last version.
+    /// The run of the service's versions that differ only by autoscaling, ending with the version
+    /// that this change wrote. A user's update may be based on any of them.
     pub versions: RangeInclusive<Revision>,
 }
 

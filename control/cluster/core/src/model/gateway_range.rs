@@ -1,9 +1,10 @@
-//! The range of the addresses that tasks have on `gw0` when they publish no port.
+//! The address range for the gateway interfaces (`gw0`) of tasks that publish no port.
 //!
 //! These addresses never leave their node, so nodes need not agree on the range. A node takes the
 //! cluster's range when it joins, keeps it, and reports it in its description. The leader leases
-//! from what the node reports. So a node of an earlier release, which reports nothing and knows
-//! only [`NODE_LOCAL_RANGE`], works in any cluster, before and after its upgrade.
+//! from the range that the node reports. A node of an earlier release reports none and knows only
+//! [`NODE_LOCAL_RANGE`], so it gets addresses from there. It therefore works in any cluster, before
+//! and after its upgrade.
 
 use std::{
     collections::BTreeSet,
@@ -25,7 +26,8 @@ use crate::{
 /// The prefix lengths that a range may have. The longest leaves room for 253 tasks on a node.
 const PREFIXES: RangeInclusive<u8> = 8..=24;
 
-/// An IPv4 subnet for `gw0`. The default is the range of releases 1 and 2.
+/// An IPv4 subnet for tasks' gateway interfaces (`gw0`). The default is the fixed range that
+/// releases 1 and 2 use.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
 #[serde(try_from = "IpNetwork", into = "IpNetwork")]
 pub struct GatewayRange(IpNetwork);
@@ -47,7 +49,8 @@ impl GatewayRange {
     #[must_use]
     pub fn choose(spec: &ClusterSpec, first: &NodeDescription) -> Self {
         let usable = || Self::CANDIDATES.into_iter().filter(|it| it.check(spec, first).is_ok());
-        // A wider route, such as a VPN's to 10.0.0.0/8, may lead to hosts in the range.
+        // Prefer a range that no route of the node overlaps. Even a wide route, such as a VPN's
+        // route to 10.0.0.0/8, may lead to real hosts in the range.
         let is_unrouted =
             |it: &Self| Overlap::find(it.0, first.routes(), &BTreeSet::new()).is_none();
         usable().find(is_unrouted).or_else(|| usable().next()).unwrap_or_default()
@@ -60,7 +63,8 @@ impl GatewayRange {
     pub fn check(self, spec: &ClusterSpec, first: &NodeDescription) -> Result<(), String> {
         let remedy = "choose another with `meshctl swarm init --gateway-range`, or with \
                       `gateway_range` in meshd.toml";
-        // A pool that is larger than the range only loses the subnets inside it.
+        // Refuse the range only if it covers a whole pool. A larger pool stays usable, and only
+        // loses the subnets that lie inside the range.
         if let Some(pool) = spec.address_pools.iter().find(|pool| subnets::within(**pool, self.0)) {
             return Err(format!("gateway range {self} covers the address pool {pool}: {remedy}"));
         }
@@ -75,7 +79,8 @@ impl GatewayRange {
 
     /// The first of a host's addresses, routes and DNS servers that lies inside the range.
     pub(crate) fn covers(self, host: &NodeDescription) -> Option<Overlap> {
-        // Subnets sort by address, then by prefix length. So no route outside the range is visited.
+        // Routes sort by address, then by prefix length. So this interval of the set holds exactly
+        // the routes that lie inside the gateway range.
         let inside = self.0..=IpNetwork::from(self.0.broadcast());
         let mut tables = [&host.host_routes, &host.extra_routes].into_iter();
         let route = tables.find_map(|routes| routes.range(inside.clone()).next());
@@ -176,7 +181,7 @@ mod tests {
         node
     }
 
-    /// A cluster of one current manager.
+    /// A cluster with one manager, which runs this release.
     fn cluster(range: &str) -> Bench {
         let mut bench = Bench::default();
         let mut init = init();

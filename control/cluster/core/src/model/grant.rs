@@ -20,7 +20,8 @@ pub struct Grant {
     pub value: String,
 }
 
-/// What a [`Grant`] allows. A new kind needs a level of its own.
+/// What a [`Grant`] allows. Older managers cannot read a new kind, so adding one needs a new
+/// feature level (`Store::level`).
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
 pub enum GrantKind {
     /// A bind mount of exactly this path.
@@ -35,15 +36,16 @@ pub enum GrantKind {
     Device,
     /// The node's network namespace.
     HostNetwork,
-    /// A program of the node in place of a container.
+    /// Running a program directly on the node instead of in a container.
     HostPrograms,
-    /// An image that nodes may hold for another stack.
+    /// An image that nodes may have pulled for another stack, and that could be private to that
+    /// stack.
     Image,
-    /// A label that mesh acts on, or that a policy trusts.
+    /// A label that changes mesh's behaviour, or by which a network policy rule allows traffic.
     Label,
     /// A log driver that connects from the node.
     LogDriver,
-    /// A name that is not the stack's own, for an object or in DNS.
+    /// An object name or DNS name that does not belong to the deployer's stack.
     Name,
     /// A network outside the deployer's stacks.
     Network,
@@ -133,7 +135,8 @@ impl Grant {
     #[must_use]
     pub fn covers(&self, needed: &Self) -> bool {
         let is_wider = (self.kind, needed.kind) == (GrantKind::Bind, GrantKind::BindReadOnly);
-        // The grant `label=*` is meant for policy labels, and must not open the API to tasks.
+        // The wildcard grant `label=*` is meant for network policy labels. It does not cover
+        // `mesh.api`, which gives tasks access to the API.
         let must_be_named = needed.kind == GrantKind::Label && needed.value == API_LABEL;
         let has_value = self.value == needed.value || (self.value == ANY && !must_be_named);
         (self.kind == needed.kind || is_wider) && has_value

@@ -41,8 +41,9 @@ impl JobRun {
         Self { iteration: self.iteration + 1, started_ms: now_ms, waits: false, since_ms: now_ms }
     }
 
-    /// The run after an update. A scheduled job keeps its run unless the run is `outdated`, and
-    /// only `--force` starts a run ahead of schedule.
+    /// The job's run after an update of its service. Without a schedule, or with `--force`, a new
+    /// run starts at once. Otherwise the job keeps its run, or, if that run is `outdated`, gets a
+    /// new run that waits for the schedule.
     pub(crate) fn after_update(
         self,
         (old, new): (&ServiceSpec, &ServiceSpec),
@@ -67,7 +68,8 @@ impl Service {
     #[must_use]
     pub fn next_run_ms(&self, store: &Store) -> Option<u64> {
         let (run, schedule) = (self.job?, self.spec.labels.get(schedule::LABEL)?);
-        // A restored store does not know which runs took place since its backup.
+        // A restored store does not know which runs took place since its backup. Count from the
+        // recovery, so that none of them is repeated.
         let recovered = store.cluster.as_ref().and_then(|cluster| cluster.recovered.as_ref());
         schedule::next(schedule, run.since_ms.max(recovered.map_or(0, |last| last.at_ms))).ok()
     }

@@ -3,7 +3,7 @@
 use mesh_types::Revision;
 use serde::{Deserialize, Serialize};
 
-/// The key that an operator gives to a restarted manager.
+/// With autolock, the key that an operator must enter to unlock a restarted manager.
 #[derive(Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
 pub struct UnlockKey(pub [u8; 32]);
 
@@ -38,7 +38,7 @@ pub struct ExternalCa {
 #[derive(Debug, Clone, PartialEq, Eq, Default, Serialize, Deserialize)]
 #[serde(default)]
 pub struct InertSettings {
-    /// `Name`, if `swarm init` set it to something other than `default`.
+    /// Swarm's cluster `Name`, if `swarm init` set it to something other than `default`.
     pub name: Option<String>,
     /// `Raft.SnapshotInterval`.
     pub snapshot_interval: Option<u64>,

@@ -116,8 +116,8 @@ impl Node {
         platforms.is_empty() || platforms.iter().any(is_match)
     }
 
-    /// Whether the node has the task's runtime. A node that lists no runtimes is of a version that
-    /// had only one, and always matches.
+    /// Whether the node has the task's runtime. Always true for a node that lists no runtimes,
+    /// because its release had only one.
     #[must_use]
     pub fn runs(&self, task: &TaskSpec) -> bool {
         let runtimes = &self.description.runtimes;
@@ -241,16 +241,16 @@ pub struct NodeDescription {
     /// The host's networks and main-table routes that do not belong to mesh. Leased subnets avoid
     /// them.
     pub host_routes: BTreeSet<IpNetwork>,
-    /// The host's single addresses and next hops, and the routes of its other tables. They are
-    /// stored separately because managers below level 3 reject every subnet that overlaps
-    /// `host_routes`.
+    /// The host's individual addresses and next hops, and its routes outside the main table. They
+    /// are not in `host_routes`, because managers below feature level 3 would reject every subnet
+    /// that overlaps them.
     #[serde(default, skip_serializing_if = "BTreeSet::is_empty")]
     pub extra_routes: BTreeSet<IpNetwork>,
     /// The host's DNS servers: the first [`NodeDescription::DNS_SERVERS_MAX`]. Leased subnets avoid
     /// them too.
     #[serde(default, skip_serializing_if = "BTreeSet::is_empty")]
     pub dns_servers: BTreeSet<IpAddr>,
-    /// The range of `gw0` on this node.
+    /// The address range for the gateway interfaces (`gw0`) of this node's tasks.
     #[serde(default, skip_serializing_if = "GatewayRange::is_original")]
     pub gateway_range: GatewayRange,
     /// The cluster keys that the node holds.
@@ -259,7 +259,7 @@ pub struct NodeDescription {
     /// The UDP port on which the node receives packets of encrypted networks.
     #[serde(default)]
     pub esp_port: Option<u16>,
-    /// The level that the node's meshd understands.
+    /// The highest feature level that the node's meshd supports.
     #[serde(default)]
     pub level: Level,
     /// The node's runtimes, by the names that services use: `process`, `oci`.
@@ -296,8 +296,8 @@ pub struct NodeDescription {
     /// Whether the node's release and kernel can give IPv6 addresses to tasks.
     #[serde(default, skip_serializing_if = "std::ops::Not::not")]
     pub ipv6: bool,
-    /// Set by the manager that admits the node. The node's first session replaces the description,
-    /// which completes the join.
+    /// Whether the node's join is still incomplete. The manager that admits the node sets this. The
+    /// node's first session replaces the description, which clears it.
     #[serde(default, skip_serializing_if = "std::ops::Not::not")]
     pub joining: bool,
     /// An address of another node that this node's machine has too.
@@ -324,7 +324,8 @@ impl NodeDescription {
     pub const REASON_MAX: usize = 512;
     /// The maximum number of entries in [`Self::advice`].
     pub const ADVICE_MAX: usize = 16;
-    /// The maximum length of one entry of advice, in characters. It leaves room for commands.
+    /// The maximum length of one entry of [`Self::advice`], in characters. It is long enough to
+    /// quote shell commands.
     pub const ADVICE_LENGTH_MAX: usize = 1024;
 
     /// A pseudo-runtime that a node reports, instead of its real runtimes, while its machine shuts
@@ -338,9 +339,9 @@ impl NodeDescription {
         self.nat.is_some_and(|nat| nat.outbound_only)
     }
 
-    /// Restores from `stored` the reachability that was verified when the node joined. A node may
-    /// change its private addresses, but it must not claim to be reachable at an address that it
-    /// only shares.
+    /// Copies from `stored` whether the node is behind NAT and whether it is outbound-only, as
+    /// verified when it joined. A node may change its private addresses. But it must not later
+    /// claim to accept connections at a public address that it shares with other machines.
     pub fn preserve_reachability(&mut self, stored: &Self) {
         let private =
             |old: Nat| Nat { outbound_only: old.outbound_only, ..self.nat.unwrap_or(old) };
@@ -404,7 +405,8 @@ impl NodeDescription {
             let max = Self::REASON_MAX;
             return Err(format!("the node's encryption error is longer than {max} characters"));
         }
-        // The name is shown to operators as part of a shell command.
+        // Allow only plain characters, because the name appears in a shell command that operators
+        // may copy.
         let is_plain = |c: char| c.is_ascii_alphanumeric() || ".-_".contains(c);
         if self.ipvs_netns.iter().any(|name| name.len() > TEXT_MAX || !name.chars().all(is_plain)) {
             return Err("the name of the node's IPVS namespace is too long or invalid".to_owned());
@@ -442,7 +444,8 @@ impl NodeDescription {
                 Self::DNS_SERVERS_MAX
             ));
         }
-        // Other nodes dial these addresses, and must not end up calling themselves.
+        // Other nodes dial these addresses. A loopback or unspecified address would make them
+        // connect to themselves.
         let mut private = self.nat.iter().flat_map(|nat| [nat.address, nat.vtep]);
         let is_unusable = |ip: IpAddr| ip.is_loopback() || ip.is_unspecified() || ip.is_multicast();
         if let Some(ip) = private.find(|ip| is_unusable(ip.to_canonical())) {
@@ -516,7 +519,8 @@ impl NodeStatus {
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Default, Serialize, Deserialize)]
 #[serde(rename_all = "snake_case")]
 pub enum Silent {
-    /// Both parts respond, or the leader did not record which part is silent.
+    /// The daemon and the data path both respond, or the leader did not record which of them is
+    /// silent.
     #[default]
     Nothing,
     /// The daemon is silent. The node's tasks keep serving.
@@ -535,8 +539,8 @@ pub enum NodeState {
     /// The node has joined, but the leader has not determined its state yet.
     #[default]
     Unknown,
-    /// The node left, or has been unreachable for so long that its tasks are replaced. Below level
-    /// 2 this also stands for `Disconnected`.
+    /// The node left, or has been unreachable for so long that its tasks are replaced. While
+    /// `Store::level` is below 2, this is also stored in place of `Disconnected`.
     Down,
     /// The node has a session.
     Ready,

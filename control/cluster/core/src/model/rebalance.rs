@@ -19,19 +19,21 @@ pub struct Move {
     pub to: NodeId,
 }
 
-/// A rebalancing that is due, is in progress, or has failed. It is stored apart from its service,
-/// so that its progress does not put a user's update out of sequence.
+/// A rebalancing that is due, is in progress, or has failed. It is stored apart from its service.
+/// Otherwise each move would change the service's version, and a user's concurrent update would be
+/// rejected as out of sequence.
 #[derive(Debug, Clone, PartialEq, Eq, Default, Serialize, Deserialize)]
 pub struct Rebalance {
-    /// When the leader plans the moves to a node that has joined or returned, in ms since the
-    /// epoch.
+    /// When the leader will plan the next moves, in ms since the epoch. Set when a node joins or
+    /// returns.
     pub due_ms: Option<u64>,
-    /// The revision of the plan. An older task is not the result of a move.
+    /// The revision at which the plan was stored. Only tasks created after it can be the result of
+    /// its moves.
     pub planned: Revision,
     /// The moves that have not ended.
     pub moves: Moves,
     /// The number of moves that have failed.
     pub failures: u64,
-    /// Why the last of those moves failed.
+    /// The error of the most recent failed move.
     pub error: String,
 }

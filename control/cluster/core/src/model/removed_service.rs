@@ -3,8 +3,9 @@
 use mesh_types::{ServiceId, spec::Labels};
 use serde::{Deserialize, Serialize};
 
-/// A removed service that still has tasks or attachments. They keep the service's rules, and other
-/// services' rules still select them, so a stopping task is neither opened nor cut off.
+/// A removed service that still has tasks or attachments. They keep the service's policy rules, and
+/// other services' rules still match them. So a stopping task stays protected, and keeps its
+/// allowed connections.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct RemovedService {
     pub id: ServiceId,

@@ -1,17 +1,19 @@
-//! Former roots that users' bundles still trust.
+//! Former root certificates that users of the remote API still trust.
 
 use serde::{Deserialize, Serialize};
 
-/// A root that a rotation has replaced. No node trusts it, but a stock client knows no other root
-/// until its bundle is renewed. The key is kept because a root allows only one intermediate: after
-/// a further rotation, it must cross-sign the current root directly.
+/// A root certificate that a rotation has replaced. No node trusts it, but it is the only root that
+/// a user's Docker client knows until the user renews their credentials.
+///
+/// Its key is kept because a chain may have only one intermediate certificate. After a further
+/// rotation, this root must therefore cross-sign the newest root directly.
 #[derive(Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct RetiredRoot {
     /// The certificate, PEM.
     pub cert_pem: String,
     /// The key, PEM (PKCS #8).
     pub key_pem: String,
-    /// When the last user's certificate from before the rotation expires, in ms since the epoch.
+    /// When the last user certificate issued before the rotation expires, in ms since the epoch.
     pub until_ms: u64,
 }
 

@@ -5,8 +5,9 @@ use mesh_types::task::TaskState;
 use super::{Service, Task, UpdateFailure, UpdateState};
 
 impl Service {
-    /// The time by which a task that an update waits for must be running, in ms since the epoch. A
-    /// restart delay does not count, and resuming the update restarts the full timeout.
+    /// The progress deadline of an update's new task: the time by which it must be running, in ms
+    /// since the epoch. Time spent in a restart delay does not count, and resuming the update
+    /// restarts the full timeout.
     pub(crate) fn deadline_ms(&self, task: &Task) -> Option<u64> {
         let (_, policy) = self.active_rollout()?;
         let limit_ms = u64::try_from(policy.deadline?.as_millis()).unwrap_or(u64::MAX);

@@ -114,6 +114,7 @@ pub struct UserCertificate {
     pub digest: [u8; 32],
     /// When the certificate expires, in ms since the epoch.
     pub expires_ms: u64,
-    /// The certificate itself, which a repeated renewal returns again.
+    /// The certificate, PEM. It is kept so that a repeated renewal request gets the same
+    /// certificate.
     pub pem: String,
 }

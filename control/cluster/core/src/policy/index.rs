@@ -56,9 +56,11 @@ pub(crate) struct PolicyIndex {
     selected_by: Relation<Selector>,
     /// The selectors that each workload's rules have looked up.
     selects: Relation<Selector>,
-    /// The workloads that each service, task and attachment keeps on a denying network.
+    /// For each service, task and attachment on a network with `mesh.policy=deny`, the workloads
+    /// whose connections are denied by default as a result.
     closes: Relation<ObjectId>,
-    /// The workloads that a network closed when their records were last derived.
+    /// The workloads that were on a network with `mesh.policy=deny` when their records were last
+    /// derived.
     closed: BTreeSet<ObjectId>,
 }
 
@@ -97,7 +99,9 @@ impl PolicyIndex {
             }
         }
         affected.extend(selectors.iter().flat_map(|selector| self.selects.objects_with(selector)));
-        // Only the first and the last member on a denying network change a workload's record.
+        // A workload is denied by default while its service or any of its tasks or attachments is
+        // on a `mesh.policy=deny` network. So its record changes only when the first joins or the
+        // last leaves.
         for workload in members {
             let has_changed = match self.closes.objects.contains_key(&workload) {
                 true => self.closed.insert(workload),

@@ -1,5 +1,5 @@
-//! Finds labels that are meant as policy but have no effect. Such a label leaves a service open
-//! while its owner believes that it is closed.
+//! Finds labels that are meant as network policy but have no effect. Such a label leaves a service
+//! unprotected without its owner noticing.
 
 use mesh_types::{
     policy::{ALLOW_FROM, ALLOW_TO, DENY, POLICY},

@@ -8,7 +8,8 @@ use mesh_types::policy::RulePeer;
 use super::{ServiceView, is_workload};
 use crate::store::{ObjectId, Store};
 
-/// The names of services and containers are in lower case, because they are case-insensitive.
+/// A key by which policy rules look up workloads. Names of services and containers are stored in
+/// lower case, because they are case-insensitive.
 #[derive(Debug, Clone, PartialEq, Eq, PartialOrd, Ord)]
 pub(super) enum Selector {
     /// A service's full name.
@@ -21,8 +22,8 @@ pub(super) enum Selector {
 }
 
 impl Selector {
-    /// The selectors for the peer of a rule whose service is in `stack`. The first selector that
-    /// matches any workload applies.
+    /// The selectors to try for a rule's `peer`, in order. `stack` is the stack of the service that
+    /// has the rule. The first selector that matches any workload applies.
     pub(super) fn of_peer(peer: &RulePeer, stack: Option<&str>) -> Vec<Self> {
         match peer {
             RulePeer::Service(name) => {
@@ -66,7 +67,8 @@ impl Selector {
         all.insert(Self::Service(name));
         for (key, value) in service.labels {
             all.insert(Self::Label(key.clone(), None));
-            // No rule can name a value with a separator, so long lists need not be copied.
+            // Commas and newlines separate rules, so no rule can match a label value that contains
+            // one. Skipping such values avoids copying long lists.
             if !value.contains([',', '\n']) {
                 all.insert(Self::Label(key.clone(), Some(value.clone())));
             }

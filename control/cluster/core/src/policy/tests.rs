@@ -32,7 +32,8 @@ pub(crate) fn denying(name: &str) -> NetworkSpec {
     NetworkSpec { labels: labels(&[(POLICY, DENY)]), attachable: true, ..network(name, None) }
 }
 
-/// Attaches the container `box` to networks, on each as a backend of a service or of none.
+/// Attaches the container `box` to networks. Each entry names a network and, optionally, the
+/// service that the container is a backend of there.
 pub(crate) fn attach(id: TaskId, networks: &[(&str, Option<&str>)]) -> Command {
     let interfaces = networks.iter().map(|(network, service)| Interface {
         ifname: format!("to-{network}"),

@@ -1,5 +1,5 @@
-//! Checks that each place gets new tasks at a bounded rate, whatever fails, across changes of
-//! leader and with any history limit.
+//! Checks that each slot or node gets new tasks at a bounded rate, whatever fails, across changes
+//! of leader and with any history limit.
 
 use std::{collections::BTreeMap, time::Duration};
 
@@ -14,11 +14,13 @@ use crate::{
     model::{Availability, ClusterSpec, NodeState, Task},
 };
 
-/// The duration in seconds and the task limit for tasks that never run. The delays are 1, 2, 4 …
-/// 256 s and then 5 minutes, and one more task is waiting at the end.
+/// For tasks that fail before they run: the seconds to simulate, and the most tasks that a slot or
+/// node may get in that time. The delays are 1, 2, 4 … 256 s and then 5 minutes, and one more task
+/// is waiting at the end.
 const NEVER_RUN: (u64, usize) = (3600, 21);
-/// The duration in seconds and the task limit for programs that exit at once and have no restart
-/// delay: one task a second, and one more that is waiting.
+/// For programs that exit at once and have no restart delay: the seconds to simulate, and the most
+/// tasks that a slot or node may get in that time. That is one task a second, and one more that is
+/// waiting.
 const ENDED: (u64, usize) = (200, 201);
 /// How many tasks a change of the service or of a node may add, because it resets the backoff.
 const EACH_CHANGE: usize = 10;

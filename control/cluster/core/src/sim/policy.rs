@@ -1,5 +1,5 @@
-//! Checks over random histories that the policy records which follow each change equal those that
-//! are derived anew, and that no task on a denying network is ever open.
+//! Checks over random histories that incrementally updated policy records equal records derived
+//! from scratch, and that no task on a `mesh.policy=deny` network is ever unprotected.
 
 use mesh_types::{
     TaskId,
@@ -49,7 +49,7 @@ impl Sim {
         self.try_apply(command);
     }
 
-    /// Returns the number of records.
+    /// Checks the policy records, and returns how many there are.
     fn check_policies(&mut self) -> usize {
         let store = &self.bench.store;
         self.followers.step(store, &mut self.rng);
@@ -80,7 +80,8 @@ fn policy_records_follow_every_change() {
         let mut sim = Sim::new(seed);
         sim.bench = Bench::with_current_nodes(3);
         sim.bench.manual_acks = true;
-        // New nodes of the simulation are of release 1, which policy excludes.
+        // Keep the simulation from adding nodes. They would run release 1, which cannot join a
+        // cluster that uses network policy.
         sim.next_node = u8::MAX;
         sim.bench.create_network(1, denying("vault"));
         let mut spec = sim.random_spec("a_svc0".to_owned());

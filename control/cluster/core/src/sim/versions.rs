@@ -62,7 +62,7 @@ struct Sim {
     /// The members of raft.
     managers: BTreeMap<u8, Manager>,
     leader: u8,
-    /// The levels that the members reported to the leader.
+    /// The feature levels that raft's members reported to the leader.
     reported: BTreeMap<u8, Level>,
     objects: u128,
 }
@@ -158,8 +158,9 @@ impl Sim {
                 self.propose(number, Command::CreateService { id, spec: Box::new(spec) });
             }
             2 => self.describe(number, self.managers[&number].version),
-            // The manager restarts with another version. No release opens a store of a higher level
-            // than its own, or continues in a log whose level has risen above it.
+            // The manager restarts with another version. That version must support the log's
+            // current feature level, because a real daemon refuses a store or a log whose level is
+            // above its own.
             3 | 4 if version >= self.truth[self.log.len()].level => {
                 self.managers.get_mut(&number).unwrap().version = version;
                 self.reported.remove(&number);
@@ -178,7 +179,7 @@ impl Sim {
         }
     }
 
-    /// The leader's round.
+    /// Lets the leader raise the cluster's feature level, if it can.
     fn decide(&mut self) {
         self.catch_up(self.leader, usize::MAX);
         let Manager { version, store } = &self.managers[&self.leader];
@@ -191,7 +192,7 @@ impl Sim {
         }
     }
 
-    /// A manager is admitted, and becomes a member of raft if the store has it.
+    /// Proposes a new manager, and adds it to raft if the leader's store admitted it.
     fn join(&mut self, version: Level) {
         let number = self.managers.len() as u8 + 1;
         if number > 5 {

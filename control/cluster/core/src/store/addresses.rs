@@ -76,8 +76,8 @@ impl Store {
         taken.next().map(|node| (node, if node.address.ip() == address { address } else { vtep }))
     }
 
-    /// Nodes identify a frame's sender by its tunnel address. So the holder of a join token must
-    /// not be able to claim the address of a live node.
+    /// Refuses an address that a ready node already has. Nodes identify a frame's sender by its
+    /// tunnel address, so anyone with a join token could otherwise impersonate that node.
     fn check_free(&self, id: NodeId, address: IpAddr, vtep: IpAddr) -> Result<(), Rejection> {
         let Some((other, taken)) = self.holder(id, address, vtep) else { return Ok(()) };
         Err(Rejection::Precondition(format!(
@@ -128,8 +128,9 @@ impl Store {
         Ok(Outcome::Done)
     }
 
-    /// The first of these networks that a node cannot take part in. Clear tunnels accept only known
-    /// source addresses and ports, so they do not pass the router of an outbound-only node.
+    /// The first of these networks that a node cannot take part in. An outbound-only node cannot
+    /// use unencrypted networks: their tunnels accept only known source addresses and ports, which
+    /// the node's NAT router does not preserve.
     pub(crate) fn unreachable_network(
         &self,
         node: &Node,
@@ -155,8 +156,8 @@ impl Store {
         let others = self.nodes.values().filter(|other| other.id != node.id);
         let others = others.filter(|other| !(node.status.has_left() || other.status.has_left()));
         let mut others = others.filter_map(|other| Some((other, shared(other)?))).peekable();
-        // Prefer a live node: a machine that joined several times has left several silent nodes
-        // behind.
+        // Prefer a live node. A machine that joined several times has left several dead node
+        // entries with the same address.
         let first = others.peek().copied();
         others.find(|(other, _)| !other.is_daemon_silent()).or(first)
     }

@@ -19,7 +19,8 @@ use crate::{
     warnings::{self, Kind, NodeWarning},
 };
 
-/// A worker behind NAT at 192.0.2.`public`. All have the same private address.
+/// A worker behind NAT whose public address is 192.0.2.`public`. All such workers have the same
+/// private address.
 fn behind_nat(number: u8, public: u8, outbound_only: bool) -> NewNode {
     let (mut new, private) = (new_node(number, Role::Worker), IpAddr::from([192, 168, 1, 5]));
     new.vtep = [192, 0, 2, public].into();
@@ -70,7 +71,7 @@ fn nat_and_old_nodes_exclude_each_other() {
 fn outbound_only_nodes_share_their_routers_address() {
     let mut bench = with_outbound_only_node();
     add(&mut bench, behind_nat(3, 2, true)).unwrap();
-    // The router forwards its ports to a third machine.
+    // One ordinary node may use the router's address too, through port forwarding.
     add(&mut bench, behind_nat(4, 2, false)).unwrap();
     bench.node_state(4, NodeState::Ready);
     assert_refused(add(&mut bench, behind_nat(5, 2, false)), &["192.0.2.2 is that of node n4"]);
@@ -109,7 +110,8 @@ fn tasks_of_clear_networks_avoid_an_outbound_only_node() {
     };
     let mut published = service("published", 2, &[safe]);
     published.ports = vec![port(8080)];
-    // The ingress network of the fixtures is clear.
+    // The fixtures' ingress network is unencrypted, so an outbound-only node cannot run tasks with
+    // published ports.
     for (number, spec, name) in
         [(1, service("web", 2, &[clear]), "clear"), (2, published, "ingress")]
     {

@@ -165,8 +165,9 @@ impl Store {
                             .all(|address| lease.addresses().any(|it| it.ip() == *address))
                 });
             if let Some(name) = &interface.service {
-                // The interface's service may have been removed since. That must not stop the
-                // namespace from joining other networks.
+                // An existing interface keeps its service without a new look-up by name. The
+                // service may have been removed, and that must not stop the namespace from joining
+                // other networks.
                 let served = held.filter(|(existing, _)| existing.service == interface.service);
                 let service = match served.and(old).and_then(|o| o.services.get(&interface.ifname))
                 {
@@ -188,8 +189,9 @@ impl Store {
             let (name, fixed_mac) = (Some(interface.ifname.clone()), interface.mac);
             leases.push(EndpointLease { kind, name, fixed_mac, ..lease });
         }
-        // Ports are inactive, not rejected, while all networks are internal. So the order of CNI's
-        // ADD and DEL calls does not matter.
+        // While all of the attachment's networks are internal, its ports are accepted but stay
+        // inactive. Rejecting them would make the result depend on the order of CNI's ADD and DEL
+        // calls.
         let has_ports = self.check_ports(node, id, &spec)?;
         let routed = self.routed_address(&leases);
         let ingress = self.ingress().filter(|_| has_ports || routed.is_some());
@@ -213,7 +215,7 @@ impl Store {
         Ok(Attachment { id, node, spec, leases, services })
     }
 
-    /// Rejects a network with IPv6 on a node that has none.
+    /// Rejects a network with IPv6 on a node that does not support IPv6.
     fn check_ipv6(&self, node: NodeId, network: &Network) -> Result<(), Rejection> {
         let Some(reason) = self.nodes.get(&node).and_then(|node| node.lacks_ipv6_for(network))
         else {
@@ -226,8 +228,8 @@ impl Store {
         )))
     }
 
-    /// Attachments must leave half of an ingress network that cannot grow to tasks, which otherwise
-    /// could not be replaced.
+    /// If the ingress network cannot grow, limits attachments to half of its addresses. Otherwise
+    /// they could leave no address for the replacements of services' tasks.
     fn check_ingress_share(&self, ingress: &Network) -> Result<(), Rejection> {
         let hosts = ingress.subnets().filter_map(|subnet| subnets::hosts(subnet.range));
         let half = hosts.map(|(first, last)| last - first + 1).sum::<u128>() / 2;

@@ -1,5 +1,6 @@
-//! The replicas of an autoscaled service. Only the autoscaler and its bounds change their number.
-//! Clients always send a number, so a deployment or a rollback would otherwise undo its decisions.
+//! The replica count of an autoscaled service. Only the autoscaler, or a new minimum or maximum,
+//! changes it. The count in a client's spec is ignored: clients always send one, so each deployment
+//! or rollback would undo the autoscaler's decisions.
 
 use mesh_types::{
     Revision, ServiceId,
@@ -32,14 +33,15 @@ impl Service {
         (self.oldest_current_version()..=self.meta.version).contains(&version)
     }
 
-    /// The autoscaler's changes do not count, because the stock CLI does not retry an update.
+    /// The oldest version of the service that an update may be based on. The autoscaler's changes
+    /// do not make a version stale, because the Docker CLI does not retry a rejected update.
     fn oldest_current_version(&self) -> Revision {
         let latest = self.last_scaled().filter(|it| *it.versions.end() == self.meta.version);
         latest.map_or(self.meta.version, |it| *it.versions.start())
     }
 
-    /// Turns autoscaling on or off for a spec that has just been written. `before` has the number
-    /// of replicas to continue with.
+    /// Turns autoscaling on or off for a spec that has just been written. If it is on, the replica
+    /// count comes from `before`, clamped to the label's minimum and maximum.
     pub(super) fn adopt_autoscaling(&mut self, level: Level, before: ServiceMode) {
         match (check::autoscale::settings(&self.spec), before) {
             (Ok(Some(settings)), ServiceMode::Replicated { replicas })
@@ -66,7 +68,8 @@ impl Service {
 }
 
 impl Store {
-    /// Unlike an update, this leaves the previous spec and the state of a rollout alone.
+    /// Applies a decision of the autoscaler. Unlike a user's update, it changes neither
+    /// `previous_spec` nor the state of a rolling update.
     pub(super) fn autoscale(
         &mut self,
         at: ApplyContext,

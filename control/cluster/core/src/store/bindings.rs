@@ -18,8 +18,8 @@ use crate::{
     warnings::listed,
 };
 
-/// Whether a new spec asks for bindings. It does not if it merely keeps a label that an earlier
-/// release stored: see [`Service::binds`].
+/// Whether a new spec asks to bind published ports to addresses or links. Merely keeping a label
+/// that an earlier release stored does not count: see [`Service::binds`].
 pub(crate) fn asks_for_bindings(spec: &ServiceSpec, old: Option<&Service>) -> bool {
     let label = spec.labels.get(BINDINGS_LABEL);
     label.is_some()
@@ -52,9 +52,11 @@ impl Service {
         sysctl_for_ports(&self.spec).is_some()
     }
 
-    /// Where the service's ports answer. Only a task's own node knows that the task disables IPv6,
-    /// and that node drops the IPv6 packets that others forward. So a port of such a service uses
-    /// only IPv4 unless it has bindings, and every node refuses its IPv6 clients at once.
+    /// The addresses and links on which the service's ports are published.
+    ///
+    /// If the tasks disable IPv6, ports without a binding are restricted to IPv4, so that every
+    /// node refuses IPv6 clients at once. Otherwise nodes would forward IPv6 packets to a task's
+    /// node, which alone knows that IPv6 is disabled and would drop them.
     #[must_use]
     pub fn answers_at(&self) -> Bindings {
         let mut bindings = self.bindings();
@@ -77,13 +79,14 @@ impl Store {
         self.level.has_bindings() && asks_for_bindings(spec, old)
     }
 
-    /// Refuses bindings while a node would ignore them, and answer everywhere.
+    /// Refuses port bindings while any node's release is too old for them. Such a node would
+    /// publish the ports on all its addresses.
     pub(crate) fn check_nodes_bind(&self) -> Result<(), Rejection> {
         let feature = format!("publishing on one address or link (label {BINDINGS_LABEL})");
         self.check_every_node(Level::has_bindings, &feature)
     }
 
-    /// Checks the bindings that a spec adds to those of `old`.
+    /// Checks the port bindings that a spec has and `old` lacks.
     pub(super) fn check_bindings(
         &self,
         spec: &ServiceSpec,
@@ -107,7 +110,7 @@ impl Store {
         self.check_every_node(Level::has_bindings, "publishing on one address (hostIP)")
     }
 
-    /// Checks the bindings that an attachment's spec adds to those of `old`.
+    /// Checks the port bindings that an attachment's spec has and `old` lacks.
     pub(super) fn check_attached_bindings(
         &self,
         spec: &AttachmentSpec,

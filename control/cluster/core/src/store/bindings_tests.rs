@@ -68,7 +68,8 @@ fn bindings_and_old_nodes_exclude_each_other() {
     assert!(propose(&mut bench, rollback).contains("upgrade meshd on n2"));
 }
 
-/// Attaches the container `box` on the first node, with port 8080 at `places`.
+/// Attaches the container `box` on the first node, and publishes port 8080 on the addresses or
+/// links in `places`.
 fn attachment(places: &str) -> Command {
     let interface = Interface {
         ifname: "eth0".into(),

@@ -73,13 +73,14 @@ impl Store {
         Ok(Outcome::Node(NodeNumber::MIN))
     }
 
-    /// The range of `gw0` that a joining node will use.
+    /// The address range that a joining node will use for its tasks' gateway interfaces (`gw0`).
     pub(super) fn gateway_range_for(&self, new: &NewNode) -> Result<GatewayRange, Rejection> {
         let chosen = self.cluster.as_ref().and_then(|cluster| cluster.spec.gateway_range);
         let Some(range) = chosen.filter(|_| new.description.level.takes_gateway_range()) else {
             return Ok(GatewayRange::default());
         };
-        // A node that routes this address to one of its tasks would lose the new node.
+        // Nodes route the gateway range to their own tasks, so they could not reach a node whose
+        // address lies inside it.
         match [new.address.ip(), new.vtep].into_iter().find(|ip| range.subnet().contains(*ip)) {
             None => Ok(range),
             Some(address) => Err(Rejection::Precondition(format!(

@@ -1,7 +1,8 @@
-//! Features that need every node, not only the managers and the nodes of their tasks.
+//! Features that every node must support, not only the managers and the nodes that run the affected
+//! tasks.
 //!
-//! Such a feature is refused while the cluster has an older node, and an older node is refused
-//! while the cluster uses the feature. A node that has left does not count.
+//! Such a feature is refused while the cluster has a node of an older release, and such a node is
+//! refused while the cluster uses the feature. A node that has left does not count.
 
 use std::collections::BTreeSet;
 
@@ -26,8 +27,9 @@ struct Feature {
     users: fn(&Store) -> BTreeSet<&str>,
 }
 
-/// A message names only the first feature in use. Policy comes first, because unenforced policy has
-/// no other symptom.
+/// The features that every node must support. A message about an outdated node names only the first
+/// feature that is in use. Network policy is first, because nothing else would reveal that it is
+/// not enforced.
 const FEATURES: [Feature; 5] = [
     Feature { is_supported: Level::has_policy, name: "network policy", users: Store::policy_users },
     Feature { is_supported: Level::has_nat, name: "nodes behind NAT", users: behind_nat },
@@ -95,7 +97,8 @@ impl Store {
     ) -> Option<String> {
         let old = self.older_nodes(is_supported).filter(|node| Some(node.id) != except);
         let old: Vec<&str> = old.map(Node::name).collect();
-        // A store of the first level does not hold the nodes' levels.
+        // At `Level::FIRST` the store does not record the nodes' feature levels, so the message
+        // cannot name the outdated nodes.
         match old[..] {
             [] if is_supported(level) => None,
             [_, ..] if self.level > Level::FIRST => Some(format!(
@@ -120,12 +123,14 @@ impl Store {
         )))
     }
 
-    /// Refuses the first SCTP port of a service or attachment while a node could not read it.
+    /// Refuses SCTP ports while any node's release could not read records that contain them. Called
+    /// when a service or attachment gets its first SCTP port.
     pub(super) fn check_sctp(&self) -> Result<(), Rejection> {
         self.check_every_node(Level::has_sctp, "an SCTP port")
     }
 
-    /// A feature that the cluster uses and that a node of this level lacks, with its users.
+    /// Names a feature that the cluster uses but a node of this feature level lacks, and the
+    /// objects that use it.
     pub(crate) fn unsupported_feature_in_use(&self, level: Level) -> Option<String> {
         FEATURES.iter().filter(|feature| !(feature.is_supported)(level)).find_map(|feature| {
             let users = Vec::from_iter((feature.users)(self));

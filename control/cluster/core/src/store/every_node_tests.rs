@@ -1,4 +1,5 @@
-//! SCTP and older nodes exclude each other, by every way in which a port can be published.
+//! A cluster never has both an SCTP port and a node that is too old for SCTP, however the port is
+//! published.
 
 use mesh_types::{
     Protocol, TaskId,

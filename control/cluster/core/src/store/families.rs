@@ -46,7 +46,8 @@ impl Network {
         self.subnet.is_ipv4() && self.spec.ipv6.is_some()
     }
 
-    /// The families of which each interface and each service gets an address, the primary first.
+    /// The network's IP versions. Each interface and each service gets one address of each. IPv4
+    /// comes first on a dual-stack network.
     pub(crate) fn families(&self) -> impl Iterator<Item = Family> + use<> {
         std::iter::once(Family::of(self.gateway)).chain(self.is_dual_stack().then_some(Family::V6))
     }
@@ -74,13 +75,15 @@ impl Network {
         ranges
     }
 
-    /// How many primary addresses can be leased to tasks and VIPs, and how many are leased.
+    /// How many addresses can be leased to tasks and VIPs, and how many are leased. On a dual-stack
+    /// network, only IPv4 counts.
     #[must_use]
     pub fn usage(&self) -> (u128, u128) {
         self.usage_of(Family::of(self.gateway))
     }
 
-    /// [`Self::usage`] for one family. The leases are counted one by one only with an `ip_range`.
+    /// [`Self::usage`] for one address family. It iterates over the leases only if the network has
+    /// an `ip_range`.
     pub(crate) fn usage_of(&self, family: Family) -> (u128, u128) {
         let ranges = self.ranges(family);
         let size: u128 = ranges.iter().map(|(first, last)| last - first + 1).sum();
@@ -98,7 +101,8 @@ impl Network {
         (size.saturating_sub(gateways as u128), held as u128)
     }
 
-    /// The number of interfaces and services with addresses here. Each has one of every family.
+    /// The number of interfaces and services with addresses on this network. Each has one address
+    /// of each of the network's families.
     fn holders(&self) -> usize {
         let reserved = self.subnets().count() + self.spec.aux_addresses.len();
         self.leases.len().saturating_sub(reserved) / self.families().count()

@@ -1,7 +1,8 @@
 //! Adds subnets to a network before it is full, unless the user chose its IPv4 subnet.
 //!
-//! A network grows in the transaction whose lease takes its usage to the threshold. A network that
-//! could not grow then is tried again whenever an obstacle may have gone: see [`Store::grow_all`].
+//! A network grows in the same transaction as the lease that brings its usage to `CROWDED_PERCENT`.
+//! If a node of an older release or a lack of free subnets prevents that, it is retried whenever
+//! the obstacle may have gone: see [`Store::grow_all`].
 
 use ipnetwork::IpNetwork;
 use mesh_types::{NetworkId, record::Subnet};
@@ -12,11 +13,11 @@ use crate::{
     model::{Holder, Network},
 };
 
-/// A network grows once this percentage of its addresses is leased. The rest lasts while nodes add
-/// the routes to the new subnet.
+/// A network grows once this percentage of its addresses is leased. The remaining addresses serve
+/// new tasks while nodes add their routes to the new subnet.
 const CROWDED_PERCENT: u128 = 75;
-/// The maximum number of IPv4 subnets of a network. Each is a route in every task. With the default
-/// pool, the last is a /10.
+/// The maximum number of IPv4 subnets of a network. Each subnet adds a route to every task. Each
+/// also doubles the network's size, so with the default pool the last subnet is a /10.
 const SUBNETS_MAX: usize = 16;
 
 impl Network {
@@ -32,7 +33,7 @@ impl Network {
 }
 
 impl Store {
-    /// Gives a network one more subnet, if it is crowded and can grow.
+    /// Gives a network one more subnet, if its usage has reached `CROWDED_PERCENT` and it can grow.
     pub(super) fn grow(&mut self, at: ApplyContext, id: NetworkId) {
         let crowded = self.networks.get(&id).filter(|it| it.is_elastic() && it.is_crowded());
         let Some(subnet) = crowded.and_then(|network| self.next_subnet(network).ok()) else {
@@ -45,8 +46,9 @@ impl Store {
         }
     }
 
-    /// Grows every crowded network. Call it after the last old node may have gone, and after
-    /// subnets or routes may have been freed.
+    /// Grows every network whose usage has reached `CROWDED_PERCENT`. Call it whenever growth may
+    /// have become possible: a node of an older release was upgraded or removed, or subnets or
+    /// routes were freed.
     pub(super) fn grow_all(&mut self, at: ApplyContext) {
         let all: Vec<NetworkId> = self.networks.keys().copied().collect();
         all.into_iter().for_each(|id| self.grow(at, id));
@@ -83,13 +85,14 @@ impl Store {
         let size: u128 = spans.map(|(first, last)| last - first + 1).sum();
         let widest = 32_u8.saturating_sub(u8::try_from(size.checked_ilog2()?).ok()?);
         let mut used = self.used_by_hosts(&pools);
-        // Nodes report their single addresses only after the level has risen, and a crowded network
-        // grows at that very moment.
+        // Avoid the nodes' own addresses explicitly. After an upgrade, a nearly full network grows
+        // as soon as `Store::level` rises, which is before the nodes can report those addresses in
+        // `extra_routes`.
         let own = self.nodes.values().flat_map(|node| [node.address.ip(), node.vtep]);
         used.extend(own.map(IpNetwork::from));
-        // Growth is automatic and nobody would see a warning, so a network must not grow into a
-        // host's link. As a last resort it grows inside a wide route, such as a VPN's, that covers
-        // it already.
+        // Growth is automatic and nobody would see a warning, so the new subnet must not overlap a
+        // host's LAN. As a last resort it may lie inside a wide route, such as a VPN's, if that
+        // route already covers the network's first subnet.
         [false, true].into_iter().find_map(|last_resort| {
             let is_avoided =
                 |used: &IpNetwork| !(last_resort && subnets::within(network.subnet, *used));

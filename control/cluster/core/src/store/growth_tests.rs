@@ -52,7 +52,7 @@ fn ingress_takes_1000_tasks_of_one_service() {
 
 #[test]
 fn ingress_takes_2000_services() {
-    // The bench would copy the store for each command.
+    // Use the store directly, because `Bench::apply` would copy it for each command.
     let mut store = Bench::with_ipv6_nodes(1, ClusterSpec::default()).store;
     for number in 0..2000_u16 {
         let mut spec = Box::new(service(&format!("s{number}"), 0, &[]));

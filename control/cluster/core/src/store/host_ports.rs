@@ -1,8 +1,10 @@
-//! Ports that a task publishes on its own node (`mode=host`). They are leased when it is assigned.
+//! Ports that a task publishes on its own node (`mode=host`). They are leased when the task is
+//! assigned.
 //!
-//! A port of a node belongs to one place of one service. A task and its successor hold it together,
-//! and the node sends new flows to the one that serves, so a start-first update needs no spare
-//! node. Tasks in the host's network bind their ports themselves and cannot share them.
+//! A node's port belongs to one slot of one service, or to one global service. A task and its
+//! successor hold the port together, and the node sends new flows to whichever of them serves. So a
+//! start-first update needs no spare node. Tasks in the host's network bind their ports themselves
+//! and cannot share them.
 
 use std::{collections::BTreeSet, ops::RangeInclusive};
 
@@ -21,12 +23,12 @@ use crate::{
 /// ephemeral ports.
 const DYNAMIC_PORTS: RangeInclusive<u16> = 61_000..=65_535;
 
-/// Ports that the scheduler has assigned in this round, which the store does not show yet.
+/// Host ports that the scheduler has just assigned, and that the store does not show yet.
 pub(crate) type Claims = BTreeSet<(NodeId, PortKey)>;
 
 /// A request for the host ports of a spec.
 pub(crate) struct Claim<'a> {
-    /// A task of the requesting place.
+    /// The requesting task or its predecessor. It identifies the service and the slot or node.
     task: &'a Task,
     spec: &'a TaskSpec,
 }
@@ -37,7 +39,7 @@ impl<'a> Claim<'a> {
         Self { task, spec: &task.spec }
     }
 
-    /// The request of a successor, once `old` has ended.
+    /// The request that a successor with this `spec` will make once `old` has ended.
     pub(crate) fn after(old: &'a Task, spec: &'a TaskSpec) -> Self {
         Self { task: old, spec }
     }
@@ -91,8 +93,8 @@ impl Store {
         if !explicit_ports(&ports).all(&mut take) {
             return None;
         }
-        // Each task starts its search at a different port, because a program on the node may hold
-        // the previous task's port.
+        // Each task starts its search at a different port. If a task failed because a program on
+        // the node holds its port, its successor then tries another.
         let start = (claim.task.id.bits() % DYNAMIC_PORTS.len() as u128) as usize;
         for port in ports.iter_mut().filter(|port| port.published == 0) {
             let inherited = (own.iter().flat_map(|task| &task.host_ports))
@@ -109,7 +111,8 @@ impl Store {
         Some(ports)
     }
 
-    /// Whether an earlier task of the same place holds ports that this task may take over.
+    /// Whether an earlier task of the same slot or node holds host ports that this task may take
+    /// over.
     pub(crate) fn inherits_host_ports(&self, task: &Task) -> bool {
         !task.spec.host_ports.is_empty()
             && self.tasks.at(task.service, task.place()).any(|old| !old.host_ports.is_empty())
@@ -123,7 +126,8 @@ impl Store {
         }
     }
 
-    /// The table indexes a task by its host ports, so the task is inserted anew.
+    /// Sets a task's host ports. The task is reinserted into its table, so that the table's index
+    /// by host port is updated.
     fn set_host_ports(&mut self, id: TaskId, ports: Vec<PortSpec>) {
         if let Some(mut task) = self.tasks.remove(&id) {
             task.host_ports = ports;
@@ -158,7 +162,8 @@ impl Store {
         let old = self.services.get(&id).map_or(&[][..], |old| &old.spec.task.host_ports);
         let mut own: BTreeSet<PortKey> = explicit_ports(&spec.ports).collect();
         for key @ (protocol, port) in explicit_ports(&spec.task.host_ports) {
-            // A port that a newly joined node reserves must not block updates of the service.
+            // Check only newly added ports. A node that joined later may reserve one of the
+            // service's existing ports, and that must not block updates of the service.
             if let Some(purpose) =
                 reserved(self, key).filter(|_| explicit_ports(old).all(|old| old != key))
             {
@@ -177,8 +182,9 @@ impl Store {
         Ok(())
     }
 
-    /// A service other than `id` whose task holds this host port. Rejections name it, so managers
-    /// of all releases choose the same one: that of the last task on the last node.
+    /// A service other than `id` whose task holds this host port. A rejection names this service,
+    /// so managers of all releases must choose the same one. The task with the highest node id, and
+    /// then the highest task id, decides.
     pub(super) fn other_host_port_holder(&self, id: ServiceId, key: PortKey) -> Option<&Service> {
         let others = self.tasks.with_port(key).filter(|task| task.service != id);
         let held = others.filter_map(|task| Some((task, self.services.get(&task.service)?)));

@@ -1,6 +1,6 @@
-//! VIPs on the ingress network give way to tasks and attachments.
+//! When the ingress network is full, tasks and attachments take the addresses of services' VIPs.
 //!
-//! Clients list such a VIP with a service's published ports, but no packet is sent to it. So a
+//! Clients display such a VIP for a service with published ports, but no packet is sent to it. So a
 //! service has one only while the network has addresses to spare.
 
 use std::net::IpAddr;
@@ -20,7 +20,8 @@ impl Store {
         network.spec.ingress && self.level >= Level::from(3)
     }
 
-    /// An address for an interface: a free address, or else the address of an optional VIP.
+    /// An address for an interface: a free address, or else a service's VIP on the ingress network,
+    /// which carries no traffic.
     pub(super) fn endpoint_address(&self, network: &Network, family: Family) -> Option<IpAddr> {
         let free = network.free_address(family);
         if free.is_some() || !self.is_vip_optional(network) {
@@ -54,7 +55,8 @@ mod tests {
         model::{ClusterSpec, NodeState},
     };
 
-    /// A cluster whose ingress network has five addresses. Its node is too old for it to grow.
+    /// A cluster whose ingress network has five addresses, and cannot grow because the node's
+    /// release is too old.
     fn small_ingress(level: u8) -> Bench {
         let mut bench = Bench::default();
         let spec = ClusterSpec { subnet_len: 29, ..ClusterSpec::default() };
@@ -92,7 +94,7 @@ mod tests {
         assert_eq!((bench.running(last), vips(&bench)), (5, 0));
         let waiting = bench.live(last).into_iter().find(|it| it.status.state == TaskState::New);
         assert!(waiting.unwrap().status.err.starts_with("no free address on network ingress"));
-        // Removing a service that lost its VIP must not free the address of a task.
+        // A task has taken this service's VIP. Removing the service must not free that address.
         bench.apply(Command::RemoveService { id: service_id(1) }).unwrap();
         assert_eq!(bench.store.ingress().unwrap().usage(), (5, 5));
         scale(&mut bench, 1);

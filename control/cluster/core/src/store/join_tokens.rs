@@ -72,7 +72,8 @@ mod tests {
         id
     }
 
-    /// The reason for the refusal, or an empty text.
+    /// Joins a node with the token. Returns the reason for a refusal, or an empty string on
+    /// success.
     fn join(bench: &mut Bench, id: TokenId, number: u8) -> String {
         let node = Box::new(new_node(number, Role::Worker));
         let refusal = bench.apply(Command::RedeemJoinToken { id, node }).err();

@@ -22,8 +22,8 @@ impl Store {
         rotation: &CaRotation,
     ) -> Result<Outcome, Rejection> {
         let Some(cluster) = &mut self.cluster else { return Ok(Outcome::Done) };
-        // If the new root was cross-signed by a root that has just been dropped, no up-to-date node
-        // would trust it.
+        // The rotation must replace the current root. If its new root was cross-signed by a root
+        // that has just been dropped, no up-to-date node would trust it.
         if forced <= cluster.ca_forced || rotation.replaces != cluster.ca_cert_pem {
             return Err(Rejection::OutOfSequence);
         }
@@ -47,7 +47,8 @@ impl Store {
             let key_pem = std::mem::replace(&mut cluster.ca_key_pem, rotation.key_pem);
             at.touch(&mut cluster.meta);
             self.retire_root(at, cert_pem, key_pem);
-            // These tokens pin the old root.
+            // The temporary join tokens pin the old root certificate, so they can no longer be
+            // used.
             self.join_tokens.clear();
         }
         Outcome::Done

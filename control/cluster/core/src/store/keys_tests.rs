@@ -190,7 +190,8 @@ impl Sim {
             2 if self.next_node < 200 => {
                 let n = self.next_node;
                 self.next_node += 1;
-                // A node's certificate is signed before the node is in the store.
+                // A node's certificate is signed before the node is in the store, so a rotation can
+                // advance in between.
                 let held = self.joined();
                 if self.rng.chance(50) {
                     self.step();
@@ -231,7 +232,8 @@ impl Sim {
         for (a, one) in live() {
             for (b, other) in live() {
                 assert!(one.trusts(other), "{a} refuses {b}: {one:?} {other:?}");
-                // A node that is behind first gets the keys from a manager, over TLS.
+                // Skip nodes that lack the current gossip keys. They first get them from a manager,
+                // over TLS.
                 if !one.behind && !other.behind {
                     assert!(
                         one.opens(other),

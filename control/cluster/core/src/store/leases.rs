@@ -13,17 +13,19 @@ use mesh_types::{
 use super::{ApplyContext, Store, subnets};
 use crate::model::{Holder, Network, Task};
 
-/// The addresses that a lease holds on its own network. The `address6` of a `gw0` belongs to the
-/// task's lease on a routed network.
+/// The addresses that a lease holds on its own network. That excludes the `address6` of a gateway
+/// interface (`gw0`), which is only a copy of the task's IPv6 address on another network.
 fn held(lease: &EndpointLease) -> impl Iterator<Item = IpAddr> + use<> {
     let count = if matches!(lease.kind, InterfaceKind::Overlay { .. }) { 2 } else { 1 };
     lease.addresses().take(count).map(|address| address.ip())
 }
 
 impl Store {
-    /// Chooses the leases that a task needs before it can be scheduled: one for each network that
-    /// it joins, and `gw0` on the ingress network if it publishes ports or joins a routed network.
-    /// Takes no lease.
+    /// Chooses the leases that a task needs before it can be scheduled, without taking them.
+    ///
+    /// There is one for each network that the task joins. Its gateway interface (`gw0`) gets one on
+    /// the ingress network if the task publishes ports, or has an IPv6 address that is routed
+    /// outside the cluster.
     ///
     /// # Errors
     /// A human-readable reason.
@@ -64,7 +66,8 @@ impl Store {
         Ok(leases)
     }
 
-    /// Whether a task's `gw0` is on the ingress network, by which packets from outside reach it.
+    /// Whether a task's gateway interface (`gw0`) must be on the ingress network, so that packets
+    /// from outside the cluster can reach it.
     fn needs_ingress(&self, task: &Task) -> bool {
         task.is_on_ingress() || self.any_routed(&task.networks)
     }
@@ -73,8 +76,8 @@ impl Store {
         networks.iter().filter_map(|it| self.networks.get(&it.network)).any(Network::is_routed)
     }
 
-    /// The `address6` of a `gw0`: the IPv6 address of the first of these leases whose network is
-    /// routed.
+    /// The IPv6 address for a task's gateway interface (`gw0`). It comes from the first of these
+    /// leases on a network whose addresses are routed outside the cluster.
     pub(super) fn routed_address(&self, leases: &[EndpointLease]) -> Option<Ipv6Network> {
         let lease = leases.iter().find(|lease| {
             let network = lease.kind.network().and_then(|id| self.networks.get(&id));
@@ -83,8 +86,9 @@ impl Store {
         ipv6::among(lease.address.ip(), lease.address6.map(|it| it.ip())).map(Ipv6Network::from)
     }
 
-    /// Chooses the `gw0` of a task without published ports, from the node-local range. Returns
-    /// `Ok(None)` if the task has another route out, or must not have one.
+    /// Chooses a node-local address for the gateway interface (`gw0`) of a task without published
+    /// ports. Returns `Ok(None)` if the task uses the ingress network or the host's network
+    /// instead, or if all its networks are internal.
     ///
     /// # Errors
     /// A human-readable reason.
@@ -130,13 +134,15 @@ impl Store {
         })
     }
 
-    /// The next endpoint id. The last of the 2^40 is never leased: it marks the end.
+    /// The next endpoint id, or `None` if all 2^40 are used up. `EndpointId::MAX` marks that state,
+    /// and is never leased.
     pub(super) fn next_endpoint(&self) -> Option<EndpointId> {
         let next = self.cluster.as_ref()?.next_endpoint;
         (next < EndpointId::MAX).then_some(next)
     }
 
-    /// A task may send to the outside unless all of its networks are internal.
+    /// Whether a task may send packets out of the cluster. It may unless all of its networks are
+    /// internal.
     fn has_egress(&self, task: &Task) -> bool {
         task.networks.is_empty()
             || task.networks.iter().any(|attachment| {
@@ -179,11 +185,12 @@ impl Store {
         }
     }
 
-    /// Gives a task without networks an `eth0`, as images expect: its only interface, the gateway.
+    /// Names the gateway interface `eth0` if the task joins no network. It is then the task's only
+    /// interface, and images expect that name.
     pub(super) fn name_gateway(&mut self, id: TaskId, node: NodeId) {
         let Some(task) = self.tasks.get(&id) else { return };
-        // `/proc/sys` does not list alternative interface names, so a sysctl for `gw0` prevents the
-        // rename.
+        // Do not rename the interface if one of the task's sysctls refers to `gw0`. That would
+        // become an alternative name, and `/proc/sys` does not list alternative names.
         let mut sysctls = task.spec.container.sysctls.keys();
         let has_sysctl = sysctls.any(|key| key.split(['.', '/']).any(|it| it == GATEWAY_IFNAME));
         let renamed = task.networks.is_empty()

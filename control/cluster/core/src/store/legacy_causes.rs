@@ -1,9 +1,10 @@
-//! Finds the cause in the task statuses of releases up to level 2, which have only texts.
+//! Derives the `Cause` of a task status from its error text, because releases up to feature level 2
+//! report only the text.
 //!
 //! That happens once, when such a status enters the store: from a node, from the log, or from a
-//! snapshot. Below level 3 the log has no causes, so every manager derives the same ones here. The
-//! patterns are the texts of those releases and never change. They are anchored at the start,
-//! because the rest of a text may quote paths and programs.
+//! snapshot. Below level 3 the log carries no causes, so every manager derives the same causes
+//! here. The patterns are the texts of those releases and never change. They are anchored at the
+//! start, because the rest of a text may quote paths and programs.
 
 use mesh_types::{
     Cause,
@@ -39,7 +40,7 @@ fn classify(status: &TaskStatus) -> Option<Cause> {
     })
 }
 
-/// Errors that their first words identify.
+/// Error texts that can be recognised by their first words.
 const PREFIXES: &[(&str, Cause)] = &[
     ("no free address on network ", Cause::NoAddress),
     ("host-mode port already in use", Cause::HostPortInUse),

@@ -186,8 +186,8 @@ impl Store {
         Ok(Outcome::Done)
     }
 
-    /// The ranges of `gw0` that a node may have. A worker of an earlier release can join at any
-    /// time, so its range is always among them.
+    /// The address ranges that nodes may use for their tasks' gateway interfaces (`gw0`). The fixed
+    /// range of earlier releases is always included, because such a worker can join at any time.
     fn gateway_ranges(&self) -> impl Iterator<Item = IpNetwork> {
         let chosen = self.cluster.as_ref().and_then(|cluster| cluster.spec.gateway_range);
         let fixed = [NODE_LOCAL_RANGE, IpNetwork::V6(ipv6::GATEWAY_RANGE)];
@@ -230,7 +230,8 @@ impl Store {
             ));
         }
         if self.level.allows_host_overlaps() {
-            // The user gets a warning instead: see `warnings::overlaps`.
+            // A subnet that overlaps a node's routes is accepted, and the user gets a warning: see
+            // `warnings::overlaps`.
             return Ok(subnet);
         }
         for node in self.nodes.values() {
@@ -262,7 +263,7 @@ impl Store {
         Ok(Subnet { range, gateway })
     }
 
-    /// The subnets of all networks, and the ranges of `gw0`.
+    /// The subnets of all networks, and the address ranges of tasks' gateway interfaces (`gw0`).
     pub(super) fn taken_subnets(&self) -> impl Iterator<Item = IpNetwork> {
         let subnets = self.networks.values().flat_map(Network::subnets);
         subnets.map(|subnet| subnet.range).chain(self.gateway_ranges())
@@ -289,8 +290,9 @@ impl Store {
             Family::V6 => (Vec::from_iter(unique_local_prefix(cluster.id)), 64),
         };
         let used = self.used_by_hosts(&pools);
-        // Where nothing is free, the widest routes are ignored first: a VPN's route to 10.0.0.0/8
-        // says less about where hosts are than a link's /24, or a single address.
+        // If every candidate overlaps a host's route, ignore routes step by step, the widest first.
+        // A VPN's route to 10.0.0.0/8 is weaker evidence of a conflict than a link's /24 or a
+        // single address.
         let mut ignored_up_to = BTreeSet::from([0]);
         if self.level.allows_host_overlaps() {
             ignored_up_to.extend(used.iter().map(IpNetwork::prefix));

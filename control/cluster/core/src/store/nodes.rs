@@ -192,8 +192,8 @@ impl Store {
         Ok(Outcome::Done)
     }
 
-    /// The nodes that were admitted, but never opened a session. Their joins have failed, and they
-    /// could not report that: the answer was lost, or the daemon died.
+    /// The nodes that were admitted, but never opened a session. Such a node could not report its
+    /// failed join, because the manager's response was lost or the node's daemon died.
     pub(crate) fn failed_joins(&self, now_ms: u64) -> impl Iterator<Item = NodeId> {
         let is_over = move |since_ms: u64| now_ms.saturating_sub(since_ms) >= JOIN_GRACE_MS;
         let joining = self.nodes.values().filter(|node| node.description.joining);

@@ -45,19 +45,19 @@ impl Store {
         is_requested && self.level.has_policy() && !spec.ingress
     }
 
-    /// Whether a network closes its members.
+    /// Whether a network denies its members' connections by default (`mesh.policy=deny`).
     pub(crate) fn denies(&self, network: NetworkId) -> bool {
         self.networks.get(&network).is_some_and(|network| network.denies)
     }
 
-    /// Refuses policy while a node would ignore it.
+    /// Refuses network policy while any node's release is too old to enforce it.
     pub(crate) fn check_nodes_enforce(&self) -> Result<(), Rejection> {
         let what = format!("network policy (labels {ALLOW_FROM}, {ALLOW_TO} and {POLICY})");
         self.check_every_node(Level::has_policy, &what)
     }
 
-    /// Checks a spec whose policy labels will be in effect. While a node is downgraded, a service
-    /// may keep or remove the labels that it has.
+    /// Refuses new or changed policy labels while any node's release is too old to enforce them. A
+    /// service may still keep or remove its existing labels.
     pub(super) fn check_policy(
         &self,
         spec: &ServiceSpec,
@@ -69,9 +69,12 @@ impl Store {
         }
     }
 
-    /// Refuses an attachment that a denying network could not close on all its interfaces. An
-    /// interface that is a service's backend has that service's rules, and one container must not
-    /// close a whole service.
+    /// Refuses a container that is on a `mesh.policy=deny` network, if another of its interfaces
+    /// would escape that policy.
+    ///
+    /// That happens if the other interface is a backend of a different service, because it then
+    /// follows that service's rules. Extending the denial to that service would let one container
+    /// cut off all its tasks.
     pub(super) fn check_attached_policy(&self, new: &Attachment) -> Result<(), Rejection> {
         let denying = new.interfaces().filter_map(|(interface, lease)| {
             self.denies(lease.kind.network()?).then_some(interface)
@@ -120,7 +123,7 @@ impl Store {
         }
     }
 
-    /// Drops those of these removed services that have lost their last task and attachment.
+    /// Forgets each of these removed services that has no task or attachment left.
     pub(super) fn prune_removed_services(&mut self, ids: impl IntoIterator<Item = ServiceId>) {
         for id in ids {
             if self.removed_services.contains_key(&id) && !self.has_members(id) {

@@ -8,8 +8,8 @@ use crate::{
     model::{Moves, Node, REBALANCE_LABEL, Rebalance, Task},
 };
 
-/// How long automatic rebalancing waits after a node's arrival. Nodes that boot together then
-/// share one plan, and a node that keeps failing gets no tasks.
+/// How long automatic rebalancing waits after a node joins or returns. Nodes that boot together
+/// then share one plan, and a node that keeps failing gets no tasks.
 const SETTLE_MS: u64 = 10_000;
 
 /// Whether a service asks to be rebalanced when a node joins or returns.
@@ -67,7 +67,8 @@ impl Store {
                 service.spec.name
             )));
         }
-        // A node may have arrived since the plan was made.
+        // Keep a rebalancing that is scheduled for later. It is for a node that joined or returned
+        // after this plan was made.
         let due_ms = before.and_then(|it| it.due_ms).filter(|due_ms| *due_ms > at.now_ms);
         let (planned, moves) = (at.revision, moves.clone());
         self.rebalances.insert(id, Rebalance { due_ms, planned, moves, ..Rebalance::default() });

@@ -24,15 +24,16 @@ const REVISIONS_PER_MS: u64 = 100;
 /// Bounds the average rate at which a cluster leases endpoint ids. At this rate their 40 bits last
 /// 139 years.
 const MS_PER_ENDPOINT: u64 = 4;
-/// An allowance for a young cluster that has exceeded these average rates.
+/// An extra margin for a young cluster, which may have used revisions and endpoint ids faster than
+/// `REVISIONS_PER_MS` and `MS_PER_ENDPOINT` assume.
 const BURST: u64 = 1 << 24;
-/// Revisions and endpoint ids skipped beyond the highest known one.
+/// How many revisions and endpoint ids a recovery skips beyond the highest known value.
 const LARGE_GAP: u64 = 1 << 16;
-/// The gap for VNIs and node numbers, which have only 24 bits (node numbers because of XFRM
-/// policies).
+/// How many VNIs and node numbers a recovery skips. The gap is small because both have only 24
+/// bits. For node numbers, that limit comes from XFRM policies.
 const SMALL_GAP: u64 = 1 << 12;
 
-/// The highest values that are known to be used.
+/// The highest revision and ids that are known to have been used. A recovery continues above them.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Default, Serialize, Deserialize)]
 pub struct Marks {
     pub revision: Revision,
@@ -136,9 +137,10 @@ impl Store {
         cluster.next_vni = Vni::new(u64::from(vni.get()) + SMALL_GAP).unwrap_or(Vni::MIN);
         cluster.recovered = Some(Recovered { revision, at_ms: now_ms });
         at.touch(&mut cluster.meta);
-        // These tokens may have been used or revoked since this copy was current.
+        // Drop the temporary join tokens, because they may have been used up or revoked since this
+        // copy of the store was made.
         self.join_tokens.clear();
-        // The only manager runs this version.
+        // The only remaining manager runs this build, so the cluster can use all of its features.
         self.level = Level::OWN;
         for other in self.nodes.keys().copied().collect::<Vec<_>>() {
             let Some(node) = self.nodes.get_mut(&other) else { continue };
@@ -152,7 +154,8 @@ impl Store {
             } else if !node.is_outbound_only()
                 && (node.vtep == vtep || node.address.ip() == address.ip())
             {
-                // This machine was that node, or has taken its address.
+                // This node has the surviving manager's address. It is an earlier identity of the
+                // same machine, or has lost the address to it, so mark it as having left.
                 node.status = NodeStatus::left();
                 node.lost_since_ms.get_or_insert(now_ms);
             }

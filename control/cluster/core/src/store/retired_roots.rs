@@ -1,10 +1,13 @@
-//! Keeps a replaced root for as long as a user's bundle may depend on it. A cluster without users
-//! keeps none, so this needs no level of its own.
+//! Keeps a replaced root certificate for as long as a user of the remote API may still trust it.
+//!
+//! This needs no check of `Store::level`. Only a cluster with users keeps such roots, and every
+//! manager that supports users also supports this.
 
 use super::{ApplyContext, Store};
 use crate::model::RetiredRoot;
 
-/// Each retired root adds a certificate to every handshake of the remote API.
+/// The maximum number of former root certificates to keep. Each adds a certificate to every TLS
+/// handshake of the remote API.
 const RETIRED_ROOTS_MAX: usize = 8;
 
 impl Store {

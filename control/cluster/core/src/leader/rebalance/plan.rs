@@ -67,8 +67,8 @@ pub fn plan_moves<'a>(
     plans
 }
 
-/// Picks the moves that would now make their service less even, from those that have not begun. A
-/// service that is scaled up, for example, fills the empty nodes with its new tasks.
+/// Among the moves that have not begun, finds those that would now spread the service less evenly.
+/// For example, the service was scaled up after planning, and its new tasks filled the empty nodes.
 pub(super) fn outdated_moves<'a>(
     store: &Store,
     service: &Service,
@@ -85,7 +85,8 @@ pub(super) fn outdated_moves<'a>(
     outdated
 }
 
-/// Whether a task is known to have no writable volume. Only its node knows the image's volumes.
+/// Whether a task is known to have no writable volume, so that moving it leaves no data behind.
+/// This relies on the task's status, because only its node knows which volumes the image declares.
 pub(super) fn leaves_no_volume(task: &Task) -> bool {
     task.spec.runtime == Runtime::Process || task.status.writes_volume == Some(false)
 }
@@ -111,8 +112,9 @@ fn immovable(store: &Store, service: &Service) -> Option<Immovable> {
 /// Where the tasks of one service are, after the moves so far.
 struct Layout<'a> {
     service: &'a Service,
-    /// The groups of each node that accepts the tasks, as indices of `counts`. There is one group
-    /// for each placement label, and the last group is the node alone.
+    /// For each node that accepts the service's tasks, the groups of nodes that it belongs to, as
+    /// indices into `counts`. For each placement label, a node is grouped by its value of that
+    /// label. Its last group contains only the node itself.
     groups: BTreeMap<NodeId, Vec<usize>>,
     /// The number of the service's tasks in each group.
     counts: Vec<usize>,
@@ -175,7 +177,8 @@ impl<'a> Layout<'a> {
 struct Usage<'a> {
     store: &'a Store,
     tasks: BTreeMap<NodeId, usize>,
-    /// A move frees nothing here, because moves can happen in any order.
+    /// A move takes capacity on its destination but frees none on its source. Moves can happen in
+    /// any order, so no move may rely on the room that another leaves.
     capacity: FreeCapacity,
     ports: Claims,
 }
@@ -239,8 +242,9 @@ impl<'a> Usage<'a> {
         }
     }
 
-    /// Moves a task to the best node that has room for it. `helps` decides by the move's
-    /// [gain](Layout::gain) and that node's number of tasks. Returns whether a task has moved.
+    /// Moves a task to the best node that has room for it, and returns whether it did. `helps` says
+    /// whether a move is worthwhile, given its [gain](Layout::gain) and the destination's task
+    /// count.
     fn move_one(
         &mut self,
         layout: &mut Layout<'_>,

@@ -14,7 +14,8 @@ use crate::{
     model::{NodeState, REBALANCE_LABEL},
 };
 
-/// Runs the services on the first `up` nodes, and then lets the other nodes return.
+/// Starts the services while only the first `up` nodes are available, and then brings back the
+/// other nodes, which are empty.
 fn skewed(up: u8, nodes: u8, specs: impl IntoIterator<Item = ServiceSpec>) -> Bench {
     let mut bench = Bench::with_current_nodes(nodes);
     (up + 1..=nodes).for_each(|node| bench.node_state(node, NodeState::Down));
@@ -37,7 +38,7 @@ fn start(bench: &mut Bench) -> usize {
     count
 }
 
-/// The number of running tasks on each node, after that time.
+/// Lets `ms` pass, and returns the number of running tasks on each node.
 fn counts_after(bench: &mut Bench, ms: u64) -> Vec<usize> {
     bench.now_ms += ms;
     bench.run();
