@@ -16,7 +16,7 @@ use crate::{
 pub(crate) const HTTP_PORT: u16 = 7080;
 /// The ports of the server's task that are published.
 pub(crate) const PORTS: [u16; 3] = [CONN_PORT, DOWNLOAD_PORT, HTTP_PORT];
-/// The node at which the client outside calls published ports.
+/// The node on which the client outside the cluster connects to published ports.
 const INGRESS: &str = "m1";
 /// How long a service's task may take to start.
 const START_TIMEOUT: Duration = Duration::from_secs(20);
@@ -42,7 +42,7 @@ pub(crate) enum Via {
 pub(crate) struct Setup<'a> {
     /// The MTU of the underlay.
     pub(crate) mtu: u32,
-    /// Whether the tasks' network and the ingress network are clear.
+    /// Whether the tasks' network and the ingress network are unencrypted.
     pub(crate) clear: bool,
     /// Whether client and server are behind different home routers, so that the manager relays
     /// between them.
@@ -52,7 +52,7 @@ pub(crate) struct Setup<'a> {
     pub(crate) network: &'a str,
     /// The server's ports that are published besides [`PORTS`].
     pub(crate) more_ports: &'a [u16],
-    /// The directory of `meshd` and `meshctl`, if they are not those beside this program.
+    /// The directory of `meshd` and `meshctl`. `None` means the directory of this program.
     pub(crate) programs: Option<&'a std::path::Path>,
 }
 
@@ -137,7 +137,7 @@ impl Cluster {
         .map(drop)
     }
 
-    /// Returns the PIDs of the packet processes of all its nodes.
+    /// Returns the PIDs of the packet processes (`meshd vtep`) of all the lab's nodes.
     pub(crate) fn packet_processes(&self) -> Result<Vec<u32>> {
         let lab = format!("/{}/", self.lab);
         let mut found = Vec::new();
@@ -173,7 +173,8 @@ impl Cluster {
         http::call(&self.socket, "GET", path, None)
     }
 
-    /// Waits until a service's task runs, and returns its namespace and its address of a family.
+    /// Waits until a service's task runs, and returns the task's network namespace and its IPv4 or
+    /// IPv6 address.
     fn task(&self, service: &str, family: Family) -> Result<(Netns, String)> {
         let id = &self.get(&format!("/services/{service}"))?["ID"];
         retry(START_TIMEOUT, || {
@@ -206,12 +207,13 @@ impl Cluster {
         Ok(self.task("second", Family::Ipv4)?.0)
     }
 
-    /// Returns a path to the server over IPv4.
+    /// Returns the namespaces and the address with which a client reaches the server over IPv4.
     pub(crate) fn path(&self, name: &'static str, via: Via) -> Result<Path> {
         self.path_over(Family::Ipv4, name, via)
     }
 
-    /// Returns a path to the server. For IPv6, the network must have been created with it.
+    /// Returns the namespaces and the address with which a client reaches the server. For IPv6, the
+    /// network must have been created with IPv6 enabled.
     pub(crate) fn path_over(&self, family: Family, name: &'static str, via: Via) -> Result<Path> {
         let (server, own) = self.task("server", family)?;
         let (client, to) = match via {

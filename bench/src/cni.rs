@@ -1,7 +1,8 @@
-//! `mesh-bench cni`: compares how long a runtime waits for `mesh-cni` and for Debian's `bridge`.
+//! `mesh-bench cni`: compares how long a container runtime waits for `mesh-cni` and for Debian's
+//! `bridge` plugin.
 //!
-//! In each round, every path attaches and detaches one new namespace. A call is timed from the
-//! start of the plugin's process to its exit.
+//! In each round, every plugin configuration attaches and detaches one new namespace. A call is
+//! timed from the start of the plugin's process to its exit.
 
 use std::{
     io::Write as _,
@@ -47,7 +48,7 @@ pub(crate) struct Cni {
     out: PathBuf,
 }
 
-/// A plugin on a machine of the lab.
+/// One configuration to measure: a CNI plugin, its settings, and the lab machine that runs it.
 struct Path {
     name: String,
     machine: &'static str,
@@ -69,7 +70,7 @@ pub(crate) fn clean() {
 pub(crate) fn run(options: &Cni) -> Result<()> {
     let (lab, paths) = set_up()?;
     let mut times = vec![Vec::new(); paths.len()];
-    // Round 0 is a warm-up: it creates the bridge and loads the programs from disk.
+    // Round 0 is a warm-up: it creates the bridge and loads the plugins' executables from disk.
     for round in 0..=options.rounds {
         eprintln!("ADD and DEL · round {round}");
         let mut order: Vec<_> = paths.iter().zip(&mut times).collect();
@@ -90,7 +91,7 @@ pub(crate) fn run(options: &Cni) -> Result<()> {
         Row { measure: measure.into(), unit: "ms".into(), figures, verdicts: Vec::new() }
     };
     let mut both = row("ADD + DEL", |[add, del]| add + del);
-    // The target applies only to clear networks.
+    // The target applies only to unencrypted networks.
     let ours = paths.iter().filter(|path| path.name.contains("clear"));
     both.verdicts =
         ours.filter_map(|path| Verdict::of(&both.figures, &path.name, BRIDGE, -TARGET)).collect();
@@ -120,7 +121,8 @@ fn set_up() -> Result<(Lab, Vec<Path>)> {
     let config = json!({"cniVersion": "1.0.0", "name": BRIDGE, "type": BRIDGE, "isGateway": true,
         "ipam": {"type": "host-local", "subnet": "10.88.0.0/16", "routes": [{"dst": "0.0.0.0/0"}],
             "dataDir": lab.places().state_dir("m1").join("host-local")}});
-    // `bridge` runs on the client, where no daemon watches the links that it creates.
+    // The `bridge` plugin runs on the lab's client machine, which has no `meshd` that would react
+    // to the new links.
     let mut paths = vec![Path { name: BRIDGE.into(), machine: "client", program, config }];
     for (network, encrypted) in [("clear", false), ("encrypted", true)] {
         sh(&format!(

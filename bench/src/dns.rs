@@ -179,8 +179,8 @@ fn dnsperf(
         Some((rate, to)) => (format!(" -v -Q {rate}"), to.to_owned()),
         None => (String::new(), testbed.path("summary")),
     };
-    // A shell redirects the output to a file. It must not pass through this process, which has no
-    // CPU of its own.
+    // A shell redirects dnsperf's output to a file. Reading it in this process would take CPU time
+    // from dnsperf or the server.
     let script = testbed.path("dnsperf.sh");
     let line = format!(
         "exec taskset -c {CLIENT_CPU} dnsperf -s {} -p {} -d {} -l {secs} -c 8 -q 200{rate} >{} 2>&1\n",

@@ -69,7 +69,7 @@ impl Testbed {
     }
 }
 
-/// A name of the zone that all serve, and its address.
+/// Returns a name and its address from the zone that all the servers serve.
 pub(crate) fn name(number: usize) -> (String, Ipv4Addr) {
     let address = Ipv4Addr::from_bits(Ipv4Addr::new(10, 32, 0, 2).to_bits() + number as u32);
     (format!("svc-{number:05}"), address)
@@ -162,7 +162,7 @@ impl Server {
         pids
     }
 
-    /// Resident memory of all its processes, in MiB.
+    /// Returns the resident memory of all the server's processes, in MiB.
     pub(crate) fn resident_mib(&self) -> Result<f64> {
         let mut kib = 0.0;
         for pid in self.pids() {
@@ -284,7 +284,7 @@ fn snapshot(testbed: &Testbed, names: usize) -> Result<Snapshot> {
         sctp_ports: Vec::new(),
         name_rules: Default::default(),
         upstreams: Vec::new(),
-        // All queries come from one task, so the rate limit is off.
+        // All queries come from one task, so turn off the rate limit, which would throttle them.
         policy: Policy { rate_limit: 0, ..Policy::default() },
     })
 }

@@ -1,5 +1,5 @@
-//! `mesh-bench overlay`: the figures of the clear overlay, beside raw routing and Docker's path,
-//! over IPv6 beside IPv4, and beside an earlier release.
+//! `mesh-bench overlay`: compares mesh's unencrypted overlay with plain routing, with Docker's
+//! overlay path and with an earlier release. It also compares IPv6 with IPv4.
 
 use std::{collections::BTreeMap, path::PathBuf};
 
@@ -52,12 +52,12 @@ struct Measure {
     cpus: (usize, usize),
     args: &'static str,
     window: Option<usize>,
-    /// Each target names a mesh path, the path to compare it with, and the ratio to reach.
+    /// Each target names a mesh setup, the setup to compare it with, and the ratio to reach.
     targets: &'static [(&'static str, &'static str, f64)],
 }
 
-/// The two ways to mesh's server, each with its names over IPv4, over IPv6, and in the earlier
-/// release.
+/// The two ways to reach the server on mesh. Each has three names in the result table: for IPv4,
+/// for IPv6, and for the earlier release.
 const WAYS: [(Via, [&str; 3]); 2] = [
     (Via::Address, ["mesh", "mesh, IPv6", "earlier release"]),
     (Via::Vip, ["mesh, VIP", "mesh, VIP, IPv6", "earlier release, VIP"]),

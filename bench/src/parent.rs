@@ -39,7 +39,8 @@ pub(crate) fn watch(clean: fn(), run: impl FnOnce() -> Result<()>) -> Result<()>
     let mut child = Command::new(env::current_exe()?)
         .args(env::args_os().skip(1))
         .env(CHILD, "1")
-        // In its own group the child misses Ctrl-C. The parent gets it and kills the whole group.
+        // The child has its own process group, so Ctrl-C reaches only the parent, which then kills
+        // that whole group.
         .process_group(0)
         .spawn()
         .context("starting the benchmark")?;

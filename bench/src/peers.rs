@@ -18,7 +18,7 @@ const NAMESPACES: [&str; 12] =
 /// One path from a client task to a server task on two hosts.
 #[derive(Debug, Clone)]
 pub(crate) struct Path {
-    /// Its name in the table.
+    /// The path's name in the result table.
     pub(crate) name: &'static str,
     /// Where the client runs.
     pub(crate) client: Netns,
@@ -99,8 +99,8 @@ impl Peers {
         self.add_namespace(name)?;
         plug(name, address, 1500)?;
         ip(name, "route add 10.90.2.0/24 via 192.0.2.12")?;
-        // The host forwards packets out of the link that they came in on. An ICMP redirect would
-        // make the router bypass it.
+        // The host forwards packets out of the link that they came in on. Turn off ICMP redirects,
+        // which would tell the router to bypass the host.
         for link in ["all", "eth0"] {
             sysctl(name, &format!("net.ipv4.conf.{link}.send_redirects=0"))?;
         }
@@ -127,7 +127,8 @@ impl Peers {
         }
     }
 
-    /// From a client outside, through one host to a task on another, routed both ways.
+    /// Returns the path from an external client through one host to a task on another host. Both
+    /// directions use plain routing.
     pub(crate) fn routed_from_outside(&self) -> Path {
         Path { name: Subject::Routed.name(), client: Netns::named(&ns("c")), ..self.raw() }
     }

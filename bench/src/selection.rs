@@ -15,7 +15,7 @@ pub(crate) const NOTHING: &str =
 /// The least number of rounds whose median is good enough for the manual.
 pub(crate) const ROUNDS_MIN: u16 = 7;
 
-/// A selection among the measures `M` of a benchmark, and among its paths.
+/// Which of a benchmark's measurements (`M`) to run, and on which setups.
 #[derive(Debug, Args)]
 pub(crate) struct Selection<M: ValueEnum + Send + Sync + 'static> {
     /// Only these measures.

@@ -1,4 +1,5 @@
-//! The things that `encrypted` and `lb` compare: mesh with various settings, and its peers.
+//! The setups that the benchmarks `encrypted` and `lb` compare: mesh with various settings, and its
+//! competitors.
 
 use std::path::Path;
 
@@ -10,12 +11,14 @@ use crate::cluster::{Cluster, Setup};
 /// unchanged. Two identical labs can differ by this much in one run.
 pub(crate) const AS_BEFORE: f64 = 0.1;
 
-/// The least speed of IPv6, as a share of IPv4's.
+/// The target for IPv6: it must reach this fraction of IPv4's speed.
 pub(crate) const IPV6_SHARE: f64 = 0.95;
-/// The least speed of IPv4 in `overlay` and `lb`, as a share of the earlier release's.
+/// The target for IPv4 in the benchmarks `overlay` and `lb`: it must reach this fraction of the
+/// earlier release's speed.
 pub(crate) const BASELINE_SHARE: f64 = 0.97;
 
-/// What carries the traffic. Each subject is one path of the tables.
+/// A setup that is measured: mesh with certain settings, or a competitor. The result tables call it
+/// a path.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, ValueEnum)]
 pub(crate) enum Subject {
     /// mesh with its default settings
@@ -47,7 +50,7 @@ pub(crate) enum Subject {
 }
 
 impl Subject {
-    /// Returns its name in the tables.
+    /// Returns the subject's name in the result tables.
     pub(crate) const fn name(self) -> &'static str {
         match self {
             Self::Mesh => "mesh",
@@ -66,7 +69,7 @@ impl Subject {
         }
     }
 
-    /// Returns the name of its path over IPv6, if that is measured.
+    /// Returns the name of the subject's IPv6 variant in the result tables, if IPv6 is measured.
     pub(crate) const fn name6(self) -> Option<&'static str> {
         match self {
             Self::Mesh => Some("mesh, IPv6"),
@@ -75,12 +78,12 @@ impl Subject {
         }
     }
 
-    /// Whether it runs the programs of an earlier release.
+    /// Whether the subject runs the `meshd` and `meshctl` of an earlier release.
     pub(crate) fn is_baseline(self) -> bool {
         matches!(self, Self::Baseline | Self::BaselineClear)
     }
 
-    /// Returns the setup of its lab, or `None` for a peer.
+    /// Returns the settings of the subject's mesh lab, or `None` if the subject is a competitor.
     pub(crate) fn setup(self, baseline: Option<&Path>) -> Option<Setup<'_>> {
         let default = Setup::DEFAULT;
         Some(match self {

@@ -1,11 +1,12 @@
-//! Writes the result tables: the median of each path, and the ratios between paths.
+//! Writes the result tables: the median of each measured setup (a *path*), and the ratios between
+//! the medians.
 
 use std::{fmt::Write as _, fs, path::Path, thread};
 
 use anyhow::{Context, Result};
 use serde::{Deserialize, Serialize};
 
-/// The median, minimum and maximum of one path's rounds.
+/// The median, minimum and maximum of one measured setup over all rounds.
 #[derive(Debug, Clone, Serialize, Deserialize)]
 pub(crate) struct Figure {
     pub(crate) path: String,
@@ -18,7 +19,7 @@ pub(crate) struct Figure {
 }
 
 impl Figure {
-    /// Summarises a path's rounds.
+    /// Summarises the samples of the setup named `path`, one from each round.
     pub(crate) fn new(path: &str, rounds: Vec<f64>, stalled: u64, errors: u64) -> Self {
         let mut sorted = rounds.clone();
         sorted.sort_by(f64::total_cmp);
@@ -35,16 +36,17 @@ impl Figure {
     }
 }
 
-/// Returns the median of a path, if it was measured.
+/// Returns the median of the setup named `path`, if it was measured.
 pub(crate) fn median(figures: &[Figure], path: &str) -> Option<f64> {
     figures.iter().find(|figure| figure.path == path).map(|figure| figure.median)
 }
 
-/// Whether a path meets its target.
+/// Whether a measured setup meets its target.
 #[derive(Debug, Serialize, Deserialize)]
 pub(crate) struct Verdict {
     pub(crate) path: String,
-    /// Another path, or the unit of an absolute target.
+    /// The name of the setup that `path` is compared with. For an absolute target, this is the unit
+    /// instead.
     pub(crate) against: String,
     pub(crate) ratio: f64,
     pub(crate) target: f64,
@@ -52,14 +54,15 @@ pub(crate) struct Verdict {
 }
 
 impl Verdict {
-    /// Compares the ratio of two paths' medians with a target. A positive target is a minimum, and
-    /// a negative one stands for a maximum. Returns `None` if either path was not measured.
+    /// Divides the median of `path` by the median of `against`, and compares the ratio with
+    /// `target`. A positive target is a minimum. A negative one is a maximum: -0.5 means at most
+    /// 0.5. Returns `None` if either setup was not measured.
     pub(crate) fn of(figures: &[Figure], path: &str, against: &str, target: f64) -> Option<Self> {
         Some(Self::new(path, against, median(figures, path)? / median(figures, against)?, target))
     }
 
-    /// Checks that a path has at least `share` of another path's speed. If the figures are times,
-    /// the target is the inverse of that share, as a maximum.
+    /// Checks that one setup reaches at least `share` of another's speed. If the figures are times,
+    /// their ratio must be at most `1 / share`.
     pub(crate) fn of_speed(
         figures: &[Figure],
         (path, against): (&str, &str),
@@ -69,7 +72,7 @@ impl Verdict {
         Self::of(figures, path, against, if are_times { -1.0 / share } else { share })
     }
 
-    /// Compares one path's median with an absolute maximum.
+    /// Compares the median of the setup named `path` with an absolute maximum.
     pub(crate) fn below(figures: &[Figure], path: &str, ceiling: f64, unit: &str) -> Option<Self> {
         Some(Self::new(path, unit, median(figures, path)?, -ceiling))
     }
@@ -81,7 +84,7 @@ impl Verdict {
     }
 }
 
-/// One measurement, with a figure for each path and the verdicts on them.
+/// One measurement, with a figure for each compared setup and a verdict on each target.
 #[derive(Debug, Serialize, Deserialize)]
 pub(crate) struct Row {
     pub(crate) measure: String,
@@ -93,7 +96,7 @@ pub(crate) struct Row {
 /// The content of a result file.
 #[derive(Debug, Serialize, Deserialize)]
 pub(crate) struct Results {
-    /// The machine, the length of a sample, and the versions of the peers.
+    /// The machine, the length of a sample, and the versions of the competing programs.
     pub(crate) conditions: String,
     pub(crate) rows: Vec<Row>,
 }
@@ -105,7 +108,8 @@ pub(crate) struct Report<'a> {
     pub(crate) stem: &'a str,
     /// The text above the table.
     pub(crate) heading: &'a str,
-    /// The conditions besides the machine, for the manual.
+    /// The run's conditions other than the machine, such as the length of a sample. The manual
+    /// prints them above its tables.
     pub(crate) details: &'a [String],
     /// The heading of the column with the two failure counts.
     pub(crate) failures: &'a str,

@@ -51,7 +51,8 @@ impl Engines {
     /// Starts one engine outside a swarm.
     pub(super) fn alone() -> Result<Self> {
         let engines = Self::start("bench-alone", 1)?;
-        // Docker does not load `br_netfilter` by default, but a kernel may have it built in.
+        // Docker does not load `br_netfilter` by default, but a kernel may have it built in. Turn
+        // it off, so that it does not slow Docker's bridge.
         engines.pair.netns(0).switch_without_netfilter()?;
         Ok(engines)
     }
@@ -63,8 +64,8 @@ impl Engines {
 
 impl Drop for Engines {
     fn drop(&mut self) {
-        // The launchers exec the daemons, so these are the daemons' own PIDs. On SIGTERM a daemon
-        // stops its containers.
+        // Wrappers such as `nsenter` exec the daemons, so each child's PID is the daemon's own.
+        // SIGTERM makes a daemon stop its containers.
         for child in &self.daemons {
             let _ = sh(&format!("kill {}", child.id()));
         }
@@ -86,7 +87,7 @@ pub(super) fn version() -> Result<String> {
     Ok(version.trim_end_matches(',').to_owned())
 }
 
-/// Starts both nodes and joins them.
+/// Starts two Docker engines and joins them into a swarm.
 pub(super) fn start() -> Result<Side> {
     let mut engines = Engines::start("bench-docker", 2)?;
     engines.daemons.push(registry(&engines.state, &engines.pair.names[0])?);
@@ -121,7 +122,8 @@ pub(super) fn start() -> Result<Side> {
 
 fn daemon(state: &Path, netns: &str) -> Result<Child> {
     fs::create_dir_all(state)?;
-    // Otherwise every image lookup would wait for unreachable DNS servers.
+    // Point DNS at the loopback address. Otherwise every image lookup would wait for DNS servers
+    // that this namespace cannot reach.
     let resolv = state.join("resolv.conf");
     fs::write(&resolv, "nameserver 127.0.0.1\n")?;
     let log = File::create(state.join("log"))?;

@@ -20,7 +20,7 @@ const LAYER_BYTES: u64 = 60_000_000;
 /// The source of the large image's files. Programs and libraries compress like real images do.
 const FROM: &str = "/usr/lib";
 
-/// The layout of `busybox`.
+/// Returns the path of the OCI image layout of `busybox`.
 pub(super) fn small() -> Result<PathBuf> {
     let layout = Path::new(DIR).join("busybox");
     ensure!(layout.exists(), "there is no image busybox: `cargo xtask images` makes it");

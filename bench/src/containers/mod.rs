@@ -114,7 +114,8 @@ fn services(options: &Options) -> Result<()> {
     report.write(Some(&options.out), rows.into())
 }
 
-/// Starts both clusters and measures them alternately. Returns mesh's rounds, then Docker's.
+/// Starts a mesh cluster and a Docker swarm, and measures them alternately. Returns mesh's results,
+/// then Docker's.
 fn in_turns<T: Debug>(
     options: &Options,
     measure: impl Fn(&Side, usize) -> Result<T>,
@@ -123,8 +124,8 @@ fn in_turns<T: Debug>(
     interleave(options, [MESH, DOCKER], |at, round| measure(&sides[at], round))
 }
 
-/// Calls `measure` with the index of each name and the number of the round, every other round in
-/// reverse order. Returns the rounds of each name.
+/// Calls `measure(index, round)` for each of `names` in every round, and reverses the order in
+/// every other round. Returns each name's results, one per round.
 fn interleave<T: Debug, const N: usize>(
     options: &Options,
     names: [&'static str; N],
@@ -160,7 +161,8 @@ fn meshctl() -> Result<PathBuf> {
     Ok(std::env::current_exe()?.with_file_name("meshctl"))
 }
 
-/// Starts the lab of a part: a cluster of two nodes with a registry, or one node alone.
+/// Starts the lab for a part of the benchmark: a two-node cluster with a registry for `Services`,
+/// or a single node outside any cluster for `Standalone`.
 fn lab(part: Part) -> Result<(Lab, Guard)> {
     let name: LabName = LAB.parse()?;
     down(&name)?;

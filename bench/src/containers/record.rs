@@ -13,7 +13,7 @@ use serde_json::Value;
 
 use super::engine;
 
-/// Options of the record.
+/// Options of `mesh-bench record`.
 #[derive(Debug, Args)]
 pub(crate) struct Record {
     /// Where the answers of the API go.

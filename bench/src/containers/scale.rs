@@ -19,7 +19,7 @@ const HEADING: &str = "# Scale\n\nOne manager and two workers in namespaces of t
     are `sleep` as a program of the host, on one encrypted network; each start is measured once. \
     Idle: CPU time of each node's daemon over 30 s. Services: the 50 calls of `POST \
     /services/create` up to that number, each with a VIP and no replicas.\n";
-/// How long idle daemons are measured. It covers the slowest of a daemon's timers.
+/// How long idle daemons are measured. Even a daemon's slowest timer fires within this time.
 const IDLE: Duration = Duration::from_secs(30);
 
 /// Options of the benchmark.
@@ -128,7 +128,7 @@ fn idle(lab: &Lab) -> Result<Vec<f64>> {
     };
     let nodes = || lab.ps().into_iter().filter(|row| lab.node(&row.name).is_ok());
     let all = || nodes().filter_map(|row| row.pid).map(ticks).collect::<Result<Vec<_>>>();
-    // Let the work that starting the tasks caused finish first.
+    // Wait for the daemons to finish the work that is left over from starting the tasks.
     thread::sleep(Duration::from_secs(5));
     let before = all()?;
     thread::sleep(IDLE);

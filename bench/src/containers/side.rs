@@ -18,7 +18,8 @@ pub(super) const NETWORK: &str = "many";
 /// The service from whose task the benchmark connects to the other tasks.
 const PROBER: &str = "prober";
 
-/// A cluster of two nodes that have the image `busybox`, and a registry with the large one.
+/// A cluster of two nodes that have the image `busybox`, and a registry with the large image whose
+/// pull is timed.
 pub(super) struct Side {
     pub(super) name: &'static str,
     pub(super) cli: PathBuf,
@@ -29,7 +30,7 @@ pub(super) struct Side {
     pub(super) remove: &'static str,
     /// The name by which this cluster pulls the large image.
     pub(super) large: String,
-    /// The names of its daemons and shims.
+    /// The program names of the cluster's daemons and shims.
     pub(super) programs: &'static [&'static str],
     /// Tears the cluster down when dropped.
     pub(super) _guard: Box<dyn std::any::Any>,
@@ -54,7 +55,8 @@ impl Side {
         Ok(tasks.filter(|task| task["ServiceID"] == id["ID"]).cloned().collect())
     }
 
-    /// Creates the network, and the prober's task on the manager.
+    /// Creates the network, and a task on the manager from which the benchmark connects to other
+    /// tasks.
     pub(super) fn populate(&self) -> Result<()> {
         self.run_cli(&format!("network create --driver overlay {NETWORK}"))?;
         self.run_cli(&format!(
@@ -74,7 +76,7 @@ impl Side {
         self.run_cli(&format!("network rm {NETWORK}"))
     }
 
-    /// The network namespace of the prober.
+    /// Returns the network namespace of the task from which the benchmark connects to other tasks.
     pub(super) fn prober(&self) -> Result<PathBuf> {
         let tasks = self.tasks(PROBER)?;
         let pid = tasks.iter().find_map(|task| {

@@ -85,7 +85,8 @@ fn deploy(side: &Side, services: usize, replicas: usize, version: &str) -> Resul
     let service = json!({
         "image": "busybox",
         "command": "busybox httpd -f -p 80 -h /etc",
-        // As PID 1, httpd ignores SIGTERM, so the benchmark would measure only the grace period.
+        // As PID 1, httpd ignores SIGTERM. Without SIGKILL, the benchmark would measure only the
+        // stop grace period.
         "stop_signal": "SIGKILL",
         "labels": { "version": version },
         "deploy": { "replicas": replicas, "update_config": { "order": "start-first" } },

@@ -35,12 +35,13 @@ const NAMES: [&str; 3] = [MESH, DOCKER, NO_ENGINE];
 const PROJECT: &str = "bench";
 const FILE: &str = "target/bench-compose.json";
 const SERVICES: usize = 5;
-/// A round of `docker run` is the median of this many commands.
+/// How often `docker run` is timed in each round. The round's result is the median.
 const RUNS: usize = 5;
-/// The pause before each timed command. The kernel frees the previous container meanwhile, and
-/// moving a process between cgroups becomes as slow again as it is on an idle machine.
+/// The pause before each timed command. It lets the kernel free the previous container. Also,
+/// moving a process between cgroups is faster right after another move, so without the pause a
+/// command would be faster than on an idle machine.
 const PAUSE: Duration = Duration::from_millis(200);
-/// The length of a sample of traffic.
+/// The duration of each traffic measurement, in seconds.
 const SECS: f64 = 1.0;
 
 pub(super) fn run(options: &Options) -> Result<()> {
@@ -71,7 +72,8 @@ fn write_project() -> Result<()> {
     let service = json!({
         "image": "busybox",
         "command": "busybox httpd -f -p 80 -h /etc",
-        // As PID 1, httpd ignores SIGTERM, so each `down` would wait for the grace period.
+        // As PID 1, httpd ignores SIGTERM. Without SIGKILL, each `compose down` would wait for the
+        // stop grace period.
         "stop_signal": "SIGKILL",
     });
     let services: Map<_, _> = (0..SERVICES).map(|n| (format!("s{n}"), service.clone())).collect();
@@ -79,7 +81,8 @@ fn write_project() -> Result<()> {
     fs::write(FILE, project.to_string()).with_context(|| format!("writing {FILE}"))
 }
 
-/// Runs the CLI with the packages' Compose plugin, and without the user's settings.
+/// Runs the Docker CLI with the Compose plugin that is unpacked in [`PEER`], and without the user's
+/// settings.
 fn cli(line: &str) -> Result<String> {
     sh(&format!("docker --config {PEER}/usr/libexec/docker {line}"))
 }
@@ -104,7 +107,8 @@ fn row(
 }
 
 fn commands(options: &Options, clients: &[Client; 2]) -> Result<[Row; 2]> {
-    // Docker syncs the whole file system when a container ends, and would pay for the last build.
+    // Docker syncs the whole file system when a container ends. Sync first, so that Docker's time
+    // does not include flushing the files of a recent `cargo build`.
     sh("sync")?;
     let run = |at: usize| match clients.get(at) {
         Some(client) => client.median_time("run --rm busybox true"),
@@ -162,7 +166,8 @@ impl Client {
         Ok(times[RUNS / 2])
     }
 
-    /// Times the creation of the project with its network, and removes the project again.
+    /// Times `docker compose up`, including the creation of the network, and then removes the
+    /// Compose project.
     fn time_up(&self) -> Result<f64> {
         let took = self.time(&compose("up --detach"))?;
         let running = self.docker("ps --quiet --filter status=running")?.lines().count();
@@ -171,7 +176,7 @@ impl Client {
         Ok(took)
     }
 
-    /// Starts two of the project's containers, and returns the path between them.
+    /// Starts two containers of the Compose project, and returns them as a client and a server.
     fn path(&self, name: &'static str) -> Result<Path> {
         self.docker(&compose("up --detach s0 s1"))?;
         let ((client, _), (server, to)) = (self.container("s0")?, self.container("s1")?);

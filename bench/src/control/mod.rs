@@ -19,7 +19,7 @@ use serde_json::Value;
 use self::testbed::{Member, Store, Testbed};
 use crate::table::{self, Figure, Row, Verdict};
 
-/// The names of the paths in the table.
+/// The names of the compared setups in the result table.
 const MESH: &str = "mesh";
 const FORWARDED: &str = "mesh, through a follower";
 const ETCD: &str = "etcd";
@@ -127,7 +127,8 @@ pub(crate) fn run(options: &Control) -> Result<()> {
     let mut gaps = vec![(Vec::new(), 0); stores.len()];
     for death in 0..options.deaths {
         for (at, (name, endpoint, store)) in stores.iter_mut().enumerate() {
-            // A dead leader cannot answer, so this measurement always writes through a follower.
+            // The leader is about to be killed, so the writers always go through a follower. Skip
+            // the setup that writes to mesh's leader.
             if (*name, *endpoint) == (MESH, At::Leader) {
                 continue;
             }

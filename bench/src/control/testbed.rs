@@ -1,4 +1,5 @@
-//! Three namespaces on a bridge, a directory on the disk, and the members of both stores in them.
+//! The test bed for mesh's managers and etcd's members: three namespaces on a bridge, and a
+//! directory on the disk.
 
 use std::{
     cell::RefCell,
@@ -21,8 +22,8 @@ const PREFIX: &str = "mbench-raft";
 pub(super) const MEMBERS: u64 = 3;
 /// The timeout for a member to start and for a store to elect a leader.
 const START: Duration = Duration::from_secs(30);
-/// How long the load runs when the leader is killed, and how far into it the kill comes. The delay
-/// lets the load warm up.
+/// The duration of a load during which the leader is killed, and the delay from its start to the
+/// kill. The delay lets the load warm up.
 const UNDER: Duration = Duration::from_secs(6);
 const DIES_AFTER: Duration = Duration::from_millis(1500);
 

@@ -6,19 +6,19 @@ use anyhow::{Context, Result, bail};
 
 use crate::table::{Results, Row};
 
-/// Paths that release 2's result files name differently: the benchmark, the old name, and the
-/// current name.
+/// The measured setups that have other names in the result files of release 2. Each entry has the
+/// benchmark, the old name, and the current name.
 const RENAMED: [(&str, &str, &str); 3] = [
     ("encrypted", "mesh, AES-256-GCM", "mesh"),
     ("lb", "mesh", "mesh, clear"),
     ("lb", "mesh, encrypted", "mesh"),
 ];
-/// A measure of `overlay` in release 2's result files. It is left out because `lb` has the same
-/// measure.
+/// A row of the `overlay` benchmark in the result files of release 2. It is left out because the
+/// `lb` benchmark measures the same thing.
 const DUPLICATE: &str = "new connections, from outside";
 
-/// Reads a benchmark's results. The file may also be a bare list of rows, as release 2 writes it.
-/// Then the conditions are empty.
+/// Reads a benchmark's results. A file from release 2 is a bare list of rows, and leaves
+/// `Results::conditions` empty.
 pub(super) fn load(dir: &Path, name: &str) -> Result<Results> {
     let file = dir.join(format!("{name}.json"));
     let (text, parsing) = (super::read(&file)?, || format!("parsing {}", file.display()));
@@ -51,7 +51,8 @@ impl Better {
         Ok(match unit {
             "Gbit/s" | "k/s" | "k queries/s" | "kpps received" | "per second" => Self::More,
             "s" | "ms" | "µs" | "µs p50" | "s/GB" | "MiB" | "%" | "% of a core" => Self::Less,
-            // This is the unit of an idle process's wake-ups.
+            // Unlike the other rates, this one counts an idle process's wake-ups, so less is
+            // better.
             "per s" => Self::Less,
             _ => bail!("is more or less of the unit {unit:?} better? Add it to `Better::of`"),
         })

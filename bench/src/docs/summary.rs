@@ -10,8 +10,9 @@ use super::{
 };
 use crate::table::median;
 
-/// Each row has its labels (the measure, mesh's network, and what mesh is compared with), and the
-/// source of its ratio (the benchmark, its measure, and the two paths).
+/// The rows of the README's table. The first array has the labels: what is measured, mesh's
+/// network, and the competitor. The second says where the ratio comes from: the benchmark, its row,
+/// and the two setups whose medians are divided.
 const ROWS: &[([&str; 3], [&str; 4])] = &[
     (
         ["time of a request and response", "encrypted", "wireguard-go"],
@@ -100,7 +101,8 @@ pub(super) fn table(dir: &Path) -> Result<String> {
             Some((&row.unit, median(&row.figures, path)? / median(&row.figures, against)?))
         });
         let Some((unit, ratio)) = found else {
-            // A file without conditions comes from release 2, which lacks some of the measures.
+            // Only a result file from release 2 may lack a row. Such a file is recognised by its
+            // empty `conditions`.
             ensure!(
                 results.conditions.is_empty(),
                 "{benchmark}.json lacks {measure:?} of {path} or {against}: run that benchmark again"

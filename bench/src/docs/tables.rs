@@ -6,8 +6,8 @@ use serde_json::Value;
 use super::{markdown, results::Better};
 use crate::table::{Results, Row, Verdict, median, number};
 
-/// The paths whose columns and targets come first, beginning with mesh's default settings. The
-/// others keep the order of the results.
+/// The measured setups whose columns and targets come first, beginning with mesh's default
+/// settings. All other setups keep their order from the result file.
 const FIRST: [&str; 6] = [
     "mesh",
     "mesh, encrypted, worker",
@@ -33,7 +33,7 @@ fn verdict(met: bool) -> String {
     if met { "met" } else { "**missed**" }.to_owned()
 }
 
-/// Returns the medians of a benchmark with a column for each path, and then its targets.
+/// Formats a benchmark's medians, with a column for each measured setup, followed by its targets.
 pub(super) fn side_by_side(name: &str, Results { conditions, rows }: &Results) -> Result<String> {
     let first = rows.first().and_then(|row| row.figures.first()).context("it has no figures")?;
     let mut blocks = vec![source(name, first.rounds.len(), conditions)];
@@ -82,7 +82,7 @@ fn target(
     let better = Better::of(&row.unit)?;
     let bound = better.bound();
     let (compared, ratio, target) = if median(&row.figures, against).is_some() {
-        // A ratio that narrowly misses its target must not be rounded to it.
+        // Print another digit if rounding would make a narrowly missed target look met.
         let digits = if !met && (ratio - target).abs() < 0.005 { 3 } else { 2 };
         (format!("{path} / {against}"), format!("{ratio:.digits$}"), format!("{bound} {target:.2}"))
     } else {

@@ -1,5 +1,5 @@
-//! Sets up the machines that carry a subject's traffic: a lab for mesh, or two hosts for a
-//! competing tunnel.
+//! Sets up the machines for each compared setup: a lab for mesh, or two hosts for a competing
+//! tunnel.
 
 use anyhow::{Result, bail};
 
@@ -12,23 +12,23 @@ use crate::{
 
 /// The prefix of the labs' names.
 const LAB: &str = "benche";
-/// The peers, and the short names of their hosts. The balancer has its own WireGuard hosts, so that
-/// plain wireguard-go does not pay for connection tracking.
+/// The competing tunnels, each with a short name for its pair of hosts. nftables over WireGuard has
+/// a separate pair, so that its connection tracking does not slow plain wireguard-go.
 const PEERS: [(Subject, &str); 3] =
     [(Subject::Wireguard, "wg"), (Subject::Nebula, "ne"), (Subject::NftablesWireguard, "nw")];
 
-/// A subject's running lab or hosts, which are removed when dropped.
+/// The running lab or hosts of one compared setup. They are removed when this is dropped.
 #[derive(Debug)]
 pub(super) enum Carrier {
     Lab(Cluster),
     /// A tunnel from host to host.
     Tunnel(Hosts),
-    /// A tunnel with tasks and a balancer.
+    /// A tunnel with a task on each host, and nftables as the load balancer.
     Balanced(Hosts),
 }
 
 impl Carrier {
-    /// Sets up a subject over an underlay with this MTU.
+    /// Starts the lab or the hosts for `subject`, over an underlay with this MTU.
     pub(super) fn up(
         subject: Subject,
         mtu: u32,
@@ -52,7 +52,7 @@ impl Carrier {
         Ok(Self::Balanced(hosts))
     }
 
-    /// Returns a path to the server.
+    /// Returns the namespaces and the address with which a client reaches the server.
     pub(super) fn path(&self, name: &'static str, via: Via) -> Result<Path> {
         match (self, via) {
             (Self::Lab(cluster), _) => cluster.path(name, via),

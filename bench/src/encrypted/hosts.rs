@@ -1,4 +1,5 @@
-//! Two hosts (namespaces) on a switched underlay like the lab's, for a peer's daemons to run on.
+//! Two hosts (namespaces) that run a competing tunnel's daemons. As in mesh's lab, a switch
+//! connects them.
 
 use std::{
     fs,
@@ -14,7 +15,8 @@ use crate::shell::{Netns, sh};
 
 /// Prefix of the namespaces.
 const PREFIX: &str = "ebench";
-/// All namespaces that a pair can have: the hosts, the switch, a task on each host, and a client.
+/// The name suffixes of all namespaces that [`Hosts`] can have: the two hosts, the switch, a task
+/// on each host, and a client.
 const PARTS: [&str; 6] = ["1", "2", "sw", "t1", "t2", "c"];
 /// How long a tunnel may take to come up.
 const TIMEOUT: Duration = Duration::from_secs(60);
@@ -83,7 +85,8 @@ impl Hosts {
         Ok(self.netns(part))
     }
 
-    /// Adds a namespace with this address on its `eth0`, whose other end is `link` in `parent`.
+    /// Adds a namespace whose `eth0` has this address. The other end of that veth pair is `link` in
+    /// the namespace `parent`.
     pub(super) fn attach(
         &self,
         part: &str,

@@ -1,4 +1,5 @@
-//! The loads of `encrypted`: each is a server, and a client whose run is one sample.
+//! The loads of `mesh-bench encrypted`. Each has a server and a client, and one run of the client
+//! is one sample.
 
 use std::{
     fs, thread,
@@ -27,14 +28,15 @@ const PAGE: usize = 615;
 const KEY: &str = "key:__rand_int__";
 /// The size of redis's value in bytes.
 const VALUE: usize = 100;
-/// redis-benchmark runs for a number of requests and not for a time. This is the number for each
-/// second that a sample should take.
+/// The number of redis requests for each second that a sample should last. redis-benchmark accepts
+/// only a request count, not a duration.
 const REDIS_REQUESTS: f64 = 30_000.0;
 
 /// The kind of traffic that is sent over a path.
 #[derive(Debug, Clone, Copy)]
 pub(super) enum Load {
-    /// One of our own workloads, with its arguments, to the server's own address.
+    /// A workload of `mesh-bench work`, with its arguments. It connects directly to the server's
+    /// address.
     Work(&'static str),
     /// wrk against nginx, through a published port.
     Http { keep_alive: bool },
@@ -79,8 +81,9 @@ impl<'a> Session<'a> {
         };
         let path = carrier.path(subject.name(), via)?;
         if matches!(load, Load::Http { keep_alive: false }) {
-            // wrk sometimes closes before nginx does. Its ports would then stay in use for a
-            // minute, and the search for a free one would slow the fastest path the most.
+            // wrk sometimes closes before nginx does, which leaves its port in `TIME_WAIT` for a
+            // minute. Allow reuse, or the search for a free port would penalize the fastest setup
+            // most.
             path.client.sh("sysctl -qw net.ipv4.tcp_tw_reuse=1")?;
         }
         let dir = format!("{DIRECTORY}/{subject:?}");
@@ -113,8 +116,9 @@ impl<'a> Session<'a> {
                 wrk_figures(&client.client(CLIENT_CPU, &line)?)
             }
             Load::Redis => {
-                // The key must exist, or GET would return no value. redis-cli also fails while the
-                // server is starting, whereas redis-benchmark would spin until it is killed.
+                // Set the key first, or GET would return no value. This also checks that the server
+                // is up: redis-cli fails if it is not, whereas redis-benchmark would spin until it
+                // is killed.
                 let value = "x".repeat(VALUE);
                 client.client(CLIENT_CPU, &format!("redis-cli -h {to} set {KEY} {value}"))?;
                 let requests = (secs * REDIS_REQUESTS).ceil();

@@ -1,4 +1,5 @@
-//! The measures of `encrypted`: their loads, their paths and their targets.
+//! What `mesh-bench encrypted` measures: the loads, the setups that each load runs on, and the
+//! targets.
 
 use clap::ValueEnum;
 
@@ -39,7 +40,7 @@ pub(super) enum Name {
     Jumbo,
 }
 
-/// A load, the paths that it runs over, and the figures of its output that the table shows.
+/// A load, the setups that it runs on, and which figures of its output appear in the table.
 pub(super) struct Measure {
     pub(super) name: Name,
     pub(super) load: Load,
@@ -53,7 +54,7 @@ pub(super) struct Measure {
 pub(super) struct Metric {
     pub(super) measure: &'static str,
     unit: &'static str,
-    /// Its key in the load's output.
+    /// The figure's key in the load's JSON output.
     pub(super) key: &'static str,
     pub(super) scale: f64,
     less_is_better: bool,
@@ -62,7 +63,7 @@ pub(super) struct Metric {
 
 /// A bound on a figure: a maximum if less is better, and otherwise a minimum.
 enum Target {
-    /// A bound on the ratio of the first path to the second.
+    /// A bound on the first subject's figure divided by the second's.
     Ratio(Subject, Subject, f64),
     /// A bound on the ratio of mesh to the best competing tunnel.
     BestPeer(f64),
@@ -88,7 +89,7 @@ const fn less(
 
 const GBIT: (&str, &str, f64) = ("Gbit/s", "gbit_s", 1.0);
 const REQUESTS: (&str, &str, f64) = ("k/s", "per_s", 1e-3);
-/// The paths of the measures that need a balancer, and the target of their request rates.
+/// The setups that have a load balancer, and the target for mesh's request rate through it.
 const BALANCED: &[Subject] = &[Mesh, Process, Baseline, NftablesWireguard];
 const TWICE: &[Target] = &[Target::Ratio(Mesh, NftablesWireguard, 2.0)];
 
@@ -185,7 +186,8 @@ pub(super) const MEASURES: &[Measure] = &[
 ];
 
 impl Metric {
-    /// Builds the row, with a verdict on each target whose paths were measured.
+    /// Builds the table row, with a verdict on each target. A target is skipped if a setup that it
+    /// compares was not measured.
     pub(super) fn row(&self, figures: Vec<Figure>) -> Row {
         let sign = if self.less_is_better { -1.0 } else { 1.0 };
         let ratio = |path: Subject, against: Subject, target: f64| {
@@ -195,7 +197,8 @@ impl Metric {
             .into_iter()
             .filter_map(|peer| Some((sign * median(&figures, peer.name())?, peer)))
             .max_by(|a, b| a.0.total_cmp(&b.0));
-        // Every figure must also be as good as that of the earlier release.
+        // In addition, no figure may be noticeably worse than in the earlier release
+        // (`--baseline`).
         let as_before = [(Mesh, Baseline), (Clear, BaselineClear)]
             .map(|(now, before)| Target::Ratio(now, before, 1.0 - sign * AS_BEFORE));
         let verdicts = self.targets.iter().chain(&as_before).filter_map(|target| match *target {

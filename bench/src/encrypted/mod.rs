@@ -1,7 +1,7 @@
 //! `mesh-bench encrypted`: compares mesh's default settings with other encrypting tunnels.
 //!
-//! [`measures`] says what is measured on which path, and has the targets. [`carrier`] sets up the
-//! paths, and [`load`] runs the clients and servers. This file runs the rounds.
+//! [`measures`] lists the measurements and their targets. [`carrier`] sets up the labs and tunnels,
+//! and [`load`] runs the clients and servers. This file runs the rounds.
 
 mod carrier;
 mod hosts;
@@ -26,7 +26,7 @@ use carrier::Carrier;
 use load::{Session, Size};
 use measures::{MEASURES, Measure, Name};
 
-/// How long a path that is up may take to carry a first sample.
+/// How long the warm-up sample is retried after a lab or tunnel has been set up.
 const WARM_UP_TIMEOUT: Duration = Duration::from_secs(20);
 
 /// Options of the benchmark.
@@ -58,10 +58,11 @@ pub(crate) fn run(options: &Encrypted) -> Result<()> {
         .collect();
     ensure!(!plan.is_empty(), "{}", selection::NOTHING);
     let (mut rows, mut failed) = (Vec::new(), Failed::default());
-    // A carrier that could not be set up is `None`, and is not tried again.
+    // A lab or tunnel that could not be set up is stored as `None`, and is not tried again.
     let mut up: BTreeMap<(Subject, u32), Option<Carrier>> = BTreeMap::new();
     for (index, (measure, subjects)) in plan.iter().enumerate() {
-        // Even an idle lab uses some CPU, so each is removed after its last measure.
+        // Even an idle lab uses some CPU, so each lab is removed after the last measurement that
+        // needs it.
         up.retain(|(subject, mtu), _| {
             plan[index..].iter().any(|(later, its)| later.mtu == *mtu && its.contains(subject))
         });
@@ -84,11 +85,11 @@ pub(crate) fn run(options: &Encrypted) -> Result<()> {
     failed.result()
 }
 
-/// One path of a measure, with its samples so far.
+/// The samples taken so far of one load on one setup.
 struct Series<'a> {
     subject: Subject,
     session: Session<'a>,
-    /// The rounds of each of the measure's figures.
+    /// One list for each of `Measure::figures`, with a value per round.
     rounds: Vec<Vec<f64>>,
     errors: u64,
 }
@@ -105,7 +106,7 @@ impl Series<'_> {
     }
 }
 
-/// Takes all samples of a measure and returns its rows. A path that fails is left out.
+/// Takes all samples of a measurement and returns its table rows. A setup that fails is left out.
 fn interleaved<'a>(
     measure: &Measure,
     carriers: impl Iterator<Item = (Subject, &'a Carrier)>,

@@ -1,5 +1,5 @@
-//! nftables in front of a tunnel, which gives the same protection as mesh's published ports and
-//! VIPs. Packets cross as many links as in a lab:
+//! nftables DNAT in front of an encrypting tunnel: the equivalent of mesh's published ports and
+//! VIPs on an encrypted network. Packets cross as many links as in a mesh lab:
 //!
 //! ```text
 //! client ─ router ─┐
@@ -24,7 +24,7 @@ const INGRESS: &str = "192.0.2.1";
 const ROUTER: &str = "192.0.2.254";
 const FORWARD: &str = "sysctl -qw net.ipv4.ip_forward=1";
 
-/// Adds the tasks, the client outside and the rules to two hosts that a tunnel connects.
+/// Adds the tasks, an external client and the nftables rules to two hosts that a tunnel connects.
 pub(super) fn add(hosts: &Hosts, tunnel_mtu: u32) -> Result<()> {
     for (node, other) in [(1, 2), (2, 1)] {
         let (host, address) = (hosts.host(node), format!("10.90.{node}.2"));
@@ -46,8 +46,8 @@ pub(super) fn add(hosts: &Hosts, tunnel_mtu: u32) -> Result<()> {
     hosts.host(1).sh(&format!("nft -f {}", file.display())).map(drop)
 }
 
-/// Returns the ruleset. Only clients outside are masqueraded, so that their replies return through
-/// the tunnel.
+/// Returns the ruleset. External clients are masqueraded, so that replies to them return through
+/// the tunnel. Tasks are not masqueraded.
 fn rules() -> String {
     let ports = PORTS.map(|port| format!("{} : {SERVER} . {port}", published(port))).join(", ");
     format!(
@@ -65,7 +65,7 @@ fn rules() -> String {
     )
 }
 
-/// Returns a path to the server's task.
+/// Returns the namespaces and the address with which a client reaches the server's task.
 pub(super) fn path(hosts: &Hosts, name: &'static str, via: Via) -> Path {
     let (client, to) = match via {
         Via::Address => ("t1", SERVER),

@@ -1,4 +1,5 @@
-//! Times single changes from a manager's delta to the maps, on a node with many services.
+//! Times how long a node with many services takes to write one change from a manager into its BPF
+//! maps.
 
 use std::{collections::BTreeSet, env, fs, path::PathBuf, time::Duration};
 
@@ -16,13 +17,14 @@ use crate::table::{Figure, Row, Verdict};
 /// What each round removes and adds again, in the order of [`SyntheticNode::sample`].
 const KINDS: [&str; 2] = ["a backend", "a service with its backends"];
 const TARGET_MS: f64 = 20.0;
-/// The pause in a stream of changes. A second is not a multiple of it, so some changes coincide
-/// with the daemon's timer.
+/// The pause between changes that are sent as a stream. It does not divide a second evenly, so the
+/// changes drift against the daemon's timer and some coincide with it.
 const PAUSE: Duration = Duration::from_millis(130);
-/// The pause before a single change is this time multiplied by the number of services. It lets the
-/// resolver finish its work.
+/// The pause before an isolated change is this time multiplied by the number of services. It lets
+/// the DNS resolver finish processing the previous change.
 const REST_PER_SERVICE: Duration = Duration::from_micros(153);
-/// The maximum number of rounds of single changes. Each round waits for seconds.
+/// The maximum number of rounds of isolated changes. They are capped because the pauses make each
+/// round take seconds.
 const SINGLE_ROUNDS: u16 = 7;
 
 /// The milliseconds of each change, for each of [`KINDS`].
@@ -39,7 +41,7 @@ pub(super) fn directory(name: &str) -> PathBuf {
     env::temp_dir().join(format!("mesh-{name}"))
 }
 
-/// Returns rows for single changes and for a stream of them, and one for the warm-up.
+/// Returns table rows for isolated changes, for changes in quick succession, and for the warm-up.
 pub(super) fn rows(name: &str, services: u16, rounds: u16) -> Result<[Row; 5]> {
     eprintln!("making single changes among {services} services …");
     let crowd = SyntheticNode::without_data_plane(name)?;
@@ -81,7 +83,8 @@ fn row(measure: &str, times: Times) -> Row {
     Row { measure: measure.into(), unit: "ms".into(), figures, verdicts }
 }
 
-/// Returns the times of the warm-up, of the stream, and of the single changes.
+/// Returns the times of three phases: the warm-up, changes in quick succession, and isolated
+/// changes.
 async fn measure(
     node: &mut SimulatedNode,
     crowd: &SyntheticNode,
@@ -105,7 +108,8 @@ async fn measure(
     for (netns, interface) in crowd.tasks()? {
         node.attach(netns, interface).await?;
     }
-    // In the warm-up the node makes its spare copies of the records.
+    // The first phase is a warm-up. Its changes make the node copy all its records, and later
+    // changes reuse those copies.
     let rest = REST_PER_SERVICE * services.into();
     let phases = [(1, PAUSE), (rounds, PAUSE), (rounds.min(SINGLE_ROUNDS), rest)];
     let mut times = <[Times; 3]>::default();
@@ -122,7 +126,8 @@ async fn measure(
             }
         }
     }
-    // Every removal was undone, so the audit alone would also pass if the maps had never changed.
+    // Every removal so far was undone, so the audit would pass even if the BPF maps had never been
+    // updated. Leave one backend removed to catch that.
     let [backend, _] = SyntheticNode::sample(services, 0)?;
     node.apply(&Delta { removals: backend.iter().map(Record::key).collect(), ..next()? }).await?;
     node.audit().await?;
@@ -133,8 +138,9 @@ async fn measure(
 mod tests {
     use super::*;
 
-    /// The run ends with an audit of the maps. It has enough records to reach the code paths of a
-    /// large cluster.
+    /// `rows` applies changes one by one, and fails if the BPF maps then differ from what a full
+    /// reconciliation would write. 200 services are enough to reach the code paths of a large
+    /// cluster.
     #[test]
     fn deltas_leave_the_maps_as_a_full_round_would() {
         let name = format!("change-{}", std::process::id());

@@ -55,7 +55,7 @@ enum Part {
     Policy,
 }
 
-/// The paths to a published port, in the order of the table.
+/// The setups that are compared on connections to a published port, in the order of the table.
 const PUBLISHED: [Subject; 9] = [
     Subject::Mesh,
     Subject::Process,
@@ -67,7 +67,7 @@ const PUBLISHED: [Subject; 9] = [
     Subject::Haproxy,
     Subject::Routed,
 ];
-/// Each target names one of our paths, the path to compare it with, and the least ratio.
+/// Each target names a mesh setup, the setup to compare it with, and the minimum ratio.
 const TARGETS: [(Subject, Subject, f64); 6] = [
     (Subject::Mesh, Subject::Nftables, 0.8),
     (Subject::Mesh, Subject::Baseline, BASELINE_SHARE),
@@ -94,17 +94,19 @@ const VIP: &str = "VIP";
 const OWN6: &str = "the task's address, IPv6";
 const VIP6: &str = "VIP, IPv6";
 const VIP_BEFORE: &str = "earlier release, VIP";
-/// This path uses a new port in each round, so no flow finds table entries from an earlier one.
+/// The name of a setup that uses a new server port in each round, so that no connection finds flow
+/// table entries from an earlier round.
 const FRESH: &str = "VIP, no port twice";
 const CROWDED: &str = "VIP, many services";
-/// The paths of the part `backends`, each with the name of its node.
+/// The two setups that `--only backends` compares, each with its name in the table and the name of
+/// its node.
 const ALONE: (&str, &str) = ("one service", "benchl-alone");
 const AMONG: (&str, &str) = ("many services with backends", "benchl-among");
 
-/// The name of the result files of the parts `backends` and `change`.
+/// The name of the result files of `--only backends,change`.
 pub(crate) const BACKENDS_STEM: &str = "lb-backends";
 
-/// A figure of the workload `conn`.
+/// A figure that `mesh-bench work conn` reports, and how to measure it.
 struct Measure {
     figure: &'static str,
     scale: f64,
@@ -132,14 +134,15 @@ pub(crate) fn clean() {
 pub(crate) fn run(options: &Lb) -> Result<()> {
     let selection = &options.selection;
     if selection.has(&Part::Change) {
-        // This process runs parts of the daemon.
+        // This process runs parts of the daemon, so it needs the daemon's allocator settings.
         meshd::memory::configure_allocator();
     }
     let mut rows = Vec::new();
     if selection.has(&Part::Published) {
         rows.extend(to_published_port(options)?);
     }
-    // The rows so far have taken minutes, so a failure here is returned after they are written.
+    // Measuring the rows so far has taken minutes, so errors from here on are collected, and
+    // returned only after the results are written.
     let mut failed = Failed::default();
     if selection.has(&Part::Cpu) {
         for subject in selection.paths(&[Subject::Mesh, Subject::Clear]) {
@@ -237,8 +240,8 @@ fn between_tasks(subject: Subject, options: &Lb) -> Result<Row> {
     let (cluster, crowded) = (Cluster::up(&subject.lab(LAB), setup)?, Cluster::up(LAB, setup)?);
     let among_many = crowded.path(CROWDED, Via::Vip)?;
     crowd(&crowded, &among_many, options.services.into())?;
-    // The direct path needs its own client: a task that has called a VIP pays for a lookup on every
-    // packet that it receives.
+    // Connections to the server's own address need a separate client task. Once a task has called a
+    // VIP, every packet that it receives costs an extra lookup, which would distort the comparison.
     let own = Path { client: cluster.second_client()?, ..cluster.path(OWN, Via::Address)? };
     let own6 =
         Path { client: own.client.clone(), ..cluster.path_over(Family::Ipv6, OWN6, Via::Address)? };
@@ -249,7 +252,7 @@ fn between_tasks(subject: Subject, options: &Lb) -> Result<Row> {
     paths.extend(earlier.as_ref().map(|it| it.path(VIP_BEFORE, Via::Vip)).transpose()?);
     let paths: Vec<_> = paths.into_iter().map(|path| (path, CONN_PORT)).collect();
     let figures = interleaved(&CPU, &paths, options)?;
-    // These targets apply only to clear networks.
+    // These targets apply only to unencrypted networks.
     let targets = [(VIP, OWN, -1.1), (CROWDED, VIP, -1.05)].into_iter().filter(|_| setup.clear);
     let verdicts = targets.filter_map(|(path, of, most)| Verdict::of(&figures, path, of, most));
     let shares =
@@ -277,7 +280,8 @@ fn among_backends(options: &Lb) -> Result<Row> {
     Ok(Row { measure, unit: "µs".into(), figures, verdicts })
 }
 
-/// Starts the earlier release's lab with a subject's kind of network, if it is to be measured.
+/// Starts a lab of the earlier release, encrypted or not to match `subject`. Returns `None` if that
+/// release is not selected.
 fn earlier(subject: Subject, options: &Lb) -> Result<Option<Cluster>> {
     let before = if subject == Subject::Clear { Subject::BaselineClear } else { Subject::Baseline };
     let setup = options.selection.paths(&[before]).pop().and_then(|it| setup(it, options));
@@ -285,7 +289,8 @@ fn earlier(subject: Subject, options: &Lb) -> Result<Option<Cluster>> {
 }
 
 /// Adds services until the cluster has `services`, and waits until the client's node has them all.
-/// They have no tasks, since no machine could run so many, and a lookup costs the same without.
+/// The new services have no tasks: no machine could run so many, and tasks do not change the cost
+/// of a VIP lookup.
 fn crowd(cluster: &Cluster, path: &Path, services: usize) -> Result<()> {
     let create = |number: usize| {
         let labels = json!({ "mesh.runtime": "process" });
@@ -308,7 +313,8 @@ fn crowd(cluster: &Cluster, path: &Path, services: usize) -> Result<()> {
     })?;
     create(last)?;
     let vip = cluster.vip(&format!("s{last}"), Family::Ipv4)?;
-    // A VIP without backends refuses connections only once it is programmed into the kernel.
+    // A VIP without backends refuses connections, but only once it is in the kernel. So a refusal
+    // shows that the node has applied the last service.
     retry(TIMEOUT, || {
         let called = path.client.work(0, &format!("rr --to {vip} --secs 0.1"));
         let refused = called.is_err_and(|error| error.to_string().contains("refused"));
@@ -371,7 +377,7 @@ fn heading(Lb { rounds, secs, services, .. }: &Lb) -> String {
     )
 }
 
-/// Returns the text above the table of the parts `backends` and `change`.
+/// Returns the text above the table of `--only backends,change`.
 fn backends_heading(Lb { rounds, services, .. }: &Lb) -> String {
     format!(
         "# Many services with backends\n\nMedians (least–greatest) of {rounds} rounds. A node is \

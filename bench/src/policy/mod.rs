@@ -1,5 +1,7 @@
-//! The part `policy` of `overlay` and `lb`: the same two tasks without rules, with one rule, and
-//! with many. The labels change between samples, so all three share a lab and its noise.
+//! Measures the cost of network policy, for `--only policy` of the benchmarks `overlay` and `lb`.
+//!
+//! The same two tasks run without rules, with one rule, and with many. Their services' policy
+//! labels change between samples, so all three cases share one lab and its noise.
 
 mod rules;
 
@@ -20,17 +22,19 @@ use crate::{
 pub(crate) const OVERLAY_STEM: &str = "overlay-policy";
 pub(crate) const LB_STEM: &str = "lb-policy";
 
-/// Each target names a path, the path to compare it with, and the least ratio.
+/// Each target names a rule set, the rule set to compare it with, and the minimum ratio of their
+/// rates.
 const TARGETS: [(Rules, Rules, f64); 2] =
     [(Rules::One, Rules::Open, 0.93), (Rules::Many, Rules::One, 0.97)];
 const CHANGE_TARGET_MS: f64 = 1000.0;
-/// The maximum number of rounds in which a change is timed. Each round waits for the nodes to clean
-/// up.
+/// The maximum number of rounds in which a rule change is timed. Each round is slow, because it
+/// waits for the nodes to delete the replaced rules.
 const CHANGE_ROUNDS: usize = 7;
 /// The timeout for a path to start working, and for rules to take effect.
 const TIMEOUT: Duration = Duration::from_secs(30);
 
-/// A workload and its way to the server. UDP measures packets, and TCP new connections.
+/// A workload, and how it reaches the server. A UDP workload measures packets per second, and a TCP
+/// workload measures new connections per second.
 struct Measure {
     name: &'static str,
     protocol: Protocol,
@@ -53,7 +57,7 @@ pub(crate) struct Sampling {
 }
 
 impl Sampling {
-    /// Measures the traffic between two tasks, and the time that a change takes.
+    /// Measures the traffic between two tasks, and how long a rule change takes to be enforced.
     pub(crate) fn overlay(self, lab: &str, setup: Setup<'_>) -> Result<Vec<Row>> {
         let cluster = Cluster::up(lab, setup)?;
         Ok(vec![
@@ -63,7 +67,7 @@ impl Sampling {
         ])
     }
 
-    /// Measures balanced connections.
+    /// Measures new connections to a VIP and to a published port.
     pub(crate) fn balanced(self, lab: &str, setup: Setup<'_>) -> Result<Vec<Row>> {
         let cluster = Cluster::up(lab, Setup { more_ports: &rules::PROBED, ..setup })?;
         let kind = if setup.clear { "clear" } else { "encrypted" };

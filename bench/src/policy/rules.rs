@@ -1,4 +1,5 @@
-//! Gives the benchmark's two services their rules, and proves with probes that those are in force.
+//! Gives the benchmark's two services network policy rules, and sends probes to check that the
+//! rules are enforced.
 
 use std::{
     io::{self, ErrorKind},
@@ -21,29 +22,33 @@ use crate::{
 
 /// The number of rules in each label of [`Rules::Many`].
 const MANY: usize = 10_000;
-/// The start of the range for benchmarks (RFC 2544). The unused rules name addresses in it.
+/// The start of the address range reserved for benchmarks (RFC 2544). The filler rules, which match
+/// no traffic, use addresses from it.
 const UNUSED: Ipv4Addr = Ipv4Addr::new(198, 18, 0, 0);
 
 /// The ports of the workloads' server.
 const SERVED: (u16, u16) = (7000, 7005);
-/// The ports that only one end denies. They lie on either side of [`SERVED`], so that a single
-/// range can allow one of them.
+/// A port that only the server's rules deny, and a port that only the client's rules deny. They lie
+/// on opposite sides of [`SERVED`], so one port range can cover the served ports and exactly one of
+/// the two.
 const SERVER_DENIES: u16 = 6990;
 const CLIENT_DENIES: u16 = 7010;
-/// The ports that are open only once both ends have [`Rules::One`], or both have [`Rules::Many`].
+/// A port that [`Rules::One`] allows and [`Rules::Many`] denies, and a port for the reverse.
+/// Probing them shows which rule set both ends enforce.
 const ONE_ALLOWS: u16 = 6999;
 const MANY_ALLOW: u16 = 7020;
 /// All the ports that are probed.
 pub(super) const PROBED: [u16; 4] = [ONE_ALLOWS, MANY_ALLOW, SERVER_DENIES, CLIENT_DENIES];
 
-/// A probe that has no answer after this time was denied.
+/// A probe that has no answer after this time counts as denied.
 const PROBE_TIMEOUT: Duration = Duration::from_millis(30);
 /// The pause between the probes that time a change.
 const PROBE_INTERVAL: Duration = Duration::from_millis(2);
-/// A node deletes a replaced rule set within this time, which must not fall into a sample.
+/// A node deletes a replaced rule set within this time. Sampling waits that long, so that the
+/// deletion does not distort a sample.
 const CLEANUP: Duration = Duration::from_millis(1400);
 
-/// The rule set of the client and the server. Each variant is one path in the result table.
+/// The network policy rules of the client and the server. The result table compares the variants.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(super) enum Rules {
     Open,
@@ -62,7 +67,7 @@ impl Rules {
         }
     }
 
-    /// Returns the value of one end's label.
+    /// Returns the value of the policy label for the server (inbound) or the client (outbound).
     fn label(self, direction: Direction, peer: &str, protocol: Protocol) -> Option<String> {
         let rule = |(first, last): (u16, u16)| format!("{peer}:{first}-{last}/{protocol}");
         let (range, other_denies) = match direction {
@@ -84,7 +89,7 @@ impl Rules {
         }
     }
 
-    /// Whether one end's label allows a port of [`PROBED`].
+    /// Whether the server's (inbound) or the client's (outbound) rules allow a port of [`PROBED`].
     fn allows(self, direction: Direction, port: u16) -> bool {
         match port {
             _ if self == Self::Open => true,
@@ -148,7 +153,7 @@ impl<'a> Pair<'a> {
         let requested = self.write_label(Direction::Inbound)?;
         loop {
             let elapsed = requested.elapsed();
-            // A single probe may only have been slow.
+            // Probe twice, because a single timeout may mean that the probe was slow, not denied.
             if !self.reaches(SERVER_DENIES)? && !self.reaches(SERVER_DENIES)? {
                 return Ok(elapsed);
             }
@@ -157,8 +162,9 @@ impl<'a> Pair<'a> {
         }
     }
 
-    /// Updates the service at one end, and returns the time of the request. It calls the API,
-    /// because the longest label exceeds the kernel's limit for one argument of a command.
+    /// Writes the policy label of the server's or the client's service, and returns when the
+    /// request was sent, as an `Instant`. It uses the API instead of the CLI, because the longest
+    /// label exceeds the kernel's limit for one command argument.
     fn write_label(&self, direction: Direction) -> Result<Instant> {
         let (service, peer) = match direction {
             Direction::Inbound if self.from_outside => ("server", CLIENT.to_string()),
@@ -189,7 +195,8 @@ impl<'a> Pair<'a> {
             Lab::inside_netns(&client.0, connect)?
         };
         match outcome.as_ref().map_err(io::Error::kind) {
-            // Nothing listens on the probed TCP ports, and rules deny silently.
+            // Rules drop packets silently, so a refusal means that the probe got through. It is the
+            // expected answer, since nothing listens on the probed TCP ports.
             Ok(()) | Err(ErrorKind::ConnectionRefused) => Ok(true),
             Err(ErrorKind::TimedOut | ErrorKind::WouldBlock) => Ok(false),
             Err(_) => outcome.map(|()| true).with_context(|| format!("probing {to}")),

@@ -66,8 +66,8 @@ pub(super) fn kernel_state_damaged(testbed: &Testbed) -> Result<Vec<Figure>> {
 /// Returns the CPU time that a process has used.
 fn used(pid: i32) -> Result<Duration> {
     let stat = fs::read_to_string(format!("/proc/{pid}/stat")).context("read a process's times")?;
-    // The name may contain any character, so parse from its end. The state, which follows it, is
-    // field 3, and the times are fields 14 and 15.
+    // The command name in `/proc/PID/stat` may contain any character, so parse what follows it.
+    // That part begins with field 3, and the CPU times are fields 14 and 15.
     let fields = stat.rsplit(") ").next().unwrap_or_default();
     let ticks: u64 = fields
         .split(' ')

@@ -169,7 +169,8 @@ pub(super) fn daemon_killed(testbed: &Testbed) -> Result<Vec<Figure>> {
         ensure!(info["Swarm"]["LocalNodeState"] == "active", "{}", info["Swarm"]);
         Ok(())
     })?;
-    // Let the new daemon reconcile a few times, which would remove any state that it does not know.
+    // Let the restarted daemon reconcile a few times. If it wrongly removed kernel state that its
+    // predecessor created, the probes would show it.
     thread::sleep(Duration::from_secs(2));
     let (pings, lookups) = (pings.count()?, lookups.count()?);
     let report = load.stop()?;

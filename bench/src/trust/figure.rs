@@ -86,7 +86,7 @@ impl Figure {
 }
 
 impl fmt::Display for Figure {
-    /// `next write after 0.92 s`, `0 of 1512 requests failed`.
+    /// Formats the figure like `next write after 0.92 s` or `0 of 1512 requests failed`.
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         let Self { what, value, unit, target } = self;
         match unit {

@@ -56,7 +56,8 @@ const fn event(name: &'static str, run: fn(&Testbed) -> Result<Vec<Figure>>) -> 
     Event { name, once: false, run }
 }
 
-/// In this order, a round has to spread the tasks over the nodes again only twice.
+/// All events, in the order in which they run. Some need a task on every node, and others move
+/// tasks. With this order, the tasks must be spread out again only twice per round.
 const EVENTS: &[Event] = &[
     event("leader killed", failures::leader_killed),
     event("leader cut off", failures::leader_cut_off),

@@ -86,9 +86,10 @@ impl Testbed {
         })
     }
 
-    /// Like [`Self::settle`], but also ensures a task on every node by replacing the tasks, which
-    /// the scheduler spreads. The scheduler skips a node that has been silent for two seconds, as
-    /// after a leader change, so a second roll-out may be needed.
+    /// Like [`Self::settle`], but also ensures that every node has a task. If one has none, all
+    /// tasks are replaced, so that the scheduler spreads them again. That may take two roll-outs,
+    /// because the scheduler skips a node that has been silent for two seconds, which happens after
+    /// a leader change.
     pub(crate) fn settle_spread(&self) -> Result<()> {
         self.settle()?;
         eventually("a task on every node", TIMEOUT, || {
@@ -150,12 +151,12 @@ impl Testbed {
         })
     }
 
-    /// Starts a load through all nodes.
+    /// Starts sending requests to the published port on all nodes.
     pub(crate) fn load(&self) -> Result<Load> {
         self.load_past("")
     }
 
-    /// Starts a load through all nodes except `node`.
+    /// Starts sending requests to the published port on all nodes except `node`.
     pub(crate) fn load_past(&self, node: &str) -> Result<Load> {
         let nodes = self.lab().nodes().into_iter().filter(|one| one.name != node);
         let addresses: Vec<_> = nodes.map(|node| node.address).collect();
@@ -218,13 +219,15 @@ pub(crate) fn kill(lab: &Lab, node: &str) -> Result<Instant> {
     Ok(begin)
 }
 
-/// By this time every balancer must have detected that a node is down, but the node's tasks have
-/// not been moved yet.
+/// This long after a node fails, the other nodes must have stopped balancing to it, but its tasks
+/// have not been rescheduled yet.
 pub(crate) const NOTICED: Duration = Duration::from_secs(10);
 
-/// Returns how long after `at` the last request to an unreachable backend began. Such a request
-/// either failed, or lost its first packet, which a client retransmits after a second. The last few
-/// are printed. Requests that begin after `within` are ignored, as they have other causes.
+/// Returns for how long after `at` requests were still sent to an unreachable backend, and prints
+/// the last few of them.
+///
+/// Such a request either failed, or took about a second because its SYN was retransmitted. Requests
+/// that begin after `at + within` are ignored, because their failures have other causes.
 pub(crate) fn last_misrouted(report: &Report, at: Duration, within: Duration) -> Duration {
     const RETRY: Duration = Duration::from_millis(900);
     const PRINTED_MAX: usize = 5;

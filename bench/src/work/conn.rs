@@ -119,7 +119,8 @@ pub(super) fn run(to: SocketAddr, time: Duration, slots: usize) -> Result<Value>
         }
     }
     let (elapsed, busy) = (start.elapsed().as_secs_f64(), busy_secs()? - busy);
-    // A short run ends before `STALL`, so connections older than half the run count too.
+    // A short run ends before any connection can reach the `STALL` timeout. So a connection that
+    // has been open for more than half the run also counts as stalled.
     stalled += open_slots.iter().filter(|slot| slot.begun.elapsed() > time / 2).count() as u64;
     times.sort_unstable();
     let at =

@@ -108,7 +108,7 @@ enum Kind {
     },
 }
 
-/// The ports of *conn* and *download* at a server that has the default base port.
+/// The ports of the workloads `conn` and `download` on a server that uses the default base port.
 pub(crate) const CONN_PORT: u16 = 7002;
 pub(crate) const DOWNLOAD_PORT: u16 = 7005;
 
@@ -185,8 +185,8 @@ fn drain(mut stream: TcpStream) -> u64 {
     total
 }
 
-/// Selects Linux's standard congestion control, whatever this machine's default is. Others pace
-/// their packets with timers.
+/// Selects CUBIC, Linux's standard congestion control, whatever this machine's default is. Other
+/// algorithms pace their packets with timers, which would affect the results.
 fn use_cubic(stream: &TcpStream) -> Result<()> {
     Ok(setsockopt(stream, sockopt::TcpCongestion, &OsString::from("cubic"))?)
 }

@@ -291,7 +291,7 @@ mod tests {
             assert!(names.insert(metric.name), "{} is listed twice", metric.name);
             assert_eq!(
                 metric.kind == Kind::Counter,
-                // Swarm has gauges whose names end in `_total`.
+                // Only counters may end in `_total`, except for gauges that keep Swarm's names.
                 metric.name.ends_with("_total") && !metric.name.starts_with("swarm_"),
                 "{}",
                 metric.name

@@ -34,12 +34,12 @@ use super::{
 pub enum Caller {
     /// A process on the node's own socket, which has full access.
     Local {
-        /// The user in the socket's peer credentials.
+        /// The user id from the socket's peer credentials.
         uid: Option<u32>,
     },
     /// A user with a certificate. Its rights are read from the store at each request.
     User(UserId),
-    /// A task with the read-only socket.
+    /// A task that calls through the read-only API socket in its container.
     Task(TaskId),
 }
 
@@ -64,9 +64,11 @@ fn unknown_caller() -> ApiError {
     ApiError::new(StatusCode::UNAUTHORIZED, message)
 }
 
-/// Removes the keys that the access checks never saw from a spec's JSON. An admin's client sends
-/// that JSON back with its next update, and may act on a key that this server ignores, such as
-/// `mounts` beside `Mounts`.
+/// Removes from a spec's stored JSON the keys that this server ignores, such as `mounts` beside
+/// `Mounts`.
+///
+/// The access checks never see such a key. But an admin's client may read it as a real setting, and
+/// send that setting back in its next update, with the admin's rights.
 fn strip_unchecked_json(spec: &mut ServiceSpec) -> Result<(), ApiError> {
     let mut known: mesh_api::ServiceSpec = typed(raw_spec(spec))?;
     if !known.task_template.networks.is_empty() {
@@ -109,7 +111,7 @@ impl Access {
         self.role() == UserRole::Admin
     }
 
-    /// Whether the caller sees all of a service and its tasks.
+    /// Whether the caller may see a service and its tasks unredacted.
     fn sees_all_of(&self, store: &Store, id: ServiceId) -> bool {
         let is_own =
             |user| store.services.get(&id).is_some_and(|it| stacks::is_own(user, &it.spec.labels));
@@ -138,14 +140,16 @@ impl Access {
         if self.role() < role {
             return Err(self.refusal(format!("{method} {path} needs the role {role}")));
         }
-        // Even a viewer may renew its certificate, but a task writes nothing.
+        // A task has a viewer's rights, but may only read. A user who is a viewer may also renew
+        // its certificate.
         if matches!(self, Self::Task) && method != "GET" {
             return Err(self.refusal(format!("{method} {path} needs a user")));
         }
         Ok(())
     }
 
-    /// Applies a rule to a deployer. An admin always passes, and a viewer never does.
+    /// Checks the caller's permission: an admin always passes, a viewer never does, and `rule`
+    /// decides for a deployer.
     fn check<T: Default>(
         &self,
         rule: impl FnOnce(&User) -> Result<T, Denial>,
@@ -160,7 +164,7 @@ impl Access {
         }
     }
 
-    /// Fails unless the caller is an admin. `action` completes "only an admin may".
+    /// Fails unless the caller is an admin. The error reads "only an admin may `action`".
     pub(crate) fn check_admin(&self, action: &'static str) -> Result<(), ApiError> {
         if self.is_admin() { Ok(()) } else { Err(self.refusal(Denial::AdminOnly(action))) }
     }

@@ -27,7 +27,8 @@ pub(crate) fn download(
             if !sender.is_closed() {
                 tracing::warn!(%error, "cannot finish writing an archive");
             }
-            // The client must see a broken connection, not a truncated archive.
+            // Send the error to break the connection. Otherwise the client would take a truncated
+            // archive for a complete one.
             let _ = sender.blocking_send(Err(error));
         }
     });

@@ -13,7 +13,8 @@ use super::{
     request::{Body, Params},
 };
 
-/// The attachments of a node that is in a cluster.
+/// Connects network namespaces to the cluster's networks. Only a node that is in a cluster provides
+/// it.
 #[async_trait]
 pub trait Attachments: Send + Sync {
     /// Creates an interface, and returns once it carries traffic and names resolve.

@@ -52,7 +52,8 @@ pub(super) async fn restore(
         unlock_key: key.map(autolock::parse).transpose()?,
         backup: body.slice(end + 1..).to_vec().into(),
     };
-    // The request has a copy, and a restore needs memory for two more copies of the store.
+    // `request` has its own copy of the backup. Free this one now, because the restore needs memory
+    // for two more copies of the store.
     drop(body);
     Ok(Json(node_api.restore(request).await?.to_string()))
 }

@@ -36,7 +36,7 @@ impl UnreadBody {
     }
 }
 
-/// Gives the body back when it is dropped.
+/// A body that sends its unread part to [`UnreadBody`] when it is dropped.
 struct ReturnOnDrop {
     body: Body,
     sender: Option<oneshot::Sender<Body>>,

@@ -33,9 +33,11 @@ impl ApiError {
         Self { cause: Some(cause), ..self }
     }
 
-    /// Strips the gRPC prefix, for errors that Docker's engine reports itself.
+    /// Strips the gRPC prefix (`rpc error: code = ... desc = `) from the message. In Docker, errors
+    /// from swarmkit have that prefix, and errors from the engine itself do not.
     ///
-    /// Decides by text: Docker's API has that prefix in the message of every other rejection.
+    /// Decides by text: Docker's API makes the prefix part of the message, so no other field marks
+    /// it.
     pub(crate) fn without_grpc(self) -> Self {
         match self.message.split_once(GRPC_DESCRIPTION) {
             Some((_, description)) => Self { message: description.to_owned(), ..self },
@@ -216,7 +218,8 @@ impl From<Rejection> for ApiError {
 impl IntoResponse for ApiError {
     fn into_response(self) -> Response {
         let body = ErrorBody { message: self.message.clone(), cause: self.cause };
-        // The audit trail takes a refusal's reason from the extension.
+        // Attach the error as an extension, from which the audit trail reads why a request was
+        // refused.
         (self.status, Extension(self), Json(body)).into_response()
     }
 }

@@ -94,9 +94,10 @@ pub(super) async fn stream(
     // A node that is not a manager has only its local events.
     let (feed, local) = (node_api.events().ok(), node_api.local_events());
     let (sender, receiver) = mpsc::channel(8);
-    // As in Docker, either time bound includes past events.
+    // As in Docker, past events are replayed if `since` or `until` is given.
     let with_history = selection.since_ns.is_some() || selection.until_ns.is_some();
-    // The stream begins before the response, so a client misses no event of its next request.
+    // Fix the starting position before responding. A client that sends another request right after
+    // this response then sees all the events which that request causes.
     let position = feed.as_ref().map_or(0, |feed| {
         feed.with_log(|log| if with_history { log.oldest() } else { log.next() })
     });
@@ -136,7 +137,8 @@ async fn follow(
         position += events.len() as u64;
         local_position += local_events.len() as u64;
         if !access.is_admin() {
-            // Hide the node's own events: they describe its containers, and quote `exec` commands.
+            // Non-admins get none of the node's own events, which describe its containers and quote
+            // `exec` commands.
             local_events.clear();
             events = events.iter().filter_map(|it| redact::event(it)).map(Arc::new).collect();
         }
@@ -196,9 +198,9 @@ impl Selection {
             && self.until_ns.is_none_or(|until| at_ns <= until)
     }
 
-    /// Whether a local event passes the filters. As in Docker, an object filter matches any id or
-    /// name with that prefix, whatever the kind of object: `service=web` also matches the
-    /// containers of `web`.
+    /// Whether one of this node's own events passes the filters. As in Docker, a filter such as
+    /// `service=` or `container=` matches a prefix of the id or name of any kind of object. So
+    /// `service=web` also matches the containers of `web`.
     fn matches_local(&self, event: &api::Event) -> bool {
         const OBJECTS: [&str; 9] = [
             "config",
@@ -215,7 +217,8 @@ impl Selection {
         let name = attributes.get("name").map_or("", String::as_str);
         let is_prefix =
             |wanted: &str| event.actor.id.starts_with(wanted) || name.starts_with(wanted);
-        // In exec events, the command follows the colon.
+        // An exec event's action looks like `exec_start: COMMAND`. Keep only the part before the
+        // colon.
         let action = event.action.split(':').next().unwrap_or_default();
         let image = |wanted: &str| {
             let is_image = event.kind == "image";
@@ -236,8 +239,8 @@ impl Selection {
     fn matches(&self, event: &Event) -> bool {
         let at_ns = nanos(event.at_ms);
         let name = event.attributes.get("name").map_or("", String::as_str);
-        // As in Docker, match a prefix of the id or name. An object filter excludes other kinds of
-        // events, except task and warning events that name the object.
+        // As in Docker, match a prefix of the id or name. A filter such as `service=web` excludes
+        // events about other kinds of objects, except task and warning events that name `web`.
         let is_prefix = |wanted: &str| event.id.starts_with(wanted) || name.starts_with(wanted);
         let matches_object = |key: &str, kind: EventKind| {
             self.filters.any(key, |wanted| {

@@ -29,7 +29,8 @@ pub(super) fn nodes(store: &Store) -> Vec<QueriedNode> {
     nodes
 }
 
-/// Whether a node is down. A node that is only cut off from the managers still serves traffic.
+/// Whether a node is down and serves no traffic. That excludes a node that is only cut off from the
+/// managers.
 pub(super) fn is_unavailable(node: &Node) -> bool {
     node.is_down() && !node.is_cut_off()
 }

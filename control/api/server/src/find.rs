@@ -1,6 +1,8 @@
 //! Looks up objects as users name them: by id, then by exact name, then by name ignoring case, then
-//! by a prefix of the id. If several nodes have the name, those that are down are ignored in favour
-//! of one that is not: the machine has joined again.
+//! by a prefix of the id.
+//!
+//! If several nodes have the same name, a node that is up is preferred. A machine that joins again
+//! leaves its old entry behind, in the state down.
 
 use std::{fmt::Display, str::FromStr};
 
@@ -58,8 +60,8 @@ pub(super) fn secret<'a>(
     pick(kind.name(), needle, all, |_| true)
 }
 
-/// A task's name is `<service>.<slot>.<id>`; `<service>.<slot>` finds the slot's newest task.
-/// The node's id stands for the slot of a global service's task, as in `service ps`.
+/// Finds a task. Its full name is `<service>.<slot>.<id>`, and `<service>.<slot>` finds the slot's
+/// newest task. For a global service, `<slot>` is the node's id, as in `service ps`.
 pub(super) fn task<'a>(store: &'a Store, needle: &str) -> Result<&'a Task, ApiError> {
     if let Some(task) = needle.parse::<TaskId>().ok().and_then(|id| store.tasks.get(&id)) {
         return Ok(task);

@@ -36,11 +36,12 @@ pub fn body(store: &Store, data: &[u8]) {
     }
 }
 
-/// Fuzzes the request that creates a container, and an update by the request's key `Update`.
+/// Fuzzes the request that creates a container. The value of the JSON's extra key `Update` is then
+/// applied as a `docker update` request.
 ///
 /// # Panics
-/// If the spec does not survive the local store's format, or if an update that names nothing
-/// changes it.
+/// If the spec changes in a round trip through the local store's JSON format, or in an empty
+/// update.
 pub fn container(json: &[u8]) {
     let Ok(value) = Body::from_bytes(json).value() else { return };
     let change = value["Update"].clone();

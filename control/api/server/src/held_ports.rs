@@ -48,7 +48,8 @@ async fn ask_node(node_api: &Shared, node: NodeId, since: Revision) -> Option<He
     loop {
         let stats = timeout(CALL_TIMEOUT, node_api.node_stats(Some(node))).await.ok()?.ok()?;
         match stats.applied {
-            // A node of an earlier release reports no revision, and never leaves a port to a host
+            // Wait until the node has applied the service's revision. A node of an earlier release
+            // reports no revision and needs no wait: it always takes the port, even from a host
             // program.
             Some(applied) if applied < since => sleep(POLL_INTERVAL).await,
             _ => return Some(stats.held_ports),

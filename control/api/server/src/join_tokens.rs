@@ -39,7 +39,8 @@ pub(super) async fn create(
     body: Body,
 ) -> Result<Json<api::TemporaryToken>, ApiError> {
     let token = validate(&body.parse()?)?;
-    // All tokens of a cluster pin the same root.
+    // Every join token of a cluster pins the same root certificate, so copy the permanent worker
+    // token and replace only its secret.
     let permanent = node_api.join_tokens()?.worker.parse::<JoinToken>();
     let permanent = permanent.map_err(|error| ApiError::unavailable(error.to_string()))?;
     let full_token = JoinToken { secret: node_api.fresh_id().to_be_bytes(), ..permanent };

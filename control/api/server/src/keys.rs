@@ -106,7 +106,8 @@ impl fmt::Debug for CaseNormalizer<'_> {
     }
 }
 
-/// Like [`Value::pointer`], but ignores case. It serves for keys that no type declares.
+/// Like [`Value::pointer`], but ignores case. It is needed for keys that no API type declares,
+/// since [`normalize_case`] leaves those unchanged.
 pub(super) fn find<'a>(value: &'a Value, path: &str) -> Option<&'a Value> {
     path.split('/').skip(1).try_fold(value, |value, key| {
         let object = value.as_object()?;

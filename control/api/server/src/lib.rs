@@ -82,7 +82,8 @@ pub use error::ApiError;
 pub use listen::{Api, Limits};
 pub use node_api::NodeApi;
 
-/// The target of the audit log. Neither the log's filter nor its rate limit applies to it.
+/// The `tracing` target of audit records. Neither the log's filter nor its rate limit applies to
+/// it.
 pub const AUDIT: &str = "audit";
 
 /// The handlers' state.

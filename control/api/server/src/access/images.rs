@@ -28,7 +28,7 @@ fn reference(spec: &ServiceSpec) -> Option<Reference> {
     spec.task.image.parse().ok()
 }
 
-/// Checks the image that a deployer's command gives a service.
+/// Checks that a deployer may use the image of the service that its command creates or updates.
 pub(super) async fn check(
     access: &Access,
     node_api: &Shared,
@@ -38,7 +38,8 @@ pub(super) async fn check(
     else {
         return Ok(());
     };
-    // A host program or an image id has no registry to ask. Both already require a grant.
+    // A host program or an image id has no registry that could confirm access. Skipping the check
+    // is safe, because a deployer needs an admin's grant to use either.
     if spec.task.runtime == Runtime::Process || ImageId::parse(&spec.task.image).is_some() {
         return Ok(());
     }

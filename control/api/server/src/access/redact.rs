@@ -19,8 +19,8 @@ use crate::{convert, request::typed};
 
 const HIDDEN: &str = "only an admin or a deployer of its stack sees the details";
 
-/// The fields of `GET /info`. Proxies and registry mirrors are omitted: their URLs can hold
-/// credentials.
+/// The fields of `GET /info` that non-admins may see. Proxies and registry mirrors are omitted:
+/// their URLs can hold credentials.
 const INFO_FIELDS: &[&str] = &[
     "Advice",
     "Architecture",
@@ -64,7 +64,7 @@ const INFO_FIELDS: &[&str] = &[
     "Warnings",
 ];
 
-/// The attributes of events, without the suffixes `.old` and `.new`.
+/// The event attributes that non-admins may see, listed without the suffixes `.old` and `.new`.
 const EVENT_ATTRIBUTES: &[&str] = &[
     "availability",
     "desired",
@@ -82,7 +82,7 @@ const EVENT_ATTRIBUTES: &[&str] = &[
     "updatestate",
 ];
 
-/// Converts a service for the caller. See [`convert::service::service`].
+/// Converts a service with [`convert::service::service`], and redacts what the caller may not see.
 pub(crate) fn service(
     access: &Access,
     store: &Store,
@@ -101,7 +101,7 @@ pub(crate) fn service(
         updated_at: full.updated_at,
         spec: service_spec(full.spec),
         previous_spec: full.previous_spec.map(service_spec),
-        // The message can quote a task's error.
+        // Hide the update's message, because it can quote a task's error.
         update_status: full.update_status.map(|update| api::UpdateStatus {
             message: update.state.replace('_', " "),
             state: update.state,
@@ -145,7 +145,8 @@ fn task_template(full: api::TaskTemplate) -> api::TaskTemplate {
     }
 }
 
-/// Arguments and health checks hold passwords as often as the environment does.
+/// Redacts a container spec. Besides the values of environment variables, it drops the arguments
+/// and the health check, which hold passwords just as often.
 fn container(full: api::ContainerSpec) -> api::ContainerSpec {
     let name = |variable: &String| variable.split('=').next().unwrap_or_default().to_owned();
     let mount = |full: api::Mount| api::Mount {
@@ -173,7 +174,7 @@ fn container(full: api::ContainerSpec) -> api::ContainerSpec {
     }
 }
 
-/// Converts a task for the caller.
+/// Converts a task, and redacts what the caller may not see.
 pub(crate) fn task(access: &Access, store: &Store, task: &Task) -> api::Task {
     let full = convert::task::task(store, task);
     if access.sees_all_of(store, task.service) {
@@ -229,7 +230,8 @@ fn has_public_text(cause: Cause) -> bool {
     )
 }
 
-/// Why a service's last move failed, for the caller. The text can quote a task's error.
+/// Returns why the last move of a task during rebalancing failed. The text can quote the task's
+/// error, so it is hidden unless the caller may see the service unredacted.
 pub(crate) fn move_error(access: &Access, store: &Store, service: &Service, full: &str) -> String {
     if full.is_empty() || access.sees_all_of(store, service.id) {
         return full.to_owned();

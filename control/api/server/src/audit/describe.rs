@@ -12,14 +12,14 @@ use serde_json::Value;
 
 use crate::{find, request::Body, routes::Rule};
 
-/// The reads that hand out keys or a container's files.
+/// The read-only routes that are audited anyway, because they hand out keys or a container's files.
 const RECORDED_READS: &[&str] = &[
     "/swarm/unlockkey",
     "/mesh/swarm/backup",
     "/containers/{id}/archive",
     "/containers/{id}/export",
 ];
-/// The routes that use POST, but change no object.
+/// The POST routes that change no object, and so are audited only when refused.
 const UNRECORDED_POSTS: &[&str] = &[
     "/containers/{id}/wait",
     "/containers/{id}/resize",
@@ -70,13 +70,14 @@ pub(super) fn action(rule: &Rule, needle: &str) -> String {
     format!("{} {verb}", kind(rule))
 }
 
-/// The name of the stored object that a path refers to. Clients mostly send ids.
+/// Looks up the name of the object in a request's URL path, which usually holds only its id.
 pub(super) fn stored_name(store: &Store, rule: &Rule, needle: &str) -> Option<String> {
     let find_secret = |kind| find::secret(store, kind, needle).ok();
     Some(match kind(rule) {
         _ if needle.is_empty() => return None,
         "service" => find::service(store, needle).ok()?.spec.name.clone(),
-        // Anything shorter than a whole id may be the name of a local network.
+        // Match only a full id. A name or an id prefix may refer to a node-local network, which is
+        // not in this store.
         "network" => store.networks.get(&needle.parse().ok()?)?.spec.name.clone(),
         "node" => find::node(store, needle).ok()?.name().to_owned(),
         "task" => find::task(store, needle).ok()?.name(),
@@ -88,22 +89,23 @@ pub(super) fn stored_name(store: &Store, rule: &Rule, needle: &str) -> Option<St
     })
 }
 
-/// The object as the path names it.
+/// Returns the object's name or id as the request's URL path gives it.
 pub(super) fn name_in_path<'a>(rule: &Rule, needle: &'a str) -> &'a str {
     match (rule.method, kind(rule)) {
-        // The caller may have given the token instead of its id.
+        // Record nothing, because the caller may have given the secret token instead of its id.
         (_, "join-token") => "",
         ("POST", "image") => needle.rsplit_once('/').map_or(needle, |(name, _verb)| name),
         _ => needle,
     }
 }
 
-/// Adds the chosen parameters and fields. A new object gets its name from them.
+/// Copies the allow-listed query parameters and body fields into the audit record. If the request
+/// creates an object, they also supply the object's name.
 pub(super) fn add_details(record: &mut AuditRecord, rule: &Rule, uri: &Uri, body: Option<&Body>) {
     let mut details = Query::<Details>::try_from_uri(uri).map(|it| it.0).unwrap_or_default();
     let chosen = parameters(&record.action);
     details.retain(|key, value| chosen.contains(&key.as_str()) && !value.is_empty());
-    // A rollback ignores the spec that comes with it.
+    // A rollback ignores the spec in the request's body, so the spec is not recorded.
     if let Some(body) = body.filter(|_| details.get("rollback").is_none_or(|to| to != "previous")) {
         details.extend(fields(&record.action, body).unwrap_or_default());
     }
@@ -111,13 +113,14 @@ pub(super) fn add_details(record: &mut AuditRecord, rule: &Rule, uri: &Uri, body
         let name = details.remove("name").or_else(|| details.remove("fromImage"));
         record.object = name.unwrap_or_default();
     }
-    // An invalid request may have a confidential value in the wrong field.
+    // Record no details of an invalid request: it may have a confidential value in the wrong field.
     if record.status != Some(400) {
         record.details = details;
     }
 }
 
-/// Only parameters that the handler reads are listed, so that a client cannot mislead with others.
+/// The query parameters that are recorded for an action. Only those that the handler reads are
+/// listed, so a client cannot put misleading ones into the audit trail.
 fn parameters(action: &str) -> &'static [&'static str] {
     match action {
         "service update" => &["rollback"],
@@ -170,8 +173,9 @@ fn fields(action: &str, body: &Body) -> Option<Details> {
     }
 }
 
-/// Copies fields by their JSON pointers. The body passes through the handler's type, so that both
-/// read the same value even if a key's letter case differs.
+/// Copies fields of a request's body, given as JSON pointers. The body is first parsed as the
+/// handler's type `T`, so the audit records the value that the handler used, whatever the letter
+/// case of the keys.
 fn pick<T: Serialize + DeserializeOwned>(body: &Body, fields: &[(&str, &str)]) -> Option<Details> {
     let json = serde_json::to_value(body.parse::<T>().ok()?).ok()?;
     let found = fields.iter().filter_map(|&(key, pointer)| {

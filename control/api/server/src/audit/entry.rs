@@ -31,14 +31,15 @@ pub(crate) struct Entry {
     node_api: Shared,
     rule: Rule,
     caller: Option<Caller>,
-    /// The caller's role, once it is known to be a user.
+    /// The caller's role. `None` until it is looked up, and for callers that are not users.
     role: Option<UserRole>,
     uri: Uri,
-    /// The object as the path names it.
+    /// The object's name or id as the request's URL path gives it.
     needle: String,
     body: CapturedBody,
     execs: Option<Arc<Execs>>,
-    /// Whether the request is of a recorded kind, and has passed its route's checks.
+    /// Whether the request's route is always audited, and the request has passed the route's
+    /// checks.
     is_admitted: bool,
     status: Option<StatusCode>,
     record: AuditRecord,
@@ -65,7 +66,8 @@ impl Entry {
         }
     }
 
-    /// Notes that the handler runs next. Names are looked up now, because it may remove them.
+    /// Notes that the request has passed its checks and its handler runs next. The names of the
+    /// user and the object are looked up now, because the handler may remove either.
     pub(crate) async fn admit(&mut self) {
         if !describe::is_recorded(&self.rule) {
             return;
@@ -79,7 +81,8 @@ impl Entry {
 
     pub(crate) fn finish(mut self, response: &Response) {
         self.status = Some(response.status());
-        // Any other error may quote a value of the request.
+        // Record the error message only if access was refused. Other errors may quote a
+        // confidential value from the request.
         if let Some(error) = response.extensions().get::<ApiError>().filter(|_| self.is_refused()) {
             self.record.reason.clone_from(&error.message);
         }
@@ -120,7 +123,8 @@ impl Entry {
         }
     }
 
-    /// After a server error or a disconnect, a write may still have been applied.
+    /// Chooses the class under which the record is stored. A server error or a disconnect does not
+    /// count as `Rejected`, because the write may still have been applied.
     fn class(&self) -> Class {
         if !self.is_admitted || self.status.is_some_and(|status| status.is_client_error()) {
             Class::Rejected

@@ -69,7 +69,7 @@ impl Files {
         file.write_all(&line)
     }
 
-    /// Opens the files, newest first. A later rotation does not disturb their reader.
+    /// Opens the files, newest first. The handles stay valid even if the files are rotated later.
     pub(super) fn open_all(&self) -> io::Result<Vec<File>> {
         (0..FILES)
             .filter_map(|age| unless_missing(File::open(self.path(age))).transpose())

@@ -1,9 +1,9 @@
-//! The audit trail: who asked this node for what, and how that ended.
+//! The audit trail: who asked this node for what, and with what result.
 //!
-//! The router opens an `entry` for each request, `describe` chooses the fields to record, and the
-//! [`Trail`] appends the record to the node's own `files`. Nothing passes through raft, so refusals
-//! cost the cluster nothing and the trail works without a quorum. `list` merges the trails of all
-//! nodes.
+//! The module `entry` follows each request, `describe` chooses the fields to record, and the
+//! [`Trail`] appends the record to files on this node. Nothing passes through raft, so refused
+//! requests cost the cluster nothing and the trail works without a quorum. The module `list` merges
+//! the trails of all nodes.
 
 mod describe;
 mod entry;

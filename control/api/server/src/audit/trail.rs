@@ -21,10 +21,12 @@ use crate::{AUDIT, ApiError};
 const QUEUED_MAX: usize = 4096;
 /// The maximum size of each text in a record, in bytes.
 pub(super) const TEXT_MAX: usize = 300;
-/// The log's target for the classes that anybody can flood. The log's rate limit applies to it.
+/// The `tracing` target for rejected requests and logins. Anybody can cause a flood of those, so
+/// this target is rate-limited.
 const AUDIT_LIMITED: &str = "audit::limited";
 
-/// Each class of records has its own queue and files, so a flood displaces only its own class.
+/// A category of audit records. Each has its own queue and files, so a flood in one category cannot
+/// push out the records of another.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(super) enum Class {
     /// Requests on the node's socket that may have had an effect.
@@ -58,7 +60,7 @@ impl Class {
 #[derive(Debug)]
 struct Journal {
     class: Class,
-    /// Whether every record goes to the log too.
+    /// Whether every record is also written to the daemon's log.
     to_log: bool,
     queue: Mutex<Vec<AuditRecord>>,
     files: Mutex<Files>,
@@ -147,7 +149,7 @@ impl Trail {
             for journal in trail.0.iter() {
                 journal.flush();
                 let opened = lock(&journal.files).open_all()?;
-                // One record beyond the limit shows that there are more.
+                // Ask for one record more than the limit, to learn whether the page is truncated.
                 page.merge(files::search(opened, &request, limit + 1)?, limit);
                 page.unstored += journal.unstored.load(Ordering::Relaxed);
             }
@@ -161,7 +163,8 @@ impl Trail {
 
 impl Journal {
     fn flush(&self) {
-        // The files are locked first, so that no later batch overtakes this one.
+        // Lock the files before taking the batch, so that a concurrent flush cannot write later
+        // records first.
         let mut files = lock(&self.files);
         let batch = mem::take(&mut *lock(&self.queue));
         for record in batch {
@@ -171,7 +174,8 @@ impl Journal {
         }
     }
 
-    /// A full disk must not stop the API, which is needed to free space.
+    /// Counts and logs a record that could not be stored. The request does not fail, because the
+    /// API is needed to free space on a full disk.
     fn report_unstored(&self, record: &AuditRecord, error: &io::Error) {
         self.unstored.fetch_add(1, Ordering::Relaxed);
         tracing::warn!(%error, "cannot store an audit record; writing it only to the log");

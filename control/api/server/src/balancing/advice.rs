@@ -1,5 +1,6 @@
-//! Finds balancing labels that do not have the effect that they suggest. They cause warnings, not
-//! errors, because a later network, node or upgrade may make them effective.
+//! Finds load-balancing labels of a service that do not currently work as the user would expect.
+//! They cause warnings, not errors, because a new network, a new node or an upgrade may make them
+//! work.
 
 use std::collections::BTreeSet;
 
@@ -89,7 +90,7 @@ pub(crate) fn warnings(store: &Store, service: &Service) -> Vec<String> {
     warnings
 }
 
-/// The names in the weights that match no node, attachment or task.
+/// Returns the names in the service's weights label that match no node, attachment or task.
 fn unknown_names<'a>(store: &Store, service: &Service, weights: &'a Weights) -> Vec<&'a str> {
     let attached = store.attachments.values();
     let attached = attached.filter(|it| it.services.values().any(|id| *id == service.id));
@@ -110,9 +111,11 @@ fn unknown_names<'a>(store: &Store, service: &Service, weights: &'a Weights) -> 
     named.filter(|name| !names.contains(name) && !is_task(name)).collect()
 }
 
-/// Warns about nodes up to `level`, which ignore a label. `how` says what they balance, and how.
+/// Warns about nodes whose release is too old for a balancing label: their feature level is `level`
+/// or lower. `how` completes the warning's "continues to balance ...".
 fn older_nodes(store: &Store, level: Level, how: &str) -> Option<String> {
-    // At the first level the store shows every node as old, so no node can be named.
+    // While the cluster is at the first feature level, the store shows every node at that level,
+    // even an upgraded one. So the warning cannot name the old nodes.
     if store.level <= Level::FIRST {
         return Some(format!(
             "a manager runs an older version of meshd: until all managers are upgraded, nodes may \

@@ -64,7 +64,8 @@ pub(super) async fn show(
             Err(reason) => uncounted.push(reason),
         }
     }
-    // Read again, so that the states are as recent as the counts.
+    // Sampling took time, so read the store again. The backends' states are then as recent as their
+    // flow counts.
     let (view, stored_backends) = read(&node_api, |store| {
         let service = store.services.get(&id)?;
         let balancing = Balancing::in_effect(&service.spec.labels);
@@ -116,7 +117,8 @@ fn stored_backends(store: &Store, service: &Service, balancing: &Balancing) -> V
         let name = first.task_name.strip_suffix(&format!(".{id}")).unwrap_or(&first.task_name);
         let listed =
             endpoints.iter().filter(|it| endpoints.len() == 1 || Some(it.network) != ingress);
-        // The second address of a `gw0` belongs to another network, and is listed there.
+        // List only the first address of an ingress endpoint. If it has a second, that is the
+        // task's IPv6 address on another network, and is listed with that network's endpoint.
         let addresses = listed
             .flat_map(|it| it.addresses().take(if Some(it.network) == ingress { 1 } else { 2 }));
         let any = |state| endpoints.iter().any(|it| it.state == state);
@@ -150,9 +152,10 @@ fn stored_backends(store: &Store, service: &Service, balancing: &Balancing) -> V
     all
 }
 
-/// Sums the nodes' counters for a backend. A node that reaches no peer would make every backend
-/// look bad, so a backend counts as unreachable only if no other node that balances to it reaches
-/// it.
+/// Sums all nodes' flow counters for a backend.
+///
+/// The backend counts as unreachable only if every remote node that balances to it fails to reach
+/// it. Otherwise one isolated node would make all backends look unreachable.
 fn sum_counters(
     StoredBackend { mut view, endpoints }: StoredBackend,
     samples: &[Samples],

@@ -19,7 +19,8 @@ use crate::{
     request::Params,
 };
 
-/// Attaches before it answers, because `docker run` starts the container on that answer.
+/// `POST /containers/{id}/attach`. It attaches before it responds, because `docker run` starts the
+/// container as soon as it has the response, and early output would be lost.
 pub(crate) async fn attach(
     State(node_api): State<Shared>,
     Path(id): Path<String>,
@@ -59,7 +60,7 @@ pub(crate) async fn attach(
 /// A session without live output.
 fn finished_session() -> ExecSession {
     let ((input, _), (outputs, output)) = (mpsc::channel(1), mpsc::channel(1));
-    // The channel has room for one item.
+    // This cannot fail, because the new channel has room for one item.
     let _ = outputs.try_send(ExecOutput::Exit(0));
     ExecSession { input, output }
 }

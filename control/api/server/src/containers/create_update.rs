@@ -1,5 +1,5 @@
-//! Creates standalone containers, and makes the changes that the container of a task does not
-//! allow: rename, pause and update.
+//! Creates, renames, pauses and updates standalone containers. The containers of services' tasks
+//! allow none of these.
 
 use std::sync::Arc;
 
@@ -51,7 +51,8 @@ pub(crate) async fn create(
     Ok((StatusCode::CREATED, Json(api::ContainerCreated { id: task.container_id(), warnings })))
 }
 
-/// Finds a container that the request names. A 404 would make the client pull the image.
+/// Finds another container that a create request refers to. A missing one is not reported as 404,
+/// because the client would take that for a missing image and pull it.
 async fn find_referenced(node_api: &Shared, name: &str) -> Result<Container, ApiError> {
     match find(node_api, name).await {
         Err(error) if error.status == StatusCode::NOT_FOUND => {
@@ -83,7 +84,8 @@ fn image(node_api: &Shared, name: &str, platform: &str) -> Result<Image, ApiErro
     Ok(image)
 }
 
-/// Finds a standalone container. For the container of a task, the error names the alternative.
+/// Finds a standalone container. If the container belongs to a service's task, fails with an error
+/// that includes `hint`.
 async fn find_standalone(
     node_api: &Shared,
     id: &str,

@@ -13,7 +13,7 @@ const KEYS_MAX: usize = 32;
 #[derive(Debug, Clone)]
 pub(super) struct DetachKeys {
     keys: Vec<u8>,
-    /// The latest input, for as long as it may be the start of the sequence.
+    /// Input that is held back because it may be the start of the detach sequence.
     pending: Vec<u8>,
 }
 
@@ -31,7 +31,7 @@ impl DetachKeys {
         Ok(Self { keys, pending: Vec::new() })
     }
 
-    /// Returns the input that is meant for the process, and whether the sequence followed it.
+    /// Returns the input to pass on to the process, and whether the detach sequence came after it.
     pub(super) fn filter(&mut self, input: &[u8]) -> (Vec<u8>, bool) {
         let mut passed = Vec::with_capacity(input.len());
         for &byte in input {

@@ -36,8 +36,8 @@ const COMMAND_MAX: usize = 200 << 10;
 /// The exit status of a process that got SIGKILL.
 const KILLED: i32 = 137;
 
-/// The exec instances, oldest first. They belong to the daemon: a restart forgets them, and ends
-/// those that run.
+/// The exec instances, oldest first. They live only in the daemon's memory: a restart of the daemon
+/// forgets them, and ends the running commands.
 #[derive(Default)]
 pub(crate) struct Execs(Mutex<VecDeque<Arc<Exec>>>);
 
@@ -105,7 +105,7 @@ impl Execs {
     }
 }
 
-/// Docker gives the rows first.
+/// Converts a terminal size from Docker's order, which is rows and then columns.
 fn size([rows, columns]: [u16; 2]) -> TerminalSize {
     TerminalSize { columns, rows }
 }
@@ -201,7 +201,7 @@ pub(crate) async fn start(
     let running = Running(exec);
     if start_config.detach {
         let (started_tx, started_rx) = oneshot::channel();
-        // Run in a task, so that the command continues if the client disconnects.
+        // Spawn a tokio task, so that the command continues if the client disconnects.
         tokio::spawn(async move {
             let exec = &running.0;
             let session = match exec.run(&*containers).await {
@@ -223,7 +223,8 @@ pub(crate) async fn start(
         stdin: config.attach_stdin && connection.has_input(),
         stdout: config.attach_stdout,
         stderr: config.attach_stderr,
-        // As in Docker, this request may ask for frames although the command has a terminal.
+        // As in Docker, the start request may ask for multiplexed output (`Tty: false`) even though
+        // the exec was created with a terminal.
         tty: if chooses_framing { start_config.tty } else { config.tty },
         ends_with_client: false,
         detach_keys: config.tty.then_some(DetachKeys::parse(&config.detach_keys)?),
@@ -244,7 +245,7 @@ pub(crate) async fn start(
 /// A session that only reports why its command could not start.
 fn failed_session(reason: String) -> ExecSession {
     let ((input, _), (outputs, output)) = (mpsc::channel(1), mpsc::channel(1));
-    // The channel has room for one item.
+    // This cannot fail, because the new channel has room for one item.
     let _ = outputs.try_send(ExecOutput::Failed(reason));
     ExecSession { input, output }
 }

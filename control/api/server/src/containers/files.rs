@@ -22,7 +22,8 @@ use super::{Container, find, record_event};
 use crate::{ApiError, Shared, archive, request::Params};
 
 const STAT_HEADER: &str = "x-docker-container-path-stat";
-/// The paths that every start creates. Docker keeps them in a layer that `docker diff` skips.
+/// The paths that are created whenever a container starts. They are not reported as changes,
+/// because Docker keeps them in a layer that `docker diff` skips.
 const CREATED_AT_START: &[&str] = &[
     "/.dockerenv",
     "/dev",
@@ -32,7 +33,8 @@ const CREATED_AT_START: &[&str] = &[
     "/etc/resolv.conf",
     "/proc",
     "/sys",
-    // This comes last, because it stays in the list if another change is below it.
+    // A directory is hidden from the diff only if no change below it remains, so `/etc` must come
+    // after its files.
     "/etc",
 ];
 
@@ -40,7 +42,8 @@ const CREATED_AT_START: &[&str] = &[
 pub struct Files {
     /// The root directory. Dropping it unmounts the files, which may block.
     pub root: Box<dyn AsFd + Send>,
-    /// The ids of the container's user and group if it names a user, or why they are unknown.
+    /// The uid and gid that the container runs as. `Ok(None)` if it specifies no user, and `Err`
+    /// with the reason if the user cannot be resolved.
     pub user: Result<Option<(u32, u32)>, String>,
 }
 
@@ -68,7 +71,7 @@ pub(crate) async fn read(
         let path = path(&params)?;
         let found = files.root().find(&path).map_err(|error| copy_error(&error, &path, &id))?;
         let stat = [(STAT_HEADER, STANDARD.encode(stat(&found).to_string()))];
-        // The handle comes first, so that it is closed before the files are unmounted.
+        // A tuple drops in order, so the handle in `found` is closed before `files` is unmounted.
         Ok((stat, (method != Method::HEAD).then_some((found, files))))
     };
     let (stat, content) = blocking(find).await?;

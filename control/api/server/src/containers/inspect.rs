@@ -159,7 +159,7 @@ fn ports(container: &Container) -> BTreeSet<(u16, String)> {
     published.chain(exposed).collect()
 }
 
-/// Like [`ports`], but a standalone container has none unless it runs.
+/// Like [`ports`], but empty for a standalone container that is not running.
 fn open_ports(container: &Container) -> BTreeSet<(u16, String)> {
     if container.stored.is_none() || container.runs() { ports(container) } else { BTreeSet::new() }
 }
@@ -269,7 +269,8 @@ pub(super) fn inspected(container: &Container) -> api::Container {
     let timestamp = |ms: Option<u64>| ms.map_or_else(|| "0001-01-01T00:00:00Z".to_owned(), time);
     let runs = container.runs();
     let lost = container.state() == Status::Exited && container.end.is_none();
-    // If the last exit belongs to an earlier run, only its time is shown.
+    // If the container runs again, hide the exit code and error of its previous run. Only the time
+    // of that exit is still shown.
     let end = container.end.as_ref().filter(|_| !runs);
     let ports = ports(container).into_iter().map(|(port, protocol)| format!("{port}/{protocol}"));
     let ports: Vec<String> = ports.collect();

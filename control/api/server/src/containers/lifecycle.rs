@@ -1,5 +1,6 @@
-//! Starts, stops and removes containers. A standalone container is changed through its life cycle.
-//! When the container of a task is stopped, its service reacts as to any other exit.
+//! Starts, stops and removes containers. Requests for a standalone container go to the node's
+//! `Lifecycle`. When the container of a task is stopped, its service reacts as it does to any other
+//! exit.
 
 use std::{convert::Infallible, sync::Arc, time::Duration};
 
@@ -28,7 +29,8 @@ const DEFAULT_GRACE: Duration = Duration::from_secs(10);
 const KILL_TIMEOUT: Duration = Duration::from_secs(30);
 /// How often `wait` checks whether a container has been removed.
 const POLL_INTERVAL: Duration = Duration::from_millis(500);
-/// The longest body of a `start` that can hold no settings, such as `null` or `{}`.
+/// A `start` request's body of up to this many bytes, such as `null` or `{}`, is too short to hold
+/// settings and counts as empty.
 const EMPTY_BODY_MAX: u64 = 7;
 
 fn signal(params: &Params) -> Result<Option<i32>, ApiError> {
@@ -89,7 +91,8 @@ pub(crate) async fn stop(
     Ok(StatusCode::NO_CONTENT)
 }
 
-/// `POST /containers/{id}/restart`. A task is only stopped, provided that its service replaces it.
+/// `POST /containers/{id}/restart`. A task's container is just stopped, and its service starts a
+/// replacement. The request fails if the service would not do so.
 pub(crate) async fn restart(
     State(node_api): State<Shared>,
     Path(id): Path<String>,
@@ -199,7 +202,8 @@ pub(crate) async fn wait(
         other => return Err(ApiError::bad_request(format!("invalid condition: \"{other}\""))),
     };
     let (containers, container) = find(&node_api, &id).await?;
-    // The wait begins before the headers are sent, because `docker run` then starts the container.
+    // Begin waiting before the response headers are sent. `docker run` starts the container as soon
+    // as it has them, so a quick exit could otherwise be missed.
     let waiting = match container.lifecycle(&*containers) {
         Some(lifecycle) => lifecycle.wait(container.task(), until).await?,
         None => Box::pin(wait_for_task(containers, container, until)),
@@ -214,8 +218,8 @@ pub(crate) async fn wait(
         };
         Ok::<_, Infallible>(Bytes::from(body.unwrap_or_default()))
     };
-    // An empty chunk would end the stream. A space before the JSON is harmless, and flushes the
-    // headers.
+    // Send a space to flush the headers. It is harmless before the JSON, whereas an empty chunk
+    // would end the stream.
     let first = futures::stream::once(async { Ok(Bytes::from_static(b" ")) });
     let body = Body::from_stream(futures::StreamExt::chain(first, futures::stream::once(end)));
     Ok(([(header::CONTENT_TYPE, "application/json")], body).into_response())

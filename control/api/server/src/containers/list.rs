@@ -42,7 +42,7 @@ pub(crate) async fn list(
     };
     let include_stopped =
         params.flag("all") || limit.is_some() || filters.values("status").is_some();
-    // These filters may name a stopped container.
+    // `before` and `since` may name a stopped container, so they need the full list.
     let compares = filters.values("before").is_some() || filters.values("since").is_some();
     let mut found = match node_api.containers() {
         Some(containers) if !include_stopped && !compares => containers.list_live().await?,

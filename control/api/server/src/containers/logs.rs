@@ -22,7 +22,8 @@ use crate::{
     request::Params,
 };
 
-/// How long after `until` a line from before it may still be on its way.
+/// How late a log line may arrive. The stream stays open this long past `until`, for lines that
+/// were written before `until`.
 const LINE_DELAY: Duration = Duration::from_millis(500);
 
 /// How lines are filtered and formatted.
@@ -59,8 +60,8 @@ pub(crate) async fn logs(
         tail: params.text("tail").parse().ok(),
         stdout,
         stderr,
-        // A task that has not started yet will do so soon, but a standalone container may never
-        // start.
+        // Follow a task even before it has started, since it will start soon. Follow a standalone
+        // container only if it runs, since it may never start.
         follow: params.flag("follow") && (found.stored.is_none() || found.runs()),
         resumed: false,
     };
@@ -84,7 +85,8 @@ async fn forward_lines(
         let received = tokio::select! {
             biased;
             received = output.recv() => received,
-            // A quiet container has no later line to end the stream.
+            // The first line after `until` normally ends the stream. A quiet container may never
+            // write one, so a timer ends it too.
             () = sleep(format.time_left()), if caught_up && format.until_ns < i64::MAX => return,
             () = sender.closed() => return,
         };

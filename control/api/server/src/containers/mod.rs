@@ -88,7 +88,8 @@ pub trait Containers: Send + Sync {
         self.list().await
     }
 
-    /// The life cycle of standalone containers, if the node runs such containers.
+    /// The interface that creates, starts and stops standalone containers, if the node runs such
+    /// containers.
     fn lifecycle(&self) -> Option<Arc<dyn Lifecycle>> {
         None
     }
@@ -160,7 +161,8 @@ pub trait Containers: Send + Sync {
     /// Mounts the files of a container in any state, with or without its binds and volumes.
     ///
     /// # Errors
-    /// 409 if another copy holds the files for too long; 500 if they cannot be mounted.
+    /// 409 if another request, such as a `docker cp`, uses the files for too long; 500 if they
+    /// cannot be mounted.
     async fn files(&self, _task: TaskId, _with_mounts: bool) -> Result<Files, ApiError> {
         Err(ApiError::not_implemented("docker cp"))
     }
@@ -178,30 +180,30 @@ pub struct Container {
     pub status: TaskStatus,
     /// When the container was created. All times here are in milliseconds since the Unix epoch.
     pub created_ms: u64,
-    /// When its program was started.
+    /// When the container's program was started.
     pub started_ms: Option<u64>,
-    /// How it ended.
+    /// How the container ended.
     pub end: Option<End>,
-    /// What runs in it.
+    /// The container's main process.
     pub program: Program,
-    /// Its image; `None` for host programs.
+    /// The container's image; `None` for host programs.
     pub image: Option<Image>,
-    /// What is mounted into it.
+    /// The container's mounts.
     pub mounts: Vec<api::MountPoint>,
-    /// Its log driver. With `None`, the output stays on the node.
+    /// The container's log driver. With `None`, the output stays on the node.
     pub log: Option<LogDriver>,
-    /// Its interfaces.
+    /// The container's network interfaces.
     pub interfaces: Vec<Interface>,
-    /// The node's addresses at which each of its host ports answers. A port without an entry
-    /// answers at all IPv4 addresses.
+    /// For each host port of the container, the node's addresses on which it is published. A port
+    /// without an entry is published on all IPv4 addresses.
     pub host_addresses: BTreeMap<PortSpec, Vec<IpAddr>>,
-    /// Its health, if it has a health check.
+    /// The container's health, if it has a health check.
     pub health: Option<api::ContainerHealth>,
-    /// Its network namespace, while it has one.
+    /// The container's network namespace, while it has one.
     pub netns: Option<PathBuf>,
-    /// Where its files are on the node.
+    /// The container's directory on the node.
     pub dir: PathBuf,
-    /// Its record in the local store, if it is a standalone container.
+    /// The record in the local store, if this is a standalone container.
     pub stored: Option<Arc<mesh_local::Container>>,
 }
 
@@ -246,7 +248,7 @@ pub struct Interface {
     pub name: String,
     /// The gateway in the subnet of the primary address, if the node knows it.
     pub gateway: Option<IpAddr>,
-    /// The gateway in the subnet of the second address, on a dual-stack network.
+    /// The IPv6 gateway, on a dual-stack network.
     pub gateway6: Option<IpAddr>,
 }
 
@@ -264,7 +266,7 @@ impl Container {
         }
     }
 
-    /// Whether the container has processes, which may be frozen.
+    /// Whether the container is running or paused.
     fn runs(&self) -> bool {
         matches!(self.state(), Status::Running | Status::Paused)
     }
@@ -274,7 +276,8 @@ impl Container {
         self.runs() || self.state() == Status::Restarting
     }
 
-    /// Fails if a client would wait in vain for the container's processes.
+    /// Fails if the container is paused or restarting, since its processes could not respond to a
+    /// client.
     fn check_responsive(&self) -> Result<(), ApiError> {
         let reason = match self.state() {
             Status::Paused => "is paused, unpause the container first",
@@ -284,7 +287,8 @@ impl Container {
         Err(ApiError::conflict(format!("Container {} {reason}", self.assignment.name)))
     }
 
-    /// The life cycle of a standalone container. `None` for the container of a task.
+    /// The interface that starts and stops this container, if it is standalone. `None` for the
+    /// container of a task.
     fn lifecycle(&self, containers: &dyn Containers) -> Option<Arc<dyn Lifecycle>> {
         self.stored.as_ref().and_then(|_| containers.lifecycle())
     }
@@ -349,7 +353,8 @@ pub(super) async fn find(
 /// Returns the index of the (id, name) pair that `needle` refers to.
 fn pick(known: &[(String, String)], needle: &str) -> Result<Option<usize>, ApiError> {
     let name = needle.strip_prefix('/').unwrap_or(needle);
-    // A whole id comes first, because users may name one container by the id of another.
+    // A full id takes precedence over a name, because a user may give one container another's id as
+    // its name.
     let named = known.iter().position(|(id, _)| id == needle);
     let named = named.or_else(|| known.iter().position(|(_, candidate)| candidate == name));
     if named.is_some() || needle.is_empty() {

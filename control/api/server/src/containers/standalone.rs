@@ -40,10 +40,12 @@ pub trait Lifecycle: Send + Sync {
     /// Removes a container. `force` kills it first, and `volumes` removes its anonymous volumes.
     async fn remove(&self, task: TaskId, force: bool, volumes: bool) -> Result<(), ApiError>;
 
-    /// Begins to wait. The returned future misses no exit that follows this call.
+    /// Registers a wait for the container. The returned future sees any exit after this call, even
+    /// one that happens before it is first polled.
     async fn wait(&self, task: TaskId, until: Until) -> Result<Waiting, ApiError>;
 
-    /// Attaches to the current run, or else to the next run from its first byte.
+    /// Attaches to the container's streams. If it is not running, the session receives all the
+    /// output of its next run.
     async fn attach(&self, task: TaskId, stdin: bool) -> Result<ExecSession, ApiError>;
 }
 
@@ -56,7 +58,7 @@ pub type Waiting = BoxFuture<'static, Result<i32, ApiError>>;
 /// What a client waits for.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum Until {
-    /// The container is not running, which may be so already.
+    /// The container is not running. If it is already stopped, the wait ends at once.
     NotRunning,
     /// The container exits, fails to start, or is removed.
     NextExit,

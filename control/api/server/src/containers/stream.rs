@@ -35,10 +35,11 @@ use crate::{
 const CHUNK: usize = 32 << 10;
 /// How often a connection is checked for a hang-up.
 const POLL_INTERVAL: Duration = Duration::from_secs(1);
-/// How long a client may take to notice the end of the stream. Its input is drained meanwhile,
-/// because it would otherwise lose the last output.
+/// How long a client may take to notice the end of the stream. Its input is discarded meanwhile:
+/// closing a socket with unread data resets the connection, and the client would lose the last
+/// output.
 const DRAIN_TIMEOUT: Duration = Duration::from_secs(2);
-/// How long output waits for a client that does not read the head of the response.
+/// How long output is held back while the client has not read the response's headers.
 const HEAD_TIMEOUT: Duration = Duration::from_secs(1);
 /// The size of a frame's header, in bytes.
 const HEADER: usize = 8;
@@ -49,8 +50,8 @@ impl<T: AsyncRead + AsyncWrite + Send> Duplex for T {}
 /// Both directions of a client's connection.
 pub(super) struct Stream {
     duplex_io: Pin<Box<dyn Duplex>>,
-    /// Completes when the client has disconnected. The end of its input does not mean that: the
-    /// stock CLI closes that direction at once if it has no input.
+    /// Completes when the client has disconnected. EOF from the client is not a disconnect:
+    /// Docker's CLI half-closes the connection at once if it has no input.
     disconnected: Pin<Box<dyn Future<Output = ()> + Send>>,
     /// The socket of an upgraded connection.
     socket: Option<Arc<UnixStream>>,
@@ -84,7 +85,8 @@ impl Stream {
         let watched = Arc::new(UnixStream::from_std(watched)?);
         let handle = Arc::clone(&watched);
         let disconnected = Box::pin(async move {
-            // The socket is nearly always writable, so there is no event to wait for. Poll it.
+            // A hang-up shows as write readiness. But the socket is nearly always writable, so
+            // `ready` returns at once, and the hang-up must be polled for.
             while let Ok(ready) = watched.ready(Interest::WRITABLE).await
                 && !ready.is_write_closed()
             {
@@ -97,8 +99,9 @@ impl Stream {
     }
 }
 
-/// Waits until the client has read the response's headers. docker-py reads them through a buffer,
-/// but the stream from the raw socket, so it loses output that arrives with them.
+/// Waits until the client has read the response's headers. docker-py reads the headers through a
+/// buffer and then switches to the raw socket, so it loses any output that arrives together with
+/// them.
 async fn wait_for_head_read(socket: &UnixStream) {
     let deadline = tokio::time::Instant::now() + HEAD_TIMEOUT;
     while has_unread_output(socket) && tokio::time::Instant::now() < deadline {
@@ -118,7 +121,8 @@ fn has_unread_output(socket: &UnixStream) -> bool {
 pub(super) struct Connection {
     /// Present if the client asked for an upgrade. Otherwise the client gets only output.
     upgrade: Option<OnUpgrade>,
-    /// The permit under the connection limit, held for as long as the stream lasts.
+    /// This connection's slot in the server's connection limit, held for as long as the stream
+    /// lasts.
     permit: Option<ConnectionPermit>,
     /// Whether the client's API version knows the media type of multiplexed streams.
     supports_frames: bool,
@@ -211,8 +215,8 @@ pub(super) struct StreamOptions {
     pub(super) detach_keys: Option<DetachKeys>,
 }
 
-/// Relays a process's streams until it exits. Calls `on_exit` with the final item before it closes
-/// the client's stream.
+/// Relays a process's streams until it exits. Before closing the client's stream, calls `on_exit`
+/// with the exit status or the failure.
 pub(super) async fn relay(
     stream: Stream,
     session: ExecSession,
@@ -266,12 +270,13 @@ pub(super) async fn relay(
     if let ExecOutput::Failed(reason) | ExecOutput::NotFound(reason) = &last
         && output_open
     {
-        // The HTTP status was sent long ago, so report the error in the stream, as Docker does.
+        // The HTTP status has already been sent, so report the error in the stream, as Docker does.
         let _ = write(&mut writer, 2, format!("{reason}\r\n").as_bytes(), options.tty).await;
     }
     let _ = writer.shutdown().await;
     drop(reading);
-    // Closing a socket that has unread data resets the client's connection.
+    // Discard the remaining input, because closing a socket that has unread data resets the
+    // client's connection.
     let mut sink = tokio::io::sink();
     let drain = tokio::io::copy(&mut reader, &mut sink);
     let _ = tokio::time::timeout(DRAIN_TIMEOUT, drain).await;
@@ -333,7 +338,8 @@ async fn read(
 mod tests {
     use super::*;
 
-    /// Returns the final item that is seen if the client hangs up while the process still runs.
+    /// Disconnects the client while the process still runs, and returns the exit that `relay` then
+    /// reports, if any.
     async fn exit_seen_by(ends_with_client: bool) -> Option<ExecOutput> {
         let (server, mut client) = tokio::io::duplex(64);
         let (input, _inputs) = mpsc::channel(1);

@@ -22,7 +22,8 @@ pub(crate) fn own_root(input: &api::CaConfig) -> Result<Option<OwnRoot>, ApiErro
     }
 }
 
-/// The root of a new cluster. `swarm init` has no `--ca-cert`, so `cacert` names it.
+/// The operator's root certificate for a new cluster, if any. `docker swarm init` has no
+/// `--ca-cert`, so the root may also come from `--external-ca cacert=FILE`.
 pub(super) fn first_root(input: &api::CaConfig) -> Result<Option<OwnRoot>, ApiError> {
     let own = own_root(input)?;
     if own.is_some() || input.external_cas.is_empty() {
@@ -49,8 +50,8 @@ pub(super) fn external(input: &api::CaConfig) -> Result<Vec<ExternalCa>, ApiErro
             return Err(invalid(format!("option `{option}`: use protocol, url and cacert")));
         }
         let uri = url.parse::<Uri>().ok().filter(|uri| uri.scheme_str() == Some("https"));
-        // Credentials in the URL would show in `info`, and an invalid port would be taken for no
-        // port.
+        // Reject credentials in the URL, which `docker info` would show. Also reject an invalid
+        // port, which `Uri` would treat as absent.
         let plain = uri.as_ref().and_then(Uri::authority).is_some_and(|authority| {
             !authority.as_str().contains('@')
                 && (authority.as_str() == authority.host() || authority.port().is_some())

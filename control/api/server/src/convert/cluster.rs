@@ -56,8 +56,10 @@ pub(crate) fn swarm(cluster: &Cluster, tokens: Option<JoinTokens>) -> api::Swarm
     }
 }
 
-/// Converts the settings for clients. Shows mesh's values in place of Swarm's, unless a client set
-/// others. A tick is one heartbeat.
+/// Converts the cluster's settings to the API's form.
+///
+/// Swarm's raft and dispatcher settings have no effect in mesh. They show what a client has set, or
+/// else mesh's own values. A raft tick is one heartbeat interval.
 pub(crate) fn spec(spec: &ClusterSpec) -> api::ClusterSpec {
     let (timers, inert) = (Timers::default(), &spec.inert);
     let election = timers.election_max.as_millis().div_ceil(timers.heartbeat.as_millis());
@@ -118,10 +120,12 @@ pub(crate) fn init(
     if request.spec.ca_config.force_rotate != 0 {
         return Err(ApiError::not_implemented("ForceRotate in a new cluster"));
     }
-    // `publish_ipv6` defaults to off for the specs of earlier releases. New clusters turn it on.
+    // `publish_ipv6` defaults to off, for the sake of clusters that an earlier release created. New
+    // clusters turn it on.
     let defaults = ClusterSpec { publish_ipv6: true, ..defaults };
     let mut spec = ClusterSpec { labels: request.spec.labels.clone(), ..defaults.clone() };
-    // Clients always send a subnet length: this default, unless the user chose another.
+    // Clients send this default subnet length even if the user chose none. So only a different
+    // length counts as the user's choice.
     let default_len = ClusterSpec::default().subnet_len;
     if !request.default_addr_pool.is_empty() {
         let pools = request.default_addr_pool.iter().map(|pool| ClusterSpec::pool(pool));
@@ -230,8 +234,9 @@ fn apply_settings(spec: &mut ClusterSpec, input: &api::ClusterSpec) -> Result<()
     Ok(())
 }
 
-/// Stores the settings that have no effect. Clients send back what they were shown, or zero for
-/// what they leave out: neither is a change.
+/// Stores the Swarm settings that mesh only displays and never acts on. A zero or the currently
+/// displayed value is not a change, because clients send those for fields that the user did not
+/// touch.
 fn set_inert(stored: &mut ClusterSpec, input: &api::ClusterSpec) {
     let current = spec(stored);
     let set = |setting: &mut Option<u64>, field: fn(&api::ClusterSpec) -> u64| {
@@ -450,7 +455,7 @@ mod tests {
         let old = ClusterSpec { reschedule_after_secs: 60, ..ClusterSpec::default() };
         let input = |change: &dyn Fn(&mut api::ClusterSpec)| {
             let mut input = spec(&old);
-            // Docker's clients do not know these fields.
+            // Clear the fields that only mesh has, as Docker's clients would.
             input.orchestration.reschedule_after = None;
             input.encryption_config = EncryptionConfig::default();
             change(&mut input);
@@ -577,7 +582,8 @@ mod tests {
             subnet_len: 26,
             ..ClusterSpec::default()
         };
-        // Docker's client sends 24 by default.
+        // Docker's client sends a subnet size of 24 if the user gave none, so 24 alone must not
+        // override the node's default.
         for (pool, size, expected) in [
             (None, 0, ("10.10.0.0/16", 26)),
             (None, 24, ("10.10.0.0/16", 26)),

@@ -86,7 +86,7 @@ fn invalid(message: String) -> ApiError {
     ApiError::bad_request(format!("ContainerSpec: {message}"))
 }
 
-/// In Docker, -1 means the node's own setting.
+/// Converts the memory swappiness. As in Docker, -1 means the node's default.
 pub(super) fn swappiness(input: Option<i64>) -> Result<Option<u8>, ApiError> {
     match input {
         None | Some(-1) => Ok(None),
@@ -111,7 +111,8 @@ fn privileges(input: &api::Privileges) -> Result<Privileges, ApiError> {
         }
     };
     let apparmor = input.app_armor.clone().unwrap_or_default();
-    // The name is passed to the kernel inside a line of text.
+    // The profile's name is passed to the kernel inside a line of text, so it must have no spaces
+    // or control characters.
     let is_name =
         |name: &str| name.len() <= 255 && name.bytes().all(|byte| byte.is_ascii_graphic());
     let own_profile = match (apparmor.mode.as_str(), apparmor.profile.as_str()) {
@@ -171,8 +172,8 @@ fn privileges_to_api(privileges: &Privileges) -> Option<api::Privileges> {
     })
 }
 
-/// Parses lines of hosts(5) without comments. Returns the entries that have an address, and the
-/// names given to `host-gateway`, the task's node.
+/// Parses lines of hosts(5) without comments. Returns the entries that have an address, and
+/// separately the names mapped to `host-gateway`, which stands for the task's node.
 fn hosts(lines: &[String]) -> Result<(Vec<HostEntry>, Vec<String>), ApiError> {
     let (mut entries, mut node_names) = (Vec::new(), Vec::new());
     for line in lines {
@@ -196,7 +197,7 @@ fn line(entry: &HostEntry) -> String {
     format!("{} {}", entry.address, entry.names.join(" "))
 }
 
-/// `net_admin` and `CAP_NET_ADMIN` are the same to Docker.
+/// Normalizes capability names, because Docker treats `net_admin` and `CAP_NET_ADMIN` as the same.
 fn capabilities(input: &[String]) -> BTreeSet<String> {
     let name = |name: &String| {
         let name = name.trim().to_ascii_uppercase();

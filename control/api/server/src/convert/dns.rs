@@ -31,7 +31,8 @@ pub(super) fn config(dns_config: Option<api::DnsConfig>) -> Result<DnsSpec, ApiE
         if ip.is_unspecified() || ip.is_multicast() {
             return Err(bad("is not a valid server address"));
         }
-        // A task's loopback address is that of its own resolver.
+        // Inside a task, the DNS server on loopback is mesh's own resolver, so it cannot be an
+        // upstream server.
         if ip.is_loopback() {
             return Err(bad("is a loopback address: inside a task it refers to the task itself"));
         }
@@ -48,7 +49,8 @@ pub(super) fn config(dns_config: Option<api::DnsConfig>) -> Result<DnsSpec, ApiE
     for option in &options {
         check_option(option)?;
     }
-    // `.` alone is stored, because an empty list stands for the node's domains.
+    // `.` means no search domains. Keep it unless real domains are given too, because an empty list
+    // would mean the node's search domains.
     let has_domains = !search.iter().all(is_none);
     let search = search.into_iter().filter(|domain| !(has_domains && is_none(domain))).collect();
     Ok(DnsSpec { servers, search, options })
@@ -80,7 +82,8 @@ fn check_option(option: &str) -> Result<(), ApiError> {
     Ok(())
 }
 
-/// An alias is like a service's name, but may have several labels and may begin with `*.`.
+/// Validates a network alias. Unlike a service's name, it may have several DNS labels and may begin
+/// with `*.`.
 pub(super) fn check_alias(alias: &str) -> Result<(), ApiError> {
     let domain = alias.strip_prefix("*.").unwrap_or(alias);
     if is_domain(domain) {
@@ -102,7 +105,8 @@ fn is_domain(text: &str) -> bool {
             && !label.starts_with('-')
             && !label.ends_with('-')
     };
-    // The limit of RFC 1035 section 2.3.4, less room for a network's name as a suffix.
+    // A DNS name has at most 253 characters (RFC 1035 section 2.3.4). 64 of them are reserved for
+    // the suffix `.NETWORK`.
     name.len() <= 189 && name.split('.').all(is_label)
 }
 

@@ -7,7 +7,8 @@ use mesh_types::container::Health;
 
 use crate::ApiError;
 
-/// Swarm's minimum duration. A duration of 0 means the image's value.
+/// The shortest duration that Swarm accepts in a health check. 0 is allowed too, and selects the
+/// image's value.
 const DURATION_MIN: Duration = Duration::from_millis(1);
 
 /// Validates a client's health check, and converts it to the store's form.

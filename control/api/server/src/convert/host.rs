@@ -33,7 +33,8 @@ pub(super) fn take(
         }
         task.host_ports.push(port);
     }
-    // The stock CLI reorders ports in an update, which must not replace tasks.
+    // Docker's CLI reorders ports in an update. Sort them, so that a new order does not count as a
+    // change and replace the tasks.
     task.host_ports.sort_unstable();
     Ok(())
 }

@@ -1,5 +1,5 @@
-//! A service's privileges, devices and read-only socket. Docker's API has no fields for them, so
-//! they are labels.
+//! A service's privileged mode, devices and read-only API socket. Docker's API has no fields for
+//! them, so service labels set them.
 
 use mesh_api as api;
 use mesh_control::store::Store;
@@ -12,8 +12,10 @@ use mesh_types::{
 
 use crate::ApiError;
 
-/// Reads the labels. A new service may wait for a node that grants its access. An update that no
-/// node grants is refused, because it would stop running tasks for successors that cannot start.
+/// Reads the privileged mode and the devices that a service's labels request.
+///
+/// If no node allows them, a new service is accepted and waits for such a node. An update that
+/// changes them is refused, because it would replace running tasks with tasks that cannot start.
 pub(super) fn from_labels(store: &Store, spec: &api::ServiceSpec) -> Result<HostAccess, ApiError> {
     let requested = HostAccess::from_labels(&spec.labels).map_err(ApiError::bad_request)?;
     let denials =
@@ -32,8 +34,11 @@ pub(super) fn from_labels(store: &Store, spec: &api::ServiceSpec) -> Result<Host
     Ok(requested)
 }
 
-/// Whether the tasks get the read-only socket. An unchanged label keeps its meaning, so a label
-/// that an earlier release stored neither opens the socket nor blocks an update.
+/// Whether the service's tasks get the read-only API socket.
+///
+/// If an update leaves the label unchanged, the stored decision stays. An earlier release may have
+/// stored the label without interpreting it, and such a label must neither enable the socket nor
+/// fail validation.
 pub(super) fn reads_api(store: &Store, spec: &api::ServiceSpec) -> Result<bool, ApiError> {
     let Some(value) = spec.labels.get(API_LABEL) else { return Ok(false) };
     match store.services.named(&spec.name).map(|old| &old.spec) {
@@ -47,7 +52,8 @@ pub(super) fn reads_api(store: &Store, spec: &api::ServiceSpec) -> Result<bool, 
     }
 }
 
-/// Warnings about these labels on the container, where they have no effect.
+/// Warns if privileged mode, devices or the API socket are requested by container labels. They work
+/// only as service labels.
 pub(super) fn misplaced(task: &TaskSpec) -> impl Iterator<Item = String> {
     let labels = [PRIVILEGED_LABEL, DEVICES_LABEL, API_LABEL].into_iter();
     labels.filter(|label| task.labels.contains_key(*label)).map(|label| {

@@ -16,7 +16,8 @@ use mesh_types::{
 
 use crate::ApiError;
 
-/// `docker stack deploy` has no key that enables an address family, so files use driver options.
+/// The driver options that enable an address family. Stack files need them, because `docker stack
+/// deploy` has no key for that.
 pub(super) const IPV4_OPTION: &str = "com.docker.network.enable_ipv4";
 pub(super) const IPV6_OPTION: &str = "com.docker.network.enable_ipv6";
 const ROUTED_OPTION: &str = "routed";
@@ -36,9 +37,10 @@ pub(super) struct Addressing {
     pub(super) aux_addresses: BTreeMap<String, IpAddr>,
 }
 
-/// Reads the families and subnets of a new network. Unless the request says whether the network has
-/// IPv6, an IPv6 subnet or the lack of IPv4 turns IPv6 on, because `docker stack deploy` sends only
-/// subnets.
+/// Reads the address families and subnets of a new network.
+///
+/// If the request does not turn IPv6 on or off, IPv6 is on when there is an IPv6 subnet or when
+/// IPv4 is off. It must be inferred because `docker stack deploy` sends only subnets.
 pub(super) fn addressing(request: &api::NetworkCreate) -> Result<Addressing, ApiError> {
     let options = &request.options;
     let (mut parsed, mut ipv6) = by_family(&request.ipam.config)?;
@@ -62,8 +64,9 @@ pub(super) fn addressing(request: &api::NetworkCreate) -> Result<Addressing, Api
     Err(ApiError::bad_request(format!("invalid network config of {}: {reason}", request.name)))
 }
 
-/// Whether the request turns a family on or off, by its field or by its driver option. Older
-/// clients always send the field, so a field with the `default` value yields to the option.
+/// Whether the request turns an address family on or off, through a field such as `EnableIPv6` or
+/// through a driver option. Older clients always send the field, so the option wins if the field
+/// equals `default`.
 fn family(
     field: Option<bool>,
     options: &Labels,
@@ -216,7 +219,8 @@ pub(super) fn status(network: &Network) -> api::NetworkStatus {
     }
 }
 
-/// Counts as Docker does: a subnet's own address and IPv4's broadcast address are in use.
+/// Counts a subnet's used and free addresses. As in Docker, the network address and IPv4's
+/// broadcast address count as used.
 fn usage(network: &Network, subnet: IpNetwork, pool: IpNetwork) -> api::SubnetStatus {
     let reserved = [Some(subnet.network()), subnet.is_ipv4().then(|| subnet.broadcast())];
     let in_use = |part: IpNetwork| {
@@ -233,7 +237,8 @@ fn usage(network: &Network, subnet: IpNetwork, pool: IpNetwork) -> api::SubnetSt
     }
 }
 
-/// A lease's addresses on its own network. The second address of a `gw0` belongs to another one.
+/// The addresses of a lease that belong to the lease's own network. A task's gateway interface
+/// (`gw0`) may have a second address from another network, which is left out.
 pub(crate) fn leased(lease: &EndpointLease) -> impl Iterator<Item = IpNetwork> + use<> {
     lease.addresses().take(if lease.kind.is_gateway() { 1 } else { 2 })
 }

@@ -100,7 +100,8 @@ pub(crate) fn local(LocalNetwork { network, containers }: &LocalNetwork) -> api:
     }
 }
 
-/// An overlay on a worker. Records have neither its labels nor its time of creation.
+/// Converts an overlay network as a worker knows it. The revision stream gives workers neither its
+/// labels nor its creation time.
 pub(crate) fn overlay(Overlay { network, endpoints }: &Overlay) -> api::Network {
     let mut options = Labels::from([(VNI_OPTION.to_owned(), network.vni.to_string())]);
     options.extend(network.encrypted.then(|| (ENCRYPTED_OPTION.to_owned(), String::new())));

@@ -60,8 +60,8 @@ pub(super) fn autoscale_status(service: &Service) -> Option<api::AutoscaleStatus
     Some(api::AutoscaleStatus { min: settings.min, max: settings.max, last_decision })
 }
 
-/// Converts a mode for clients. All numbers are filled in, since the stock CLI does not check for
-/// missing ones.
+/// Converts a service mode to the API's form. All numbers are filled in, since Docker's CLI does
+/// not check for missing ones.
 pub(super) fn to_api(mode: ServiceMode) -> api::ServiceMode {
     let mut view = api::ServiceMode::default();
     match mode {

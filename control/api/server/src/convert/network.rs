@@ -30,8 +30,9 @@ pub(super) const ENCRYPTED_OPTION: &str = "encrypted";
 /// Docker's names of networks that exist on every engine.
 pub(crate) const PREDEFINED: [&str; 4] = ["bridge", "host", "none", "default"];
 
-/// The error, with an alternative, for a service that would join one of Docker's predefined
-/// networks. Returns `None` for `host` and for all other networks.
+/// Returns the error for a service that tries to join one of Docker's predefined networks, such as
+/// `bridge`. Returns `None` for `host`, which services may use, and for networks that are not
+/// predefined.
 pub(crate) fn predefined_error(name: &str) -> Option<ApiError> {
     let hint = match name {
         api::HOST_NETWORK => return None,
@@ -48,7 +49,8 @@ pub(crate) fn predefined_error(name: &str) -> Option<ApiError> {
 pub(crate) fn network(network: &Network) -> api::Network {
     let mut options = network.spec.options.clone();
     options.insert(VNI_OPTION.into(), network.vni.to_string());
-    // Show the option even if it was the default: in Docker, its absence means no encryption.
+    // Show `encrypted` even if the user did not set it. mesh encrypts by default, but in Docker a
+    // missing option means no encryption.
     if network.spec.encrypted {
         options.entry(ENCRYPTED_OPTION.into()).or_default();
     }
@@ -93,7 +95,8 @@ pub(crate) fn inspected(
         view.containers.insert(task.id.container_id(), container(task.name(), lease));
     }
     let mut nodes: Vec<NodeId> = attached.iter().filter_map(|(task, _)| task.node).collect();
-    // List the attachments of all nodes: no other list has them.
+    // Tasks are listed only for this node, but attachments (such as CNI containers) are listed for
+    // all nodes, because they have no cluster-wide list like `GET /tasks`.
     for (attachment, _, lease) in store.attached_to(found.id) {
         let mut id = attachment.spec.container.clone();
         if view.containers.contains_key(&id) {

@@ -31,14 +31,15 @@ pub(crate) fn node(
             addr: node.address.ip().to_string(),
         },
         manager_status: (node.spec.role == Role::Manager).then(|| manager(node, leadership)),
-        // The advice of a node that is down is stale.
+        // Hide the advice that a node reported before it went down, since it may be out of date.
         advice: if node.is_down() { Vec::new() } else { node.description.advice.clone() },
         balancer: node.description.ipvs_netns.as_deref().map(api::BalancerInfo::ipvs),
         nat: node.description.nat.map(nat),
     }
 }
 
-/// The private side of a node as clients see it.
+/// Converts a node's NAT settings: its private address, and whether it can only make outbound
+/// connections.
 pub(crate) fn nat(nat: Nat) -> api::NatInfo {
     api::NatInfo { private_addr: nat.address.to_string(), outbound_only: nat.outbound_only }
 }
@@ -102,7 +103,8 @@ fn tls_info(keys: &NodeKeys, cluster: &Cluster) -> api::TlsInfo {
     let both = next.is_some_and(|next| keys.trusts.contains(&next.id));
     let trusted = match (both, next, cluster.ca_id) {
         (true, Some(next), _) => format!("{current}{}", next.cert_pem),
-        // The node still trusts the previous root, whose certificate is no longer stored.
+        // The node still trusts the previous root. That certificate is no longer stored, so show
+        // none.
         (_, _, Some(known)) if keys.trusts.iter().any(|root| *root != known) => String::new(),
         _ => current.to_owned(),
     };

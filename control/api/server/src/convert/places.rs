@@ -1,4 +1,5 @@
-//! The addresses and links at which a service's published ports answer, as clients see them.
+//! Reports the host addresses and interfaces to which the label `mesh.publish-on` restricts a
+//! service's published ports.
 
 use std::collections::BTreeSet;
 
@@ -8,7 +9,8 @@ use mesh_types::{
     spec::PortSpec,
 };
 
-/// The places at which a port answers, each once. Empty if the port answers everywhere.
+/// The addresses and interfaces that a published port is restricted to, without duplicates. Empty
+/// if the port is not restricted.
 pub(super) fn for_port(bindings: &Bindings, port: PortSpec) -> Vec<String> {
     let mut places: Vec<_> = bindings.of(port).collect();
     places.sort_unstable();
@@ -16,7 +18,7 @@ pub(super) fn for_port(bindings: &Bindings, port: PortSpec) -> Vec<String> {
     places.iter().map(ToString::to_string).collect()
 }
 
-/// The ports of a service that answer only at some places.
+/// The ports of a service that are published only on certain addresses or interfaces.
 pub(crate) fn restricted(service: &Service) -> Vec<PortSpec> {
     let bindings = service.bindings();
     ports(service).filter(|port| bindings.of(*port).next().is_some()).collect()
@@ -26,17 +28,20 @@ fn ports(service: &Service) -> impl Iterator<Item = PortSpec> {
     service.ports.iter().chain(&service.spec.task.host_ports).copied()
 }
 
-/// Warns about the ports that were [`restricted`] before an update and now answer everywhere. The
-/// stock CLI silently drops the label when it deploys a file that has addresses in `ports`.
+/// Warns about ports that were [`restricted`] to some addresses before an update and are now
+/// published on all. This can happen by accident: Docker's CLI silently drops the label
+/// `mesh.publish-on` when it deploys a stack file that has addresses in `ports`.
 pub(crate) fn widened(before: &[PortSpec], service: &Service) -> Option<String> {
     let bindings = service.bindings();
-    // Clients know a port by its published number, so it stays the same port with another target.
+    // Match old and new ports by their published number, which is what clients connect to, even if
+    // the target port has changed.
     let key = |port: &PortSpec| match port.published {
         0 => (port.protocol, 0, port.target),
         published => (port.protocol, published, 0),
     };
     let current: BTreeSet<_> = ports(service).map(|port| key(&port)).collect();
-    // If a port's published number changes, its entry in the label no longer matches.
+    // A port also loses its restriction if its published number changes, because its entry in
+    // `mesh.publish-on` no longer matches.
     let is_renumbered = |old: &PortSpec, port: &PortSpec| {
         (old.protocol, old.target) == (port.protocol, port.target) && !current.contains(&key(old))
     };

@@ -13,7 +13,7 @@ use mesh_types::{
 
 use crate::ApiError;
 
-/// Swarm's minimums. A value of 0 means unset.
+/// The smallest CPU and memory values that Swarm accepts. 0 is allowed too, and means unset.
 const NANO_CPUS_MIN: u64 = 1_000_000;
 const MEMORY_BYTES_MIN: u64 = 4 << 20;
 
@@ -140,7 +140,7 @@ pub(super) fn spread(input: &[api::PlacementPreference]) -> Result<Vec<Spread>, 
     input.iter().map(descriptor).filter(|over| !is_skipped(over)).map(parse).collect()
 }
 
-/// A warning for each preference that has no effect.
+/// Returns a warning for each placement preference that has no effect.
 pub(super) fn skipped(input: &[api::PlacementPreference]) -> Vec<String> {
     let warning = |key: &str| {
         format!(
@@ -156,7 +156,8 @@ fn descriptor(preference: &api::PlacementPreference) -> &str {
     preference.spread.as_ref().map_or("", |spread| &spread.spread_descriptor)
 }
 
-/// Swarm spreads over labels of nodes and of engines, and skips whatever else is named.
+/// Whether a placement preference is ignored. As in Swarm, tasks can be spread only by node labels
+/// and engine labels.
 fn is_skipped(key: &str) -> bool {
     let key = key.to_ascii_lowercase();
     let label = key.strip_prefix("node.labels.").or_else(|| key.strip_prefix("engine.labels."));

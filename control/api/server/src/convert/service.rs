@@ -55,8 +55,8 @@ pub(crate) fn service(
     }
 }
 
-/// The spec as the client sent it, normalized as Docker's engine does. If the JSON was not stored,
-/// the spec is rebuilt from the model.
+/// The spec as the client sent it, normalized as Docker's engine does. If the client's JSON was not
+/// stored, it is rebuilt from the `ServiceSpec`.
 pub(crate) fn raw_spec(spec: &ServiceSpec) -> Value {
     if let Some(raw) = &spec.raw
         && let Ok(mut value) = serde_json::from_str(raw)
@@ -77,12 +77,15 @@ pub(crate) fn raw_spec(spec: &ServiceSpec) -> Value {
     serde_json::to_value(rebuilt).unwrap_or_default()
 }
 
-/// Removes nulls, and fills in the fields that clients read without checking. Update policies are
-/// filled in from the stored values, because an older release had another default parallelism.
+/// Removes nulls, and fills in the fields that clients assume are present.
+///
+/// Missing fields of update policies come from `spec`, not from the defaults: the service may have
+/// been created by an older release, which had a different default parallelism.
 fn normalize(raw: &mut Value, spec: &ServiceSpec) {
     api::strip_nulls(raw);
     raw["Labels"] = json!(spec.labels);
-    // The autoscaler changes the replica count without updating the stored JSON.
+    // Take the replica count from `spec`, because the autoscaler changes it without updating the
+    // stored JSON.
     if let ServiceMode::Replicated { .. } = spec.mode {
         raw["Mode"] = json!(mode::to_api(spec.mode));
     }
@@ -148,7 +151,8 @@ pub(super) fn port(port: &PortSpec, bindings: &Bindings) -> api::Port {
     }
 }
 
-/// `{"Spec":{}}` for a service with neither network nor port, as Docker does.
+/// Builds a service's `Endpoint`. As in Docker, it is `{"Spec":{}}` if the service has no networks
+/// and no ports.
 fn endpoint(store: &Store, service: &Service) -> api::Endpoint {
     let ports = ports(&service.ports, &service.spec, &service.bindings());
     if service.vips.is_empty() && ports.is_empty() && service.spec.networks.is_empty() {
@@ -169,7 +173,7 @@ fn endpoint(store: &Store, service: &Service) -> api::Endpoint {
     }
 }
 
-/// Gives an endpoint's ports the names that they have in the spec, which alone stores them.
+/// Copies the ports' names into `endpoint` from the spec's JSON, the only place that stores them.
 fn name_ports(endpoint: &mut api::Endpoint, spec: &Value) {
     let input = spec["EndpointSpec"]["Ports"].as_array().into_iter().flatten();
     let named = input.filter(|port| port.get("Name").is_some());
@@ -180,15 +184,15 @@ fn name_ports(endpoint: &mut api::Endpoint, spec: &Value) {
     let names: BTreeMap<_, _> =
         named.map(|port| (key(&port, port.published_port), port.name)).collect();
     for port in endpoint.spec.ports.iter_mut().chain(&mut endpoint.ports) {
-        // A port that the cluster chose is 0 in the spec.
+        // If the cluster chose the published port, the spec has 0 for it, so try that key too.
         let name = names.get(&key(port, port.published_port)).or(names.get(&key(port, 0)));
         port.name = name.cloned().unwrap_or_default();
     }
 }
 
 /// Counts running and desired tasks. A task on an unreachable node does not count as running. For a
-/// global service the desired number is that of its tasks; for a global job, that of the tasks yet
-/// to complete.
+/// global service, the desired count is its number of tasks. For a global job, it is the number of
+/// tasks that have yet to complete.
 fn service_status(
     store: &Store,
     service: &Service,
@@ -233,7 +237,8 @@ fn insert_defaults(spec: &mut Value) {
     ];
     let job = ["ReplicatedJob", "GlobalJob"].iter().any(|mode| spec["Mode"][mode].is_object());
     for (parent, key, default) in defaults {
-        // Clients send back what they got, and a job with these is refused.
+        // Give a job no update or rollback policy. The client would send it back in its next
+        // update, which would then be refused.
         if job && ["UpdateConfig", "RollbackConfig"].contains(&key) {
             continue;
         }

@@ -25,7 +25,7 @@ use super::{
 };
 use crate::{ApiError, find, keys, request::typed};
 
-/// The container label that chooses the executor.
+/// The container label that chooses whether a task runs as a container or as a host process.
 const RUNTIME_LABEL: &str = "mesh.runtime";
 
 /// The JSON paths of features that are not implemented, and the flags that set them. A value at
@@ -174,8 +174,8 @@ fn task_spec(
     let placement = task_template.placement.clone().unwrap_or_default();
     let mut spec = TaskSpec {
         image: match runtime {
-            // For a process the image is only a label. Drop the digest that a client adds if a
-            // registry has an image of that name.
+            // A task that runs as a host process uses the image name only for display. Drop the
+            // digest, which clients append if a registry happens to have an image of that name.
             Runtime::Process => container.image.split('@').next().unwrap_or_default().to_owned(),
             Runtime::Oci => container.image,
         },
@@ -196,12 +196,14 @@ fn task_spec(
         spread: resources::spread(&placement.preferences)?,
         max_per_node: placement.max_replicas,
         platforms: match runtime {
-            // A process does not run the registry's image, so that image's platforms do not apply.
+            // Clients fill in the platforms from the image in the registry. A host process does not
+            // run that image, so they must not limit its placement.
             Runtime::Process => Vec::new(),
             Runtime::Oci => placement.platforms.into_iter().map(platform).collect(),
         },
         container: Container {
-            // `NONE` disables the image's health check, and a process has no image.
+            // Drop `NONE` for a host process: it only disables an image's health check, and a host
+            // process has no image.
             health: health.filter(|health| runtime == Runtime::Oci || health.test != ["NONE"]),
             log: log_driver::log_driver(
                 "TaskTemplate: LogDriver",
@@ -324,7 +326,8 @@ mod tests {
     use super::*;
     use crate::convert::{service::raw_spec, task::task_template};
 
-    /// What the stock CLI sends when no flag is given but the label.
+    /// The spec that Docker's CLI sends if the only option is the container label
+    /// `mesh.runtime=process`.
     fn stock() -> Value {
         json!({
             "Name": "web", "Labels": {},

@@ -13,10 +13,11 @@ use mesh_types::{
 use super::{container, health, host, ipam, log_driver, resources, time, version};
 
 /// Whether a task matches its service's current spec. Clients that wait for an update count only
-/// such tasks, and a rollback keeps the tasks that were never replaced.
+/// such tasks. After a rollback, they include the old tasks that the update never replaced.
 pub(crate) fn up_to_date(store: &Store, task: &Task) -> bool {
-    // The stock CLI takes the state of a job's slot from its least advanced task. It would wait for
-    // ever for a task that was abandoned on a lost node.
+    // A job's task that was told to stop but has not ended, as on a lost node, must not count.
+    // Docker's CLI judges each slot of a job by its least advanced task, and would wait for this
+    // one for ever.
     let is_abandoned = task.iteration.is_some()
         && task.desired > TaskState::Running
         && !task.status.state.is_final();
@@ -24,15 +25,17 @@ pub(crate) fn up_to_date(store: &Store, task: &Task) -> bool {
         && store.services.get(&task.service).is_some_and(|service| !service.outdates(task))
 }
 
-/// A task's desired state as Docker would show it. In mesh an ended task holds its slot until it is
-/// replaced, whereas Docker marks it for shutdown at once. Docker also has no desired state below
-/// `Ready`.
+/// A task's desired state as Docker would show it.
+///
+/// A task that has ended is shown as at least `Shutdown`: Docker sets that at once, whereas mesh
+/// waits until the task is replaced. States before `Ready` are shown as `Ready`, the earliest
+/// desired state in Docker.
 pub(crate) fn desired(task: &Task) -> TaskState {
     let floor = if task.status.state.is_final() { TaskState::Shutdown } else { TaskState::Ready };
     task.desired.max(floor)
 }
 
-/// Like [`desired`], except that a job's task is meant to complete.
+/// Like [`desired`], but returns `Complete` for a job's task that should run or has completed.
 pub(crate) fn goal(task: &Task) -> TaskState {
     match (task.iteration, desired(task), task.status.state) {
         (Some(_), TaskState::Running, _) | (Some(_), TaskState::Shutdown, TaskState::Complete) => {
@@ -85,8 +88,8 @@ fn status(store: &Store, task: &Task) -> api::TaskStatus {
     }
 }
 
-/// A task's error, including reasons that only managers know: `service ps` has no other column for
-/// them.
+/// A task's error text. It also says why the managers are holding the task back, or that it paused
+/// an update, because `service ps` has no other column for that.
 fn error(store: &Store, task: &Task) -> String {
     let status = &task.status;
     let waits =
@@ -158,7 +161,8 @@ fn platform(platform: &Platform) -> api::Platform {
     api::Platform { architecture, os }
 }
 
-/// Builds a task template from the model. A task's own spec may be older than its service's.
+/// Builds the API's task template from a stored `TaskSpec`. A task cannot use its service's JSON,
+/// because the service may have been updated since the task was created.
 pub(crate) fn task_template(spec: &TaskSpec, networks: &[NetworkAttachment]) -> api::TaskTemplate {
     let nanos =
         |duration: std::time::Duration| u64::try_from(duration.as_nanos()).unwrap_or(u64::MAX);

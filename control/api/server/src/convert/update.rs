@@ -11,9 +11,10 @@ use super::time;
 use crate::ApiError;
 
 /// Converts `UpdateConfig` or `RollbackConfig`; `prefix` is the prefix of the flags that set it.
-/// Omitted fields get Swarm's defaults, and so does a monitor of zero. A missing parallelism is
-/// read as 0, which means all tasks at once: Go clients always send the field, even when it is
-/// zero.
+///
+/// Omitted fields, and a `Monitor` of zero, get Swarm's defaults. The exception is `Parallelism`,
+/// which Go clients always send, even as zero. If it is missing it is read as 0, which means all
+/// tasks at once.
 pub(crate) fn policy(
     prefix: &str,
     input: Option<&api::UpdateConfig>,

@@ -1,5 +1,5 @@
-//! Asks nodes for their addresses. The store has only the two that a node advertises, which are
-//! usually of one family.
+//! Asks nodes for all their IP addresses. The store has only each node's advertised address and
+//! data path address, which are usually both IPv4 or both IPv6.
 
 use std::{collections::BTreeMap, net::IpAddr, time::Duration};
 
@@ -13,7 +13,8 @@ use tokio::time::timeout;
 use super::CONCURRENCY;
 use crate::Shared;
 
-/// The timeout for one node. It is short because the real work waits for this step.
+/// How long to wait for one node's addresses. It is short because the checks cannot start until all
+/// nodes have answered or timed out.
 const TIMEOUT: Duration = Duration::from_secs(2);
 
 /// The addresses of each node that has reported them.

@@ -43,7 +43,8 @@ pub(super) fn services<'a>(
     Ok(owners)
 }
 
-/// Returns the owner of an alias, if any. Fails if the alias has several owners.
+/// Returns the one service in `owners`, which lists the services that have `alias`. Returns `None`
+/// if there is none, and fails if there are several.
 pub(crate) fn only_owner<'a, T>(
     alias: &str,
     mut owners: Vec<&'a T>,

@@ -1,15 +1,16 @@
-//! Attributes failed calls to root causes that the report already lists. A fault explains a call
-//! only if it is on the call's path and would produce the observed outcome.
+//! Attributes the doctor's failed test connections to faults that its report already lists. A fault
+//! explains a failure only if it lies on the connection's path and would produce the observed
+//! outcome.
 
 use std::collections::{BTreeMap, BTreeSet};
 
 use mesh_types::{NodeId, ServiceId, TaskId, doctor::Outcome};
 
-/// The target of a step's call.
+/// The target of one of the doctor's test connections.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
 pub(super) struct Callee {
     pub(super) service: ServiceId,
-    /// `None` if a balancer chooses the task.
+    /// The task that is called, or `None` if a load balancer chooses it.
     pub(super) task: Option<TaskId>,
     /// The TCP port in the task.
     pub(super) port: Option<u16>,
@@ -26,7 +27,7 @@ impl Callee {
 /// The faults that the report already lists as failures.
 #[derive(Debug, Default)]
 pub(super) struct Causes {
-    /// The nodes whose daemons and data paths did not answer.
+    /// The nodes that answered neither the doctor's RPC nor other nodes' tunnel probes.
     pub(super) silent_nodes: BTreeSet<NodeId>,
     /// How many running tasks each inspected service has.
     pub(super) running: BTreeMap<ServiceId, usize>,
@@ -43,8 +44,8 @@ pub(super) struct Causes {
 }
 
 impl Causes {
-    /// Returns the fault that explains a call's outcome, if any, and whether the explanation is
-    /// certain. It is uncertain if a balancer may have chosen a healthy task.
+    /// Returns the fault that explains a test connection's outcome, if any, and whether the
+    /// explanation is certain. It is uncertain if the load balancer may have chosen a healthy task.
     pub(super) fn explain(
         &self,
         callee: Callee,

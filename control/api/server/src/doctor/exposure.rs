@@ -1,5 +1,6 @@
-//! Computes the addresses at which a published port is reachable, from its bindings and the
-//! cluster's settings. The doctor and the trace expect responses only at those addresses.
+//! Computes the addresses at which a published port is reachable, from the label `mesh.publish-on`
+//! and the cluster's settings. `meshctl doctor` and `meshctl trace` expect responses only at those
+//! addresses.
 
 use std::{
     fmt,
@@ -65,7 +66,7 @@ pub(crate) fn publishes_ipv6(store: &Store) -> bool {
     store.cluster.as_ref().is_some_and(|cluster| cluster.spec.publish_ipv6)
 }
 
-/// Where one published port answers.
+/// The addresses and interfaces on which one published port accepts traffic.
 #[derive(Debug, Clone)]
 pub(crate) struct Exposure {
     /// The addresses and links that the port is bound to. Empty means all of them.
@@ -78,7 +79,8 @@ impl Exposure {
         Self { places: bindings.of(port).cloned().collect(), publish_ipv6 }
     }
 
-    /// Whether the bindings allow this family, even if the cluster does not.
+    /// Whether the label `mesh.publish-on` allows the port on this address family. It ignores
+    /// whether the cluster publishes ports on IPv6.
     pub(crate) fn bindings_allow(&self, family: Family) -> bool {
         let allows = |place: &Place| match place {
             Place::Address(address) => Family::of(*address) == family,
@@ -120,7 +122,8 @@ impl Exposure {
 
 #[cfg(test)]
 impl Exposure {
-    /// The exposure of a port with this label, which may be empty.
+    /// Builds the `Exposure` of a port from a value of the label `mesh.publish-on`, which may be
+    /// empty.
     pub(super) fn from_label(label: &str, publish_ipv6: bool) -> Self {
         let port = PortSpec { protocol: mesh_types::Protocol::Tcp, target: 80, published: 8080 };
         let bindings = if label.is_empty() { Bindings::default() } else { label.parse().unwrap() };

@@ -40,11 +40,12 @@ impl Ipv6 {
 
 /// What the clients of a service expect of its tasks.
 pub(super) struct Expected {
-    /// The ports that must be open. If there is none, any port will do.
+    /// The ports on which a task must listen. If this is empty, listening on any port is enough.
     pub(super) declared: Ports,
-    /// How the service's networks use IPv6, which applies to every port.
+    /// Whether IPv6 clients reach the tasks over the service's networks. This applies to every
+    /// port.
     networks: Ipv6,
-    /// How published ports use IPv6, keyed by target port.
+    /// Whether IPv6 clients reach the tasks through published ports, for each target port.
     targets: BTreeMap<(Protocol, u16), Ipv6>,
 }
 
@@ -82,8 +83,8 @@ impl Expected {
         self.targets.get(&port).map_or(self.networks, |published| self.networks.max(*published))
     }
 
-    /// Evaluates an accept queue that stayed occupied. The result is only a warning if clients are
-    /// not known to use the port.
+    /// Reports an accept queue that did not empty. It is a failure if the queue is full and clients
+    /// are expected to use the port, and otherwise a warning.
     pub(super) fn evaluate_queue(&self, task: &str, queue: AcceptQueue) -> Finding {
         let AcceptQueue { port, backlog, .. } = queue;
         let is_used = self.declared.is_empty() || self.declared.contains(&(Protocol::Tcp, port));

@@ -1,4 +1,4 @@
-//! Evaluates what each node depends on besides its paths: managers, clock, name servers and
+//! Evaluates each node's clock, and whether the node reaches the managers, its name servers and its
 //! gateways.
 
 use std::{
@@ -18,8 +18,8 @@ use crate::node_api::KnownManager;
 /// The largest acceptable clock skew, in milliseconds.
 const SKEW_MS: i64 = 1000;
 
-/// `down` lists the nodes that are already reported as failed. A failure to reach them is
-/// secondary.
+/// Turns the nodes' checks of themselves into findings. `down` lists the nodes that are already
+/// reported as failed. A failure to reach one of those is marked as a consequence (`secondary`).
 pub(super) fn evaluate(
     answers: &Responses,
     managers: &[KnownManager],
@@ -76,7 +76,8 @@ pub(super) fn evaluate(
 /// Compares each clock with the median of all clocks, provided that a majority agrees with the
 /// median.
 fn clocks<'a>(answers: impl Iterator<Item = &'a NodeResponse>) -> Vec<Finding> {
-    // As in RFC 5905 section 8: the offset, and half of the round-trip delay as its error.
+    // Estimate each clock's offset as NTP does (RFC 5905 section 8). The error is at most half the
+    // round-trip time.
     let measured = answers.map(|response| {
         let signed = |(from, to): (u64, u64)| (i128::from(from), i128::from(to));
         let ((t1, t4), (t2, t3)) = (signed(response.call_ms), signed(response.answer.clock_ms));
@@ -125,7 +126,8 @@ fn name_server(outcome: &Outcome) -> (Verdict, String) {
         Outcome::Resolved(_) | Outcome::Answered(_) | Outcome::Listeners(_) => {
             (Verdict::Ok, "it answers".to_owned())
         }
-        // A server that serves only its own zone also answers like this, so it is only a warning.
+        // Only a warning: a healthy server that serves just its own zone also rejects a query for
+        // the root zone.
         Outcome::Denied(code) => (
             Verdict::Warning,
             format!(
@@ -171,7 +173,8 @@ fn check_gateway(gateway: Option<&Gateway>) -> (Verdict, String) {
     (result, detail.to_owned())
 }
 
-/// Clients can often fall back to IPv4, so a fault is only a warning.
+/// Evaluates a node's IPv6 gateway. A fault is only a warning, because clients can often fall back
+/// to IPv4.
 fn check_gateway6(gateway: &Gateway<Ipv6Addr>) -> (Verdict, String) {
     let (result, detail) = match (&gateway.from_node, &gateway.from_task) {
         (_, Some(Outcome::Answered(_))) => (Verdict::Ok, "the gateway answers tasks"),
@@ -229,7 +232,8 @@ mod tests {
             clock_problems(&[(0, 0), (-4000, 0), (0, 0)]),
             ["n1: it is 4.0 s behind the others"]
         );
-        // The wrong clock is that of the calling node.
+        // Offsets are relative to n0, which runs the doctor. Both other nodes seem 60 s behind, so
+        // n0's own clock must be blamed.
         let own = clock_problems(&[(0, 0), (-60_000, 0), (-60_000, 0)]);
         assert_eq!(own, ["n0: it is 60.0 s ahead of the others"]);
     }

@@ -1,4 +1,5 @@
-//! Reports the faults that nodes measure continuously, because a single probe cannot show them.
+//! Reports packet loss and CPU throttling. Nodes measure these continuously, because a single probe
+//! cannot show them.
 
 use mesh_api::{Finding, Verdict};
 use mesh_control::{
@@ -11,8 +12,8 @@ use super::finding;
 
 const CHECKS: [(Kind, &str); 2] = [(Kind::PathLoss, "loss"), (Kind::CpuLimit, "cpu")];
 
-/// Converts the warnings about measured faults to findings. With `service`, includes only the
-/// warnings about that service and the nodes of its tasks.
+/// Converts the cluster's warnings about packet loss and CPU limits to findings. With `service`,
+/// includes only the warnings about that service and the nodes of its tasks.
 pub(super) fn findings(store: &Store, service: Option<ServiceId>) -> Vec<Finding> {
     let concerns = |warning: &Warning, service: ServiceId| {
         if let Some((id, _)) = &warning.service {

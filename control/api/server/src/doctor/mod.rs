@@ -64,7 +64,7 @@ fn finding(
     Finding { check, from, to, result, detail: detail.into(), note: false, secondary: false }
 }
 
-/// A passing finding that the CLI's table still shows.
+/// Builds a finding that passes, but that the CLI shows even when it hides other passing findings.
 fn note(check: &str, ends: (&str, &str), detail: &str) -> Finding {
     Finding { note: true, ..finding(check, ends, Verdict::Ok, format!("note: {detail}")) }
 }
@@ -208,7 +208,7 @@ async fn faults_behind_ports(
     Ok(findings)
 }
 
-/// The results of a plan.
+/// What the nodes reported after running a [`Plan`]'s checks.
 #[derive(Default)]
 struct PlanResults {
     /// The findings that need no evaluation.
@@ -217,13 +217,14 @@ struct PlanResults {
     tried: Vec<(Step, Outcome)>,
     /// The nodes whose daemons did not answer.
     silent: BTreeSet<NodeId>,
-    /// The nodes that publish no ports at their tunnel addresses.
+    /// The nodes that do not publish ports on their VTEP address.
     unpublished_at_vtep: BTreeSet<NodeId>,
 }
 
 impl PlanResults {
     fn findings(&self, mut causes: Causes) -> Vec<Finding> {
-        // Published ports work without the daemon, so a failed RPC alone explains no failed call.
+        // Published ports work without the daemon. So a node whose daemon did not answer is blamed
+        // for failed connections only if its tunnels do not answer probes either.
         let silent = self.silent.iter().filter(|node| paths::is_unreachable(&self.answers, **node));
         causes.silent_nodes.extend(silent);
         let steps = plan::evaluate(&self.tried, &self.unpublished_at_vtep, &causes);
@@ -241,7 +242,8 @@ async fn run(
     probes::announce(node_api, &plan).await;
     let Plan { nodes, findings } = plan;
     let calls = nodes.into_iter().map(|(id, (name, mut steps))| {
-        // A node skips the steps beyond its limit, so the strictest steps go first.
+        // A node runs at most `TRIES_MAX` checks and skips the rest. So the checks whose failure
+        // would be tolerated go last.
         steps.sort_by_key(|step| step.tolerance);
         let tries = steps.iter().map(|step| step.tried.clone()).collect();
         let (node, addresses) = (managers.clone(), managers.is_some());

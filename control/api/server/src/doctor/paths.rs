@@ -1,5 +1,5 @@
-//! Evaluates each path's reachability in both directions and its MTU, from the reports of both
-//! ends.
+//! Evaluates the tunnel between each pair of nodes, from the reports of both: whether it works in
+//! each direction, and its MTU.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -12,7 +12,8 @@ use mesh_types::{
 
 use super::{Responses, finding, plan::listed, tasks::runs};
 
-/// ESP pads to four bytes, so a size that only encrypted probes measured may be this much too low.
+/// ESP pads packets to a multiple of four bytes, so a path MTU that was measured with encrypted
+/// probes alone may be too low by this many bytes.
 const PADDING: u32 = 3;
 /// The message for two outbound-only nodes that cannot reach each other. Opening a port would not
 /// help, because neither accepts inbound traffic.
@@ -81,8 +82,11 @@ pub(super) fn cut_off(
     pairs
 }
 
-/// Paths to the nodes in `excluded` are skipped: the state of those nodes already explains any
-/// failure. Failed paths to the nodes in `silent`, whose daemons did not answer, are secondary.
+/// Turns the nodes' tunnel probes into findings.
+///
+/// Paths to the nodes in `excluded` are skipped, because the state of those nodes already explains
+/// any failure. `silent` lists the nodes whose daemons did not answer. A failed path to one of
+/// those is marked as a consequence (`secondary`).
 pub(super) fn evaluate(
     answers: &Responses,
     excluded: &BTreeSet<NodeId>,
@@ -172,8 +176,8 @@ fn cause(from: &str, tunnel: &TunnelFacts, reverse: Option<&TunnelFacts>) -> Opt
     })
 }
 
-/// Evaluates the MTU of a node's link and paths. A link with a low MTU is reported only for its own
-/// node.
+/// Evaluates the MTU of a node's link and of its paths to other nodes. If a path is limited by the
+/// peer's link, that is reported for the peer and not here.
 fn mtu_findings(
     (id, name): (NodeId, &str),
     own: &NodeFacts,
@@ -248,7 +252,8 @@ mod tests {
         assert_cause(&receiving, Some(&not_receiving), "lost on the way");
         assert_eq!(cause("w1", &not_receiving, Some(&receiving)), None);
         assert_cause(&not_receiving, Some(&not_receiving), "lost on the way");
-        // The peer's own probes succeed, since answers use another port than probes.
+        // m1's probes are lost, but its answers to the peer's probes arrive. That is possible
+        // because answers go to a different port, and m1's probes must still be reported as lost.
         assert_cause(&receiving, Some(&tunnel(TunnelState::Answered, false)), "lost on the way");
         assert_cause(
             &receiving,

@@ -41,23 +41,24 @@ pub(super) struct Step {
     pub(super) tolerance: Tolerance,
 }
 
-/// Which bad outcomes of a step do not count as failures. Only IPv6 calls that can fall back to
-/// IPv4 have any tolerance. Each value tolerates more than the one before it.
+/// Which bad outcomes of a check do not count as failures. Only IPv6 connections whose clients can
+/// fall back to IPv4 have any tolerance. Each variant tolerates more than the one before it.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
 pub(super) enum Tolerance {
     None,
-    /// A refusal is a note.
+    /// A refused connection passes, with a note in the report.
     Refusal,
-    /// Silence and errors are warnings, because the host's firewall may block IPv6 on purpose.
+    /// Timeouts and errors are only warnings, because the host's firewall may block IPv6 on
+    /// purpose.
     Silence,
-    /// Silence and errors prove nothing, because the two nodes may have no IPv6 route to each
+    /// Timeouts and errors are inconclusive, because the two nodes may have no IPv6 route to each
     /// other.
     NoRoute,
 }
 
 /// What a step tests.
 pub(super) enum Purpose {
-    /// A published port. It names the node if the call goes to that node's tunnel address.
+    /// A published port. If the connection goes to a node's VTEP address, the field is that node.
     Port(Option<NodeId>),
     /// A service's virtual address, or one of its tasks.
     Call,
@@ -68,14 +69,15 @@ pub(super) enum Purpose {
 }
 
 impl Plan {
-    /// Adds a node to the plan and returns its steps. The node is called even if it has no step.
+    /// Adds a node to the plan and returns its list of checks. The node gets the doctor's request
+    /// even if the list stays empty.
     pub(super) fn include(&mut self, node: NodeId, name: &str) -> &mut Vec<Step> {
         &mut self.nodes.entry(node).or_insert_with(|| (name.to_owned(), Vec::new())).1
     }
 }
 
-/// Evaluates the outcomes of steps. The nodes in `unpublished_at_vtep` publish no ports at their
-/// tunnel addresses.
+/// Turns the outcomes of the checks into findings. The nodes in `unpublished_at_vtep` do not
+/// publish ports on their VTEP address.
 pub(super) fn evaluate(
     tried: &[(Step, Outcome)],
     unpublished_at_vtep: &BTreeSet<NodeId>,

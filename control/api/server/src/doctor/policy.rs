@@ -1,5 +1,5 @@
-//! Leaves out the calls that network policy would deny. They would time out, and make a healthy
-//! service look broken.
+//! Skips the doctor's test connections that network policy would deny. They would time out, and
+//! make a healthy service look broken.
 
 use std::net::{IpAddr, Ipv4Addr, Ipv6Addr};
 
@@ -78,7 +78,8 @@ pub(super) fn skip_denied(store: &Store, workloads: &Workloads, plan: &mut Plan)
     }
 }
 
-/// The name of a step's check, and its client as the server's rules see it.
+/// Returns the check's name in the report, and the source of its connection as the server's network
+/// policy sees it.
 fn client_of(store: &Store, node: NodeId, step: &Step) -> Option<(&'static str, Remote<'static>)> {
     let target = match (&step.purpose, &step.tried.what) {
         (Purpose::Port(_), CheckKind::Connect(to)) => to.ip(),
@@ -89,7 +90,8 @@ fn client_of(store: &Store, node: NodeId, step: &Step) -> Option<(&'static str, 
     };
     let caller = store.nodes.get(&node)?;
     let is_own = step.callee.entry == Some(node);
-    // If the source address is not known, the call is made only if the rules allow every address.
+    // If the source address cannot be predicted, as behind NAT, use the unspecified address. The
+    // connection is then tried only if the policy allows every address.
     let source = match target {
         _ if caller.description.nat.is_none() && is_own && !target.is_loopback() => target,
         _ if caller.description.nat.is_none() && caller.vtep.is_ipv4() == target.is_ipv4() => {

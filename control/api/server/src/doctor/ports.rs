@@ -1,8 +1,8 @@
-//! Tests each published port on each node, in each family that the port has.
+//! Tests each published port on each node, over each address family that it is published on.
 //!
-//! A node's tunnel address is called by the next node in the list, so that the call arrives on a
-//! link as a client's would. The node calls its other addresses itself, because other nodes may be
-//! unable to reach them.
+//! The connection to a node's VTEP address comes from another node, so that it arrives on a network
+//! interface as a real client's would. The node connects to its other addresses itself, because
+//! other nodes may be unable to reach them.
 
 use std::{
     collections::BTreeSet,
@@ -33,8 +33,8 @@ fn is_present(node: &Node) -> bool {
     is_callable(node) && !node.status.has_left()
 }
 
-/// The nodes whose addresses must be queried to plan the calls to these services. Empty if every
-/// call can use an IPv4 tunnel address.
+/// The nodes that must be asked for their addresses before these services' published ports can be
+/// tested. Empty if every test can use an IPv4 VTEP address, which the store already has.
 pub(super) fn nodes_to_ask<'a>(
     store: &Store,
     services: impl IntoIterator<Item = &'a Service>,
@@ -52,13 +52,13 @@ pub(super) fn nodes_to_ask<'a>(
         .collect()
 }
 
-/// Plans the calls to published ports.
+/// Plans the test connections to published ports.
 pub(super) struct Planner<'a> {
     store: &'a Store,
     nodes: Vec<&'a Node>,
     addresses: &'a Addresses,
-    /// The nodes that another node already calls over IPv6. One call per node is enough, and more
-    /// would slow the doctor down if they time out.
+    /// The nodes for which an IPv6 connection from another node is already planned. One per node is
+    /// enough, and more would slow the doctor down if they time out.
     called: BTreeSet<NodeId>,
     /// Whether the plan already says that the cluster does not publish on IPv6.
     reported_ipv6_off: bool,
@@ -70,7 +70,8 @@ struct Site<'a> {
     port: PortSpec,
     exposure: Exposure,
     node: &'a Node,
-    /// The node that calls the port: the next in the list, or `node` itself if it is the only one.
+    /// The node that connects to the port: the one after `node` in the planner's list of nodes, or
+    /// `node` itself if there is no other.
     caller: &'a Node,
 }
 
@@ -165,7 +166,8 @@ impl<'a> Planner<'a> {
             }
             Some(vtep) => {
                 site.call(caller, vtep, or_none(Tolerance::Refusal), plan);
-                // Only the node itself knows whether it publishes at that address.
+                // Query the target node too, because only it knows whether it publishes ports on
+                // its VTEP address.
                 plan.include(node.id, node.name());
                 return;
             }
@@ -190,13 +192,14 @@ impl Site<'_> {
         format!("{}:{published}/{protocol} ({}{suffix})", self.node.name(), self.service.spec.name)
     }
 
-    /// The finding for a port that is not called in either family.
+    /// If the port cannot be tested over either IPv4 or IPv6, returns the verdict and the reason.
     fn untried(&self) -> Option<(Verdict, String)> {
         let PortSpec { published, protocol, .. } = self.port;
         let held = self.node.description.held_ports.get(&format!("{published}/{protocol}"));
         let is_nowhere = !Family::ALL.into_iter().any(|family| self.exposure.has(family));
         Some(match (held, protocol) {
-            // A call would succeed, but reach the wrong program.
+            // A host program holds the port. A test connection would reach that program, and
+            // wrongly pass.
             (Some(program), _) => (
                 Verdict::Failed,
                 format!("{program} had the port first: stop it there, and publish the port again"),
@@ -238,9 +241,11 @@ impl Site<'_> {
     }
 }
 
-/// Chooses an address of a node at which the port must answer the doctor: the tunnel address if
-/// possible, and a loopback address last. `own` lists the node's addresses. A port that is bound to
-/// a link accepts only calls that arrive on that link, so the caller must be another node.
+/// Chooses the node's address on which to test a published port. `own` lists the node's addresses.
+/// The VTEP address is preferred, and loopback is the last resort.
+///
+/// A port that is bound to an interface accepts only connections that arrive on it, so only another
+/// node can test it.
 fn address_to_call(
     exposure: &Exposure,
     family: Family,

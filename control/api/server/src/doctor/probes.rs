@@ -1,4 +1,5 @@
-//! Announces a plan's connections, so that the nodes exclude them from their flow statistics.
+//! Tells the nodes about the doctor's upcoming test connections, so that they leave them out of
+//! their flow statistics.
 
 use std::time::Duration;
 
@@ -9,11 +10,12 @@ use tokio::time::timeout;
 use super::{CONCURRENCY, is_callable, plan::Plan, read_stale};
 use crate::Shared;
 
-/// The timeout for one node. It is short because the checks wait for this step.
+/// How long to wait for one node to acknowledge the announcement. It is short because the checks
+/// start only afterwards.
 const NODE_TIMEOUT: Duration = Duration::from_secs(2);
 
-/// Calls all nodes, because a balancer decides which of them a connection reaches. A node that
-/// misses the announcement counts the probes as ordinary traffic.
+/// Announces the test connections to all nodes, since load balancing may send them to any node. A
+/// node that misses the announcement counts them as ordinary traffic.
 pub(super) async fn announce(node_api: &Shared, plan: &Plan) {
     if !connects(plan) {
         return;

@@ -1,4 +1,5 @@
-//! Checks that the nodes of routed tasks can send those tasks' packets out of the cluster.
+//! Checks that nodes can send the packets of routed networks out of the cluster. On a routed
+//! network, tasks use their own IPv6 addresses outside the cluster, without NAT.
 
 use std::collections::BTreeMap;
 
@@ -11,7 +12,8 @@ use mesh_types::{
 
 use super::{Responses, finding};
 
-/// Warns about each node that has a routed task and no IPv6 default route.
+/// Warns about each node that has no IPv6 default route, although one of its tasks uses its own
+/// IPv6 address outside the cluster.
 pub(super) fn evaluate(store: &Store, answers: &Responses) -> Vec<Finding> {
     let warning = |(node, user): (NodeId, &str)| {
         let response = answers.get(&node)?;
@@ -25,9 +27,11 @@ pub(super) fn evaluate(store: &Store, answers: &Responses) -> Vec<Finding> {
     users(store).into_iter().filter_map(warning).collect()
 }
 
-/// Names one service or attachment with a routed address, for each node that has any.
+/// Finds the nodes that have a service's task or an attachment on a routed (NAT-free IPv6) network,
+/// and gives one such name for each node.
 fn users(store: &Store) -> BTreeMap<NodeId, &str> {
-    // A `gw0` leases an IPv6 address only on a routed network.
+    // A task's gateway interface (`gw0`) has a leased IPv6 address only if the task uses that
+    // address outside the cluster, that is, on a routed network.
     let is_routed = |lease: &EndpointLease| {
         !matches!(lease.kind, InterfaceKind::Overlay { .. }) && lease.address6.is_some()
     };

@@ -32,9 +32,10 @@ use super::{
 };
 use crate::{ApiError, Shared, policy::workloads::Workloads, request::Params};
 
-/// The maximum number of callers on each network. Each is on a different node.
+/// The maximum number of tasks on each network from which test connections are made. Each is on a
+/// different node.
 const CALLERS_MAX: usize = 8;
-/// The maximum number of ports that are called.
+/// The maximum number of a service's ports that get test connections.
 const PORTS_MAX: usize = 4;
 
 /// The ports that callers connect to.
@@ -94,7 +95,8 @@ async fn check(
     let targets = TargetPorts { ports, ipv4_only };
     let plan = read_stale(node_api, |store| calls(store, service, caller, &targets, &addresses))?;
     let results = run(node_api, plan, None).await;
-    // The doctor's own calls may have filled a short accept queue.
+    // A connection timed out, perhaps because the doctor's own connections filled a short accept
+    // queue. Inspect the tasks again to find out.
     if causes.full.is_empty() && results.tried.iter().any(|(_, it)| *it == Outcome::Silent) {
         causes = Causes::default();
         findings =
@@ -150,7 +152,8 @@ fn calls(
             is_selected && runs(task) && is_on(task, network.id) && has_callable_node(store, task)
         });
         let mut callers: Vec<_> = callers.collect();
-        // Prefer the callers that the rules allow, and among those the tasks of other services.
+        // Prefer to connect from tasks that network policy allows, and among those from tasks of
+        // other services.
         callers.sort_by_cached_key(|task| {
             let may_call = policy::may_call(&workloads, task.service, service.id, &targets.ports);
             (!may_call, task.service == service.id, task.node, task.slot)
@@ -189,7 +192,8 @@ impl TargetPorts {
     }
 }
 
-/// The steps that each caller on a network runs for one family.
+/// The checks that each client task runs against the service, for one network and one address
+/// family.
 fn calls_on(
     store: &Store,
     service: &Service,
@@ -201,8 +205,8 @@ fn calls_on(
     let mut all = service.vips.iter().filter(|(_, vip)| Family::of(*vip) == family);
     let vips: Vec<IpAddr> = all.clone().map(|(_, vip)| *vip).collect();
     let vip = all.find(|(id, _)| *id == network.id).map(|(_, vip)| *vip);
-    // DNS omits an unencrypted network's addresses if the service also has an encrypted network
-    // that lacks this family.
+    // Test name resolution only if an answer is expected. DNS omits an unencrypted network's
+    // addresses if the service also has an encrypted network that lacks this address family.
     let mut joined = service.spec.networks.iter().filter_map(|it| store.networks.get(&it.network));
     if network.spec.encrypted || !joined.any(|it| it.spec.encrypted && !family.is_on(it)) {
         let (what, suffix) = match family {

@@ -25,7 +25,7 @@ use crate::{ApiError, Shared};
 
 /// The maximum number of the service's tasks that are checked.
 pub(super) const BACKENDS_MAX: usize = 64;
-/// The level of the first release that reports accept queues.
+/// The lowest feature level (`description.level`) at which a node reports accept queues.
 const READS_QUEUES: u8 = 3;
 
 /// What the nodes have reported about one service's tasks.
@@ -81,7 +81,8 @@ impl Inspection {
             };
             let mut rows = vec![expected.evaluate(to, sockets)];
             if rows.iter().any(|row| row.result == Verdict::Failed) {
-                // A task counts as starting until it listens on its published ports.
+                // A task stays in the state `Starting` until it listens on its published ports. So
+                // if it listens nowhere, mark the finding about its state as a consequence of that.
                 if !is_running && open.is_empty() {
                     let own =
                         all.findings.iter_mut().filter(|it| it.check == "task" && it.to == *to);
@@ -180,7 +181,8 @@ fn plan(store: &Store, service: &Service) -> Plan {
         }));
         let row = finding("task", ("", &to), result, detail);
         plan.findings.push(Finding { secondary: silent.is_some(), ..row });
-        // A task that does not listen where it should may still count as starting.
+        // Inspect starting tasks too: a task that listens on the wrong port may be stuck in that
+        // state.
         let has_process = matches!(status.state, TaskState::Starting | TaskState::Running);
         if has_process && task.spec.host_network {
             let reason = "it is on the host's network, where its sockets cannot be distinguished \

@@ -1,6 +1,6 @@
-//! `GET /mesh/flows/follow`: the connections of all nodes as one stream, a line of JSON each.
+//! `GET /mesh/flows/follow`: streams the connections of all nodes, one line of JSON for each.
 //!
-//! One task owns all the nodes' streams, so they close as soon as the client disconnects.
+//! One tokio task owns the streams from all nodes, so they close as soon as the client disconnects.
 
 use std::{
     collections::{BTreeMap, BTreeSet},
@@ -45,9 +45,10 @@ use crate::{
     request::Params,
 };
 
-/// How often new and silent nodes are called.
+/// How often to try to open a stream from nodes that have just joined or have not answered.
 const RETRY_INTERVAL: Duration = Duration::from_secs(2);
-/// How often a node of an older release is called. It logs each call that it refuses.
+/// How often to retry a node whose release is too old to stream connections. The interval is long
+/// because the node logs each call that it refuses.
 const OLD_RETRY_INTERVAL: Duration = Duration::from_secs(60);
 
 /// A node, and the result of calling it.
@@ -95,7 +96,7 @@ struct Follower {
     calls: FuturesUnordered<BoxFuture<'static, CallResult>>,
     /// Each node's batches, and then `None` for the end of its stream.
     streams: SelectAll<BoxStream<'static, (Arc<QueriedNode>, Option<ConnectionBatch>)>>,
-    /// The nodes that have a call or a stream.
+    /// The nodes whose stream is open or being opened.
     active: BTreeSet<NodeId>,
     /// The nodes that were reported as missing, and the earliest time for the next call to each.
     missing: BTreeMap<NodeId, Instant>,
@@ -130,7 +131,8 @@ impl Follower {
 
     /// Calls all nodes. The first event names all those that answered.
     async fn start(&mut self) -> Vec<FlowEvent> {
-        // The first retry ends the stream if this node is no longer a manager.
+        // This fails only if the node is no longer a manager. The next periodic retry then fails
+        // too, and ends the stream.
         let _ = self.call_nodes();
         let (mut nodes, mut events) = (Vec::new(), Vec::new());
         while let Some(result) = self.calls.next().await {
@@ -168,7 +170,8 @@ impl Follower {
         Some(FlowEvent::Following { nodes })
     }
 
-    /// Schedules another call. Only the first failure in a row is reported.
+    /// Schedules a retry for a node whose call or stream failed. Only the first of consecutive
+    /// failures yields an event for the client.
     fn fail(&mut self, node: NodeId, uncounted: UncountedNode) -> Option<FlowEvent> {
         self.active.remove(&node);
         let pause = if uncounted.too_old { OLD_RETRY_INTERVAL } else { Duration::ZERO };
@@ -179,7 +182,8 @@ impl Follower {
     fn describe(&mut self, node: &QueriedNode, batch: &ConnectionBatch) -> Vec<FlowEvent> {
         let peers = &mut self.peers;
         if !batch.connections.iter().flat_map(|it| workloads(&it.key)).all(|it| peers.has(it)) {
-            // Without a store, the names that the node has sent will do.
+            // Reload the names from the store. If that fails, the names in the node's batch are
+            // used.
             let _ = self.node_api.recall(&mut |store| {
                 if store.revision != peers.revision {
                     *peers = Peers::from_store(store);

@@ -1,5 +1,5 @@
-//! `GET /mesh/flows`: who talks to whom. Each connection is counted on one node, so the answer is
-//! the sum of all nodes' reports.
+//! `GET /mesh/flows`: who talks to whom. Each connection is counted on only one node, so the
+//! response is the sum of all nodes' reports.
 
 pub(super) mod follow;
 mod peers;
@@ -36,7 +36,8 @@ pub(crate) struct Query<'a> {
     pub(crate) service: &'a str,
     /// In Unix seconds.
     pub(crate) since: &'a str,
-    /// Asks only for the flows with denied or audited connections.
+    /// Selects only the flows that violate network policy, whether they were denied or let through
+    /// in audit mode.
     pub(crate) denied: bool,
 }
 
@@ -92,8 +93,9 @@ pub(crate) async fn collect(node_api: Shared, query: Query<'_>) -> Result<Flows,
     Ok(answer)
 }
 
-/// The nodes cannot apply this filter, because a flow's allowed connections may be on another node
-/// than its violations.
+/// Keeps only the flows that violate network policy. The nodes cannot filter this themselves: one
+/// node may count a flow's violations while another counts its allowed connections, which would
+/// then be lost.
 fn retain_violations(answer: &mut Flows, lacks_rules: bool) {
     answer.flows.retain(|flow| !flow.forbidden_by.is_empty());
     answer.empty = match () {
@@ -127,7 +129,8 @@ fn since(text: &str, now: Timestamp) -> Result<Option<Timestamp>, ApiError> {
 #[derive(Default)]
 struct Filter {
     selector: Option<Selector>,
-    /// Set if nothing has this name now. The nodes may still remember a removed service.
+    /// The lookup error, if nothing in the store has this name. It is not returned at once, because
+    /// the nodes may still have flows of a removed service.
     missing: Option<ApiError>,
 }
 

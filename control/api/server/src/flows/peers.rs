@@ -18,11 +18,12 @@ use crate::{convert, fan_out::QueriedNode};
 pub(super) struct Peers {
     pub(super) revision: Revision,
     workloads: BTreeMap<Identity, FlowPeer>,
-    /// A node behind NAT is left out: other machines may have its public or private addresses too.
+    /// The nodes that can be recognised by their addresses. A node behind NAT is left out, because
+    /// other machines may share its public or private address.
     nodes: BTreeMap<NodeId, FlowPeer>,
     advertised: BTreeMap<IpAddr, NodeId>,
-    /// Maps the nodes' other addresses to their nodes. `None` means that several nodes have the
-    /// address, as with Docker's 172.17.0.1.
+    /// Maps the further addresses that nodes have reported, beyond those in `advertised`, to their
+    /// nodes. `None` means that several nodes have the address, as with Docker's 172.17.0.1.
     reported: BTreeMap<IpAddr, Option<NodeId>>,
 }
 
@@ -30,7 +31,7 @@ fn peer(kind: Kind, name: &str, id: impl ToString) -> FlowPeer {
     FlowPeer { kind, name: name.to_owned(), id: id.to_string(), ..FlowPeer::default() }
 }
 
-/// Names the label that forbade a connection from `source` to `destination`.
+/// Names the network policy label that forbade a connection from `source` to `destination`.
 pub(super) fn forbidding_label(
     Violation { direction, mode }: Violation,
     [source, destination]: &[FlowPeer; 2],
@@ -76,7 +77,8 @@ impl Peers {
         }
     }
 
-    /// Replaces an outside address with the only node that has reported it, if there is one.
+    /// If a flow's end looks like an external address, but exactly one node has reported that
+    /// address as its own, returns that node. Otherwise returns `end` unchanged.
     pub(super) fn recognise(&self, end: FlowPeer) -> FlowPeer {
         let address = end.name.parse::<IpAddr>().ok().filter(|_| end.kind == Kind::Outside);
         address.and_then(|it| self.node_at((*self.reported.get(&it)?)?, it)).unwrap_or(end)
@@ -86,7 +88,8 @@ impl Peers {
         Some(FlowPeer { address: Some(address), ..self.nodes.get(&node)?.clone() })
     }
 
-    /// Returns the source and the destination of a key that `node` has reported with `names`.
+    /// Returns the source and the destination of a flow that `node` has reported. `names` comes
+    /// from that node, and is used for workloads that the store does not have.
     pub(super) fn ends(
         &self,
         key: &TrafficKey,
@@ -103,7 +106,7 @@ impl Peers {
         })
     }
 
-    /// Whether the store had this workload.
+    /// Whether this service or attachment was in the store at `self.revision`.
     pub(super) fn has(&self, identity: Identity) -> bool {
         self.workloads.contains_key(&identity)
     }

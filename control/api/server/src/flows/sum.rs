@@ -1,4 +1,5 @@
-//! Sums the nodes' reports into one row for each pair of peers and port.
+//! Sums the nodes' flow reports into one row for each combination of source, destination, port and
+//! protocol.
 
 use std::{collections::BTreeMap, time::Duration};
 
@@ -12,8 +13,8 @@ use mesh_types::{
 use super::peers::{Peers, forbidding_label};
 use crate::{convert, fan_out::QueriedNode};
 
-/// The maximum number of allowed flows in a response. Violations have a separate limit of the same
-/// size.
+/// The maximum number of flows in a response that network policy allows. Flows that violate the
+/// policy have a separate limit of the same size.
 const FLOWS_MAX: usize = 100_000;
 
 type Key = ([FlowPeer; 2], Option<u16>, Protocol);
@@ -22,7 +23,8 @@ type Key = ([FlowPeer; 2], Option<u16>, Protocol);
 #[derive(Default)]
 pub(super) struct Sum {
     flows: BTreeMap<Key, FlowTotals>,
-    /// How many of the flows were added by allowed connections, and how many by violations.
+    /// How many entries of `flows` were created for allowed connections, and how many for network
+    /// policy violations. Each count is capped at [`FLOWS_MAX`].
     added: [usize; 2],
     nodes: Vec<FlowNode>,
     pub(super) uncounted: Vec<UncountedNode>,
@@ -63,10 +65,12 @@ impl Sum {
         self.nodes.push(FlowNode { node: node.name.clone(), watched, covered, unlisted });
     }
 
-    /// Returns the total that a row adds to, unless the answer is full.
+    /// Returns the total to which a row of a node's report is added. Returns `None` if the flow is
+    /// new and [`FLOWS_MAX`] is reached.
     fn total_mut(&mut self, mut key: Key, violation: Option<Violation>) -> Option<&mut Total> {
         let added = &mut self.added[usize::from(violation.is_some())];
-        // Outside addresses must leave room for the services of nodes that answer later.
+        // Once half the limit is used, merge new external addresses into one unnamed peer. That
+        // leaves room for the flows between services in reports that arrive later.
         if *added >= FLOWS_MAX / 2 && !self.flows.contains_key(&key) {
             let outside = key.0.iter_mut().filter(|end| end.kind == FlowPeerKind::Outside);
             outside.for_each(|end| end.name.clear());
@@ -103,17 +107,20 @@ impl Sum {
 }
 
 impl FlowTotals {
-    /// Returns a figure for all attempts, for the denied attempts, and for the audited attempts.
+    /// Returns three totals of the counter that `figure` selects: for all connection attempts, for
+    /// those that network policy denied, and for those that it let through in audit mode.
     fn split(&self, figure: impl Fn(&Total) -> u64) -> [u64; 3] {
         let (mut denied, mut audited) = (0_u64, 0_u64);
         for (violation, total) in &self.violations {
             match violation.mode {
                 Mode::Enforce => denied = denied.saturating_add(figure(total)),
-                // Audited connections pass, so the two ends count the same connections.
+                // In audit mode a forbidden connection still passes, so the client's and the
+                // server's rules may both count it. Take the maximum instead of the sum.
                 Mode::Audit => audited = audited.max(figure(total)),
             }
         }
-        // The server's node may not have counted a connection that the client's node has audited.
+        // The total must be at least `audited`: the client's node may have counted an audit-mode
+        // violation for a connection that the server's node never counted.
         [figure(&self.passed).saturating_add(denied).max(audited), denied, audited]
     }
 

@@ -121,7 +121,7 @@ pub(super) async fn list(
     });
     let mut rows: Vec<_> = images.iter().map(summary).collect();
     if filters.values("reference").is_some() {
-        // An image's names that do not match are hidden too.
+        // Within each listed image, also hide the names that do not match the filter.
         for image in &mut rows {
             let wanted =
                 |name: &String| filters.any("reference", |pattern| name_matches(name, pattern));
@@ -197,7 +197,8 @@ pub(super) async fn read(
     params: Params,
 ) -> Result<Response, ApiError> {
     match path.rsplit_once('/') {
-        // `manifests=1` adds nothing, as with Docker's own store, which has one platform per image.
+        // The parameter `manifests=1` is ignored. Docker's classic image store ignores it too,
+        // since it keeps only one platform of each image.
         Some((name, "json")) => Ok(Json(inspect(&find(&node_api, name)?)).into_response()),
         Some((name, "history")) => Ok(Json(history(&find(&node_api, name)?)).into_response()),
         Some((name, "get")) => stream::save(node_api, &[name.to_owned()], &params, &headers).await,
@@ -361,7 +362,7 @@ pub(super) async fn login(
     if credentials == Credentials::Anonymous {
         return Err(ApiError::bad_request("a user name and a password are required"));
     }
-    // Docker still sends its own registry's address of 2013: https://index.docker.io/v1/.
+    // The address may be a URL: for Docker Hub, clients send https://index.docker.io/v1/.
     let host = address.split_once("://").map_or(&address[..], |(_, rest)| rest);
     let host = match host.split('/').next().unwrap_or_default() {
         "" => mesh_image::DOCKER_IO,

@@ -208,7 +208,7 @@ pub(in super::super) async fn create(
             tries += 1;
             match images.pin(image.id).await {
                 Ok(()) => break image,
-                // The image was removed right after the pull.
+                // The image was removed right after the pull, so pull it again.
                 Err(_) if tries < PULLS_MAX => {}
                 Err(error) => return Err(error.into()),
             }
@@ -311,7 +311,7 @@ pub(in super::super) async fn load(
     };
     let (sender, receiver) = mpsc::channel(messages.len().max(1));
     for message in &messages {
-        // The channel has room for all lines.
+        // The channel has room for all lines, so none is dropped.
         let _ = sender.try_send(line(message));
     }
     Ok(lines(receiver))

@@ -1,4 +1,4 @@
-//! Converts the local store's part of a standalone container to Docker's format.
+//! Converts a standalone container's record in the local store to Docker's format.
 
 use std::{
     collections::BTreeMap,
@@ -53,14 +53,16 @@ pub(super) fn host_ports(stored: &Container, target: u16, protocol: &str) -> Vec
         .collect()
 }
 
-/// Shows the settings in the client's own notation. Tools such as Ansible compare them with what
-/// they would send, and replace a container that differs.
+/// Copies the settings of the create request into the `docker inspect` output, in the notation that
+/// the client used. Tools such as Ansible compare them with what they would send, and replace a
+/// container that differs.
 pub(crate) fn add_request(view: &mut Value, request: &Value) {
     let log = view["HostConfig"]["LogConfig"].take();
     for (key, value) in request.as_object().into_iter().flatten() {
         match key.as_str() {
             "HostConfig" => view[key] = value.clone(),
-            // The effective values include the defaults of the node and the image.
+            // Keep the effective values of these fields. Unlike the request, they include the
+            // defaults of the node and the image.
             "Hostname" | "Healthcheck" | "StopSignal" => {}
             _ => view["Config"][key] = value.clone(),
         }

@@ -29,7 +29,8 @@ pub(super) fn privileges(options: &[String]) -> Result<api::Privileges, ApiError
             ("apparmor", "docker-default") => all.app_armor = None,
             ("apparmor", "unconfined") => all.app_armor = apparmor("disabled", ""),
             ("apparmor", profile) => all.app_armor = apparmor("custom", profile),
-            // Containers never get an SELinux label.
+            // These options turn off SELinux labelling. mesh never labels containers, so there is
+            // nothing to do.
             ("label", "disable") | ("disable", "") => {}
             ("label", _) => {
                 let feature = format!("an SELinux label (--security-opt {})", quoted(option));
@@ -60,7 +61,8 @@ pub(super) fn host_access(host: &api::HostSettings) -> Result<HostAccess, ApiErr
     }
     for request in &host.device_requests {
         devices.extend(cdi_names(request)?.into_iter().map(Device::Cdi));
-        // Keep one device too many, so that the task's validation reports the limit.
+        // Keep one device more than the limit, so that validation still rejects a list that was too
+        // long.
         devices.truncate(DEVICES_MAX + 1);
     }
     let rules: Result<_, String> = host.device_cgroup_rules.iter().map(|it| it.parse()).collect();

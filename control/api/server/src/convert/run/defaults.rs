@@ -10,7 +10,8 @@ const SHM_BYTES: u64 = 64 << 20;
 
 pub(super) fn apply_image(input: &mut api::ContainerCreate, image: &Image) {
     let config = image.config.oci.config().clone().unwrap_or_default();
-    // The image's arguments are meant for the image's entry point.
+    // The image's `CMD` holds arguments for the image's entry point, so it is not used if the
+    // request has its own entry point.
     if input.entrypoint.as_ref().is_none_or(Vec::is_empty) {
         input.cmd = input.cmd.take().filter(|cmd| !cmd.is_empty()).or_else(|| config.cmd().clone());
         input.entrypoint = input.entrypoint.take().or_else(|| config.entrypoint().clone());

@@ -10,7 +10,7 @@ use crate::{ApiError, convert::container::swappiness};
 
 /// Docker's lowest memory limit. A container with less would fail to start.
 const MEMORY_MIN: u64 = 6 << 20;
-/// The kernel's shortest quota is 1 ms, and the period is 100 ms.
+/// The smallest CPU limit, 0.01 CPUs: the kernel's minimum quota of 1 ms in a period of 100 ms.
 const NANO_CPUS_MIN: u64 = 10_000_000;
 
 pub(super) fn set(task: &mut TaskSpec, host: &api::HostSettings) -> Result<(), ApiError> {
@@ -39,7 +39,8 @@ pub(super) fn set(task: &mut TaskSpec, host: &api::HostSettings) -> Result<(), A
     Ok(())
 }
 
-/// `docker run` gives the sum of memory and swap space, but a task has the swap space alone.
+/// Converts `--memory-swap`, which is memory plus swap, to the swap alone, which is what a task's
+/// spec stores.
 fn swap_bytes(memory: u64, sum: i64) -> Result<Option<i64>, ApiError> {
     match (memory, sum, sum.saturating_sub_unsigned(memory)) {
         (_, 0, _) | (0, -1, _) => Ok(None),

@@ -80,7 +80,8 @@ pub(crate) fn container(
     context: Context,
 ) -> Result<(Spec, Vec<String>), ApiError> {
     let Context { network_of, pid_of, inherited } = context;
-    // The executor adds the image's volumes, so the mounts come before the image's defaults.
+    // Collect the mounts before `apply_image` merges the image's volumes into the request. The
+    // executor mounts those volumes itself.
     let mounts = storage::mounts(&input, inherited)?;
     defaults::apply_image(&mut input, image);
     defaults::apply_engine(&mut input.host_config);
@@ -96,7 +97,7 @@ pub(crate) fn container(
         pid_of,
         domain: domain(&input)?,
         auto_remove: input.host_config.auto_remove,
-        // As in Docker, a terminal outlives the client that detaches from it.
+        // As in Docker, a container with a terminal keeps its stdin open when a client detaches.
         stdin_once: input.stdin_once && !input.tty,
         request: json!(input),
         console_size: (input.tty && rows > 0 && columns > 0).then_some((columns, rows)),
@@ -141,7 +142,7 @@ fn conflicting(one: &str, other: &str) -> ApiError {
     ApiError::bad_request(format!("conflicting options: use either {one} or {other}"))
 }
 
-/// Names the other container by its id, which survives a rename.
+/// Rewrites `--pid container:NAME` to use that container's id, which survives a rename.
 fn normalize_pid_mode(mode: &mut String, pid_of: Option<TaskId>) -> Result<(), ApiError> {
     if let Some(other) = pid_of {
         *mode = format!("container:{}", other.container_id());
@@ -198,7 +199,8 @@ fn task(
     if host.uts_mode == "host" && !input.hostname.is_empty() {
         return Err(conflicting("--hostname", "--uts host"));
     }
-    // The validation for services accepts templates, but standalone containers never expand them.
+    // Refuse templates here. Standalone containers never expand them, but the validation that is
+    // shared with services would accept them.
     let paths = mounts.iter().flat_map(|mount| [&mount.source, &mount.target]);
     if let Some(text) = paths.chain([&input.hostname]).find(|text| text.contains("{{")) {
         return Err(ApiError::bad_request(format!(
@@ -229,8 +231,8 @@ fn task(
     })
 }
 
-/// Resolves `..` as in `-w $PWD/../src`, where the container need not have `$PWD`. The validation
-/// refuses a relative path.
+/// Resolves `..` in a working directory lexically, so `-w $PWD/../src` works even if `$PWD` does
+/// not exist in the container. A relative path is left unchanged, for validation to refuse.
 fn cleaned(dir: String) -> String {
     if dir.starts_with('/') { files::clean(dir).to_string_lossy().into_owned() } else { dir }
 }

@@ -53,7 +53,8 @@ fn is_exclusive(network: &str) -> bool {
     [api::HOST_NETWORK, "none"].contains(&network)
 }
 
-/// Refuses the settings that belong to the owner of a shared network namespace.
+/// With `--network container:NAME`, refuses the settings that only the container that owns the
+/// network namespace may have, such as `--publish`.
 fn check_shared(
     input: &api::ContainerCreate,
     networks: &api::NetworkingConfig,
@@ -73,8 +74,8 @@ fn check_shared(
     conflict.map_or(Ok(()), |(flag, _)| Err(conflicting(flag, "--network container:NAME")))
 }
 
-/// The networks to join, starting with the one that the network mode names. As in Docker, the mode
-/// adds no network to a request that lists its networks.
+/// The networks to join, with the one in `NetworkMode` first. As in Docker, if the request lists
+/// networks in `EndpointsConfig`, only those are joined.
 fn joins(
     mode: &str,
     networks: api::NetworkingConfig,

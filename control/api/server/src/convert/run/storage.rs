@@ -72,7 +72,8 @@ fn parse_volume(text: &str, driver: &str) -> Result<api::Mount, String> {
                 &mut propagation
             }
             "nocopy" if !is_bind => &mut copy,
-            // As in Docker without SELinux, relabelling has no effect. The rest is for macOS.
+            // These options are ignored. `z` and `Z` relabel files for SELinux, and do nothing in
+            // Docker either when SELinux is off. The other three apply only to macOS.
             "z" | "Z" | "consistent" | "cached" | "delegated" => continue,
             _ => return Err(format!("invalid mode {}", quoted(option))),
         };

@@ -5,7 +5,8 @@ use serde_json::Value;
 
 use crate::{ApiError, convert::spec::is_empty, keys};
 
-/// Each field, the flag that sets it, and the values that are supported beside its zero value.
+/// The unsupported fields. Each entry has the JSON pointer, the CLI flag that sets the field, and
+/// the non-zero values that are accepted anyway.
 const FIELDS: &[(&str, &str, &[&str])] = &[
     ("/HostConfig/Annotations", "--annotation", &[]),
     ("/HostConfig/BlkioDeviceReadBps", "--device-read-bps", &[]),
@@ -30,7 +31,7 @@ const FIELDS: &[(&str, &str, &[&str])] = &[
     ("/HostConfig/MaskedPaths", "a list of masked paths", &[]),
     ("/HostConfig/OomKillDisable", "--oom-kill-disable", &[]),
     ("/HostConfig/ReadonlyPaths", "a list of read-only paths", &[]),
-    // Scripts name runc to get Docker's default runtime.
+    // `runc` is accepted, because scripts pass it to mean Docker's default runtime.
     ("/HostConfig/Runtime", "--runtime", &["oci", "runc"]),
     ("/HostConfig/StorageOpt", "--storage-opt", &[]),
     ("/HostConfig/UTSMode", "--uts", &["host"]),
