@@ -286,7 +286,8 @@ async fn join(client: &Client, args: JoinArgs) -> Result<()> {
     }
 }
 
-/// The only node of a cluster has no peer that could check its public address.
+/// Warns that a new cluster's public address behind NAT is unverified, since there is no other node
+/// yet that could connect to it.
 fn warn_unverified(info: &Info) {
     if let Some(nat) = &info.swarm.nat {
         warning(format!(

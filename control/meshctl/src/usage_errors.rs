@@ -8,7 +8,7 @@ use std::{
 
 use clap::error::{ContextKind, ContextValue, ErrorKind};
 
-/// Lists every command and flag of the stock CLI, and whether mesh supports it.
+/// Lists every command and flag of the docker CLI, and whether mesh supports it.
 const TABLE: &str = include_str!("../../../tests/surface.txt");
 
 const SEE: &str = "See /usr/share/doc/mesh/docs/differences.md#not-available";
@@ -22,7 +22,7 @@ enum Support {
     Planned,
     /// Will never be implemented.
     Refused,
-    /// Works with the stock CLI, on the containers of one node.
+    /// Works through the docker CLI rather than meshctl, on the containers of one node.
     Docker,
 }
 
@@ -52,7 +52,7 @@ impl Support {
     }
 }
 
-/// A command of the stock CLI.
+/// A command of the docker CLI.
 #[derive(Debug)]
 struct Verb<'a> {
     name: &'a str,
@@ -123,7 +123,8 @@ pub(crate) fn explain(err: &clap::Error, argv: &[String]) -> Option<String> {
             let word = context(ContextKind::InvalidSubcommand)?;
             let verbs = verbs(TABLE)?;
             let named = verbs.iter().filter(|verb| verb.name.split(' ').any(|part| part == word));
-            // A group such as `docker secret` stands for all of its subcommands.
+            // If no full command matches, `word` may name a group such as `docker secret`. Use the
+            // entry of the group's first subcommand then.
             let exact = named.clone().find(|verb| has_verb(argv, verb.name));
             let first = named.into_iter().find(|verb| verb.name.starts_with(&format!("{word} ")));
             let Some(verb) = exact.or(first.filter(|_| argv.iter().any(|arg| arg == word))) else {
@@ -147,7 +148,7 @@ pub(crate) fn explain(err: &clap::Error, argv: &[String]) -> Option<String> {
     }
 }
 
-/// The stock CLI's top-level commands for single containers, and what to use instead with meshctl.
+/// The docker CLI's top-level commands for single containers, and what to use instead with meshctl.
 const CONTAINER_VERBS: &[(&str, &str)] = &[
     ("attach", "`meshctl task exec -it TASK -- CMD`"),
     ("compose", "`meshctl stack deploy`"),
@@ -163,7 +164,7 @@ const CONTAINER_VERBS: &[(&str, &str)] = &[
     ("update", "`meshctl service update`"),
 ];
 
-/// The stock CLI's top-level commands for images, and their long forms.
+/// The docker CLI's top-level commands for images, and their long forms.
 const IMAGE_VERBS: &[(&str, &str)] = &[
     ("build", "image build"),
     ("history", "image history"),

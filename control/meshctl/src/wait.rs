@@ -161,8 +161,8 @@ async fn poll_until(
             Ok(Outcome::Done) if options.quiet => return Ok(()),
             Ok(Outcome::Done) => return print_line(format!("{subject}: done")),
             Ok(Outcome::NotYet(missing)) => missing,
-            // After a successful poll, an error is probably brief: another manager will soon be the
-            // leader.
+            // An earlier poll succeeded, so this error is probably brief, as during a leader
+            // election. Keep waiting.
             Err(err) if !last.is_empty() && is_transient(&err) => error_chain(&err),
             Err(err) => return Err(err),
         };

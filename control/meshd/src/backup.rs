@@ -29,10 +29,11 @@ const ASSOCIATED_DATA: &str = "backup";
 pub(crate) struct Backup {
     /// The manager that made the backup. Nodes trust a restored manager by this id.
     pub(crate) node: NodeId,
-    /// Whether that manager's published ports answered on all links. A restore must not expose them
-    /// on more links than before.
+    /// Whether published ports answered on all interfaces of the manager that made the backup. A
+    /// restore must not expose the ports on more interfaces than before.
     pub(crate) publishes_everywhere: bool,
-    /// Whether those ports also answered at local addresses that are on no link.
+    /// Whether the manager's published ports also answered at local addresses that are assigned to
+    /// no interface, such as the addresses of `local` routes.
     #[serde(default)]
     pub(crate) publishes_at_routes: bool,
     pub(crate) store: Store,

@@ -377,7 +377,8 @@ mod tests {
             assert_eq!(arg.get_long(), Some(&*id.replace('_', "-")));
             let variable = arg.get_env().map(|name| name.to_string_lossy().into_owned());
             if arg.is_hide_set() {
-                // A forgotten file must not be able to inject faults.
+                // Hidden options inject faults for tests. They must work only as flags, so that a
+                // forgotten configuration or environment file cannot turn them on.
                 assert_eq!(variable, None, "{id}");
                 let message = errors(&format!("{id} = 1"));
                 assert!(message.contains("no such key"), "{message}");

@@ -249,8 +249,8 @@ struct Supervisor {
     stopping: watch::Receiver<bool>,
     child: Option<Child>,
     held: Mutex<HeldSockets>,
-    /// `None` if the journal could not be allocated. The queries that a resolver has already
-    /// received are then lost when it dies.
+    /// The journal of DNS queries that the resolver has received but not yet answered. It is `None`
+    /// if it could not be allocated, and those queries are then lost when the resolver dies.
     journal: Option<OwnedFd>,
 }
 
@@ -369,7 +369,8 @@ impl Supervisor {
     /// Returns the resolver's pid if it runs a different executable than this daemon, as after an
     /// upgrade. Returns `None` if that cannot be determined: an old resolver is better than none.
     fn outdated(&self, stream: &UnixStream) -> Option<Pid> {
-        // Replacing our own child gives no newer resolver, and a missing program gives none at all.
+        // Keep the resolver if this daemon started it, since a restart would run the same build.
+        // Also keep it if our executable is missing, since no successor could be started.
         if self.child.is_some() || !self.paths.exe.exists() {
             return None;
         }
@@ -461,7 +462,8 @@ impl Supervisor {
                 && wait_until_replaceable(latest.clone(), publish.subscribe(), held).await
                 && !*leaving.borrow()
             {
-                // `Shutdown` would delete the snapshot that the successor starts from.
+                // Send SIGTERM rather than a `Shutdown` request, which would delete the snapshot
+                // that the next resolver starts from.
                 terminated = kill(pid, Signal::SIGTERM)
                     .inspect(|()| tracing::info!("replacing the resolver of another build"))
                     .inspect_err(|error| tracing::warn!(%error, "cannot stop the old resolver"))
@@ -626,7 +628,8 @@ mod tests {
         }
     }
 
-    /// The sockets of many tasks arrive in several frames, each with the whole status.
+    /// The resolver sends its tasks' sockets in several frames, but the status in each frame lists
+    /// all tasks. `has_all` must stay false until the last task's sockets have arrived.
     #[test]
     fn an_old_resolver_stays_until_all_its_sockets_are_here() {
         let [first, second, failed] = [1, 2, 3].map(TaskId::from_bits);
@@ -641,7 +644,8 @@ mod tests {
         assert!(held.has_all(&status));
     }
 
-    /// An idle resolver reports its status only once, so the snapshot alone must end the wait.
+    /// An idle resolver reports its status only once. So the wait to replace it must end when the
+    /// first snapshot arrives, without another status.
     #[tokio::test]
     async fn an_old_resolver_stays_until_there_is_a_snapshot() {
         let snapshots = watch::Sender::new(None);

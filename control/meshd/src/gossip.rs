@@ -35,11 +35,12 @@ pub const GOSSIP_PORT: u16 = mesh_types::record::NodeRecord::GOSSIP_PORT;
 /// [`GossipHandle::members`] stays correct.
 const EVENT_CAPACITY: usize = 256;
 
-/// The limit on concurrent anti-entropy calls, outgoing and incoming each. One call may carry the
-/// whole membership of a large cluster.
+/// The limit on concurrent anti-entropy calls, applied separately to outgoing and incoming calls.
+/// One call may carry the whole membership of a large cluster.
 const SYNC_CALLS_MAX: usize = 8;
 
-/// For each node whose data path is reported silent, the members that report it.
+/// Maps each node whose data path reportedly does not answer probes to the members that report
+/// this.
 pub type Accusations = BTreeMap<NodeNumber, BTreeSet<NodeNumber>>;
 
 /// Makes anti-entropy calls to other members.
@@ -185,9 +186,9 @@ impl GossipHandle {
         socket.set_nonblocking(true).map_err(with_address)?;
         let socket = UdpSocket::from_std(socket).map_err(with_address)?;
 
-        // Each start needs a higher `bump` than the last. Only a clock that was set back breaks
-        // that. The other members then declare this incarnation dead, and the node takes the number
-        // after the one that they know.
+        // `bump` must be higher at each start than at the last, so it is taken from the wall clock.
+        // If the clock was set back, the other members declare this node dead. The node then
+        // continues with a `bump` one above the value that they know.
         let millis = SystemTime::now().duration_since(UNIX_EPOCH).unwrap_or_default().as_millis();
         let identity = Member {
             number: config.number,
@@ -259,22 +260,26 @@ impl GossipHandle {
         self.command(Command::Members(expected));
     }
 
-    /// Sets which nodes are outbound-only or neighbours. Call it before the members list them.
+    /// Sets which nodes are outbound-only (accept no connections), and which are neighbours
+    /// (reached at their private address). Call it before [`Self::update_members`] lists such a
+    /// node.
     pub fn set_topology(&self, topology: Topology) {
         self.command(Command::Topology(topology));
     }
 
-    /// Reports which of the nodes that this node monitors have a silent data path.
+    /// Tells the other members which of the nodes that this node monitors do not answer its
+    /// data-path probes.
     pub fn set_silent(&self, silent: BTreeSet<NodeNumber>) {
         self.command(Command::Silent(silent));
     }
 
-    /// Sets the distances of the nodes that have been measured. Other nodes are assumed to be far.
+    /// Sets the distance (the network's round-trip time without load) of each node that has been
+    /// measured. Other nodes are assumed to be far.
     pub fn set_distances(&self, distances: Distances) {
         self.command(Command::Distances(distances));
     }
 
-    /// Announces this node to an address, repeatedly until there is a member.
+    /// Announces this node to an address, and repeats that until this node knows another member.
     pub fn announce(&self, address: SocketAddr) {
         self.command(Command::Announce(address));
     }

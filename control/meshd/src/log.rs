@@ -35,8 +35,8 @@ const LINE_RATE: Rate = Rate { burst: 50, every: Duration::from_millis(200) };
 /// How often suppressed lines are reported.
 const REPORT_EVERY: Duration = Duration::from_secs(10);
 
-/// The parts of the daemon that are separate crates: each part's name as a module of `meshd`, and
-/// its real log target.
+/// The parts of the daemon that are separate crates. Each pair has the name under `meshd::` that a
+/// log filter may use for the part, and the crate's real log target.
 const PARTS: [(&str, &str); 3] =
     [("meshd::agent", "mesh_agent"), ("meshd::api", "mesh_server"), ("meshd::rpc", "mesh_rpc")];
 

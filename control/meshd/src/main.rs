@@ -18,7 +18,8 @@ use meshd::{
 };
 use tokio::signal::unix::{SignalKind, signal};
 
-/// `cargo xtask package` names the build. Read here, so that a new name recompiles no library.
+/// The version, which `cargo xtask package` sets through `MESH_BUILD_VERSION`. The variable is read
+/// in the binary, so that a new value recompiles no library.
 const VERSION: &str = match option_env!("MESH_BUILD_VERSION") {
     Some(version) => version,
     None => env!("CARGO_PKG_VERSION"),
@@ -72,8 +73,9 @@ fn run() -> Result<()> {
             let flags = matches.subcommand_matches("shutdown").context("no subcommand")?;
             match config::effective(flags, config.as_deref()) {
                 Ok(effective) => shutdown::run(&effective.options),
-                // A file that was edited since the daemon's start must not cost the tasks their
-                // grace periods.
+                // The configuration file may have become invalid since the daemon started. Go on
+                // without it, or the machine's shutdown would kill the tasks without their grace
+                // periods.
                 Err(error) => {
                     tracing::warn!(%error, "continuing without the configuration file");
                     shutdown::run(&options)

@@ -5,8 +5,10 @@
 use std::time::Duration;
 
 /// An idle blocking thread exits after this time, which frees its stack and its allocator cache.
-/// Threads take turns, so with tokio's default of 10 s the daemon's periodic calls keep 15 of them
-/// alive for ever. This time is shorter than the executor's wait before it trims the heap.
+///
+/// Tokio hands jobs to its idle threads in turn, so with its default of 10 s the daemon's periodic
+/// calls keep 15 threads alive for ever. This time is shorter than `mesh_executor`'s delay before
+/// it trims the heap, so idle threads are gone by then.
 pub const THREAD_KEEP_ALIVE: Duration = Duration::from_millis(1500);
 
 /// Bounds the free memory that glibc keeps. Call it before the first thread starts.

@@ -29,7 +29,8 @@ pub(crate) async fn run(client: &Client, args: StatusArgs) -> Result<()> {
         overview.networks = network::overlays(client).await?;
         overview.tasks = client.get("/tasks").await?;
     }
-    // Fetch the warnings last, because by now a manager's store is up to date.
+    // Fetch the warnings last. On a manager, the requests above have brought the store up to date,
+    // so the warnings are current.
     let overview = Overview { warnings: crate::warnings::read(client, None).await?, ..overview };
     let report = report::report(&overview);
     match &args.format {
@@ -51,8 +52,8 @@ pub(crate) async fn overview(client: &Client) -> Result<(Overview, Vec<String>)>
 #[derive(Debug, Default)]
 pub(crate) struct Overview {
     pub(crate) info: Info,
-    /// The node's last known state of the managers. It is set only if the other data is unavailable
-    /// because there is no quorum.
+    /// What the node last knew about the managers. It is set only if the cluster has no quorum, so
+    /// that its nodes and services cannot be listed.
     managers: Vec<StatusManager>,
     pub(crate) nodes: Vec<Node>,
     pub(crate) services: Vec<Service>,

@@ -13,18 +13,22 @@ use crate::{
 const ROWS_MAX: usize = 12;
 const TOO_OLD: &str =
     "this daemon is too old to report all problems of nodes and services: upgrade meshd";
-/// Nodes on home networks are outbound-only by design, so this is not a warning. But a firewall
-/// that was closed during the join has the same effect, and the docker CLI does not say so.
+/// The remedy that is printed with the list of outbound-only nodes, which accept no connections.
+///
+/// That state is normal on a home network, so it is not a warning. But a firewall that was closed
+/// during the join also makes a node outbound-only, and the docker CLI does not show it.
 const OUTBOUND_ONLY: &str = "if that is not intended, open the ports, then leave and join again. \
     See /usr/share/doc/mesh/docs/hosts.md#the-ports";
-/// An operator may have chosen this, so it is not a warning.
+/// A hint rather than a warning, because the operator may have turned IPv6 publishing off on
+/// purpose.
 const IPV4_ONLY: &str = "published ports do not answer on IPv6; `meshctl swarm update \
     --publish-ipv6` opens them on the nodes' IPv6 addresses, global ones included";
 
 /// A small cluster may have one manager on purpose, so this is not a warning.
 const ONE_MANAGER: &str =
     "The cluster has one manager. If it fails, nothing can be changed. Add two more.";
-/// A machine that has containers is in use without a cluster, so this is not a warning.
+/// A note rather than a warning, because a node that runs standalone containers may be outside a
+/// cluster on purpose.
 const STANDALONE: &str =
     "This node runs only standalone containers. Services need `meshctl swarm init` or `join`.";
 
@@ -162,7 +166,8 @@ pub(super) fn report(overview: &Overview) -> Report {
                     .to_owned()
             }
             "none" => {
-                // The daemon turns its advice into warnings only for a member.
+                // Outside a cluster, the daemon's warnings do not include its advice about this
+                // machine, so add the advice here.
                 report.warnings.extend_from_slice(&overview.info.advice);
                 if overview.info.containers > 0 {
                     report.notes.push(STANDALONE);

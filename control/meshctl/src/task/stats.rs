@@ -65,7 +65,8 @@ pub(super) async fn run(client: &Client, args: StatsArgs) -> Result<()> {
     bail!(last)
 }
 
-/// Formats the CPU limit and the throttling. Daemons of releases 1 and 2 leave them unknown.
+/// Formats the CPU limit and the throttling. Daemons of releases 1 and 2 do not report them, so the
+/// cells then say `unknown`.
 fn cpu_limit_cells(task: &TaskStats) -> [String; 3] {
     if task.cpu_limit.is_some_and(|cpus| cpus <= 0.0) {
         return ["none", "-", "-"].map(str::to_owned);

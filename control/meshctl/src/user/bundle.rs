@@ -41,7 +41,8 @@ impl Bundle {
         archive.into_inner()
     }
 
-    /// Reads the four known files into memory. No path of the archive reaches the disk.
+    /// Reads the context's metadata, the CA, the certificate and the key into memory. Nothing is
+    /// extracted to disk, so the archive's paths can do no harm.
     pub(super) fn unpack(archive: impl Read) -> Result<Self> {
         let (mut meta, mut credentials) = (String::new(), Credentials::default());
         // `docker context export` omits the last file's padding and the archive's end marker.

@@ -71,7 +71,8 @@ pub(super) fn read_pem(file: &Path) -> Result<String> {
         File::open(file)?.take(PEM_BYTES_MAX).read_to_end(&mut bytes)?;
         let pem = encoding::decode(&bytes)?;
         ensure!(!pem.trim().is_empty(), "it is empty");
-        // The stock CLI shares an imported key, and finds none if its lines end in a lone CR.
+        // Normalize line endings. The docker CLI also reads an imported key, and cannot parse PEM
+        // whose lines end in a lone CR.
         Ok(pem.replace("\r\n", "\n").replace('\r', "\n"))
     };
     read().with_context(|| format!("cannot read {}", file.display()))
@@ -120,8 +121,8 @@ pub(super) async fn renew(client: &Client) -> Result<String> {
         bail!("{} uses no certificate: name a user's context with --context", client.host());
     };
     let request = CertificateRenewal { certificate: Credentials::read(dir)?.cert };
-    // The three names may link to one combined file, whose key must be neither sent nor
-    // overwritten.
+    // The CA, certificate and key files may all be links to one combined PEM file. Refuse that: a
+    // renewal would send the private key to the manager, and could overwrite it.
     ensure!(!request.certificate.contains("PRIVATE KEY"), "{CERT} holds a key: move it out");
     let issued: IssuedCertificate = client.post("/mesh/self/renew", Some(&request)).await?;
     private_file::replace(&dir.join(CA), issued.trust_root.as_bytes())?;

@@ -61,7 +61,8 @@ impl BundleArgs {
             let written = io::stdout().write_all(&bundle).and_then(|()| io::stdout().flush());
             return written.context("cannot write the bundle");
         }
-        // The file comes first, so that a bad path does not leave a user without a bundle.
+        // Create the file before asking the manager. Otherwise a bad path would fail only after the
+        // certificate is issued, and the user would get no bundle.
         let name = path.display();
         let mut file = private_file::create(&path)
             .with_context(|| format!("cannot create {name} (--output names another file)"))?;

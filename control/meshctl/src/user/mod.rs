@@ -205,7 +205,8 @@ async fn list(client: &Client, query: &str) -> Result<Vec<User>> {
     Ok(users)
 }
 
-/// Lists the users after a restore, which undoes the removals since the backup.
+/// Prints the users after a restore, because users who were removed since the backup have access
+/// again.
 pub(crate) async fn print_restored(client: &Client) -> Result<()> {
     let users = list(client, "").await;
     if is_too_old(&users) || users.as_ref().is_ok_and(Vec::is_empty) {

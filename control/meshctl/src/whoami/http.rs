@@ -59,7 +59,8 @@ async fn serve_connection(stream: TcpStream, mut shared: Shared, health: Health)
     let conn = http1::Builder::new().serve_connection(TokioIo::new(stream), service);
     tokio::pin!(conn);
     tokio::select! {
-        // A request that has already arrived counts as in progress.
+        // Poll the connection first, so that a request that arrived before the shutdown is still
+        // served.
         biased;
         _ = conn.as_mut() => return,
         () = shared.stop_requested() => conn.as_mut().graceful_shutdown(),
@@ -125,7 +126,7 @@ fn typed(status: StatusCode, kind: &'static str, body: Padded) -> Response<Padde
     response
 }
 
-/// Trailing spaces do not change the meaning of a JSON text.
+/// The bytes that pad a response. They are spaces, so that padded JSON stays valid.
 static PADDING: [u8; 64 * 1024] = [b' '; 64 * 1024];
 
 /// A response body that is padded to a given size without holding the padding in memory.

@@ -153,7 +153,8 @@ fn udp_answers_from_the_address_that_was_asked() {
         [("127.0.0.1", "127.0.0.9", 0), ("127.0.0.1", "127.0.0.1", 65_507), ("::1", "::1", 65_527)];
     for (local, target, size) in cases {
         let Ok(socket) = UdpSocket::bind((local, 0)) else { continue };
-        // A connected socket does not receive a reply that comes from another address.
+        // A connected socket drops replies from other addresses, so `recv` succeeds only if the
+        // server replies from `target`.
         socket.connect((target, server.ports[0])).unwrap();
         socket.set_read_timeout(Some(Duration::from_secs(5))).unwrap();
         socket.send(&vec![0; size]).unwrap();
@@ -175,8 +176,8 @@ fn a_request_in_progress_finishes_on_shutdown() {
     let idle = TcpStream::connect(("127.0.0.1", server.ports[0])).unwrap();
     write!(stream, "GET /?delay=300ms HTTP/1.1\r\nHost: x\r\n\r\n").unwrap();
     let from = std::time::Instant::now();
-    // Make sure that the request is in progress. Its connection is accepted before this probe gets
-    // a response.
+    // Wait until the delayed request is in progress. Connections are accepted in order, so a
+    // response on this later connection shows that the server has accepted `stream`.
     let mut probe = TcpStream::connect(("127.0.0.1", server.ports[0])).unwrap();
     write!(probe, "GET / HTTP/1.1\r\nHost: x\r\n\r\n").unwrap();
     probe.read_exact(&mut [0]).unwrap();

@@ -92,7 +92,8 @@ fn translate_key(key: &str, value: &Value) -> Result<(&'static str, String), Str
         "group" => ("socket_group", text()?),
         "metrics-addr" => ("metrics_addr", text()?),
         "swarm-default-advertise-addr" => ("advertise_addr", text()?),
-        // Use the same disk, but stay apart from Docker's data.
+        // Use a subdirectory of Docker's data root, so that mesh's state is on the same disk but
+        // does not mix with Docker's files.
         "data-root" => {
             let root = value.as_str().ok_or("must be a string")?;
             ("state_dir", quoted(&format!("{}/mesh", root.trim_end_matches('/'))))
@@ -124,7 +125,8 @@ fn ulimits(value: &Value) -> Result<String, String> {
 }
 
 impl Imported {
-    /// Translates the address pools. The pools of overlays must have one subnet size.
+    /// Translates Docker's address pools into pools for local networks. They also become the pools
+    /// for overlays if they all have the same subnet size, which overlays require.
     fn pools(&mut self, input: &Value) {
         let key = "default-address-pools";
         let pool = |pool: &Value| Some((pool["base"].as_str()?.to_owned(), pool["size"].as_u64()?));

@@ -1,8 +1,11 @@
-//! Tracks the addresses that this node joined with. A worker that gets new addresses on the same
-//! links (from DHCP, say) switches to them, since it reports its address to the managers. If such a
-//! link has no address, the worker waits: the operator may have chosen that link because it is
-//! private. Managers keep their advertised addresses, because all other nodes find them there.
-//! Behind NAT all of this is about the private addresses, which a manager may change too.
+//! Handles the loss of an address that this node joined with.
+//!
+//! If the same interface gets a new address (from DHCP, say), a worker switches to it and reports
+//! it to the managers. If the interface has no address, the worker waits rather than use another
+//! interface: the operator may have chosen this one because it is private.
+//!
+//! Managers keep their advertised addresses, because all other nodes find them there. Behind NAT
+//! only the private addresses are tracked here, and a manager may change those too.
 
 use std::{
     collections::BTreeSet,
@@ -42,8 +45,9 @@ fn link_of(own: &LinkAddresses, ip: IpAddr) -> Option<&String> {
     own.iter().find(|(_, address)| *address == ip).map(|(link, _)| link)
 }
 
-/// Returns the address at which a task reaches this machine. Every task with outside access has
-/// IPv4, so an IPv6 address is chosen only on a machine without IPv4, and if the task has `ipv6`.
+/// Returns the address at which a task reaches this machine. IPv4 is preferred, since every task
+/// that can reach hosts outside its networks has IPv4. An IPv6 address is chosen only if the
+/// machine has no IPv4 address and the task has IPv6 (`ipv6`).
 pub(super) fn for_tasks(advertised: IpAddr, ipv6: bool) -> Option<IpAddr> {
     if advertised.is_ipv4() && !advertised.is_loopback() {
         return Some(advertised);
@@ -98,8 +102,9 @@ fn is_irreplaceable(role: Role, settings: &Settings, missing: &BTreeSet<IpAddr>)
     role == Role::Manager && advertised.iter().any(|ip| missing.contains(ip))
 }
 
-/// Returns the settings with addresses that this machine has now. If an address is replaced without
-/// being configured, the new advertised address is one from which a manager was reached.
+/// Returns the settings, with each address that this machine has lost replaced by one that it has
+/// now. Unless the options name a new advertised address, the source address of connections to the
+/// managers is used.
 ///
 /// # Errors
 /// An address is gone, and no other can replace it yet.
@@ -140,9 +145,9 @@ pub(super) async fn current(
     Ok(new)
 }
 
-/// Replaces missing addresses with the configured ones, or else with addresses on the same links.
-/// An advertised address that is not configured must be `from`, the source address of connections
-/// to managers.
+/// Replaces missing addresses with those in `options`, or else with addresses on the same
+/// interfaces. If `options` names no new advertised address, the only candidate is `from`, the
+/// source address of connections to managers.
 fn replace_missing(
     options: &Options,
     settings: &Settings,
@@ -151,8 +156,9 @@ fn replace_missing(
 ) -> Option<Settings> {
     let (old, vtep) = (settings.local_address(), settings.local_vtep());
     let if_local = |ip: IpAddr| link_of(own, ip).map(|_| ip);
-    // Configuring the missing address itself only selects its link.
-    // Behind NAT, a configured address that this machine lacks is the public one.
+    // Ignore a configured address that is itself the missing one, so that another address of its
+    // interface can replace it. Behind NAT, also ignore a configured address that this machine
+    // lacks, because that is the public address.
     let configured = |ip: Option<IpAddr>| {
         let ip = ip.filter(|ip| settings.nat.is_none() || if_local(*ip).is_some());
         ip.filter(|ip| {
@@ -193,7 +199,8 @@ fn replace_missing(
 /// Returns the source address of a connection to a manager, if any manager accepts one.
 async fn source_towards_managers(settings: &Settings) -> Option<IpAddr> {
     if settings.nat.is_some_and(|nat| !nat.outbound_only) {
-        // This node may be the only manager. The route to its own public address leads to its NAT.
+        // Behind 1:1 NAT this node may be the only manager, with no other to connect to. Use the
+        // source address of the route to its own public address, since that route leads to the NAT.
         return advertise::source_towards(settings.address.ip()).ok();
     }
     for manager in &settings.managers {
@@ -215,7 +222,9 @@ pub(super) async fn lost(member: Weak<Member>) -> Option<String> {
         tokio::time::sleep(POLL_INTERVAL).await;
         let member = member.upgrade()?;
         let settings = Arc::clone(&member.settings.borrow());
-        // Peers send gossip to the address that a node announces, unless it is outbound-only.
+        // Peers send gossip to the address that this node announced at its start, so a new public
+        // address needs a restart. An outbound-only node is not contacted at that address, and can
+        // go on.
         let (old, new) = (member.announced, settings.address.ip());
         if old != new && settings.nat.is_some_and(|nat| !nat.outbound_only) {
             return Some(format!("this node's public address changed from {old} to {new}"));
@@ -238,7 +247,8 @@ pub(super) async fn lost(member: Weak<Member>) -> Option<String> {
         }
         let from = source_towards_managers(&settings).await;
         if let Some(new) = replace_missing(&member.options, &settings, &own, from) {
-            // Otherwise the next start would wait for the old address to return.
+            // Persist the new address before the restart, or the next start would wait for the old
+            // address to return.
             if let Err(error) = persist::save_settings(&member.options.state_dir, &new) {
                 let error = mesh_types::error_chain(&error);
                 tracing::warn!(error, "cannot persist this node's new address");
@@ -302,11 +312,13 @@ mod tests {
             (&[], ["192.0.2.21", "192.0.2.21"], "192.0.2.99", Some(["192.0.2.99", "192.0.2.99"])),
             (&[], ["192.0.2.21", "203.0.113.5"], "192.0.2.99", Some(["192.0.2.99", "203.0.113.5"])),
             (&[], ["192.0.2.99", "203.0.113.6"], "192.0.2.99", Some(["192.0.2.99", "203.0.113.5"])),
-            // The node waits for a late link, even if it reaches managers through another.
+            // The address was on an interface that is not up yet, here a VPN's. The node must wait
+            // for it, even though it reaches the managers through another interface.
             (&[], ["10.8.0.2", "10.8.0.2"], "192.0.2.99", None),
             (&[], ["192.0.2.99", "10.8.0.2"], "192.0.2.99", None),
             (&[], ["192.0.2.21", "192.0.2.21"], "203.0.113.5", None),
-            // A node whose link is unknown does not move either.
+            // The settings do not record which interface had the missing address, so nothing may
+            // replace it.
             (&[], ["192.0.2.22", "192.0.2.22"], "192.0.2.99", None),
             (
                 &["--data-path-addr", "203.0.113.5"],
@@ -314,7 +326,8 @@ mod tests {
                 "192.0.2.99",
                 Some(["192.0.2.99", "203.0.113.5"]),
             ),
-            // The node waits for a configured address, unless that address's link has replaced it.
+            // The node waits for a configured address that the machine lacks. The exception is the
+            // address that it joined with, which a new address on the same interface may replace.
             (&["--advertise-addr", "192.0.2.30"], ["192.0.2.21", "192.0.2.21"], "192.0.2.99", None),
             (&["--advertise-addr", "10.8.0.2"], ["10.8.0.2", "10.8.0.2"], "192.0.2.99", None),
             (

@@ -1,7 +1,7 @@
 //! Keeps a node's addresses in the store up to date, whenever the node opens a session.
 //!
-//! A node without NAT reports its addresses. A node behind NAT does not know its public address,
-//! so the manager follows the source of the session.
+//! A node without NAT reports its addresses. A node behind NAT does not know its public address, so
+//! the manager takes it from the source address of the session's connection.
 
 use std::{
     net::{IpAddr, SocketAddr},
@@ -36,7 +36,8 @@ const CALL_TIMEOUT: Duration = Duration::from_secs(4);
 struct AddressChange {
     /// The addresses to store now.
     place: Place,
-    /// The addresses to store instead if the node answers only there.
+    /// Possible new addresses of the node. They replace `place` if a test call reaches the node at
+    /// them but not at `place`.
     candidate: Option<Place>,
 }
 
@@ -52,12 +53,15 @@ impl AddressChange {
         let Some(nat) = node.description.nat else {
             return Some(Self { place: reported, candidate: None });
         };
-        // A manager in the same private network sees the private address.
+        // A manager in the node's private network sees the session come from the private address,
+        // which must not be mistaken for a new public address.
         let private = request.description.nat.unwrap_or(nat).address;
         if nat.outbound_only {
-            // Behind a firewall without NAT, that is the public address too.
+            // Ignore the source address if it is the private one. The exception is a node behind a
+            // firewall without NAT, whose private address is also its public address.
             let seen = seen.filter(|ip| *ip != private || nat.address == stored);
-            // The store lets such a node share any address, so it must not choose one.
+            // Never use the address that the node reports. The store lets an outbound-only node
+            // share an address with other nodes, so the node could claim any node's address.
             let public = seen.unwrap_or(stored);
             return Some(Self {
                 place: Place { vtep: public, ..place_at(public) },
@@ -81,7 +85,8 @@ pub(super) async fn follow(
         manager.raft.read(|store| AddressChange::from_request(store.nodes.get(&id)?, request));
     let Some(AddressChange { place, candidate }) = found else { return Ok(()) };
     if let Err(error) = store(manager, id, place).await {
-        // The node gets no session, so this is the only way to show that it runs, and why it cannot
+        // If another node has the address, record the conflict in this node's description. Its
+        // session is refused, so nothing else shows the operator that it runs and why it cannot
         // work.
         let taken = |store: &Store| store.holder(id, place.address.ip(), place.vtep).map(|it| it.1);
         if let (ProposeError::Rejected(_), Some(taken)) = (&error, manager.raft.read(taken)) {
@@ -97,9 +102,11 @@ pub(super) async fn follow(
     Ok(())
 }
 
-/// Moves a node behind 1:1 NAT whose provider gave it another public address, as many do when a
-/// machine was stopped. A node may also use different addresses for outgoing and incoming
-/// connections, so both addresses are tried.
+/// Stores the new public address of a node behind 1:1 NAT, if the node answers there and not at its
+/// old address.
+///
+/// Many providers assign a new address after a machine was stopped. But a node may also just use
+/// different addresses for outgoing and incoming connections, so both addresses are tried.
 async fn try_candidate(manager: Arc<Manager>, own: Arc<Identity>, id: NodeId, places: [Place; 2]) {
     let Ok(tls) = ClientTls::member(&own) else { return };
     let client = RpcClient::new(tls);
@@ -144,7 +151,8 @@ mod tests {
         Place { address: (vtep, 2377).into(), vtep }
     }
 
-    /// The move of a node that is stored at 21 and reports 22.
+    /// Returns the addresses to store and the candidate addresses, for a node that is stored at
+    /// 192.0.2.21 and reports 192.0.2.22.
     fn moved(outbound_only: Option<bool>, role: Role, seen: [u8; 4]) -> (Place, Option<Place>) {
         reporting(place_at(22), outbound_only, role, seen)
     }

@@ -40,8 +40,8 @@ use crate::{
 
 /// The rate limit on wrong tokens from one source.
 const PER_SOURCE: Rate = Rate { burst: 10, every: Duration::from_secs(5) };
-/// The rate limit on wrong tokens from all sources. Each token within the limit is checked a second
-/// time, which costs the leader a round trip.
+/// The rate limit on wrong tokens from all sources together. Within the limit, a token that looks
+/// wrong is checked again after a raft read barrier, which costs the leader a round trip.
 const TOTAL: Rate = Rate { burst: 100, every: Duration::from_millis(200) };
 
 /// Admits nodes, and counts their failed attempts.
@@ -178,7 +178,8 @@ impl Admission {
         let invalid = |why| RpcError::new(RpcErrorKind::Invalid, why);
         request.description.check().map_err(invalid)?;
         let loopback = manager.raft.read(|store| {
-            // An earlier release may have stored such an address for one of several nodes.
+            // A loopback address blocks joins only in a cluster of one node. In a larger cluster,
+            // an earlier release may have stored a loopback address for one of the nodes.
             let only = store.nodes.values().next().filter(|_| store.nodes.len() == 1);
             only.map(|node| node.address.ip()).filter(IpAddr::is_loopback)
         });
@@ -193,7 +194,9 @@ impl Admission {
         let Placement { address, vtep, nat } = place(manager, from, &request, role).await?;
         let description = NodeDescription { nat, joining: true, ..request.description };
         description.check().map_err(invalid)?;
-        // The store checks this too, but only a store of the current level can name the old nodes.
+        // Check here that all nodes are new enough for a node behind NAT. The store checks this
+        // too, but while a manager runs an older release, its error would not name the nodes to
+        // upgrade.
         let nat_check =
             manager.raft.read(|store| nat.map_or(Ok(()), |nat| store.check_nat(node, nat)));
         nat_check.map_err(|rejection| invalid(rejection.to_string()))?;
@@ -215,7 +218,8 @@ impl Admission {
         let Outcome::Node(number) = outcome.map_err(|error| proposal_error(&error))? else {
             return Err(RpcError::new(RpcErrorKind::Internal, "the store gave the node no number"));
         };
-        // After a leak, the operator must find the nodes that the token admitted.
+        // Log the token's id, so that the operator can find the nodes that joined with a leaked
+        // token.
         let token_id = temporary.map(tracing::field::display);
         tracing::info!(%node, %number, role = role.name(), %address, token_id, "admitted a node");
         Ok(JoinResponse {
@@ -237,8 +241,8 @@ impl Admission {
     }
 }
 
-/// Finds the addresses under which a node is stored. This calls an address of the node's choice, so
-/// its token must have been validated.
+/// Determines the addresses to store for a joining node. This connects to an address that the node
+/// chose, so validate the node's token first.
 async fn place(
     manager: &Manager,
     from: &Joiner,

@@ -29,9 +29,11 @@ pub(super) const ONE_MACHINE: &str = "See /usr/share/doc/mesh/docs/install.md#on
 /// The node's addresses, as far as the request or the configuration specifies them.
 pub(super) struct NodeAddresses {
     pub(super) listen: Option<IpAddr>,
-    /// Behind 1:1 NAT this is not an address of this host.
+    /// The address at which other nodes reach this one. Behind 1:1 NAT it is the public address,
+    /// which no interface of this host has.
     pub(super) advertise: Option<IpAddr>,
-    /// An address of this host, or else the advertised one.
+    /// The tunnel endpoint. It is either an address of this host or equal to the advertised
+    /// address.
     pub(super) vtep: Option<IpAddr>,
 }
 
@@ -48,7 +50,8 @@ impl NodeAddresses {
                  1:1 NAT, give the private one here, and the public one as --advertise-addr"
             )));
         }
-        // A node that listens on loopback cannot be reached at the configured address.
+        // A loopback listen address overrides the configured `advertise_addr`, where the node could
+        // not be reached.
         let local = listen.filter(IpAddr::is_loopback);
         let advertise =
             resolve(&requested.advertise)?.or(local).or(options.advertise_addr).or(listen);
@@ -134,7 +137,8 @@ fn private_for(public: IpAddr) -> Result<IpAddr, MembershipError> {
         Some((entry.interface_name, subnet.ok()?))
     });
     let why = match subnets.find(|(_, subnet)| subnet.contains(public)) {
-        // No provider maps a neighbour's address, so this is a typing error.
+        // A public address of 1:1 NAT is never within one of the host's own subnets, so the
+        // operator has mistyped it.
         Some((link, subnet)) => format!("lies in the subnet of {link}, which has {}", subnet.ip()),
         None => match source_towards(public) {
             Ok(source) => return Ok(source),
@@ -243,7 +247,8 @@ fn resolve_among(
 /// Of several public addresses this takes the one on the default route. If any of several is
 /// private, the operator may want the cluster on that network and must choose.
 pub(super) fn default_address() -> Result<IpAddr, MembershipError> {
-    // No host has a route of its own to this retired anycast address (RFC 7526).
+    // Find the source address of the default route. This anycast address is retired (RFC 7526), so
+    // no host has a more specific route to it.
     let outside = Ipv4Addr::new(192, 88, 99, 1);
     choose(&host_addresses()?, source_towards(outside.into()).ok())
 }
@@ -368,7 +373,7 @@ mod tests {
 
     #[test]
     fn the_broadcast_address_of_a_subnet_is_refused() {
-        // Every host has this subnet.
+        // The broadcast address of 127.0.0.0/8, a subnet that every host has.
         let broadcast = IpAddr::from([127, 255, 255, 255]);
         assert!(is_broadcast(broadcast) && !is_broadcast(Ipv4Addr::LOCALHOST.into()));
         assert!(resolve_among(&BTreeSet::new(), &NodeAddress::Ip(broadcast)).is_err());

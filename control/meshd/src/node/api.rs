@@ -1,6 +1,7 @@
 //! Implements [`NodeApi`], through which the API server calls the node.
 //!
-//! Only modules named `api` know HTTP. Each gives a status to the typed errors of its part.
+//! Only modules named `api` know HTTP. Each maps the typed errors of its parent module to HTTP
+//! statuses.
 
 mod ask;
 
@@ -91,8 +92,8 @@ impl Node {
         }
         let member = self.member()?;
         let manager = member.manager().ok_or_else(ApiError::worker)?;
-        // A removed manager's store would report "no leader", and the remedy for that error would
-        // create a second cluster.
+        // Report the removal explicitly. A removed manager would otherwise report "no leader", and
+        // the usual remedy for that, `--force-new-cluster`, would create a second cluster.
         if member.is_removed() {
             return Err(ApiError::unavailable(REMOVED).because(mesh_api::ErrorCause::NodeRemoved));
         }
@@ -153,7 +154,8 @@ impl Node {
 fn no_quorum_error(member: &Member, stopped: Option<&str>) -> ApiError {
     let (own, settings) = (member.identity(), member.settings.borrow());
     let managers = &settings.managers;
-    // A demoted manager drops off the list shortly before it becomes a worker.
+    // A demoted manager disappears from `managers` shortly before its own role changes. Treat it as
+    // a worker already.
     let listed = managers.is_empty() || managers.iter().any(|manager| manager.node == own.node);
     if own.role == Role::Worker || !listed {
         return ApiError::worker();
@@ -177,7 +179,8 @@ fn quorum(member: &Member, manager: &Manager) -> Result<(), ApiError> {
 
 impl Node {
     async fn leave_now(&self, force: bool) -> Result<(), ApiError> {
-        // An attempt to resume the membership holds the lock only briefly.
+        // Wait for the lock instead of failing at once: a background attempt to resume the
+        // membership may hold it, but only briefly.
         let changing = tokio::time::timeout(CALL_TIMEOUT, self.changing.lock()).await;
         let _changing = changing.map_err(|_| ApiError::unavailable(BUSY))?;
         if self.is_locked() && !force {
@@ -203,7 +206,8 @@ impl Node {
                 )));
             }
         };
-        // A removed node is a manager only by its certificate, so no quorum depends on it.
+        // A removed manager may leave without `--force`. Its certificate still has the manager
+        // role, but no quorum depends on it.
         let removed = member.is_removed();
         if member.identity().role == Role::Manager && !removed && !force {
             let (managers, reachable) = member.manager().map_or((1, 1), |manager| {
@@ -325,7 +329,8 @@ impl NodeApi for Node {
             leadership.reachable.iter().filter_map(node).collect()
         } else {
             let mut alive = member.alive();
-            // A locked manager answers gossip, but has neither a session nor a vote.
+            // Gossip alone does not prove that a manager can vote: one that waits for its unlock
+            // key still gossips. It has no session, though, so the store shows it as down.
             manager.raft.read(|store| {
                 for node in store.nodes.values().filter(|node| node.is_down() && !node.is_cut_off())
                 {
@@ -422,7 +427,8 @@ impl NodeApi for Node {
                  upgrade them first. See /usr/share/doc/mesh/docs/install.md#upgrade"
             )));
         }
-        // Clients send the outgoing root's external CAs back unchanged.
+        // Count only external CAs that are not in the spec yet, because clients send the current
+        // root's external CAs back unchanged.
         let adds_external = external.iter().any(|ca| !cluster.spec.external_cas.contains(ca));
         if adds_external && manager.raft.read(|store| !store.users.is_empty()) {
             return Err(ApiError::bad_request(super::remote_api::NO_EXTERNAL_CA));
@@ -485,7 +491,8 @@ impl NodeApi for Node {
                 if !matches!(node.state(), State::Inactive) {
                     return Ok(node.force_new(request).await?);
                 }
-                // A new cluster would erase what was copied here while the daemon ran.
+                // A node's state may have been copied into the state directory since the daemon
+                // started. Creating a new cluster would erase that copy.
                 if !matches!(Identity::load(&node.machine.options.state_dir), Ok(None)) {
                     return Err(ApiError::conflict(
                         "the state directory was populated after meshd started: restart meshd, \

@@ -1,10 +1,10 @@
 //! Attaches network namespaces that other programs created to the cluster's networks, for
 //! `mesh-cni`. [`standalone`] containers lease their overlay interfaces here too.
 //!
-//! The node knows which namespaces exist, and the store knows who owns each address. An interface
-//! is first leased and then plugged in, by the same plumber as for tasks. It is first unplugged and
-//! then released. If either sequence is interrupted, [`Attached::run`] makes the store match the
-//! node.
+//! The node knows which namespaces exist, and the store knows who owns each address. An attach
+//! first leases an interface and then plugs it in, through the same `Plumber` as for tasks. A
+//! detach first unplugs the interface and then releases its lease. If either sequence is
+//! interrupted, [`Attached::run`] makes the store match the node.
 
 mod addresses;
 mod api;
@@ -119,7 +119,8 @@ impl Attached {
         }
     }
 
-    /// Lists the attachments of this boot, for the plumber to take over.
+    /// Lists the namespaces that other runtimes have attached since the machine booted, so that
+    /// this daemon's `Plumber` can take them over.
     pub(super) fn plugged(&self) -> Vec<(TaskAssignment, PathBuf)> {
         let all = self.all();
         let of_this_boot =
@@ -130,7 +131,8 @@ impl Attached {
     /// Removes ended attachments, and keeps the store in step with the node. Runs until aborted.
     pub(super) async fn run(self: Arc<Self>) {
         self.resume().await;
-        // These run concurrently, because each unresponsive manager delays a comparison by seconds.
+        // Run both loops concurrently. Each unresponsive manager delays a comparison with the store
+        // by seconds, which must not hold up the removal of ended attachments.
         tokio::join!(self.remove_ended(), self.compare_periodically());
     }
 
@@ -206,7 +208,8 @@ impl Attached {
     async fn run_queued_detaches(&self) {
         for (path, key) in read_all::<AttachmentKey>(&self.detaches) {
             let _guard = self.lock_container(&key.container).await;
-            // Another caller has done this detach meanwhile, and the interface may be a new one.
+            // If the queued file is gone, another caller did this detach while we waited for the
+            // lock. Repeating it could remove a new interface of the same name.
             if !path.exists() {
                 continue;
             }
@@ -236,7 +239,8 @@ impl Attached {
                 tracing::warn!(task = %record.attachment.id, %error, "cannot remove an attachment");
             }
         };
-        // Remove them concurrently, so that the data plane handles many in one round.
+        // Remove the attachments concurrently, so that the data plane handles many in one
+        // reconciliation round.
         futures::future::join_all(ended.iter().map(end)).await;
     }
 
@@ -251,7 +255,8 @@ impl Attached {
             stored => stored?,
         };
         let stored: BTreeMap<TaskId, Attachment> = stored.into_iter().map(|a| (a.id, a)).collect();
-        // Bindings that the store dropped are sent again once the cluster is upgraded.
+        // A manager of an older release drops bindings, which restrict a published port to one
+        // address. Send them again once `MayBind` shows that the cluster is upgraded.
         let lost = self.all().values().any(Record::has_lost_bindings);
         let rebinds = lost && self.managers.ask(&AttachmentsRequest::MayBind).await.is_ok();
         let differing: BTreeSet<(String, TaskId)> = {
@@ -292,7 +297,9 @@ impl Attached {
         };
         let result = match self.lease(&record).await {
             Ok(new) if new.attachment.leases == record.attachment.leases => self.save(&new),
-            // `gw0` was removed with a network, or a restored store made new leases.
+            // The leases have changed, so the interfaces must be updated. Either the gateway
+            // interface `gw0` was removed along with a network, or a store restored from a backup
+            // made new leases.
             Ok(new) => {
                 self.wait_for_records(&new).await?;
                 match self.save(&new) {
@@ -393,14 +400,16 @@ impl Attached {
             self.end(&old, "its namespace has ended").await?;
             self.update_store(&key.container, old.attachment.id).await?;
         }
-        // Once a manager agrees, the cluster has no older manager that could drop the bindings.
+        // A manager of an older release would silently drop the ports' address bindings. `MayBind`
+        // succeeds only if the cluster has no such manager.
         if request.bindings.needs_support() && self.find(&key).is_none() {
             self.managers.ask(&AttachmentsRequest::MayBind).await?;
         }
         let before = self.claim(&request, &observed)?;
         if let Some(existing) = before.requests.iter().find(|it| it.key.interface == key.interface)
         {
-            // The plugin of an earlier release sent no bindings for a call with `0.0.0.0`.
+            // The CNI plugin of an earlier release sent no bindings for ports on `0.0.0.0`. If the
+            // current plugin repeats such a request with those bindings, that is not a conflict.
             let is_earlier = existing.bindings.is_empty() && !request.bindings.needs_support();
             let bindings = if is_earlier { Default::default() } else { request.bindings };
             if *existing != (Attach { netns: existing.netns.clone(), bindings, ..request }) {

@@ -130,7 +130,8 @@ impl Member {
         if change().is_none() {
             return Ok(());
         }
-        // A store that replays its log shows earlier keys, or none.
+        // Wait until the store is current. While it replays its log, it shows an earlier unlock key
+        // or none, which must not be applied to the keys on disk.
         manager.raft.read_barrier().await?;
         let leaving = self.leaving.lock().await;
         let Some(lock) = change().filter(|_| !*leaving && !manager.is_closed()) else {
@@ -145,12 +146,14 @@ impl Member {
     }
 }
 
-/// Follows the cluster's unlock key until the member is gone.
+/// Rewrites this manager's keys on disk whenever the cluster's unlock key changes. Runs until the
+/// `Member` is dropped.
 pub(super) async fn run(member: Weak<Member>) {
     loop {
         let Some(member) = member.upgrade() else { return };
         let (mut identity, revisions) = {
-            // The identity and the store change together under this lock.
+            // A promotion or demotion changes both the identity and the store under this lock, so
+            // hold it to get a matching pair.
             let _role = member.leaving.lock().await;
             (member.identity.subscribe(), member.manager().map(|manager| manager.raft.watch()))
         };

@@ -10,8 +10,9 @@ use tokio::time::{MissedTickBehavior, interval, timeout};
 use super::{clock, manager::Manager, peer::Peer};
 use crate::rpc::RpcClient;
 
-/// How long a node may take to answer. A rise of the load is noticed within five measurements,
-/// which must fit into 15 s even while a node hangs.
+/// How long a node may take to send its measurements. The autoscaler needs up to five measurements
+/// to notice rising load, and they must fit into 15 s even if a hanging node makes each one time
+/// out.
 const PROBE_TIMEOUT: Duration = Duration::from_millis(2_500);
 /// The maximum number of concurrent calls to one node. Other calls share the connection.
 const CALLS_MAX: usize = 16;

@@ -144,7 +144,8 @@ pub(crate) async fn init(
     let raft = raft.map_err(failed)?;
     raft.bootstrap().await.map_err(failed)?;
     let propose = |command| raft.propose(Proposal { now_ms: clock::wall_ms(), command });
-    // The only manager is this one, so the cluster can use this version's level.
+    // This node is the only manager, so the cluster can use all features of this release from the
+    // start.
     let outcome = async {
         propose(Command::RaiseLevel(Level::OWN)).await?;
         let outcome = propose(command).await?;
@@ -202,7 +203,8 @@ pub(crate) async fn join(
             .map_err(failed)?
             .cluster,
         role: answer.role,
-        // These include the root that the token pins: the response was verified against it.
+        // These roots include the one whose digest is in the join token. The response was verified
+        // against that root.
         ca_pem: answer.keys.roots.concat(),
         cert_pem: answer.cert_pem,
         key_pem,
@@ -289,7 +291,8 @@ async fn start_joined(
             return Err(roll_back(machine, &error).await);
         }
     };
-    // The address that this node has just called is known to work. Others may be mistyped.
+    // From now on the node uses the addresses that the managers advertise, which may be mistyped.
+    // Unless the join itself went to one of them, wait for a session to prove that one works.
     if !advertised.contains(&manager) && !has_session(&member).await {
         member.leave().await.map_err(failed)?;
         let advertised: Vec<_> = advertised.iter().map(ToString::to_string).collect();
@@ -395,8 +398,9 @@ impl Joiner<'_> {
         })
     }
 
-    /// Asks one manager, and meanwhile waits for its call back. The outer error is this machine's,
-    /// so another manager would not help.
+    /// Sends the join request to one manager, and meanwhile answers the connection by which the
+    /// manager checks this node's address. The outer error is a local failure, so trying another
+    /// manager would not help.
     async fn ask(
         &self,
         manager: SocketAddr,
@@ -411,7 +415,8 @@ impl Joiner<'_> {
         };
         let advertised = Some(call.address.ip()).filter(|ip| !ip.is_unspecified());
         let listen = self.listen.unwrap_or(unspecified_like(advertised.unwrap_or(source)));
-        // A join that names this very machine as the manager must not reach its own listener.
+        // Do not listen on the managers' port if the given manager is this machine. The join
+        // request would otherwise connect to our own listener.
         let managers = (source != manager.ip()).then_some(call.address.port());
         let listeners = Listeners::bind((listen, GOSSIP_PORT).into(), managers, self.key_pem).await;
         let listeners = listeners.map_err(failed)?;

@@ -28,8 +28,8 @@ use crate::{
     tls::{any_name, call_back},
 };
 
-/// How long the manager waits for a connection. It allows for the loss of two packets, since a node
-/// that is not reached stays outbound-only.
+/// How long the manager tries to connect to a joining node. It allows for two lost packets, because
+/// a node that is not reached is permanently classed as outbound-only (accepting no connections).
 const CONNECT_TIMEOUT: Duration = Duration::from_millis(3500);
 /// How long each side waits for the other once they are connected.
 const ANSWER_TIMEOUT: Duration = Duration::from_secs(3);
@@ -47,9 +47,9 @@ pub(super) struct Listeners {
 }
 
 impl Listeners {
-    /// Listens at `nodes`, the address that every node serves, and if possible at the managers'
-    /// port. A worker does not need that port, and only the manager knows which role the token
-    /// grants.
+    /// Listens at `nodes`, which has the port that every node serves, and if possible also at the
+    /// managers' port. The second is optional because a worker does not need it, and this node does
+    /// not know yet which role its token grants.
     pub(super) async fn bind(
         nodes: SocketAddr,
         managers: Option<u16>,
@@ -86,7 +86,8 @@ impl Listeners {
         std::future::pending().await
     }
 
-    /// Failures are ignored. Nodes that knew an earlier node at this address still call it.
+    /// Answers one connection with the local address at which it arrived. Failures are ignored,
+    /// because other nodes may still be trying to call an earlier node that had this address.
     async fn answer(&self, accepted: io::Result<(TcpStream, SocketAddr)>) {
         let Ok((stream, _)) = accepted else { return sleep(RELEASE.1).await };
         let answer = async {
@@ -103,8 +104,8 @@ impl Listeners {
     }
 }
 
-/// Finds out who answers at an address. `key` is the joining node's, and `name_of` knows the
-/// cluster's nodes.
+/// Finds out who answers at an address. `key` is the joining node's public key. `name_of` looks up
+/// the name of an existing node, in case one answers instead.
 pub(super) async fn call(
     address: SocketAddr,
     key: &PublicKey,

@@ -1,6 +1,6 @@
-//! Drives the kernel: runs the engine on a thread of its own. A reconciliation round runs after
-//! every change of the records, for every attach, and on a timer. A revision is acknowledged once a
-//! round over its records has converged.
+//! Drives the kernel: runs the data plane's `Engine` on a thread of its own. A reconciliation round
+//! runs after every change of the records, for every attach, and on a timer. A revision is
+//! acknowledged once a round over its records has converged.
 
 mod advice;
 mod driver;
@@ -49,11 +49,12 @@ pub(crate) struct Facts {
     pub(crate) vtep: IpAddr,
     /// VXLAN's UDP port.
     pub(crate) vxlan_port: u16,
-    /// The range of the tasks' `gw0`.
+    /// The address range of the tasks' gateway interfaces (`gw0`).
     pub(crate) gateway_range: GatewayRange,
     /// Whether published ports answer on all links when `publish_on` is not set.
     pub(crate) publishes_everywhere: bool,
-    /// Whether those ports also answer at every local address.
+    /// Whether published ports also answer at local addresses that are assigned to no interface,
+    /// such as the addresses of `local` routes.
     pub(crate) publishes_at_routes: bool,
 }
 
@@ -69,7 +70,8 @@ impl Facts {
         }
     }
 
-    /// Placeholder values for a node without settings. A teardown needs only pins and names.
+    /// Placeholder values for a node without settings. They suffice for a teardown, which finds
+    /// kernel objects by their BPF pins and their names.
     pub(crate) fn unknown() -> Self {
         Self {
             node: STANDALONE_NODE,
@@ -85,7 +87,7 @@ impl Facts {
 /// The inputs that the driver watches.
 pub(crate) struct Inputs {
     pub(crate) records: AllRecords,
-    /// Nodes whose clear data path is silent.
+    /// Nodes that do not answer probes on the unencrypted data path.
     pub(crate) withdrawn: watch::Receiver<BTreeSet<NodeNumber>>,
     pub(crate) encryptor: ForEngine,
 }
@@ -135,21 +137,23 @@ pub(crate) struct Handle {
     host_routes: watch::Receiver<HostRoutes>,
     underlay_mtu: watch::Receiver<Mtu>,
     flows: watch::Receiver<(u64, u64)>,
-    /// Gives the engine the path MTU to each peer on clear networks, where it is lower than
+    /// Gives the engine the path MTU to each peer on unencrypted networks, where it is lower than
     /// expected.
     pub(super) clear_path_mtu: watch::Sender<BTreeMap<NodeNumber, Mtu>>,
-    /// Counts packets that may have gone to other nodes. Updated only while a clear network exists.
+    /// Counts packets that may have gone to other nodes. Updated only while an unencrypted overlay
+    /// exists.
     pub(super) traffic: watch::Receiver<u64>,
     held_ports: watch::Receiver<BTreeMap<String, String>>,
     advice: watch::Receiver<Vec<String>>,
     ipvs: watch::Receiver<Option<String>>,
     failure: watch::Receiver<Option<String>>,
-    /// The first few reasons why rules were not in force after the last round.
+    /// The first few reasons why network policy rules were not in force after the last
+    /// reconciliation round.
     pub(super) policy_failures: watch::Receiver<Vec<String>>,
 }
 
 impl Handle {
-    /// Returns the first failure of the last round.
+    /// Returns the first failure of the last reconciliation round.
     pub(crate) fn failure(&self) -> Option<String> {
         self.failure.borrow().clone()
     }
@@ -174,7 +178,8 @@ impl Handle {
         self.applied.clone()
     }
 
-    /// Waits until the kernel has applied these local records, or the driver has stopped.
+    /// Waits until the kernel has applied this generation of the local store's records, or the
+    /// driver has stopped.
     pub(crate) async fn wait_for_local(&self, generation: Generation) {
         let _ = self.applied_local.clone().wait_for(|applied| *applied >= generation).await;
     }
@@ -212,9 +217,12 @@ impl Handle {
         answer.await.map_err(|_| stopped())
     }
 
-    /// Announces an attach that will follow its own records, for as long as the result is held. The
-    /// round for those records then lets the attach go first. Otherwise the attach would wait for
-    /// that round and then for its own.
+    /// Tells the driver that new records are about to arrive, followed by an attach that needs
+    /// them.
+    ///
+    /// While the returned guard lives, the driver briefly delays reconciling new records, so that
+    /// the attach can go first. Otherwise the attach would wait for two reconciliation rounds: one
+    /// for the records, and then its own.
     pub(crate) fn expect_attach(&self) -> impl Send + use<> {
         self.expected.subscribe()
     }
@@ -254,7 +262,8 @@ impl Handle {
         self.ask(|done| Request::Loads { service, done }).await
     }
 
-    /// Runs a short closure on the engine. A round follows if the closure asks for other programs.
+    /// Runs a short closure on the engine. If the closure requests a swap of the BPF programs, as
+    /// tracing does, a reconciliation round follows to perform it.
     pub(crate) async fn with_engine<T: Send + 'static>(
         &self,
         work: impl FnOnce(&mut Engine) -> T + Send + 'static,
@@ -262,7 +271,7 @@ impl Handle {
         self.ask(|done| Request::With(Box::new(|engine| drop(done.send(work(engine)))))).await
     }
 
-    /// Runs a round, and returns its first failure.
+    /// Runs a reconciliation round, and returns its first failure.
     pub(crate) async fn converge(&self) -> Result<()> {
         self.ask(|done| Request::Converge { done }).await?
     }

@@ -1,5 +1,6 @@
-//! Passes the peers' distances, which the data-path probes measure, to the parts whose timers
-//! follow them. Probes measure the path best, because no daemon takes part in answering them.
+//! Passes each peer's distance (the network's round-trip time without load) to the components whose
+//! timeouts scale with it. The distances come from data-path probes, which measure the network best
+//! because no daemon takes part in answering them.
 
 use std::{collections::HashMap, net::IpAddr, sync::Arc, time::Duration};
 
@@ -10,8 +11,8 @@ use tokio::sync::watch;
 
 use crate::{gossip::update, rpc::RpcClient};
 
-/// Combines the clear and the encrypted measurements. The encrypted ones count where the clear
-/// path is silent, or is not probed at all.
+/// Merges the distances measured on the unencrypted and the encrypted path. The encrypted
+/// measurement is used only for peers whose unencrypted path does not answer or is not probed.
 pub(super) fn combined(clear: &Distances, encrypted: &Distances) -> Distances {
     encrypted.iter().chain(clear).map(|(peer, distance)| (*peer, *distance)).collect()
 }
@@ -55,14 +56,16 @@ fn farthest_manager(distances: &Distances, records: &RecordSet) -> Duration {
     managers.filter_map(|node| distances.get(&node.number).copied()).max().unwrap_or_default()
 }
 
-/// A call to an outbound-only node goes through a manager, which may be farther than that node.
+/// Returns the distance that RPC timeouts should assume for each node address. Calls to an
+/// outbound-only node go through a manager, so such a node counts as at least as far as the
+/// farthest manager.
 fn by_address(distances: &Distances, records: &RecordSet) -> HashMap<IpAddr, Duration> {
     let through_manager = farthest_manager(distances, records);
     let mut by_address = HashMap::new();
     for (number, distance) in distances {
         let Some(node) = records.nodes.get(number) else { continue };
         let detour = if node.is_outbound_only() { through_manager } else { Duration::ZERO };
-        // Nodes behind one router share an address.
+        // Nodes behind one router share an address, so keep the largest of their distances.
         let known: &mut Duration = by_address.entry(node.address).or_default();
         *known = (*known).max(*distance).max(detour);
     }

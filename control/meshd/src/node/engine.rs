@@ -28,7 +28,8 @@ use crate::gossip::update;
 
 /// How long the data plane may take to apply local records.
 const APPLY_TIMEOUT: Duration = Duration::from_secs(10);
-/// How long the agent may take to forget the tasks of a membership that was swept.
+/// How long the agent may take to forget the cluster's tasks, when a membership that cannot be
+/// resumed is discarded.
 const SWEEP_TIMEOUT: Duration = Duration::from_secs(30);
 
 /// Runs this node's tasks and standalone containers.
@@ -62,7 +63,8 @@ impl Engine {
         };
         let executor = Arc::new(executor(machine)?);
         let agent = Agent::start_held(config, executor, Arc::clone(&plumbing) as _).await?;
-        // The resolver closes the sockets of every task that its first snapshot omits.
+        // Register the tasks that outlived the last daemon before the resolver gets a snapshot. It
+        // closes the sockets of every task that the snapshot omits.
         for task in agent.snapshot().tasks.values() {
             if let Some(netns) = &task.netns {
                 network.names.add(&task.assignment, netns);
@@ -74,12 +76,12 @@ impl Engine {
         Ok(Arc::new(Self { agent, network, plumbing, secrets, attached, local_subnets }))
     }
 
-    /// The agent, to which each source gives its tasks.
+    /// The agent, which runs both the cluster's tasks and the local store's containers.
     pub(crate) fn agent(&self) -> &AgentHandle {
         &self.agent
     }
 
-    /// Plugs namespaces in as the agent does.
+    /// The `Plumber` that the agent uses to give a namespace its interfaces.
     pub(crate) fn plumber(&self) -> Arc<dyn Plumber> {
         Arc::clone(&self.plumbing) as _
     }
@@ -92,7 +94,8 @@ impl Engine {
     /// Replaces the local store's networks and endpoints. A task that is assigned afterwards is
     /// plugged in with them.
     pub(crate) fn set_local_records(&self, records: RecordSet) -> Generation {
-        // Every node has the default network, whether or not it ever runs a container.
+        // Do not make the managers avoid the subnet of the default `bridge` network. Every node has
+        // that network, even if it never runs a standalone container.
         let created = records.networks.values().filter(|network| network.name != "bridge");
         let subnets = created.flat_map(|network| network.subnets()).map(|subnet| subnet.range);
         update(&self.local_subnets, subnets.collect());
@@ -113,7 +116,7 @@ impl Engine {
         })
     }
 
-    /// The records of both sources.
+    /// The cluster's records merged with the local store's.
     pub(crate) fn records(&self) -> Arc<RecordSet> {
         self.network.records().current()
     }
@@ -123,7 +126,7 @@ impl Engine {
         Arc::clone(&self.network.records().cluster().borrow())
     }
 
-    /// The range from which the cluster's tasks get their `gw0`.
+    /// The address range of the gateway interfaces (`gw0`) of the cluster's tasks.
     pub(crate) fn gateway_range(&self) -> Option<IpNetwork> {
         Some(self.network.current()?.cluster.as_ref()?.facts.gateway_range.subnet())
     }
@@ -138,7 +141,8 @@ impl Engine {
         self.network.run_standalone().await;
     }
 
-    /// Adds the cluster as a source. `running` comes from [`Network::start_member`].
+    /// Starts taking tasks and records from the cluster too. `running` comes from
+    /// [`Network::start_member`].
     pub(super) async fn join(
         &self,
         running: Running,
@@ -154,14 +158,16 @@ impl Engine {
         self.agent.join();
     }
 
-    /// Removes the cluster as a source, once its tasks have ended. See [`Network::leave`].
+    /// Stops taking tasks and records from the cluster, once its tasks have ended. See
+    /// [`Network::leave`].
     pub(super) async fn leave(&self, facts: Facts) -> Result<()> {
         self.attached.send_replace(None);
         self.secrets.0.send_replace(None);
         self.network.leave(facts).await
     }
 
-    /// Like [`Engine::leave`], for a membership that does not run. Its tasks are killed.
+    /// Like [`Engine::leave`], for a membership that could not be started or resumed. The cluster's
+    /// tasks are killed.
     pub(super) async fn sweep(&self, facts: Facts) -> Result<()> {
         let executor = self.agent.executor();
         let is_standalone = |task| executor.files(task).is_some_and(|dir| dir.is_standalone());

@@ -111,7 +111,8 @@ async fn run(
             message = input.recv(), if pending_input.is_empty() => {
                 match message {
                     Some(ExecInput::Stdin(bytes)) => pending_input = bytes,
-                    // Older shims would deliver the signal to the task's main process.
+                    // Drop signals once the command has exited. A shim of an older release would
+                    // deliver them to the task's main process instead.
                     Some(ExecInput::Signal(_)) if ended.is_some() => {}
                     Some(ExecInput::Signal(signal)) => { let _ = control.signal(signal).await; }
                     Some(ExecInput::Resize(size)) => {

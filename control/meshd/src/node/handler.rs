@@ -91,7 +91,7 @@ pub(super) struct Parts {
     pub(super) volumes: Volumes,
     pub(super) audit: mesh_server::audit::Trail,
     pub(super) dataplane: dataplane::Handle,
-    /// The peers whose clear data path answers.
+    /// The peers that answer probes on the unencrypted data path.
     pub(super) reached: watch::Receiver<BTreeSet<NodeNumber>>,
     pub(super) mtu_discovery: MtuDiscovery,
     pub(super) resolver: Arc<Resolver>,
@@ -104,16 +104,20 @@ pub(super) struct Parts {
     pub(super) identity: watch::Receiver<Arc<Identity>>,
 }
 
-/// What each stage of a member's start has produced. The stages need peers to call back, so the
-/// node listens before them. A call that comes too early is asked to retry.
+/// The components that answer RPCs, each set once its stage of the member's startup is done.
+///
+/// The node listens before they all exist, because startup itself needs calls from peers. A caller
+/// whose component is not ready is told to retry.
 #[derive(Default)]
 pub(super) struct Stages {
-    /// Answers anti-entropy calls, and trials of this node's private address.
+    /// Answers gossip's anti-entropy calls, and the calls by which peers test whether they reach
+    /// this node at its private address.
     pub(super) control: Option<(Answers, Arc<Finder>)>,
-    /// Exchanges keys, which the data plane waits for.
+    /// Answers key exchanges. It is set before `parts`, because the data plane's startup waits for
+    /// the keys.
     pub(super) encryptor: Option<Arc<Encryptor>>,
     pub(super) parts: Option<Arc<Parts>>,
-    /// Answers the read-only sockets of tasks.
+    /// Answers the requests that tasks send to their read-only API sockets.
     pub(super) api: Option<ApiSlot>,
 }
 
@@ -128,7 +132,7 @@ pub(crate) struct Handler {
     drivers: Arc<Drivers>,
     /// The results of this node's own calls to managers.
     pub(super) contact: Arc<Contact>,
-    /// The distance of the farthest other manager.
+    /// The network's round-trip time, without load, to the farthest other manager.
     pub(super) managers_distance: watch::Sender<Duration>,
     /// Traces a packet for a manager.
     pub(super) tracer: Arc<Tracer>,
@@ -174,7 +178,8 @@ impl Handler {
         }
     }
 
-    /// Adds what a stage of the start has produced.
+    /// Registers the components that a stage of the member's startup has created, so that they can
+    /// answer calls.
     pub(super) fn advance(&self, add: impl FnOnce(&mut Stages)) {
         add(&mut self.stages.write().unwrap_or_else(PoisonError::into_inner));
     }
@@ -249,7 +254,8 @@ impl Handler {
     /// hold.
     pub(crate) async fn node_report(&self) -> Result<StatsResponse, RpcError> {
         let dataplane = &self.parts()?.dataplane;
-        // Read the revision first: its ports' owners are published before it counts as applied.
+        // Read the revision first. The driver updates `held_ports` before it marks a revision as
+        // applied, so the ports read next are at least as new as that revision.
         let applied = Some(*dataplane.applied().borrow());
         let held_ports = dataplane.held_ports().borrow().clone();
         Ok(StatsResponse { counters: self.counters().await?, applied, held_ports })
@@ -306,8 +312,9 @@ impl Handler {
         if known() {
             return Ok(manager);
         }
-        // A joining manager calls itself first. It gets its store only once it is Ready, which
-        // takes a report to another manager. Waiting for the store here would delay that report.
+        // Fail at once if this manager is still joining and has no store. Its own node calls it
+        // first, and must move on quickly: the store arrives only after the node has reported to
+        // another manager and become `Ready`.
         if manager.raft.read(|store| store.cluster.is_none()) {
             return Err(unavailable(STARTING));
         }
@@ -390,7 +397,8 @@ impl RpcHandler for Handler {
         // that it or the node was removed.
         catch_up(&manager).await?;
         self.manager_knowing(from.node).await?;
-        // No node is ahead of the leader, unless the leader runs on an old copy of the state.
+        // This store has just caught up with the leader. A node can have a higher revision only if
+        // the managers run on an old copy of the state.
         if manager.is_behind(from.node, request.revision) {
             tracing::warn!(node = %from.node, reason = OLD_COPY, "refused a node's session");
             return Err(RpcError::new(RpcErrorKind::Invalid, OLD_COPY));
@@ -516,8 +524,9 @@ impl RpcHandler for Handler {
             .raft
             .read(|store| Some((store.nodes.get(&from.node)?.clone(), store.cluster.clone()?)))
             .ok_or_else(|| unavailable("the node or its cluster is gone"))?;
-        // A manager that was demoted and promoted again in the meantime first becomes a worker.
-        // That deletes its store, so no quorum may depend on its old vote.
+        // A stale voter number means that the node was demoted and promoted again since it got its
+        // certificate. It must first become a worker. That deletes its store, so refuse until its
+        // old vote is removed from raft.
         let role = match request.voter {
             Some(voter) if voter != node.voter() => Role::Worker,
             _ => node.spec.role,
@@ -677,7 +686,8 @@ struct Feed {
     revision: Revision,
     held: BTreeSet<Scope>,
     tasks: NodeTasks,
-    /// The level of this session's daemon. The store may still hold an earlier daemon's level.
+    /// The feature level of the daemon that opened this session. The store may still hold the level
+    /// of the release that the node ran before.
     level: Level,
     managers: Vec<ManagerAddress>,
     keys: Option<(ClusterKeys, SharedSpec)>,

@@ -26,12 +26,13 @@ use self::protocol::{Interface, Stage};
 use super::persist::read_all;
 use crate::options::Options;
 
-/// The subdirectory of the state directory with one file for each attachment that hooks know.
+/// The subdirectory of the state directory with one file for each attachment that hooks were called
+/// for.
 pub(super) const STATE_DIR: &str = "hooked";
 /// The maximum number of hooks that run concurrently.
 const RUNS_MAX: usize = 64;
 
-/// Calls the hooks, and tracks the attachments that they know.
+/// Calls the hooks, and tracks the attachments that they were called for.
 pub(crate) struct Hooks {
     dir: PathBuf,
     limit: Duration,
@@ -190,8 +191,8 @@ impl Hooks {
                     task = %attachment.task, reason = failure.why,
                     "a hook failed; the detach continues"
                 );
-                // Otherwise the task's addresses and its replacement would wait for one timeout per
-                // interface.
+                // Skip this hook for the remaining interfaces. Each further timeout would delay the
+                // release of the task's addresses and the start of its replacement.
                 if failure.timed_out {
                     break;
                 }
@@ -199,7 +200,8 @@ impl Hooks {
         }
     }
 
-    /// Persists an attachment durably: what a hook has created elsewhere survives a power cut.
+    /// Writes an attachment to disk and syncs it. What a hook has created elsewhere survives a
+    /// power cut, so the record that triggers the detach hooks must survive too.
     async fn persist(&self, mut attachment: Attachment) -> Result<()> {
         attachment.on_disk = true;
         let task = attachment.task;

@@ -27,7 +27,8 @@ pub(super) fn upstreams() -> Vec<SocketAddr> {
     nameservers(&std::fs::read_to_string("/etc/resolv.conf").unwrap_or_default())
 }
 
-/// The host's DNS servers that a network's subnet could cover.
+/// The host's DNS servers, except loopback and link-local ones. A network's subnet that contained
+/// one of these addresses would conflict with it.
 pub(super) fn dns_servers() -> BTreeSet<IpAddr> {
     remote_servers(|path| std::fs::read_to_string(path).unwrap_or_default())
 }
@@ -78,8 +79,8 @@ pub(super) fn with_local(routes: &HostRoutes, local: &BTreeSet<IpNetwork>) -> Ho
     HostRoutes { main: &routes.main | local, extra: routes.extra.clone() }
 }
 
-/// Adds the host's routes to a description. `swarm init` leases `ingress` before the data plane can
-/// report them.
+/// Adds the host's routes to a node's description. `swarm init` needs them to choose a free subnet
+/// for the `ingress` network, before the data plane runs and can report them.
 pub(super) fn with_routes(mut description: NodeDescription, engine: &Engine) -> NodeDescription {
     let routes = with_local(&routes(), &engine.local_subnets.borrow());
     let HostRoutes { main, extra } = within_limits(&routes);

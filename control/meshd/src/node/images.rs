@@ -34,7 +34,8 @@ use crate::options::Options;
 const REGISTRY_TIMEOUT: Duration = Duration::from_secs(5);
 /// The interval between garbage collections of images.
 const COLLECT_EVERY: Duration = Duration::from_secs(300);
-/// The maximum number of pulls of an image that is removed right after each pull.
+/// How many times an image is pulled for one task, if it keeps being removed before the task can
+/// use it.
 const PULLS_MAX: usize = 3;
 
 /// The image store and the registry client.
@@ -47,8 +48,8 @@ pub(crate) struct NodeImages {
 }
 
 impl NodeImages {
-    /// Opens the store in the state directory, and holds the images of an earlier daemon's tasks.
-    /// Garbage collection may start only after that.
+    /// Opens the image store in the state directory, and protects the images of an earlier daemon's
+    /// tasks from removal. Garbage collection may start only after that.
     pub(crate) async fn open(options: &Options) -> Result<Self> {
         let registry = Registry::new(&RegistryConfig {
             mirrors: options.registry_mirrors.0.clone(),
@@ -168,7 +169,8 @@ fn pull_failure(error: &PullError) -> Failure {
     Failure::new(cause, mesh_types::with_sources(error))
 }
 
-/// Takes holds on the image layers of the tasks in a directory.
+/// Protects the images of the tasks in a directory from removal, for as long as the returned holds
+/// live.
 fn held(store: &Store, tasks: &Path) -> std::io::Result<BTreeMap<TaskId, Vec<Hold>>> {
     let mut held = BTreeMap::new();
     let entries = match std::fs::read_dir(tasks) {
@@ -214,7 +216,8 @@ impl Images for NodeImages {
     ) -> Result<(), Failure> {
         let kind = if task.standalone.is_some() { "container" } else { "task" };
         let holder = format!("{kind} {}", task.name);
-        // A container keeps its image for life.
+        // A standalone container keeps the image that it was created with, so a restart pulls
+        // nothing.
         if task.standalone.is_some() && self.held_image(task).is_some() {
             return Ok(());
         }
@@ -252,8 +255,9 @@ impl Images for NodeImages {
     }
 }
 
-/// Chooses a task's image among those that it holds. After a restart it holds every image with the
-/// same layers, and the one that the task names is preferred.
+/// Chooses a task's image among the images that are kept for it (`held`). After a restart of the
+/// daemon these are all images with the task's layers, so prefer the image that the task's spec
+/// names.
 fn choose_image(
     mut held: Vec<mesh_image::Image>,
     named: Option<&mesh_image::Image>,
@@ -328,7 +332,8 @@ mod tests {
         let [a, b, other] = ["a", "b", "other"].map(image);
         let choose = |named| choose_image(vec![a.clone(), b.clone()], named).unwrap().id;
         assert_eq!([choose(Some(&a)), choose(Some(&b))], [a.id, b.id]);
-        // The name now refers to another image, or to none.
+        // If the task's image name now refers to an unrelated image or to none, the first held
+        // image is chosen.
         assert_eq!([choose(Some(&other)), choose(None)], [a.id; 2]);
         assert!(choose_image(Vec::new(), Some(&a)).is_none());
     }

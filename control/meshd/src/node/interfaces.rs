@@ -45,8 +45,8 @@ pub(super) fn has_ipv6_egress(task: &TaskAssignment, records: &RecordSet) -> boo
     })
 }
 
-/// The lease with the task's default route: its `gw0`, or else its first on a local network that is
-/// not internal.
+/// The lease of the interface that has the task's default route. That is the gateway interface
+/// `gw0`, or else the task's first interface on a local network that is not internal.
 pub(super) fn default_route_lease<'a>(
     task: &'a TaskAssignment,
     records: &RecordSet,
@@ -64,7 +64,8 @@ pub(super) fn specs(
     records: &RecordSet,
     underlay: Mtu,
 ) -> Result<Vec<InterfaceSpec>> {
-    // This is the upper bound for any tunnel. The data plane knows each tunnel's own overhead.
+    // Use the largest MTU that any tunnel allows, which is VXLAN's over IPv4. The data plane
+    // accounts for the larger overhead of other tunnels.
     let inside = underlay.inside_vxlan(false);
     let default_route_lease = default_route_lease(task, records);
     let spec = |lease: &EndpointLease| -> Result<InterfaceSpec> {
@@ -130,7 +131,7 @@ pub(super) mod tests {
         records
     }
 
-    /// A task with one lease on that network.
+    /// A task with one lease on the network that `records` creates.
     pub(in crate::node) fn task(address: &str, address6: Option<&str>) -> TaskAssignment {
         let lease = EndpointLease {
             endpoint: EndpointId::MIN,

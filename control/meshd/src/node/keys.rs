@@ -35,9 +35,11 @@ use crate::{
 const CALL_TIMEOUT: Duration = Duration::from_secs(5);
 /// The delay before a failed installation is retried.
 const RETRY_DELAY: Duration = Duration::from_millis(500);
-/// How often the SAs' packet counts are polled. This bounds the time until a lost BPF SA is
-/// noticed. A BPF SA has 2^31 packets left when its rotation is due, which last for minutes at any
-/// rate.
+/// How often the SAs' packet counts are polled. This also bounds the time until the loss of a BPF
+/// SA is noticed.
+///
+/// The interval is short enough for key rotation: when that is due, a BPF SA can still send 2^31
+/// packets, which takes minutes even at the highest packet rate.
 const POLL_INTERVAL: Duration = Duration::from_secs(5);
 /// The maximum number of queued requests from other nodes.
 const REQUESTS_MAX: usize = 256;
@@ -71,20 +73,21 @@ impl Clock {
 pub(crate) struct Inputs {
     /// The peers that share an encrypted network with this node.
     pub(crate) view: watch::Receiver<Arc<View>>,
-    /// Peers that have keys with this node, but are silent inside the tunnel.
+    /// Peers that have keys with this node, but do not answer encrypted probes.
     pub(crate) silent: watch::Receiver<BTreeSet<NodeNumber>>,
-    /// Peers that answer outside the tunnel.
+    /// Peers that answer unencrypted probes.
     pub(crate) reached: watch::Receiver<BTreeSet<NodeNumber>>,
     /// The cluster's settings.
     pub(crate) settings: watch::Receiver<Arc<persist::Settings>>,
-    /// What this node can do with BPF SAs, or `None` while that is not known. Each change gives
-    /// every pair new keys, so a restarted daemon must not guess.
+    /// Whether this node can send and receive on BPF SAs, or `None` while that is not known. A
+    /// restarted daemon must not guess, because each change of this value renegotiates the keys
+    /// with every peer.
     pub(crate) bpf: watch::Receiver<Option<BpfAbility>>,
     /// The tables that an earlier daemon installed, if they are still in use.
     pub(crate) restored: Option<Tables>,
 }
 
-/// A pair's keys, for reports.
+/// The state of the keys shared with one peer, for reports.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub(crate) struct Pair {
     /// The state of the keys.
@@ -282,8 +285,8 @@ impl Driver {
         }
     }
 
-    /// Tells the keyring which peers need keys. A `removed` node requests none, since every peer
-    /// would refuse it and log each refusal.
+    /// Tells the keyring which peers need keys. If this node was `removed` from the cluster, it
+    /// requests no keys, since every peer would refuse and log each request.
     fn update_wanted(&mut self, removed: bool) {
         // There are no records, as when the persisted ones are unreadable. Keep the installed keys.
         if self.view.revision == Revision::MIN {
@@ -350,7 +353,8 @@ impl Driver {
                                 .call(address, expect, Route::Keys, &request, CALL_TIMEOUT)
                                 .await;
                             if matches!(answer, Ok(Answer::Confirmed(_))) {
-                                // The connection is not needed again for hours.
+                                // Close the connection, because the next key exchange with this
+                                // peer is usually hours away.
                                 client.forget(address);
                             }
                             JobResult::Called { id, answer: answer.map_err(failure) }

@@ -1,5 +1,5 @@
-//! Relays the output of tasks. On their node it runs from the log files to a listener, and on a
-//! manager from the RPC stream to the API.
+//! Relays the output of tasks. The task's node reads the log files and sends them to a
+//! [`Listener`]. A manager passes the resulting RPC stream on to the API.
 
 use std::time::Duration;
 
@@ -77,7 +77,8 @@ pub(crate) async fn serve(
     .await?;
     let mut caught_up = false;
     loop {
-        // Take the view before reading the files, so that a task's last output is not missed.
+        // Check which tasks still run before reading their files. In the other order, a task could
+        // write and exit in between, and its last output would be missed.
         let view = agent.snapshot();
         let read;
         (logs, read) = blocking(move || {

@@ -58,10 +58,10 @@ pub(crate) struct Manager {
     copies: Mutex<CloneDetector>,
     log: Mutex<RecordLog>,
     acked: Mutex<BTreeMap<NodeId, Revision>>,
-    /// The levels that managers have reported since this one became the leader.
+    /// The feature level that each manager has reported since this manager became the leader.
     levels: Mutex<BTreeMap<NodeNumber, Level>>,
-    /// Signals a new acknowledgement or report. The leader then runs a round, and a follower
-    /// forwards the information to the leader.
+    /// Signals a new acknowledgement or report. A leader then runs its control loops, and a
+    /// follower forwards the information to the leader.
     wakeup: Notify,
     events: Feed,
     /// The sender of the event feed, until the task that publishes events takes it.
@@ -121,8 +121,9 @@ impl Manager {
         self.closed.load(Ordering::Relaxed)
     }
 
-    /// Whether a node has ever been ahead of this store. This is remembered, because the store's
-    /// revision eventually catches up, but with a different history.
+    /// Whether `node` has ever reported a revision higher than this store's, which means that the
+    /// store is an old copy. The result is remembered, because the store's revision eventually
+    /// catches up while its history still differs.
     pub(crate) fn is_behind(&self, node: NodeId, revision: Revision) -> bool {
         if revision > self.raft.read(|store| store.revision) {
             lock(&self.ahead).insert(node);
@@ -160,7 +161,8 @@ impl Manager {
         drop(liveness);
     }
 
-    /// Records the distances of these nodes' heartbeats. A node that the report omits is near.
+    /// Records the network latency on the path of each node's heartbeats. A node that is in `nodes`
+    /// but not in `distances_ms` gets zero.
     pub(crate) fn set_distances(&self, nodes: &[NodeId], distances_ms: &[(NodeId, u32)]) {
         let reported: BTreeMap<_, _> = distances_ms.iter().copied().collect();
         let mut liveness = lock(&self.liveness);
@@ -170,8 +172,9 @@ impl Manager {
         }
     }
 
-    /// Records which daemon has reported as a node. Returns the node's description if it has to be
-    /// stored again, because a copy of the node has appeared or is gone.
+    /// Records which daemon process sent a report for `node`, to detect two daemons that use one
+    /// identity, as on a cloned machine. Returns the node's description if its `copied` flag is out
+    /// of date and must be stored again.
     pub(crate) fn reported_by(&self, node: NodeId, daemon: u64) -> Option<NodeDescription> {
         let now = clock::monotonic();
         self.raft.read(|store| {
@@ -183,7 +186,8 @@ impl Manager {
         })
     }
 
-    /// Stores a node's description if it has changed. Fields above the store's level are dropped.
+    /// Stores a node's description if it has changed. Fields that not all managers understand yet
+    /// (see `Store::level`) are dropped.
     pub(crate) async fn update_description(
         &self,
         node: NodeId,
@@ -219,7 +223,7 @@ impl Manager {
         }
     }
 
-    /// Records the level that a manager reports.
+    /// Records the feature level that a manager's release supports.
     pub(crate) fn record_level(&self, manager: NodeNumber, level: Level) {
         if lock(&self.levels).insert(manager, level) == Some(level) {
             return;
@@ -264,7 +268,8 @@ impl Manager {
     }
 
     /// Collects the report for the leader: the nodes with recent heartbeats or probe replies, and
-    /// their revisions. The leader is at `distance`.
+    /// their revisions. `distance` is the network's round-trip time from this manager to the
+    /// leader.
     fn follower_report(&self, distance: Duration) -> FollowerReport {
         let (now, window) = (clock::monotonic(), HEARTBEAT * 2);
         let liveness = lock(&self.liveness);
@@ -312,8 +317,9 @@ impl Manager {
     }
 
     /// Returns the delta that brings a node up to date, and the task changes that `sent` lacks.
-    /// Returns `None` if the node is not in this cluster. A store that lags the node sends nothing,
-    /// because an older set of tasks would stop the newer ones.
+    /// Returns `None` if the node is not in this cluster. If this store is behind the node's
+    /// revision, nothing is sent, because an outdated task list would make the node stop its newer
+    /// tasks.
     pub(crate) fn view(
         &self,
         node: NodeId,
@@ -397,7 +403,8 @@ impl Manager {
         }
     }
 
-    /// Advances the liveness clock even while a round waits for the store: see [`Liveness::pulse`].
+    /// Calls [`Liveness::pulse`] regularly, even while the leader's loops wait for the store. A gap
+    /// would look like a paused machine, and reset all nodes' timeouts.
     async fn pulse_liveness(&self) {
         let mut ticks = tokio::time::interval(TICK);
         loop {
@@ -436,14 +443,16 @@ impl Manager {
                         () = forward.forward(number, address, report) => {
                             to_leader.record(began.elapsed());
                         }
-                        // A call to a dead leader must not keep its successor waiting.
+                        // Abandon the call when the leadership changes, so that a dead leader does
+                        // not delay the report to the new one.
                         Ok(()) = successor.changed() => {}
                     }
                 }
                 continue;
             }
-            // Reset once per term. A leader that briefly lost its quorum keeps what it knows, or a
-            // busy machine would restart the timeouts of dead nodes again and again.
+            // Reset the leader's state only once per term, not after each brief loss of the quorum.
+            // On a busy machine such losses recur, and each reset would restart the timeouts that
+            // detect dead nodes.
             if led_term != Some(leading.term) {
                 led_term = Some(leading.term);
                 memory = LeaderMemory::default();
@@ -540,8 +549,8 @@ impl Manager {
             lock(&self.liveness).recent(clock::monotonic(), HEARTBEAT * 2).into_iter().collect();
         let (add, wanted) = self.raft.read(|store| {
             let managers = || store.nodes.values().filter(|n| n.spec.role == Role::Manager);
-            // Check the store too: a node that leaves is down there at once, despite a recent
-            // heartbeat.
+            // A recent heartbeat is not enough: a node that has just left still has one, but the
+            // store already marks it as down.
             let alive = |n: &&Node| {
                 let supports_level = n.description.level >= store.level;
                 n.status.state == NodeState::Ready && recent.contains(&n.id) && supports_level
@@ -553,7 +562,8 @@ impl Manager {
             let wanted: BTreeSet<NodeNumber> = managers().map(Node::voter).collect();
             (add, wanted)
         });
-        // Remove this manager last. It hands over, and the next leader removes it.
+        // If this manager must lose its vote too, handle it last. It hands over the leadership, and
+        // the next leader removes it.
         let me = self.raft.number();
         let others = voters.union(learners).filter(|number| !wanted.contains(number));
         let remove = others.copied().max_by_key(|number| *number != me);
@@ -586,11 +596,11 @@ pub(crate) struct FollowerReport {
     pub(crate) missed: Vec<(NodeId, Vec<NodeId>)>,
     /// For each node, the peers that answer it encrypted but not in the clear.
     pub(crate) encrypted_only: Vec<(NodeId, Vec<NodeId>)>,
-    /// For each node, the missed peers that still answer it in the clear.
+    /// For each node, those of its peers in `missed` that still answer its unencrypted probes.
     pub(crate) clear_only: Vec<(NodeId, Vec<NodeId>)>,
     /// The revision that each node's kernel has applied.
     pub(crate) acks: Vec<(NodeId, Revision)>,
-    /// The distance that each node's heartbeats travel to the leader.
+    /// For each node, the network latency on the path that its heartbeats take to the leader.
     pub(crate) distances: Vec<(NodeId, Duration)>,
 }
 
@@ -642,7 +652,8 @@ pub(super) mod tests {
         Duration::from_nanos(text.split(' ').next().unwrap().parse().unwrap())
     }
 
-    /// Raft stops when the disk is full, for example. The rest of the node still needs the CPU.
+    /// Raft can stop, for example on a full disk. The manager's loops must not busy-loop then,
+    /// because the rest of the node still needs the CPU.
     #[tokio::test]
     async fn a_manager_whose_raft_stopped_does_not_spin() {
         let dir = std::env::temp_dir().join(format!("meshd-manager-{}", std::process::id()));

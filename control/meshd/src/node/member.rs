@@ -95,7 +95,8 @@ pub(crate) struct Member {
     pub(super) encryptor: Arc<Encryptor>,
     /// Measures the path MTU to peers.
     pub(super) mtu_discovery: MtuDiscovery,
-    /// Which managers this node follows.
+    /// Lets a manager that recovers the cluster read what this node has seen, and point it at new
+    /// managers.
     pub(super) manager_tracker: Arc<ManagerTracker>,
     /// The node's current warnings.
     pub(super) warnings: watch::Receiver<Vec<NodeWarning>>,
@@ -165,7 +166,8 @@ pub(crate) async fn start_raft(
 
 impl Member {
     /// Starts all parts. `raft` is given if `swarm init` or `swarm join` has already started it.
-    /// A failure may leave the engine held, until another start or a [`sweep`].
+    /// After a failure, the engine may be unable to plug in tasks until another start or a
+    /// [`sweep`].
     pub(crate) async fn start(
         machine: &Machine,
         identity: Identity,
@@ -179,7 +181,8 @@ impl Member {
             None => (None, RpcClient::new(ClientTls::member(&identity)?)),
         };
         let (settings_tx, settings_watched) = watch::channel(Arc::new(settings.clone()));
-        // These come first, since even raft's first call may need a private address.
+        // First load the persisted list of peers that are reached at their private address. Even
+        // raft's first call may go to such a peer.
         let found = neighbours::persisted(&options.state_dir);
         let records = Arc::new(Records::new(
             (identity.node, identity.number),
@@ -253,8 +256,8 @@ impl Member {
         tasks.spawn(Arc::clone(&attached).run());
         let (dir, pairs) = (options.state_dir.clone(), options.flow_metrics_pairs as usize);
         tasks.spawn(Arc::clone(&handler.traffic).run(flows.clone(), dir, pairs));
-        // A node that has just joined has no records yet. It must not declare the members that it
-        // has met meanwhile dead, because gossip would spread that.
+        // A node that has just joined has no records yet. An empty member list would make it
+        // declare every node that it has met dead, and gossip would spread that.
         if !watched.borrow().nodes.is_empty() {
             gossip.update_members(expected(&watched.borrow()));
         }
@@ -475,8 +478,8 @@ impl Compare for AntiEntropyClient {
             .0
             .call_bytes(address, expect, Route::AntiEntropy, request, ANTI_ENTROPY_TIMEOUT)
             .await;
-        // The next call goes to another node. Without this, a large cluster would keep a connection
-        // to each.
+        // Close the connection, since the next exchange is with another node. Otherwise this node
+        // would end up with a connection to every node of a large cluster.
         self.0.forget(address);
         answer.map_err(|error| error.to_string())
     }
@@ -541,8 +544,8 @@ fn expected(records: &RecordSet) -> BTreeMap<NodeNumber, Expected> {
         .collect()
 }
 
-/// Sorts peers by whether they answer probes. A peer that answers counts as reached even while it
-/// is still withdrawn to prove that it is stable.
+/// Splits peers into those that answer probes and those that do not. A recovering peer stays in
+/// `silent` until it has proved stable, but already counts as reached here.
 fn answers(silent: &BTreeSet<NodeNumber>, reached: &BTreeSet<NodeNumber>) -> Answers {
     Answers { reached: reached.clone(), missed: silent - reached }
 }

@@ -19,8 +19,8 @@ use crate::{
     },
 };
 
-/// Only a manager can call a node. So a query that also works on workers is answered without a call
-/// if it is for this node.
+/// Puts a query to `node`, or by default to this node. Only managers may call nodes, so the queries
+/// that workers also support are answered without an RPC when they are for this node.
 pub(super) async fn ask(
     this: &Node,
     node: Option<NodeId>,

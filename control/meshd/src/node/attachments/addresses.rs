@@ -12,9 +12,9 @@ use mesh_types::{
 
 use super::AttachError;
 
-/// Parses the requested addresses into the primary address and the second one. A prefix length, if
-/// given, must match the subnet's. The store checks everything else, even for a network that this
-/// node has not received yet.
+/// Parses the requested addresses into the primary address and, for a dual-stack network, the
+/// additional IPv6 address. A prefix length, if given, must match the subnet's. The store checks
+/// everything else, even if this node does not have the network's record yet.
 pub(super) fn requested(
     request: &Attach,
     subnets: &[Subnet],
@@ -56,8 +56,11 @@ pub(super) fn requested(
     }
 }
 
-/// The addresses that the interface of `lease` must have. If one of the attachment's `leases` has
-/// IPv6 and leads outside, `gw0` needs an IPv6 address too, which is derived unless it is leased.
+/// The addresses that the interface of `lease` must have.
+///
+/// The gateway interface `gw0` also needs an IPv6 address if one of the attachment's `leases` has
+/// IPv6 on a network that is not internal. If no such address is leased, it is derived from the
+/// endpoint's id.
 pub(super) fn expected(
     lease: &EndpointLease,
     leases: &[EndpointLease],
@@ -77,7 +80,7 @@ pub(super) fn expected(
 mod tests {
     use super::*;
 
-    /// The primary and the second address, or the error.
+    /// Formats the result of `requested`: the two parsed addresses, or the error.
     fn describe_result(ranges: &[&str], address: &str, address6: Option<&str>) -> String {
         let subnet = |range: &&str| {
             let range: IpNetwork = range.parse().unwrap();

@@ -1,4 +1,5 @@
-//! Why a namespace is not attached or detached. [`super::api`] gives each reason its status.
+//! Why attaching or detaching a namespace failed. [`super::api`] maps each reason to an HTTP
+//! status.
 
 use super::ManagerError;
 

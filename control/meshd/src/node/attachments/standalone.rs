@@ -77,7 +77,8 @@ impl Attached {
             unfinished: None,
             standalone: true,
         };
-        // After a failure, the next comparison releases any leases that the store made.
+        // The store may have made leases even if this fails. Setting `needs_sync` triggers a
+        // comparison with the store, which releases them.
         let record = self.lease_and_persist(&wanted).await;
         let record = record.inspect_err(|_| self.needs_sync.store(true, Ordering::SeqCst))?;
         let leases = record.attachment.leases.clone();
@@ -105,7 +106,9 @@ impl Attached {
         let _guard = self.lock_container(&container).await;
         let Some(record) = self.get(&container).filter(|_| !is_needed()) else { return };
         self.forget(&record, "its container has left the overlays");
-        // The next container may need the same address or port, and is checked against the records.
+        // Wait until this container's endpoints are gone from the node's records. The next
+        // container may need the same address or port, and would be refused while the records show
+        // it as taken.
         let mut records = self.records.clone();
         let released = async {
             if self.update_store(&container, id).await.is_ok() {
@@ -126,7 +129,9 @@ impl Attached {
     }
 }
 
-/// The store fills in the addresses that a request leaves open.
+/// Copies the addresses that the container already has (`held`) into the interfaces of `spec` that
+/// request none. The store fills in such addresses, so an unchanged request would otherwise differ
+/// from the stored spec.
 fn reuse_addresses(spec: &mut AttachmentSpec, held: &AttachmentSpec) {
     for interface in &mut spec.interfaces {
         if let Some(held) = held.interfaces.iter().find(|it| it.network == interface.network) {

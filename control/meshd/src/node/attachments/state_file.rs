@@ -31,8 +31,9 @@ pub(super) struct Record {
     /// The request that created each interface.
     #[serde(rename = "asked")]
     pub(super) requests: Vec<Attach>,
-    /// The interface that is being plugged in. If a new daemon finds this set, the container
-    /// runtime has seen the attach fail.
+    /// The interface that is being plugged in. If this is set at startup, the previous daemon
+    /// stopped during the attach. The container runtime saw a failure, so the attach is rolled
+    /// back.
     pub(super) unfinished: Option<AttachmentKey>,
     /// Whether this belongs to a standalone container. It then has no `path`, `netns` or
     /// `requests`, and lasts until the local store releases it.
@@ -70,8 +71,9 @@ impl Record {
         spec
     }
 
-    /// Whether the store dropped bindings. An older manager drops the binding `0.0.0.0`, and
-    /// without it the port would answer on IPv6 after the upgrade.
+    /// Whether the store lacks port bindings that the runtime asked for. A manager of an older
+    /// release drops a binding to `0.0.0.0`. Unless it is sent again, the port would also answer on
+    /// IPv6 once the cluster is upgraded.
     pub(super) fn has_lost_bindings(&self) -> bool {
         self.spec() != self.attachment.spec
     }
@@ -105,7 +107,8 @@ impl Record {
         self
     }
 
-    /// Describes the attachment as a task, which is the form that the plumber takes.
+    /// Describes the attachment as a task, because the `Plumber`, which plugs in interfaces, takes
+    /// only tasks.
     pub(super) fn task(&self) -> TaskAssignment {
         let Attachment { id, node, spec: attachment_spec, leases, services } = &self.attachment;
         let mut spec = TaskSpec { host_ports: attachment_spec.ports(), ..TaskSpec::default() };
@@ -158,8 +161,8 @@ impl Files {
     }
 
     pub(super) fn remove(&self, id: TaskId) {
-        // If the file stays, the next daemon finds that its namespace or its entry in the store is
-        // gone.
+        // A failure is harmless. The next daemon loads the leftover file, and finds that the
+        // attachment's namespace or its entry in the store is gone.
         let _ = fs::remove_file(self.path_of(id));
     }
 

@@ -141,13 +141,14 @@ impl NodeContainers {
         self.engine.agent().executor()
     }
 
-    /// Describes the containers that `is_wanted` picks by id, name and, if they are standalone,
-    /// phase. Only their files are read.
+    /// Describes the containers that `is_wanted` accepts, and reads no other container's files.
+    /// `is_wanted` gets the id, the name and, for a standalone container, the phase.
     async fn select(
         &self,
         is_wanted: impl Fn(TaskId, &str, Option<Phase>) -> bool,
     ) -> Result<Vec<Container>, ApiError> {
-        // The store follows the agent, so this order gives every running container its process id.
+        // Read the local store before the agent's view. The store learns of a start from the agent,
+        // so every container that it lists as running has its process id in the later view.
         let mut stored = self.standalone.as_ref().map(|it| it.containers()).unwrap_or_default();
         let view = self.engine.agent().snapshot();
         stored.retain(|container| {

@@ -32,7 +32,8 @@ pub(super) struct Sources {
 }
 
 impl Sources {
-    /// Describes a task of the cluster. It has a container only while it has files.
+    /// Describes a task of the cluster as a container. Returns `None` if the executor has no files
+    /// for the task.
     pub(super) fn task(&self, task: &TaskView) -> Option<Container> {
         let TaskMetadata { spec, created_ms, started_ms, exit } =
             self.read_info(task.assignment.id)?;
@@ -53,7 +54,8 @@ impl Sources {
         view: &AgentView,
     ) -> Container {
         let mesh_local::Container { id, created_ms, ref state, .. } = *stored;
-        // A stop in progress overrides the signal and the grace period in the agent's assignment.
+        // Show the configured spec. During a stop, `assignment()` replaces the stop signal and the
+        // grace period with the values of the stop request.
         let assignment = TaskAssignment { spec: stored.spec.task.clone(), ..stored.assignment() };
         let spec = self.read_info(id).map(|info| info.spec);
         let mut common = self.common(assignment, view.get(id).map(|task| &**task), spec);
@@ -137,8 +139,9 @@ fn interfaces(assignment: &TaskAssignment, records: &RecordSet) -> Vec<Interface
     interfaces.collect()
 }
 
-/// The addresses at which each host port of a task answers. A link is shown by its addresses,
-/// because Docker's typed clients reject anything else.
+/// The addresses at which each host port of a task answers. For a port that is bound to an
+/// interface, this lists the interface's addresses, because Docker's typed clients accept only IP
+/// addresses there.
 fn host_addresses(
     task: &TaskAssignment,
     records: &RecordSet,

@@ -11,11 +11,12 @@ use tokio::{
     time::Instant,
 };
 
-/// How often the host's firewall rules are checked. The shorter interval below applies once
-/// nftables has changed.
+/// How often the host's firewall rules are checked. After a change to nftables, the shorter
+/// [`FIREWALLS_CHANGED`] applies.
 const FIREWALLS_EVERY: Duration = Duration::from_secs(60);
 const FIREWALLS_CHANGED: Duration = Duration::from_secs(5);
-/// The advice for a node that joined under an earlier release.
+/// The advice for a node that joined under an earlier release, and so still publishes ports only on
+/// its uplink.
 const ONE_LINK: &str = "published ports answer on the underlay's link alone, as before this \
     node's upgrade: set `publish_on` in meshd.toml to `all`, or to links and addresses";
 /// Why published ports do not answer at an address, and what to do.
@@ -48,11 +49,12 @@ pub(super) struct Adviser {
     running: Option<oneshot::Receiver<Vec<Missing>>>,
     /// When the last check began, and the generation of the nftables rules at that time.
     last: Option<(Instant, Option<u32>)>,
-    /// Why IPVS does not balance, as of the last round.
+    /// Why IPVS is not balancing published ports, as of the last reconciliation round.
     without_ipvs: Option<String>,
-    /// The advice about ports that a program has on IPv6, as of the last round.
+    /// The advice about published ports that a host program has bound on IPv6, as of the last
+    /// reconciliation round.
     without_ipv6: Vec<String>,
-    /// Why the host cannot masquerade IPv6, as of the last round.
+    /// Why the host cannot masquerade IPv6, as of the last reconciliation round.
     without_nat6: Option<String>,
 }
 
@@ -93,8 +95,8 @@ impl Adviser {
         let ranges = engine.gateway_ranges();
         let scan_listeners = engine.scan_unguarded_listeners();
         let (done, found) = oneshot::channel();
-        // Use a separate thread, so that rounds continue: some hosts have tens of thousands of
-        // rules.
+        // Some hosts have tens of thousands of firewall rules. Read them on a separate thread, so
+        // that reconciliation continues meanwhile.
         let check = std::thread::Builder::new().name("firewalls".into()).spawn(move || {
             let _ = done.send(obstacles(&ranges).into_iter().chain(scan_listeners()).collect());
         });
@@ -131,7 +133,8 @@ impl Adviser {
     }
 }
 
-/// The advice about a port that a program has bound only on IPv6, if the port would answer there.
+/// The advice about a published port that answers only on IPv4, because a host program had bound it
+/// on IPv6 first. Returns `None` if the port is not published on IPv6 anyway.
 fn held_on_ipv6(held: &PublishedPort) -> Option<String> {
     let PublishedPort { protocol, port, answers, reach, .. } = held;
     let program = held.program6.as_ref()?;

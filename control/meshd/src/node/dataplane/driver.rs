@@ -38,18 +38,19 @@ use crate::{
     rpc::messages::CounterValue,
 };
 
-/// The interval at which a due round runs. Damaged kernel state is repaired within two ticks,
-/// except for the maps of a node with thousands of records.
+/// How often the driver checks whether a periodic reconciliation round is due. Damaged kernel state
+/// is repaired within two ticks. Only the BPF maps of a node with thousands of records take longer.
 const TICK: Duration = Duration::from_secs(1);
-/// The shorter interval after a round that did not converge. The obstacle, such as a program that
-/// the kernel is still releasing, is often gone in a moment.
+/// The delay, instead of [`TICK`], after a reconciliation round that did not converge. The
+/// obstacle, such as a BPF program that the kernel is still releasing, is often gone in a moment.
 const RETRY: Duration = Duration::from_millis(100);
 /// See [`Handle::expect_attach`].
 const EXPECTED_ATTACH_TIMEOUT: Duration = Duration::from_millis(10);
 /// The maximum number of consecutive rounds at the [`RETRY`] interval.
 const RETRIES_MAX: u32 = 5;
 
-/// How often [`Engine::check_maps`] runs in a tick, unless a change is waiting.
+/// How many times [`Engine::check_maps`] runs in one tick. The checks stop early if an input
+/// changes.
 const CHECKS_PER_TICK: usize = 8;
 /// The maximum number of failures of network policy that become warnings. The log has all.
 const POLICY_WARNINGS_MAX: usize = 8;
@@ -78,7 +79,7 @@ pub(crate) async fn load(options: &Options, facts: Option<Facts>) -> Result<Load
     }
     let publish_on = config.publish_on.clone();
     let engine = spawn_blocking(|| open_engine(config)).await.context("loading the programs")??;
-    // Only services have ports to balance.
+    // IPVS balances only the published ports of services, so it is not used outside a cluster.
     let balancer = match options.balancer {
         options::Balancer::Ipvs if facts.is_some() => Balancer::Ipvs,
         options::Balancer::Ipvs | options::Balancer::Ebpf => Balancer::Ebpf,
@@ -189,8 +190,10 @@ pub(crate) async fn start(
     })
 }
 
-/// Why a round runs. A timer round follows each change within [`TICK`], and reads more kernel
-/// state, as often as [`Engine::is_audit_due`] allows.
+/// Why a reconciliation round runs.
+///
+/// Each `Change` round is followed by a `Timer` round within [`TICK`]. A `Timer` round rereads more
+/// of the kernel's state, if [`Engine::is_audit_due`] says so.
 #[derive(Clone, Copy)]
 enum Cause {
     Change,
@@ -199,11 +202,13 @@ enum Cause {
 
 struct Driver {
     engine: Engine,
-    /// Has one receiver for each expected attach.
+    /// Counts the attaches that [`Handle::expect_attach`] has announced: each holds one receiver of
+    /// this channel.
     expected: watch::Sender<()>,
     leases: BTreeMap<TaskId, Lease>,
     leases_file: PathBuf,
-    /// The leases of detached tasks that the engine still holds, because the records are lost.
+    /// The leases of detached tasks whose interfaces are not removed yet. If the node has lost its
+    /// persisted records, the removal waits until a manager sends them again.
     leaving: Vec<Lease>,
     /// The owners of published ports, as last persisted.
     ports: PersistedPorts,
@@ -213,7 +218,7 @@ struct Driver {
     /// The records that the engine has.
     engine_version: Version,
     name_gate: NameGate,
-    /// Nodes whose data path is silent.
+    /// Nodes that do not answer probes on the unencrypted data path.
     withdrawn: watch::Receiver<BTreeSet<NodeNumber>>,
     encryptor: ForEngine,
     applied: watch::Sender<Revision>,
@@ -243,12 +248,14 @@ impl Driver {
     async fn run(mut self, mut requests: mpsc::Receiver<Request>) {
         let mut tick = tokio::time::interval(TICK);
         tick.set_missed_tick_behavior(MissedTickBehavior::Delay);
-        // The request that ended the last batch.
+        // A request that was received while collecting a batch but did not belong in it. It is
+        // served next.
         let mut next = None;
         // Whether anything happened since the last tick. Rounds between ticks rely on the kernel's
         // notifications, and do not read its state again.
         let mut busy = false;
-        // Loading the programs leaves some 17 MiB free in the middle of the heap.
+        // Loading the BPF programs leaves some 17 MiB free in the middle of the heap, so the heap
+        // is trimmed once.
         let mut trimmed = false;
         loop {
             let (was_busy, failed_rounds) =
@@ -285,7 +292,8 @@ impl Driver {
                         self.detach(batch).await;
                     }
                     Some(request) => {
-                        // A read-only request gives no reason for a round.
+                        // A read-only request changes nothing, so it must not cause a
+                        // reconciliation round.
                         if matches!(request, Request::Counters { .. } | Request::Held { .. }) {
                             busy = was_busy;
                         }
@@ -320,7 +328,8 @@ impl Driver {
                     }
                 }
             }
-            // Reset the timer only after a round, so that a stream of requests cannot postpone it.
+            // Schedule an early retry only if a reconciliation round has just failed. Resetting the
+            // timer in every iteration would let a stream of requests postpone the retry.
             if self.failed_rounds != failed_rounds
                 && (1..=RETRIES_MAX).contains(&self.failed_rounds)
             {
@@ -397,7 +406,8 @@ impl Driver {
 
     /// Plugs in a batch of tasks in one round.
     async fn attach(&mut self, mut batch: Vec<Attach>) {
-        // Without records even the node's first task must wait, because its rules are unknown.
+        // Without the cluster's records, a task's network policy rules are unknown. So no task may
+        // join the cluster's networks, even if the node has no other task that could be affected.
         if self.records.lack_cluster() {
             let is_frozen = self.lacks_records();
             let waiting = batch.extract_if(.., |it| is_frozen || need_cluster(&it.interfaces));
@@ -412,7 +422,8 @@ impl Driver {
             return;
         }
         self.unplug_leaving().await;
-        // An attach programs everything, as a round does, so the engine needs current inputs.
+        // An attach reconciles all kernel state, not only the new task's, so the engine needs
+        // current inputs.
         self.update_engine().await;
         let (callers, wanted): (Vec<_>, Vec<_>) = batch
             .into_iter()
@@ -423,7 +434,8 @@ impl Driver {
             let plugged = plugged.map(|lease| drop(self.leases.insert(task, lease)));
             let _ = done.send(plugged.map_err(anyhow::Error::from));
         }
-        // No caller waits for this write. An attachment that is lost in a crash is made again.
+        // Persist after answering, so that no caller waits for the disk. If the daemon crashes
+        // first, the next daemon attaches the tasks again.
         self.persist_leases();
     }
 
@@ -442,8 +454,9 @@ impl Driver {
         }
     }
 
-    /// Removes the interfaces of detached tasks. That takes a round, and a round without records
-    /// would remove the rules of all other tasks.
+    /// Removes the interfaces of detached tasks, unless the cluster's records are missing. The
+    /// removal reconciles all kernel state, so without records it would delete the network policy
+    /// rules of all other tasks.
     async fn unplug_leaving(&mut self) {
         if self.leaving.is_empty() || self.lacks_records() {
             return;
@@ -458,7 +471,8 @@ impl Driver {
         let Some(lease) = self.leases.get_mut(&task) else { return Ok(()) };
         lease.closed = true;
         let lease = lease.clone();
-        // This may be the first round since the daemon started.
+        // `close` reconciles all kernel state, and right after the daemon's start the engine may
+        // have no inputs yet.
         self.update_engine().await;
         let report = self.engine.close(&lease).await;
         self.persist_leases();
@@ -474,13 +488,15 @@ impl Driver {
         persist(&self.leases_file, &self.leases, write_unsynced);
     }
 
-    /// Lists the published ports that a local program or a container had first.
+    /// Lists the published ports that a host program or a standalone container had bound first,
+    /// each with the holder's name.
     fn held(&self) -> BTreeMap<String, String> {
         let held = self.engine.ports().filter(|port| port.answers == Answers::Nowhere);
         let entry = |held: &PublishedPort| {
             (format!("{}/{}", held.port, held.protocol), held.program.clone().unwrap_or_default())
         };
-        // The managers limit the length of a holder's name.
+        // Container names are truncated, because the managers limit the length of the name that is
+        // reported for a port's holder.
         let containers = self.engine.ports_held_by_containers().iter();
         let containers = containers.map(|((protocol, port), name)| {
             (format!("{port}/{protocol}"), format!("container {name:.64}"))
@@ -586,7 +602,8 @@ impl Driver {
             update(&self.applied, self.engine_version.records.revision);
             update(&self.applied_local, self.engine_version.local.generation);
         }
-        // These need records, which hold the published ports and the tasks' outbound addresses.
+        // Skip both steps while the records are incomplete. They depend on the published ports and
+        // the tasks' outbound addresses, which come from the records.
         if is_complete {
             // The revision is already acknowledged, so no caller waits for this write.
             self.persist_ports();

@@ -1,5 +1,6 @@
-//! Delays a new DNS name rule until the resolver has written the name's known addresses.
-//! In the other order, the rule would reset the open connections that it is meant to allow.
+//! Delays a new network policy rule that allows a DNS name, until the resolver has written the
+//! name's known addresses to the kernel's map. If the rule came first, it would reset the open
+//! connections that it is meant to allow.
 
 use std::{collections::BTreeSet, time::Duration};
 
@@ -17,7 +18,8 @@ pub(crate) type ResolverStatus = watch::Receiver<Option<Status>>;
 #[derive(Debug)]
 pub(super) struct NameGate {
     resolver: ResolverStatus,
-    /// The ids of the local workloads' patterns in the last records that passed.
+    /// The DNS name patterns in the rules of this node's workloads, as of the last call of `pass`.
+    /// Each entry is a workload and a pattern's id.
     passed: BTreeSet<(Identity, u32)>,
 }
 
@@ -26,7 +28,8 @@ impl NameGate {
         Self { resolver, passed: BTreeSet::new() }
     }
 
-    /// Waits until the resolver serves these records, if they give a local workload a new name.
+    /// Waits until the resolver has these records, if they add a DNS name to the network policy
+    /// rules of a workload on this node.
     pub(super) async fn pass(
         &mut self,
         records: &RecordSet,

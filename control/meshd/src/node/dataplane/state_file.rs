@@ -15,9 +15,11 @@ pub(super) const PORTS: &str = "ports.json";
 /// The contents of [`PORTS`].
 #[derive(Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub(super) struct PersistedPorts {
-    /// Never [`PublishOn::Assigned`], which release 2 could not read. Release 2 calls it `All`.
+    /// Where the ports were published. [`PublishOn::Assigned`] is stored as `All`: release 2 cannot
+    /// read `Assigned`, and its `All` has that meaning.
     publish_on: PublishOn,
-    /// Whether `All` means [`PublishOn::All`]. Release 2 did not write this.
+    /// Whether `All` in `publish_on` really means [`PublishOn::All`], rather than `Assigned`. It is
+    /// `None` in a file that release 2 wrote.
     #[serde(default)]
     at_routes: Option<bool>,
     /// See [`Self::inherits_all`].
@@ -38,8 +40,9 @@ impl PersistedPorts {
         Self { publish_on, at_routes, inherited_all, ports }
     }
 
-    /// Whether the operator's choice is an `all` that dates from release 2. It then keeps the
-    /// narrower meaning that it had there, so that the upgrade opens no address.
+    /// Whether `publish_on` is set to `all`, and has been since the node ran release 2. The setting
+    /// then keeps its narrower meaning of that release (`Assigned`), so that an upgrade exposes
+    /// ports on no new address.
     pub(super) fn inherits_all(&self, chosen: Option<&PublishOn>) -> bool {
         let from_release_2 = self.publish_on == PublishOn::All && self.at_routes.is_none();
         chosen == Some(&PublishOn::All) && (self.inherited_all || from_release_2)

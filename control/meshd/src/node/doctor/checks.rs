@@ -42,7 +42,8 @@ pub(super) async fn run(netns: Option<PathBuf>, what: CheckKind) -> Outcome {
         CheckKind::Resolve6(name) => ask(netns, resolver, |id| ask::question6(id, &name)).await,
         CheckKind::Listeners => match in_namespace(netns, mesh_linux::listeners).await {
             Ok(mut all) => {
-                // A manager of release 2 could not read a response that names SCTP.
+                // Leave out the resolver's sockets. Also leave out SCTP, which a manager of release
+                // 2 could not decode.
                 all.retain(|(protocol, at)| at.ip() != RESOLVER && *protocol != Protocol::Sctp);
                 all.truncate(LISTENERS_MAX);
                 Outcome::Listeners(all)
@@ -52,8 +53,8 @@ pub(super) async fn run(netns: Option<PathBuf>, what: CheckKind) -> Outcome {
     }
 }
 
-/// Lists a task's accept queues that are empty in none of the readings, each at its median length.
-/// A healthy server has waiting connections too, but only for a moment.
+/// Lists a task's accept queues that stay non-empty over several readings, each with its median
+/// length. A healthy server has waiting connections too, but only for a moment.
 pub(super) async fn occupied_queues(netns: PathBuf) -> Vec<AcceptQueue> {
     let read = || in_namespace(Some(netns.clone()), mesh_linux::accept_queues);
     let first = read().await.unwrap_or_default().into_iter().take(LISTENERS_MAX);
@@ -157,7 +158,7 @@ pub(super) async fn ping_scoped(netns: Option<PathBuf>, peer: SocketAddr) -> Out
     exchange(in_namespace(netns, open).await, peer, &request, read).await
 }
 
-/// Queries one of the node's name servers for the root.
+/// Queries one of the node's name servers for the DNS root zone.
 pub(super) async fn ask_for_root(server: SocketAddr) -> Outcome {
     ask(None, server, |id| ask::question(id, None)).await
 }

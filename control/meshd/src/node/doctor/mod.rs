@@ -67,7 +67,8 @@ pub(super) async fn answer(
     let queues: Vec<_> = queues.collect();
     let queues = stream::iter(queues).buffered(CONCURRENT_MAX).concat();
     let attempts = request.tries.into_iter().take(TRIES_MAX).map(|NodeCheck { from, mut what }| {
-        // A router need not loop packets back to its own public address.
+        // Connect to a node behind the same NAT at its private address, because the router may not
+        // support hairpinning to its own public address.
         if let (None, CheckKind::Connect(to)) = (from, &mut what) {
             to.set_ip(directory.localize(to.ip()));
         }
@@ -80,7 +81,8 @@ pub(super) async fn answer(
         }
     });
     let attempts: Vec<_> = attempts.collect();
-    // The gateway's silence would prove nothing about the host if a task's rules dropped the ping.
+    // Ping the gateway only from tasks without enforced outbound rules. Such rules could drop the
+    // ping, which would look like a problem of the host.
     let enforcing = enforcing_outbound(handler);
     let unrestricted = || {
         let all = tasks.cluster_tasks().map(|(_, task)| task);
@@ -188,7 +190,8 @@ async fn facts(
     Ok(NodeFacts { managers, servers, servers_changed, gateway, gateway6, ..paths? })
 }
 
-/// Returns the name servers that the resolver uses: the first of the list, except itself.
+/// Returns the name servers that the resolver forwards to: the first `MAX_UPSTREAMS` of `servers`,
+/// skipping the resolver's own address.
 fn in_use(servers: &[SocketAddr]) -> Vec<SocketAddr> {
     let others = servers.iter().filter(|server| server.ip() != checks::RESOLVER);
     others.take(MAX_UPSTREAMS).copied().collect()
@@ -229,7 +232,7 @@ async fn gateway(tasks: Vec<PathBuf>) -> Option<Gateway> {
     Some(Gateway { link, address, from_node, is_neighbour, from_task })
 }
 
-/// Does for IPv6 what [`gateway`] does for IPv4.
+/// Pings the default IPv6 gateway from the node, and from one of these task namespaces.
 async fn gateway6(tasks: Vec<PathBuf>) -> Option<Gateway<Ipv6Addr>> {
     let table = fs::read_to_string("/proc/thread-self/net/ipv6_route").ok()?;
     let (link, address) = default_route6(&table)?;
@@ -277,13 +280,14 @@ async fn masqueraded6(
     tokio::time::timeout(CALL_TIMEOUT, response).await.ok()?.ok()
 }
 
-/// Parses `/proc/net/ipv6_route` as [`default_route`] parses the table of IPv4.
+/// Parses `/proc/net/ipv6_route` for the link and next hop of the default route with the lowest
+/// metric.
 fn default_route6(table: &str) -> Option<(String, Ipv6Addr)> {
     let routes = table.lines().filter_map(|line| {
         let columns: Vec<_> = line.split_whitespace().collect();
         let [_, "00", _, _, hop, metric, _, _, _, link] = columns[..] else { return None };
         let hop = Ipv6Addr::from_bits(u128::from_str_radix(hop, 16).ok()?);
-        // A route that refuses packets leads to `lo`.
+        // Skip reject routes, such as `unreachable`, which this table lists with the link `lo`.
         (link != "lo").then_some((u32::from_str_radix(metric, 16).ok()?, link, hop))
     });
     routes.min().map(|(_, link, hop)| (link.to_owned(), hop))
@@ -297,7 +301,7 @@ fn default_route(table: &str) -> Option<(String, Ipv4Addr)> {
             return None;
         };
         let hop = Ipv4Addr::from(u32::from_str_radix(hop, 16).ok()?.to_ne_bytes());
-        // A route that refuses packets has no link.
+        // Skip reject routes, such as `unreachable`, which this table lists with the link `*`.
         (link != "*").then_some((metric.parse::<u32>().ok()?, link, hop))
     });
     routes.min().map(|(_, link, hop)| (link.to_owned(), hop))

@@ -33,7 +33,8 @@ const CAPTURE_TIME: Duration = Duration::from_millis(1500);
 /// A NAT keepalive, which the ESP port drops silently (RFC 3948 section 2.3).
 const KEEPALIVE: [u8; 1] = [0xff];
 
-/// Collects the facts about the paths. The other fields are left empty.
+/// Diagnoses the data paths to the peers. The fields of `NodeFacts` that are not about paths are
+/// left empty.
 pub(super) async fn diagnose(handler: &Handler, own: NodeNumber) -> Result<NodeFacts, RpcError> {
     let parts = handler.parts()?;
     let (mtu_discovery, reached) = (&parts.mtu_discovery, &parts.reached);
@@ -112,7 +113,8 @@ fn diagnose_silence(from: IpAddr, to: SocketAddr, datagram: &[u8]) -> TunnelStat
     sent.map_or_else(|error| TunnelState::NotSent(error.to_string()), |_| TunnelState::Silent)
 }
 
-/// Captures the clear probes for this node on its links, before any BPF program or firewall.
+/// Captures the unencrypted probes that arrive for this node on its interfaces, before any BPF
+/// program or firewall can drop them.
 async fn capture_matching(own: NodeNumber, v6: bool) -> io::Result<BTreeSet<Seen>> {
     let until = Instant::now() + CAPTURE_TIME;
     // The UDP payload follows the Ethernet, IP and UDP headers.

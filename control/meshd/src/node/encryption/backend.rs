@@ -85,7 +85,7 @@ impl Backend {
             let kind = match options.encryption_backend {
                 BackendChoice::User => user()?,
                 BackendChoice::Kernel => kernel()?,
-                // If an earlier daemon used the kernel, keep using it.
+                // If an earlier daemon encrypted in the kernel (XFRM), keep that backend.
                 BackendChoice::Auto if KernelEncryptor::has_leftover_socket(&dir(&options)) => {
                     kernel().or_else(|_| user())?
                 }
@@ -168,7 +168,8 @@ impl Backend {
         Ok(())
     }
 
-    /// Sets whether tasks' packets to a peer may take the BPF path. This may block.
+    /// Sets whether the BPF programs may encrypt tasks' packets to a peer, instead of the packet
+    /// process. This may block.
     pub(super) fn set_verified(&self, peer: NodeNumber, verified: bool) {
         if let Kind::User(vtep) = &self.kind {
             vtep.set_verified(peer, verified);
@@ -271,8 +272,9 @@ impl Backend {
         }
     }
 
-    /// Repairs outside changes to the packet process's link, or to the kernel's SAs and policies.
-    /// Returns whether there were any. The engine repairs the kernel's device, which it created.
+    /// Undoes changes that other programs made to the packet process's TAP device, or to the kernel
+    /// backend's SAs and policies. Returns whether there were any. The kernel backend's network
+    /// device is left to the engine, which created it.
     pub(super) async fn heal(&self) -> Result<bool> {
         let kind = self.kind.clone();
         let healed = blocking(move || match kind {
@@ -322,8 +324,9 @@ fn user(options: &Options, facts: Facts, mtu: Mtu, bpf: &bpf::Local) -> Result<K
         )
     });
     let vtep = opened?;
-    // If the BPF path has just been turned off, the process keeps the earlier daemon's maps. Peers
-    // send on those SAs until the pair has new keys, and their replay windows are in the maps.
+    // If encryption in BPF has just been turned off, nothing is handed over, and the packet process
+    // keeps the previous daemon's maps. It still needs the replay windows in them, because each
+    // peer sends on its BPF SA until new keys are negotiated.
     bpf.hand_over(|maps| vtep.use_maps(maps));
     Ok(Kind::User(Arc::new(vtep)))
 }

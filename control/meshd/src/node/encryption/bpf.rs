@@ -1,4 +1,5 @@
-//! This node's support for the BPF path, and why single packets to a peer do not take that path.
+//! This node's support for the BPF path, on which the BPF programs encrypt non-bulk packets instead
+//! of the packet process. Also explains why the path is not used for a given peer.
 
 use std::{
     io,
@@ -20,7 +21,8 @@ use crate::{
     options::{BackendChoice, Options},
 };
 
-/// Whether the engine should load the cipher, which takes the verifier some time.
+/// Whether the engine should load the BPF programs with their encryption code, which takes the
+/// verifier some time.
 pub(crate) fn is_wanted(options: &Options, vtep: IpAddr) -> bool {
     options.encrypt_in_bpf && options.encryption_backend != BackendChoice::Kernel && vtep.is_ipv4()
 }
@@ -28,7 +30,7 @@ pub(crate) fn is_wanted(options: &Options, vtep: IpAddr) -> bool {
 /// Why a node that wants the BPF path cannot use it.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub(crate) enum Refusal {
-    /// The kernel refused the programs, for this reason.
+    /// The kernel refused the BPF programs that encrypt, for this reason.
     Programs(String),
     /// The packet process did not get the maps, for this reason.
     Maps(String),
@@ -39,13 +41,14 @@ pub(crate) enum Refusal {
 pub(crate) struct Local {
     enabled: bool,
     ipv6: bool,
-    /// The state of the programs when they were loaded.
+    /// Whether the BPF programs could encrypt when they were first loaded.
     loaded: BpfPath,
-    /// The programs' state after the engine's last round, which may have loaded more of them. It is
-    /// `None` before the first round, while the hooks have no programs or those of an earlier
-    /// daemon.
+    /// Whether the BPF programs can encrypt, as of the last reconciliation round, which may have
+    /// loaded more programs. It is `None` before the first round, when this daemon's programs are
+    /// not attached yet.
     pub(super) attached: watch::Sender<Option<BpfPath>>,
-    /// The maps of peers and of inbound SAs, if the programs were loaded with the cipher.
+    /// The BPF maps of peers and of inbound SAs, if the BPF programs were loaded with their
+    /// encryption code.
     maps: Option<(OwnedFd, OwnedFd)>,
     /// Why the packet process did not get the maps.
     maps_error: OnceLock<String>,
@@ -101,16 +104,18 @@ impl Local {
         }
     }
 
-    /// What the keyring offers to peers. XFRM receives a BPF SA like any other. The packet process
-    /// needs the maps for it, because they hold the replay window.
+    /// Whether this node can send and receive on BPF SAs, as offered to peers in key negotiation.
+    ///
+    /// The kernel backend (XFRM) can receive on a BPF SA as on any other SA. The packet process can
+    /// do so only with the BPF maps, which hold the SA's replay window.
     fn ability(&self, backend: BackendKind) -> BpfAbility {
         let sends = self.state(backend) == BpfState::On;
         let by_kernel = backend == BackendKind::Kernel && self.enabled && !self.ipv6;
         BpfAbility { sends, receives: sends || by_kernel }
     }
 
-    /// Watches [`Self::ability`], which changes if the kernel refuses a program that is loaded on
-    /// first use. The task that follows it ends with the last receiver.
+    /// Watches [`Self::ability`], which changes if the kernel refuses a BPF program that is loaded
+    /// on first use. A background task updates the channel until the last receiver is dropped.
     pub(super) fn watch_ability(
         self: Arc<Self>,
         backend: BackendKind,
@@ -131,7 +136,8 @@ impl Local {
     }
 }
 
-/// The facts that decide which path single packets take to one peer.
+/// The facts that decide whether the BPF programs or the encryption backend encrypt the non-bulk
+/// packets to one peer.
 #[derive(Debug, Clone, Copy)]
 pub(super) struct ToPeer {
     /// See [`Local::state`].
@@ -141,7 +147,7 @@ pub(super) struct ToPeer {
     pub(super) route: Route,
     /// Whether the keys for sending include a BPF SA, or `None` if there are no keys.
     pub(super) has_sa: Option<bool>,
-    /// Whether the maps let the programs send to the peer.
+    /// Whether the BPF maps currently allow the BPF programs to encrypt packets to the peer.
     pub(super) sending: bool,
     /// Whether the map of peers has no room for the peer.
     pub(super) no_room: bool,

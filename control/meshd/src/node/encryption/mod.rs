@@ -53,8 +53,9 @@ const USAGE_INTERVAL: Duration = Duration::from_secs(2);
 const RETRY: Duration = Duration::from_secs(10);
 /// A peer counts as busy if it is sent more than this between two polls. Probes alone send less.
 const BUSY_BYTES: u64 = 256 << 10;
-/// A peer also counts as busy if it is sent this much more than it returns. Replies to probes are
-/// as large as the probes, and a stalled upload sends too little for [`BUSY_BYTES`].
+/// A peer also counts as busy if, between two polls, this node sends it this many bytes more than
+/// it receives from it. That catches a stalled upload, which stays below [`BUSY_BYTES`]. Probes do
+/// not trigger it, because their replies have the same size.
 const UNANSWERED_BYTES: u64 = 512;
 
 /// The engine's inputs about the encrypted link, and its one output.
@@ -62,11 +63,12 @@ const UNANSWERED_BYTES: u64 = 512;
 pub(crate) struct ForEngine {
     /// The link, or `None` if this node cannot encrypt.
     pub(crate) link: watch::Receiver<Option<EncryptedLink>>,
-    /// Peers that are silent inside the tunnel, or that have no keys with this node.
+    /// Peers that do not answer encrypted probes, or that have no keys with this node.
     pub(crate) withdrawn: watch::Receiver<BTreeSet<NodeNumber>>,
     /// The known path MTU to each peer.
     pub(crate) path_mtu: watch::Receiver<BTreeMap<NodeNumber, Mtu>>,
-    /// The engine's driver sets this to the state of the programs after each round.
+    /// Whether the attached BPF programs can encrypt. The data plane driver sets this after each
+    /// reconciliation round.
     pub(crate) attached: watch::Sender<Option<BpfPath>>,
 }
 
@@ -99,7 +101,8 @@ pub(crate) struct Facts {
     pub(crate) node: NodeNumber,
     /// The node's tunnel endpoint, with its ESP port.
     pub(crate) esp: SocketAddr,
-    /// Whether the node is outbound-only, and so cannot encrypt in the kernel.
+    /// Whether the node is outbound-only (accepts no connections). Such a node cannot use the
+    /// kernel backend (XFRM).
     pub(crate) outbound_only: bool,
 }
 
@@ -152,7 +155,7 @@ impl Encryptor {
     /// Starts the encryption backend or reconnects to it, and continues from the records and the
     /// tables that were installed before. If encryption is unavailable, the node keeps running,
     /// refuses tasks of encrypted networks, and retries. `reached` holds the peers that answer
-    /// outside the tunnel.
+    /// unencrypted probes.
     pub(crate) async fn start(
         options: &Options,
         (facts, bpf): (Facts, bpf::Local),
@@ -255,7 +258,7 @@ impl Encryptor {
         self.backend_state.subscribe()
     }
 
-    /// Waits until each peer has answered inside the tunnel or been withdrawn.
+    /// Waits until each peer has either answered an encrypted probe or been declared unreachable.
     pub(crate) async fn wait_for_verdicts(&self) {
         self.probes.wait_for_verdicts().await;
     }
@@ -275,17 +278,19 @@ impl Encryptor {
         self.installed.clone()
     }
 
-    /// Peers that answer inside the tunnel.
+    /// Peers that answer encrypted probes.
     pub(crate) fn reached(&self) -> watch::Receiver<BTreeSet<NodeNumber>> {
         self.probes.reached.clone()
     }
 
-    /// The distance of each peer that has answered inside the tunnel.
+    /// The distance (the network's round-trip time without load) of each peer that has answered an
+    /// encrypted probe.
     pub(crate) fn distances(&self) -> watch::Receiver<Distances> {
         self.probes.distances.clone()
     }
 
-    /// The silent peers that this node watches for the others in a large cluster.
+    /// The unresponsive peers that this node reports to other nodes. In a large cluster, only a few
+    /// nodes monitor each peer, on behalf of the rest.
     pub(crate) fn reported(&self) -> watch::Receiver<BTreeSet<NodeNumber>> {
         self.probes.reported.clone()
     }
@@ -301,7 +306,7 @@ impl Encryptor {
     }
 
     /// Reports the state of the path to each peer. With `search`, all peers are first probed with
-    /// full-size packets. `reached` holds the peers that answer outside the tunnel.
+    /// full-size packets. `reached` holds the peers that answer unencrypted probes.
     pub(crate) async fn paths(
         &self,
         search: bool,
@@ -360,7 +365,8 @@ impl Encryptor {
         self.facts.esp.port()
     }
 
-    /// For each peer, the NAT problem that would explain its silence. Other peers are omitted.
+    /// For each peer, the NAT problem that is the likely cause if it does not answer probes. Peers
+    /// that NAT does not affect are omitted.
     pub(crate) fn obstacles(&self) -> BTreeMap<NodeNumber, Obstacle> {
         let view = Arc::clone(&self.view.borrow());
         let (Ok(backend), Some(keys)) = (self.backend(), self.keys()) else {
@@ -502,7 +508,8 @@ async fn supervise(backend: Arc<Backend>, links: Links, probes: Arc<probe::Handl
     tokio::join!(heal_link(Arc::clone(&backend), links), follows, poll_usage(backend, probes));
 }
 
-/// Gives the backend the same path MTUs as the BPF programs, which leave oversized frames to it.
+/// Passes each change of the path MTUs to the encryption backend. It needs the same values as the
+/// BPF programs, because they hand it the frames that exceed a path's MTU.
 async fn follow_path_mtus(
     backend: Arc<Backend>,
     mut mtus: watch::Receiver<BTreeMap<NodeNumber, Mtu>>,
@@ -569,14 +576,16 @@ async fn poll_usage(backend: Arc<Backend>, probes: Arc<probe::Handle>) {
     }
 }
 
-/// Rebuilds the view after every change of the records.
+/// Rebuilds the `View`, the part of the records that encryption needs, after every change of the
+/// records.
 pub(super) async fn follow_records(
     mut records: watch::Receiver<Arc<RecordSet>>,
     own: NodeNumber,
     view: watch::Sender<Arc<View>>,
 ) {
     while records.changed().await.is_ok() {
-        // A borrow of the channel would hold up the next delta.
+        // Clone the `Arc`, because borrowing the channel while the view is built would block the
+        // next update of the records.
         let records = Arc::clone(&records.borrow_and_update());
         let new = super::records::pass_over(records.endpoints.len(), || View::new(own, &records));
         view.send_replace(Arc::new(new));
@@ -634,7 +643,8 @@ impl Installer {
                 }
             };
             tokio::select! {
-                // Key negotiation waits for these, so install them at once.
+                // Key negotiation waits until its peers are installed, so do not delay these
+                // requests for batching.
                 Some(InstallRequest { peers, done }) = requests.recv() => {
                     let _ = done.send(self.install(Some(peers)).await);
                     continue;

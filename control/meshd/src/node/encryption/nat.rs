@@ -13,14 +13,14 @@ pub(super) fn kernel_on_outbound_only() -> String {
     )
 }
 
-/// The likely cause if a peer is silent inside the tunnel.
+/// The likely cause, related to NAT, if a peer does not answer encrypted probes.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(crate) enum Obstacle {
     /// The peer is outbound-only, and this node encrypts in the kernel.
     OwnKernel,
     /// This node is outbound-only, and the peer encrypts in the kernel.
     PeerKernel,
-    /// Both nodes are outbound-only.
+    /// Both nodes are outbound-only, so they can reach each other only through a relay.
     NoRelay,
     /// The peer is outbound-only, so its packets must arrive here first.
     PeerMustSendFirst,

@@ -33,7 +33,8 @@ pub(super) struct Usage {
     pub(crate) relay: Option<NodeNumber>,
     pub(crate) forwarded_packets: u64,
     pub(crate) forwarded_bytes: u64,
-    /// The share of the BPF path in the counters above.
+    /// The part of the traffic with this peer that the BPF programs encrypted or decrypted. The
+    /// other counters include it.
     pub(crate) bpf: BpfStats,
 }
 
@@ -85,9 +86,9 @@ pub(super) struct PathFacts<'a> {
     pub(super) measurements: &'a BTreeMap<NodeNumber, Measurement>,
     /// The peers that get no new flows.
     pub(super) withdrawn: &'a BTreeSet<NodeNumber>,
-    /// The peers that answer outside the tunnel.
+    /// The peers that answer unencrypted probes.
     pub(super) reached: &'a BTreeSet<NodeNumber>,
-    /// For each peer, the NAT problem that would explain its silence.
+    /// For each peer, the NAT problem that is the likely cause if it does not answer probes.
     pub(super) obstacles: &'a BTreeMap<NodeNumber, Obstacle>,
     /// This node's ESP port.
     pub(super) port: u16,
@@ -124,9 +125,10 @@ impl PathFacts<'_> {
             }
             (None, Some(_)) => PathState::Up,
         };
-        // Heavy loss withdraws a peer again and again, so the loss is also shown for a silent path.
+        // Report lost packets even if the path is not up. Heavy loss makes a path flap between up
+        // and silent, and the figure shows why.
         let loss = measured.loss.filter(|loss| state == PathState::Up || loss.lost > 0);
-        // Measurements from before the failure are stale.
+        // If the path is not up, its other measurements date from before the failure, so omit them.
         let measured = if state == PathState::Up { measured } else { Measurement::default() };
         let route = self.view.routes.to(number);
         let relay = usage.relay.and_then(|relay| self.records.nodes.get(&relay));

@@ -1,5 +1,5 @@
-//! Probes the encrypted data path, with the same requests and verdicts as for the clear one, but
-//! over the encrypted link. Full-size probes discover the path MTU to each peer.
+//! Probes the encrypted data path. The probes, and the rules for declaring a peer unreachable, are
+//! the same as on the unencrypted path. Full-size probes discover the path MTU to each peer.
 
 use std::{
     collections::{BTreeMap, BTreeSet},
@@ -32,13 +32,14 @@ use crate::{
     node::{clock, probe::VERDICT_TIMEOUT},
 };
 
-/// The longest time that a full search of all responsive peers takes.
+/// The longest time that a full path MTU search to all responsive peers takes.
 const SEARCH_TIMEOUT: Duration = Duration::from_secs(15);
 /// The delay between attempts to open the socket.
 const OPEN_RETRY: Duration = Duration::from_secs(1);
 /// The maximum number of replies that are read in one batch.
 const REPLIES_MAX: usize = 256;
-/// A placeholder for the peers' addresses, which the link hides. The link authenticates replies.
+/// A placeholder for a peer's underlay address, which is not visible on the encrypted link. Replies
+/// need no check of their source address, because decryption authenticates them.
 const NO_ADDRESS: IpAddr = IpAddr::V4(Ipv4Addr::UNSPECIFIED);
 
 /// The inputs of the probes.
@@ -52,8 +53,9 @@ pub(super) struct Inputs {
     pub(super) keyed: watch::Receiver<BTreeMap<NodeNumber, KeyInfo>>,
     pub(super) accusations: watch::Receiver<Accusations>,
     pub(super) backend: watch::Receiver<Opened>,
-    /// The state of this daemon's programs, once they are attached. Without them the packet process
-    /// would send the probes of the BPF path, and their answers would prove nothing.
+    /// Whether this daemon's BPF programs can encrypt, or `None` until they are attached. Before
+    /// that, the packet process would encrypt the probes meant for the BPF path, so replies would
+    /// not prove that the BPF path works.
     pub(super) attached: watch::Receiver<Option<BpfPath>>,
 }
 
@@ -71,7 +73,7 @@ pub(super) struct Measurement {
 enum Request {
     /// Requests the current measurements.
     Now(oneshot::Sender<BTreeMap<NodeNumber, Measurement>>),
-    /// Requests the measurements after a new search.
+    /// Requests the measurements after a new path MTU search.
     Search(oneshot::Sender<BTreeMap<NodeNumber, Measurement>>),
     /// Traffic flows to these peers.
     Busy(BTreeSet<NodeNumber>),
@@ -91,9 +93,10 @@ pub(super) struct Handle {
     pub(super) silent: watch::Receiver<BTreeSet<NodeNumber>>,
     /// The path MTU to each peer.
     pub(super) path_mtu: watch::Receiver<BTreeMap<NodeNumber, Mtu>>,
-    /// The distance of each peer that has answered.
+    /// The distance (the network's round-trip time without load) of each peer that has answered.
     pub(super) distances: watch::Receiver<Distances>,
-    /// Those of the `silent` peers that this node watches for the others in a large cluster.
+    /// The `silent` peers that this node reports to other nodes. In a large cluster, only a few
+    /// nodes monitor each peer, on behalf of the rest.
     pub(super) reported: watch::Receiver<BTreeSet<NodeNumber>>,
     /// The path MTU to each peer that needs no relay.
     pub(super) direct_mtu: watch::Receiver<BTreeMap<NodeNumber, Mtu>>,
@@ -105,13 +108,15 @@ pub(super) struct Handle {
 }
 
 impl Handle {
-    /// Waits until each peer has answered or been withdrawn, or until a timeout.
+    /// Waits until each peer has either answered a probe or been declared unreachable, or until a
+    /// timeout.
     pub(super) async fn wait_for_verdicts(&self) {
         let mut has_verdicts = self.has_verdicts.clone();
         let _ = timeout(VERDICT_TIMEOUT, has_verdicts.wait_for(|has_verdicts| *has_verdicts)).await;
     }
 
-    /// Returns the measurements of the peers' paths, after a new search if `search` is set.
+    /// Returns the measurements of the peers' paths, after a new path MTU search if `search` is
+    /// set.
     pub(super) async fn measurements(&self, search: bool) -> BTreeMap<NodeNumber, Measurement> {
         let (done, answer) = oneshot::channel();
         let request = if search { Request::Search(done) } else { Request::Now(done) };
@@ -126,7 +131,7 @@ impl Handle {
         let _ = self.requests.try_send(Request::Busy(peers));
     }
 
-    /// Starts a search of the paths to these peers at once.
+    /// Starts a path MTU search to these peers at once.
     pub(super) fn suspect(&self, peers: BTreeSet<NodeNumber>) {
         // If the queue is full, the paths are probed in their regular turn.
         let _ = self.requests.try_send(Request::Suspect(peers));
@@ -191,7 +196,8 @@ pub(super) fn start(inputs: Inputs) -> Handle {
 struct Driver {
     inputs: Inputs,
     probes: Probes,
-    /// Path MTU discovery. Sizes include a relay's envelope, so all routes have the same maximum.
+    /// Path MTU discovery. Its sizes include the extra header of relayed packets, so direct and
+    /// relayed paths have the same maximum.
     paths: PathMtus,
     prover: Prover,
     /// The peers that have keys for sending.
@@ -200,7 +206,7 @@ struct Driver {
     socket: Option<AsyncFd<PacketSocket>>,
     /// When opening the socket was last attempted.
     opened: Option<Duration>,
-    /// The callers that wait for a search to finish.
+    /// The callers that wait for a path MTU search to finish.
     searching: Vec<oneshot::Sender<BTreeMap<NodeNumber, Measurement>>>,
     withdrawn_tx: watch::Sender<BTreeSet<NodeNumber>>,
     reached_tx: watch::Sender<BTreeSet<NodeNumber>>,
@@ -270,7 +276,8 @@ impl Driver {
         self.publish();
     }
 
-    /// Sets the peers whose BPF path needs a proof, and probes the new ones at once.
+    /// Selects the peers for which probes must verify the BPF path, and probes newly selected peers
+    /// at once.
     fn choose_bpf_peers(&mut self) {
         let Some(programs) = self.inputs.attached.borrow().clone() else { return };
         let view = Arc::clone(&self.inputs.view.borrow());
@@ -361,7 +368,8 @@ impl Driver {
         if self.socket.is_none() {
             self.open(clock::monotonic());
         }
-        // Read the clock after opening, which may block and must not count towards a round trip.
+        // Read the clock only now. Opening the socket may block, and that delay must not count
+        // towards a probe's round-trip time.
         let now = clock::monotonic();
         self.last_tick = now;
         let small = self.probes.tick(now, &mut rand::random);
@@ -433,8 +441,9 @@ impl Driver {
         let mut direct = self.paths.found();
         let relayed = view.routes.outbound_peers.iter().copied();
         let relayed = relayed.filter(|peer| view.routes.to(*peer) == Route::Relayed);
-        // Leave space for the relay's envelope from the first packet, before any probe has
-        // returned.
+        // Subtract the relay's extra header from each relayed peer's MTU. Until probes have
+        // measured the path, start from the link's MTU, so that even the first packet has room for
+        // the header.
         let relayed = relayed
             .filter_map(|peer| Some((peer, Route::Relayed.mtu(direct.remove(&peer).or(link)?))));
         let mut all: BTreeMap<_, _> = relayed.collect();

@@ -1,6 +1,6 @@
-//! Sends the probes that prove the BPF path, and passes the verdicts to the packet process. This
-//! does the IO for [`mesh_paths::proof`]. Replies arrive with those of the [other
-//! probes](super::probe).
+//! Sends the probes that test whether packets encrypted in BPF reach each peer, and passes the
+//! results to the packet process. This does the IO for [`mesh_paths::proof`]. The replies are
+//! received by the [`probe`](super::probe) module.
 
 use std::{collections::BTreeMap, io};
 
@@ -16,11 +16,13 @@ use crate::node::clock;
 pub(super) struct Prover {
     own: NodeNumber,
     pub(super) proofs: Proofs,
-    /// Sends with the mark that stops a probe from falling back to the packet process.
+    /// The socket for probes. It marks its packets, so that they are either encrypted in BPF or
+    /// dropped, and never fall back to the packet process.
     socket: Option<PacketSocket>,
     backend: watch::Receiver<Opened>,
-    /// At most one job, so that verdicts are written in order. It waits while the packet process
-    /// hangs or is replaced, which must not delay the probes.
+    /// The background job that passes probe results to the packet process. There is at most one, to
+    /// keep the results in order. It runs separately from probing, because it blocks while the
+    /// packet process hangs or is replaced.
     writing: JoinSet<()>,
     /// The verdict on each peer that was logged last.
     logged: BTreeMap<NodeNumber, Verdict>,
@@ -59,7 +61,7 @@ impl Prover {
     pub(super) fn poll(&mut self) {
         for (peer, nonce) in self.proofs.tick(clock::monotonic()) {
             if let Some(socket) = &self.socket {
-                // A probe that the programs cannot send is a lost probe.
+                // Ignore errors: a probe that the BPF programs cannot send counts as lost.
                 let _ = socket.send(&encrypted_request(self.own, peer, nonce, 0));
             }
         }

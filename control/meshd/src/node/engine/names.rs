@@ -39,7 +39,8 @@ struct Plugged {
 impl Plugged {
     fn view(&self, records: &RecordSet) -> TaskView {
         let mut networks = self.view.networks.iter().filter_map(|id| records.networks.get(id));
-        // A local network reaches the outside without `gw0`.
+        // Also forward the queries of a task on a local network that is not internal. Such a task
+        // reaches external hosts even without the gateway interface `gw0`.
         let forward = self.view.forward || networks.any(|it| it.is_local() && !it.internal);
         TaskView { forward, ..self.view.clone() }
     }
@@ -74,7 +75,8 @@ impl Names {
             task: task.id,
             netns: netns.to_owned(),
             networks: task.leases.iter().filter_map(network_of).collect(),
-            // A task that is only on internal networks must not reach the outside by its resolver.
+            // Forward queries to upstream servers if the task has a gateway interface. A task that
+            // is only on internal networks has none, and must not reach external hosts through DNS.
             forward: task.leases.iter().any(|lease| network_of(lease).is_none()),
             servers: task.spec.dns.servers.clone(),
             search: search_list::of_task(&self.tasks_dir, task.id),
@@ -86,7 +88,7 @@ impl Names {
         self.lock().insert(task.id, Plugged { view, is_standalone, needs_cluster });
     }
 
-    /// Omits a task from now on. Returns whether it was included.
+    /// Leaves a task out of the resolver's snapshots from now on. Returns whether it was included.
     pub(super) fn remove(&self, task: TaskId) -> bool {
         self.lock().remove(&task).is_some()
     }
@@ -99,12 +101,13 @@ impl Names {
         self.lock().is_empty()
     }
 
-    /// Omits everything but standalone containers.
+    /// Leaves everything but standalone containers out of the resolver's snapshots from now on.
     pub(super) fn retain_standalone(&self) {
         self.lock().retain(|_, task| task.is_standalone);
     }
 
-    /// Pushes the current state to the resolver. Each snapshot is complete, so a gap cannot last.
+    /// Pushes the current state to the resolver. Each snapshot is complete, so the next push makes
+    /// up for any that was missed.
     pub(super) fn push(&self, running: impl FnOnce() -> Option<Arc<Running>>) {
         // Everything is read and sent under the lock: an older snapshot after a newer one would
         // close a new task's sockets.
@@ -115,8 +118,8 @@ impl Names {
             return;
         }
         let records = running.records.current();
-        // A machine outside a cluster may roam. As in Docker, a new container gets the host's
-        // current DNS servers.
+        // A machine outside a cluster, such as a laptop, may move between networks. So read the
+        // host's DNS servers again: as in Docker, a new container gets the current ones.
         let upstreams = match running.cluster {
             Some(_) => running.upstreams.clone(),
             None => host_networks::upstreams(),

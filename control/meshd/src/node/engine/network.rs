@@ -38,8 +38,8 @@ use crate::{
 const HELD_TIMEOUT: Duration = Duration::from_secs(30);
 const HELD: &str = "this node's networks wait until it has resumed its membership in the cluster: \
     `meshctl info` shows the reason, and `meshctl swarm leave --force` forgets the cluster";
-/// How long changes to the names of services on other networks are batched. Those names affect only
-/// the resolver's explanations.
+/// How long changes to the cluster's list of service names are batched. The resolver uses the list
+/// only to explain why a service on another network does not resolve, so a delay is harmless.
 const NAMES_BATCH_DELAY: Duration = Duration::from_secs(1);
 
 /// The node's data plane and resolver.
@@ -50,8 +50,8 @@ pub(in crate::node) struct Network {
     pub(in crate::node) local: watch::Sender<LocalRecords>,
     pub(in crate::node) names: Names,
     state: watch::Sender<State>,
-    /// `state` changes under the write lock. Plugging takes the read lock, so that no driver is
-    /// replaced in the middle of it.
+    /// Holds the resolver, and guards changes of `state`, which take the write lock. Plugging a
+    /// task in takes the read lock, so that the data plane driver is not replaced meanwhile.
     changing: RwLock<ResolverSlot>,
     /// The tasks that were unplugged while no driver ran.
     unplugged: Mutex<BTreeSet<TaskId>>,
@@ -62,8 +62,9 @@ type ResolverSlot = Option<Arc<Resolver>>;
 
 #[derive(Clone)]
 enum State {
-    /// The kernel's state may be that of a member, which a driver without the cluster's records
-    /// would remove. So no driver starts until the membership is resumed or discarded.
+    /// No data plane driver may start until the node's membership is resumed or discarded. The
+    /// kernel may still hold the cluster's networks, and a driver without the cluster's records
+    /// would remove them.
     Held,
     /// The node is in no cluster, and has not needed a data plane yet.
     Idle,
@@ -108,7 +109,7 @@ impl Network {
         })
     }
 
-    /// The parts that run at this moment.
+    /// The data plane and the resolver, if they are running.
     pub(in crate::node) fn current(&self) -> Option<Arc<Running>> {
         match &*self.state.borrow() {
             State::Running(running) => Some(Arc::clone(running)),
@@ -116,7 +117,7 @@ impl Network {
         }
     }
 
-    /// The records of the current sources.
+    /// The local store's records, and the cluster's while the node is a member.
     pub(in crate::node) fn records(&self) -> AllRecords {
         self.current().map_or_else(|| self.local_records(), |running| running.records.clone())
     }
@@ -128,7 +129,8 @@ impl Network {
     /// Returns the running network, and starts it if this is its first use.
     ///
     /// # Errors
-    /// The machine lacks something, or the network stays held.
+    /// The machine lacks a requirement, or the node does not finish joining or resuming its
+    /// membership in time.
     pub(in crate::node) async fn start_using(&self) -> Result<InUse<'_>> {
         let mut state = self.state.subscribe();
         loop {
@@ -166,8 +168,8 @@ impl Network {
         self.unplugged.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
-    /// Releases the network of a daemon that starts outside a cluster, and takes over the data
-    /// plane of its predecessor, if that had one.
+    /// Leaves the `Held` state when the daemon starts outside a cluster, so that containers may use
+    /// the network. If the previous daemon left a data plane, this takes it over.
     pub(super) async fn run_standalone(&self) {
         let mut resolver = self.changing.write().await;
         self.state.send_replace(State::Idle);
@@ -190,7 +192,8 @@ impl Network {
         }
     }
 
-    /// Starts the driver of a member, while the network is held.
+    /// Starts the data plane driver of a cluster member. The network must be in the `Held` state,
+    /// in which no other driver runs.
     pub(in crate::node) async fn start_member(
         &self,
         loaded: Loaded,
@@ -209,10 +212,11 @@ impl Network {
     }
 
     /// Removes the kernel state of the cluster that `facts` describe. Standalone containers keep
-    /// their networks. Without any, nothing of mesh is left, and the resolver process ends.
+    /// their networks. If there are no such containers, all of mesh's kernel state is removed, and
+    /// the resolver process ends.
     ///
     /// # Errors
-    /// Some kernel state is left. The network is no longer held even then.
+    /// Some kernel state could not be removed. The network leaves the `Held` state even then.
     pub(super) async fn leave(&self, facts: Facts) -> Result<()> {
         let mut resolver = self.changing.write().await;
         let running = self.current();
@@ -238,7 +242,7 @@ impl Network {
 
     /// Removes a data plane that nothing uses, when the daemon of a node outside a cluster ends.
     pub(in crate::node) async fn remove_if_unused(&self) -> Result<()> {
-        // A container that is being plugged in holds the lock.
+        // If the lock is taken, a container is being plugged in, so the data plane is in use.
         let Ok(mut resolver) = self.changing.try_write() else { return Ok(()) };
         let unused = self.current().filter(|it| it.cluster.is_none() && self.names.is_empty());
         let Some(running) = unused else { return Ok(()) };
@@ -252,7 +256,8 @@ impl Network {
         let leased = dataplane::leased(&self.options).unwrap_or_default();
         let inputs = Inputs::without_peers(self.local_records());
         let running = self.start(resolver, loaded, inputs).await?;
-        // Nothing else would unplug the tasks and attachments of a membership that was swept.
+        // Unplug everything that the last driver left plugged in and that is no longer known. After
+        // a membership is discarded, nothing else would unplug its tasks and attachments.
         self.unplugged().extend(leased.into_iter().filter(|task| !self.names.has(*task)));
         let dataplane = running.dataplane.clone();
         self.publish(running).await;
@@ -286,7 +291,8 @@ impl Network {
         self.options.state_dir.join("dns")
     }
 
-    /// Returns the resolver, after starting it or connecting to that of an earlier daemon.
+    /// Returns the resolver. On first use, starts it or connects to the resolver that an earlier
+    /// daemon left running.
     fn resolver(&self, slot: &mut ResolverSlot) -> Result<Arc<Resolver>> {
         let resolver = match slot.take() {
             Some(resolver) => resolver,

@@ -123,8 +123,8 @@ impl Fixture {
             Err(CallError::Refused(error)) => match error.kind {
                 RpcErrorKind::Denied => Answer::Denied,
                 RpcErrorKind::NotFound => Answer::Removed,
-                // The call was allowed, and failed on its empty body or on a missing part of this
-                // node.
+                // Any other result means that the call passed the access check. It may then have
+                // failed on its empty body, or on a component that the fixture lacks.
                 _ => Answer::Allowed,
             },
             Err(CallError::Unreachable { .. } | CallError::Broken { .. }) => Answer::Disconnected,
@@ -143,7 +143,8 @@ impl Fixture {
         self.join_with(token, &pki::generate_key().unwrap()).await
     }
 
-    /// Joins as a node of an earlier release does, which waits for no call back.
+    /// Joins like a node of an earlier release, which does not ask the manager to connect back and
+    /// check its address.
     async fn join_with(&self, token: &str, key: &str) -> Result<JoinResponse, CallError> {
         let request = JoinRequest {
             token: token.to_owned(),
@@ -182,8 +183,8 @@ enum Answer {
     Disconnected,
 }
 
-/// A joining manager's agent calls its own node first. It must quickly move on to another manager,
-/// because only its report there gets the node a store.
+/// A joining manager first tries to open its session with itself. That must fail at once, because
+/// the node gets its store only after it has reported to another manager.
 #[tokio::test(flavor = "multi_thread")]
 async fn a_joining_manager_refuses_sessions_without_waiting() {
     let fixture = Fixture::joining("joining").await;
@@ -416,14 +417,16 @@ async fn an_address_conflict_is_stored_in_the_nodes_description() {
     };
     let taken = new_node(1, Role::Manager).vtep;
     assert_eq!(open(1, None).await, (false, Some(taken), None));
-    // Only the call back at the join makes a node outbound-only, which may share an address.
+    // Outbound-only nodes may share an address, but claiming to be one must not avoid the conflict.
+    // Only the manager's check during the join makes a node outbound-only.
     let claimed = Some(Nat { address: taken, vtep: taken, outbound_only: true });
     assert_eq!(open(1, claimed).await, (false, Some(taken), None));
     assert_eq!(open(3, None).await, (true, None, None));
     fixture.stop().await;
 }
 
-/// An older node would take an incremental update for its full task list, and stop the other tasks.
+/// A node of an older release would mistake an incremental update for its full task list, and stop
+/// every task that the update omits.
 #[tokio::test(flavor = "multi_thread")]
 async fn only_nodes_that_understand_incremental_updates_get_them() {
     let fixture = Fixture::start("changes").await;
@@ -573,7 +576,8 @@ async fn a_node_reads_the_api_only_while_it_has_a_task_with_the_socket() {
             answer => panic!("{answer:?}"),
         }
     };
-    // The fixture has no API, so this is as far as an authorized request gets.
+    // The fixture has no API, so an authorized request fails with `STARTING` instead of being
+    // denied.
     assert_eq!(refusal(&worker, 1).await.message, STARTING);
     for (caller, task) in [(&other, 1), (&worker, 2), (&worker, 3)] {
         assert_eq!(refusal(caller, task).await.kind, RpcErrorKind::Denied, "task {task}");

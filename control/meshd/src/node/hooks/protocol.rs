@@ -66,7 +66,8 @@ pub(in crate::node) struct Attachment {
 
 #[derive(Debug, Clone, Serialize, Deserialize)]
 pub(super) struct Interface {
-    /// The network's name, or the interface's kind for a `gw0` that is on no network.
+    /// The network's name. A gateway interface (`gw0`) that belongs to no network has the name of
+    /// its kind here instead.
     pub(super) network: String,
     pub(super) kind: String,
     pub(super) spec: InterfaceSpec,
@@ -170,7 +171,8 @@ impl Attachment {
 
     fn request(&self, stage: Stage, interface: &Interface) -> Request {
         let Interface { network, kind, spec, .. } = interface;
-        // Hooks know the gateway as `gw0`, whatever the task calls it.
+        // Hooks always see the gateway interface as `gw0`. If it has another name in the task,
+        // `gw0` is its altname.
         let ifname = spec.altname().unwrap_or(&spec.ifname);
         let exists = self.inode.is_some() && inode(&self.netns) == self.inode;
         let netns = if exists { &self.netns } else { Path::new("") };

@@ -275,7 +275,8 @@ async fn a_restart_calls_no_hooks_for_existing_attachments() {
     assert_eq!(fixture.notes(), "plug");
     fixture.detach(&fixture.daemon()).await;
     assert_eq!(fixture.notes(), "a before-detach, unplug, a after-detach");
-    // Without a readable record, the task counts as attached before there were hooks.
+    // The record is unreadable, but the interfaces are already plugged in. The task is treated as
+    // if it was attached before any hook was installed, so no hook may run.
     fs::write(fixture.daemon().file(TASK), "{").unwrap();
     fixture.attach(&fixture.daemon(), true).await.unwrap();
     assert_eq!(fixture.notes(), "plug");

@@ -104,20 +104,21 @@ impl Member {
     }
 }
 
-/// Cleans up a membership that cannot be resumed: its tasks, resolver and kernel state outlived the
-/// daemon. Its files go last, since they are how running processes are found.
+/// Cleans up a membership that cannot be resumed, whose tasks, resolver and kernel state outlived
+/// the daemon. The state files are deleted last, because they are needed to find the running
+/// processes.
 pub(in crate::node) async fn sweep(machine: &Machine) -> Result<()> {
     let options = &machine.options;
     let engine = match machine.start_engine().await {
         Ok(engine) => engine,
-        // The agent's file may be what keeps the membership from resuming. Without the file, the
-        // agent finds the tasks by their directories.
+        // A damaged `agent.json` may be why the engine does not start, so delete it and retry. The
+        // agent then finds the tasks by their directories.
         Err(_) => {
             let _ = std::fs::remove_file(options.state_dir.join("agent.json"));
             machine.start_engine().await?
         }
     };
-    // The identity and the settings may be damaged.
+    // The identity and the settings may be damaged, so fall back to placeholders.
     let identity = Identity::load(&options.state_dir).ok().flatten();
     let settings = persist::settings(&options.state_dir).ok();
     let node = identity.map_or(NodeNumber::MIN, |identity| identity.number);

@@ -75,7 +75,8 @@ impl Control {
         };
         // Start gossip now, so that a port conflict is found before the kernel is changed.
         let gossip = start_gossip(identity, settings, client.clone())?;
-        // Until a peer has been measured, it may be far.
+        // An empty table makes gossip assume a long round trip to each peer until that peer is
+        // measured.
         gossip.set_distances(Distances::new());
         handler.advance(|stages| stages.control = Some((gossip.answers(), finder)));
         let parts = match managers_server {
@@ -182,8 +183,9 @@ impl Network {
         Ok(Self { probes, encryptor, running, mtu_discovery, distances })
     }
 
-    /// Watches the silent peers that this node reports to all others. Outbound-only nodes have no
-    /// clear paths, so the encrypted probes decide for them.
+    /// Watches the unresponsive peers that this node reports to all other nodes. They are found by
+    /// unencrypted probes, except that outbound-only nodes have no unencrypted path and are judged
+    /// by encrypted probes.
     pub(super) fn silent(
         &self,
         records: watch::Receiver<Arc<RecordSet>>,
