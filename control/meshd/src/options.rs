@@ -739,7 +739,7 @@ impl Options {
         })
     }
 
-    /// The directory put in front of the PATH of process tasks.
+    /// The directory put in front of the PATH of tasks that run a host program.
     #[must_use]
     pub fn path_prefix(&self) -> Option<PathBuf> {
         self.path_dir.clone().or_else(|| {

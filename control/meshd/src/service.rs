@@ -31,8 +31,8 @@ const GROUP: &str = "mesh";
 /// How long to wait for a killed daemon, which holds its socket until its last thread has exited.
 const OLD_DAEMON_TIMEOUT: Duration = Duration::from_secs(2);
 
-/// Raises the limit on file descriptors to the maximum, since each connection takes one. Tasks
-/// start with the usual limit: see the shim.
+/// Raises the limit on file descriptors to the maximum, since each connection takes one. Tasks do
+/// not inherit it: the shim starts them with the usual limit.
 pub fn raise_descriptor_limit() {
     if let Ok((soft, hard)) = getrlimit(Resource::RLIMIT_NOFILE)
         && let Err(error) = setrlimit(Resource::RLIMIT_NOFILE, hard, hard)
@@ -48,7 +48,7 @@ pub fn raise_descriptor_limit() {
 pub fn socket_group(named: Option<&str>) -> Result<Option<Gid>> {
     let name = named.unwrap_or(GROUP);
     let group = match Group::from_name(name) {
-        // A minimal root has no /etc/group, and so no groups.
+        // A minimal root file system has no /etc/group, and so no groups.
         Err(Errno::ENOENT) => None,
         found => found.with_context(|| format!("looking up the group `{name}`"))?,
     };
@@ -90,7 +90,8 @@ pub fn listen(path: &Path, group: Option<Gid>) -> Result<UnixListener> {
     }
     let listener =
         UnixListener::bind(path).with_context(|| format!("listening on {}", path.display()))?;
-    // Set the group before the mode, since the socket's initial group could be any group.
+    // Set the group before the mode. Otherwise the socket's initial group, which could be any
+    // group, would briefly have access.
     let owned = chown(path, None, Some(group.unwrap_or(Gid::from_raw(0)).as_raw()));
     owned
         .and_then(|()| fs::set_permissions(path, fs::Permissions::from_mode(0o660)))

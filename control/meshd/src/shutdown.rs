@@ -27,7 +27,7 @@ pub const SIGNAL: Signal = Signal::SIGPWR;
 /// The interval between checks that the daemon still runs.
 const POLL: Duration = Duration::from_millis(200);
 /// A daemon that does not answer for this long counts as hung. A daemon that answers is awaited
-/// indefinitely, since the tasks' grace periods bound its own work.
+/// without a limit, since the tasks' grace periods already bound how long its shutdown takes.
 const PING_TIMEOUT: Duration = Duration::from_secs(30);
 
 /// Returns when all tasks of this node have stopped.

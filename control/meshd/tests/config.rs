@@ -36,7 +36,8 @@ fn meshd(args: &[&str], variables: &[(&str, &str)]) -> (Option<i32>, String, Str
     (output.status.code(), text(output.stdout), text(output.stderr))
 }
 
-/// Returns a key's value, source and place, as `config check` reports them.
+/// Returns a key's value, its kind of source, and where it was set (such as a file's line), as
+/// `config check` reports them.
 fn setting(settings: &Value, key: &str) -> (String, String, String) {
     let found = settings.as_array().unwrap().iter().find(|s| s["key"] == key).unwrap();
     let text = |field: &str| found[field].as_str().unwrap_or("-").to_owned();
@@ -95,7 +96,7 @@ fn proxies_come_from_the_usual_variables_last_and_show_no_password() {
         let (found, _, found_at) = setting(&settings, key);
         assert_eq!((&*found, &*found_at), (value, place));
     }
-    // An invalid value stops the daemon only if it is in the daemon's own variable.
+    // An invalid proxy is fatal in `MESH_HTTPS_PROXY`, but not in the generic `HTTPS_PROXY`.
     for (args, variable, expected) in [
         (&["config", "check", "/dev/null"][..], "MESH_HTTPS_PROXY", 1),
         (&["config", "check", "/dev/null"], "HTTPS_PROXY", 0),

@@ -113,7 +113,8 @@ struct Machine {
     volumes: Volumes,
     audit: Trail,
     task_api: task_api::ApiSlot,
-    /// The identity's lock state, until the membership is resumed.
+    /// Whether autolock encrypts the node's identity, and whether it is unlocked. This is used
+    /// until the membership is resumed.
     lock: Mutex<Lock>,
     /// Empty only on a machine that cannot run tasks. The daemon stays up to report why.
     engine: OnceCell<Arc<Engine>>,
@@ -128,7 +129,8 @@ impl Machine {
         let engine = self.engine.get_or_try_init(|| Engine::start(self)).await?;
         let Self { options, events, .. } = self;
         let open = || Standalone::open(options, Arc::clone(engine), Arc::clone(events));
-        // The cluster's tasks do not depend on the local store.
+        // A local store that cannot be opened is not fatal, since the cluster's tasks do not need
+        // it.
         if let Err(error) = self.standalone.get_or_try_init(open).await {
             tracing::error!(
                 error = error_chain(&error),
@@ -136,7 +138,8 @@ impl Machine {
             );
             return Ok(Arc::clone(engine));
         }
-        // This comes last, because the first round would remove whatever has no records.
+        // Open the local store before the data plane starts. Otherwise the first reconciliation
+        // would lack the containers' records, and would remove their kernel state.
         if is_new && matches!(Identity::load(&options.state_dir), Ok(None)) {
             engine.run_standalone().await;
         }
@@ -152,7 +155,7 @@ pub struct Node {
     changing: tokio::sync::Mutex<()>,
     /// Held while the metrics are collected.
     scraping: tokio::sync::Mutex<()>,
-    /// For work that outlives the call that asked for it.
+    /// A handle to this node, for spawning work that outlives the call that asked for it.
     me: Weak<Self>,
 }
 

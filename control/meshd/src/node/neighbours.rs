@@ -1,5 +1,8 @@
-//! Finds this node's neighbours: makes the trials that [`Neighbours`] asks for, answers those of
-//! peers, and persists the result so that a restart moves no traffic.
+//! Finds this node's neighbours: the nodes behind NAT that it can reach at their private addresses.
+//!
+//! A trial is a test call to a peer's private address. This module makes the trials that
+//! [`Neighbours`] asks for, and answers the peers' trials. It persists the result, so that traffic
+//! keeps its paths across a restart.
 
 use std::{
     collections::BTreeSet,
@@ -31,13 +34,15 @@ use crate::{
     },
 };
 
-/// The timeout of a trial's call. The peer may first have to connect back.
+/// The timeout of a test call to a peer's private address. Before it answers, the peer may have to
+/// call this node back.
 const CALL_TIMEOUT: Duration = Duration::from_secs(7);
-/// The pause after a change of the neighbours. Each change costs a round of the data plane, so
-/// results that arrive together are published together.
+/// The pause after the set of neighbours changes. Each published change makes the data plane
+/// reconcile, so results that arrive close together are published as one.
 const BATCH_DELAY: Duration = Duration::from_millis(50);
 
-/// Reads the persisted neighbours. If they are lost, trials find them again.
+/// Reads which peers were reachable at their private addresses. If the file is lost, test calls
+/// find them again.
 pub(super) fn persisted(dir: &Path) -> Found {
     let bytes = std::fs::read(dir.join(NEIGHBOURS)).unwrap_or_default();
     let pairs: Vec<(NodeNumber, IpAddr)> = serde_json::from_slice(&bytes).unwrap_or_default();
@@ -49,7 +54,8 @@ fn persist(dir: &Path, found: &Found) -> anyhow::Result<()> {
     Ok(write_atomic(&dir.join(NEIGHBOURS), &bytes)?)
 }
 
-/// Makes and answers trials.
+/// Makes and answers the test calls (trials) that show whether two nodes behind NAT can reach each
+/// other at their private addresses.
 pub(super) struct Finder {
     core: Mutex<Neighbours>,
     /// Signals a change of `core` from outside of [`Self::run`].
@@ -75,16 +81,18 @@ impl Finder {
         core.set_nodes(self.start.elapsed(), &nat.nodes);
     }
 
-    /// Answers the trial of node `from`, whose call came from the address `remote`.
+    /// Answers a call in which node `from` tests this node's private address. `remote` is the
+    /// call's source address.
     pub(super) async fn answer(
         &self,
         from: NodeId,
         remote: IpAddr,
         request: NeighbourRequest,
     ) -> NeighbourResponse {
-        // The caller's record may have arrived a moment ago.
+        // Refresh the list of nodes, since the caller's record may have arrived only a moment ago.
         self.read_nodes();
-        // With another source, NAT is in between, and the tunnels would drop the caller's packets.
+        // The call must come from the caller's private address. Any other source means that NAT is
+        // in between, and the tunnels would drop the caller's packets.
         let trial = self.core().trial_of(from).filter(|trial| trial.private == remote);
         let Some(trial) = trial else { return NeighbourResponse { near: false } };
         if request.reverse || trial.neighbour {
@@ -111,7 +119,8 @@ impl Finder {
             && matches!(result, Err(CallError::Unreachable { .. }))
             && self.client.answers_publicly(trial.id, GOSSIP_PORT).await
         {
-            // The peer may have come back from a restart in between.
+            // The private address failed, but the public one answers. The peer may just have
+            // finished a restart between the two calls, so try the private address once more.
             result = self.call(trial, false).await;
             if matches!(result, Err(CallError::Unreachable { .. })) {
                 return Verdict::Far;
@@ -123,7 +132,8 @@ impl Finder {
         })
     }
 
-    /// Starts a new trial of a neighbour whenever its data path falls silent.
+    /// Tests a neighbour's private address again whenever the neighbour stops answering data-path
+    /// probes.
     pub(super) async fn recheck_silent(self: Arc<Self>, mut paths: watch::Receiver<DataPaths>) {
         let mut missed = BTreeSet::new();
         while paths.changed().await.is_ok() {

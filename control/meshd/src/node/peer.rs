@@ -1,4 +1,5 @@
-//! Asks another node on behalf of the API. Only a manager can, since its store locates the node.
+//! Calls another node on behalf of the API. Only a manager can do this, since the node's address
+//! comes from the store.
 
 use std::{net::SocketAddr, time::Duration};
 
@@ -106,7 +107,8 @@ pub(super) struct Peer {
     pub(super) expect: Expect,
     /// Whether the store lists the node as running release 1.
     pub(super) may_be_old: bool,
-    /// Whether that is certain. While any manager is old, the store lists every node as old.
+    /// Whether the node certainly runs release 1. `may_be_old` does not prove it: while any manager
+    /// runs release 1, the store lists every node with that release.
     pub(super) is_old: bool,
 }
 
@@ -132,7 +134,8 @@ impl Peer {
     }
 }
 
-/// Turns the refusal of a release that lacks the route into `None`.
+/// Returns `None` instead of an error if the peer runs an older release that does not know the
+/// route.
 pub(super) fn unless_old<T>(answer: Result<T, CallError>) -> Result<Option<T>, CallError> {
     match answer {
         Err(CallError::Refused(refusal)) if refusal.is_unknown_route() => Ok(None),

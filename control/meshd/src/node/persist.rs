@@ -27,7 +27,8 @@ use crate::rpc::messages::ManagerAddress;
 /// A member's addresses, and what it knows about its cluster.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub(crate) struct Settings {
-    /// The level of the meshd that persisted the records. An older meshd dropped unknown fields.
+    /// The feature level of the meshd that persisted the records. If it is lower than this
+    /// daemon's, the records may lack fields that the older meshd did not know.
     #[serde(default)]
     pub(crate) level: Level,
     /// The advertised address with the managers' port.
@@ -40,10 +41,12 @@ pub(crate) struct Settings {
     /// The local addresses, if `address` and `vtep` are public ones behind NAT.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub(crate) nat: Option<Nat>,
-    /// The link that each local address was last seen on. A replacement is sought there.
+    /// The interface on which each local address was last seen. If the address disappears, the node
+    /// looks for a replacement on that interface.
     #[serde(default)]
     pub(crate) links: BTreeMap<IpAddr, String>,
-    /// Configured addresses that the join command overrode. They never replace a lost address.
+    /// Addresses from the daemon's configuration that the join command overrode. If the node loses
+    /// its address, it never falls back to one of these.
     #[serde(default)]
     pub(crate) overruled: BTreeSet<IpAddr>,
     /// VXLAN's UDP port in this cluster.
@@ -59,15 +62,16 @@ pub(crate) struct Settings {
     /// exposes nothing new.
     #[serde(default)]
     pub(crate) publishes_everywhere: bool,
-    /// Whether those ports also answer at the addresses of `local` routes, on a macvlan's parent
-    /// and on an uplink without Ethernet headers. This is false on nodes that joined under release
-    /// 2.
+    /// Whether published ports also answer at the addresses of `local` routes, on a macvlan's
+    /// parent and on an uplink without Ethernet headers. This is false on nodes that joined under
+    /// release 2.
     #[serde(default)]
     pub(crate) publishes_at_routes: bool,
     /// The gossip keys.
     #[serde(flatten)]
     pub(crate) gossip: GossipKeys,
-    /// The last known roots that the cluster trusts, in PEM. The last one in the list signs.
+    /// The last known root certificates that the cluster trusts, in PEM. The last in the list signs
+    /// new certificates.
     #[serde(default)]
     pub(crate) roots: Vec<String>,
     /// The last known managers.
@@ -133,7 +137,7 @@ const SETTINGS: &str = "member.json";
 const STAGED: &str = "member.staged.json";
 const RECORDS: &str = "records.msgpack";
 pub(super) const NEIGHBOURS: &str = "neighbours.json";
-/// The names of the workloads in the history of flows.
+/// The file with the names of the workloads that appear in the flow history.
 pub(super) const FLOW_NAMES: &str = "flow-names.json";
 
 /// Reads the settings.
@@ -149,13 +153,15 @@ pub(crate) fn save_settings(dir: &Path, settings: &Settings) -> Result<()> {
     save(dir, SETTINGS, &bytes)
 }
 
-/// Stages the settings that apply once a recovery is committed. They name its only manager.
+/// Writes the settings for a recovered cluster to a separate file, where they wait until the
+/// recovery is committed. They list this node as the only manager.
 pub(crate) fn stage_settings(dir: &Path, settings: &Settings) -> Result<()> {
     save(dir, STAGED, &serde_json::to_vec_pretty(settings)?)
 }
 
-/// Commits staged settings if their manager is `voter`, the saved identity's voter number.
-/// Otherwise discards them.
+/// Puts the settings that a recovery staged into effect if the recovery was committed, and deletes
+/// them otherwise. It was committed if they list a manager with the number `voter`, which comes
+/// from the saved identity.
 pub(crate) fn settle(dir: &Path, voter: NodeNumber) -> Result<()> {
     let path = dir.join(STAGED);
     let settle = || {
@@ -203,7 +209,8 @@ impl PersistedRecords {
         Self(Journal::new(dir.join(RECORDS)))
     }
 
-    /// Persists a delta. `records` returns the result of applying it, and is seldom called.
+    /// Persists a delta. `records` returns all records with the delta applied, and is called only
+    /// when a new snapshot is written.
     pub(crate) fn append(
         &mut self,
         delta: &Delta,
@@ -211,9 +218,9 @@ impl PersistedRecords {
     ) -> Result<()> {
         let all = || rmp_serde::to_vec_named(&*records()).map_err(io::Error::other);
         let mut result = self.0.persist(&rmp_serde::to_vec_named(delta)?, all);
-        // A delta lost in a power cut is sent again. A reset replaces the old records, so sync it.
-        // Rules are synced too, or a node that boots without a manager would run its tasks without
-        // their rules.
+        // Most deltas need no sync, since a manager resends what a power cut loses. A reset is
+        // synced because it replaces the old records. Network policy rules are synced because a
+        // node that boots without a manager would otherwise run its tasks without them.
         let sets_rules = delta.upserts.iter().any(|record| matches!(record, Record::Policy(_)));
         if sets_rules || !delta.reset.is_empty() {
             result = result.and_then(|()| self.0.sync());

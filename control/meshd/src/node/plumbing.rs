@@ -52,8 +52,8 @@ pub(super) fn has_interfaces(task: &TaskAssignment) -> bool {
     !task.spec.host_network && (task.standalone.is_none() || !task.leases.is_empty())
 }
 
-/// Fails if a local program had bound one of the task's host ports first. No other node answers for
-/// a host port, so the task should run elsewhere.
+/// Fails if a program on this host has already bound one of the task's host ports. Only the task's
+/// own node serves a host port, so the task should run on another node.
 async fn check_host_ports(running: &Running, task: &TaskAssignment) -> Result<()> {
     let Running { records, dataplane, .. } = running;
     let (generation, mut ports) = {
@@ -63,13 +63,15 @@ async fn check_host_ports(running: &Running, task: &TaskAssignment) -> Result<()
         let endpoints = keys.filter_map(|key| version.records.endpoints.get(&key));
         let mut ports: Vec<_> = endpoints.flat_map(|it| &it.host_ports).copied().collect();
         if !ports.is_empty() {
-            // A container's ports are closed to the cluster's services, not to itself.
+            // A container's port that a cluster service also publishes is reported as in use, by
+            // that container. This blocks only the service, so leave such ports out of the check.
             let own = mesh_dataplane::held_by_containers(&version.records);
             ports.retain(|port| !own.contains_key(&port.key()));
         }
         (version.local.generation, ports)
     };
-    // A lagging data plane must not fail the task. `status` reports held ports later.
+    // Ignore a timeout, since a slow data plane must not fail the task. If a port turns out to be
+    // in use, `status` reports it later.
     if !ports.is_empty() {
         let _ = timeout(RECORDS_TIMEOUT, dataplane.wait_for_local(generation)).await;
     }
@@ -79,7 +81,8 @@ async fn check_host_ports(running: &Running, task: &TaskAssignment) -> Result<()
         | InterfaceKind::Local { .. }
         | InterfaceKind::LocalGateway => None,
     });
-    // A container's ports are only in its record, which has arrived with its lease.
+    // A standalone container's host ports are not in its spec, but in its endpoint record, which
+    // arrived together with its lease.
     let leased = match on_ingress.filter(|_| task.standalone.is_some()) {
         Some(key) => records.current().endpoints.get(&key).map(|it| it.host_ports.clone()),
         None => None,
@@ -107,8 +110,8 @@ async fn check_host_ports(running: &Running, task: &TaskAssignment) -> Result<()
     Ok(())
 }
 
-/// Waits for the records of all the task's networks. The record of a network that has grown must
-/// have the subnet of the task's lease.
+/// Waits for the records of all the task's networks. If subnets were added to a network, this waits
+/// for a record that includes the subnet of the task's address.
 async fn records_for(running: &Running, task: &TaskAssignment) -> Result<Arc<RecordSet>> {
     let complete = running.records.wait_for(|set| interfaces::are_known(task, set));
     match timeout(RECORDS_TIMEOUT, complete).await {
@@ -156,7 +159,8 @@ impl Plumber for Plumbing {
                 Ok(())
             };
         }
-        // A task of a membership that was swept must not start the data plane again.
+        // After the node has left its cluster, a leftover cluster task must not start the data
+        // plane again.
         let is_member = self.network.current().is_some_and(|running| running.cluster.is_some());
         anyhow::ensure!(is_member || task.standalone.is_some(), "this node is not in a cluster");
         let in_use = self.network.start_using().await?;
@@ -176,8 +180,8 @@ impl Plumber for Plumbing {
         let plugged = async {
             dataplane.attach(task.id, netns.to_owned(), interfaces).await?;
             if let Some((_, encryptor)) = encrypted {
-                // Otherwise the task's first packets would reach the encryption backend before its
-                // endpoint does.
+                // Wait until the encryption backend knows the task's endpoint, so that the task's
+                // first packets do not get there earlier.
                 let mut installed = encryptor.installed();
                 let known = installed.wait_for(|installed| *installed >= records.revision);
                 let known = timeout(RECORDS_TIMEOUT, known).await;

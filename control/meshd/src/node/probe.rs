@@ -28,11 +28,12 @@ use tokio::{
 use super::clock;
 use crate::gossip::{Accusations, update};
 
-/// If no peer answers for this long, the socket is reopened at another port. Something on the path
-/// may have taken the old port away.
+/// If no peer answers for this long, the socket is reopened at another port, in case something on
+/// the path no longer delivers packets to the old port.
 const SOCKET_TIMEOUT: Duration = Duration::from_secs(3);
-/// How long a start waits for a verdict on every peer. Silence shows within a second, or later
-/// on a busy machine. Until then the kernel keeps the previous daemon's state.
+/// How long a starting daemon waits to learn which peers answer probes. A dead peer is detected
+/// within a second, or later on a busy machine. During the wait the kernel keeps the previous
+/// daemon's state.
 pub(super) const VERDICT_TIMEOUT: Duration = Duration::from_secs(4);
 
 /// A handle to the running probes, which stop when it is dropped.
@@ -44,7 +45,7 @@ pub(crate) struct Handle {
     pub(crate) reached: watch::Receiver<BTreeSet<NodeNumber>>,
     /// Peers that this node monitors and finds silent. Gossip reports them to the other nodes.
     pub(crate) silent: watch::Receiver<BTreeSet<NodeNumber>>,
-    /// The distance of each peer that has answered.
+    /// The distance of each peer that has answered, estimated from its round-trip times.
     pub(crate) distances: watch::Receiver<Distances>,
     /// Peers whose paths keep losing packets.
     pub(crate) lossy: watch::Receiver<BTreeSet<NodeNumber>>,
@@ -53,8 +54,9 @@ pub(crate) struct Handle {
 }
 
 impl Handle {
-    /// Waits until each peer has answered or been withdrawn, or until a timeout. A daemon that
-    /// starts must not briefly put a dead peer back into the balancers.
+    /// Waits until each peer has answered a probe or been found unreachable, or until a timeout.
+    /// Without this wait, a starting daemon would briefly put a dead peer back into the load
+    /// balancers.
     pub(crate) async fn wait_for_verdicts(&self) {
         let mut has_verdicts = self.has_verdicts.clone();
         let _ = timeout(VERDICT_TIMEOUT, has_verdicts.wait_for(|has_verdicts| *has_verdicts)).await;
@@ -104,8 +106,9 @@ pub(crate) fn start(
     Ok(Handle { withdrawn, reached, silent, distances, lossy, has_verdicts, task })
 }
 
-/// Returns the nodes with which `own` has a clear path, and itself. An outbound-only node has none,
-/// so it neither sends nor gets clear probes.
+/// Returns `own` and the nodes with which it can exchange unencrypted tunnel packets. An
+/// outbound-only node, which accepts no connections, has no such path, so it neither sends nor
+/// receives unencrypted probes.
 pub(super) fn clear_nodes(
     own: NodeNumber,
     records: &RecordSet,
@@ -114,7 +117,8 @@ pub(super) fn clear_nodes(
     records.nodes.values().filter(move |node| !has_none && !is_outbound_only(records, node.number))
 }
 
-/// Whether a node is outbound-only, even if it is a neighbour that this node can call.
+/// Whether a node is behind a NAT that admits no connections. This stays true if this node can call
+/// it at its private address.
 pub(super) fn is_outbound_only(records: &RecordSet, node: NodeNumber) -> bool {
     records.nodes.get(&node).is_some_and(NodeRecord::is_outbound_only)
         || records.neighbours.get(&node).is_some_and(|nat| nat.outbound_only)
@@ -203,7 +207,8 @@ impl Driver {
         self.answered = clock::monotonic();
         match open(self.vtep) {
             Ok(socket) => self.socket = socket,
-            // This is retried after another period of silence.
+            // Keep the old socket. If the peers stay silent for another `SOCKET_TIMEOUT`, reopening
+            // is tried again.
             Err(error) => {
                 tracing::warn!(error = %error_chain(&error), "cannot reopen the probe socket")
             }

@@ -62,7 +62,8 @@ pub(super) fn command(path: &Path) -> Command {
     command
 }
 
-/// Runs the program. Its output goes into `output`, which must be empty, even if the run fails.
+/// Runs the program. `output` must be empty, and receives the program's output even if the run
+/// fails.
 pub(super) async fn run(
     command: Command,
     input: &[u8],
@@ -74,7 +75,7 @@ pub(super) async fn run(
     let stdin = running.0.stdin.take();
     let write = async move {
         if let Some(mut stdin) = stdin {
-            // A program need not read the request.
+            // Ignore write errors, since a program need not read its input.
             let _ = stdin.write_all(input).await;
         }
         pending().await

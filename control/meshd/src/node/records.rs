@@ -1,7 +1,8 @@
-//! This node's copy of the records. Every consumer gets them [localized](RecordSet::localize).
+//! This node's copy of the records. Every consumer gets them [localized](RecordSet::localize):
+//! nodes behind NAT appear with the address at which this node reaches them.
 //!
-//! The few records that localizing rewrites are also kept as the managers sent them, so NAT costs
-//! no further copy of the set, and a cluster without NAT costs nothing.
+//! The few records that localizing rewrites are also kept as the managers sent them. So NAT needs
+//! no second copy of the whole set, and a cluster without NAT has no overhead.
 
 mod all;
 mod versions;
@@ -43,7 +44,8 @@ use crate::{
 pub(super) struct NatView {
     /// The records of the nodes behind NAT, with their public addresses.
     pub(super) nodes: BTreeMap<NodeNumber, NodeRecord>,
-    /// The result of the trials, which may be older than `nodes`.
+    /// The peers that answered a test call at their private address. A peer's address in `nodes`
+    /// may have changed since.
     found: Found,
 }
 
@@ -53,7 +55,8 @@ impl NatView {
         Self { nodes: behind_nat.map(|node| (node.number, node.clone())).collect(), found }
     }
 
-    /// Lists the neighbours with their private addresses. A trial of a former address is ignored.
+    /// Lists the peers that are reachable at their private addresses, with those addresses. A peer
+    /// whose private address has changed since it was tested is left out.
     fn neighbours(&self) -> impl Iterator<Item = (NodeNumber, IpAddr)> {
         self.found.iter().map(|(number, at)| (*number, *at)).filter(|(number, at)| {
             self.nodes.get(number).and_then(|node| node.nat).is_some_and(|nat| nat.address == *at)
@@ -81,7 +84,8 @@ impl NatView {
     }
 
     fn directory(&self, own: NodeId, settings: &Settings) -> Directory {
-        // A new node knows the managers and itself before it has records.
+        // A new node has no records yet, so also take its own and the managers' NAT addresses from
+        // the settings.
         let own_entry = settings.nat.map(|Nat { address: private, outbound_only, .. }| {
             let public = settings.address.ip();
             (own, BehindNat { public, private, outbound_only, neighbour: false })
@@ -103,7 +107,9 @@ impl NatView {
         });
         let nodes = listed.chain(recorded).chain(own_entry).collect();
         let mut managers = settings.managers.clone();
-        // A manager uses its own tunnels first. Other nodes spread theirs over the managers.
+        // This is the order in which managers are tried for RPC tunnels. The XOR puts this node
+        // first if it is a manager, and gives other nodes different orders, which spreads their
+        // tunnels.
         managers.sort_by_key(|manager| manager.node.bits() ^ own.bits());
         Directory { own: Some(own), nodes, managers }
     }
@@ -114,8 +120,9 @@ const MANY_ENDPOINTS: usize = 2000;
 /// See [`batch_changes`].
 const BATCH_PER_ENDPOINT: Duration = Duration::from_micros(2);
 
-/// Runs a pass over this many endpoints. A long pass gets a thread of low priority, so that the
-/// session and the data plane keep applying deltas on a machine with few cores.
+/// Runs `pass`, a computation over `endpoints` endpoints. If they are many, it runs on a
+/// low-priority thread, so that the session and the data plane keep applying deltas on a machine
+/// with few cores.
 pub(crate) fn pass_over<T: Send>(endpoints: usize, pass: impl FnOnce() -> T + Send) -> T {
     const NICE: i32 = 10;
     if endpoints < MANY_ENDPOINTS {
@@ -130,8 +137,9 @@ pub(crate) fn pass_over<T: Send>(endpoints: usize, pass: impl FnOnce() -> T + Se
     result.unwrap_or_else(|why| panic::resume_unwind(why))
 }
 
-/// Delays a consumer that copies all records after a change, if they are many. The data plane gets
-/// the CPU first, and the copy includes the changes that arrive meanwhile.
+/// Sleeps briefly if there are many endpoints. A consumer calls this before it copies all records
+/// after a change, so that the data plane gets the CPU first, and one copy covers the changes that
+/// arrive meanwhile.
 pub(super) async fn batch_changes(records: &watch::Receiver<Arc<RecordSet>>) {
     let endpoints = records.borrow().endpoints.len();
     if endpoints >= MANY_ENDPOINTS {
@@ -220,12 +228,12 @@ impl Records {
         });
     }
 
-    /// Returns the neighbours, as they were last set.
+    /// Returns the peers that are reachable at their private addresses, as they were last set.
     pub(super) fn neighbours(&self) -> Found {
         self.view().found.clone()
     }
 
-    /// Sets the neighbours.
+    /// Sets which peers are reachable at their private addresses.
     pub(super) fn set_neighbours(&self, found: Found) {
         self.localized.modify(None, |records| {
             let before = self.view();
@@ -246,7 +254,8 @@ impl Records {
     fn publish(&self, nat: NatView, records: &mut RecordSet) {
         nat.localize(records, self.own.1);
         if update(&self.nat, Arc::new(nat)) {
-            // A consumer may call a node as soon as it sees the record.
+            // Update the RPC directory first, since a consumer may call a node as soon as it sees
+            // the node's record.
             self.set_directory();
         }
     }
@@ -304,7 +313,8 @@ mod tests {
         assert!(client.directory().nodes[&identity.node].outbound_only, "before any record");
         let mut sent = RecordSet::default();
         let mut apply = |delta: Delta| {
-            // With a reader, the change is made to an earlier version.
+            // Hold the current version, so that `apply` cannot edit it in place and must reuse an
+            // earlier version.
             let _reader = records.current();
             sent.apply(delta.clone());
             records.apply(delta);
@@ -319,7 +329,8 @@ mod tests {
         apply(moved(3, 3));
         assert_eq!([at(2), at(3)], ["10.0.0.2", "192.0.2.3"]);
         assert!(is_neighbour());
-        // The new address has not been tried.
+        // Node 2 moves to a private address that has not been tested, so its public address must be
+        // used again.
         apply(moved(2, 7));
         assert_eq!(at(2), "192.0.2.2");
         assert!(!is_neighbour());

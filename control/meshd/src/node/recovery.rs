@@ -47,7 +47,8 @@ use crate::{
 
 /// How long the only voter may take to elect itself, and the node's session to switch to it.
 const QUORUM_TIMEOUT: Duration = Duration::from_secs(10);
-/// The interval between surveys of a cluster whose manager may have just died.
+/// The pause before the nodes are asked again whether they have a working manager. Their manager
+/// may have died too recently for them to notice.
 const SURVEY_INTERVAL: Duration = Duration::from_millis(500);
 
 /// The node's intended state after the recovery.
@@ -92,7 +93,8 @@ impl<'a> Plan<'a> {
         let NodeAddresses { listen, advertise, vtep } = NodeAddresses::new(options, requested)?;
         let (own, old) = (advertise::host_addresses()?, self.survivor);
         let if_local = |ip: IpAddr| advertise::is_own(&own, ip).then_some(ip);
-        // Behind 1:1 NAT the private address shows whether this is the same place.
+        // Behind 1:1 NAT the public address is on no interface, so check whether this machine still
+        // has the former private address.
         let local = if_local(old.nat.map_or(old.address.ip(), |nat| nat.address));
         let ip = advertise.or(local.map(|_| old.address.ip()));
         let ip = ip.map_or_else(advertise::default_address, Ok)?;
@@ -104,7 +106,8 @@ impl<'a> Plan<'a> {
             if_local(old.vtep).filter(|vtep| *vtep != old.address.ip() && !vtep.is_loopback());
         let vtep = vtep.or(separate_vtep).unwrap_or(ip);
         advertise::ensure_compatible("data path", vtep, ip)?;
-        // Clients send the default port when the user gives none.
+        // Clients send the default port when the user gives none, so the default means: keep the
+        // former port.
         let port = if requested.port == MANAGER_PORT { old.address.port() } else { requested.port };
         let is_same_address = ip == old.address.ip();
         let nat = advertise::assumed_nat((ip, vtep), listen.or(local.filter(|_| is_same_address)))?;
@@ -114,8 +117,11 @@ impl<'a> Plan<'a> {
         Ok(Self { survivor, listen: listen.or(self.listen.map(listen_address)), ..self })
     }
 
-    /// Returns a certificate and its key. A backup has none, and a copied one may have expired. An
-    /// external CA may be gone and cannot be changed without a quorum, so it is the last resort.
+    /// Returns a certificate and key for the recovered manager. A backup contains no certificate,
+    /// and the certificate in a copied state directory may have expired.
+    ///
+    /// An external CA is asked only as a last resort, since it may be gone and cannot be
+    /// reconfigured without a quorum.
     async fn certificate(
         self,
         mut cluster: Cluster,
@@ -145,7 +151,8 @@ impl<'a> Plan<'a> {
             let spec = NodeSpec { availability, ..node.spec.clone() };
             apply(Command::UpdateNode { id, version: node.meta.version, spec })?;
         }
-        // A new key would encrypt the last copy of the state before anybody has seen that key.
+        // Refuse to turn autolock on here: a new unlock key would encrypt the last copy of the
+        // state before the operator has seen that key.
         if self.autolock && cluster.unlock_key.is_none() {
             return Err(MembershipError::Invalid(
                 "--force-new-cluster does not turn autolock on: use `swarm update --autolock` \
@@ -202,15 +209,15 @@ impl<'a> Plan<'a> {
         let nodes = nodes.map(redirect::target).collect();
         let mut survey = Survey::default();
         let (mut accepted, mut denied) = (false, None);
-        // Older versions deny the call because they do not know it.
+        // Nodes of release 1 deny the call because they do not know it, so their denial is ignored.
         let knows_call =
             |id| store.nodes.get(&id).is_some_and(|node| node.description.level > Level::FIRST);
         for (node, answer) in redirect::call_all(&client, nodes, &RecoveryRequest::default()).await
         {
             match answer {
                 Ok(answer) => {
-                    // Only a worker's acceptance counts, since former managers may be as stale as
-                    // this one.
+                    // Only a worker's answer shows that this node still counts as a manager. Other
+                    // former managers may have a state as stale as this node's.
                     accepted |= !store.may_be_manager(node);
                     survey.seen = survey.seen.merge(answer.seen);
                     survey.managed = survey.managed.or(answer.managed_by.map(|by| (node, by)));
@@ -265,9 +272,9 @@ impl<'a> Plan<'a> {
     }
 }
 
-/// Skips a random number of node numbers and VNIs, whose ranges are too small to derive from the
-/// clock. Two restores of one backup are then unlikely to lease the same ones while the nodes are
-/// unreachable.
+/// Skips a random number of node numbers and VNIs, so that two restores of one backup are unlikely
+/// to lease the same values while the nodes are unreachable. The ranges of these ids are too small
+/// to derive a fresh start from the clock.
 fn skip_random_ids(store: &Store, seen: Marks) -> Marks {
     let Some(cluster) = &store.cluster else { return seen };
     let gap = rand::random_range(0..1_u64 << 14);
@@ -353,7 +360,8 @@ pub(super) async fn restore(
         .prepare_copy(store, Marks::default())
         .await?;
     member::forget(options).map_err(failed)?;
-    // Without an identity there are no old settings to preserve.
+    // The node is in no cluster and has no settings to preserve, so the new settings can be saved
+    // before the commit.
     persist::save_settings(&options.state_dir, &prepared.settings).map_err(failed)?;
     let (identity, settings) = prepared.commit(options)?;
     settle(options, &identity);
@@ -427,7 +435,8 @@ impl Member {
                 address.port()
             )));
         }
-        // Only a quorum with others proves that this state is the cluster's latest.
+        // This store is known to be up to date only if the manager has a quorum and is not the only
+        // voter.
         let leadership = manager.raft.leadership().borrow().clone();
         let current = leadership.has_quorum && leadership.voters.len() > 1;
         manager.close();
@@ -442,8 +451,8 @@ impl Member {
             };
             let revision = prepared.store.revision;
             let (identity, Settings { managers, .. }) = prepared.commit(options)?;
-            // Redirect the session before the role is checked again, or a former manager would
-            // demote this one.
+            // Point the session at the recovered manager before the node's role is checked again.
+            // Otherwise a former manager would demote this node.
             manager_tracker
                 .redirect
                 .send_replace(RecoveryRequest { revision, managers: managers.clone() });
@@ -454,7 +463,8 @@ impl Member {
             self.use_identity(identity).map_err(failed)
         };
         let replaced = replace.await;
-        // This opens the old store after a failure, and the new one otherwise.
+        // This reopens the old store if the recovery failed, and opens the new store if it
+        // succeeded.
         let started = self.reopen_store().await;
         replaced?;
         started.context("the cluster is recovered, but its store cannot start yet").map_err(failed)

@@ -32,7 +32,7 @@ use crate::{
     tls::Expect,
 };
 
-/// How long a node may take to answer, and the pause between rounds.
+/// How long a node may take to answer, and the pause before the nodes are called again.
 const CALL_TIMEOUT: Duration = Duration::from_secs(2);
 /// The maximum number of concurrent calls.
 const CALLS_MAX: usize = 128;
@@ -42,7 +42,8 @@ const FRESH_MS: u64 = 5000;
 /// A manager that was silent for this long does not count as working.
 pub(super) const MANAGER_SILENCE_MAX: Duration = HEARTBEAT.saturating_mul(2);
 
-/// The state of a node's session that recovery calls read and redirect.
+/// The part of a node's session that a recovering manager's calls use, to read what the node has
+/// seen and to point it at new managers.
 pub(super) struct ManagerTracker {
     pub(super) received: watch::Receiver<Revision>,
     pub(super) records: watch::Receiver<Arc<RecordSet>>,
@@ -89,8 +90,9 @@ pub(super) fn target(node: &Node) -> (NodeId, SocketAddr) {
     (node.id, SocketAddr::new(node.address.ip(), GOSSIP_PORT))
 }
 
-/// Describes how the nodes of a store are reached from `own`, which may have no records. No trials
-/// were made, so every private address that could work is tried before the public one.
+/// Describes how `own`, which may have no records, reaches the nodes of a store. It has not tested
+/// their private addresses, so it tries every private address that could work before the public
+/// one.
 pub(super) fn directory(store: &Store, own: NodeId) -> Directory {
     let behind_nat = |node: &Node| {
         let Nat { address: private, outbound_only, .. } = node.description.nat?;
@@ -125,13 +127,15 @@ pub(super) async fn call_all(
 }
 
 /// Notifies the nodes that may have missed the last recovery. Every manager does this, since such a
-/// node knows only some of them. Returns if the cluster was never recovered: a recovery starts a
-/// new [`Manager`].
+/// node knows only some of the managers.
+///
+/// Returns if the cluster was never recovered. That is safe, because a later recovery starts a new
+/// [`Manager`], which calls this again.
 pub(super) async fn announce(manager: &Manager, client: &RpcClient) {
     let mut refused = BTreeSet::new();
     loop {
         match manager.raft.read(|store| Some(store.cluster.as_ref()?.recovered)) {
-            // The store has not arrived yet.
+            // This manager has not received the store yet, so check again later.
             None => {}
             Some(None) => return,
             Some(Some(recovered)) => {

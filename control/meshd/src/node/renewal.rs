@@ -24,7 +24,8 @@ use crate::{
 const SIGN_TIMEOUT: Duration = Duration::from_secs(5);
 
 impl Member {
-    /// Whether the certificate is old enough to renew, or its root no longer signs.
+    /// Whether the certificate is old enough to renew, or the cluster now signs with a different
+    /// root.
     pub(super) fn needs_renewal(&self, identity: &Identity) -> bool {
         let roots = self.settings.borrow().roots.clone();
         let signer = roots.last().and_then(|pem| pki::parse_pem(pem).ok());
@@ -34,7 +35,7 @@ impl Member {
     }
 
     /// Generates a key and has a manager sign it. Returns the new identity, with the role that the
-    /// store records, and the lock that the node must use if it was promoted.
+    /// store records, and the autolock state that the node must adopt if it was promoted.
     pub(super) async fn request_certificate(
         &self,
         identity: &Identity,
@@ -74,7 +75,8 @@ impl Member {
         Ok((new, answer.unlock_key.into()))
     }
 
-    /// Adopts the roots that the managers trust. This must precede any call to them.
+    /// Adopts the root certificates that the managers trust. This must precede any call to a
+    /// manager.
     pub(super) fn adopt_roots(&self, identity: Arc<Identity>) -> Result<Arc<Identity>> {
         let ca_pem = self.settings.borrow().roots.concat();
         if ca_pem.is_empty() || ca_pem == identity.ca_pem {

@@ -1,9 +1,9 @@
-//! Promotes or demotes this node as the store says, while its tasks keep running. The same
-//! loop triggers the [renewal](super::renewal) of its certificate.
+//! Promotes or demotes this node as the store says, while its tasks keep running. The same loop
+//! triggers the [renewal](super::renewal) of its certificate.
 //!
-//! A promotion changes first the store, then the certificate, and then the voters. In a demotion
-//! the vote goes before the certificate: managers sign a worker's certificate only once the node's
-//! vote is gone. So the node deletes its store only when no quorum depends on it.
+//! A promotion changes first the node's role in the store, then its certificate, and then raft's
+//! set of voters. In a demotion, the managers sign a worker's certificate only after the node has
+//! ceased to be a voter. So the node deletes its store only when no quorum depends on it.
 
 use std::{
     sync::{Arc, Weak},
@@ -102,7 +102,8 @@ pub(super) async fn supervise_store(member: Weak<Member>) {
         tokio::time::sleep(STORE_CHECK).await;
         let stopped = {
             let Some(member) = member.upgrade() else { return };
-            // A recovery stops the store on purpose while it holds this lock.
+            // A recovery stops the store on purpose while it holds this lock. Taking the lock
+            // avoids mistaking that for a failure.
             let _role = member.leaving.lock().await;
             let Some(manager) = member.manager() else { continue };
             manager.raft.set_electable(!member.is_removed());
@@ -200,7 +201,7 @@ impl Member {
         if stopped(&old).is_none() {
             return Ok(());
         }
-        // Nodes that have a session with this manager switch to other managers.
+        // Closing makes the nodes that have a session with this manager switch to other managers.
         old.close();
         old.raft.shutdown().await;
         self.reopen_store().await
@@ -225,7 +226,8 @@ impl Member {
             let settings = self.settings.borrow();
             (settings.address, settings.listening(settings.address.port()))
         };
-        // A crash during an earlier demotion may have left a store, whose key is gone.
+        // A crash during an earlier demotion may have left a store on disk. Its encryption key is
+        // gone, so delete it.
         member::remove_store(&self.options)?;
         let handler = Arc::clone(&self.handler);
         let server = RpcServer::bind(listening, ServerTls::new(&new)?, handler).await?;
@@ -243,8 +245,9 @@ impl Member {
     }
 
     async fn demote(&self, new: Identity) -> Result<()> {
-        // A worker's identity is not locked. Replace the data key, so that it does not lie
-        // unencrypted beside a store that a crash leaves behind.
+        // Autolock does not apply to workers, so this identity is saved unencrypted. Replace its
+        // data key, because the old key would decrypt the store if a crash prevents the store's
+        // removal.
         let new = Identity { data_key: identity::fresh_data_key()?, lock: Lock::Off, ..new };
         new.save(&self.options.state_dir)?;
         self.handler.set_manager(None);

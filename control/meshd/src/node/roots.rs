@@ -76,7 +76,8 @@ async fn change(
     let key_pem = pki::generate_key()?;
     let (key, csr) = (pki::public_key(&key_pem)?, pki::request(&key_pem)?);
     let (subject, applicant) = (test_subject(cluster.id), (&key, Some(csr.as_str())));
-    // Drop the outgoing root's external CAs, which clients send back unchanged.
+    // Clients send the current list of external CAs back with their update. Drop those entries,
+    // unless they belong to the new root.
     external.retain(|ca| ca.root == new.cert_pem || !cluster.spec.external_cas.contains(ca));
     for ca in external.iter_mut() {
         let same = ca.root.is_empty()
@@ -86,7 +87,8 @@ async fn change(
         let signer_for_ca = Signer { root: &new, external: std::slice::from_ref(ca), caller };
         signer_for_ca.leaf(subject, applicant, pki::SHORTEST_LIFE).await?;
     }
-    // The roots in use keep their external CAs: the rotation may fail to start, or be replaced.
+    // Keep the external CAs of the roots that are still in use. They are needed if this rotation
+    // fails to start, or another rotation replaces it.
     let needed = |ca: &&ExternalCa| ca.root != new.cert_pem && cluster.roots().contains(&&*ca.root);
     external.extend(cluster.spec.external_cas.iter().filter(needed).cloned());
     let signer = Signer { root: &new, external, caller };
@@ -97,7 +99,8 @@ async fn change(
     }
     let old =
         Root { cert_pem: cluster.ca_cert_pem.clone(), key_pem: cluster.ca_key_pem.clone().into() };
-    // Nodes could not tell which of the two roots signed, and the rotation would never end.
+    // If the old root validates the new root's certificates, nodes cannot tell which root signed
+    // theirs, and the rotation would never end.
     ensure!(
         tls::accepts(&old.cert_pem, &leaf, cluster.id).is_err(),
         "--ca-cert has the name and key of the current root: give a root with a new key"

@@ -1,18 +1,20 @@
-//! The search list that the resolver applies for a task.
+//! The DNS search list that the resolver applies for a task.
 //!
 //! The list is read from the task's own `resolv.conf`, which outlasts the daemon. So a task keeps
-//! the list that it was created with, and a task of an earlier release gets none of the node's
-//! domains.
+//! the list that it was created with, and a task that an earlier release created gets none of the
+//! node's search domains.
 
 use std::{fs::File, io::Read as _, path::Path};
 
 use mesh_executor::contract::TaskDir;
 use mesh_types::TaskId;
 
-/// The read limit for the file, which a container can write to.
+/// The most bytes that are read from a task's `resolv.conf`, since the container can write to that
+/// file.
 const BYTES_MAX: u64 = 4096;
 
-/// Returns a task's search domains. An attachment has no directory, and so no domains.
+/// Returns a task's search domains. A namespace that another runtime attached through CNI has no
+/// task directory, and so has none.
 pub(super) fn of_task(tasks_dir: &Path, task: TaskId) -> Vec<String> {
     let path = TaskDir::new(tasks_dir.join(task.to_string())).etc().join("resolv.conf");
     let mut text = String::new();

@@ -28,24 +28,28 @@ use crate::rpc::messages::{SecretChunk, SecretResponse};
 
 /// A program that takes longer is killed.
 const RUN_TIMEOUT: Duration = Duration::from_secs(30);
-/// The timeout including the wait in the queue, so that tasks behind a hung driver fail together.
+/// How long a task waits for a driver's answer. This includes the time in the queue, so that all
+/// tasks queued behind a hung driver fail together instead of one by one.
 const ANSWER_TIMEOUT: Duration = Duration::from_secs(60);
 /// The maximum number of drivers that run concurrently.
 const RUNS_MAX: usize = 16;
-/// How long the first call for a task waits for the answer. The node's other tasks queue behind it.
+/// How long the first call for a task waits for the driver before it answers `Pending`. This is
+/// short, because the calling node fetches only one secret at a time.
 const WAIT: Duration = Duration::from_millis(500);
-/// How long an answer is cached for its task, and may be reused for other tasks of its scope.
+/// How long a driver's answer is cached for its task, and may be reused for other tasks with the
+/// same [`Scope`].
 const CACHE_TTL: Duration = Duration::from_secs(60);
 /// The maximum number of pending and cached answers.
 const ANSWERS_MAX: usize = 4096;
 
 type Outcome = watch::Receiver<Option<Result<Sensitive, String>>>;
-/// Locked while a driver runs whose value other tasks may reuse. Only the driver's answer shows
-/// whether they need runs of their own.
+/// The state that the tasks of one [`Scope`] share. While the driver runs for one task, the others
+/// wait on this lock, because only its answer says whether they may reuse the value.
 type Shared = Arc<tokio::sync::Mutex<Reuse>>;
 type Answers = BTreeMap<(Scope, TaskId), (Outcome, Shared)>;
 
-/// Whether the tasks of a scope may share a value, according to the driver's last answer.
+/// Whether the tasks of one [`Scope`] may share a secret's value, according to the driver's last
+/// answer.
 #[derive(Default)]
 enum Reuse {
     #[default]
@@ -73,8 +77,8 @@ impl Drivers {
         self.answers.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
-    /// Answers a node's request. A value is sent in one part, since another leader could fetch a
-    /// different value.
+    /// Answers a node's request. A value is never split across calls: after an election, the new
+    /// leader could fetch a different value, and the parts would not match.
     pub(super) async fn ask(self: &Arc<Self>, request: DriverRequest) -> SecretResponse {
         let Some((mut outcome, wait)) = self.begin(&request) else {
             return SecretResponse::Pending(
@@ -97,8 +101,8 @@ impl Drivers {
         }
     }
 
-    /// Starts a run for a task unless there is one. Returns the channel for the answer and how long
-    /// to wait on it, or `None` if there are too many answers.
+    /// Starts the driver for a task, unless an answer is already pending or cached. Returns the
+    /// channel for the answer and how long to wait on it, or `None` if [`ANSWERS_MAX`] is reached.
     fn begin(self: &Arc<Self>, request: &DriverRequest) -> Option<(Outcome, Duration)> {
         let (mut answers, key) = (self.answers(), (request.scope, request.task));
         if let Some((outcome, _)) = answers.get(&key) {

@@ -25,9 +25,10 @@ use crate::{
     tls::Expect,
 };
 
-/// A manager that takes longer for one part is skipped.
+/// How long a manager may take to send one chunk of a secret, before the next manager is tried.
 const PART_TIMEOUT: Duration = Duration::from_secs(5);
-/// The maximum size of one part. A link of 200 kbit/s carries it within [`PART_TIMEOUT`].
+/// The maximum size of one chunk of a secret. A link of 200 kbit/s carries it within
+/// [`PART_TIMEOUT`].
 const PART_MAX: usize = 100 << 10;
 
 /// Where the content of a secret or config comes from.
@@ -46,7 +47,8 @@ pub(super) fn part(
 ) -> Result<SecretLookup, RpcError> {
     let SecretRequest { task, payload: secret, from } = request;
     let assigned = store.tasks.get(&task).filter(|task| task.node == Some(node));
-    // This manager may lag the one that assigned the task, so the node should retry.
+    // This manager's store may not have the assignment yet. So a missing task is reported as
+    // `unavailable`, which makes the node retry.
     let assigned = assigned.filter(|task| task.desired <= TaskState::Running);
     let assigned = assigned.ok_or_else(|| {
         unavailable(format!("task {task} is not assigned to this node in the manager's store"))
@@ -55,7 +57,8 @@ pub(super) fn part(
     let wanted = assigned.spec.container.payloads.iter().find(|wanted| wanted.id == secret);
     let wanted =
         wanted.ok_or_else(|| invalid(format!("task {task} does not refer to {secret}")))?;
-    // The secret or config is older than the task, so if it is missing it was removed.
+    // A secret or config is created before any task that uses it. This store has the task, so a
+    // missing secret was removed, and is not just late.
     let Some(found) = store.payloads.get(&secret) else {
         return Ok(SecretLookup::Stored(SecretResponse::Removed));
     };
@@ -97,9 +100,11 @@ pub(super) struct ManagerSecrets {
 }
 
 impl ManagerSecrets {
-    /// Fetches the missing parts. Returns whether the content is a template, or `None` if it was
-    /// removed. The inner error is the leader's result from a secret driver, so asking another
-    /// manager would not help.
+    /// Fetches the chunks of a secret or config that `parts` still lacks. Returns whether the
+    /// content is a template, or `None` if it was removed.
+    ///
+    /// The inner error means that a secret driver has failed or has not answered yet. Only the
+    /// leader runs drivers, so asking another manager would not help.
     async fn fetch_remaining(
         &self,
         manager: SocketAddr,

@@ -50,10 +50,11 @@ const STATUSES_MAX: usize = 512;
 const LOG_RATE: Rate = Rate { burst: 1, every: Duration::from_secs(60) };
 const ROOT_MISMATCH: &str =
     "it trusts a different root certificate than the managers, and must leave and join again";
-/// The first and the longest delay between rounds over all managers.
+/// The first and the longest delay after all managers have been tried, before they are tried again.
 const PAUSE: (Duration, Duration) = (Duration::from_millis(100), Duration::from_secs(2));
-/// The delay between rounds of a removed node. The node keeps trying, because managers that were
-/// restored from an older backup and then from a newer one know it again.
+/// The delay between a removed node's attempts to reach the managers. It keeps trying because the
+/// removal may be undone: managers restored from an old backup do not know the node, but a later
+/// restore from a newer backup brings it back.
 const PAUSE_WHEN_REMOVED: Duration = Duration::from_secs(60);
 
 /// Distinguishes this daemon from one that runs on a copy of its state directory.
@@ -75,7 +76,8 @@ pub(crate) struct Session {
     pub(crate) persisted: persist::PersistedRecords,
     /// The revision up to which the records are complete; this module alone writes it.
     pub(crate) received: watch::Sender<Revision>,
-    /// The settings that follow the cluster; this module alone writes them after the start.
+    /// The persisted settings, which updates from the managers change; this module alone writes
+    /// them after the start.
     pub(crate) settings: watch::Sender<Arc<persist::Settings>>,
     /// Runs the tasks.
     pub(crate) agent: AgentHandle,
@@ -85,9 +87,10 @@ pub(crate) struct Session {
     pub(crate) applied: watch::Receiver<Revision>,
     /// Which peers' data paths answer probes, and which do not.
     pub(crate) paths: watch::Receiver<DataPaths>,
-    /// Delivers recoveries to the session, and records the current manager.
+    /// Tells the session to switch managers after a cluster recovery, and records the current
+    /// manager.
     pub(super) manager_tracker: Arc<ManagerTracker>,
-    /// Records the results of calls.
+    /// Records the results of calls to managers, from which warnings are derived.
     pub(super) contact: Arc<Contact>,
     /// Receives the names of services.
     pub(super) resolver: Arc<Resolver>,
@@ -100,13 +103,14 @@ pub(crate) struct DataPaths {
     pub(crate) reached: BTreeSet<NodeNumber>,
     /// Peers that do not answer on a path on which they should.
     pub(crate) missed: BTreeSet<NodeNumber>,
-    /// Peers that answer only encrypted. The managers know whether clear networks are in use.
+    /// Peers that answer only encrypted probes. The managers decide whether that matters, since
+    /// they know whether unencrypted networks are in use.
     pub(crate) encrypted_only: BTreeSet<NodeNumber>,
-    /// Peers that are missed, but answer in the clear.
+    /// Peers in `missed` that answer unencrypted probes, so only their encrypted path is broken.
     pub(crate) clear_only: BTreeSet<NodeNumber>,
 }
 
-/// The peers that answer and that do not answer on one path, either the clear or the encrypted one.
+/// Which peers answer probes and which do not, for either the unencrypted or the encrypted path.
 #[derive(Debug, Clone, PartialEq, Eq, Default)]
 pub(crate) struct Answers {
     pub(crate) reached: BTreeSet<NodeNumber>,
@@ -153,7 +157,8 @@ impl Session {
         loop {
             let managers = candidates(&self.settings.borrow().managers, self.node);
             for manager in managers {
-                // A removed manager's own store still lists the node, and would wait for a leader.
+                // A removed manager skips itself: its own store never learns of the removal, so the
+                // session would only wait for a leader.
                 if self.is_removed() && manager == self.settings.borrow().address {
                     continue;
                 }
@@ -245,7 +250,8 @@ impl Session {
         };
         let reports = tokio::spawn(async move { reporter.run().await });
         let _abort = AbortOnDrop(reports.abort_handle());
-        // Managers with an older store may have reported this node as removed.
+        // This manager accepts the node, so clear the `removed` flag, which managers with an
+        // outdated store may have caused.
         self.change_settings(|settings| settings.removed = false);
         self.contact.session(None);
         tracing::info!(address = %manager, "session");
@@ -268,7 +274,8 @@ impl Session {
             if !undecided {
                 last_quorum = clock::monotonic();
             }
-            // Other managers may be on the majority's side of a partition.
+            // Give up on a manager that has lacked a quorum for too long, since other managers may
+            // be on the majority's side of a partition.
             let timed_out = clock::monotonic().saturating_sub(last_quorum) >= SILENCE_TIMEOUT;
             let others = self.settings.borrow().managers.len() > 1;
             anyhow::ensure!(!(timed_out && others), "the manager follows no leader");
@@ -295,7 +302,8 @@ impl Session {
         if let Some(services) = services {
             self.resolver.services.send_if_modified(|known| services.apply(known));
         }
-        // A manager keeps its address, whatever the former managers of a recovered cluster say.
+        // Only a worker adopts the public address in its record. After a recovery, a manager could
+        // get an outdated record of itself from the cluster's former managers.
         let is_worker = self.identity.borrow().role == Role::Worker;
         let public = delta.upserts.iter().find_map(|record| match record {
             Record::Node(own) if own.id == self.node && is_worker => Some(own.address),
@@ -335,8 +343,8 @@ impl Session {
         }
     }
 
-    /// Applies a delta, and wakes the records' watchers only if the records change. The revision
-    /// alone advances with every entry of the managers' log.
+    /// Applies a delta, and wakes the records' watchers only if the records change. Many deltas
+    /// change only the revision, which advances with every entry of the raft log.
     fn apply_records(&mut self, delta: Delta) {
         let to = delta.to;
         let content =
@@ -407,7 +415,8 @@ fn persist_blocking(save: impl FnOnce() -> Result<()>) {
     }
 }
 
-/// Converts a node's distance for a report, which omits near nodes.
+/// Converts the round-trip distance to a node into milliseconds for a report. Returns `None` below
+/// 1 ms, since reports omit nearby nodes.
 pub(super) fn in_ms((node, distance): (NodeId, Duration)) -> Option<(NodeId, u32)> {
     u32::try_from(distance.as_millis()).ok().filter(|ms| *ms > 0).map(|ms| (node, ms))
 }
@@ -442,8 +451,8 @@ impl Reporter {
     }
 
     async fn run(&mut self) -> Result<()> {
-        // Send the description and the statuses again when the level rises, since the managers may
-        // have stored only a part of them.
+        // Send the description and the statuses again when the cluster's feature level rises. At
+        // the lower level, the managers may have dropped the newer fields.
         let (mut level, mut level_rose) = (None, false);
         let (mut sent, mut distance) = (Instant::now(), Distance::default());
         loop {
@@ -451,7 +460,8 @@ impl Reporter {
             let statuses = tokio::select! {
                 statuses = self.statuses.next() => {
                     let mut statuses = statuses.context("the agent ended")?;
-                    // A report becomes one log entry. The remaining statuses follow at once.
+                    // Limit the report's size, since it becomes one raft log entry. The remaining
+                    // statuses follow at once in the next report.
                     statuses.truncate(STATUSES_MAX);
                     statuses
                 }
@@ -499,7 +509,8 @@ impl Reporter {
                 .client
                 .call(self.manager, Expect::Manager, Route::Report, &request, CALL_TIMEOUT)
                 .await?;
-            // The response to any other report waits for a write to the store.
+            // Measure the round trip only on reports without statuses or a description. The
+            // response to any other report also waits for a write to the store.
             if request.statuses.is_empty() && request.description.is_none() {
                 distance.record(sent.elapsed());
             }

@@ -8,18 +8,19 @@ use tokio::time::timeout;
 
 use super::{Node, State, manager::Manager, member::Member};
 
-/// A store that has not changed for this long has nothing left to do for this node's tasks.
+/// Once the store has not changed for this long, the replacement of this node's tasks counts as
+/// finished.
 const STORE_QUIET: Duration = Duration::from_millis(500);
-/// The longest wait for a quiet store, and for a new leader.
+/// The longest wait for the store to stop changing, and then for a new leader.
 const MANAGER_TIMEOUT: Duration = Duration::from_secs(3);
 /// The longest delay of the daemon's exit.
 const STOP_TIMEOUT: Duration = Duration::from_secs(10);
 
 impl Node {
-    /// Prepares the daemon's exit. A node outside a cluster that runs no container leaves nothing
-    /// in the kernel, since no `swarm leave` would ever remove it.
+    /// Prepares the daemon's exit. A node that is in no cluster and runs no container removes its
+    /// kernel state now, since no `swarm leave` would ever do so.
     pub async fn stop(&self) {
-        // A disk that hangs must not hold up the rest.
+        // Use a timeout, so that a hung disk does not block the daemon's exit.
         let _ = timeout(STOP_TIMEOUT, self.machine.audit.flush()).await;
         let Some(engine) = self.machine.engine.get() else { return };
         if let Ok(Err(error)) = timeout(STOP_TIMEOUT, engine.network.remove_if_unused()).await {
@@ -38,8 +39,8 @@ impl Node {
             State::Inactive | State::Pending | State::Error(_) => None,
         };
         tracing::info!("the machine is shutting down: stopping this node's tasks");
-        // The only node of a cluster keeps its tasks assigned, so that they start after the boot
-        // even while the manager is locked.
+        // The only node of a cluster does not ask for its tasks to be replaced. They stay assigned,
+        // so they start after the boot even if autolock keeps the manager locked.
         let member = member.filter(|member| !is_only_node(member));
         if let Some(member) = &member {
             member.description.send_modify(NodeDescription::shut_down);
@@ -61,8 +62,9 @@ fn is_only_node(member: &Member) -> bool {
     member.records().nodes.len() == 1
 }
 
-/// Waits until the last replacements have started, since the quorum may be lost with this manager.
-/// A leader then hands over, so that writes do not wait for an election.
+/// Waits until the replacements of this node's tasks have started, since the cluster may lose its
+/// quorum when this manager stops. A leader then hands its leadership over, so that writes do not
+/// wait for an election.
 async fn step_down(manager: &Manager) {
     let mut revisions = manager.raft.watch();
     let quiet = async { while let Ok(Ok(())) = timeout(STORE_QUIET, revisions.changed()).await {} };

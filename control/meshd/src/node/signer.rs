@@ -100,7 +100,8 @@ impl Signer<'_> {
     async fn ask(&self, request: &Value, check: impl Fn(&str) -> Result<()>) -> Result<String> {
         let tls = tls::web_client(&self.root.cert_pem, self.caller)?;
         let mut urls = self.urls();
-        // A server that hangs must not use up the time of every attempt.
+        // Try the CAs in random order, so that one hung server does not come first and cause a
+        // timeout on every retry.
         urls.shuffle(&mut rand::rng());
         let mut last_error =
             anyhow!("the managers do not have the root's key: give an --external-ca");
@@ -115,8 +116,8 @@ impl Signer<'_> {
     }
 }
 
-/// Validates an external CA's certificate. The node wrote the request, and the CA may have copied
-/// names or the CA flag from it.
+/// Validates a certificate that an external CA issued. The signing request came from the node and
+/// is not trusted, and the CA may have copied names or the CA flag from it.
 fn check(root: &Root, cert: &str, subject: Subject, key: &PublicKey) -> Result<()> {
     tls::accepts(&root.cert_pem, cert, subject.cluster)
         .context("it must sign with the root, for `server auth` and `client auth`")?;

@@ -1,8 +1,9 @@
-//! The daemon's path from a delta to the maps, on a node whose managers and peers are simulated.
-//! Benchmarks use it to time changes among more tasks than a machine could run.
+//! The daemon's code from receiving a delta to writing the BPF maps, on a node whose managers and
+//! peers are simulated. Benchmarks use it to time changes among more tasks than a machine could
+//! run.
 //!
 //! The records, their file, the data plane's driver, the encrypted link's view and the resolver
-//! process are those of a member. There is no session, agent, prober or packet process.
+//! process are the same as on a real member. There is no session, agent, prober or packet process.
 
 use std::{
     net::IpAddr,
@@ -109,10 +110,11 @@ impl SimulatedNode {
         Ok(began.elapsed())
     }
 
-    /// Checks that a round that computes and reads everything finds nothing to do.
+    /// Checks that a full reconciliation, which recomputes the desired state and reads all kernel
+    /// state, finds nothing to do.
     ///
     /// # Errors
-    /// The round has changed something, or has failed.
+    /// The reconciliation has changed something, or has failed.
     pub async fn audit(&self) -> Result<()> {
         let report = self.dataplane.with_engine(|engine| engine.round().now_or_never()).await?;
         let report = report.context("the round did not finish")?;

@@ -16,10 +16,11 @@ use tokio::{
 use super::{dataplane::Handle, member::Member, peer::Peer, traffic};
 use crate::rpc::CallError;
 
-/// A trace expires this long after its last step. Between two steps the manager may wait for
-/// another node twice.
+/// A trace expires this long after its last step. This covers two step timeouts, since the manager
+/// may wait twice for other nodes before it sends this node's next step.
 const LEASE: Duration = Duration::from_secs(2 * STEP_TIMEOUT.as_secs() + 2);
-/// The expiry after the first step, for which other nodes may take longer.
+/// A trace expires this long after its first step. In that step the other nodes load the tracing
+/// BPF programs, which may be slow.
 const FIRST_LEASE: Duration = Duration::from_secs(BEGIN_TIMEOUT.as_secs() + 5);
 /// The maximum length of a trace's title, in bytes.
 const TITLE_MAX: usize = 512;
@@ -89,7 +90,7 @@ impl Tracer {
         Ok(response)
     }
 
-    /// Ends a trace once its lease has expired.
+    /// Ends a trace when the manager has not sent the next step in time.
     async fn expire(self: Arc<Self>, dataplane: Handle, id: u64) {
         loop {
             sleep(Duration::from_secs(1)).await;
@@ -110,7 +111,8 @@ impl Running {
         self.until = Instant::now() + LEASE;
         if let TraceStep::Look(filter) = step {
             self.filter = Some(filter);
-            // An earlier watch must give up the table first.
+            // Drop any earlier firewall watch first, since the new one needs the same nftables
+            // table.
             self.firewall = None;
             self.firewall = FirewallWatch::start(&filter)
                 .inspect_err(|error| tracing::warn!(%error, "the trace cannot watch nftables"))
@@ -124,8 +126,8 @@ impl Running {
                 self.sender.as_mut().context("the node has no probe to send")?.send()
             }
             TraceStep::Take => {
-                // Read the socket first, so that the programs' sightings cover all that it
-                // received.
+                // Read the probe's socket before the BPF trace events, so that the events cover
+                // every packet that the socket has received.
                 response.heard = self.sender.as_mut().and_then(Sender::outcome);
                 let events = self.tap.take().context("reading the trace events")?;
                 (response.sightings, response.crowded) = events;
@@ -161,7 +163,8 @@ async fn begin(dataplane: &Handle) -> Result<Tap> {
     let loaded = tokio::task::spawn_blocking(load).await?;
     let (traced, tap) = loaded.context("loading the traced programs")?;
     dataplane.with_engine(|engine| engine.set_traced(Some(traced))).await??;
-    // Allow two rounds, since a round fails on the link of a task that ends at that moment.
+    // Give the data plane two reconciliations to swap the programs, since one can fail on the
+    // interface of a task that is just exiting.
     for _ in 0..2 {
         if !dataplane.with_engine(|engine| engine.is_swapping()).await? {
             return Ok(tap);
@@ -171,7 +174,7 @@ async fn begin(dataplane: &Handle) -> Result<Tap> {
     Err(anyhow!("the traced programs cannot be attached: see the log of meshd there"))
 }
 
-/// Restores the normal programs, in the next round or a later one.
+/// Has the data plane restore the normal BPF programs, in its next reconciliation or a later one.
 async fn end(dataplane: &Handle) {
     // A data plane that has stopped has no programs to restore.
     let _ = dataplane.with_engine(|engine| engine.set_traced(None)).await;

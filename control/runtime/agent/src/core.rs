@@ -47,7 +47,8 @@ use super::{AgentView, TaskView, restarts::Restarts, sockets::Sockets};
 
 /// The longest delay before retrying a step that must eventually succeed.
 const RETRY_MAX: Duration = Duration::from_secs(2);
-/// The minimum drain time of an unhealthy task, because other nodes have yet to learn of its state.
+/// The minimum drain time of an unhealthy task. It gives the other nodes time to learn that they
+/// must stop sending it connections.
 const UNHEALTHY_DRAIN_MIN: Duration = Duration::from_secs(1);
 
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -82,7 +83,8 @@ enum StepKind {
     Pause,
 }
 
-/// The source of a task's assignment. A set from one source never affects the tasks of the other.
+/// Where a task's assignment comes from. A set of tasks from the cluster never affects the local
+/// store's tasks, and vice versa.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
 enum Source {
     Cluster,
@@ -97,7 +99,8 @@ struct Task {
     /// set keeps its last assignment, with `Remove` as the desired state, so that it is stopped
     /// with its service's settings.
     assignment: Option<TaskAssignment>,
-    /// The run of a standalone container that begins when the current run has ended.
+    /// The assignment for a standalone container's next start, which waits until the current run
+    /// has ended.
     next_run: Option<Box<TaskAssignment>>,
     /// The task is in the node's assigned set.
     is_assigned: bool,
@@ -110,9 +113,9 @@ struct Task {
     process: Process,
     netns: Option<PathBuf>,
     attached: Attached,
-    /// The leases of a standalone container's attach in progress.
+    /// The leases with which a standalone container's interfaces are being attached right now.
     attaching: Option<Vec<EndpointLease>>,
-    /// The leases and the result of its last attach.
+    /// The leases and the result of a standalone container's last finished attach.
     last_attach: Option<(Vec<EndpointLease>, Result<(), Failure>)>,
     /// The task may have files on disk.
     has_files: bool,
@@ -224,7 +227,8 @@ impl Task {
             since_ms: now_ms,
             message: message.to_owned(),
             pid: self.status.pid,
-            // Managers of every release remove an unhealthy task from load balancing.
+            // Report a task that stops for the machine's shutdown as unhealthy too, because that
+            // makes managers of every release remove it from load balancing.
             unhealthy: self.has_health(HealthStatus::Unhealthy) || self.interrupted,
             writes_volume: self.writes_volume,
             ..TaskStatus::default()
@@ -247,10 +251,12 @@ impl Task {
 pub(super) struct Core {
     tasks: BTreeMap<TaskId, Task>,
     actions: VecDeque<Action>,
-    /// The managers have sent a complete set. Until then, tasks without an assignment are left
-    /// alone: they may still be assigned to this node, and only the state file was lost.
+    /// The managers have sent the complete set of this node's tasks. Until then, tasks without an
+    /// assignment are left alone, since they may still be assigned to this node and only the state
+    /// file may have been lost.
     assigned: bool,
-    /// The sources that are not ready yet. No step runs for their tasks.
+    /// The sources of tasks (the cluster, the local store) that are not ready yet. No step runs for
+    /// their tasks.
     held: BTreeSet<Source>,
     /// The tasks that changed since the last [`Core::take_changed`]. A socket poll alone does not
     /// count as a change.
@@ -295,7 +301,7 @@ impl Core {
         self.advance_all(now_ms);
     }
 
-    /// Stops and removes the cluster's tasks, even if they are held.
+    /// Stops and removes the cluster's tasks, even if the membership was never resumed.
     pub(super) fn handle_leave(&mut self, now_ms: u64) {
         self.held.remove(&Source::Cluster);
         self.handle_assign(now_ms, TaskSet::default());
@@ -312,8 +318,9 @@ impl Core {
             .collect();
         updates.extend(assigned.into_iter().map(|assignment| (assignment.id, Some(assignment))));
         updates.retain(|id, assignment| {
-            // After a power cut, a standalone container's directory may lack its `standalone`
-            // marker.
+            // The local store may claim any task that has no assignment. After a power cut, a
+            // standalone container's directory may lack its `standalone` marker, so that it looks
+            // like a cluster task.
             let claims = source == Source::Local && assignment.is_some();
             let is_own =
                 |task: &Task| task.source == source || (claims && task.assignment.is_none());
@@ -332,7 +339,8 @@ impl Core {
             if let Some(container) = assignment.take_if(|_| source == Source::Local) {
                 task.assign_run(container);
             } else if let Some(mut assignment) = assignment {
-                // A removed service has no labels, but the templates of its mounts may use them.
+                // Keep the old service labels. The assignment of a removed service's task has none,
+                // but the templates in its mounts may still need them.
                 if let Some(old) = task.assignment.take()
                     && assignment.desired == TaskState::Remove
                 {
@@ -341,7 +349,8 @@ impl Core {
                 task.assignment = Some(assignment);
             } else if let Some(assignment) = &mut task.assignment {
                 assignment.desired = TaskState::Remove;
-                // The managers have forgotten the task, so its addresses may soon be reassigned.
+                // Skip the drain: the managers have forgotten the task, so its addresses may soon
+                // be reassigned.
                 assignment.drain = Duration::ZERO;
             }
             if is_new {
@@ -355,7 +364,8 @@ impl Core {
     pub(super) fn handle_managers(&mut self, now_ms: u64, managers: Managers) {
         self.managers = managers;
         if managers == Managers::Reachable {
-            // The managers decide about restarts from now on.
+            // The managers decide about restarts again, so report the end of each task that was
+            // waiting for this node to restart it.
             let paused = |task: &&mut Task| task.busy == Some(StepKind::Pause);
             self.tasks.values_mut().filter(paused).for_each(|task| task.report_end(now_ms));
         }
@@ -368,7 +378,8 @@ impl Core {
     }
 
     fn advance_each(&mut self, now_ms: u64, ids: &[TaskId]) {
-        // Every removed writer must be known before any task may start.
+        // First note which removed tasks still write to a volume or bind mount, since a new task
+        // that uses the same files must not start yet.
         self.track_writers(now_ms, ids);
         for &id in ids {
             self.advance(now_ms, id);
@@ -408,7 +419,8 @@ impl Core {
         }
         self.advance(now_ms, id);
         self.track_writers(now_ms, &[id]);
-        // Polls are frequent, and most of them change nothing.
+        // Socket polls are frequent, so a poll marks the task as changed only if its status has
+        // changed.
         let status_after = self.tasks.get(&id).map(|task| task.status.clone());
         if status_before_poll.is_none() || status_before_poll != status_after {
             self.changed.insert(id);

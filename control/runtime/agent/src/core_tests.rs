@@ -285,7 +285,7 @@ fn a_stop_uses_the_services_signal_and_grace() {
     single.step("detach", Outcome::Done);
     single.assert_status(TaskState::Shutdown, "shutdown", "");
     assert_eq!(single.status().exit_code, Some(143));
-    // The log is retained while the task is in the set.
+    // The log is retained while the managers still list the task.
     assert!(steps(&mut single.core).is_empty());
     single.want(TaskState::Remove);
     single.step("remove", Outcome::Done);
@@ -328,7 +328,8 @@ fn a_failed_detach_is_retried_after_a_delay() {
     let mut single = OneTask::running();
     single.core.handle_outcome(3, single.id, Outcome::Ended(exit(0)));
     single.step("detach", Outcome::Failed("busy".into()));
-    // The namespace is gone with the process, so the end is reported anyway.
+    // The end must be reported although the detach failed, since the network namespace vanished
+    // with the process.
     single.assert_status(TaskState::Complete, "finished", "");
     let again = single.core.poll_action().unwrap();
     assert_eq!(again.step, Step::Detach);
@@ -524,7 +525,7 @@ fn connections_end_before_the_task_does() {
     single.step("close", Outcome::Done);
     single.step("poll", polled(&[TCP], 3));
     single.assert_status(TaskState::Running, "draining: 3 connections open", "");
-    // One quiet poll is not enough: a connection may be in flight.
+    // One poll without connections must not end the drain, since a new connection may be in flight.
     single.step("poll", polled(&[TCP], 0));
     single.step("poll", polled(&[TCP], 1));
     single.step("poll", polled(&[TCP], 0));
@@ -542,7 +543,8 @@ fn connections_end_before_the_task_does() {
 fn draining_is_bounded() {
     let mut single = running_server();
     single.core.handle_full_set(3, vec![server(TaskState::Shutdown, 1000)], &BTreeSet::new());
-    // A task that keeps accepting new connections is stopped too.
+    // Redirecting new connections fails, so the task always has one open. It must still be stopped
+    // at the drain timeout.
     single.step("close", Outcome::Failed("no map".into()));
     for _ in 0..10 {
         single.step("poll", polled(&[TCP], 1));
@@ -605,7 +607,8 @@ fn a_daemon_restart_during_a_drain_reattaches_and_drains_again() {
     assert_eq!(steps(&mut core), ["close"]);
     core.handle_outcome(9, single.id, Outcome::Done);
     assert_eq!(steps(&mut core), ["poll"]);
-    // Without interfaces there is nothing to wait for.
+    // If attaching fails after the restart, no connection can continue, so the task must be stopped
+    // without a drain.
     let mut core = Core::restore(9, single.core.all_persisted(), found());
     assert_eq!(steps(&mut core), ["watch", "attach"]);
     core.handle_outcome(9, single.id, Outcome::Failed("no map".into()));
@@ -695,7 +698,7 @@ fn restarts_without_managers_follow_the_policy() {
     }
     let mut single = limited(RestartCondition::Any, 1);
     single.step("pause", Outcome::Done);
-    // A start that fails is an attempt too.
+    // A restart that fails also counts towards `max_attempts`, so the task must not be tried again.
     single.step("prepare", Outcome::Failed("no cgroup2".into()));
     single.assert_status(TaskState::Rejected, "preparing", "no cgroup2");
 }

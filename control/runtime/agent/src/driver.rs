@@ -26,7 +26,8 @@ use super::{
     state_file::{Change, StateFile},
 };
 
-/// How long the sync of a standalone container's change is deferred, so that no start waits for it.
+/// How long the state file's fsync is deferred after a standalone container changes, so that
+/// container starts do not wait for the disk.
 const SYNC_DELAY: Duration = Duration::from_secs(1);
 
 pub(super) enum Input {
@@ -73,18 +74,20 @@ impl Agent {
         let state_file = StateFile::open(config.file())?;
         let found = executor.list().await.context("cannot list this node's tasks")?;
         let secrets = SecretCache::default();
-        // The shim of an ended task may be overwriting its secret files, so they are not read.
+        // Read secrets back only from tasks that have not ended. The shim of an ended task may be
+        // wiping its secret files.
         let ended = |state: &FoundState| matches!(state, FoundState::Exited(_) | FoundState::Lost);
         let alive: BTreeSet<TaskId> =
             found.iter().filter(|(_, state)| !ended(state)).map(|(id, _)| *id).collect();
         let assignments = state_file.tasks().map(|task| &task.assignment);
         secrets.adopt(&*executor, assignments.filter(|task| alive.contains(&task.id)));
         let mut persisted: Vec<_> = state_file.tasks().cloned().collect();
-        // A shutdown may have stopped these tasks while no daemon ran.
+        // The machine's shutdown may have stopped these tasks while no daemon ran. Only their
+        // directories record that.
         for task in persisted.iter_mut().filter(|task| !alive.contains(&task.assignment.id)) {
             task.interrupted |= shutdown::is_interrupted(&*executor, task.assignment.id);
         }
-        // Earlier releases did not record `writes_volume`.
+        // Earlier releases did not persist `writes_volume`, so ask the executor if it is missing.
         for task in persisted.iter_mut().filter(|task| alive.contains(&task.assignment.id)) {
             let known = task.status.writes_volume;
             task.status.writes_volume =
@@ -115,7 +118,8 @@ impl Agent {
         };
         driver.flush_changes().await;
         tokio::spawn(driver.run(receiver));
-        // There is no session with a manager yet. A brief gap has no effect.
+        // There is no session with a manager yet. That is harmless, since the agent restarts tasks
+        // itself only after a longer time without one.
         let (managed, changes) = watch::channel(false);
         let (member, membership) = watch::channel(false);
         tokio::spawn(report_while_member(membership, changes, inputs.downgrade()));
@@ -157,7 +161,8 @@ impl Driver {
                     self.spawn(action);
                 }
             }
-            // The other steps run during the sync, since a power cut would end their tasks anyway.
+            // Only the steps in `waiting` wait for the sync. The other steps already run: a power
+            // cut that loses the unsynced state would end their tasks anyway.
             let is_urgent = !waiting.is_empty() || self.shut_down.is_some();
             if self.sync_at.take_if(|at| is_urgent || *at <= tokio::time::Instant::now()).is_some()
             {

@@ -19,7 +19,7 @@ pub struct AgentHandle {
     pub(super) view: watch::Receiver<Arc<AgentView>>,
     pub(super) executor: Arc<dyn Executor>,
     pub(super) managed: Arc<watch::Sender<bool>>,
-    /// True from a join until a leave.
+    /// Whether the node is in a cluster: true from a join until a leave.
     pub(super) member: Arc<watch::Sender<bool>>,
 }
 

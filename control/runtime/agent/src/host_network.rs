@@ -33,7 +33,8 @@ fn hosts(text: &str) -> Vec<(IpAddr, String)> {
     text.lines().filter_map(entry).collect()
 }
 
-/// Each setting that the service has replaces the node's.
+/// Builds a host-network task's `resolv.conf` from the node's file. Each DNS setting that the
+/// service specifies replaces the node's setting.
 fn resolv_conf(node_file: &str, dns: &DnsSpec) -> String {
     let is_inherited = |line: &&str| match line.split_whitespace().next() {
         Some("nameserver") => dns.servers.is_empty(),

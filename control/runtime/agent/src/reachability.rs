@@ -12,7 +12,7 @@ use super::{Input, core::Managers};
 /// Without a session for this long, the node restarts its tasks itself.
 pub(super) const UNREACHABLE_AFTER: Duration = Duration::from_secs(5);
 
-/// Runs [`report_reachability`] once for each membership.
+/// Runs [`report_reachability`] from each time that the node joins a cluster until it leaves.
 pub(super) async fn report_while_member(
     mut member: watch::Receiver<bool>,
     managed: watch::Receiver<bool>,

@@ -18,7 +18,8 @@ pub(super) fn resolv_conf(base: &str, node_file: &str, dns: &DnsSpec) -> String 
         text.push_str(&format!("search {}\n", search.join(" ")));
     }
     let mut options = own_or(&dns.options, node.options);
-    // A name is tried as it is before the search list, so cluster names win.
+    // Default to `ndots:0`, which tries a name as it is before the search list, so that cluster
+    // names take precedence.
     if !options.iter().any(|option| option.starts_with("ndots:")) {
         options.push("ndots:0");
     }
@@ -50,7 +51,8 @@ impl<'a> NodeSettings<'a> {
                 _ => {}
             }
         }
-        // These would put the search list before cluster names, or in their place.
+        // Do not inherit these options. They would make a task try the search domains before a
+        // plain cluster name, or never try the plain name.
         settings.options.retain(|option| {
             !option.starts_with("ndots:") && !matches!(*option, "no-tld-query" | "no_tld_query")
         });

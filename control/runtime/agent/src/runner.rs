@@ -57,7 +57,8 @@ impl StepRunner {
             return Outcome::Polled(polled.unwrap_or_default(), Duration::ZERO);
         }
         if let Step::Check(check) = step {
-            // The check would be frozen with its container, and would time out.
+            // Wait while the container is paused. A check would be frozen with it, and would time
+            // out.
             while self.is_standalone(task) && self.executor.is_paused(task) {
                 sleep(PAUSED_POLL).await;
             }
@@ -70,7 +71,8 @@ impl StepRunner {
         let outcome = if let Step::Fetch(assignment) = step {
             self.fetch(&assignment).await
         } else if matches!(step, Step::Attach(..) | Step::Detach) {
-            // The plumber has its own timeouts, since it knows how long hooks may take.
+            // No step timeout applies here. The `Plumber` has its own, since it knows how long the
+            // operator's hooks may take.
             self.attempt(task, step).await
         } else {
             // Waiting for a permit does not count against the step's timeout.
@@ -256,8 +258,8 @@ pub(super) fn context(
     node_resolv_conf: &str,
 ) -> TaskContext {
     let hostname = task.spec.hostname.clone().unwrap_or_else(|| task.id.hostname());
-    // The gateway address is not meant for connections, so it gets the host name only if the task
-    // has no other address.
+    // The address of the task's gateway interface is not meant for incoming connections. So
+    // `/etc/hosts` maps the host name to it only if the task has no other address.
     let is_own = |lease: &&EndpointLease| !lease.kind.is_gateway();
     let has_own = task.leases.iter().any(|lease| is_own(&lease));
     let leases = task.leases.iter().filter(|lease| !has_own || is_own(lease));

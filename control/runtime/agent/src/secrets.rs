@@ -176,9 +176,11 @@ fn expand_templates(
 }
 
 /// Builds the lookup function for templates. As in Swarm, variables are found by name, and secrets
-/// and configs by their target in the service. Anybody may read the errors, so they quote only a
-/// target that is written literally in a `public` template. A computed target may be a secret's
-/// value, and a target in a secret's template may be mistaken for the value.
+/// and configs by their target (their file name in the service).
+///
+/// Anybody may read the errors, so they quote a target only if it appears literally in `public`,
+/// the text of a config's template. A computed target could be a secret's value, and text from a
+/// secret's template could be mistaken for that secret's value.
 fn template_lookup(
     task: &TaskAssignment,
     contents: &Arc<Contents>,

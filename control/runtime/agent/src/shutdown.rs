@@ -24,8 +24,8 @@ const KILL_TIMEOUT: Duration = Duration::from_secs(60);
 const REPORT_TIMEOUT: Duration = Duration::from_secs(5);
 
 impl AgentHandle {
-    /// Waits until the managers have ended all tasks of a node that no longer accepts any. Returns
-    /// early if no manager is reachable or a replacement is slow.
+    /// Waits until the managers want all of this node's tasks stopped. The node must already have
+    /// stopped accepting tasks. Returns early if no manager is reachable or a replacement is slow.
     pub async fn wait_for_replacements(&self) {
         let is_wanted = |task: &TaskView| {
             task.assignment.desired <= TaskState::Running && !task.status.state.is_final()
@@ -50,7 +50,8 @@ impl AgentHandle {
         let _ = self.inputs.send(Input::ShutDown(waiter));
         let stopped = timeout(limit, stopped).await;
         stopped.context("a task still runs after SIGKILL")?.context("the agent has ended")?;
-        // A stop-first replacement starts only when the managers know of the old task's end.
+        // Wait until the managers know that the tasks have ended, since a stop-first replacement
+        // starts only then.
         self.wait_for_managers(REPORT_TIMEOUT, |task| task.status.state.is_final()).await;
         Ok(())
     }
@@ -76,15 +77,16 @@ impl AgentHandle {
     }
 }
 
-/// Whether a task was stopped for a shutdown without the agent: by its shim, or by
-/// [`stop_remaining_tasks`].
+/// Whether a task was stopped for the machine's shutdown by its shim or by
+/// [`stop_remaining_tasks`], and not by the agent.
 pub(super) fn is_interrupted(executor: &dyn Executor, task: TaskId) -> bool {
     executor.files(task).is_some_and(|dir| dir.is_interrupted())
 }
 
-/// Stops the tasks that run while no agent does, each with its stop signal and grace period, and
-/// waits for their end. They start again with the next agent. Shims of every release understand
-/// the request. Returns the number of tasks.
+/// Stops the tasks that still run when there is no agent, and returns their number.
+///
+/// Each task gets its stop signal and grace period, and this waits until all have ended. They start
+/// again with the next agent. Shims of every release understand the stop request.
 ///
 /// # Errors
 /// When the tasks cannot be listed.

@@ -27,8 +27,9 @@ use nix::sys::socket::{
 const LISTEN: u32 = 1 << 0x0A;
 /// The state of an unconnected UDP socket.
 const CLOSE: u32 = 1 << 0x07;
-/// All connection states except SYN_SENT and those in which the peer has acknowledged all data
-/// (FIN_WAIT2, TIME_WAIT, CLOSE). Unsent data is lost when the namespace is removed.
+/// The TCP states that count as an open connection: all except SYN_SENT and those in which the peer
+/// has acknowledged all data (FIN_WAIT2, TIME_WAIT, CLOSE). The other closing states count because
+/// removing the namespace would lose their unsent data.
 const CONNECTED: u32 =
     1 << 0x01 | 1 << 0x03 | 1 << 0x04 | 1 << 0x08 | 1 << 0x09 | 1 << 0x0B | 1 << 0x0C;
 
@@ -116,9 +117,10 @@ impl Sockets {
         served(Protocol::Tcp, &self.connections) + served(Protocol::Sctp, &self.associations)
     }
 
-    /// Whether the task's clients are accepted at this port. Many servers open one socket for each
-    /// family, one after the other. So IPv6 alone is enough only for a task on a network without
-    /// IPv4.
+    /// Whether the task's clients can connect to this port.
+    ///
+    /// An IPv6-only socket is enough only if the task is on a network without IPv4. Otherwise the
+    /// IPv4 socket may be yet to come, since many servers open one for each family in turn.
     #[must_use]
     pub fn serves(&self, task: &TaskAssignment, port: (Protocol, u16)) -> bool {
         let mut overlays =
@@ -226,7 +228,7 @@ fn dump(
 }
 
 fn parse_diag_message(message: &[u8]) -> Option<(u32, LocalEnd)> {
-    /// The size of `struct inet_diag_msg`, which attributes follow.
+    /// The size of `struct inet_diag_msg`. Netlink attributes follow that struct.
     const FIXED_LEN: usize = 72;
     const INET_DIAG_SKV6ONLY: u16 = 11;
     let [family, state, _, _, port @ ..] = message.first_chunk::<6>()?;

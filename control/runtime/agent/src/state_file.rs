@@ -52,7 +52,7 @@ impl StateFile {
     }
 
     /// Writes changes so that they survive a restart of meshd. Returns whether they also need a
-    /// [`sync`](Self::sync). The next call makes up for a failed write.
+    /// [`sync`](Self::sync). If the write fails, the next call writes the missing changes too.
     ///
     /// # Errors
     /// When the file cannot be written.

@@ -49,7 +49,7 @@ struct Fake {
     /// How long an attach and a detach take.
     hook_duration: Duration,
     removal_duration: Duration,
-    /// Each removal in progress holds a clone.
+    /// Each removal in progress holds a clone, so the reference count shows how many run at once.
     removing: Arc<()>,
     /// A fetch ends once this is set.
     fetched: watch::Sender<bool>,
@@ -290,7 +290,8 @@ async fn names_of_the_node_are_ordinary_host_entries() {
     fixture.wait_for_state(&handle, TaskState::Running).await;
     let entry = HostEntry { address: [192, 0, 2, 11].into(), names };
     assert_eq!(*fixture.fake.hosts.lock().unwrap(), [entry]);
-    // The user's entry must not be among the task's own, where it would gain the short name `api`.
+    // The user's entry must stay out of `context.hosts`, which lists the task's own names. There
+    // `api.example.com` would also get the short alias `api`.
     let context = fixture.fake.context.lock().unwrap().clone().unwrap();
     assert_eq!(context.hosts, [("10.0.0.5".parse().unwrap(), fixture.task.id.hostname())]);
     handle.stop_all(DEADLINE).await.unwrap();
@@ -361,7 +362,8 @@ async fn the_agent_waits_for_a_server_to_listen_and_to_drain() {
     let mut fixture = Fixture::new("server");
     let handle = fixture.start().await;
     fixture.task.ports = vec![(Protocol::Tcp, 80)];
-    // Far longer than the test waits for anything.
+    // The drain timeout is far longer than the test's deadline, so only closing the connections can
+    // end the drain.
     fixture.task.drain = DEADLINE * 10;
     handle.assign(full_set(fixture.task.clone()));
     fixture.wait_for_state(&handle, TaskState::Starting).await;
@@ -494,7 +496,7 @@ async fn an_image_is_fetched_for_as_long_as_the_task_is_wanted() {
     handle.assign(full_set(ending));
     fixture.wait_for_state(&handle, TaskState::Shutdown).await;
     let mut calls = fixture.fake.calls();
-    // The removal follows, and may already have begun.
+    // Ignore the `remove` call, which comes next and may or may not have begun.
     calls.retain(|call| call != "remove");
     assert_eq!(calls, ["fetch web:1"]);
 

@@ -51,7 +51,7 @@ impl AgentView {
         self.tasks.iter().filter(|(_, task)| task.assignment.standalone.is_none())
     }
 
-    /// Whether at most the retained output of the cluster's tasks is left.
+    /// Whether all of the cluster's tasks are gone, except for their retained output.
     pub(super) fn is_released(&self) -> bool {
         self.cluster_tasks().next().is_none() && self.leaving.is_empty()
     }

@@ -12,12 +12,12 @@ use std::{
 use mesh_types::container::Privileges;
 use nix::sys::statfs::{PROC_SUPER_MAGIC, fstatfs};
 
-/// The default profile of containers. It is equivalent to Docker's but has its own name: Docker
-/// would mistake a profile of its name for its own, and runc could then not signal Docker's
+/// The default profile of containers. It is equivalent to `docker-default`, but must not have that
+/// name: Docker would then use our profile as its own, and runc could not signal Docker's
 /// containers.
 pub const DEFAULT: &str = "mesh-default";
-/// A request for this profile gets [`DEFAULT`], because Docker's may be missing or may refuse our
-/// signals.
+/// A container that asks for this profile gets [`DEFAULT`] instead, because Docker's profile may
+/// not be loaded, or may block signals from mesh.
 const DOCKER_DEFAULT: &str = "docker-default";
 
 const PROFILE: &str = "\
@@ -82,7 +82,7 @@ fn load_if_missing() -> Result<(), String> {
     parser.args(["--skip-cache", "--replace"]);
     parser.stdin(Stdio::piped()).stdout(Stdio::null()).stderr(Stdio::piped());
     let output = parser.spawn().and_then(|mut parser| {
-        // If the parser stops reading, it reports the reason itself.
+        // Ignore a write error: if the parser stops reading, it reports the reason itself.
         let _ = parser.stdin.take().map(|mut stdin| stdin.write_all(PROFILE.as_bytes()));
         parser.wait_with_output()
     });
@@ -109,8 +109,9 @@ fn is_listed(profiles: &str, name: &str) -> bool {
     names.any(|listed| listed == name)
 }
 
-/// Whether a profile is certainly not loaded. Profiles of other namespaces, stacked profiles and
-/// `unconfined` are not listed under the requested name, so the kernel validates those later.
+/// Whether a profile is certainly not loaded. Returns false for profiles of other namespaces,
+/// stacked profiles and `unconfined`, which are never listed under the requested name. The kernel
+/// validates those when they are applied.
 fn is_missing(profiles: &str, name: &str) -> bool {
     name != "unconfined" && !name.contains([':', '&']) && !is_listed(profiles, name)
 }
@@ -149,7 +150,8 @@ fn default_profile(loaded: Result<(), String>, was_loaded: bool) -> Result<Optio
         Err(reason) if was_loaded => {
             Err(format!("the AppArmor profile {DEFAULT} is gone from this node: {reason}"))
         }
-        // The daemon logged at its start that containers run without the profile, and why.
+        // The profile has never been loaded, so run without it. The daemon already logged the
+        // reason at its start.
         Err(_) => Ok(None),
     }
 }
@@ -174,7 +176,8 @@ fn open(name: &str) -> Result<File, String> {
     let path = format!("/proc/thread-self/attr/apparmor/{name}");
     let opened = || -> io::Result<File> {
         let file = File::options().write(true).open(&path)?;
-        // The container may have mounted something else there.
+        // Check that the file is on procfs, since the container may have mounted something else
+        // over `/proc`.
         if fstatfs(&file)?.filesystem_type() != PROC_SUPER_MAGIC {
             return Err(io::Error::other("/proc is not a procfs mount"));
         }

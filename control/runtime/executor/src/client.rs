@@ -145,7 +145,8 @@ impl ExecControl for Process {
     }
 }
 
-/// The control of the session that `conn` has requested.
+/// Returns a handle to signal and wait for the process of the exec or attach that was requested on
+/// `conn`.
 pub(crate) fn control(task: TaskId, conn: Conn) -> Box<dyn ExecControl> {
     Box::new(Process { task, conn, exit_code: None })
 }
@@ -183,7 +184,7 @@ pub(crate) async fn exec(task: TaskId, dir: &TaskDir, spec: ExecSpec) -> io::Res
     let (stdout_reader, stdout) = pipe2(OFlag::O_CLOEXEC)?;
     let (stderr_reader, stderr) = pipe2(OFlag::O_CLOEXEC)?;
     let request = match user {
-        // Older shims understand only this request.
+        // Use `Exec` where possible, since older shims do not understand `ExecAs`.
         None => Request::Exec { argv, env, dir: work_dir },
         user => Request::ExecAs { argv, env, dir: work_dir, user, tty: None },
     };
@@ -234,7 +235,7 @@ pub(crate) async fn receive_fd(socket: StdUnixStream) -> io::Result<Option<Owned
             }
         }
     };
-    // A program's file system may be slow.
+    // Allow the full start timeout, since the program may be starting from a slow file system.
     timeout(START_TIMEOUT, wait).await?
 }
 

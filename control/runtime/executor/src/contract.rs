@@ -291,9 +291,11 @@ pub struct ShimSpec {
 #[derive(Debug, Clone, PartialEq, Eq, Default, Serialize, Deserialize)]
 #[serde(default)]
 pub struct StandaloneSpec {
-    /// Without a terminal, the program's input closes when its first client closes its input.
+    /// If there is no terminal, the program's stdin is closed when the first attached client ends
+    /// its input.
     pub stdin_once: bool,
-    /// The container is removed when it ends, so neither its layer nor its exit is synced.
+    /// The container is removed when it ends, so neither its writable layer nor its exit status is
+    /// synced to disk.
     pub auto_remove: bool,
     /// The columns and rows with which the program's terminal begins.
     pub console_size: Option<(u16, u16)>,
@@ -532,8 +534,9 @@ pub enum Request {
     /// standard input or its terminal's master is sent back on the socket. Answered with
     /// [`Response::Exited`] when the task has ended.
     Attach,
-    /// As [`Self::Attach`], but also before the start. The input is sent back once the program
-    /// runs. Every shim of a standalone container understands this request.
+    /// As [`Self::Attach`], but also allowed before the program starts. The descriptor for its
+    /// input is sent back once it runs. Every shim of a standalone container understands this
+    /// request.
     AttachEarly {
         /// The client wants the program's input.
         stdin: bool,
@@ -602,7 +605,8 @@ mod tests {
 
     #[test]
     fn the_wire_format_is_fixed() {
-        // Shims of older versions are on the other side: these bytes may only gain fields.
+        // Shims of older releases parse these messages, so the encoding may gain fields but must
+        // not change otherwise.
         let line = |request: &Request| serde_json::to_string(request).unwrap();
         assert_eq!(line(&Request::Start), r#"{"cmd":"start"}"#);
         assert_eq!(

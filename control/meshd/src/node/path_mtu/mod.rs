@@ -1,7 +1,9 @@
-//! Detects paths whose MTU is lower than that of this node's link. [`prober`] measures the clear
-//! paths, as [`super::encryption`] measures the encrypted ones, and [`blame`] decides whose
-//! link is the cause. The two ends of such a path ask each other about their links, so that one bad
-//! link produces one warning instead of one on each node.
+//! Detects paths whose MTU is lower than the MTU of this node's link.
+//!
+//! [`prober`] measures the unencrypted paths, [`super::encryption`] measures the encrypted paths,
+//! and [`blame`] decides which node's link is the cause. The two ends of such a path ask each other
+//! about their links, so that one bad link produces a single warning instead of a warning on every
+//! node.
 
 mod prober;
 
@@ -32,9 +34,9 @@ use crate::{
     tls::Expect,
 };
 
-/// How long a caller waits for a search before it gets the results so far.
+/// How long a caller waits for a path MTU search before it gets the results so far.
 const SEARCH_TIMEOUT: Duration = Duration::from_secs(6);
-/// The timeout of a call to a peer, which may run a search before it answers.
+/// The timeout of a call to a peer, which may measure the path MTU before it answers.
 const CALL_TIMEOUT: Duration = Duration::from_secs(8);
 /// How long measurements must be stable before they are evaluated. The clear and the encrypted
 /// results arrive at different times.
@@ -84,13 +86,14 @@ impl MtuDiscovery {
         self.measured.borrow().clone()
     }
 
-    /// Answers a peer's question about this node's link.
+    /// Answers a peer that asks for the MTU of this node's link.
     pub(super) async fn link(
         &self,
         from: Option<NodeNumber>,
         request: LinkRequest,
     ) -> LinkResponse {
-        // Do not measure a path that is already known to be low: all peers of such a link will ask.
+        // Do not measure a path whose MTU is already known to be low. If this node's link is the
+        // cause, every peer will ask, and each would trigger a measurement.
         let to_measure =
             from.filter(|peer| request.narrow && !self.measured.borrow().has_low_mtu(*peer));
         let measured = self.measure(to_measure.into_iter().collect()).await;
@@ -98,8 +101,8 @@ impl MtuDiscovery {
     }
 }
 
-/// Whether an address is on a point-to-point link, such as a VPN's. Its MTU allows for the VPN's
-/// own headers and cannot be raised, so it is not a problem that other nodes have a larger one.
+/// Whether an address is on a point-to-point link, such as a VPN's. Such a link's MTU leaves room
+/// for the VPN's headers and cannot be raised, so it is no fault if other nodes have a larger MTU.
 pub(super) fn is_on_vpn(ip: IpAddr) -> bool {
     let mut entries = nix::ifaddrs::getifaddrs().into_iter().flatten();
     entries.any(|entry| {
@@ -131,8 +134,8 @@ async fn explain(
             async move {
                 let peer = Expect::Node(node.id);
                 let answer = client.call(address, peer, Route::Link, &request, CALL_TIMEOUT).await;
-                // Release 1 does not know this call. The warning then names the path instead of a
-                // link.
+                // A peer of release 1 refuses this call. Without its answer, the warning names the
+                // path instead of the link at fault.
                 (node.number, answer.ok())
             }
         });

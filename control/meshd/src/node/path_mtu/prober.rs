@@ -1,4 +1,5 @@
-//! Drives [`PathMtus`] for the clear tunnel: sends large probes and publishes the results.
+//! Drives [`PathMtus`] for the unencrypted VXLAN tunnel: sends large probes and publishes the
+//! results.
 
 use std::{
     collections::{BTreeMap, BTreeSet},
@@ -38,10 +39,12 @@ pub(crate) struct Inputs {
     pub(crate) distances: watch::Receiver<Distances>,
     /// The MTU of the underlay.
     pub(crate) mtu: watch::Receiver<Mtu>,
-    /// Changes while packets of clear networks may go to other nodes.
+    /// A packet count. A change means that unencrypted networks may be sending traffic to other
+    /// nodes.
     pub(crate) traffic: watch::Receiver<u64>,
     pub(crate) encryptor: Arc<Encryptor>,
-    /// Gives the engine the clear path MTUs that are lower than the underlay allows.
+    /// Tells the data plane the MTU of each unencrypted path that carries less than this node's
+    /// underlay link allows.
     pub(crate) limits: watch::Sender<BTreeMap<NodeNumber, Mtu>>,
 }
 
@@ -97,7 +100,7 @@ pub(super) async fn run(
     }
 }
 
-/// Receives the start of the next datagram. Never returns if there is no socket.
+/// Receives the first bytes of the next datagram into `head`. Never returns if there is no socket.
 async fn receive(socket: Option<&UdpSocket>, head: &mut [u8]) -> io::Result<(usize, SocketAddr)> {
     match socket {
         Some(socket) => socket.recv_from(head).await,
@@ -133,8 +136,8 @@ impl Driver {
             self.inputs.traffic.mark_unchanged();
             clear_peers(&records).into_iter().for_each(|peer| self.paths.busy(peer));
         }
-        // Clear and encrypted packets mostly cross the same links, so a change in one starts a
-        // search for the other.
+        // Unencrypted and encrypted packets mostly cross the same links. So when a peer's encrypted
+        // path MTU changes, measure its unencrypted path again.
         if self.encrypted.has_changed().unwrap_or(false) {
             let encrypted = self.encrypted.borrow_and_update().clone();
             let before = &self.encrypted_before;
@@ -179,7 +182,7 @@ impl Driver {
             return;
         }
         let mut reached = self.inputs.reached.borrow().clone();
-        // Measurements of a path that is silent now are stale.
+        // Leave out the peers that no longer answer probes, since their measurements are stale.
         let clear = found.into_iter().filter(|(peer, _)| reached.contains(peer)).collect();
         let reached_encrypted = self.inputs.encryptor.reached().borrow().clone();
         let mut encrypted = self.encrypted.borrow().clone();
@@ -203,7 +206,7 @@ fn open(vtep: IpAddr) -> io::Result<UdpSocket> {
     UdpSocket::from_std(socket)
 }
 
-/// Returns the nodes to which packets of clear networks can go.
+/// Returns the nodes to which packets of unencrypted networks can go.
 fn clear_peers(records: &RecordSet) -> BTreeSet<NodeNumber> {
     if records.ingress().is_some_and(|network| !network.encrypted) {
         return records.nodes.keys().copied().collect();

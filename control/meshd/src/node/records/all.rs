@@ -30,8 +30,9 @@ pub(crate) struct LocalRecords {
 }
 
 impl LocalRecords {
-    /// Takes over the endpoints of `new` and their networks, and returns whether that is a change.
-    /// A network without endpoints needs nothing from the kernel or the resolver.
+    /// Replaces the records with the endpoints of `new` and their networks, and returns whether
+    /// anything changed. Networks without endpoints are dropped, since they need nothing from the
+    /// kernel or the resolver.
     pub(crate) fn replace(&mut self, new: RecordSet) -> bool {
         let RecordSet { mut networks, endpoints, .. } = new;
         let used: BTreeSet<_> = endpoints.keys().map(|(network, _)| *network).collect();
@@ -63,7 +64,8 @@ impl LocalRecords {
 /// One version of all records.
 #[derive(Debug, Clone, Default)]
 pub(crate) struct Version {
-    /// The revision, the scopes and the nodes of this set are the cluster's.
+    /// The merged cluster and local records. The set's revision, scopes and nodes come from the
+    /// cluster alone.
     pub(crate) records: Arc<RecordSet>,
     pub(crate) local: LocalRecords,
     cluster: Arc<RecordSet>,
@@ -72,7 +74,8 @@ pub(crate) struct Version {
 /// Watches all records. Each clone tracks which changes it has seen.
 #[derive(Clone)]
 pub(crate) struct AllRecords {
-    /// The number that the data plane knows this node by. Local endpoints get it here.
+    /// This node's number in the data plane. It is written into the local store's endpoints when
+    /// they are merged.
     node: NodeNumber,
     cluster: watch::Receiver<Arc<RecordSet>>,
     /// `None` outside a cluster.
@@ -116,7 +119,8 @@ impl AllRecords {
 
     /// Returns the current version.
     pub(crate) fn version(&self) -> Version {
-        // The sources are read under the lock, so that the merged set only moves forward.
+        // Read the cluster's and the local records under the lock, so that a concurrent caller
+        // cannot replace the merged set with an older one.
         let mut merged = self.merged.lock().unwrap_or_else(PoisonError::into_inner);
         let cluster = Arc::clone(&self.cluster.borrow());
         let local = self.local.borrow().clone();
@@ -133,7 +137,8 @@ impl AllRecords {
                 drop(old);
                 versions.modify(Some(delta.clone()), |records| {
                     records.apply(delta);
-                    // Localizing changes the nodes without a delta.
+                    // Copy the nodes separately: behind NAT, their records switch between public
+                    // and private addresses without a delta.
                     if records.nodes != new.cluster.nodes {
                         records.nodes.clone_from(&new.cluster.nodes);
                     }
@@ -162,7 +167,8 @@ impl AllRecords {
         Some(keys)
     }
 
-    /// The delta that gives these keys the records that they have in the sources of `version`.
+    /// Builds a delta that sets each of `keys` to its record in `version`, whether that is a
+    /// cluster record or a local one.
     fn delta(&self, version: &Version, keys: impl IntoIterator<Item = RecordKey>) -> Delta {
         let Version { cluster, local, .. } = version;
         let (to, scopes) = (cluster.revision, cluster.scopes.clone());
@@ -180,7 +186,8 @@ impl AllRecords {
         delta
     }
 
-    /// Waits for a change of either source. A source that has ended no longer changes.
+    /// Waits until the cluster's or the local records change. A closed channel counts as never
+    /// changing.
     pub(crate) async fn changed(&mut self) {
         tokio::select! {
             Ok(()) = self.cluster.changed() => {}
@@ -194,7 +201,7 @@ impl AllRecords {
         self.cluster.has_changed().unwrap_or(false) || self.local.has_changed().unwrap_or(false)
     }
 
-    /// Marks both sources as seen.
+    /// Marks the cluster's and the local records as seen.
     pub(crate) fn mark_unchanged(&mut self) {
         self.cluster.mark_unchanged();
         self.local.mark_unchanged();

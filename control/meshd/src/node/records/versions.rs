@@ -1,7 +1,7 @@
 //! Publishes versions of the records at a cost proportional to each delta.
 //!
-//! Readers hold on to the current version, so it can seldom be changed in place. Instead of a copy,
-//! an earlier version that no reader holds any more is brought up to date.
+//! Readers hold on to the current version, so it can seldom be changed in place. To avoid copying
+//! it, an earlier version that no reader holds any more is brought up to date and reused.
 
 use std::{
     collections::{BTreeSet, VecDeque},
@@ -34,13 +34,14 @@ pub(crate) struct History(Arc<Mutex<Keys>>);
 struct Keys {
     /// Each key, with the revision that the records had before its delta.
     keys: VecDeque<(Revision, RecordKey)>,
-    /// Keys are missing for records of this revision and of earlier ones.
+    /// The latest revision whose following changes are no longer all in `keys`. The history can
+    /// answer only for later revisions.
     forgotten: Option<Revision>,
 }
 
 impl History {
-    /// A superset of the keys at which records of this revision differ from any later version, or
-    /// `None` if the history does not reach back so far.
+    /// Returns at least the keys of all records that have changed since `revision`, or `None` if
+    /// the history does not reach back so far.
     pub(crate) fn since(&self, revision: Revision) -> Option<BTreeSet<RecordKey>> {
         let Keys { keys, forgotten } = &*lock(&self.0);
         let later = keys.iter().rev().take_while(|(before, _)| *before >= revision);
@@ -49,7 +50,8 @@ impl History {
 
     fn add(&self, before: &RecordSet, delta: &Delta) {
         let Keys { keys, forgotten } = &mut *lock(&self.0);
-        // Such a delta removes records without naming them.
+        // A delta that resets or drops a scope removes records without listing their keys, so the
+        // history must start over.
         if !delta.reset.is_empty() || !before.scopes.is_subset(&delta.scopes) {
             keys.clear();
             *forgotten = Some(before.revision);
@@ -75,7 +77,8 @@ impl Spare {
     fn catch_up(self, current: &RecordSet) -> RecordSet {
         let mut records = Arc::unwrap_or_clone(self.records);
         self.missed.into_iter().for_each(|delta| records.apply(Arc::unwrap_or_clone(delta)));
-        // Localizing changes the nodes without a delta.
+        // Copy the nodes separately: behind NAT, their records switch between public and private
+        // addresses without a delta.
         if records.nodes != current.nodes {
             records.nodes.clone_from(&current.nodes);
         }
@@ -87,14 +90,17 @@ impl Spare {
 /// The current records, and the spare versions from which the next version is built.
 pub(crate) struct Versions {
     current: watch::Sender<Arc<RecordSet>>,
-    /// The oldest comes first. They are used under the lock of `current`.
+    /// Earlier versions for reuse, oldest first. They are accessed only under the lock of
+    /// `current`.
     spares: Mutex<Vec<Spare>>,
     history: History,
 }
 
 impl Versions {
     pub(crate) fn new(records: RecordSet) -> Self {
-        // The engine begins with empty records, and the history lacks the keys of persisted ones.
+        // The data plane begins with empty records at `Revision::MIN`. The history lacks the keys
+        // of the records loaded from disk, so it must not claim to know the changes since that
+        // revision.
         let keys = Keys { forgotten: Some(Revision::MIN), ..Keys::default() };
         let history = History(Arc::new(Mutex::new(keys)));
         Self { current: watch::Sender::new(Arc::new(records)), spares: Mutex::default(), history }
@@ -194,11 +200,12 @@ mod tests {
         for round in 0..1000 {
             let scope = Scope::Network(NETWORK);
             let mut upserts = vec![service(random_below(30), round)];
-            // This pushes the other keys out of the history.
+            // Now and then, add so many upserts that the history overflows and forgets the other
+            // keys.
             upserts
                 .extend(vec![service(0, round); if random_below(100) == 0 { KEYS_MAX } else { 0 }]);
             let delta = Delta {
-                // A delta that only changes the scopes repeats a revision.
+                // Repeat some revisions, as real deltas do when they change only the scopes.
                 to: Revision::new(1 + round * 2 / 3).unwrap(),
                 reset: (random_below(100) == 0).then_some(scope).into_iter().collect(),
                 scopes: (random_below(100) > 0).then_some(scope).into_iter().collect(),

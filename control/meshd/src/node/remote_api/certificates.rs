@@ -1,4 +1,4 @@
-//! Signs the certificates of the listener.
+//! Signs the server certificates of the remote API.
 
 use std::{collections::HashMap, net::IpAddr, sync::Arc, time::SystemTime};
 
@@ -13,14 +13,15 @@ use crate::{
     tls::remote_api::{self, SERVER_LIFE},
 };
 
-/// An external CA may trust every client with a certificate from its root. A viewer could then
-/// obtain a manager's certificate from it.
+/// The error for combining users with an external CA. Such a CA may trust every client that has a
+/// certificate from its root, so a user with the viewer role could obtain a manager's certificate
+/// from it.
 pub(in crate::node) const NO_EXTERNAL_CA: &str = "a cluster cannot have both users and an \
     external CA: remove one of them, or connect through ssh://. \
     See /usr/share/doc/mesh/docs/access.md#certificates";
 const CONFIGS_MAX: usize = 64;
 
-/// The root that signs, unless an external CA signs for it.
+/// The root CA that currently signs certificates, or `None` if an external CA signs on its behalf.
 pub(super) fn own_root(cluster: &Cluster) -> Option<Root> {
     let root = signing_root(cluster);
     cluster.spec.external_cas.iter().all(|ca| ca.root != root.cert_pem).then_some(root)
@@ -68,7 +69,8 @@ impl ServerConfigs {
     }
 }
 
-/// The root that signs, and the earlier roots that bundles may trust, newest first.
+/// The root CA that currently signs, and the earlier roots that users' client bundles may still
+/// trust, newest first.
 fn roots(store: &Store) -> Result<(Root, Vec<Root>)> {
     let cluster = store.cluster.as_ref().context("this manager has not received the store yet")?;
     let outgoing = cluster.ca_rotation.iter().map(|_| (&cluster.ca_cert_pem, &cluster.ca_key_pem));

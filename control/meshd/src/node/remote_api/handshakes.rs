@@ -1,6 +1,6 @@
-//! The connections that are not authenticated yet. At the limit, the oldest connection of the
-//! source that has the most is evicted. Rejecting new connections instead would let idle
-//! connections lock everybody out.
+//! The connections that are not authenticated yet. At the limit, the source address with the most
+//! connections loses its oldest one. Rejecting new connections instead would let idle connections
+//! lock everybody out.
 
 use std::{
     cmp::Reverse,
@@ -14,7 +14,7 @@ const WAITING_MAX: usize = 256;
 
 pub(super) struct PendingHandshakes<T> {
     tasks: JoinSet<(SocketAddr, T)>,
-    /// Each task with its [`source`], oldest first.
+    /// The tokio task of each pending connection, with the client's [`source`], oldest first.
     waiting: Vec<(IpAddr, AbortHandle)>,
 }
 

@@ -56,7 +56,8 @@ enum Outcome {
 pub struct RemoteApi(TcpListener);
 
 impl RemoteApi {
-    /// Binds the address. A worker does so too, so that the port is free when it is promoted.
+    /// Binds the address. A worker binds it too, so that no other program has the port when the
+    /// worker is promoted.
     ///
     /// # Errors
     /// The kernel's error, with the address added.
@@ -186,7 +187,8 @@ async fn log_in(node: Arc<Node>, config: Arc<ServerConfig>, tcp: TcpStream) -> i
     let stream = TlsAcceptor::from(config).accept(tcp).await?;
     let presented = stream.get_ref().1.peer_certificates().and_then(<[_]>::first);
     let digest = pki::digest(presented.ok_or(io::ErrorKind::InvalidData)?);
-    // Another manager may just have created or removed the user.
+    // Catch up with the leader first, since another manager may just have created or removed the
+    // user.
     let login = node.catch_up().await.and_then(|()| {
         node.manager()?.1.raft.read(|store| Login::find(store, digest, clock::wall_ms()))
     });

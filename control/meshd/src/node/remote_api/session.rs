@@ -19,18 +19,19 @@ use tokio::{
 use super::Stream;
 use crate::node::{Node, clock};
 
-/// How often a session checks the clock and the quorum. A change of the store is seen at once.
+/// How often a session checks that the user's certificate has not expired and that this manager has
+/// a quorum. A change of the store is seen at once.
 const CHECK_EVERY: Duration = Duration::from_millis(500);
-/// How long sessions outlive the quorum. An election should not end them, but a manager that is cut
-/// off would never learn of a removal.
+/// How long sessions stay open after this manager loses its quorum. A mere election should not end
+/// them, but a manager that is cut off would never learn that a user was removed.
 const QUORUM_GRACE: Duration = Duration::from_secs(3);
-/// How long output is still sent after input is cut, so that an admin's own removal gets a
-/// response.
+/// How long output is still sent after a login becomes invalid, so that an admin who removes their
+/// own user still gets the response.
 const FLUSH: Duration = Duration::from_millis(200);
 /// How long a client has to read the end of the output and to close its side.
 const LINGER: Duration = Duration::from_secs(2);
 
-/// The terms on which a connection was admitted.
+/// The user, rights and certificate with which a connection was admitted.
 #[derive(Debug)]
 pub(super) struct Login {
     pub(super) user: UserId,
@@ -93,13 +94,16 @@ fn expiry(user: &User, digest: [u8; 32]) -> Option<u64> {
 
 /// Serves a connection until it closes or its login lapses.
 pub(super) async fn run(node: Arc<Node>, api: Api, login: Login, client: Stream) -> io::Result<()> {
-    // On a unix socket, handlers can tell the end of the input from a client that has gone.
+    // Use a unix socket pair, on which handlers can distinguish a half-closed connection from a
+    // client that has disconnected.
     let (near, far) = UnixStream::pair()?;
-    // Nothing reads from a client whose input has ended, so its loss shows only as an error here.
+    // Once a client has half-closed, nothing reads its socket, so a lost connection would go
+    // unnoticed. Watch a duplicate of the socket for errors.
     let watched = TcpStream::from_std(client.get_ref().0.as_fd().try_clone_to_owned()?.into())?;
     let serve = async {
         api.serve_connection(far, Caller::User(login.user), Limits::default(), None).await;
-        // After an HTTP upgrade, a handler still uses the connection.
+        // `serve_connection` also returns at an HTTP upgrade, while a handler still uses the
+        // connection. So leave it to `relay` to end the session.
         pending().await
     };
     tokio::select! {

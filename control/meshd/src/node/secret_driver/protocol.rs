@@ -16,8 +16,10 @@ use zeroize::Zeroizing;
 /// The maximum number of characters of a driver's error in the task's error.
 const ERROR_MAX: usize = 512;
 
-/// The tasks that may share a value. A driver may decide by service and by node, and an update that
-/// replaces tasks asks the driver again.
+/// Identifies the tasks that may share one value from a secret driver.
+///
+/// It includes the service and the node, because a driver may answer differently for each. It
+/// includes the spec's version, so that an update that replaces tasks asks the driver again.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
 pub(super) struct Scope {
     pub(super) secret: SecretId,
@@ -46,7 +48,8 @@ impl DriverRequest {
         task: &Task,
         node: NodeId,
     ) -> Self {
-        // Swarm's numbers: tcp, vip and ingress are 0; udp, dnsrr and host 1; sctp is 2.
+        // Swarm encodes these enums as numbers. Protocol: tcp 0, udp 1, sctp 2. Endpoint mode: vip
+        // 0, dnsrr 1. Publish mode: ingress 0, host 1.
         let port = |port: &PortSpec, mode: u8| {
             let protocol: u8 = match port.protocol {
                 Protocol::Tcp => 0,

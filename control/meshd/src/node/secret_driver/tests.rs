@@ -70,7 +70,8 @@ async fn tasks_of_a_node_share_a_value_unless_the_driver_forbids_it() {
 
 #[tokio::test]
 async fn tasks_with_values_of_their_own_do_not_wait_for_each_other() {
-    // The first run ends at once. The other three end only when all of them have started.
+    // The script's first run ends at once. The other three end only when all of them have started,
+    // so the test passes only if they run concurrently.
     let script = r#"echo >>$0.runs
         until [ $(wc -l <$0.runs) = 1 ] || [ $(wc -l <$0.runs) = 4 ]; do sleep 0.05; done
         echo '{"Value":"eA==","DoNotReuse":true}'"#;

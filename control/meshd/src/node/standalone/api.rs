@@ -16,7 +16,7 @@ use super::{ContainerError, Standalone};
 use crate::node::exec;
 
 impl Standalone {
-    /// Runs a change in a task of its own, so that a client that hangs up cannot interrupt it.
+    /// Runs a change in its own tokio task, so that a client that hangs up cannot interrupt it.
     async fn detached<T, E, F>(&self, change: impl FnOnce(Arc<Self>) -> F) -> Result<T, ApiError>
     where
         F: Future<Output = Result<T, E>> + Send + 'static,
@@ -91,7 +91,8 @@ impl Lifecycle for Standalone {
     }
 }
 
-/// Whether a wait that began at `before` is over. The end of a removal ends every wait.
+/// Whether a client's wait for a container is over, given the container's state when the wait
+/// began. A completed removal ends every kind of wait, and is detected by the caller.
 fn is_reached(until: Until, before: &State, now: &State) -> bool {
     let has_exited = now.exit != before.exit;
     match until {
@@ -108,7 +109,8 @@ impl From<ContainerError> for ApiError {
         match error {
             E::Network(error) => error.into(),
             E::NotFound(_) => Self::not_found(message),
-            // The image was removed during the request. Only this status makes the CLI pull it.
+            // The image was removed during the request. Answer 404, the only status that makes the
+            // Docker CLI pull the image.
             E::Executor(error) if error.cause() == Cause::ImageNotFound => Self::not_found(message),
             E::Refused { .. }
             | E::Name(NameError::Taken { .. } | NameError::Full)

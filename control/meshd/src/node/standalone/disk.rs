@@ -59,7 +59,8 @@ impl Disk {
         }
         for id in expected {
             let container = damaged(&self.path(id), id, "the file is missing or empty");
-            // After a failure the next daemon expects the container again.
+            // Ignore a failure to write the placeholder, since the next daemon then creates it
+            // again.
             let _ = self.create(&container);
             containers.push(container);
         }
@@ -106,13 +107,14 @@ fn temporary(path: &Path) -> PathBuf {
     path.with_added_extension("new")
 }
 
-/// A file that cannot be read affects only its own container.
+/// Reads a container's latest version. An unreadable file yields a container marked as damaged, so
+/// that the other containers still load.
 fn read(path: &Path, id: TaskId) -> Option<Container> {
     let bytes = match fs::read(path) {
         Ok(bytes) => bytes,
         Err(error) => return Some(damaged(path, id, &error.to_string())),
     };
-    // This is what a power cut leaves of a file that was never synced.
+    // A power cut leaves a file that was never synced empty or full of zeros. Discard such a file.
     if bytes.iter().all(|byte| *byte == 0) {
         let _ = fs::remove_file(path);
         return None;

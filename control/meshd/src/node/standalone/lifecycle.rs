@@ -42,7 +42,8 @@ impl Standalone {
         Ok(id)
     }
 
-    /// The record is written last, because the next daemon removes files without a record.
+    /// Creates a container's files, and then its record. After a crash in between, the next daemon
+    /// removes the files, since they have no record.
     async fn create_files(&self, container: &Container) -> Result<()> {
         self.engine.agent().create(&container.assignment()).await?;
         let record = container.clone();
@@ -55,7 +56,8 @@ impl Standalone {
         written.map_err(ContainerError::Disk)
     }
 
-    /// Waits until the program has started. Returns false if it had been started already.
+    /// Starts a container, and waits until its program runs. Returns false if it had been started
+    /// already.
     pub(super) async fn start_container(&self, slot: &Slot) -> Result<bool> {
         let mut edit = slot.edit_settled().await?;
         if !edit.draft.needs_start().map_err(|refusal| edit.refuse(refusal))? {
@@ -73,7 +75,7 @@ impl Standalone {
         }
     }
 
-    /// Hands the next run to the agent, or records why the run could not begin.
+    /// Tells the agent to start the container, or records why it could not be started.
     pub(super) async fn begin_run(&self, edit: &mut Edit<'_>) -> Result<()> {
         if self.is_shutting_down() {
             return Err(ContainerError::ShuttingDown);
@@ -99,14 +101,17 @@ impl Standalone {
         result
     }
 
-    /// Waits until the program has ended. Returns false if there was nothing to stop.
+    /// Stops a container, and waits until its program has ended. Returns false if there was nothing
+    /// to stop.
     pub(super) async fn stop_container(&self, slot: &Slot, stop: Stop) -> Result<bool> {
         let has_stopped = self.end_run(slot, stop).await?;
         if has_stopped {
-            // The lock puts this event after those of the exit.
+            // Take the container's lock, so that `stop` comes after the exit's own events, such as
+            // `die`.
             self.emit(&slot.edit().await.draft, "stop", []);
         }
-        // Scripts reuse the name of a container with `--rm` right after its stop.
+        // Wait until a `--rm` container is gone, since scripts reuse its name right after stopping
+        // it.
         if slot.get().state.phase == Phase::Removing {
             let _ = timeout(REMOVE_TIMEOUT, slot.until_removed()).await;
         }
@@ -143,7 +148,7 @@ impl Standalone {
         Ok(())
     }
 
-    /// After SIGKILL, returns once the program has ended.
+    /// Sends a signal to a container. For SIGKILL, this also waits until the program has ended.
     pub(super) async fn signal_container(&self, slot: &Slot, signal: i32) -> Result<()> {
         if Some(signal) == Stop::KILL.signal {
             return match self.end_run(slot, Stop::KILL).await? {
@@ -163,7 +168,7 @@ impl Standalone {
     pub(super) async fn pause_container(&self, slot: &Slot, paused: bool) -> Result<()> {
         let mut edit = slot.edit_settled().await?;
         edit.draft.set_paused(paused).map_err(|refusal| edit.refuse(refusal))?;
-        // Nothing is written, since the next daemon asks the kernel.
+        // The paused state is not saved to disk, since a restarted daemon reads it from the kernel.
         self.executor().set_paused(edit.draft.id, paused).await?;
         self.publish(&edit);
         self.emit(&edit.draft, if paused { "pause" } else { "unpause" }, []);

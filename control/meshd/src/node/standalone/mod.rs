@@ -1,11 +1,11 @@
 //! The IO side of the local store, which is the engine's source of standalone containers.
 //!
-//! [`mesh_local`] decides. A change takes the container's lock ([`slot`]), edits a draft, writes it
-//! to [`disk`], and only then shows it to the agent and to clients. Containers share no lock that
-//! is held across IO, so they start and stop in parallel.
+//! [`mesh_local`] makes the decisions. A change takes the container's lock ([`slot`]), edits a copy
+//! of its record (the draft), writes that to [`disk`], and only then shows it to the agent and to
+//! clients. Containers share no lock that is held across IO, so they start and stop in parallel.
 //!
-//! [`lifecycle`] and [`settings`] serve users through [`api`], and [`supervise`] follows the agent.
-//! [`networks`] and [`overlays`] lease addresses and ports.
+//! [`lifecycle`] and [`settings`] serve users through [`api`], and [`supervise`] acts on the
+//! agent's reports. [`networks`] and [`overlays`] lease addresses and ports.
 
 mod api;
 mod disk;
@@ -57,7 +57,8 @@ pub(crate) struct Standalone {
     disk: Disk,
     index: Mutex<Index>,
     shutting_down: AtomicBool,
-    /// For the supervisors, which outlive the request that creates their container.
+    /// A handle for spawning each container's supervisor, which outlives the request that creates
+    /// the container.
     me: Weak<Self>,
 }
 
@@ -96,7 +97,8 @@ impl Standalone {
             shutting_down: AtomicBool::new(false),
             me: Weak::clone(me),
         });
-        // A power cut may bring back a removed container whose name has been reused since.
+        // A power cut may bring back a removed container whose name has been reused since. Sort so
+        // that the name goes to the newest container that is not being removed.
         containers.sort_by_key(|it| (it.state.phase == Phase::Removing, Reverse(it.created_ms)));
         for container in containers {
             let reserved = standalone.index().names.reserve(Some(&container.name), container.id);
@@ -135,7 +137,8 @@ impl Standalone {
         self.engine.agent().executor()
     }
 
-    /// Lists a container that is on disk and assigned, and starts its supervisor.
+    /// Adds a container to the index and starts its supervisor. The container must already be saved
+    /// and assigned to the agent.
     fn adopt(&self, container: Container) {
         let (id, slot) = (container.id, Arc::new(Slot::new(container)));
         self.index().slots.insert(id, Arc::clone(&slot));
@@ -150,7 +153,8 @@ impl Standalone {
         self.networks.lease(holder, &spec.networking).await
     }
 
-    /// Writes a draft that must not take effect unless the next daemon knows of it.
+    /// Writes an edited container to disk. Use this for a change that may take effect only if it
+    /// survives a restart of the daemon.
     async fn save(&self, edit: &Edit<'_>) -> Result<(), ContainerError> {
         let before = edit.slot.get();
         if edit.draft == *before {
@@ -162,15 +166,15 @@ impl Standalone {
             .map_err(ContainerError::Disk)
     }
 
-    /// Writes a draft that takes effect anyway: containers must stop and be removed even on a full
-    /// disk.
+    /// Writes an edited container to disk, and only logs a failure. Use this for a change that must
+    /// take effect even on a full disk, such as a stop or a removal.
     async fn save_or_warn(&self, edit: &Edit<'_>) {
         if let Err(error) = self.save(edit).await {
             tracing::warn!(task = %edit.draft.id, %error, "the next daemon may miss a change");
         }
     }
 
-    /// Publishes a draft to the agent and to clients.
+    /// Makes an edited container visible to the agent and to clients.
     fn publish(&self, edit: &Edit<'_>) {
         self.assign(&edit.draft);
         edit.slot.latest.send_replace(Arc::new(edit.draft.clone()));
@@ -191,8 +195,10 @@ impl Standalone {
     }
 }
 
-/// The containers whose files must not be removed as leftovers. The agent gets a container only
-/// after its record is synced, and the record is deleted last. So a missing record means damage.
+/// The containers that the agent knows, and that should therefore have a record.
+///
+/// A record is synced before the agent gets the container, and is deleted last. So a missing record
+/// means damage, and the container's files must not be removed as leftovers.
 fn expected_containers(agent: &AgentHandle) -> BTreeSet<TaskId> {
     let view = agent.snapshot();
     let tasks = view.tasks.values().map(|task| &task.assignment);
@@ -208,7 +214,8 @@ async fn recover(agent: &AgentHandle, containers: &mut [Container]) -> anyhow::R
     let (view, executor) = (agent.snapshot(), agent.executor());
     let known = view.tasks.iter().filter(|(_, task)| task.netns.is_some());
     let mut alive: BTreeSet<TaskId> = known.map(|(id, _)| *id).collect();
-    // The view lacks a container whose assignment the agent has lost, even if it still runs.
+    // If the agent has lost a container's assignment, its view lacks the container even if that
+    // still runs. In that case, ask the executor what is running.
     if containers.iter().any(|it| it.state.phase.is_active() && view.get(it.id).is_none()) {
         let found = executor.list().await.context("listing this node's containers")?;
         let running = found.iter().filter(|(_, state)| matches!(state, FoundState::Running { .. }));

@@ -36,7 +36,8 @@ const DIR: &str = "networks";
 /// The local networks, and the leases of standalone containers on all networks.
 pub(crate) struct Networks {
     state: Mutex<local::Networks>,
-    /// Held while a network is created or removed. Leases do not wait for the disk meanwhile.
+    /// Held while a network is created or removed. It is a separate lock, so that leasing addresses
+    /// does not wait for those disk writes.
     writing: Mutex<()>,
     state_dir: PathBuf,
     pub(super) engine: Arc<Engine>,
@@ -69,7 +70,8 @@ impl Networks {
         self.engine.attached().borrow().clone()
     }
 
-    /// Whether the node has leased an attachment since it joined, and has not left since.
+    /// Whether the node has leased overlay addresses for a container or a CNI attachment during its
+    /// current membership.
     pub(super) fn may_have_attachments(&self) -> bool {
         self.state_dir.join(state_file::DIR).exists()
     }
@@ -79,8 +81,9 @@ impl Networks {
         self.state().check(wanted, &self.engine.cluster_records())
     }
 
-    /// Leases what a container wants, and frees what it no longer wants. An error changes nothing.
-    /// The caller runs one lease or release of a container at a time.
+    /// Leases the addresses and ports that a container wants, and frees those that it no longer
+    /// wants. An error changes nothing. The caller must not run this concurrently with another
+    /// lease or release for the same container.
     pub(super) async fn lease(
         &self,
         holder: Holder<'_>,
@@ -109,14 +112,15 @@ impl Networks {
         Ok(plan.leased)
     }
 
-    /// Frees all that a container holds.
+    /// Frees all addresses and ports of a container.
     pub(super) async fn release(&self, task: TaskId) {
         let (before, generation) = {
             let mut state = self.state();
             (state.release(task), self.engine.set_local_records(state.records()))
         };
         self.follow_change(task, &before, &Leased::default()).await;
-        // A program of the host may bind the port as soon as the container has stopped.
+        // Wait until the data plane has released the ports, since a program on the host may try to
+        // bind them as soon as the container has stopped.
         if !before.ports.is_empty()
             && let Err(error) = self.engine.wait_applied(generation).await
         {
@@ -137,7 +141,8 @@ impl Networks {
         }
     }
 
-    /// Ends a container's attachment, unless the container is on an overlay.
+    /// Returns a container's overlay leases to the managers, unless the container still uses an
+    /// overlay network.
     pub(super) async fn release_overlays(&self, task: TaskId) {
         if let Some(attached) = self.attached() {
             attached.release_container(task, || self.state().uses_overlays(task)).await;
@@ -246,7 +251,8 @@ impl Surroundings for Host<'_> {
 
     fn routes(&self) -> Vec<IpNetwork> {
         let routes = self.engine.host_routes();
-        // The host may reach its DNS servers and the other nodes by its default route.
+        // Local subnets must also avoid the DNS servers and the other nodes. The host may reach
+        // those by its default route, so no specific route need cover them.
         let nodes = self.cluster.nodes.values().flat_map(|node| [node.address, node.vtep]);
         let peers = host_networks::dns_servers().into_iter().chain(nodes).map(IpNetwork::from);
         let own = routes.main.into_iter().chain(routes.extra).chain(self.engine.gateway_range());
@@ -254,7 +260,8 @@ impl Surroundings for Host<'_> {
     }
 
     fn is_bound(&self, protocol: Protocol, at: SocketAddr) -> bool {
-        // A socket on `::` would ask for IPv4 too. The data plane checks that address later.
+        // Skip the test bind for `::`, since it would also conflict with IPv4 sockets. The data
+        // plane checks that address later.
         if at.is_ipv6() && at.ip().is_unspecified() {
             return false;
         }

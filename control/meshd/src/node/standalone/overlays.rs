@@ -15,7 +15,8 @@ use tokio::time::sleep;
 use super::Standalone;
 use crate::node::attachments::Attached;
 
-/// The interval of periodic comparisons with the attachments, which retry failed steps.
+/// How often the containers' leases are compared with those that the managers granted. Each
+/// comparison retries the steps that failed.
 const COMPARE_EVERY: Duration = Duration::from_secs(30);
 
 /// The request to the managers, or `None` if the container is on no overlay.
@@ -40,10 +41,12 @@ pub(super) fn spec(task: TaskId, plan: &Plan) -> Option<AttachmentSpec> {
     Some(AttachmentSpec { container, name, way_out: *needs_gateway, interfaces })
 }
 
-/// Keeps the running containers in step with their attachments, for as long as the daemon runs.
+/// Keeps the running containers in step with the overlay leases that the managers granted, for as
+/// long as the daemon runs.
 pub(super) async fn follow(store: Arc<Standalone>) {
     let mut memberships = store.networks.engine.attached();
-    // At first, a membership may still be resuming, and its containers keep their overlays.
+    // Right after the daemon starts, the membership may still be resuming. That must not count as
+    // having left the cluster, which would disconnect the containers from their overlays.
     let mut has_left = !store.networks.may_have_attachments();
     loop {
         let attached = memberships.borrow_and_update().clone();
@@ -69,13 +72,14 @@ async fn compare(store: &Arc<Standalone>, attached: &Attached) {
         disconnect_all(store).await;
     }
     let (held, leased) = (held(store), attached.containers());
-    // These containers stopped while the membership did not run, or the daemon died while starting
-    // them.
+    // Release the leases that no running container uses. Their containers stopped before the node
+    // had resumed its membership, or the daemon died while starting them.
     let unused = Vec::from_iter(leased.keys().copied().filter(|task| !held.contains_key(task)));
     join_all(unused.into_iter().map(|task| store.networks.release_overlays(task))).await;
     for (task, leases) in held {
-        // A run that a reboot has ended holds its leases until the agent reports that. Without a
-        // manager, the container would lose its overlays for all later runs.
+        // Skip a container that a reboot has stopped, which holds its leases until the agent
+        // reports the exit. Renewing them would fail without a manager, and would disconnect the
+        // container from its overlays for good.
         let keeps_running = store
             .slot(task)
             .is_ok_and(|slot| slot.get().assignment().desired == TaskState::Running);
@@ -84,7 +88,8 @@ async fn compare(store: &Arc<Standalone>, attached: &Attached) {
         }
         let Err(error) = store.rewire(task, |_| Ok(())).await else { continue };
         tracing::warn!(%task, %error, "cannot renew a container's overlay leases");
-        // Without a lease, the container's addresses may be leased to others.
+        // If the lease is gone, disconnect the container, since the managers may give its addresses
+        // to others.
         if !attached.containers().contains_key(&task) {
             disconnect(store, task).await;
         }
@@ -106,7 +111,8 @@ async fn disconnect_all(store: &Arc<Standalone>) {
 }
 
 async fn disconnect(store: &Arc<Standalone>, task: TaskId) {
-    // A network that did not exist when the container was created has its id only in the leases.
+    // Find the overlays in the leases, not in the container's spec. The spec lacks the id of a
+    // network that was created after the container.
     let joins = store.networks.state().held().get(&task).map(|held| held.joins.clone());
     let overlays = Vec::from_iter(joins.into_iter().flatten().filter(Join::is_overlay));
     let leave = move |wanted: &mut NetworkRequest| {

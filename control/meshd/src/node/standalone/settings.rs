@@ -65,7 +65,8 @@ impl Standalone {
         self.commit_with_leases(&mut edit).await
     }
 
-    /// Saves and publishes a draft, with the leases that its name and its networks call for.
+    /// Saves and publishes an edited container, with the leases that its name and its networks
+    /// require.
     async fn commit_with_leases(&self, edit: &mut Edit<'_>) -> Result<(), ContainerError> {
         if !edit.draft.state.phase.is_active() {
             return self.save(edit).await.map(|()| self.publish(edit));
@@ -73,7 +74,8 @@ impl Standalone {
         let before = edit.slot.get();
         edit.draft.leased = self.lease(&edit.draft).await?;
         let Err(error) = self.plug(edit, &before).await else { return Ok(()) };
-        // The old leases may be another container's by now, so they are asked for again.
+        // Roll back. The old leases must be requested again, since another container may have taken
+        // them meanwhile.
         let leased = self.lease(&before).await.unwrap_or_else(|error| {
             tracing::warn!(task = %before.id, %error, "cannot restore a container's networks");
             edit.draft.leased.clone()
@@ -88,7 +90,8 @@ impl Standalone {
         self.save(edit).await?;
         self.publish(edit);
         let task = edit.draft.assignment();
-        // The agent attaches nothing to a container that is stopping.
+        // There is nothing to wait for if the leases are unchanged, or if the container is
+        // stopping, since the agent does not attach it then.
         if task.leases == before.leased.leases || task.desired != TaskState::Running {
             return Ok(());
         }

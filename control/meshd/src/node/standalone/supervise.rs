@@ -1,6 +1,6 @@
-//! What happens to a container without a request: its runs begin and end, its restart policy
-//! applies, and its removal completes. Each container has one supervisor, which acts on the stored
-//! state alone, and so continues where an earlier daemon stopped.
+//! Handles what happens to a container without a request: it starts running or exits, its restart
+//! policy applies, and its removal completes. Each container has one supervisor, which acts on the
+//! stored state alone, and so continues where an earlier daemon stopped.
 
 use std::sync::Arc;
 
@@ -11,7 +11,8 @@ use tokio::time::sleep;
 
 use super::{Slot, Standalone, on_disk};
 
-/// The run and the verdict of a health check.
+/// A container's health status, with the number of the run (one start of the container) that it
+/// belongs to.
 type Verdict = Option<(u64, HealthStatus)>;
 
 impl Standalone {
@@ -55,14 +56,15 @@ impl Standalone {
     async fn take_report(&self, slot: &Slot, task: &TaskView, reported: Verdict) {
         let mut edit = slot.edit().await;
         let events = edit.draft.observe(task.assignment.run().unwrap_or_default(), &task.status);
-        // The record gives up the leases before another container can get them, and a client that
-        // sees the exit finds the ports free.
+        // Save before releasing the leases, so that no two records on disk claim the same lease.
+        // Release before publishing, so that a client that sees the exit finds the ports free.
         self.save_or_warn(&edit).await;
         let container = &edit.draft;
         if !container.state.phase.is_active() {
             self.networks.release(container.id).await;
         }
-        // Clients inspect a container when they get its event.
+        // Publish the new state before the events, since clients inspect a container when they get
+        // its event.
         self.publish(&edit);
         for event in events {
             match event {
@@ -93,7 +95,8 @@ impl Standalone {
         let (id, agent) = (container.id, self.engine.agent());
         let is_known = |view: &Arc<AgentView>| view.get(id).is_some();
         let mut view = agent.watch();
-        // A container that the agent has not received yet would appear to be removed already.
+        // First wait until the agent knows the container. Otherwise its absence from the agent's
+        // view would be mistaken for a finished removal.
         let _ = view.wait_for(is_known).await;
         agent.assign_local(TaskSet { gone: Some([id].into()), ..TaskSet::default() });
         let _ = view.wait_for(|view| !is_known(view)).await;

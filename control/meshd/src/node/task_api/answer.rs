@@ -1,4 +1,5 @@
-//! Answers a task's request on a manager, for as long as the store entitles the task's node.
+//! Answers, on a manager, a request from a task's read-only API socket. The response ends once the
+//! store no longer shows that the calling node runs this task.
 
 use std::{
     sync::{Arc, Weak},
@@ -28,15 +29,17 @@ use crate::{
     },
 };
 
-/// How often an open response checks that its task may still read.
+/// How often an open response checks that its task may still read the API.
 const CHECK_EVERY: Duration = Duration::from_millis(500);
-/// How long a response outlives the quorum. An election should not end a stream of events.
+/// How long a response stays open after this manager loses its quorum. A mere election should not
+/// end a stream of events.
 const QUORUM_GRACE: Duration = Duration::from_secs(3);
 /// The maximum number of body bytes in one message.
 const CHUNK: usize = 64 << 10;
 
-/// Whether `node` runs this task with the read-only socket. The right ends when the managers want
-/// the task stopped, because a node could withhold the report that it has stopped.
+/// Whether `node` runs this task, and the task may use the read-only API. Access ends as soon as
+/// the managers want the task stopped, because a node could withhold the report that it has
+/// stopped.
 fn may_read(store: &Store, node: NodeId, task: TaskId) -> bool {
     store.tasks.get(&task).is_some_and(|task| {
         task.node == Some(node)
@@ -46,7 +49,8 @@ fn may_read(store: &Store, node: NodeId, task: TaskId) -> bool {
     })
 }
 
-/// Refuses a node that may not read for this task. The store is current, so a refusal is final.
+/// Fails unless `node` may read the API on behalf of this task. The manager first catches up with
+/// the leader, so a refusal is final.
 pub(in crate::node) async fn authorize(
     manager: &Manager,
     node: NodeId,
@@ -105,7 +109,8 @@ async fn respond(
     Ok(output.send(TaskApiOutput::End).await?)
 }
 
-/// Returns once the task may no longer read, or this manager can no longer verify that.
+/// Returns once the task may no longer read the API, or this manager can no longer verify that it
+/// may.
 async fn invalidated(manager: Weak<Manager>, node: NodeId, task: TaskId) {
     let mut confirmed = Instant::now();
     loop {

@@ -1,4 +1,5 @@
-//! Passes a task's requests to the managers. None of them changes anything, so each may be retried.
+//! Passes a task's API requests to the managers. The requests are read-only, so each may be
+//! retried.
 
 use std::{
     io,
@@ -45,7 +46,7 @@ const RETRY_PAUSE: Duration = Duration::from_millis(250);
 const STALL_TIMEOUT: Duration = Duration::from_secs(5);
 
 type Body = StreamBody<BoxStream<'static, io::Result<Frame<Bytes>>>>;
-/// A response's head, and its other parts.
+/// A response's status and headers, and a reader for the rest of the response.
 type Opened = (response::Builder, FrameReader<TaskApiOutput>);
 
 /// Answers the requests of all tasks of this node.
@@ -63,7 +64,8 @@ impl Forwarder {
 
     pub(super) async fn respond(&self, task: TaskId, request: Request<Incoming>) -> Response<Body> {
         let (head, mut body) = request.into_parts();
-        // A client that is still sending would see a broken pipe instead of the refusal.
+        // Read and discard the body first. Otherwise a client that is still sending would see a
+        // broken pipe instead of the refusal.
         let discard = async { while let Some(Ok(_)) = body.frame().await {} };
         let _ = timeout(STALL_TIMEOUT, discard).await;
         let target = head.uri.path_and_query().map_or("/", |it| it.as_str()).to_owned();
@@ -130,7 +132,8 @@ async fn ask(
 ) -> Result<Opened, CallError> {
     let broken = |why| CallError::Broken { route: Route::TaskApi, address, why };
     let mut parts = client.task_api(address, request, CALL_TIMEOUT).await?;
-    // Some routes wait for every node. The connection's pings detect a manager that dies meanwhile.
+    // There is no timeout here, since some API routes wait for every node. If the manager dies
+    // meanwhile, the connection's pings detect it.
     let first = parts.next().await.map_err(|error| broken(error.to_string()))?;
     let Some(TaskApiOutput::Head { status, headers }) = first else {
         return Err(broken("the manager sent no response".to_owned()));

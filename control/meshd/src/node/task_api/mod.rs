@@ -1,6 +1,6 @@
-//! The read-only socket of tasks with the label `mesh.api=read`.
+//! The read-only API socket of tasks with the label `mesh.api=read`.
 //!
-//! A task's shim relays each connection to this listener, and names the task first. The node
+//! A task's shim relays each connection to this listener, and first sends the task's id. The node
 //! [`forward`]s each request to a manager, which decides whether to [`answer`] it. A manager's own
 //! tasks take the same path.
 
@@ -45,8 +45,8 @@ pub struct TaskApi {
 }
 
 impl TaskApi {
-    /// Binds a socket for root beside the API's `socket`. Its path is three bytes longer. If that
-    /// exceeds the kernel's limit, the daemon runs without read-only sockets.
+    /// Binds a root-only socket beside the API's `socket`, at a path that is three bytes longer. If
+    /// that path exceeds the kernel's limit, the daemon runs without the tasks' read-only sockets.
     ///
     /// # Errors
     /// The socket cannot be created.
@@ -70,7 +70,7 @@ impl TaskApi {
         // Without a listener, a manager still needs `api` to answer the tasks of other nodes.
         let Some(listener) = &self.listener else { return std::future::pending().await };
         let forwarder = Arc::new(Forwarder::new(node));
-        // Each shim limits the connections of its task.
+        // No connection limit is needed here, since each shim limits the connections of its task.
         let mut connections = JoinSet::new();
         loop {
             tokio::select! {

@@ -1,5 +1,5 @@
-//! Streams individual connections to managers. All followers share one subscription, and the
-//! programs stop producing events when the last follower leaves.
+//! Streams individual connections to managers. All streams ("followers") share one subscription to
+//! the kernel's events, and the BPF programs stop producing events when the last stream ends.
 
 use std::{
     sync::{Arc, MutexGuard, PoisonError},
@@ -20,12 +20,12 @@ use crate::node::clock;
 
 /// How often the kernel's queue is emptied.
 const POLL_INTERVAL: Duration = Duration::from_millis(100);
-/// How many batches wait for a slow follower before it loses events.
+/// How many batches of events are queued for a slow stream before it loses events.
 const BATCHES_MAX: usize = 8;
-/// The maximum number of concurrent followers.
+/// The maximum number of concurrent streams of connection events.
 const FOLLOWERS_MAX: usize = 16;
 
-/// The subscription and its followers.
+/// The subscription to the kernel's connection events, and the streams that it feeds.
 pub(super) struct Following {
     subscription: Subscription,
     followers: Vec<Follower>,
@@ -115,7 +115,7 @@ impl Monitor {
             }
             Err(error) => {
                 tracing::warn!(%error, "cannot read connection events");
-                // The managers report the end of their streams, and subscribe again.
+                // End all streams. The managers then report the interruption, and subscribe again.
                 followers.clear();
             }
         }

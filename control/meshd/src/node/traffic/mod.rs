@@ -31,14 +31,17 @@ use super::{
     records::AllRecords,
 };
 
-/// Idle entries and unused names are removed once in this many periodic readings.
+/// Idle counters and unused workload names are removed once in this many periodic readings of the
+/// counters.
 const CLEAN_EVERY: u64 = 6;
-/// How long after their announcement the probes of `doctor` and `trace` may begin.
+/// How long after [`expect_probes`] the test connections of `doctor` and `trace` may begin.
 const PROBE_WINDOW: Duration = Duration::from_secs(60);
-/// The pause after learning names: at least this long, and this many times the work's duration.
+/// The minimum pause after refreshing the workloads' names: a fixed time, and a multiple of the
+/// time that the refresh took. The longer of the two applies.
 const LEARN_PAUSE: (Duration, u32) = (Duration::from_millis(250), 200);
 
-/// Leaves the coming probes out of the flows, which would otherwise suggest rules for them.
+/// Keeps the coming test connections of `doctor` or `trace` out of the flow history. Otherwise
+/// network policy rules would be suggested for them.
 pub(super) async fn expect_probes(dataplane: &dataplane::Handle) {
     // A data plane that has stopped counts nothing.
     let _ = dataplane.with_engine(|engine| engine.traffic().expect_probes(PROBE_WINDOW)).await;
@@ -54,7 +57,7 @@ fn host_addresses() -> Vec<IpAddr> {
     all.filter(|it| !it.is_loopback() && !is_link_local(it)).take(ADDRESSES_MAX).collect()
 }
 
-/// The parts of the node that counts and names come from.
+/// The parts of the node that supply the connection counts and the workloads' names.
 #[derive(Clone)]
 pub(super) struct Sources {
     pub(super) dataplane: dataplane::Handle,
@@ -83,9 +86,10 @@ impl Sources {
 /// This node's history of connections between workloads.
 #[derive(Default)]
 pub(super) struct Monitor {
-    /// It is held during a reading, so waiting for it must not block a thread of the runtime.
+    /// An async mutex, since it is held while the kernel's counters are read, and waiting that long
+    /// must not block a thread of the runtime.
     state: Arc<tokio::sync::Mutex<State>>,
-    /// Set only while there are followers. Lock it after `state`.
+    /// Set only while connections are streamed to a manager. Lock it after `state`.
     following: Mutex<Option<follow::Following>>,
 }
 
@@ -94,7 +98,8 @@ struct State {
     history: History,
     names: Names,
     pairs: Pairs,
-    /// The host's addresses. Reading them lists every task's link, so no request does it.
+    /// The host's addresses. They are cached because reading them lists every task's interface,
+    /// which is too slow to do for each request.
     addresses: Vec<IpAddr>,
 }
 
@@ -123,10 +128,12 @@ impl Monitor {
         spawn_blocking(move || work(&mut state, &sources)).await?
     }
 
-    /// Keeps the history and the names current. `pairs` limits the pairs that get metrics.
+    /// Keeps the flow history and the workloads' names current. `pairs` is the maximum number of
+    /// service pairs that get metrics.
     pub(super) async fn run(self: Arc<Self>, sources: Sources, state_dir: PathBuf, pairs: usize) {
         let path = state_dir.join(FLOW_NAMES);
-        // A missing or damaged file costs only the names of removed services.
+        // Ignore a missing or damaged file. Only the names of removed services are lost, since the
+        // other names are learned again.
         let bytes = tokio::fs::read(&path).await.unwrap_or_default();
         let mut saved: WorkloadNames = serde_json::from_slice(&bytes).unwrap_or_default();
         self.state.lock().await.names.restore(saved.clone());
@@ -172,7 +179,8 @@ impl Monitor {
         Ok(())
     }
 
-    /// Learns names as they appear, because a short job may be gone before the next reading.
+    /// Records the workloads' names as they appear, because a short job may be gone before the
+    /// counters are next read.
     async fn learn_names(self: &Arc<Self>, sources: &Sources) {
         let (mut records, mut tasks) = (sources.records.clone(), sources.agent.watch());
         loop {
@@ -194,7 +202,7 @@ impl Monitor {
         }
     }
 
-    /// Answers a manager's request, with a fresh reading.
+    /// Answers a manager's request for flows, after reading the kernel's counters again.
     pub(super) async fn report(
         self: &Arc<Self>,
         sources: &Sources,
@@ -209,7 +217,7 @@ impl Monitor {
         report.await
     }
 
-    /// Sets the metrics by pair of services, as of the last reading.
+    /// Sets the metrics for each pair of services, from the last reading of the kernel's counters.
     pub(super) async fn collect_metrics(&self) {
         let state = self.state.lock().await;
         for (pair, counts) in state.pairs.totals() {

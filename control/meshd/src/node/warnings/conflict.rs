@@ -8,8 +8,9 @@ use mesh_types::record::{NodeRecord, RecordSet};
 use super::Finding;
 use crate::node::{address::is_local, member::Member};
 
-/// Returns the finding and the address. Packets for such a peer never leave this machine, so only
-/// the peers that do not answer are looked at.
+/// Checks whether this machine has a peer's address, and returns the finding and that address.
+/// Packets for such a peer would never leave this machine, so only peers that do not answer probes
+/// are checked.
 pub(super) fn poll(member: &Member, records: &RecordSet) -> Option<(Finding, IpAddr)> {
     let silent = &*member.probes.withdrawn.borrow() | &*member.encryptor.silent().borrow();
     let own = records.nodes.get(&member.identity().number)?;
@@ -23,9 +24,11 @@ pub(super) fn poll(member: &Member, records: &RecordSet) -> Option<(Finding, IpA
     Some((Finding::new(Kind::AddressConflict, 1, address, &text).with_peer(peer.id), address))
 }
 
-/// The address of a silent peer that this machine has, unless the peer may be this machine from
-/// before it joined again. The managers see for themselves that two records have one address, and
-/// only they know whether both daemons run.
+/// Returns an address of `peer` that this machine also has.
+///
+/// A lost peer with this node's name is skipped, since it may be this machine from before it
+/// rejoined. An address in this node's own record is skipped too: the managers see that conflict
+/// themselves, and only they know whether both daemons run.
 fn shared(
     own: &NodeRecord,
     peer: &NodeRecord,

@@ -20,13 +20,16 @@ use crate::{
 
 /// The timeout for connecting to a manager. It allows for the loss of the first packet.
 const CONNECT_TIMEOUT: Duration = Duration::from_millis(1500);
-/// Managers with which this node has no session are tried once in this many polls.
+/// The ports of the managers with which this node has no session are tested once in this many
+/// polls.
 const TRY_EVERY: u64 = 4;
-/// In large clusters the interval grows, so that a manager gets about this many attempts per poll.
+/// In large clusters each node tests the managers' ports less often, so that a manager gets about
+/// this many connection attempts per poll from all nodes together.
 const ATTEMPTS_PER_POLL: u64 = 10;
 /// The largest tolerated difference between clocks.
 const SKEW_MS: u64 = 2000;
-/// When a clock comparison expires. A manager that is in use is called every second.
+/// How long a comparison with a manager's clock stays valid. The session's manager is called every
+/// second, which refreshes the comparison.
 const SKEW_TTL: Duration = Duration::from_secs(3);
 
 /// The results of this node's calls to managers.
@@ -102,7 +105,7 @@ impl Managers {
         let mut others = member.settings.borrow().managers.clone();
         let own = member.identity().node;
         others.retain(|manager| manager.node != own);
-        // A manager that is a neighbour is called at its private address.
+        // Behind NAT, test a manager's private address if that is where this node reaches it.
         let ports = others.iter().filter(|it| Some(it.address) != session).filter_map(|it| {
             let ip = member.client.first_address(it.address, it.node)?;
             Some((it.address, SocketAddr::new(ip, it.address.port())))
@@ -165,8 +168,9 @@ impl Managers {
         found
     }
 
-    /// Collects the finished attempts and starts new ones: to failing managers, and to all if
-    /// `due`. `managers` maps each manager's address to the one to connect to.
+    /// Collects the finished connection attempts, and starts new ones to the failing managers, or
+    /// to all managers if `due`. `managers` maps each manager's advertised address to the address
+    /// to connect to.
     fn try_ports(
         &mut self,
         client: &RpcClient,

@@ -1,4 +1,5 @@
-//! Warnings about tasks that are throttled at their CPU limit. Nothing is read for other tasks.
+//! Warnings about tasks that are throttled at their CPU limit. The usage of tasks without a limit
+//! is not read.
 
 use std::collections::BTreeMap;
 

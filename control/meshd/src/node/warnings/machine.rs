@@ -1,7 +1,8 @@
-//! Warnings about the machine: full disks and tables, overlapping routes, expiring certificates.
+//! Warnings about the machine: full disks and kernel tables, overlapping routes, expiring
+//! certificates.
 //!
-//! Texts name the exceeded limit instead of the current reading. Each new text is a write to the
-//! managers' log, whose disks may be the full ones.
+//! A warning's text names the exceeded limit instead of the current reading, so that the text stays
+//! the same. Each new text is a write to the raft log, which may be on the very disk that is full.
 
 use std::{
     collections::BTreeSet,
@@ -42,8 +43,9 @@ const ROOT_NOTICE: Duration = Duration::from_secs(30 * 24 * 3600);
 pub(super) struct Machine {
     read: Vec<Finding>,
     routes: Option<watch::Receiver<HostRoutes>>,
-    /// The subnets of this node's networks, each with its network's name and whether that is
-    /// `ingress`. `overlapping` has the routes they overlap.
+    /// Each subnet of this node's networks, as the network's name, the subnet, and whether the
+    /// network is `ingress`. `overlapping` has the findings about host routes that overlap these
+    /// subnets.
     networks: Vec<(String, IpNetwork, bool)>,
     overlapping: Vec<Finding>,
     /// An identity, with the expiry times of its certificate and of its last root.
@@ -83,7 +85,8 @@ impl Machine {
         found
     }
 
-    /// Finds overlaps. A subnet avoids the routes that exist when it is leased, but not later ones.
+    /// Finds host routes that overlap a network's subnet. A subnet is chosen to avoid the existing
+    /// routes, but a route that is added later can still overlap it.
     fn check_routes(&mut self, member: &Member, records: &RecordSet) {
         let routes = self.routes.get_or_insert_with(|| member.dataplane.host_routes());
         let own = records.scopes.iter().filter_map(|scope| match scope {
@@ -155,7 +158,8 @@ fn bpf_refused(refusal: &Refusal) -> Finding {
         Refusal::Programs(why) => ("the kernel refused", why, "upgrade the kernel"),
         Refusal::Maps(why) => ("the packet process lacks the maps of", why, "remove that cause"),
     };
-    // The verifier's reason may be long, and the remedy must not be cut off.
+    // Shorten the BPF verifier's message, so that the remedy after it fits into the warning's
+    // length limit.
     let why: String = why.chars().take(NodeWarning::LENGTH_MAX / 4).collect();
     let text = format!(
         "{problem} the BPF programs that encrypt single packets ({why}), so requests on encrypted \

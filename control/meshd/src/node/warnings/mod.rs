@@ -1,8 +1,8 @@
-//! Detects problems on this node by polling once a second, mostly state that its parts already
-//! have.
+//! Detects problems on this node by polling once a second. Most checks only read state that the
+//! node already has.
 //!
-//! Every change goes into the managers' log. So a finding must persist before it becomes a warning,
-//! and its numbers are not updated at every poll.
+//! Every change of a warning goes into the raft log. So a problem must last for some polls before
+//! it becomes a warning, and the figures in its text are not updated at every poll.
 
 mod conflict;
 mod contact;
@@ -30,11 +30,13 @@ pub(super) use self::contact::Contact;
 use super::{clock, member::Member};
 use crate::gossip::update;
 
-/// The poll interval. Time is counted in polls, since a suspended daemon observes nothing.
+/// The poll interval. Durations are counted in polls instead of by the clock, so that time in which
+/// the daemon was suspended does not count.
 const POLL_INTERVAL: Duration = Duration::from_secs(1);
 /// The text of a warning stays unchanged for this many polls.
 const STABLE_POLLS: u64 = 30;
-/// Warnings about peers are sent to the managers once in this many polls.
+/// Warnings about peers are sent to the managers again once in this many polls, even if they are
+/// unchanged.
 const REPEAT_EVERY: u64 = 4;
 
 /// A problem that one poll found.
@@ -122,7 +124,8 @@ pub(super) async fn run(member: Weak<Member>, sinks: WarningSinks) {
         let Some(member) = member.upgrade() else { return };
         let records = member.records();
         let (mut found, mut shared) = (Vec::new(), None);
-        // For a removed or locked node, the node's state already explains everything.
+        // Skip the checks on a node that was removed or is locked by autolock. Its state already
+        // tells the operator what is wrong.
         if !(member.is_removed() || member.identity().is_locked()) {
             found.extend(managers.poll(&member, &records, poll));
             found.extend(paths::silent(&member, &records));
@@ -131,7 +134,8 @@ pub(super) async fn run(member: Weak<Member>, sinks: WarningSinks) {
             found.extend(tasks.poll(&member, &records, poll).await);
             found.extend(cpu_limits.poll(&member, poll).await);
             if let Some((finding, address)) = conflict::poll(&member, &records) {
-                // The conflict explains why peers do not answer.
+                // The address conflict explains why peers do not answer, so drop the warnings about
+                // single peers.
                 found.retain(|it| it.warning.peer.is_none());
                 found.push(finding);
                 shared = Some(address);
@@ -149,8 +153,10 @@ pub(super) async fn run(member: Weak<Member>, sinks: WarningSinks) {
     }
 }
 
-/// Updates `reported`, and returns whether to send it. The managers drop warnings about a peer that
-/// is down, so these are repeated for when the peer is back. The managers write only changes.
+/// Updates `reported`, and returns whether to send it to the managers.
+///
+/// The managers drop warnings about a peer that is down, so warnings about peers are resent
+/// periodically, in case the peer is back. This is cheap, since the managers write only changes.
 fn report(reported: &mut Vec<NodeWarning>, warnings: &[NodeWarning], poll: u64) -> bool {
     let now = warnings.iter().filter(|it| is_reported(it)).take(NodeWarning::MAX);
     let before = std::mem::replace(reported, now.cloned().collect());
@@ -158,7 +164,8 @@ fn report(reported: &mut Vec<NodeWarning>, warnings: &[NodeWarning], poll: u64) 
     is_due || before != *reported
 }
 
-/// A missing session is not reported, since it is over by the time a manager could be told.
+/// Whether a warning is sent to the managers. The warning that the node has no session is not sent,
+/// since it no longer applies once a manager can be told.
 fn is_reported(warning: &NodeWarning) -> bool {
     warning.kind != Kind::NoSession.name()
 }
@@ -171,7 +178,8 @@ impl WarningSinks {
             Action::Create | Action::Update => tracing::warn!(kind, reason, "a warning"),
         }
         let identity = member.identity();
-        // On a manager, reported warnings already appear among the cluster's events.
+        // On a manager, a warning that is sent to the managers already appears among the cluster's
+        // events, so a local event would duplicate it.
         if identity.role == Role::Manager && is_reported(&warning) {
             return;
         }
@@ -203,7 +211,8 @@ mod tests {
         let mut active = ActiveFindings::default();
         let mut poll = |text: Option<&str>| {
             let found = text.map(|text| Finding::new(Kind::Disk, 2, "/", text));
-            // Two tasks may produce the same finding.
+            // Pass each finding twice, as when two tasks produce the same one. It must count only
+            // once.
             let changes = active.record(found.iter().chain(&found).cloned().collect());
             let published: Vec<_> = active.warnings().into_iter().map(|it| it.text).collect();
             (changes.first().map(|(action, _)| *action), published.join("|"))

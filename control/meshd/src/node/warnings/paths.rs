@@ -1,4 +1,5 @@
-//! Warnings about peers whose daemon is alive, but whose data path is silent or loses packets.
+//! Warnings about peers whose daemon is alive, but whose data path does not answer probes or loses
+//! packets.
 
 use mesh_control::warnings::Kind;
 use mesh_types::{
@@ -9,9 +10,11 @@ use mesh_types::{
 use super::Finding;
 use crate::node::{encryption::Obstacle, member::Member};
 
-/// Longer than the leader takes to detect a node that no peer reaches, which is the better warning.
+/// For how many polls a path must fail before it gets a warning. This gives the leader time to
+/// detect a node that no peer reaches, and to give that more useful warning first.
 const POLLS: u64 = 5;
-/// The limit on such warnings. A node that misses more peers is cut off, which the leader reports.
+/// The most peers whose paths this node warns about. A node that cannot reach more peers than this
+/// is itself cut off, which the leader reports.
 const PEERS_MAX: usize = 8;
 
 /// Finds the paths that do not answer.
@@ -30,7 +33,7 @@ pub(super) fn silent(member: &Member, records: &RecordSet) -> Vec<Finding> {
         {
             let kind = match obstacle {
                 Obstacle::OwnKernel => Kind::Seal,
-                // The peer reports that itself.
+                // The problem is in the peer's kernel, so the peer warns about it itself.
                 Obstacle::PeerKernel => return None,
                 Obstacle::NoRelay => Kind::NoRelay,
                 Obstacle::PeerMustSendFirst => Kind::PathSilent,
@@ -61,8 +64,9 @@ pub(super) fn silent(member: &Member, records: &RecordSet) -> Vec<Finding> {
     peers.filter_map(|number| silent(records.nodes.get(number)?)).take(PEERS_MAX).collect()
 }
 
-/// Finds the paths that keep losing packets. The text has no figure, so that it stays the same in
-/// the managers' log, and so that all nodes which lose packets to one peer share a line.
+/// Finds the paths that keep losing packets. The warning's text omits the loss rate, so that it
+/// causes no further writes to the raft log, and so that all nodes' warnings about one peer can be
+/// shown as one line.
 pub(super) fn lossy(member: &Member, records: &RecordSet) -> Vec<Finding> {
     let (encrypted, clear) = (member.encryptor.lossy(), member.probes.lossy.borrow().clone());
     let finding = |number: &NodeNumber| {
@@ -84,8 +88,8 @@ pub(super) fn lossy(member: &Member, records: &RecordSet) -> Vec<Finding> {
     encrypted.union(&clear).filter_map(finding).take(PEERS_MAX).collect()
 }
 
-/// Whether a peer has endpoints on a clear network of this node. If not, its VXLAN port may be
-/// closed on purpose.
+/// Whether a peer has endpoints on an unencrypted network of this node. If not, its VXLAN port may
+/// be closed on purpose.
 fn shares_clear(records: &RecordSet, peer: NodeNumber) -> bool {
     records.networks.values().filter(|network| !network.encrypted).any(|network| {
         let all = (network.id, EndpointId::MIN)..=(network.id, EndpointId::MAX);

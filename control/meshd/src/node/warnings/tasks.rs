@@ -19,10 +19,10 @@ use crate::node::{containers::usage_of, member::Member};
 
 /// The minimum number of polls before a task without findings is inspected again.
 const REVISIT_AFTER: u64 = 5;
-/// The limits on inspections per poll, of tasks without findings and of other tasks. They keep the
-/// cost independent of the number of tasks.
+/// The most tasks that one poll inspects: first the limit for tasks last found without problems,
+/// then the limit for all other tasks. This keeps the cost independent of the number of tasks.
 const VISITS: (usize, usize) = (4, 16);
-/// A task counts as rate-limited for this many polls after one of its queries was dropped.
+/// A task counts as rate-limited for this many polls after one of its DNS queries was dropped.
 const LIMITED: u64 = 5;
 
 /// The state of the task checks between polls.
@@ -30,7 +30,7 @@ const LIMITED: u64 = 5;
 pub(super) struct Tasks {
     /// The poll in which each task was last inspected, and the findings.
     visited: BTreeMap<TaskId, (u64, Vec<Finding>)>,
-    /// Each task's count of dropped queries, and the poll in which it last grew.
+    /// Each task's count of dropped DNS queries, and the poll in which it last grew.
     limited: BTreeMap<TaskId, (u64, Option<u64>)>,
     /// Whether an earlier poll has read the resolver's status.
     has_baseline: bool,
@@ -149,7 +149,8 @@ async fn visit(member: &Member, records: &RecordSet, task: &TaskView) -> Vec<Fin
         let ports = closed.by_ref().take(8).collect::<Vec<_>>().join(", ");
         let more = if closed.next().is_some() { " and more" } else { "" };
         if !ports.is_empty() {
-            // Higher ports are ephemeral client ports.
+            // List the other ports that the task listens on, as a hint. Skip ports from 32768 up,
+            // which are ephemeral client ports.
             let is_other = |port: &&(_, u16)| port.1 < 32_768 && !it.ports.contains(port);
             let open = sockets.listening.iter().filter(is_other).take(4);
             let open: Vec<_> = open.map(|(protocol, port)| format!("{port}/{protocol}")).collect();

@@ -2,9 +2,11 @@
 //!
 //! A container receives connections only after a check has succeeded. Until then, checks run at
 //! short intervals, and the first runs immediately. This must not make a container unhealthy sooner
-//! than in Docker, which checks once per interval. So a failure before the first success counts
-//! only if its check began after the start period, and a full interval after the start or the last
-//! counted check.
+//! than in Docker, which checks once per interval. So before the first success, a failed check
+//! counts towards the retry limit only if both of these hold:
+//!
+//! - It began after the start period.
+//! - It began at least a full interval after the container's start or the last counted check.
 
 use std::{collections::VecDeque, time::Duration};
 
@@ -24,7 +26,7 @@ const OUTPUT_CHARS_MAX: usize = 200;
 pub enum HealthStatus {
     /// No check has succeeded yet.
     Starting,
-    /// A check has succeeded, and too few have failed since to reach the retry limit.
+    /// A check has succeeded, and the failures since then are below the retry limit.
     Healthy,
     /// Too many consecutive checks failed. A task is then replaced, but a standalone container may
     /// recover.
@@ -63,14 +65,14 @@ pub struct Health {
     pub check: HealthCheck,
     /// The status that follows from the results.
     pub status: HealthStatus,
-    /// The number of consecutive failures that count.
+    /// The number of consecutive failures that count towards the retry limit.
     pub failing_streak: u32,
     /// The last results, oldest first.
     pub log: VecDeque<HealthResult>,
     /// The time spent on checks and delays so far. Used only until the first success.
     #[serde(rename = "tested")]
     elapsed: Duration,
-    /// The value of `elapsed` from which the next failure counts.
+    /// A failed check counts towards the retry limit only once `elapsed` has reached this value.
     counts_from: Duration,
     /// Failures before the first success.
     #[serde(rename = "early")]
@@ -104,8 +106,8 @@ impl Health {
         }
     }
 
-    /// Records a check that lasted `took`. It began `after` the previous check, or after the
-    /// container's start.
+    /// Records a check that lasted `took`. `after` is the delay between the previous check, or the
+    /// container's start, and this check.
     pub(super) fn handle(&mut self, after: Duration, took: Duration, result: HealthResult) {
         let succeeded = result.exit_code == 0;
         if self.log.len() == RESULTS_MAX {
@@ -152,7 +154,8 @@ impl Health {
     /// write each.
     pub(super) fn persisted(&self) -> Self {
         if self.status == HealthStatus::Starting {
-            // Checks are frequent while starting. After a restart the start period begins again.
+            // Checks are too frequent during the start to persist each one, so keep only the
+            // failure count. After a restart of meshd the start period begins again.
             let fresh = Self::new(self.check.clone());
             return Self { failing_streak: self.failing_streak, ..fresh };
         }
@@ -226,8 +229,9 @@ mod tests {
     }
 
     proptest! {
-        /// Docker runs the first check that counts after the start period or after one interval,
-        /// and each later check one interval after the previous check.
+        /// In Docker, the first check that counts towards the retry limit runs after the start
+        /// period or after one interval, whichever is longer. Each later check runs one interval
+        /// after the previous check.
         #[test]
         fn unhealthy_comes_no_sooner_than_in_docker_nor_much_later(
             interval in 1u64..100_000, start_period in 0u64..100_000,
@@ -242,7 +246,8 @@ mod tests {
             let unhealthy = fail_until_unhealthy(health, took);
             let docker = start_period.max(interval) + took + (interval + took) * (retries - 1);
             prop_assert!(unhealthy >= docker, "{unhealthy:?} < {docker:?}");
-            // A check that does not count may still run when the next counted check is due.
+            // Allow each retry to be late, since one of the extra start-up checks may still be
+            // running when a check that counts towards the retry limit is due.
             let late = (interval.min(start_interval) + took) * retries;
             prop_assert!(unhealthy <= docker + late, "{unhealthy:?} > {docker:?} + {late:?}");
         }

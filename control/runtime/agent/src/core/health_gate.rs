@@ -63,7 +63,7 @@ impl Task {
         let first = self.status.state < TaskState::Running && self.status.err.is_empty();
         match (before.0, health.status) {
             // Each status goes into the raft log, so report only the first failure and the failures
-            // that count.
+            // that count towards the retry limit.
             (HealthStatus::Starting, HealthStatus::Starting)
                 if first || before.1 != health.failing_streak =>
             {

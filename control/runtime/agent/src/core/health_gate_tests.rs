@@ -76,7 +76,8 @@ fn an_unhealthy_task_leaves_balancing_and_then_fails() {
     assert_eq!(status.err, "unhealthy container: exit status 1: no answer");
     assert_eq!(status.cause, Some(Cause::Unhealthy));
     single.step("close", Outcome::Done);
-    // No connection is open, but some nodes may not know of the drain yet.
+    // No connection is open, but the drain must still last its minimum time, since some nodes may
+    // not know of it yet.
     for _ in 0..5 {
         let polled = Outcome::Polled(Sockets::default(), Duration::from_millis(200));
         single.step("poll", polled);

@@ -89,7 +89,8 @@ impl World {
             real.run_step(&action.step)
         } else {
             real.detach_failed |= action.step == Step::Detach;
-            // The fetch may get the image and then fail on the volumes.
+            // Even a failed fetch may leave the task holding its image, if it failed later, on the
+            // volumes.
             real.held |= matches!(action.step, Step::Fetch(_));
             if action.step == Step::Start {
                 // The shim records the failed start and exits.
@@ -104,8 +105,8 @@ impl World {
     }
 
     fn restart(&mut self) {
-        // A step in progress may or may not complete; here it does not. A completed step is covered
-        // by histories that restart after it.
+        // Drop the steps in progress. In reality they might still complete, but other random
+        // histories cover that case by restarting just after the step.
         self.pending.clear();
         // A task whose files are found holds its image again.
         self.real.values_mut().for_each(|real| real.held = real.found().is_some());
@@ -200,7 +201,8 @@ impl SimulatedTask {
             }
             Step::Pause => Outcome::Done,
             Step::Close => {
-                // The task may have exited by itself meanwhile.
+                // Do not require the task to be running, since it may have exited by itself
+                // meanwhile.
                 assert!(self.attached, "closed while detached: {self:?}");
                 Outcome::Done
             }

@@ -1,9 +1,11 @@
 //! Tasks that the node stops by itself because its machine shuts down.
 //!
-//! Such a task is *interrupted*. It is drained and stopped like any other, but its end is not
-//! reported, because the restart policy would apply to a final state. After the boot it starts
-//! again under the same id, unless the managers have ended it meanwhile. The end of a
-//! standalone container is reported, and the local store decides what follows the boot.
+//! Such a task is *interrupted*. It is drained and stopped like any other. Its end is not reported,
+//! because the managers would then apply the restart policy, which may forbid a restart. After the
+//! boot it starts again under the same id, unless the managers have ended it meanwhile.
+//!
+//! The end of a standalone container is reported, and the local store decides whether it starts
+//! after the boot.
 
 use super::*;
 
@@ -14,7 +16,8 @@ impl Core {
         self.advance_all(now_ms);
     }
 
-    /// Whether the machine shuts down and every task that is not held has stopped.
+    /// Whether the machine shuts down and every task has stopped. Tasks whose source (the cluster
+    /// or the local store) is not ready are ignored.
     pub(crate) fn is_shut_down(&self) -> bool {
         let stopped = |task: &Task| match (task.process, task.busy) {
             (Process::Running, _) | (_, Some(StepKind::Start)) => false,
@@ -46,8 +49,9 @@ impl Task {
         self.interrupted && stopped && self.wanted().is_some() && !self.is_standalone()
     }
 
-    /// Whether an interrupted task may start now. The managers may have replaced it while the
-    /// machine was down, so without them it starts only if its policy allows a restart.
+    /// Whether a task that was stopped for the machine's shutdown may start again now. The managers
+    /// may have replaced it while the machine was down. So if they are unreachable, it starts only
+    /// if its policy allows a restart.
     pub(super) fn may_resume(&self, managers: Managers, now_ms: u64) -> bool {
         match managers {
             Managers::Reachable => true,

@@ -13,7 +13,7 @@ fn running_once() -> (OneTask, TaskAssignment) {
     (single, assignment)
 }
 
-/// The same task, stopped by a shutdown.
+/// The task of `running_once`, after the machine's shutdown has stopped it.
 fn interrupted() -> (OneTask, TaskAssignment) {
     let (mut single, assignment) = running_once();
     single.core.handle_shutdown(3);
@@ -73,7 +73,7 @@ fn an_interrupted_task_starts_after_the_boot_if_managers_or_its_policy_allow() {
             single.step("start", Outcome::Started(43));
             single.assert_status(TaskState::Running, "started", "");
             assert!(!single.status().unhealthy);
-            // From here on the restart policy applies again.
+            // The task has resumed, so its next exit is an ordinary one and must be reported.
             single.step("watch", Outcome::Ended(exit(0)));
             single.step("detach", Outcome::Done);
             single.assert_status(TaskState::Complete, "finished", "");

@@ -3,9 +3,11 @@
 use super::*;
 
 impl Core {
-    /// Whether a step must wait until the state file is synced. Only the start of a task that must
-    /// not run twice does. Any other task would be restarted after a power cut anyway, or is a
-    /// standalone container, whose runs the local store records.
+    /// Whether a step must wait until the state file is synced.
+    ///
+    /// Only the start of a task that must not run twice waits, so that a power cut cannot erase the
+    /// fact that it ran. Other service tasks would be restarted after a power cut anyway, and the
+    /// local store records the starts of standalone containers.
     pub(crate) fn waits_for_disk(&self, action: &Action) -> bool {
         let assignment = self.tasks.get(&action.task).and_then(|task| task.assignment.as_ref());
         let runs_once = |task: &TaskAssignment| {
@@ -57,18 +59,19 @@ impl Task {
     /// get time to finish.
     fn next_while_draining(&mut self) -> Option<(StepKind, Step)> {
         let limit = self.drain_timeout();
-        // A task that was never seen listening and healthy has received no connections.
+        // Skip the drain of a task that was never seen listening and healthy, since it has received
+        // no connections.
         if limit.is_zero() || self.opening.is_some() || self.status.state < TaskState::Running {
             return None;
         }
-        // After a restart of meshd, the interfaces must be attached again to last through the
-        // drain. If that fails, the task's clients are already cut off.
+        // After a restart of meshd, attach the interfaces again so that they keep working during
+        // the drain. If that fails, skip the drain, since the task's clients are already cut off.
         if self.attached != Attached::Yes {
             let failed = matches!(self.failed, Some((StepKind::Attach, _)));
             return if failed { None } else { self.attach() };
         }
-        // Close first, or the connections may never end: a node whose daemon is down does not learn
-        // of the drain, and keeps sending new connections.
+        // First redirect new connections to other tasks, or the drain may never finish: a node
+        // whose daemon is down does not learn of the drain, and keeps sending new connections.
         if !self.closed {
             return Some((StepKind::Close, Step::Close));
         }
@@ -88,7 +91,8 @@ impl Task {
         let wanted = self.wanted().filter(|_| self.end.is_none() && !self.status.state.is_final());
         let Some(desired) = wanted else {
             if self.ran_before {
-                // Stop only the shim. The earlier run's files stay, as after any other exit.
+                // The program has not restarted yet, so only the shim needs stopping. Keep the
+                // earlier run's files, as after any other exit.
                 self.process = Process::Ended;
                 return Some((StepKind::Stop, Step::Stop { signal: None, grace: Duration::ZERO }));
             }
@@ -154,7 +158,8 @@ impl Task {
             if assignment.spec.runtime == Runtime::Oci && !self.fetched {
                 let image = &assignment.spec.image;
                 self.report_pulling(now_ms, &format!("pulling {image}"));
-                // Even a failed fetch may leave the image held for this task.
+                // Even a failed fetch may leave a reference to the image, so the task needs a
+                // `Remove` step from now on.
                 self.has_files = true;
                 return Some((StepKind::Fetch, Step::Fetch(Box::new(assignment))));
             }

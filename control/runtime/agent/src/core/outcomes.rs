@@ -77,8 +77,8 @@ impl Task {
                 self.end = Some(final_status(now_ms, TaskState::Failed, "starting", Some(failure)));
             }
             StepKind::Pause => {}
-            // Draining and stopping the task matter more than redirecting the connections of a node
-            // whose daemon is down.
+            // Go on to drain and stop the task. The failed redirect affects only new connections
+            // from nodes whose daemon is down.
             StepKind::Close => self.closed = true,
             // If the sockets cannot be polled, stop waiting for them.
             StepKind::Poll => self.polled(now_ms, &Sockets::default(), Duration::MAX),
@@ -137,7 +137,8 @@ impl Task {
     }
 
     pub(super) fn ended(&mut self, now_ms: u64, exit: &Exit) {
-        // A task that ends before its stop signal has ended by itself.
+        // A task that exits before it got the stop signal has ended by itself, so it does not count
+        // as interrupted by the machine's shutdown.
         self.interrupted &= self.stop_sent;
         self.process = Process::Ended;
         (self.opening, self.draining) = (None, None);
@@ -167,7 +168,8 @@ impl Task {
         let mut end = final_status(now_ms, state, message, failure);
         end.exit_code = Some(exit.code);
         if self.is_standalone() {
-            // The container may have ended long ago, while no daemon ran.
+            // Use the recorded time of the exit, since the container may have ended long ago, while
+            // no daemon ran.
             end.since_ms = exit.at_ms;
         }
         self.end = Some(end);

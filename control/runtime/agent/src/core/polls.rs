@@ -8,7 +8,8 @@ use super::*;
 /// A task whose published ports stay closed for this long counts as running anyway. Its server may
 /// be slow, or the agent may be unable to tell whether it is ready.
 pub(super) const LISTEN_TIMEOUT: Duration = Duration::from_secs(5);
-/// The same timeout for a task that publishes no ports, and so may not be a server at all.
+/// Replaces [`LISTEN_TIMEOUT`] for a task that publishes no ports, and so may not be a server at
+/// all.
 pub(super) const LISTEN_TIMEOUT_NO_PORTS: Duration = Duration::from_millis(500);
 /// How long a task that listens only on IPv6 is given to open its IPv4 sockets. Many servers open
 /// one socket for each family, one right after the other.
@@ -19,12 +20,13 @@ pub(super) const POLL_OPENING_MIN: Duration = Duration::from_millis(3);
 pub(super) const POLL_OPENING_MAX: Duration = Duration::from_millis(25);
 /// The interval between polls of a draining task while it has connections.
 pub(super) const POLL_DRAINING: Duration = Duration::from_millis(100);
-/// The interval once the task has no connections. All nodes stopped sending it new connections one
-/// manager round trip ago, so this only covers queued packets. Each step of a rolling update waits
-/// this long.
+/// The interval between polls of a draining task that has no connections left.
+///
+/// It is short because each step of a rolling update waits this long. It only has to cover queued
+/// packets: all nodes stopped sending the task new connections one manager round trip ago.
 pub(super) const POLL_QUIET: Duration = Duration::from_millis(25);
-/// The number of consecutive polls that must find no connection. Packets may still be in flight at
-/// the first.
+/// The number of consecutive polls that must find no connection before a drain ends. One is not
+/// enough, since a new connection's packets may still be in flight.
 pub(super) const QUIET_POLLS_MIN: u32 = 2;
 
 /// The results of polling a task's sockets so far. The waiting time is the sum of the polls'
@@ -35,7 +37,7 @@ pub(super) struct Polls {
     pub(super) has_polled: bool,
     /// The number of consecutive polls that found no connection.
     pub(super) quiet: u32,
-    /// The value of `waited` since which the task has listened, in either address family.
+    /// The value of `waited` when the task was first seen listening, on IPv4 or IPv6.
     listens_since: Option<Duration>,
 }
 
@@ -71,7 +73,8 @@ impl Task {
             return Duration::ZERO;
         }
         let limit = self.assignment.as_ref().map_or(Duration::ZERO, |assignment| assignment.drain);
-        // An unhealthy task is replaced only after it has ended.
+        // An unhealthy task is replaced only after it has ended, so cap its drain to avoid delaying
+        // the replacement.
         let blocks_successor = self.has_health(HealthStatus::Unhealthy) && !self.stopping;
         if blocks_successor { limit.min(DRAIN_DEFAULT) } else { limit }
     }

@@ -17,9 +17,11 @@ pub(crate) struct PersistedTask {
 }
 
 impl Core {
-    /// Rebuilds the core from the persisted tasks and those that the executor found. No step runs
-    /// until a task's source is ready. `is_standalone` determines the source of a task that has
-    /// only a directory left.
+    /// Rebuilds the core from the persisted tasks and those that the executor found.
+    ///
+    /// No step runs for a task until its source, the cluster or the local store, is ready.
+    /// `is_standalone` determines the source of a task that has a directory but no persisted
+    /// assignment.
     pub(crate) fn restore_held(
         now_ms: u64,
         persisted: Vec<PersistedTask>,
@@ -70,7 +72,8 @@ impl Core {
 impl Task {
     fn restore(&mut self, now_ms: u64, found: Option<FoundState>) {
         self.has_files |= found.is_some();
-        // The plumber has lost its state in the restart too.
+        // The daemon's network side (`Plumber`) lost its state in the restart too, so the task must
+        // be attached or detached again.
         self.attached = Attached::Maybe;
         let started = self.status.state >= TaskState::Starting;
         if self.status.state.is_final() && self.assignment.is_some() {
@@ -91,7 +94,8 @@ impl Task {
                 self.netns = Some(netns);
                 self.running(now_ms, pid);
             }
-            // This run has not started yet, so the exit belongs to the previous run.
+            // The container's current run has not started yet, so the exit on disk belongs to its
+            // previous run. Ignore it.
             Some(FoundState::Exited(_)) if self.is_standalone() && self.is_assigned && !started => {
             }
             Some(FoundState::Exited(exit)) => {

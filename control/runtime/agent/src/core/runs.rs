@@ -1,4 +1,4 @@
-//! The runs of a standalone container.
+//! The runs of a standalone container. A run lasts from one start of the container until its exit.
 //!
 //! A run takes the same steps as a task of a service. But the local store decides about restarts,
 //! and the container's files stay until the store removes it.
@@ -6,8 +6,9 @@
 use super::*;
 
 impl Task {
-    /// Takes a standalone container's assignment. A new run waits until the current run has ended,
-    /// so the status always belongs to the run that `assignment` names.
+    /// Takes a standalone container's assignment. An assignment that starts the container again is
+    /// queued until the current run has ended, so the status always belongs to the run in
+    /// `self.assignment`.
     pub(super) fn assign_run(&mut self, mut assignment: TaskAssignment) {
         self.mark_standalone();
         if assignment.run() == Some(0) {
@@ -19,13 +20,15 @@ impl Task {
                 self.next_run = Some(Box::new(assignment));
                 return;
             }
-            // A second `docker stop` may bring a shorter timeout.
+            // Send the stop request again if its settings have changed, since a second `docker
+            // stop` may bring a shorter timeout.
             self.stop_sent &= StopPolicy::of(&current.spec) == StopPolicy::of(&assignment.spec);
         }
         self.assignment = Some(assignment);
     }
 
-    /// A standalone container has files from its creation on, and a failed run leaves them alone.
+    /// Marks the task as a standalone container. Such a container has files from its creation on,
+    /// and setting `ran_before` keeps a failed start from deleting them.
     pub(super) fn mark_standalone(&mut self) {
         (self.source, self.has_files, self.ran_before) = (Source::Local, true, true);
     }
@@ -34,8 +37,8 @@ impl Task {
         self.source == Source::Local
     }
 
-    /// Begins the waiting run if the current run is over. Returns whether it did. No step may be
-    /// due or in progress.
+    /// Begins the queued `next_run` if the container's current run is over, and returns whether it
+    /// did. Call this only when no step is due or in progress.
     pub(super) fn begin_next_run(&mut self, now_ms: u64) -> bool {
         let is_over = self.status.state.is_final();
         let Some(assignment) = self.next_run.take_if(|_| is_over) else { return false };

@@ -1,4 +1,5 @@
-//! Tests of standalone containers, and of the agent's two sources.
+//! Tests of standalone containers, and of how the agent keeps the cluster's tasks and the local
+//! store's apart.
 
 use mesh_types::{EndpointId, standalone::Standalone};
 

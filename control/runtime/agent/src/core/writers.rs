@@ -1,10 +1,10 @@
 //! Prevents a task from starting while a removed task of another service still writes to its volume
 //! or bind source.
 //!
-//! The managers order the tasks of one service, but a service that is renamed, or removed and
-//! created again, is a new service to them. The new task is prepared meanwhile, like a stop-first
-//! successor. The wait has no timer: the old task is killed after its drain timeout and its grace
-//! period.
+//! The managers sequence the old and new tasks of one service. But they treat a service that is
+//! renamed, or removed and created again, as unrelated to the old one, so the node must do it. The
+//! new task is prepared while it waits, as in a stop-first update. The wait needs no timeout, since
+//! the old task is killed after its drain timeout and its grace period.
 
 use std::{
     fmt,
@@ -56,7 +56,8 @@ pub(super) struct RemovedWriters {
 }
 
 impl RemovedWriters {
-    /// Why a prepared task must not start yet. Such a task is advanced again when a writer ends.
+    /// Returns why a prepared task must not start yet, if a removed task still writes to its files.
+    /// The waiting task is checked again whenever such a removed task ends.
     pub(super) fn hold_back(&mut self, task: &Task) -> Option<Failure> {
         if self.running.is_empty() || task.process != Process::Created || task.is_standalone() {
             return None;
@@ -74,8 +75,8 @@ impl RemovedWriters {
 }
 
 impl Core {
-    /// Notes which of these tasks are removed writers now. If one has ended, the waiting tasks are
-    /// advanced.
+    /// Records which of these tasks are being removed but may still write to their mounts. If such
+    /// a task has ended, the tasks that wait to start are checked again.
     pub(super) fn track_writers(&mut self, now_ms: u64, ids: &[TaskId]) {
         let running = &mut self.removed_writers.running;
         let mut any_ended = false;
@@ -111,7 +112,8 @@ impl Task {
 
 /// The named volumes and bind sources that a task can write to, with their templates expanded.
 fn writable_storage(assignment: &TaskAssignment) -> BTreeSet<Storage> {
-    // Only the mounts matter here, and the placeholder would make an invalid host name.
+    // Drop the host name, since only the mounts matter here. Its template could expand to an
+    // invalid name with the placeholder in `THIS_NODE`.
     let mut assignment = assignment.clone();
     assignment.spec.hostname = None;
     let spec = template::expand(&assignment, THIS_NODE).unwrap_or(assignment.spec);

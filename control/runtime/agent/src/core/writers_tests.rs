@@ -33,7 +33,7 @@ fn bind(path: &str) -> Mount {
     Mount { target: "/data".into(), read_only: false, source }
 }
 
-/// The only task of the service with the same number.
+/// Builds task `number`, as the only task of service `number`.
 fn writer(number: u128, desired: TaskState, mount: Mount) -> TaskAssignment {
     let mut assignment = task(number, desired);
     assignment.name = "db.1.x".into();

@@ -15,9 +15,11 @@ use std::{
     time::{Duration, Instant},
 };
 
-/// Shorter than any grace period.
+/// The interval between the daemon's moves into its own cgroup. It is shorter than any RCU grace
+/// period.
 const INTERVAL: Duration = Duration::from_millis(2);
-/// How long the moves continue. A task that takes longer to create can afford the delay.
+/// How long the daemon keeps moving itself once a task is about to start. If a task takes longer to
+/// create, one more RCU grace period hardly matters.
 const ACTIVE_FOR: Duration = Duration::from_millis(100);
 
 /// Keeps cgroup moves fast while tasks are starting.

@@ -11,8 +11,10 @@ use nix::unistd::Pid;
 use super::Cgroup;
 use crate::contract::ShimSpec;
 
-/// The task's cgroups, opened while they are still visible. A task joins them late, because with a
-/// limit of a thousandth of a CPU its setup would take half a minute.
+/// The open `cgroup.procs` files of a task's cgroups.
+///
+/// They are opened early, while the host's cgroups are still visible. The task joins them only late
+/// in its setup, which would take half a minute under a limit of a thousandth of a CPU.
 pub(crate) struct Cgroups(Vec<(PathBuf, File)>);
 
 impl Cgroups {
@@ -20,8 +22,9 @@ impl Cgroups {
         Self::open_with(spec, &Cgroup::new(&spec.cgroup).task())
     }
 
-    /// The cgroups for a process that joins `init`. An init system in a privileged container moves
-    /// into a cgroup below the task's, after which the task's cgroup may take no processes.
+    /// The cgroups for an `exec` process, which must be those that the container's `init` is in
+    /// now. An init system in a privileged container moves itself into a child cgroup, after which
+    /// the kernel may refuse processes in the task's own cgroup.
     pub(crate) fn for_exec(init: Pid, spec: &ShimSpec) -> Result<Self, String> {
         let membership = fs::read_to_string(format!("/proc/{init}/cgroup")).unwrap_or_default();
         let unified = membership.lines().find(|line| line.starts_with("0::"));

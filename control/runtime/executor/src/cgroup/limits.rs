@@ -31,7 +31,8 @@ const ACCOUNTING: [&str; 2] = ["+io", "+memory"];
 /// Further controllers that language runtimes read on version 2. The JVM ignores every limit if one
 /// of them is missing.
 const READ_BY_RUNTIMES: [&str; 3] = ["+cpu", "+cpuset", "+pids"];
-/// The same for version 1, in addition to the controllers that enforce limits.
+/// The controllers that language runtimes read on cgroup v1, in addition to those that enforce
+/// limits.
 const READ_BY_RUNTIMES_V1: [&str; 2] = ["cpuacct", "cpuset"];
 
 /// A cgroup controller that enforces a limit.
@@ -103,11 +104,12 @@ impl From<&Container> for Swap {
 /// The operations that set the limits of one task.
 #[derive(Debug, Clone, PartialEq, Eq, Default)]
 pub struct Plan {
-    /// The twins to create, which the task's processes must join.
+    /// The task's cgroups on v1 hierarchies, which must be created and which its processes must
+    /// join.
     pub twins: Vec<PathBuf>,
     /// Each `cgroup.subtree_control` from the hierarchy's root down to the task's own cgroup.
     controls: Vec<PathBuf>,
-    /// The root of the version 1 hierarchy of cpusets, whose twin must inherit its CPUs.
+    /// The root of the v1 cpuset hierarchy. The task's cgroup there must inherit its list of CPUs.
     cpusets: Option<PathBuf>,
     /// Written in this order.
     settings: Vec<Setting>,
@@ -142,7 +144,8 @@ impl Hierarchies {
             let Some(mount_point) = mount.split(' ').nth(4).map(PathBuf::from) else { continue };
             let mut kind = kind.split(' ');
             match (kind.next(), kind.nth(1)) {
-                // The last mount is on top, and the longest path is the nearest to `parent`.
+                // Choose the cgroup2 mount that contains `parent` and has the longest path. Among
+                // mounts at the same path, the last one is on top.
                 (Some("cgroup2"), _)
                     if parent.starts_with(&mount_point)
                         && mount_point.starts_with(&hierarchies.unified) =>
@@ -157,7 +160,8 @@ impl Hierarchies {
                     let has = |word: &str| options.split(',').any(|option| option == word);
                     let writable =
                         mount.split(' ').nth(5).is_some_and(|flags| flags.starts_with("rw"));
-                    // With `noprefix`, the files of a cpuset have other names.
+                    // Skip a hierarchy that is mounted with `noprefix`, since its files lack the
+                    // `cpuset.` prefix.
                     if writable && !has("noprefix") {
                         let others = READ_BY_RUNTIMES_V1.into_iter().filter(|name| has(name));
                         hierarchies
@@ -193,7 +197,7 @@ impl Hierarchies {
         if self.v1.keys().any(only_v1) { 1 } else { 2 }
     }
 
-    /// The paths of a cgroup's twins, whether or not they exist.
+    /// The paths that correspond to a v2 cgroup on the v1 hierarchies, whether or not they exist.
     #[must_use]
     pub fn twins(&self, cgroup: &Path) -> Vec<PathBuf> {
         let Ok(relative) = cgroup.strip_prefix(&self.unified) else { return Vec::new() };
@@ -213,8 +217,8 @@ impl Hierarchies {
     }
 
     /// Gives a task every controller that language runtimes read, even those that do not limit it.
-    /// Returns the twins that the task must join for that. Skips controllers that this machine
-    /// refuses, and any twin that would keep a `real_time` task from real-time scheduling.
+    /// Returns the v1 cgroups that the task must join for that. Skips controllers that this machine
+    /// refuses, and any v1 cgroup that would keep a `real_time` task from real-time scheduling.
     pub(crate) fn add_controllers(&self, cgroup: &Path, real_time: bool) -> Vec<PathBuf> {
         if self.version() == 1 {
             let Ok(relative) = cgroup.strip_prefix(&self.unified) else { return Vec::new() };
@@ -226,8 +230,9 @@ impl Hierarchies {
         }
         let controls = self.controls(cgroup);
         let enable = |controller| controls.iter().try_for_each(|file| set(file, controller));
-        // The kernel refuses `memory` below a cgroup that has processes. It would accept the other
-        // controllers there, but no process could then join the cgroups below.
+        // Try `memory` first as a test, since the kernel refuses it below a cgroup that has
+        // processes. The kernel would accept the other controllers there, but no process could then
+        // join the child cgroups.
         if enable("+memory").is_ok() {
             for controller in READ_BY_RUNTIMES {
                 let _ = enable(controller);
@@ -304,7 +309,7 @@ impl Hierarchies {
 /// A file's name, its value, and whether kernels may lack it.
 type File = (&'static str, String, bool);
 
-/// A limit's controller, its name for messages, and its files on versions 2 and 1.
+/// A limit's controller, its name for messages, its files on cgroup v2, and its files on cgroup v1.
 pub(super) type Limit = (Controller, &'static str, Vec<File>, Vec<File>);
 
 /// The limits that are set.
@@ -365,8 +370,8 @@ impl Plan {
         !self.settings.is_empty()
     }
 
-    /// Creates the cgroups and writes the limits. The task's processes must then join the cgroup
-    /// and its twins before they run anything.
+    /// Creates the cgroups and writes the limits. The task's processes must then join `cgroup` and
+    /// the v1 cgroups in `twins` before they run anything.
     ///
     /// # Errors
     /// A file system error, with the file's path.
@@ -422,15 +427,17 @@ fn create_twin(root: &Path, relative: &Path) -> io::Result<PathBuf> {
         for file in ["cpuset.cpus", "cpuset.mems"] {
             let Ok(current) = fs::read_to_string(child.join(file)) else { continue };
             if current.trim().is_empty() {
-                // A new cpuset has neither CPUs nor memory, and no process can join it.
+                // A new cpuset has no CPUs or memory nodes, so no process could join it. Copy the
+                // parent's.
                 set(&child.join(file), &fs::read_to_string(parent.join(file))?)?;
             } else if tasks_parent.as_ref() == Some(&child)
                 && let Ok(available) = fs::read_to_string(parent.join(file))
                 && available != current
             {
-                // The kernel adds a CPU that comes online only to the root. Cgroups further up may
-                // belong to the operator, and stay unchanged. If the write is refused, the old list
-                // still works.
+                // Refresh the list in the tasks' parent cgroup, since the kernel adds a CPU that
+                // comes online only to the root cpuset. Cgroups above the tasks' parent may belong
+                // to the operator, and stay unchanged. If the write is refused, the old list still
+                // works.
                 let _ = set(&child.join(file), &available);
             }
         }
@@ -439,9 +446,8 @@ fn create_twin(root: &Path, relative: &Path) -> io::Result<PathBuf> {
     Ok(parent)
 }
 
-/// Writes to an existing cgroup file, and never creates one. On a cgroup file system that would
-/// report a missing file as a permission error, and under an unmounted hierarchy it would create a
-/// plain file.
+/// Writes to an existing cgroup file, without `O_CREAT`. With that flag, a cgroup file system would
+/// report a missing file as a permission error, and an unmounted hierarchy would get a plain file.
 fn set(file: &Path, value: &str) -> io::Result<()> {
     fs::File::options().write(true).open(file)?.write_all(value.as_bytes())
 }
@@ -528,14 +534,15 @@ mod tests {
         let plan = hierarchies.plan(cgroup.path(), &Limits::default(), Swap::default()).unwrap();
         let controls = [root.path(), cgroup.path()].map(|dir| dir.join("cgroup.subtree_control"));
         assert_eq!(plan.controls, controls);
-        // Every write fails, but the task does not.
+        // The control files do not exist, so every write fails. `apply` must still succeed.
         plan.apply(&cgroup).unwrap();
         for file in &controls {
             fs::write(file, "").unwrap();
         }
         plan.apply(&cgroup).unwrap();
         for file in &controls {
-            // A plain file keeps the last write.
+            // The test uses plain files, so only the last controller that was written is left in
+            // each.
             assert_eq!(fs::read_to_string(file).unwrap(), "+memory");
         }
     }
@@ -596,8 +603,9 @@ mod tests {
         let hierarchies = Hierarchies { unified: root.path().to_owned(), ..Hierarchies::default() };
         let control = root.path().join("cgroup.subtree_control");
         fs::write(&control, "").unwrap();
-        // A plain file keeps the last write. The task's own file is missing, which stands for a
-        // refusal.
+        // The control file of `t1` is missing, which simulates a kernel that refuses `memory`. No
+        // other controller may be tried then, so `+memory` must be the last write to the root's
+        // file.
         assert!(hierarchies.add_controllers(&root.path().join("t1"), false).is_empty());
         assert_eq!(fs::read_to_string(&control).unwrap(), "+memory");
         assert!(hierarchies.add_controllers(root.path(), false).is_empty());

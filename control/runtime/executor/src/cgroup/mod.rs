@@ -25,7 +25,8 @@ use nix::sys::statfs::{CGROUP2_SUPER_MAGIC, statfs};
 pub struct Cgroup(PathBuf);
 
 impl Cgroup {
-    /// The name of the leaf in which a container is created. Shims of older releases use it too.
+    /// The name of the leaf cgroup in which a container is created. Shims of older releases use the
+    /// same name.
     pub(crate) const STAGING: &str = "nursery";
 
     /// The cgroup at `path`, which need not exist.
@@ -71,8 +72,8 @@ impl Cgroup {
         fs::write(self.shim().join("cgroup.procs"), "0")
     }
 
-    /// Whether the OOM killer has killed a process of the task, as counted by a memory controller
-    /// on this hierarchy or in one of the task's twins.
+    /// Whether the OOM killer has killed a process of the task, as counted by the memory controller
+    /// of this cgroup or of the task's v1 cgroups (`twins`).
     #[must_use]
     pub fn oom_killed(&self, twins: &[PathBuf]) -> bool {
         let counters = twins.iter().map(|twin| twin.join("memory.oom_control"));
@@ -90,7 +91,7 @@ impl Cgroup {
     }
 
     /// Kills the cgroup's remaining processes, waits until they are gone, and removes the cgroup
-    /// and its twins. Blocks for at most `timeout`.
+    /// and the task's v1 cgroups (`twins`). Blocks for at most `timeout`.
     ///
     /// # Errors
     /// File system errors, and `TimedOut` if a process hangs in the kernel and does not die.
@@ -107,7 +108,7 @@ impl Cgroup {
             remove_tree(&path)?;
         }
         twins.iter().try_for_each(|twin| {
-            // Version 1 does not report when the last process has left.
+            // Poll, since cgroup v1 does not report when the last process has left.
             loop {
                 match remove_tree(twin) {
                     Err(error)

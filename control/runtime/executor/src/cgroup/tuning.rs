@@ -4,8 +4,9 @@ use mesh_types::resources::Tuning;
 
 use super::limits::{Controller, Limit, PERIOD_US};
 
-/// The cgroup files for the requested settings. On version 2, tasks compete one level above their
-/// leaf cgroups, so weights and reservations are written there too.
+/// The cgroup files for the requested settings. On cgroup v2, weights and reservations are also
+/// written to the parent of the task's leaf cgroup, since those parents are the siblings that
+/// compete with each other.
 pub(super) fn files(tuning: &Tuning) -> Vec<Limit> {
     let file = |name, value: &dyn ToString| (name, value.to_string(), false);
     let mut all = Vec::new();
@@ -40,8 +41,9 @@ pub(super) fn files(tuning: &Tuning) -> Vec<Limit> {
     all
 }
 
-/// Converts shares to a weight of version 2. On logarithmic scales, the curve is the parabola
-/// through the minimum, the default and the maximum of both.
+/// Converts cgroup v1 CPU shares to a v2 weight. The conversion maps the minimum, default and
+/// maximum shares to the minimum, default and maximum weight, along a parabola on logarithmic
+/// scales.
 fn weight(shares: u64) -> u64 {
     let log = (shares as f64).log2();
     10_f64.powf((log - 1.0) * (log + 126.0) / 612.0).round() as u64

@@ -16,8 +16,9 @@ impl Cgroup {
         ["populated", "frozen"].iter().all(|key| field(&events, key) == Some(1))
     }
 
-    /// Applies `plan` over the limits of a task whose processes are in `twins`. A plan leaves
-    /// absent limits alone, and the API can lift only the limit on processes.
+    /// Applies `plan` to a running task, whose v1 cgroups are `twins`. Limits that the plan omits
+    /// stay as they are. `lifts_pids` removes the limit on processes, which is the only limit that
+    /// the API can remove.
     pub(crate) fn update(
         &self,
         plan: &Plan,
@@ -34,7 +35,8 @@ impl Cgroup {
             let dirs = twins.iter().cloned().chain([self.task()]);
             dirs.map(|dir| dir.join(name)).find(|file| file.exists())
         };
-        // Version 1 refuses a memory limit above the current limit of memory and swap together.
+        // Lift the combined limit on memory and swap first, since cgroup v1 refuses a memory limit
+        // above it.
         let mut lifted = None;
         if let Some(file) = find("memory.memsw.limit_in_bytes") {
             let before = fs::read(&file)?;

@@ -1,7 +1,8 @@
-//! What a task sees under `/sys/fs/cgroup`: its own cgroups, where runtimes look for their limits.
+//! What a task sees under `/sys/fs/cgroup`: its own cgroups, where language runtimes look for their
+//! limits.
 //!
-//! A task with twins gets the layout of a version 1 host: a directory for each hierarchy, and its
-//! cgroup of version 2 in `unified`. Any other task gets that cgroup in `/sys/fs/cgroup` itself.
+//! A task that has v1 cgroups gets the layout of a v1 host: a directory for each hierarchy, and its
+//! v2 cgroup in `unified`. Any other task gets its v2 cgroup at `/sys/fs/cgroup` itself.
 
 use std::{ffi::OsStr, fs, io, os::unix::fs::symlink, path::Path};
 
@@ -15,10 +16,11 @@ use super::Cgroup;
 const MOUNT_POINT: &str = "/sys/fs/cgroup";
 
 impl Cgroup {
-    /// Hides all other cgroups from the calling process, which must have joined this cgroup and its
-    /// twins. These are mounted with `flags` in addition to the usual flags.
+    /// Hides all but the task's own cgroups from the calling process, which must have joined this
+    /// cgroup and the task's v1 cgroups. The task's cgroups are mounted with `flags` in addition to
+    /// the usual flags.
     pub(crate) fn hide_others(&self, flags: MsFlags) -> Result<(), String> {
-        // In the new namespace every path reads `/`.
+        // Read this before `unshare`, since the new cgroup namespace shows every path as `/`.
         let membership = fs::read_to_string("/proc/self/cgroup")
             .map_err(|error| format!("cannot read /proc/self/cgroup: {error}"))?;
         unshare(CloneFlags::CLONE_NEWCGROUP)
