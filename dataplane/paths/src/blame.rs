@@ -5,8 +5,8 @@ use std::collections::{BTreeMap, BTreeSet};
 
 use mesh_types::{Mtu, NodeNumber, path::LinkResponse};
 
-/// The maximum number of peers with a low path MTU that are queried at once. No warning names the
-/// paths to further peers.
+/// The maximum number of peers with a low path MTU that are asked about their links at once. Paths
+/// to any further peers are left out of the warnings.
 const QUERIED_MAX: usize = 8;
 /// A node compares its MTU with the MTUs of this many other nodes.
 const COMPARED: usize = 3;
@@ -71,8 +71,9 @@ impl Measured {
         (self.paths.len() > 1 && largest < self.mtu).then_some(largest)
     }
 
-    /// The peers whose answers [`Measured::explain`] needs. With `compare`, a few peers are
-    /// included whatever their path MTU, so that the links' MTUs can be compared.
+    /// The peers to ask about their links, because [`Measured::explain`] needs their answers. With
+    /// `compare`, a few peers are included whatever their path MTU, so that the links' MTUs can be
+    /// compared.
     pub fn to_ask(&self, compare: bool) -> BTreeSet<NodeNumber> {
         let others = self.paths.keys().copied().take(if compare { COMPARED } else { 0 });
         self.low_mtu_paths().map(|(peer, _)| peer).take(QUERIED_MAX).chain(others).collect()
@@ -91,7 +92,8 @@ impl Measured {
             answers.get(&peer).is_some_and(|answer| within(answer.mtu, carries))
         };
         let queried: Vec<_> = self.low_mtu_paths().take(QUERIED_MAX).collect();
-        // A peer that never answered is no evidence of loss: its own MTU may simply be that small.
+        // A low path MTU points to a faulty link only if the peer has told us that its own MTU is
+        // larger. A peer that never answered may simply have an MTU that small.
         let lost = queried
             .iter()
             .any(|(peer, size)| answers.contains_key(peer) && !peer_mtu_explains(*peer, *size));
@@ -111,8 +113,9 @@ impl Measured {
         }
         let mut paths: BTreeMap<(Mtu, bool), Vec<String>> = BTreeMap::new();
         for (peer, carries) in queried {
-            // If the peer answers, the end with the lower node number reports the path. A peer
-            // whose own link is the cause always reports that itself.
+            // Only one end should warn about a path. Leave it to the peer if the peer answered our
+            // query, and either has the lower node number or has found its own link to be the
+            // cause.
             let peer_reports = answers.get(&peer).is_some_and(|answer| {
                 peer < own || answer.carries.is_some_and(|limit| within(limit, carries))
             });

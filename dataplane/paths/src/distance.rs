@@ -1,22 +1,23 @@
-//! The *distance* of a peer: the part of its round-trip time that the path itself causes. Timers
-//! between nodes add a multiple of it to the value that they have on a LAN.
+//! The *distance* of a peer: the part of its round-trip time that the path itself causes. A timeout
+//! for a peer is its value on a LAN plus a multiple of the distance.
 //!
-//! A mean would not do, because a busy node answers late and would inflate its peers' timers. Load
-//! only ever adds to a round trip, so the distance follows the shortest of the latest few. One
-//! quick answer brings it down, and only a series of slow ones raises it.
+//! A mean would not do, because a busy node answers late and would inflate its peers' timeouts.
+//! Load only ever adds to a round trip, so the distance is based on the shortest of the latest few
+//! round trips. One quick answer brings it down, and only a series of slow ones raises it.
 
 use std::{collections::BTreeMap, time::Duration};
 
 use mesh_types::NodeNumber;
 
-/// The distance of each peer that has been measured. It is zero on a LAN.
+/// The distance of each measured peer: its round-trip time beyond what is normal on a LAN.
 pub type Distances = BTreeMap<NodeNumber, Duration>;
 
-/// Round trips up to this time have no distance.
+/// A peer whose round trip takes at most this long counts as on the LAN, and has a distance of
+/// zero.
 const LAN: Duration = Duration::from_millis(10);
 /// Distances are rounded up to multiples of this, so that jitter seldom changes them.
 const STEP: Duration = Duration::from_millis(50);
-/// The largest distance. It bounds every timer that follows a distance.
+/// The cap on a peer's distance. It bounds every timeout that grows with the distance.
 pub const MAX: Duration = Duration::from_secs(1);
 /// How many round trips are remembered.
 const SAMPLES: usize = 4;

@@ -14,26 +14,30 @@ use mesh_types::path::Loss;
 
 /// A probe is lost once a probe that was sent this much later has been answered.
 const REORDERING: Duration = Duration::from_secs(2);
-/// With this many probes undecided, the path is down and its measurement starts again.
+/// If this many probes are waiting to be counted as answered or lost, the path is taken to be down
+/// and its measurement starts again.
 const PENDING_MAX: usize = 64;
-/// How many of the latest probes are counted: those of a minute, for a watched peer.
+/// How many of the latest probes are counted. At the normal rate of one probe every 300 ms, they
+/// cover a minute.
 const WINDOW: usize = 200;
 /// The loss is unknown until this many probes have been counted.
 const PROBES_MIN: usize = 10;
-/// This many lost probes in a row are an outage.
+/// This many lost probes in a row are an outage, and do not count as packet loss.
 const OUTAGE: usize = 6;
-/// An *incident* is a gap of at most this many probes. A longer gap may be a brief outage.
+/// An *incident* is a run of at most this many lost probes. A longer run may be a brief outage.
 const INCIDENT_MAX: usize = 2;
-/// Gaps within this many probes of an incident belong to that incident.
+/// Further losses within this many probes of an incident (a short run of lost probes) do not count
+/// as a new incident.
 const INCIDENT_SPAN: usize = 10;
-/// With fewer incidents in the window, no loss is reported.
+/// Loss is reported only if the window has at least this many incidents (short runs of lost
+/// probes).
 const INCIDENTS_MIN: usize = 3;
 /// A path becomes lossy with this many incidents and [`LOSSY_FROM`] lost probes in the window.
 const LOSSY_INCIDENTS: usize = 6;
 const LOSSY_FROM: usize = WINDOW * 5 / 100;
-/// The loss has ended when no probe is lost for a whole window, or for as long as this many gaps
-/// would take at the earlier rate. A lower rate is not enough, because chance would then toggle the
-/// warning.
+/// A path stops being lossy when no probe is lost for a whole window, or for this many times the
+/// earlier average interval between gaps (runs of lost probes). A merely lower loss rate is not
+/// enough, because chance would then toggle the warning.
 const ABSENT_GAPS: usize = 9;
 
 #[derive(Debug)]
@@ -48,14 +52,15 @@ struct Probe {
 pub(crate) struct Meter {
     /// The oldest probe that may still be answered, and all later probes.
     pending: VecDeque<Probe>,
-    /// The lost probes since the last answered probe. They are counted when the gap ends.
+    /// The number of probes lost since the last answered probe. They enter `window` only with the
+    /// next answered probe.
     gap: usize,
     /// Whether each counted probe was lost, oldest first.
     window: VecDeque<bool>,
     lossy: bool,
 }
 
-/// The gaps in a window.
+/// A summary of the gaps (runs of lost probes) in `Meter::window`.
 #[derive(Default)]
 struct Gaps {
     count: usize,
@@ -91,10 +96,11 @@ impl Meter {
         }
     }
 
-    /// Counts an answered probe, and the gap before it.
+    /// Counts an answered probe, and the run of lost probes before it.
     fn count_answer(&mut self) {
         let gap = std::mem::take(&mut self.gap);
-        // Before its first answer, the path was not up.
+        // Skip the lost probes if they were an outage, or came before the first answer, when the
+        // path was not up yet.
         if gap < OUTAGE && !self.window.is_empty() {
             self.window.extend(std::iter::repeat_n(true, gap));
         }

@@ -61,7 +61,8 @@ impl Path {
         let until = self.now + time;
         while self.now < until {
             let now = Duration::from_millis(self.now);
-            // The timer goes first, which is the worse order after a stall of this node.
+            // Run the timer before delivering the answers. After a stall of this node that is the
+            // harder case, because the waiting answers still look missing.
             if self.probes.wake() <= now {
                 self.nonce += 1;
                 for (_, _, nonce) in self.probes.tick(now, &mut || self.nonce) {

@@ -41,19 +41,21 @@ pub const TURN: Duration = Duration::from_secs(1);
 const BURST_MAX: usize = 64;
 /// The smallest size that is probed. Every IPv4 host accepts it (RFC 791 section 3.1).
 const BASE_MTU: u32 = 576;
-/// A round divides the remaining range into this many parts. Three rounds suffice for Ethernet.
+/// Each round of a search divides the remaining range of sizes into this many parts. Three rounds
+/// suffice for Ethernet.
 const PARTS: u32 = 10;
 /// A search that cannot finish because of packet loss is abandoned after this many rounds.
 const ROUNDS_MAX: u8 = 12;
-/// How long a round waits for answers after its last probe, beyond the peer's distance.
+/// How long a search round waits for answers after its last probe. The peer's
+/// [distance](crate::distance), its extra round-trip time, is added to this.
 const PROBE_TIMEOUT: Duration = Duration::from_millis(300);
 /// The interval between probes of the same size.
 const RETRY_INTERVAL: Duration = Duration::from_millis(90);
 /// A size fails after this many unanswered probes in a row (RFC 8899, MAX_PROBES).
 const TRIES: u8 = 3;
-/// A new limit is accepted when this many probes of its size were answered, and none of the larger
-/// probes sent with them. At 50 % loss, that happens by chance in one such round of 6561, and few
-/// searches of a full-size path reach that round.
+/// A new path MTU is accepted when this many probes of that size were answered, while all the
+/// slightly larger probes sent with them were lost. Random loss of 50 % gives that result in one of
+/// 6561 attempts, and on a path with the full MTU few searches even get to this check.
 const PROOF_ANSWERS: u8 = 8;
 /// How long a result stays valid while the path carries traffic (RFC 8899, CONFIRMATION_TIMER).
 const CONFIRM_INTERVAL: Duration = Duration::from_secs(2);
@@ -66,13 +68,15 @@ const PACE: Duration = Duration::from_millis(50);
 /// The pause between searches of a path that has never passed a large probe. The peer may run a
 /// release that does not answer them.
 const ERROR_BACKOFF: Duration = Duration::from_secs(60);
-/// After this many searches in a row in which nothing passed, [`ERROR_BACKOFF`] applies too.
+/// After this many searches in a row without any answer, even a path that worked before pauses for
+/// [`ERROR_BACKOFF`] between searches.
 const FAILED_SEARCHES_MAX: u32 = 4;
 /// A change on one path triggers a recheck of all paths, but at most once in this time, and no more
 /// often than [`PACE`] allows.
 const RECHECK_INTERVAL: Duration = Duration::from_secs(3);
-/// The longest time for which uncertain paths delay the reporting of results. Among many paths,
-/// some are uncertain at any time.
+/// The longest time for which results go unreported because some path's MTU is in doubt and is
+/// being searched again. Without this bound a large cluster might never report, since some path is
+/// always in doubt.
 const REPORT_DELAY_MAX: Duration = Duration::from_secs(6);
 
 /// One round of a search.
@@ -86,8 +90,8 @@ struct Round {
     at: Duration,
     /// The largest size that was answered.
     passes: Option<u32>,
-    /// Whether this is the final round that proves a limit. Its sizes are the limit and the next
-    /// larger size.
+    /// Whether this is the final round, which confirms a new path MTU by probing that size and the
+    /// next larger size together.
     proves: bool,
     /// How many probes were answered.
     answers: u8,
@@ -125,8 +129,8 @@ struct Shared {
     max_size: u32,
     /// Sizes are multiples of this.
     step: u32,
-    /// The most recently found limit, as long as some path still has it. Searches try it early,
-    /// because paths over the same link have the same limit.
+    /// The most recently found path MTU below `max_size`, as long as some path still has it.
+    /// Searches try it early, because paths over the same link have the same MTU.
     hint: Option<u32>,
     /// Whether the MTU of some path appears to have changed.
     changed: bool,
@@ -137,13 +141,13 @@ struct Shared {
 pub struct PathMtus {
     shared: Shared,
     paths: BTreeMap<NodeNumber, Path>,
-    /// The idle path that had the last turn, and when.
+    /// Idle paths are checked in rotation. This is the peer whose path was picked last, and when.
     turn: (NodeNumber, Duration),
     /// When all paths were last rechecked.
     rechecked: Option<Duration>,
     /// Routine checks have used up their probe budget until this time.
     paced: Duration,
-    /// Since when every tick has ended with some result uncertain.
+    /// Since when [`PathMtus::may_be_stale`] has been true at the end of every tick.
     uncertain_since: Option<Duration>,
 }
 
@@ -162,9 +166,11 @@ impl PathMtus {
         }
     }
 
-    /// Probes only multiples of `step` bytes, for a tunnel that pads to such multiples. Otherwise
-    /// probes with the same size on the wire would leave as one UDP GSO batch, which virtual links
-    /// forward whatever the size of its segments.
+    /// Probes only multiples of `step` bytes, for a tunnel that pads to such multiples.
+    ///
+    /// Otherwise several probes would be padded to the same size and leave as one UDP GSO batch.
+    /// Virtual links forward such a batch even if its segments exceed their MTU, so the result
+    /// would be too high.
     #[must_use]
     pub fn in_steps_of(mut self, step: u8) -> Self {
         self.shared.step = step.max(1).into();
@@ -197,7 +203,8 @@ impl PathMtus {
         }
     }
 
-    /// Sets the peers' distances, by which their answers may be late.
+    /// Sets each peer's distance (its extra round-trip time), which extends the wait for its
+    /// answers.
     pub fn set_distances(&mut self, distances: &Distances) {
         for (number, path) in &mut self.paths {
             path.distance = distances.get(number).copied().unwrap_or_default();
@@ -258,7 +265,8 @@ impl PathMtus {
             let Some(search) = path.search.as_mut().filter(|_| probes.len() < BURST_MAX) else {
                 continue;
             };
-            // One probe is usually enough for a routine check, once its answer has had time.
+            // One probe is usually enough for a routine check. So give a far peer's answer time to
+            // arrive before sending a second probe.
             let waits = search.routine && search.round.tries == 1;
             let interval = RETRY_INTERVAL + if waits { distance } else { Duration::ZERO };
             let sent = search.round.send(now, interval, nonce).into_iter();
@@ -311,7 +319,8 @@ impl PathMtus {
         }
     }
 
-    /// Picks the full-size path whose turn it is, if a turn is due.
+    /// Picks the next path for a routine check, at most once per [`TURN`]. It rotates through the
+    /// paths that carry the full MTU.
     fn take_turn(&mut self, now: Duration) -> Option<NodeNumber> {
         let (last, at) = self.turn;
         if now.saturating_sub(at) < TURN {

@@ -45,7 +45,7 @@ impl World {
         }
     }
 
-    /// A world in which all paths were found to carry the full size a while ago.
+    /// A simulation in which all paths were found to carry the full MTU a while ago.
     fn at_full_size(peers: u64) -> Self {
         let mut world = Self::new(peers, FULL_SIZE, FULL_SIZE);
         world.wait(10);

@@ -39,18 +39,23 @@ use crate::{
 pub const PERIOD: Duration = Duration::from_millis(100);
 /// The probe interval for a healthy peer.
 pub const ROUND: Duration = Duration::from_millis(300);
-/// A peer that this node does not watch is probed once in this many rounds, unless [`TURN_MAX`]
-/// stretches the cycle.
+/// A peer for which this node is not one of the assigned watchers is probed only once in this many
+/// rounds, or less often if [`TURN_MAX`] is reached.
 const ROUNDS: usize = 10;
-/// The maximum number of unwatched peers that get their turn in one round.
+/// The maximum number of peers that one round probes in rotation, on top of the peers that are
+/// probed in every round.
 const TURN_MAX: usize = 32;
-/// A peer is withdrawn after this time plus its round-trip time: three unanswered probes in a row.
+/// A peer is withdrawn from load balancing when it is silent for this time plus its round-trip
+/// time. That is three unanswered probes in a row.
 const TIMEOUT: Duration = Duration::from_millis(300);
-/// A far peer also gets this multiple of its distance: nine probes in a row at 300 ms.
+/// A far peer's timeout is extended by this multiple of its distance. At a distance of 300 ms, the
+/// peer must then miss nine probes in a row.
 const DISTANCE_FACTOR: u32 = 3;
-/// The limit on what the distance adds, which keeps a crash from going unnoticed for long.
+/// The most that a peer's distance may add to its timeout, so that the crash of a far peer is still
+/// noticed soon.
 const EXTENSION_MAX: Duration = Duration::from_millis(1200);
-/// The timeout of a peer that has never answered, and may be at any distance (RFC 6298 section 2).
+/// The timeout for a peer that has never answered, so that its round-trip time is unknown (RFC 6298
+/// section 2).
 const FIRST_TIMEOUT: Duration = Duration::from_secs(1);
 /// A tick that is later than this means that this node was stalled, so the peers are not to blame
 /// for missing answers.
@@ -62,16 +67,17 @@ const FLAP_WINDOW: Duration = Duration::from_secs(30);
 /// The initial and the maximum time for which a flapping peer must answer without a gap to be
 /// restored. Each further failure doubles the time. Other peers are restored by their first answer.
 const HOLD: (Duration, Duration) = (Duration::from_secs(1), Duration::from_secs(16));
-/// The maximum number of peers that are probed because of other nodes' reports. It keeps lying
-/// nodes from making every node watch every other.
+/// The maximum number of peers that are probed in every round because other nodes report them as
+/// silent. It keeps lying nodes from making every node probe every other at that rate.
 const ACCUSED_MAX: usize = 256;
-/// A peer that has been silent this long counts as dead. Its watchers then probe it every
-/// [`ROUND`]. Other nodes probe it every [`DEAD_PERIOD`], since the watchers report when it is
-/// back.
+/// A peer that has been silent this long counts as dead. Its watchers (the nodes assigned to
+/// monitor it) then probe it every [`ROUND`]. Other nodes probe it every [`DEAD_PERIOD`], since the
+/// watchers report when it is back.
 const DEAD_AFTER: Duration = Duration::from_secs(5);
 const DEAD_PERIOD: Duration = Duration::from_secs(1);
 
-/// Determines which nodes watch which. All nodes of a cluster must use the same limits.
+/// Determines how many *watchers* a node has: the nodes that probe it in every round. All nodes of
+/// a cluster must use the same limits.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct Limits {
     /// With up to this many peers, every node watches every other.
@@ -96,7 +102,8 @@ impl Limits {
 #[derive(Debug)]
 struct Peer {
     vtep: IpAddr,
-    /// Whether this node is one of the peer's watchers.
+    /// Whether this node is one of the peer's watchers, the nodes assigned to probe it in every
+    /// round.
     watched: bool,
     /// Whether enough of the peer's watchers report it as silent.
     accused: bool,
@@ -113,9 +120,9 @@ struct Peer {
     withdrawn: bool,
     /// Since when the peer has answered without a gap.
     answers_since: Option<Duration>,
-    /// When the peer was last withdrawn.
+    /// When the peer was last withdrawn from load balancing.
     failed: Option<Duration>,
-    /// How long the peer must answer before it is restored.
+    /// How long the peer must keep answering before it returns to load balancing.
     hold: Duration,
 }
 
@@ -129,9 +136,10 @@ pub struct Probes {
     peers: BTreeMap<NodeNumber, Peer>,
     /// The peers to probe at the next tick. A tick is due immediately while there are any.
     immediate: BTreeSet<NodeNumber>,
-    /// When the last round began.
+    /// When the last round of probes began.
     round: Duration,
-    /// The unwatched peer that had the last turn.
+    /// Peers that are not probed in every round are probed in rotation. This is the peer that was
+    /// picked last.
     turn: NodeNumber,
 }
 
@@ -170,7 +178,7 @@ impl Probes {
     }
 
     /// Sets the peers that are reported as silent, each with the nodes that report it. Only reports
-    /// from a peer's own watchers count.
+    /// from a peer's watchers, the nodes assigned to monitor it, count.
     pub fn set_accused(&mut self, accusations: &BTreeMap<NodeNumber, BTreeSet<NodeNumber>>) {
         let mut accused = BTreeSet::new();
         if self.limits.is_sharded(self.nodes.len()) {
@@ -216,7 +224,8 @@ impl Probes {
         self.peers.values().filter_map(Peer::next).fold(self.round + ROUND, Duration::min)
     }
 
-    /// Withdraws the peers that have timed out, and returns the probes to send now.
+    /// Withdraws the peers that have timed out from load balancing, and returns the probes to send
+    /// now.
     pub fn tick(
         &mut self,
         now: Duration,
@@ -237,7 +246,8 @@ impl Probes {
                 Some(since) if now >= since + peer.grace() + PERIOD => {
                     peer.next_probe_at(since) <= now
                 }
-                // A far peer's answer may still be on its way when the next round begins.
+                // No answer is overdue, so keep the normal schedule. This includes a far peer whose
+                // last answer is still on its way.
                 _ => round && peer.is_probed_every_round(now) || turn.contains(number),
             };
             if due || immediate.contains(number) {
@@ -269,14 +279,17 @@ impl Probes {
         let Some(peer) = self.peers.get_mut(&number).filter(|peer| peer.vtep == from) else {
             return;
         };
-        // An answer may be too late to prevent withdrawal, but its probe does not count as lost.
+        // Tell the loss meter first: even an answer that comes after the timeout shows that its
+        // probe was not lost.
         peer.meter.answered(nonce);
         // Ignore the answer if its probe was never sent or has been answered already.
         let Some(sent) = peer.sent.remove(&nonce) else { return };
-        // The timeout no longer waits for earlier probes.
+        // This answer shows that the peer is alive, so earlier unanswered probes must not cause a
+        // timeout.
         peer.sent.retain(|_, at| *at > sent);
         peer.silent = peer.sent.values().min().copied();
-        // An answer that waited in the socket during a stall must not inflate the mean for long.
+        // Cap the sample, so that an answer that waited in the socket while this node was stalled
+        // does not inflate the smoothed round-trip time for long.
         let elapsed = now.saturating_sub(sent).min(PROBE_AGE_MAX);
         peer.round_trip =
             if peer.is_known() { (peer.round_trip * 7 + elapsed) / 8 } else { elapsed };
@@ -300,8 +313,8 @@ impl Probes {
         self.peers.iter().filter(|(_, peer)| peer.withdrawn).map(|(number, _)| *number).collect()
     }
 
-    /// The peers to report to other nodes: those that this node watches and finds silent. Empty in
-    /// a cluster where every node watches every other.
+    /// The peers to report to other nodes: those that this node is assigned to monitor and finds
+    /// silent. Empty in a small cluster, where every node monitors every other itself.
     #[must_use]
     pub fn silent(&self) -> BTreeSet<NodeNumber> {
         if !self.limits.is_sharded(self.nodes.len()) {
@@ -370,9 +383,10 @@ impl Peer {
         self.distance.get().is_some()
     }
 
-    /// The distance that the timers allow for. If the peer's watchers report it as silent, they
-    /// have already waited that long. A second wait would keep a crashed node in balancing for too
-    /// long.
+    /// The extra time that a far peer gets to answer: normally its distance.
+    ///
+    /// It is zero if the nodes that monitor the peer report it as silent, because they have already
+    /// waited that long. A second wait would keep a crashed node in load balancing for too long.
     fn grace(&self) -> Duration {
         self.distance.get().filter(|_| !self.accused).unwrap_or_default()
     }
@@ -388,8 +402,10 @@ impl Peer {
         (self.grace() * DISTANCE_FACTOR).min(EXTENSION_MAX)
     }
 
-    /// Discounts a stall of this node. The LAN timeout restarts, but the extension for distance
-    /// does not. Otherwise a busy node would take many seconds to withdraw a far peer.
+    /// Keeps the time for which this node was stalled from counting as the peer's silence.
+    ///
+    /// The base timeout restarts, but the extra time that a far peer gets does not. Otherwise a
+    /// node that stalls often would take many seconds to withdraw a far peer.
     fn discount_stall(&mut self, now: Duration, stall: Duration) {
         if self.withdrawn || self.extension().is_zero() {
             self.silent = self.silent.filter(|_| self.withdrawn);
@@ -404,8 +420,9 @@ impl Peer {
         self.silent.is_some_and(|since| now.saturating_sub(since) >= self.timeout())
     }
 
-    /// Whether the peer is probed in every round. A withdrawn or recently failed peer is, whatever
-    /// other nodes report, because only continued probing shows that it is silent or flapping.
+    /// Whether the peer is probed in every round. This includes a withdrawn or recently failed peer
+    /// even if no other node reports it, because only continued probing shows whether it is silent
+    /// or flapping.
     fn is_probed_every_round(&self, now: Duration) -> bool {
         let failed_recently = self.failed.is_some_and(|at| now.saturating_sub(at) < FLAP_WINDOW);
         self.watched || self.accused || self.withdrawn || failed_recently
@@ -447,8 +464,8 @@ impl Peer {
     }
 }
 
-/// The peers that node `own` watches: all of them, or a subset in a large cluster. Every node
-/// computes the same assignment, so each peer has enough watchers.
+/// The peers that node `own` watches (probes in every round): all of them, or a subset in a large
+/// cluster. Every node computes the same assignment, so each peer has enough watchers.
 fn watched(
     own: NodeNumber,
     nodes: &BTreeMap<NodeNumber, IpAddr>,
@@ -461,7 +478,7 @@ fn watched(
     others.filter(|peer| watchers(*peer, nodes, limits).contains(&own)).collect()
 }
 
-/// The watchers of `peer` in a large cluster.
+/// The nodes that are assigned to probe `peer` in every round, in a large cluster.
 fn watchers(
     peer: NodeNumber,
     nodes: &BTreeMap<NodeNumber, IpAddr>,

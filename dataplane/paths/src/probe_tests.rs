@@ -1,4 +1,5 @@
-//! Tests of which answers and reports may withdraw or restore a peer.
+//! Tests which probe answers, and which reports of other nodes, may withdraw a peer from load
+//! balancing or restore it.
 
 use proptest::prelude::*;
 
@@ -109,7 +110,8 @@ fn a_peer_that_was_overloaded_soon_has_the_timeout_of_a_lan_again() {
     assert_eq!(pair.run(ms(650), |_| false), 1);
 }
 
-/// Encrypted probes leave only once there are keys.
+/// Encrypted probes can be sent only once there are keys. The time without keys must not count as
+/// the peer's silence.
 #[test]
 fn a_peer_that_could_not_be_probed_is_not_silent_when_probing_starts() {
     let mut pair = Pair::new(ms(300));
@@ -254,8 +256,8 @@ fn every_node_of_a_large_cluster_has_enough_watchers() {
 /// Small limits, so that a cluster of a few nodes already counts as large.
 const FEW: Limits = Limits { peers: 2, watchers: 4, quorum: 2 };
 
-/// In a cluster of twelve, returns the state of a node that does not watch a certain peer, that
-/// peer, and the peer's watchers.
+/// Sets up a cluster of twelve. Returns one node's probe state, a peer that this node is not
+/// assigned to watch, and the nodes that do watch that peer.
 fn non_watcher() -> (Probes, NodeNumber, Vec<NodeNumber>) {
     let nodes = nodes(12);
     let peer = number(5);
@@ -305,7 +307,8 @@ fn a_quorum_of_watchers_makes_other_nodes_probe() {
     let non_watchers: Vec<_> =
         (1..=12).map(number).filter(|n| *n != peer && !watchers.contains(n)).collect();
     run(&mut probes, ms(1000), ms(1100), |_| true);
-    // One watcher is not enough, and reports from other nodes do not count.
+    // Neither a report from a single watcher of the peer, nor reports from nodes that do not watch
+    // it, may trigger a probe.
     for by in [vec![watchers[0]], non_watchers] {
         probes.set_accused(&accuse(peer, &by));
         assert!(probes.wake() > ms(1100), "{by:?}");
@@ -326,7 +329,8 @@ fn own_probes_override_the_reports_of_other_nodes() {
     assert!(probes.withdrawn().is_empty() && probes.reached(ms(5000)).contains(&peer));
     run(&mut probes, ms(5000), ms(5700), |p| p != peer);
     assert_eq!(probes.withdrawn(), BTreeSet::from([peer]));
-    // Retracting the reports does not restore the peer either.
+    // The reports are retracted, but the peer stays withdrawn because this node's own probes still
+    // fail.
     probes.set_accused(&BTreeMap::new());
     run(&mut probes, ms(5700), ms(6000), |p| p != peer);
     assert_eq!(probes.withdrawn(), BTreeSet::from([peer]));
@@ -341,8 +345,8 @@ fn own_probes_override_the_reports_of_other_nodes() {
 fn non_watchers_also_detect_a_flapping_link() {
     let (mut probes, peer, watchers) = non_watcher();
     let mut failures = 0;
-    // The watchers report the peer in each second that it is down, and retract in each that it is
-    // up.
+    // The peer is down in every other second. Its watchers report it as silent while it is down,
+    // and retract their reports while it is up.
     for second in 1..60 {
         let up = second % 2 == 0;
         let by = if up { &[] } else { &watchers[..] };
@@ -405,7 +409,8 @@ fn a_starting_node_probes_every_peer() {
     assert_eq!(probes.withdrawn(), BTreeSet::from([dead]));
 }
 
-/// A fault between two nodes that do not watch each other is invisible to all other nodes.
+/// A fault between two nodes is invisible to all other nodes. So each node must also probe the
+/// peers that it is not assigned to watch.
 #[test]
 fn every_path_is_probed_even_in_a_large_cluster() {
     let nodes = nodes(300);

@@ -1,16 +1,17 @@
-//! Proves the BPF path to each peer before tasks' packets take it.
+//! Verifies that each peer receives packets that the BPF programs encrypt (the *BPF path*), before
+//! tasks' packets are sent that way.
 //!
-//! The programs bypass the host's firewall, IPsec policies and source NAT, so a path that works for
-//! the packet process may not work for them. A *trial* sends a probe that only the programs may
-//! encrypt, and repeats it a few times. An answer verifies the path. A trial without an answer
-//! returns the peer to the packet process, and so does a failure of the ordinary
-//! [probes](crate::probe).
+//! The BPF programs bypass the host's firewall, IPsec policies and source NAT, so a path that works
+//! for the packet process may not work for them. A *trial* sends a probe that only the BPF programs
+//! may encrypt, and repeats it a few times. An answer verifies the path. If the trial gets no
+//! answer, or the ordinary [probes](crate::probe) fail, the packet process takes over all traffic
+//! to the peer.
 //!
-//! Only the answer to an ordinary probe starts a trial. So trials need no rounds of their own, they
-//! follow the slower rate of a large cluster, and none is wasted on a peer that is down.
+//! Only the answer to an ordinary probe starts a trial. So trials need no schedule of their own,
+//! they follow the slower probe rate of a large cluster, and none is wasted on a peer that is down.
 //!
-//! There is no verdict until there is evidence. So a restarted daemon leaves the verdicts of the
-//! previous daemon in place.
+//! No verdict is given until a probe has succeeded or failed. So a restarted daemon leaves the
+//! verdicts of the previous daemon in place.
 
 use std::{
     collections::{BTreeMap, BTreeSet},
@@ -19,12 +20,14 @@ use std::{
 
 use mesh_types::{Epoch, NodeNumber};
 
-/// The shortest time between two trials of a verified path.
+/// The shortest time after which a verified BPF path is tested again.
 const TRIAL_INTERVAL: Duration = Duration::from_secs(1);
-/// The probes of one trial. With 1 % loss each way, one trial in 10^10 fails wrongly. A trial is
-/// bounded by this count and not by time, so a stall of this node cannot fail it.
+/// The most probes in one trial (one test of a peer's BPF path). With 1 % loss each way, one trial
+/// in 10^10 fails wrongly. A trial is bounded by this count and not by time, so a stall of this
+/// node cannot fail it.
 const TRIES: u32 = 6;
-/// How long each probe waits for its answer on a LAN. A far peer gets half its distance more.
+/// How long each probe waits for its answer on a LAN. For a far peer, half of its
+/// [distance](crate::distance) (its extra round-trip time) is added.
 const PROBE_TIMEOUT: Duration = Duration::from_millis(150);
 /// The initial and the maximum pause after a failed trial. Each failure doubles it.
 const BACKOFF: (Duration, Duration) = (Duration::from_secs(1), Duration::from_secs(30));
@@ -32,7 +35,7 @@ const BACKOFF: (Duration, Duration) = (Duration::from_secs(1), Duration::from_se
 /// Whether tasks' packets to a peer may take the BPF path.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum Verdict {
-    /// The peer receives what the programs send.
+    /// The peer receives the packets that the BPF programs encrypt.
     Verified,
     /// The packet process must send everything.
     Unverified,
@@ -40,7 +43,7 @@ pub enum Verdict {
 
 #[derive(Debug)]
 struct Peer {
-    /// The generation of the BPF SA.
+    /// The generation of the keys with which the BPF programs encrypt for this peer.
     keys: Epoch,
     verdict: Option<Verdict>,
     /// The earliest start of the next trial.
@@ -68,9 +71,10 @@ pub struct Proofs {
 }
 
 impl Proofs {
-    /// Sets the peers to which the programs can send, each with the generation of its keys. Returns
-    /// those that are new or have new keys. The caller sends them an ordinary probe at once, whose
-    /// answer starts a trial.
+    /// Sets the peers for which the BPF programs can encrypt, each with the generation of its keys.
+    ///
+    /// Returns the peers that are new or have new keys. The caller sends them an ordinary probe at
+    /// once, because its answer starts the test of the BPF path.
     pub fn set_peers(&mut self, peers: &BTreeMap<NodeNumber, Epoch>) -> Vec<NodeNumber> {
         for (number, _) in self.peers.extract_if(.., |number, _| !peers.contains_key(number)) {
             self.trials.remove(&number);
@@ -82,7 +86,7 @@ impl Proofs {
             if known.is_some_and(|peer| peer.keys == *keys) {
                 continue;
             }
-            // A rotation does not change the route that packets take, so the verdict stays.
+            // A key rotation does not change the route that packets take, so the verdict stays.
             let verdict = known.and_then(|peer| peer.verdict);
             let peer = Peer { keys: *keys, verdict, next: Duration::ZERO, backoff: Duration::ZERO };
             self.peers.insert(*number, peer);
@@ -104,7 +108,8 @@ impl Proofs {
         }
     }
 
-    /// Records that a peer answered an ordinary probe, and starts a trial if one is due.
+    /// Records that a peer answered an ordinary probe, and starts a test of its BPF path if one is
+    /// due.
     pub fn reached(
         &mut self,
         now: Duration,
@@ -119,7 +124,7 @@ impl Proofs {
         }
     }
 
-    /// Records an answer. Returns whether it belongs to a trial.
+    /// Records the answer to a probe. Returns whether that probe was testing the BPF path.
     pub fn answered(&mut self, now: Duration, number: NodeNumber, nonce: u64) -> bool {
         if self.trials.get(&number).is_none_or(|trial| trial.nonce != nonce) {
             return false;
@@ -128,8 +133,8 @@ impl Proofs {
         if let Some(peer) = self.peers.get_mut(&number) {
             (peer.next, peer.backoff) = (now + TRIAL_INTERVAL, Duration::ZERO);
             peer.verdict = Some(Verdict::Verified);
-            // Every successful trial is reported, because rewriting a map entry clears its verified
-            // flag.
+            // Report the verdict even if it has not changed. The peer's entry in the BPF map may
+            // have been rewritten since, which clears its verified flag.
             self.verdicts.insert(number, Verdict::Verified);
         }
         true

@@ -41,7 +41,8 @@ impl Path {
         self.proofs.reached(self.now, PEER, self.distance, &mut || nonce);
     }
 
-    /// Lets time pass. `passes` decides by its number whether a probe is answered.
+    /// Lets time pass. `passes` gets each probe's running number, and returns whether that probe is
+    /// answered.
     fn run(&mut self, time: Duration, passes: impl Fn(u64) -> bool) {
         let end = self.now + time;
         while self.now < end {

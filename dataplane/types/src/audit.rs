@@ -13,10 +13,12 @@ pub const RECORDS_MAX: usize = 10_000;
 pub struct AuditRecord {
     /// When the request was answered, in nanoseconds since the epoch by the node's clock.
     pub time_nano: i64,
-    /// The node's name. The collecting node sets it, so no node can impersonate another.
+    /// The name of the node that got the request. The node that collects the records fills it in,
+    /// so no node can submit records in another's name.
     #[serde(skip_serializing_if = "String::is_empty")]
     pub node: String,
-    /// A user's name. Other callers have a prefix that no name can have, as in `uid:0`.
+    /// The caller's user name. A caller that is not a user is written with a prefix that no user
+    /// name can have, as in `uid:0`.
     pub user: String,
     /// The operation, as in `service update`.
     pub action: String,

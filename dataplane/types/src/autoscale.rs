@@ -56,14 +56,14 @@ impl Metric {
 /// How the number of a service's replicas follows its load: `min=2,max=10,cpu=70%`.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Autoscale {
-    /// The minimum number of replicas. It is at least 1, because only a task's load can be
-    /// measured.
+    /// The minimum number of replicas. It is at least 1, because without a task there is no load to
+    /// measure.
     pub min: u64,
     /// The maximum number of replicas.
     pub max: u64,
     /// The load that the average task should have.
     pub targets: BTreeMap<Metric, u64>,
-    /// How long fewer replicas must have been enough before the others are removed.
+    /// How long the load must stay low enough for fewer replicas before the service scales down.
     pub calm: Duration,
 }
 

@@ -179,7 +179,8 @@ impl Weights {
     /// Returns the weight of a backend. Its own name takes precedence over its node's name.
     #[must_use]
     pub fn of(&self, task_name: &str, node_name: &str) -> Weight {
-        // Strip the task's id, so that the slot's next task has the same weight.
+        // Strip the task id from `web.3.<id>`, so that a weight for `web.3` also applies to the
+        // tasks that replace this one.
         let slot = task_name.rsplit_once('.').map_or(task_name, |(slot, _)| slot);
         let named = [task_name, slot, node_name].into_iter().find_map(|name| self.named.get(name));
         named.copied().or(self.others).unwrap_or_default()
@@ -253,7 +254,8 @@ impl Affinity {
     }
 }
 
-/// Which backends get a node's new flows. The others get them only while none of these is ready.
+/// Which backends a node prefers for new flows. It uses the remaining backends only while no
+/// preferred backend is ready.
 #[derive(Debug, Clone, PartialEq, Eq, Default, Serialize, Deserialize)]
 #[serde(rename_all = "kebab-case")]
 pub enum Preference {
@@ -262,7 +264,7 @@ pub enum Preference {
     None,
     /// The backends on the node itself.
     Node,
-    /// The backends on nodes that have the same value for the node label with this key.
+    /// The backends on nodes that match the balancing node in the value of this node label.
     Label(String),
 }
 

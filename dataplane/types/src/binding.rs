@@ -51,8 +51,9 @@ pub enum Place {
 }
 
 impl Place {
-    /// Splits a text into the place at its start and the rest, which is empty or begins with `:` or
-    /// `/`. An IPv6 address needs brackets unless it is the whole text.
+    /// Parses the address or link name at the start of a text, and returns it with the rest of the
+    /// text. The rest is empty or begins with `:` or `/`. An IPv6 address needs brackets unless it
+    /// is the whole text.
     ///
     /// # Errors
     /// The text does not begin with a usable address or with a valid name of a link.
@@ -82,7 +83,8 @@ impl Place {
     }
 }
 
-/// Whether Linux accepts this name for a link, and it is not a mistyped address or a host name.
+/// Whether `name` is a valid Linux interface name that looks neither like a mistyped address nor
+/// like a host name.
 fn is_link_name(name: &str) -> bool {
     const LENGTH_MAX: usize = 15;
     name.len() <= LENGTH_MAX
@@ -108,15 +110,18 @@ impl fmt::Display for Place {
     }
 }
 
-/// A place, and the ports that answer there. It is written like the value of `--publish`, as
-/// `PLACE[:PUBLISHED[:TARGET]][/PROTOCOL]`. A part that is left out or empty matches every port.
+/// An address or link ([`Place`]), and the published ports that answer there.
+///
+/// It is written like the value of `--publish`, as `PLACE[:PUBLISHED[:TARGET]][/PROTOCOL]`. A part
+/// that is left out or empty matches every port.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Binding {
     /// Where the ports answer.
     pub place: Place,
     /// The ports that clients connect to.
     pub published: Option<RangeInclusive<u16>>,
-    /// The tasks' ports. They identify a published port whose number the cluster chooses.
+    /// The ports that the tasks listen on. They let a binding select a port whose published number
+    /// the user cannot know, because the cluster chooses it.
     pub target: Option<RangeInclusive<u16>>,
     /// The ports' protocol.
     pub protocol: Option<Protocol>,
@@ -206,15 +211,17 @@ impl Bindings {
         self.0.is_empty()
     }
 
-    /// Whether a place other than `0.0.0.0` is named. A node of an earlier release answers at all
-    /// IPv4 addresses and at no others, so it handles only that place correctly.
+    /// Whether any binding names a link, or an address other than `0.0.0.0`.
+    ///
+    /// A node of an earlier release ignores bindings and answers at all IPv4 addresses, which is
+    /// correct only for `0.0.0.0`.
     #[must_use]
     pub fn needs_support(&self) -> bool {
         self.0.iter().any(|binding| binding.place != Place::Address(Ipv4Addr::UNSPECIFIED.into()))
     }
 
-    /// The places at which a port answers. If there is none, it answers everywhere. Bindings that
-    /// name the port by number take precedence over those for all ports.
+    /// The addresses and links at which a port answers. An empty result means everywhere. Bindings
+    /// that name the port by number take precedence over bindings for all ports.
     pub fn of(&self, port: PortSpec) -> impl Iterator<Item = &Place> {
         let matching = self.0.iter().filter(move |binding| binding.matches(&port));
         let has_specific = matching.clone().any(Binding::names_ports);

@@ -49,8 +49,9 @@ pub struct Container {
     pub swappiness: Option<u8>,
     /// Directories and files to mount into the container.
     pub mounts: Vec<Mount>,
-    /// The volumes that the node must refuse if they have options, because options can mount any
-    /// path of the node. The managers set this for a deployer, and clients never see it.
+    /// Volumes that the node must refuse to mount if they have driver options, because such options
+    /// can expose any path of the node. The managers set this for specs from users with the
+    /// deployer role. Clients never see it.
     #[serde(skip_serializing_if = "BTreeSet::is_empty")]
     pub plain_volumes: BTreeSet<String>,
     /// The secrets and configs that the container receives.
@@ -62,7 +63,8 @@ pub struct Container {
     /// The node's privileges, devices and namespaces that the container may use.
     #[serde(skip_serializing_if = "HostAccess::is_default")]
     pub host_access: HostAccess,
-    /// Whether the container gets a viewer's socket of the cluster's API ([`API_LABEL`]).
+    /// Whether the container gets a read-only socket to the cluster's API, with the rights of the
+    /// viewer role ([`API_LABEL`]).
     #[serde(skip_serializing_if = "core::ops::Not::not")]
     pub reads_api: bool,
     /// Further cgroup settings. Only standalone containers have them.
@@ -80,7 +82,8 @@ pub struct Container {
     pub templates: bool,
 }
 
-/// The label of a service whose tasks get the read-only socket. Its only value is `read`.
+/// The service label that gives the tasks a read-only socket to the cluster's API. Its only value
+/// is `read`.
 pub const API_LABEL: &str = "mesh.api";
 
 /// Where clients look for Docker's socket. The first path is their default.

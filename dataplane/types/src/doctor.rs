@@ -22,7 +22,8 @@ pub struct DoctorRequest {
     /// Whether the node reports its addresses.
     #[serde(default)]
     pub addresses: bool,
-    /// Announces probes from any node, which this node then leaves out of its flows.
+    /// Tells the node that test connections may soon arrive from any node, so that it leaves them
+    /// out of its flow history.
     #[serde(default)]
     pub expect_probes: bool,
 }
@@ -47,9 +48,10 @@ pub enum CheckKind {
     Resolve(String),
     /// Lists the listening sockets.
     Listeners,
-    /// Sends an ICMPv6 echo request. Release 2 cannot read this, and runs no task that has IPv6.
+    /// Sends an ICMPv6 echo request. Nodes of release 2 cannot deserialize this variant, but they
+    /// run no task with IPv6 that would need it.
     Ping6(Ipv6Addr),
-    /// Asks for the IPv6 addresses of a name. Release 2 cannot read this either.
+    /// Asks for the IPv6 addresses of a name. Nodes of release 2 cannot deserialize this variant.
     Resolve6(String),
 }
 
@@ -95,16 +97,16 @@ pub struct DoctorResponse {
     pub node: Option<NodeFacts>,
     /// One result for each of the first [`TRIES_MAX`] checks.
     pub outcomes: Vec<Outcome>,
-    /// Whether the node's `publish_on` excludes its tunnel endpoint, which is the only address that
-    /// other nodes know to connect to.
+    /// Whether the node's `publish_on` setting excludes the address of its tunnel endpoint. Other
+    /// nodes know only that address, so they cannot test its published ports.
     #[serde(default)]
     pub publishes_elsewhere: bool,
     /// The first [`ADDRESSES_MAX`] addresses of the node, if [`DoctorRequest::addresses`] was set.
     /// Those of the uplink come before those of other links. Release 2 reports none.
     #[serde(default)]
     pub addresses: Vec<NodeAddress>,
-    /// The accept queues that stayed occupied, in the tasks whose [`CheckKind::Listeners`] were
-    /// asked for. Release 2 reports none.
+    /// For each task with a [`CheckKind::Listeners`] check, the accept queues that stayed non-empty
+    /// over several readings. Nodes of release 2 report none.
     #[serde(default)]
     pub queues: Vec<(TaskId, AcceptQueue)>,
 }
@@ -145,7 +147,8 @@ pub struct NodeAddress {
 pub struct NodeFacts {
     /// The configured MTU of the node's uplink.
     pub mtu: Mtu,
-    /// The MTU that the uplink really carries, if all of the node's paths show a lower one.
+    /// The MTU that the uplink really carries. It is set only if the path MTU to every peer is
+    /// below the configured `mtu`.
     pub link: Option<Mtu>,
     /// Whether the uplink is a VPN's device, whose MTU the operator cannot raise.
     #[serde(default)]
@@ -177,7 +180,7 @@ pub struct PathFacts {
     pub name: String,
     /// The path MTU: the largest underlay packet that makes the round trip.
     pub carries: Option<Mtu>,
-    /// The tunnel for clear networks.
+    /// The tunnel for unencrypted networks.
     pub clear: TunnelFacts,
     /// The tunnel for encrypted networks, if the two nodes share any.
     pub sealed: Option<TunnelFacts>,
@@ -207,7 +210,8 @@ pub enum TunnelState {
     Silent,
     /// The node has no keys to send with, for this reason.
     NoKeys(String),
-    /// The nodes have no such tunnel: an outbound-only node takes no part in clear networks.
+    /// The nodes have no such tunnel, because a node that accepts no inbound connections takes no
+    /// part in unencrypted networks.
     Unused,
 }
 

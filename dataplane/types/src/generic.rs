@@ -70,7 +70,8 @@ impl fmt::Display for Units {
 pub struct Generic(pub BTreeMap<String, Units>);
 
 impl Generic {
-    /// The maximum number of kinds plus names on one node. Every manager stores them.
+    /// The maximum number of resource kinds plus unit names on one node. It is limited because
+    /// every manager stores them.
     const NAMES_MAX: usize = 256;
     /// The maximum length of a kind or a name, in bytes.
     const NAME_MAX: usize = 128;
@@ -143,7 +144,8 @@ impl Generic {
     }
 }
 
-/// Whether `text` is valid as a kind or a name. Both appear in lists and environment variables.
+/// Whether `text` is valid as a resource kind or a unit name. Both must be safe to put in
+/// comma-separated lists and environment variables.
 #[must_use]
 pub fn is_name(text: &str) -> bool {
     let is_forbidden = |c: char| c.is_whitespace() || c.is_control() || c == '=' || c == ',';

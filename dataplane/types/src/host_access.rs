@@ -69,7 +69,7 @@ impl HostAccess {
         }
     }
 
-    /// Whether the container is as isolated as any other.
+    /// Whether the container has no access to its node beyond the defaults.
     #[must_use]
     pub fn is_default(&self) -> bool {
         *self == Self::default()
@@ -360,7 +360,7 @@ pub enum Denied<'a> {
     Device(&'a str),
 }
 
-/// Names the setting of `meshd.toml` that is missing.
+/// Names the setting of `meshd.toml` that would grant the access.
 impl fmt::Display for Denied<'_> {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         match self {

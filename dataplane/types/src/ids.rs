@@ -154,7 +154,7 @@ long_id!(
     ServiceId
 );
 long_id!(
-    /// A task: one run of one slot. A restart is a new task.
+    /// A task: one run of one replica of a service. A restart is a new task.
     TaskId
 );
 
@@ -251,9 +251,11 @@ macro_rules! small_id {
     };
 }
 
-/// A MAC address has room for 40 bits after its kind byte.
+/// The largest 40-bit id. An id must fit into a MAC address whose first byte encodes the kind of
+/// frame.
 const MAX_40: u64 = (1 << 40) - 1;
-/// The VNIs of local networks. They do not fit a VXLAN header, so no tunnel's packet can name one.
+/// The VNIs of networks that exist on one node only. They exceed the 24 bits of a VXLAN header, so
+/// no tunnel packet can address such a network.
 const LOCAL_VNIS: Range<u64> = 1 << 25..(1 << 25) + (1 << 16);
 
 small_id!(
@@ -265,7 +267,8 @@ small_id!(
 );
 small_id!(
     /// A node's number: 40 bits, leased by the store and never reused. It is the node's raft id,
-    /// its index in BPF maps, and the low bytes of mesh-return MACs.
+    /// its index in BPF maps, and the low bytes of the MAC that routing mesh replies to this node
+    /// are sent to.
     NodeNumber, u64, "node number", 1, MAX_40
 );
 small_id!(
@@ -306,8 +309,10 @@ impl EndpointId {
     /// would need 17 years to get here at 1,000 endpoints a second.
     pub const FIRST_LOCAL: Self = Self(1 << 39);
 
-    /// The local id with this number, which wraps around. All these ids begin with the hexadecimal
-    /// digit 8, which the nft tables use to match their links.
+    /// The endpoint id with this number on a node's local networks. `number` wraps around at 2^36.
+    ///
+    /// So all these ids begin with the hexadecimal digit 8, and nft rules can match the endpoints'
+    /// interfaces by the name pattern `mv8*`.
     #[must_use]
     pub const fn local(number: u64) -> Self {
         Self(Self::FIRST_LOCAL.0 + number % (1 << 36))

@@ -4,10 +4,14 @@
 //! | first byte | other 40 bits | meaning |
 //! |---|---|---|
 //! | `02` | endpoint id | that endpoint (0: the gateway, the same on every node) |
-//! | `06` | endpoint id | *mesh forward*: ingress node to the backend's `gw0` endpoint, late DNAT there |
-//! | `0a` | node number | *mesh return*: backend node to the ingress node |
+//! | `06` | endpoint id | *mesh forward*: ingress node to the backend's node, which does the DNAT |
+//! | `0a` | node number | *mesh return*: backend's node to the ingress node |
 //!
-//! All three have the locally administered bit set and the group bit clear (IEEE 802-2014, 8.2).
+//! The *ingress node* is the node whose published port the client called. A mesh-forward MAC holds
+//! the endpoint id of the backend's gateway interface (`gw0`).
+//!
+//! All three kinds have the locally administered bit set and the group bit clear (IEEE 802-2014,
+//! 8.2).
 
 use core::{fmt, str::FromStr};
 
@@ -21,9 +25,9 @@ pub struct Mac(pub [u8; 6]);
 
 /// First byte of an endpoint's MAC.
 pub const KIND_ENDPOINT: u8 = 0x02;
-/// First byte of a mesh-forward MAC.
+/// First byte of the MAC that takes a client's packet through the routing mesh to a backend.
 pub const KIND_MESH_FORWARD: u8 = 0x06;
-/// First byte of a mesh-return MAC.
+/// First byte of the MAC that takes a backend's reply back to the node that the client called.
 pub const KIND_MESH_RETURN: u8 = 0x0a;
 
 /// The meaning of a MAC in the overlay's format.
@@ -33,9 +37,10 @@ pub enum MacKind {
     Gateway,
     /// An endpoint.
     Endpoint(EndpointId),
-    /// A frame from an ingress node to the node of this `gw0` endpoint.
+    /// A client's frame, from the node that the client called to a backend's node. The endpoint is
+    /// the backend's gateway interface (`gw0`).
     MeshForward(EndpointId),
-    /// A frame from a backend's node to this ingress node.
+    /// A reply from a backend's node to the given node, which the client called.
     MeshReturn(NodeNumber),
 }
 

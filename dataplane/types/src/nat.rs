@@ -1,8 +1,8 @@
-//! Nodes behind NAT, which bind other addresses than those at which their peers reach them.
+//! Nodes behind NAT, whose local addresses differ from the public addresses that their peers use.
 //!
-//! The store and the revision stream hold each node's public addresses. A node rewrites its copy
-//! of the node records with [`RecordSet::localize`], so that all other code finds in a record the
-//! addresses that work from this node.
+//! The store and the revision stream hold each node's public addresses. A node rewrites its copy of
+//! the node records with [`RecordSet::localize`], so that each record holds the addresses that work
+//! from this node, and other code can use them as they are.
 
 use std::{collections::BTreeSet, net::IpAddr};
 
@@ -35,9 +35,10 @@ impl NodeRecord {
 }
 
 impl RecordSet {
-    /// Rewrites the node records for use on node `own`. Its own record gets its local addresses.
-    /// The `neighbours`, which have answered at their private addresses, become ordinary nodes at
-    /// those addresses.
+    /// Rewrites the node records for use on node `own`, whose own record gets its local addresses.
+    ///
+    /// `neighbours` are nodes behind NAT that have answered at their private addresses. Their
+    /// records get those addresses, as if there were no NAT.
     pub fn localize(&mut self, own: NodeNumber, neighbours: &BTreeSet<NodeNumber>) {
         for number in neighbours.iter().chain([&own]) {
             let Some(node) = self.nodes.get_mut(number) else { continue };

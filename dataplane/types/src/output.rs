@@ -18,8 +18,8 @@ pub struct LogsRequest {
     pub stderr: bool,
     /// Whether to stream new output until all of the tasks have ended.
     pub follow: bool,
-    /// Whether the client was already following before this request. If so, output that has been
-    /// discarded since is a gap for the client.
+    /// Whether this request continues a stream that the client was already following. If so, output
+    /// that was rotated away in the meantime is reported to the client as a gap.
     #[serde(default)]
     pub resumed: bool,
 }

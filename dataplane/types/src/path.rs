@@ -108,7 +108,7 @@ impl Loss {
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Default, Serialize, Deserialize)]
 #[serde(default)]
 pub struct BpfReport {
-    /// Whether single packets take the BPF path.
+    /// Whether the BPF programs encrypt packets to this peer, or else why not.
     pub state: BpfState,
     /// The number of sent packets that the BPF programs encrypted.
     pub tx_packets: u64,
@@ -116,29 +116,32 @@ pub struct BpfReport {
     pub rx_packets: u64,
 }
 
-/// Whether single packets to a peer take the BPF path, or else why not.
+/// Whether the BPF programs encrypt packets to a peer (the BPF path), or else why not. Bulk traffic
+/// never takes this path.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Default, Serialize, Deserialize)]
 pub enum BpfState {
-    /// Single packets take the BPF path.
+    /// The BPF programs encrypt individual packets, and the packet process encrypts bulk traffic.
     On,
     /// The node's release has no BPF path.
     #[default]
     OldRelease,
     /// The node has `encrypt_in_bpf = false`.
     Off,
-    /// The node's kernel refused the programs, or its packet process did not get their maps.
+    /// The node's kernel refused the encrypting BPF programs, or its packet process did not get
+    /// their maps.
     Refused,
     /// The node encrypts with the kernel backend.
     KernelBackend,
     /// The underlay is IPv6.
     Ipv6,
-    /// The cluster's cipher is set to AES.
+    /// The cluster's cipher is set to AES, but the BPF programs implement only ChaCha20-Poly1305.
     AesNamed,
     /// The packets go through a relay.
     Relayed,
     /// The pair has no keys.
     NoKeys,
-    /// The peer accepts no BPF SA: its release is older, or its own BPF path is off.
+    /// The peer accepts no security association for the BPF path: its release is older, or its own
+    /// BPF path is off.
     Peer,
     /// The node's map of peers has no room for this one.
     NoRoom,
@@ -177,7 +180,7 @@ pub enum PathRoute {
     /// Packets go straight to the peer.
     #[default]
     Direct,
-    /// Packets go through a relay, because both nodes are outbound-only.
+    /// Packets go through a relay node, because neither end accepts inbound connections.
     Relayed {
         /// The relay's number.
         number: NodeNumber,
@@ -212,6 +215,7 @@ pub struct LinkRequest {
 pub struct LinkResponse {
     /// The configured MTU of the uplink.
     pub mtu: Mtu,
-    /// The MTU that the uplink really carries, if all of the node's paths show a lower one.
+    /// The MTU that the uplink really carries. It is set only if the path MTU to every peer is
+    /// below the configured `mtu`.
     pub carries: Option<Mtu>,
 }

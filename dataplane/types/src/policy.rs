@@ -1,8 +1,9 @@
 //! Network policy: the rules in a service's labels, the record that carries them to the nodes, and
 //! the model of what they allow.
 //!
-//! Rules only allow. A label closes its direction to everything that its rules do not name, and a
-//! connection needs the consent of both ends.
+//! There are only allow rules. Once a service has the label for a direction (inbound or outbound),
+//! that direction is *closed*: whatever its rules do not allow is denied. A connection must be
+//! allowed at both ends.
 
 mod model;
 mod syntax;
@@ -24,7 +25,8 @@ pub const ALLOW_FROM: &str = "mesh.allow-from";
 pub const ALLOW_TO: &str = "mesh.allow-to";
 /// The label with a service's [`Mode`]. On a network its only value is [`DENY`].
 pub const POLICY: &str = "mesh.policy";
-/// The value of a network's [`POLICY`] that closes both directions of all its members.
+/// The value of a network's [`POLICY`] label that denies its members all inbound and outbound
+/// connections that no rule allows.
 pub const DENY: &str = "deny";
 
 /// Which end of a connection a workload is.
@@ -69,7 +71,7 @@ pub enum Mode {
 pub struct Violation {
     /// `Inbound` for the server's rules, and `Outbound` for the client's.
     pub direction: Direction,
-    /// Whether the connection was denied or only counted.
+    /// Whether the connection was denied, or was let through and only counted (audit mode).
     pub mode: Mode,
 }
 
@@ -78,7 +80,8 @@ pub struct Violation {
 pub struct Rule {
     /// The other end.
     pub peer: RulePeer,
-    /// The server's own ports. `None` allows all ports, and protocols without ports too.
+    /// The ports that the server listens on. `None` allows all ports, and protocols without ports
+    /// too.
     pub ports: Option<PortRange>,
 }
 
@@ -145,23 +148,23 @@ impl NamePattern {
     }
 }
 
-/// The rules of a workload that has at least one closed direction.
+/// The network policy of a workload whose inbound or outbound connections are restricted.
 #[derive(Debug, Clone, PartialEq, Eq, Default, Serialize, Deserialize)]
 pub struct PolicyRecord {
-    /// The service or the attachment.
+    /// The service, or the container attached to an overlay, that the rules apply to.
     pub workload: Identity,
     /// The workload's name, for messages.
     pub name: String,
     /// Whether the rules are enforced.
     pub mode: Mode,
-    /// Who may connect to the workload. `None` leaves the direction open.
+    /// Who may connect to the workload. `None` allows all inbound connections.
     pub inbound: Option<Vec<ResolvedRule>>,
-    /// Where the workload may connect. `None` leaves the direction open.
+    /// Where the workload may connect. `None` allows all outbound connections.
     pub outbound: Option<Vec<ResolvedRule>>,
 }
 
 impl PolicyRecord {
-    /// The rules of a direction, if it is closed.
+    /// The rules of a direction, or `None` if that direction is unrestricted.
     #[must_use]
     pub fn rules(&self, direction: Direction) -> Option<&[ResolvedRule]> {
         match direction {
@@ -176,7 +179,8 @@ impl PolicyRecord {
 pub struct ResolvedRule {
     /// The rule as it was written.
     pub rule: Rule,
-    /// The matches of a service, a stack, a label or a container. Empty for other peers.
+    /// The workloads that match, if the rule names a service, a stack, a label or a container.
+    /// Empty for other kinds of rules.
     pub workloads: BTreeSet<Identity>,
 }
 

@@ -49,7 +49,7 @@ pub enum RecordKey {
     Service(NetworkId, ServiceId),
     /// An endpoint.
     Endpoint(NetworkId, EndpointId),
-    /// A workload's rules.
+    /// The network policy of a service or an attached container.
     Policy(Identity),
 }
 
@@ -75,8 +75,8 @@ pub enum Record {
     Service(ServiceRecord),
     /// An endpoint.
     Endpoint(EndpointRecord),
-    /// A workload's rules, in an `Arc` because there can be thousands. Nodes of releases 1 and 2
-    /// cannot read a message with this record or its key.
+    /// A workload's network policy, in an `Arc` because it can have thousands of rules. Nodes of
+    /// releases 1 and 2 cannot read a message with this record or its key.
     Policy(Arc<PolicyRecord>),
 }
 
@@ -99,7 +99,8 @@ impl Record {
 pub struct NodeRecord {
     /// The node's id.
     pub id: NodeId,
-    /// The node's number, used in BPF maps, in raft and in mesh-return MACs.
+    /// The node's number, used in BPF maps, in raft and in the MAC that routing mesh replies are
+    /// sent to.
     pub number: NodeNumber,
     /// The node's host name.
     pub name: String,
@@ -151,8 +152,8 @@ pub struct NetworkRecord {
     pub subnet: IpNetwork,
     /// The gateway's address in that subnet.
     pub gateway: IpAddr,
-    /// The IPv6 subnet of a dual-stack network, and the IPv4 subnets by which the network has
-    /// grown.
+    /// Further subnets: the IPv6 subnet of a dual-stack network, and any IPv4 subnets that were
+    /// added as the network grew.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
     pub more_subnets: Vec<Subnet>,
     /// Whether published ports answer on the nodes' IPv6 addresses. Only the ingress network has
@@ -183,7 +184,7 @@ pub struct NetworkRecord {
 pub struct LocalOptions {
     /// Whether the network's containers can reach each other.
     pub icc: bool,
-    /// Whether packets to the outside get the host's address.
+    /// Whether packets that leave the host get the host's address as their source.
     pub masquerade: bool,
 }
 
@@ -231,12 +232,12 @@ pub struct ServiceRecord {
     pub mode: EndpointMode,
     /// The service's VIP on this network. `None` with dnsrr and on the ingress network.
     pub vip: Option<IpAddr>,
-    /// The service's second VIP, on a dual-stack network.
+    /// The service's IPv6 VIP, on a dual-stack network.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub vip6: Option<Ipv6Addr>,
     /// The service's published ports. They are set only on the ingress network.
     pub ports: Vec<PortSpec>,
-    /// Where those ports answer.
+    /// The addresses and links at which `ports` answer.
     #[serde(default, skip_serializing_if = "Bindings::is_empty")]
     pub bindings: Bindings,
     /// Whether the service is meant to have no tasks. Once its last task is gone, connections to it
@@ -246,7 +247,8 @@ pub struct ServiceRecord {
     /// How new flows are balanced. Nodes of release 1 ignore this and use Maglev.
     #[serde(default, skip_serializing_if = "Balancing::is_default")]
     pub balancing: Balancing,
-    /// The stack that the service belongs to. A task's own stack wins when a name is ambiguous.
+    /// The stack that the service belongs to. If a DNS name matches several services, the service
+    /// in the asking task's stack wins.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub stack: Option<String>,
 }
@@ -258,7 +260,8 @@ impl ServiceRecord {
     }
 }
 
-/// An endpoint: one interface of one task, or of one attachment.
+/// An endpoint: one interface of a task, or of an *attachment* (a container on an overlay that is
+/// not a task).
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct EndpointRecord {
     /// The endpoint's id, which also determines its MAC.
@@ -269,8 +272,11 @@ pub struct EndpointRecord {
     pub node: NodeNumber,
     /// The endpoint's [primary address](crate::ipv6).
     pub address: IpAddr,
-    /// The endpoint's second address, on a dual-stack network. A `gw0` has one only if its task is
-    /// on a routed network, and it is then the task's address on that network.
+    /// The endpoint's IPv6 address, on a dual-stack network.
+    ///
+    /// A task's gateway interface (`gw0`) has one only if the task is on a routed network, whose
+    /// IPv6 addresses are reachable from outside the cluster. It is then the task's address on that
+    /// network.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub address6: Option<Ipv6Addr>,
     /// The task that owns the endpoint.
@@ -285,14 +291,16 @@ pub struct EndpointRecord {
     /// the ingress network and on local networks.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
     pub host_ports: Vec<PortSpec>,
-    /// Where those ports answer.
+    /// The addresses and links at which `host_ports` answer.
     #[serde(default, skip_serializing_if = "Bindings::is_empty")]
     pub bindings: Bindings,
-    /// All names of an attachment. They need not be unique. Empty for a task.
+    /// All DNS names of an attached container that is not a task. They need not be unique. Empty
+    /// for a task.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
     pub aliases: Vec<String>,
-    /// The task's `--hostname`, with templates expanded. This is not one of the `aliases`, because
-    /// released resolvers treat an endpoint with aliases as an attachment.
+    /// The task's `--hostname`, with templates expanded. It is kept out of `aliases`, because the
+    /// resolvers of older releases take an endpoint with aliases for an attached container, not a
+    /// task.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub hostname: Option<String>,
 }
@@ -304,8 +312,9 @@ impl EndpointRecord {
     }
 }
 
-/// The [`EndpointRecord::service`] of an attachment that is not a backend of any service. Nodes of
-/// release 1 cannot read a record without a service id.
+/// The placeholder in [`EndpointRecord::service`] for an attached container that is not a backend
+/// of any service. The field cannot be optional, because nodes of release 1 cannot read a record
+/// without a service id.
 pub const NO_SERVICE: ServiceId = ServiceId::from_bits(0);
 
 /// Whether new flows go to an endpoint.
@@ -357,11 +366,11 @@ pub struct RecordSet {
     pub endpoints: BTreeMap<(NetworkId, EndpointId), EndpointRecord>,
     /// The scopes that the node is subscribed to.
     pub scopes: BTreeSet<Scope>,
-    /// The rules of the workloads that have a closed direction.
+    /// The network policies of the workloads whose inbound or outbound connections are restricted.
     #[serde(default, skip_serializing_if = "BTreeMap::is_empty")]
     pub policies: BTreeMap<Identity, Arc<PolicyRecord>>,
-    /// The nodes that [`RecordSet::localize`] has made ordinary nodes, with their original NAT
-    /// settings.
+    /// The nodes behind NAT whose records [`RecordSet::localize`] has rewritten to their private
+    /// addresses, each with its original NAT settings.
     #[serde(skip)]
     pub neighbours: BTreeMap<NodeNumber, Nat>,
 }

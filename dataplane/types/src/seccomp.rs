@@ -49,7 +49,7 @@ pub struct Rule {
     /// The names of the calls. An unknown name is not an error, since kernels differ.
     #[serde(default)]
     pub names: Vec<String>,
-    /// One more name, in the format of old profiles.
+    /// The name of a single call, which old profiles have instead of `names`.
     #[serde(default)]
     pub name: String,
     /// The action for these calls.

@@ -83,7 +83,8 @@ impl ServiceSpec {
     /// The stack that the service belongs to, by the label that `stack deploy` sets.
     #[must_use]
     pub fn stack(&self) -> Option<&str> {
-        // A stack's name is a prefix of its services' names, which are DNS labels.
+        // A stack's name is a prefix of its services' names, which are DNS labels. So it cannot be
+        // longer than a DNS label.
         const STACK_MAX: usize = 63;
         let stack = self.labels.get("com.docker.stack.namespace")?;
         (1..=STACK_MAX).contains(&stack.len()).then_some(stack.as_str())
@@ -93,14 +94,14 @@ impl ServiceSpec {
 /// How many tasks a service has.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
 pub enum ServiceMode {
-    /// A fixed number of slots, on any eligible nodes.
+    /// A fixed number of replicas, on any eligible nodes.
     Replicated {
-        /// The number of slots.
+        /// The number of replicas.
         replicas: u64,
     },
     /// One task on each eligible node.
     Global,
-    /// A fixed number of slots, each of which runs a task to completion.
+    /// A fixed number of replicas, each of which runs a task to completion.
     ReplicatedJob {
         /// How many tasks run at a time. Zero means all at once.
         max_concurrent: u64,
@@ -171,7 +172,7 @@ impl PortSpec {
 /// The settings of a task. `mesh_control::level` explains how to add a field.
 #[derive(Debug, Clone, PartialEq, Eq, Default, Serialize, Deserialize)]
 pub struct TaskSpec {
-    /// The image's name. The process runtime uses it only as a label.
+    /// The image's name. For a host program ([`Runtime::Process`]) it is only descriptive.
     pub image: String,
     /// The executor that runs the task.
     pub runtime: Runtime,
@@ -377,7 +378,8 @@ pub struct RestartPolicy {
     pub delay: Duration,
     /// The maximum number of restart attempts. `None` means no limit.
     pub max_attempts: Option<u64>,
-    /// The period over which attempts are counted. Zero means since the slot was created.
+    /// The period over which attempts are counted. Zero counts all attempts since the replica was
+    /// created.
     pub window: Duration,
 }
 

@@ -14,10 +14,12 @@ use crate::{
 #[derive(Debug, Clone, PartialEq, Eq, Default, Serialize, Deserialize)]
 #[serde(default)]
 pub struct Standalone {
-    /// The number of the run. Zero means that the container was never started. A new number starts
-    /// the container again, with its writable layer, output and volumes.
+    /// The number of the current run, where each start of the container is one run. Zero means that
+    /// it was never started. A new number starts it again, keeping its writable layer, output and
+    /// volumes.
     pub run: u64,
-    /// The program's input ends with the input of the first client that attaches to it.
+    /// Whether the program's standard input is closed when the first attached client closes its
+    /// input.
     pub stdin_once: bool,
     /// The container is removed when it ends, so its files need not survive a power cut.
     pub auto_remove: bool,
@@ -25,7 +27,8 @@ pub struct Standalone {
     pub console_size: Option<(u16, u16)>,
     /// The running container whose network namespace this one joins (`--network container:X`).
     pub network_of: Option<TaskId>,
-    /// The container's own names for other containers, each with its network.
+    /// The aliases under which this container finds other containers (`--link`), each with its
+    /// network.
     pub links: Vec<(NetworkId, Link)>,
     /// The container whose PID namespace this container joins (`--pid container:X`).
     pub pid_of: Option<TaskId>,
@@ -43,7 +46,8 @@ pub struct Link {
 }
 
 impl TaskAssignment {
-    /// The run of a standalone container. `None` for a task of the cluster.
+    /// The number that identifies a standalone container's latest start. `None` for a task of the
+    /// cluster.
     #[must_use]
     pub fn run(&self) -> Option<u64> {
         self.standalone.as_ref().map(|standalone| standalone.run)

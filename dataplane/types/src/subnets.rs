@@ -5,8 +5,8 @@ use std::net::{IpAddr, Ipv4Addr, Ipv6Addr};
 
 use ipnetwork::{IpNetwork, Ipv4Network};
 
-/// The range of `gw0` on nodes that joined under release 1 or 2, and in the clusters that those
-/// releases created.
+/// The address range of tasks' gateway interfaces (`gw0`) on nodes that joined under release 1 or
+/// 2, and in the clusters that those releases created.
 pub const NODE_LOCAL_RANGE: IpNetwork =
     IpNetwork::V4(match Ipv4Network::new_checked(Ipv4Addr::new(100, 127, 0, 0), 16) {
         Some(range) => range,
@@ -94,8 +94,8 @@ pub fn within(inner: IpNetwork, outer: IpNetwork) -> bool {
     inner.is_ipv4() == outer.is_ipv4() && o0 <= i0 && i1 <= o1
 }
 
-/// The first subnet of `prefix` bits in `pool` that overlaps none of `taken`. Each obstacle is
-/// jumped over as a whole, so the cost is that of sorting them, whatever the pool's size.
+/// The first subnet of `prefix` bits in `pool` that overlaps none of `taken`. The search skips each
+/// taken subnet in one step, so it costs no more than sorting `taken`, however large the pool is.
 #[must_use]
 pub fn first_free(pool: IpNetwork, prefix: u8, taken: &[IpNetwork]) -> Option<IpNetwork> {
     let width = if pool.is_ipv4() { 32 } else { 128 };

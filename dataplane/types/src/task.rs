@@ -116,8 +116,8 @@ pub struct TaskStatus {
     pub message: String,
     /// Why the task is waiting or has failed. Empty if there is no problem.
     pub err: String,
-    /// The machine-readable cause of `err`, or [`Cause::Pulling`]. Releases up to level 2 send no
-    /// cause; the store then derives it from their text.
+    /// The machine-readable cause of `err`, or [`Cause::Pulling`] while the image is pulled. Nodes
+    /// of releases 1 and 2 send no cause, so the store derives it from their text.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub cause: Option<Cause>,
     /// The process id on the node, while the task runs.
@@ -128,8 +128,9 @@ pub struct TaskStatus {
     /// connections.
     #[serde(default, skip_serializing_if = "core::ops::Not::not")]
     pub unhealthy: bool,
-    /// Whether the container has a writable volume, including one that only its image declares.
-    /// `None` until it is prepared, for a host program, and from releases up to level 2.
+    /// Whether the container has a writable volume, including one that only its image declares. It
+    /// is `None` until the container is prepared, for a host program, and in reports from releases
+    /// 1 and 2.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub writes_volume: Option<bool>,
 }
@@ -141,8 +142,8 @@ impl TaskStatus {
         Self { err: failure.text, cause: Some(failure.cause), ..self }
     }
 
-    /// Sanitizes `message` and `err` into one plain line each. They quote health checks, images and
-    /// registries, and every client prints them.
+    /// Sanitizes `message` and `err` into one plain line each. They quote untrusted text from
+    /// health checks, images and registries, and every client prints them.
     pub fn clean(&mut self) {
         self.message = plain_line(&self.message);
         self.err = plain_line(&self.err);
@@ -158,15 +159,17 @@ pub struct EndpointLease {
     pub kind: InterfaceKind,
     /// The [primary address](crate::ipv6) with its prefix length.
     pub address: Address,
-    /// The second address, as in [`EndpointRecord`](crate::record::EndpointRecord::address6). On a
-    /// `gw0` its prefix length is 128.
+    /// The additional IPv6 address, as in
+    /// [`EndpointRecord`](crate::record::EndpointRecord::address6). On the gateway interface
+    /// (`gw0`) its prefix length is 128.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub address6: Option<Ipv6Network>,
-    /// The interface's name, if it differs from the default: either a runtime chose the name, or
-    /// this is a `gw0` that is called `eth0`.
+    /// The interface's name, if it differs from the default. Either a container runtime chose the
+    /// name, or the task has no network, so its gateway interface is called `eth0` instead of
+    /// `gw0`.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub name: Option<String>,
-    /// The MAC that a runtime chose: see [`InterfaceSpec::fixed_mac`].
+    /// The MAC that the user or a container runtime asked for: see [`InterfaceSpec::fixed_mac`].
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub fixed_mac: Option<Mac>,
 }
@@ -204,15 +207,17 @@ pub enum InterfaceKind {
         /// The network's position in the service's list of networks.
         index: u8,
     },
-    /// `gw0` with an address of the ingress network: published traffic arrives here.
+    /// The default route's interface (`gw0`), with an address of the ingress network. Traffic to
+    /// published ports arrives here.
     IngressGateway {
         /// The ingress network.
         network: NetworkId,
     },
-    /// `gw0` with an address of the node-local range: for outbound traffic only.
+    /// The default route's interface (`gw0`), with a node-local address. It serves outbound traffic
+    /// only.
     LocalGateway,
     /// `eth<index>` on a local network. It leads to the network's other containers, to the host
-    /// and, unless the network is internal, to the outside. Managers never see such a lease.
+    /// and, unless the network is internal, beyond the host. Managers never see such a lease.
     Local {
         /// Which network.
         network: NetworkId,
@@ -231,7 +236,7 @@ impl InterfaceKind {
         }
     }
 
-    /// Whether the interface is a `gw0`.
+    /// Whether this is the task's gateway interface (`gw0`), which has its default route.
     #[must_use]
     pub fn is_gateway(self) -> bool {
         matches!(self, Self::IngressGateway { .. } | Self::LocalGateway)
@@ -285,8 +290,8 @@ pub struct TaskAssignment {
     /// The leases of the task's interfaces.
     pub leases: Vec<EndpointLease>,
     /// The desired state: `Ready`, `Running`, `Shutdown` or `Remove`. For a task that should stop,
-    /// this stays at `Running` until the nodes that balance to the task have applied its draining
-    /// state.
+    /// this stays at `Running` until the nodes that balance to the task have stopped sending it new
+    /// connections.
     pub desired: TaskState,
     /// How long open connections may take to end before the task gets its stop signal.
     #[serde(default)]
@@ -312,16 +317,18 @@ pub struct InterfaceSpec {
     pub ifname: String,
     /// The [primary address](crate::ipv6) with its prefix length.
     pub address: Address,
-    /// The second address, as in [`EndpointRecord`](crate::record::EndpointRecord::address6). On a
-    /// `gw0` its prefix length is 128.
+    /// The additional IPv6 address, as in
+    /// [`EndpointRecord`](crate::record::EndpointRecord::address6). On the gateway interface
+    /// (`gw0`) its prefix length is 128.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub address6: Option<Ipv6Network>,
-    /// The network's VNI; `None` on a node-local `gw0`.
+    /// The network's VNI. `None` for a gateway interface (`gw0`) with a node-local address, which
+    /// is on no network.
     pub vni: Option<Vni>,
     /// The gateway's address on this interface.
     pub gateway: IpAddr,
-    /// Whether the default route uses this interface. A `gw0` has it, or else one interface on a
-    /// local network.
+    /// Whether the default route uses this interface. The route uses the gateway interface (`gw0`)
+    /// if there is one, and otherwise one interface on a local network.
     pub default_route: bool,
     /// Whether the task may delete or replace its default route, as a VPN client does. Otherwise
     /// the route is repaired.
@@ -333,11 +340,13 @@ pub struct InterfaceSpec {
     /// outside the namespace.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub fixed_mac: Option<Mac>,
-    /// Whether the task's sysctls disable IPv6 here. A `gw0` then gets no derived IPv6 address.
+    /// Whether the task's sysctls disable IPv6 on this interface. A gateway interface (`gw0`) then
+    /// does not get the IPv6 address that is derived from its endpoint id.
     #[serde(default, skip_serializing_if = "core::ops::Not::not")]
     pub ipv6_disabled: bool,
-    /// The identity of the interface's owner. It applies while the node has no record of the
-    /// endpoint, and a node-local `gw0` never has one.
+    /// The number by which the BPF programs know the service or container that owns the interface.
+    /// It is used while the node has no record of the endpoint. A gateway interface (`gw0`) with a
+    /// node-local address never has a record.
     #[serde(default)]
     pub identity: Identity,
 }
@@ -354,13 +363,15 @@ impl InterfaceSpec {
         self.vni.is_some_and(Vni::is_local)
     }
 
-    /// Whether the interface is a `gw0`.
+    /// Whether this is the task's gateway interface (`gw0`), which serves its default route and its
+    /// published ports.
     #[must_use]
     pub fn is_gateway(&self) -> bool {
         self.default_route && !self.is_local()
     }
 
-    /// Whether the host's stack sends and receives by the interface.
+    /// Whether the interface exchanges packets with the host's network stack, unlike an overlay
+    /// interface.
     #[must_use]
     pub fn leads_to_host(&self) -> bool {
         self.default_route || self.is_local()

@@ -52,10 +52,11 @@ const STRING_BUILDERS: &[&str] = &["html", "join", "js", "print", "printf", "pri
 
 /// The extra functions for templated secrets and configs. Each looks up one string.
 const LOOKUP_FUNCTIONS: &[&str] = &["config", "env", "secret"];
-/// The maximum number of look-ups in one action. Their results are all in memory at once.
+/// The maximum number of calls of [`LOOKUP_FUNCTIONS`] in one `{{…}}` action. It is limited because
+/// their results are all in memory at once.
 const LOOKUPS_MAX: usize = 16;
-/// The maximum size of a result of `join` or `printf`, in bytes. Both can repeat a string, and a
-/// look-up can return a long one.
+/// The maximum size of a result of `join` or `printf`, in bytes. Both can repeat a string many
+/// times, and that string may be a whole secret or config.
 const REPEATED_MAX: usize = 32 << 20;
 
 /// The node of a task, as templates see it.
@@ -161,7 +162,8 @@ pub fn hostname(spec: &TaskSpec, task: TaskFacts<'_>, node: NodeFacts<'_>) -> Op
     is_hostname(&name).then_some(name)
 }
 
-/// Performs a look-up for a template. It receives the function's name and its argument.
+/// Implements the template functions `env`, `secret` and `config`. It receives the function's name
+/// and its argument.
 pub type LookupFn = Arc<dyn Fn(&str, &str) -> Result<String, String> + Send + Sync>;
 
 /// Expands a templated secret or config. The template functions `env`, `secret` and `config` call
@@ -336,7 +338,7 @@ fn render(
     }
 }
 
-/// The template's own name, which its errors do not show.
+/// The name under which `gotmpl` knows the template. Our error messages leave it out.
 const NAME: &str = "text";
 
 /// A buffer with a size limit. The write that exceeds the limit is still appended, but fails.
@@ -371,7 +373,8 @@ fn printf(args: &[Value]) -> gotmpl::Result<Value> {
             format.matches('%').count(),
         )?;
     }
-    // The engine's own `printf` can only be called from a template.
+    // The `printf` of `gotmpl` can only be called from a template, so build a small template that
+    // calls it.
     let names: Vec<Arc<str>> = (0..args.len()).map(|at| format!("a{at}").into()).collect();
     let call = format!("{{{{printf .{}}}}}", names.join(" ."));
     let data: BTreeMap<_, _> = names.into_iter().zip(args.iter().cloned()).collect();

@@ -21,7 +21,7 @@ use crate::{EndpointId, Mac, Protocol};
 pub const BEGIN_TIMEOUT: Duration = Duration::from_secs(30);
 /// A manager's timeout for every other step.
 pub const STEP_TIMEOUT: Duration = Duration::from_secs(3);
-/// The valid sizes of a probe's IP packet, in bytes. The headers of IPv6 need 20 bytes more.
+/// The valid sizes of a probe's IP packet, in bytes. For IPv6 the minimum is 20 bytes higher.
 pub const SIZES: std::ops::RangeInclusive<u16> = 28..=65_000;
 
 /// One step of a trace, for one node.
@@ -39,7 +39,7 @@ pub struct TraceRequest {
 pub enum TraceStep {
     /// Attaches the tracing versions of the BPF programs.
     Begin {
-        /// The description that others get if they try to start a trace meanwhile.
+        /// Describes this trace to anyone who tries to start another trace while it runs.
         title: String,
         /// Set for the sender's node, which opens a socket for this probe.
         probe: Option<Probe>,
@@ -50,7 +50,7 @@ pub enum TraceStep {
     Send,
     /// Returns the recorded packets.
     Take,
-    /// Restores the normal programs.
+    /// Restores the normal BPF programs.
     End,
 }
 
@@ -70,14 +70,14 @@ pub struct TraceResponse {
     pub busy: Option<String>,
     /// The probe's source port, or its echo identifier.
     pub port: u16,
-    /// The packets that the programs recorded since the last [`TraceStep::Take`].
+    /// The packets that the BPF programs recorded since the last [`TraceStep::Take`].
     pub sightings: Vec<Sighting>,
-    /// Whether the programs saw more packets than they had room to record.
+    /// Whether the BPF programs saw more packets than they had room to record.
     pub crowded: bool,
     /// The probe's result, as its socket reports it.
     pub heard: Option<ProbeResult>,
     /// The packets that nftables dropped since the last [`TraceStep::Take`]. It is `None` if the
-    /// node may have missed some, and always from release 2.
+    /// node may have missed some, or runs release 2.
     pub firewall: Option<Vec<FirewallDrop>>,
 }
 
@@ -154,7 +154,7 @@ pub enum ProbeResult {
     Unsent(String),
 }
 
-/// Which packets the programs report.
+/// Which packets the BPF programs report during a trace.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Filter {
     /// Matches this kind of packet, and ICMP errors about such packets.
@@ -177,7 +177,7 @@ impl Filter {
     }
 }
 
-/// What one program did with one packet.
+/// What one BPF program did with one packet.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Sighting {
     /// The time, in nanoseconds of a clock that is local to this node.
@@ -196,11 +196,11 @@ pub struct Sighting {
     pub action: Action,
     /// The counters that the program incremented, by their names in `node stats`.
     pub counted: Vec<String>,
-    /// The drop reason, if one of those counters counts drops.
+    /// The drop reason, if one of the counters in `counted` counts drops.
     pub reason: Option<Reason>,
 }
 
-/// Where a program is attached, and so which packets it sees.
+/// Where a BPF program is attached, and so which packets it sees.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
 pub enum Place {
     /// Packets that a task sends.
@@ -217,12 +217,13 @@ pub enum Place {
     SealedOut,
     /// Packets that the host sends to itself.
     Loopback,
-    /// Packets that the host sends or routes to a task that has rules. Release 2 cannot read this,
-    /// and a cluster with such a manager has no rules.
+    /// Packets that the host sends or routes to a task with network policy rules. A manager of
+    /// release 2 cannot deserialize this variant, but never receives it: a cluster with such a
+    /// manager has no rules.
     ToTask,
 }
 
-/// A program's verdict on a packet.
+/// A BPF program's verdict on a packet.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
 pub enum Action {
     /// The kernel processes the packet as it would without the program.
@@ -326,7 +327,7 @@ impl Kind {
         matches!(self, Self::PORT_UNREACHABLE | Self::Error6(1, 4))
     }
 
-    /// Whether this is the error of either family that names the MTU of a path.
+    /// Whether this is ICMP's "fragmentation needed" or ICMPv6's "packet too big".
     #[must_use]
     pub const fn is_too_big(self) -> bool {
         matches!(self, Self::TOO_BIG | Self::Error6(2, _))

@@ -1,5 +1,5 @@
-//! Builds IP packets of either family, whole or in fragments. It shares no code with the programs,
-//! so that it can be their reference.
+//! Builds IP packets of either family, whole or in fragments. It shares no code with the BPF
+//! programs, so that tests can check those programs against it.
 
 use std::{
     net::{IpAddr, SocketAddr},
@@ -31,18 +31,18 @@ pub(crate) struct Packet {
     pub(crate) to: SocketAddr,
     pub(crate) transport: Transport,
     pub(crate) payload: Vec<u8>,
-    /// The identification of its fragments.
+    /// The value of the IP identification field, which all the packet's fragments share.
     pub(crate) id: u16,
     pub(crate) hop_limit: u8,
     /// IPv4's DF bit. Fragments never have it.
     pub(crate) dont_fragment: bool,
-    /// The number of an extension header that holds only padding. In IPv4 any number stands for
-    /// eight bytes of options.
+    /// In IPv6, adds an extension header with this protocol number that holds only padding. In
+    /// IPv4, any `Some` adds eight bytes of no-op options instead.
     pub(crate) extension: Option<u8>,
 }
 
 impl Packet {
-    /// A packet with an identification of its own.
+    /// Creates a packet with a fresh value in the IP identification field.
     pub(crate) fn new(
         from: impl Into<SocketAddr>,
         to: impl Into<SocketAddr>,
@@ -113,7 +113,8 @@ impl Packet {
             }
         };
         message.extend(&self.payload);
-        // The pseudo-headers of both families have the same sum as these fields.
+        // The IPv4 and IPv6 pseudo-headers differ in layout, but each sums to the addresses plus
+        // the protocol and the length. So this one layout gives the right checksum for both.
         let mut summed = self.addresses();
         summed.extend([0, self.protocol()]);
         summed.extend((message.len() as u16).to_be_bytes());
@@ -131,7 +132,8 @@ impl Packet {
         message
     }
 
-    /// Puts the IP headers before `data`. A `fragment` has an offset, and says whether more follow.
+    /// Puts the IP headers before `data`. For a fragment, `fragment` holds its offset in bytes and
+    /// the "more fragments" flag.
     fn with_header(&self, fragment: Option<(u16, bool)>, data: &[u8]) -> Vec<u8> {
         let mut packet = match self.family() {
             Family::V4 => self.ipv4_header(fragment, data.len()),

@@ -1,4 +1,5 @@
-//! Tests that published ports answer wherever a program of the host would, and nowhere else.
+//! Tests that published ports answer at the same addresses and interfaces as a server process on
+//! the host would, and nowhere else.
 
 use std::{
     collections::BTreeSet,
@@ -15,7 +16,8 @@ use crate::{
     net::{Connection, Server, exchange_udp, request_tcp, request_udp, udp_from},
 };
 
-/// An address of a `local` route, and one of a `local` prefix.
+/// An address that `add_local_routes` gives to the node with a `local` route of its own.
+/// `IN_PREFIX` is covered by a `local` route for a whole prefix instead.
 const SINGLE: Ipv4Addr = Ipv4Addr::new(198, 18, 0, 1);
 const IN_PREFIX: Ipv4Addr = Ipv4Addr::new(198, 18, 1, 77);
 const FLOATING: Ipv4Addr = Ipv4Addr::new(192, 0, 2, 100);
@@ -56,7 +58,8 @@ fn only(places: &[&str]) -> PublishOn {
     PublishOn::Only(places.iter().map(ToString::to_string).collect::<BTreeSet<_>>())
 }
 
-/// No round runs between the host's change and the first packet, as while the daemon is stopped.
+/// Published ports answer at an address that the host has just gained, even before the next
+/// reconciliation round. So new addresses also work while the daemon is stopped.
 #[test]
 fn new_addresses_answer_without_a_round() {
     let (mut cluster, _server) = start("routes");
@@ -68,7 +71,8 @@ fn new_addresses_answer_without_a_round() {
         for to in [SINGLE, IN_PREFIX, FLOATING] {
             let connection = Connection::open(&client, to, 8080).unwrap();
             assert_eq!(connection.answer.client, connection.answer.own);
-            // Segments of this size need an ICMP error from that address.
+            // Full-size segments do not fit the tunnel. So this transfer succeeds only if the node
+            // sends ICMP "fragmentation needed" from the new address.
             connection.exchange(200_000).unwrap();
             for from in ["client", "n1", "c"] {
                 assert_served(&cluster.netns(from), to);
@@ -76,7 +80,8 @@ fn new_addresses_answer_without_a_round() {
         }
         cluster.settle();
     }
-    // The host's own request from a published port at such an address gets its reply.
+    // The host sends a request from one of the new addresses, with the published port as its source
+    // port. The reply must reach the host's socket, not the service.
     ip(&format!("-n {node} route add {CLIENT} via 192.0.2.1 src {IN_PREFIX}"));
     cluster.force_ephemeral_port(1, 8080);
     let answer = exchange_udp(&udp_from(&node, 0, CLIENT, 53), 5).unwrap();
@@ -101,11 +106,13 @@ fn forwarded_traffic_is_never_captured() {
     let _behind = Server::start("behind", &side, 8080);
     assert_eq!(request_tcp(&client, Ipv4Addr::new(198, 18, 0, 2), 8080).server, "behind");
     assert_served(&client, SINGLE);
-    // The address moves away, and the daemon does not see it.
+    // The node loses the address, and no reconciliation runs. Packets for the address must at once
+    // be forwarded instead of reaching the service.
     ip(&format!("-n {node} addr del {SINGLE}/32 dev up0"));
     assert_eq!(request_tcp(&client, SINGLE, 8080).server, "behind");
 
-    // The kernel does not forward a broadcast either, nor an unroutable packet.
+    // A broadcast and an unroutable packet are not forwarded, but they are not for a local address
+    // either. So the published port must not capture them.
     ip(&format!("-n {node} route del default"));
     ip(&format!("-n {node} route add {CLIENT} via 192.0.2.1"));
     ip(&format!("-n {router} route add 203.0.113.0/24 via {}", vtep(1)));
@@ -115,7 +122,8 @@ fn forwarded_traffic_is_never_captured() {
     for to in [IN_PREFIX, Ipv4Addr::new(203, 0, 113, 255)] {
         sender.send_to(b"not ours", (to, 8080)).unwrap();
     }
-    // This connection takes the same path after those packets.
+    // This connection follows the two datagrams on the same path. Once it is answered, the node has
+    // processed them, so the counter can be checked.
     assert_eq!(request_tcp(&client, SINGLE, 8080).server, "behind");
     assert_eq!(cluster.counted(1, Counter::MeshIn), before);
     // A floating address in a link's subnet needs no default route.
@@ -123,7 +131,8 @@ fn forwarded_traffic_is_never_captured() {
     assert_served(&client, FLOATING);
 }
 
-/// The parent has no address, and answers ARP for the macvlan's with its own MAC.
+/// A macvlan's parent interface may answer ARP for the macvlan's address with its own MAC. So
+/// published ports must answer on the parent too, although it has no address itself.
 #[test]
 fn a_macvlan_answers_on_its_parent() {
     const OWN: Ipv4Addr = Ipv4Addr::new(203, 0, 113, 1);
@@ -176,7 +185,8 @@ fn publish_on_restricts_and_an_upgrade_opens_nothing() {
         }
         assert_eq!(withheld(&mut cluster), named);
     }
-    // A floating address that is named answers at once, and another one does not.
+    // Of two addresses that the node gains later, the one listed in `PublishOn::Only` answers at
+    // once, and the unlisted one refuses.
     cluster.publish_on(1, only(&["192.0.2.100"]));
     let unnamed = Ipv4Addr::new(192, 0, 2, 101);
     for address in [FLOATING, unnamed] {

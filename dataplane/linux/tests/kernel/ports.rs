@@ -18,7 +18,8 @@ use crate::{
     net::{Connection, Server, exchange_udp, request_tcp, request_udp, udp},
 };
 
-/// A process keeps its port and its connections, on its own node only, even while it is down.
+/// A host process that bound a port before it was published keeps the port and its connections, on
+/// its own node only. The port stays reserved for the process even while it is down.
 #[test]
 fn a_program_keeps_its_port() {
     const PORT: u16 = 9000;
@@ -64,14 +65,16 @@ fn held(cluster: &Cluster) -> Vec<u16> {
     cluster.on(1, |engine| engine.ports().filter(held).map(|port| port.port).collect())
 }
 
-/// A process keeps a port that it binds after the engine's check but before the guard takes effect.
+/// A host process binds a port after the engine found it free, but before the kernel starts to
+/// refuse binds to that published port. The process must keep the port.
 #[test]
 fn a_bind_before_the_guard_keeps_its_port() {
     const PORT: u16 = 9002;
     let mut cluster = Cluster::new("between", &[Mode::default()]);
     cluster.settle();
     cluster.publish(PORT);
-    // This simulates interrupted rounds, which have checked the port but written nothing.
+    // Simulate interrupted reconciliation rounds, which find the port free but write nothing to the
+    // kernel.
     for _ in 0..2 {
         cluster.drive(1, |engine| engine.desired().map(drop)).unwrap();
     }
@@ -81,8 +84,8 @@ fn a_bind_before_the_guard_keeps_its_port() {
     assert_eq!(held(&cluster), [PORT, PORT]);
 }
 
-/// A process that listened on loopback keeps that address, even while it is down. The mesh gets the
-/// other addresses.
+/// A host process that listened on loopback before its port was published keeps the port there,
+/// even while it is down. The service answers at the node's other addresses.
 #[test]
 fn a_local_program_keeps_the_loopback() {
     const PORT: u16 = 9001;
@@ -140,10 +143,11 @@ fn a_published_port_is_in_use() {
         for address in [local, local6] {
             assert_eq!(binds(&node, address, PORT, protocol), Ok(()), "{protocol} {address}");
         }
-        // A task has its own ports.
+        // A task has its own network namespace, so it can still bind the published port's number.
         assert_eq!(binds(&task, any, PORT, protocol), Ok(()));
     }
-    // A client with a fixed source port may bind if it offers to share the port.
+    // A client that needs the published port as its source port may still bind it, if it sets
+    // `SO_REUSEADDR` or `SO_REUSEPORT`.
     inside(&node, || {
         let socket = || socket(AddressFamily::Inet, SockType::Datagram, SockFlag::empty(), None);
         let (by_address, by_port) = (socket().unwrap(), socket().unwrap());

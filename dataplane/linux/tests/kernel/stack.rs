@@ -1,5 +1,5 @@
-//! Measures the programs' stack from the object, as the verifier of Linux 6.1 does. Newer kernels
-//! are more generous, so loading the programs there proves little.
+//! Measures the BPF programs' stack use from the object file, as the verifier of Linux 6.1 does.
+//! Newer kernels are more generous, so loading the programs there proves little.
 
 use std::collections::BTreeMap;
 
@@ -11,14 +11,17 @@ use object::{
 pub(crate) static OBJECT: &[u8] = aya::include_bytes_aligned!("../../../../ebpf/mesh.bpf.o");
 
 /// How much of the kernel's 512-byte stack a call chain may use. The rest is reserved for tracing
-/// and growth. If a change needs more, move its data into `Work`, or make it a step of its own.
+/// and growth. If a change needs more, move its data into `Work`, the per-packet state that is kept
+/// off the stack. Or call its code directly from the program's entry point, so that the frames do
+/// not add up.
 const BUDGET: u64 = 448;
 
 const FRAME_POINTER: u8 = 10;
 const MOVE: u8 = 0xbf;
 const ADD_CONSTANT: u8 = 0x07;
 const CALL: u8 = 0x85;
-/// The source register of a call to a function of the object, not to a helper.
+/// This value in the source register field of a call instruction marks a call to another BPF
+/// function, as opposed to a kernel helper.
 const PSEUDO_CALL: u8 = 1;
 
 /// A function's section and its offset there.

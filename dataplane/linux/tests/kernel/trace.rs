@@ -1,4 +1,5 @@
-//! Tests that the traced copy of the programs passes the verifier, reports, and is removed again.
+//! Tests that the tracing variant of the BPF programs passes the verifier, reports packets, and is
+//! removed again.
 
 use std::time::Duration;
 
@@ -10,7 +11,8 @@ use crate::{
     node::{Node, endpoint},
 };
 
-/// Runs a round that swaps the programs, which must not count as a repair.
+/// Runs a reconciliation round that switches between the normal and the tracing BPF programs, and
+/// asserts that the switch is not counted as a repair.
 async fn swap(engine: &mut Engine) {
     assert!(engine.is_swapping());
     let report = engine.round().await;

@@ -15,7 +15,8 @@ use crate::{
 
 /// The largest UDP payload over IPv4.
 pub(crate) const DATAGRAM_MAX: usize = 65_507;
-/// The data in a hand-made fragment, which then fits every IPv6 link.
+/// The bytes of data in each fragment that a test builds itself. With its headers, such a fragment
+/// fits IPv6's minimum MTU.
 pub(crate) const PIECE: usize = 1232;
 
 /// Who fragments a datagram, and in which order the fragments are sent.
@@ -42,7 +43,8 @@ pub(crate) struct Pair<'a> {
 }
 
 impl<'a> Pair<'a> {
-    /// The client calls `to`, and the server has a namespace and a port. Nothing is sent yet.
+    /// Opens a socket in the namespace `client` that is connected to `to`, and binds `port` in the
+    /// namespace `server`. Nothing is sent yet.
     pub(crate) fn open(
         cluster: &'a Cluster,
         client: &str,
@@ -51,7 +53,8 @@ impl<'a> Pair<'a> {
     ) -> Self {
         let at = (Family::of(to.0).unspecified(), port);
         let mut bound = None;
-        // A child that another thread has forked holds the last server's port until it execs.
+        // The previous server's port may still be in use: a child that another thread has forked
+        // holds a copy of the socket until it execs. So retry the bind.
         inside(&cluster.netns(server), || {
             eventually("the server's port is free", || {
                 bound = UdpSocket::bind(at).ok();
@@ -80,7 +83,8 @@ impl<'a> Pair<'a> {
         self.carry(&self.server, &self.client, len, order);
     }
 
-    /// A sender that learns a smaller path MTU sends again, and then forgets that MTU.
+    /// Sends one datagram and asserts that it arrives. If the sender learns a smaller path MTU, the
+    /// datagram is sent again, and the learned MTU is cleared afterwards.
     fn carry(&self, sender: &End, receiver: &End, len: usize, order: Order) {
         let (from, to) = (sender.socket.local_addr().unwrap(), sender.socket.peer_addr().unwrap());
         let netns = self.cluster.netns(&sender.name);

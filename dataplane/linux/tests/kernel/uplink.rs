@@ -1,5 +1,5 @@
-//! The ways in which a test cluster's node is connected. Its link is always `up0`, and the others
-//! always reach it at [`vtep`].
+//! The ways in which a test cluster's node is connected. In each of them the node's interface is
+//! named `up0`, and other nodes reach the node at the address [`vtep`].
 
 use std::net::Ipv4Addr;
 
@@ -23,7 +23,7 @@ pub(crate) enum Uplink {
     LowMtu,
     /// A TUN device with this MTU, whose other end is the router's.
     Tun(u32),
-    /// [`PRIVATE`], behind a gateway of its own that translates 1:1.
+    /// The node has the address [`PRIVATE`], behind a gateway of its own that does 1:1 NAT.
     Nat,
 }
 

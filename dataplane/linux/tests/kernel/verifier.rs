@@ -7,8 +7,9 @@ use mesh_ebpf_abi::{esp, prog};
 
 use crate::{migration::small_loader, stack::OBJECT};
 
-/// The most instructions that any supported kernel may verify for each program. Linux 6.1 needs the
-/// most, and the large programs have a margin of about a sixth.
+/// For each program, the most instructions that the verifier of any supported kernel may process.
+/// The budgets of the large programs are about a sixth above the counts on Linux 6.1, which needs
+/// the most.
 const BUDGETS: &[(&str, u32)] = &[
     (prog::FROM_TASK, 235_000),
     (prog::FROM_UPLINK, 160_000),
@@ -47,7 +48,8 @@ fn the_cipher_is_within_its_budget() {
     assert_within(&mut ebpf, WITH_CIPHER);
 }
 
-/// Prints the counts of all programs before it fails for any.
+/// Asserts that each program is within its budget. Prints all instruction counts first, so that one
+/// failure does not hide the rest.
 fn assert_within(ebpf: &mut Ebpf, budgets: &[(&str, u32)]) {
     let mut over = Vec::new();
     for &(name, budget) in budgets {

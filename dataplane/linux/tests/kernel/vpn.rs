@@ -1,5 +1,5 @@
-//! Tests links without Ethernet headers beside others: peers and clients behind a VPN. The
-//! scenarios of `wire` cover clusters whose uplinks are such links.
+//! Tests nodes that reach some peers or clients through a VPN interface, which has no Ethernet
+//! headers. The scenarios of `wire` cover clusters whose uplinks are such interfaces.
 
 use std::{
     net::{IpAddr, Ipv4Addr, UdpSocket},
@@ -21,7 +21,8 @@ use crate::{
     uplink::Uplink,
 };
 
-/// Sends a clear probe from the address `from` of one node, and expects the other's reply.
+/// Sends an unencrypted probe from the address `from` of node `own`, and expects a reply from node
+/// `peer`.
 pub(crate) fn assert_probed(cluster: &Cluster, (own, from): (u64, IpAddr), peer: u64) {
     let socket = inside(&cluster.netns(&format!("n{own}")), || UdpSocket::bind((from, 0)).unwrap());
     socket.connect((cluster.end(peer), 4789)).unwrap();
@@ -64,8 +65,8 @@ fn peers_are_routed_through_a_link_without_ethernet() {
     }
 }
 
-/// A client behind a VPN may offer larger segments than the VPN carries. The backend learns the
-/// size that fits, from its own node's link or from another's.
+/// A client behind a VPN may announce a larger MSS than the VPN carries. The backend must learn the
+/// VPN's MTU, whether the VPN ends on the backend's node or on another node.
 #[test]
 fn replies_adapt_to_a_low_mtu_link() {
     for (name, encryption) in [("vpn-mtu", Encryption::None), ("vpn-mtu-tap", Encryption::Tap)] {
@@ -89,8 +90,9 @@ fn replies_adapt_to_a_low_mtu_link() {
     }
 }
 
-/// A packet that GRO has merged, or that came through a veth, has a checksum that is still to be
-/// completed. The link that sends the error about it must not complete that checksum.
+/// A packet that GRO has merged, or that came through a veth, is marked as needing checksum
+/// offload. If the packet is too big, the ICMP error about it must not be corrupted by an outgoing
+/// interface that still fills in that checksum.
 #[test]
 fn an_error_about_an_offloaded_packet_is_intact() {
     if in_vm() {
@@ -107,7 +109,8 @@ fn an_error_about_an_offloaded_packet_is_intact() {
     assert!(route.contains("mtu 1450"), "{route}");
 }
 
-/// Where the kernel encrypts, the port inside ESP passes a VPN's link in neither direction.
+/// With kernel encryption, UDP port 4790 carries the VXLAN packets inside ESP. Cleartext packets to
+/// that port must be dropped on a VPN interface too, in both directions.
 #[test]
 fn the_port_inside_esp_does_not_cross_a_vpn() {
     let mode = Mode { encryption: Encryption::Broken, ..Mode::default() };
@@ -120,7 +123,9 @@ fn the_port_inside_esp_does_not_cross_a_vpn() {
     }
 }
 
-/// Release 2 refused clients at the address of such an uplink, though the host's own calls worked.
+/// In release 2, published ports at the address of a VPN uplink refused remote clients, but
+/// answered the host itself. `PublishOn::Assigned` must keep that behaviour, so that an upgrade
+/// exposes no port.
 #[test]
 fn an_upgrade_leaves_a_vpn_uplink_closed() {
     let mut cluster = Cluster::over("tun-old", &[Mode::default(); 2], &[Uplink::Tun(1280); 2]);
@@ -136,8 +141,9 @@ fn an_upgrade_leaves_a_vpn_uplink_closed() {
     assert_probed(&cluster, (2, cluster.end(2)), 1);
 }
 
-/// A trace reads the client's packet before and after it gets its Ethernet header, and the reply
-/// inside its tunnel. This also passes both copies of the programs through the verifier.
+/// On an uplink without Ethernet headers, a trace must show the client's packet before and after
+/// the BPF program adds such a header, and the reply inside its tunnel. This also passes both the
+/// normal and the tracing programs through the verifier.
 #[test]
 fn a_trace_follows_packets_without_ethernet() {
     let mut cluster = Cluster::over("tun-trace", &[Mode::default(); 2], &[Uplink::Tun(1280); 2]);

@@ -53,7 +53,7 @@ fn mixed() {
     run_in_new_cluster("mixed", [DIRECT, DEVICE, CLSACT]);
 }
 
-/// The modes share one wire format over IPv6 too.
+/// Nodes with different encapsulation modes also interoperate over an IPv6 underlay.
 #[test]
 fn over_ipv6() {
     let modes =
@@ -121,7 +121,8 @@ fn encrypted_over_tun() {
     run_over("tun-esp", [Mode { encryption, ..DIRECT }; 3], [Uplink::Tun(1280); 3]);
 }
 
-/// One node is on a VPN, and its peers write their own tunnel headers.
+/// One node's uplink is a VPN. Its peers are on Ethernet, where the BPF programs write the tunnel
+/// headers themselves.
 #[test]
 fn one_node_on_tun() {
     run_over("tun-one", [DIRECT; 3], [Uplink::Tun(1500), Uplink::Ethernet, Uplink::Ethernet]);
@@ -135,8 +136,8 @@ fn run_in_new_cluster(name: &str, modes: [Mode; 3]) {
     run_over(name, modes, [Uplink::Ethernet; 3]);
 }
 
-/// `a` and `b` are backends of `web` on nodes 1 and 2; `c` and `d` are on nodes 1 and 3, which has
-/// no backend.
+/// Runs the scenarios with four tasks. `a` on node 1 and `b` on node 2 are the backends of `web`.
+/// `c` on node 1 and `d` on node 3 are not backends, so node 3 has none.
 pub(crate) fn run_scenarios(cluster: &mut Cluster, encrypted: bool) {
     let started = Instant::now();
     for (task, on, id, backend) in
@@ -226,7 +227,8 @@ fn segments(cluster: &mut Cluster) {
     if cluster.has_tun() {
         return;
     }
-    // Both directions carry data as well as acknowledgements.
+    // Without GSO, the data alone would take this many packets in each direction. The counts must
+    // stay below it, although they include acknowledgements.
     let single = bulk() as u64 / 1398;
     for (before, after) in before.into_iter().zip(after) {
         assert!(after > before && after - before < single, "{before} to {after}: not {single}");
@@ -300,8 +302,9 @@ fn one_port(cluster: &mut Cluster) {
     assert_eq!(answers(), first);
 }
 
-/// Tasks call published ports on their own node, which then stands in as the client, and on other
-/// nodes, where masquerading has the same effect. One caller is a backend and may reach itself.
+/// Tasks call published ports on every node, and the backend always sees the address of the
+/// caller's node. On the caller's own node the BPF programs translate the source, and towards other
+/// nodes masquerading does. One caller is a backend and may reach itself.
 fn mesh_from_inside(cluster: &mut Cluster) {
     for task in [cluster.task("a"), cluster.task("c"), cluster.task("d")] {
         for node in 1..=3 {
@@ -321,8 +324,8 @@ fn mesh_from_inside(cluster: &mut Cluster) {
     }
 }
 
-/// Nodes call their own published ports, at their address and at 127.0.0.1: the backend sees the
-/// node's address, and each client the address that it called.
+/// Nodes call their own published ports, at their address and at 127.0.0.1. The backend sees the
+/// node's address as the client's, and replies come from the address that was called.
 fn mesh_from_nodes(cluster: &mut Cluster) {
     for node in 1..=3 {
         let netns = cluster.netns(&format!("n{node}"));
@@ -334,7 +337,7 @@ fn mesh_from_nodes(cluster: &mut Cluster) {
             let refused = Connection::open(&netns, to, 8081).map(|_| ()).expect_err("no listener");
             assert_eq!(refused.raw_os_error(), Some(libc::ECONNREFUSED), "{refused}");
         }
-        // A port that the node has its own socket for is not balanced.
+        // A connection to an unpublished port reaches the node's own socket without translation.
         let _own = Server::start("own", &netns, 9999);
         assert_eq!(request_tcp(&netns, Ipv4Addr::LOCALHOST, 9999).client.ip(), Ipv4Addr::LOCALHOST);
     }
@@ -378,7 +381,7 @@ fn path_mtu(cluster: &mut Cluster) {
     ip(&format!("-n {client} route flush cache"));
 }
 
-/// A tunnel packet is accepted only from the node that its sender is on.
+/// A tunnel packet is accepted only from the node that hosts the inner packet's sender.
 fn strangers(cluster: &mut Cluster) {
     let a = cluster.task("a");
     let target = inside(&a.netns, || UdpSocket::bind((Ipv4Addr::UNSPECIFIED, 9999)).unwrap());
@@ -405,7 +408,7 @@ fn strangers(cluster: &mut Cluster) {
     let impersonating = Forged { text: "in another's name", ..forward };
     // A node may relay another node's packet to a different backend, but only for published ports.
     dropped(impersonating, &n2, end2, Counter::DropMesh);
-    // It may do so only once, and only for nodes of the cluster.
+    // A packet may be relayed only once, and only on behalf of a node of the cluster.
     let twice =
         Forged { text: "twice", to: (MESH_FORWARD, 222), target: (vtep(3), 8080), ..forward };
     dropped(twice, &n2, end2, Counter::DropMesh);
@@ -413,7 +416,8 @@ fn strangers(cluster: &mut Cluster) {
     dropped(unknown_node, &n2, end2, Counter::DropTunnelOwner);
     let outsider = Forged { text: "outsider", ..forward };
     dropped(outsider, &router, router_address, Counter::DropTunnelSource);
-    // A reply to the client in the name of node 1 is allowed only from a published port.
+    // Node 1 sends a backend's reply on to the client from its own address, but only if the source
+    // port is a published port.
     let back = Forged::back(22, "no published port");
     dropped(back, &n2, end2, Counter::DropMesh);
     let not_its_endpoint = Forged { text: "not its endpoint", ..back };
@@ -421,12 +425,13 @@ fn strangers(cluster: &mut Cluster) {
     let unknown =
         Forged { text: "unknown backend, unpublished port", from: (MESH_FORWARD, 222), ..back };
     dropped(unknown, &n2, end2, Counter::DropMesh);
-    // From a published port an unknown backend is accepted, as it may be newer than our records.
+    // A reply from a published port is accepted even if its backend is unknown, because the backend
+    // may be newer than node 1's records.
     let client = inside(&cluster.netns("client"), || UdpSocket::bind((CLIENT, 4000)).unwrap());
     let newer = Forged { text: "newer", source: (vtep(1), 8080), ..unknown };
     newer.send(&n2, end2, end1);
     assert_eq!(receive_within(&client, timeout()).as_deref(), Some(&b"newer"[..]));
-    // The genuine packet arrives from its own node, and nothing else does.
+    // The genuine packet, sent from the right node, is delivered. None of the forged packets was.
     good.send(&n3, end3, end1);
     let arrival = receive_within(&target, timeout());
     assert_eq!(arrival.as_deref(), Some(&b"genuine"[..]));
@@ -536,7 +541,7 @@ fn tags(cluster: &mut Cluster) {
             cluster.counted(c.on, Counter::DropEtherType) > before
         });
     }
-    // Within a tunnel, from the node that may send it.
+    // Send a tagged frame inside a tunnel packet that is otherwise valid.
     let before = cluster.counted(b.on, Counter::DropEtherType);
     let payload = frame(&b, &TAG);
     inside(&cluster.netns(&format!("n{}", c.on)), || {
@@ -556,7 +561,8 @@ fn tags(cluster: &mut Cluster) {
     }
 }
 
-/// An unanswered flow moves away from a backend whose node is withdrawn. Established flows stay.
+/// When a backend's node is withdrawn from load balancing, a flow that has had no reply moves to
+/// another backend. Established flows stay.
 fn withdrawn(cluster: &mut Cluster) {
     let (client, d) = (cluster.netns("client"), cluster.task("d"));
     let (a, b) = (cluster.netns("a"), cluster.netns("b"));
@@ -588,7 +594,8 @@ fn withdrawn(cluster: &mut Cluster) {
         assert_eq!(goes_to(&half_open), "a");
         cluster.set_withdrawn(3, &[1]);
         assert_eq!(goes_to(&half_open), "b");
-        // The connection stays until its last packet, which comes after both sides have closed it.
+        // The established connection must stay with `a` up to the final ACK, which comes after both
+        // sides have closed it. Otherwise `b` would get that ACK and send a reset.
         let before = resets(&b);
         established.exchange(100_000).unwrap();
         eventually("`a` receives the last ACK", || count_tcp(&a, LAST_ACK) == 0);
@@ -632,8 +639,8 @@ fn draining(cluster: &mut Cluster) {
     cluster.settle();
 }
 
-/// Flows to a backend end once its node is lost, and not before. Another backend resets the
-/// connection, or the programs do if there is no other backend.
+/// Flows to a backend end once its node is declared lost, and not before. Another backend resets
+/// the connection, or the BPF programs do if there is no other backend.
 fn lost(cluster: &mut Cluster) {
     let [client, task, host] = ["client", "d", "n3"].map(|name| cluster.netns(name));
     let places = [
@@ -675,9 +682,10 @@ fn lost(cluster: &mut Cluster) {
     cluster.set_withdrawn(3, &[1, 2]);
     to_b.into_iter().for_each(assert_reset);
     assert!(cluster.counted(3, Counter::DropBackendGone) >= places.len() as u64);
-    // A veth verifies no checksum that was left to a device. Without offloads on the return path,
-    // the client verifies the reset's checksum. Without them on the forward path too, the programs
-    // receive complete checksums.
+    // Test the reset's checksum, which a veth does not verify while checksum offload is on. First
+    // turn offload off on the node, so that the client verifies the checksum. Then turn it off on
+    // the client too, so that the BPF programs build the reset from a packet with a complete
+    // checksum.
     if !in_vm() && !cluster.has_tun() {
         let links = [(&host, "up0"), (&client, "eth0")];
         let offload =
@@ -717,7 +725,8 @@ fn a_lost_backend_of_a_removed_service_resets() {
     assert_reset(connection);
 }
 
-/// A segment may arrive at a node that does not know its flow, while its backend lives.
+/// A TCP segment of a flow that the node does not know may belong to a live connection of a
+/// draining backend. So the node must drop the segment without sending a reset.
 #[test]
 fn a_draining_backend_prevents_the_reset() {
     const ACK: u8 = 0x10;
@@ -747,7 +756,8 @@ fn unplugged(cluster: &mut Cluster) {
         .find(|socket| exchange_udp(socket, 5).unwrap().server == "a")
         .expect("a flow to `a`");
     exchange_udp(&old, 5).unwrap();
-    // Node 3 does not know yet, so node 1 passes its packets on to `b`.
+    // Node 3 does not know yet that `a` is gone, and still sends packets for it to node 1. Node 1
+    // must pass them on to `b`.
     cluster.detach("a");
     let before = cluster.counted(1, Counter::MeshRebalanced);
     // Node 1 also moves existing flows, and remembers their new backend.

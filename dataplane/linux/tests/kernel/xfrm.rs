@@ -1,7 +1,8 @@
-//! Tests encryption between two nodes, with each combination of kernel and packet process.
+//! Tests encryption between two nodes, each of which encrypts either in the kernel or in the packet
+//! process.
 //!
-//! Here an encrypted link is a plain Ethernet link without programs. It has addresses and an
-//! endpoint's MAC. So the tests show what the encryption backends alone let through.
+//! Here the encrypted link is a plain Ethernet interface with IP addresses and an endpoint's MAC.
+//! No BPF programs are attached, so the tests show what the encryption backends alone let through.
 
 use std::{
     collections::{BTreeMap, BTreeSet},
@@ -407,7 +408,7 @@ fn user_to_user() {
     interoperate("uu", SUITES[0], false, [Pair::user, Pair::user]);
 }
 
-/// Where a packet process finds its directory.
+/// The environment variable that tells a packet process its directory.
 const DIRECTORY: &str = "MESH_TEST_VTEP";
 
 /// This is not a test, but the entry point that the script of [`Pair::process`] runs.
@@ -563,8 +564,9 @@ fn clear_text_and_other_keys_are_dropped() {
     assert_eq!(String::from_utf8_lossy(&datagram[..len]), "without policies");
 }
 
-/// The packets are those of the BPF path: ChaCha20-Poly1305 beside bulk SAs with AES, no outer UDP
-/// checksum, and extended sequence numbers whose high half is 0.
+/// The kernel must decrypt packets as a peer's BPF programs encrypt them: with ChaCha20-Poly1305
+/// although the peer's other SAs use AES, without an outer UDP checksum, and with extended sequence
+/// numbers whose high half is 0.
 #[test]
 fn the_kernel_receives_a_bpf_sa() {
     if !can_encrypt() {
@@ -607,7 +609,8 @@ fn the_kernel_receives_a_bpf_sa() {
         assert_eq!(first.peers().unwrap()[&node(1)].received.packets, 2);
         drop(first);
 
-        // The next daemon finds the key in the kernel, and only there.
+        // The state file must not contain the key. A restarted daemon reads it back from the
+        // kernel.
         let state = fs::read_to_string(config.directory.join("esp-kernel.json")).unwrap();
         assert!(state.contains("bpf_rx") && !state.contains("7,7,7,7"), "{state}");
         let mut second = KernelEncryptor::open(config.clone()).unwrap();
@@ -670,7 +673,8 @@ fn a_restart_cuts_nothing() {
         assert_eq!(count("ip xfrm policy", "dport 4790"), 5, "four that drop, one of the peer");
         drop(second);
 
-        // The holder is killed when the port changes.
+        // When the ESP port changes, the helper process that keeps the old port's socket open is
+        // killed.
         let local = SocketAddr::new(config.local.ip(), PORT + 1);
         let third = KernelEncryptor::open(KernelConfig { local, ..config.clone() }).unwrap();
         let restored = third.tables().unwrap();

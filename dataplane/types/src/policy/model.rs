@@ -9,7 +9,8 @@ use crate::{net::Protocol, traffic::Identity};
 /// All that is known of the other end of a connection. A rule may match any part of it.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Default)]
 pub struct Remote<'a> {
-    /// The peer's identity, on an overlay network or at a published port of the client's own node.
+    /// The peer's identity. It is known if the connection uses an overlay network, or a published
+    /// port of the client's own node.
     pub workload: Option<Identity>,
     /// Whether the peer is the node's own host.
     pub is_own_node: bool,
@@ -20,7 +21,7 @@ pub struct Remote<'a> {
 }
 
 impl Remote<'_> {
-    /// A task or an attachment on an overlay network.
+    /// A peer that is a task or another container on an overlay network.
     #[must_use]
     pub fn of_workload(identity: Identity) -> Self {
         Self { workload: Some(identity), ..Self::default() }
@@ -33,10 +34,10 @@ impl Remote<'_> {
     }
 }
 
-/// The verdict of one end's rules on a connection, whatever their mode.
+/// The verdict of one end's rules on a connection, whether the rules are enforced or only audited.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum Decision<'a> {
-    /// The direction has no label.
+    /// No policy restricts this direction, so the connection is allowed.
     Open,
     /// This is the first rule that allows the connection.
     Allowed(&'a Rule),

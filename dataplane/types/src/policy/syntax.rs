@@ -178,7 +178,8 @@ fn parse_selector(kind: &str, value: &str) -> Result<RulePeer, String> {
     }
 }
 
-/// Whether a label's value came after `==`, which is the syntax of placement constraints.
+/// Whether the user wrote `KEY==VALUE`, as in a placement constraint. `value` is the text after the
+/// first `=`.
 fn is_equation(value: &str) -> bool {
     value.starts_with('=')
 }
@@ -304,7 +305,8 @@ impl fmt::Display for RulePeer {
             Self::Label(key, Some(value)) => write!(f, "label={key}={value}"),
             Self::Container(name) => write!(f, "container={name}"),
             Self::Range(range) => {
-                // A single address keeps its `/128` only if its last group looks like a port.
+                // Print a single address without its prefix length, unless its last IPv6 group
+                // could then be misread as a port.
                 let address = range.ip().to_string();
                 let is_single = *range == IpNetwork::from(range.ip());
                 match is_single && split_ipv6_port(&address).is_none() {

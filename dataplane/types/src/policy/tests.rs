@@ -139,7 +139,8 @@ fn the_first_rule_that_covers_the_peer_and_the_port_decides() {
 }
 
 fn any_range() -> impl Strategy<Value = IpNetwork> {
-    // Zeros and small groups give the short forms, whose last group can look like a port.
+    // Favour zeros and small groups. They give addresses such as `1::2:80`, whose last group can be
+    // misread as a port.
     let groups = prop::array::uniform8(prop_oneof![Just(0u16), 0u16..0x500]);
     let address = prop_oneof![
         any::<[u8; 4]>().prop_map(IpAddr::from),
