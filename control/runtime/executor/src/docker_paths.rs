@@ -18,14 +18,16 @@ const VOLUMES: &str = "/var/lib/docker/volumes";
 pub struct DockerPaths {
     /// The socket of the API.
     pub socket: PathBuf,
-    /// Where output is linked in Docker's layout. It is on the file system of the task directories.
+    /// The directory that has hard links to the tasks' log files, in Docker's layout. Hard links
+    /// need it to be on the same file system as the task directories.
     pub logs: PathBuf,
     /// Where volumes are, as `NAME/_data`.
     pub volumes: PathBuf,
 }
 
 impl DockerPaths {
-    /// Where the daemon with this API socket serves the tasks' read-only sockets.
+    /// The path on which the daemon serves tasks that have read-only access to the API. It is
+    /// derived from `socket`, the path of the main API socket.
     #[must_use]
     pub fn read_only_socket(socket: &Path) -> PathBuf {
         socket.with_added_extension("ro")
@@ -42,7 +44,8 @@ impl DockerPaths {
         }
         let (replacement, subpath) = match source.strip_prefix(LOGS) {
             Ok(subpath) => (&self.logs, subpath),
-            // Docker's own volumes stay reachable, since their data may have to be migrated.
+            // Replace Docker's volume directory only if the node has none. An existing directory
+            // must stay reachable, since its data may have to be migrated.
             Err(_) if source == Path::new(VOLUMES) && !source.exists() => {
                 (&self.volumes, Path::new(""))
             }

@@ -1,7 +1,8 @@
 //! Clients that attach to a standalone container before it starts, as `docker run` does.
 //!
-//! Such a client gets its pipes at once. Their other ends wait here, and reach the shim before the
-//! request to start does, so the client misses no output.
+//! Such a client gets its ends of the stdio pipes at once. This module keeps the container's ends,
+//! and connects them to the shim before the shim is asked to start the container. So the client
+//! misses no output.
 
 use std::{
     collections::BTreeMap,
@@ -28,7 +29,7 @@ use crate::{
 #[derive(Debug, Default)]
 pub(crate) struct PendingClients(Mutex<BTreeMap<TaskId, Vec<Client>>>);
 
-/// The container's ends of one session.
+/// One waiting client: the container's ends of the client's stdio pipes.
 #[derive(Debug)]
 struct Client {
     stdin: Option<pipe::Receiver>,
@@ -65,8 +66,8 @@ impl PendingClients {
         })
     }
 
-    /// Hands the waiting clients to the shim. It serves its connections in the order of their
-    /// arrival, so a later request finds the clients attached.
+    /// Hands the waiting clients to the shim. The shim serves connections in the order of their
+    /// arrival, so the clients are attached before it handles a later start request.
     pub(crate) async fn connect(&self, task: TaskId, dir: &TaskDir) {
         let clients = self.clients().remove(&task).unwrap_or_default();
         for client in clients {
@@ -76,7 +77,7 @@ impl PendingClients {
         }
     }
 
-    /// Ends the waiting sessions, since no run will come.
+    /// Ends the sessions of the waiting clients. Called when the container is not going to start.
     pub(crate) fn dismiss(&self, task: TaskId) {
         self.clients().remove(&task);
     }
@@ -99,8 +100,8 @@ impl Client {
     }
 }
 
-/// Copies a client's input to the program, whose own descriptor arrives on `socket` once it runs.
-/// After an error the client's writes fail.
+/// Copies a client's input to the program's standard input. The shim sends the descriptor for that
+/// over `socket` once the program runs. After an error the client's writes fail.
 async fn forward_input(mut stdin: pipe::Receiver, socket: UnixStream) -> io::Result<()> {
     let Some(input) = client::receive_fd(socket).await? else { return Ok(()) };
     nonblocking(&input)?;
@@ -108,7 +109,7 @@ async fn forward_input(mut stdin: pipe::Receiver, socket: UnixStream) -> io::Res
     tokio::io::copy(&mut stdin, &mut input).await.map(drop)
 }
 
-/// The control of a session whose connection to the shim may not exist yet.
+/// The [`ExecControl`] of an attached client, whose connection to the shim may not exist yet.
 #[derive(Debug)]
 struct Control {
     task: TaskId,
@@ -117,7 +118,7 @@ struct Control {
 }
 
 impl Control {
-    /// This method is cancel-safe.
+    /// Waits until the session is connected to the shim. This method is cancel-safe.
     async fn connected(&mut self) -> Result<&mut Box<dyn ExecControl>, ExecutorError> {
         if let Some(pending) = &mut self.pending {
             self.connected = pending.await.ok();
@@ -133,7 +134,8 @@ impl ExecControl for Control {
         self.connected().await?.signal(signal).await
     }
 
-    /// Returns at once, because the client starts the container only when it is attached.
+    /// Returns at once. The client asks for the container's start only after its attach has
+    /// returned, so waiting for the start here would deadlock.
     async fn started(&mut self) -> Result<(), ExecutorError> {
         Ok(())
     }

@@ -36,7 +36,8 @@ pub trait Images: Send + Sync {
         Ok(self.fetch(task, progress).await?)
     }
 
-    /// The former name of [`Self::ensure`]. A store that cannot pull needs neither.
+    /// The former name of [`Self::ensure`]. An image store that cannot pull may keep the default
+    /// implementations of both methods.
     ///
     /// # Errors
     /// The reason for the user.

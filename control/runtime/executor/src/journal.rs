@@ -22,7 +22,8 @@ pub struct Journal {
 }
 
 impl Journal {
-    /// The first change rewrites the file, because an existing file may end in a truncated change.
+    /// Creates the writer without opening the file. The first change then rewrites the file instead
+    /// of appending, because an existing file may end in a truncated change.
     #[must_use]
     pub fn new(path: PathBuf) -> Self {
         Self { path, open: None }
@@ -48,7 +49,8 @@ impl Journal {
         let bytes = snapshot()?;
         write_atomic(&self.path, &bytes)?;
         let file = OpenOptions::new().append(true).open(&self.path)?;
-        // This keeps the file's size proportional to the snapshot's.
+        // Allow as many bytes of changes as the snapshot has before the next rewrite. This keeps
+        // the file's size proportional to the snapshot's.
         self.open = Some((file, bytes.len().max(CHANGES_BYTES)));
         Ok(())
     }

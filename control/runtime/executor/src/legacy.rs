@@ -13,7 +13,7 @@ pub fn exec_failure(text: String) -> Failure {
                          service update --force SERVICE`";
         return explained.into();
     }
-    // These messages have user input in the middle, so only their ends are matched.
+    // These messages have user input in the middle, so only their prefix and suffix are matched.
     let names_file = text.starts_with("exec: \"") || text.starts_with("working directory \"");
     let missing = text.ends_with(": no such file or directory")
         || text.ends_with(": executable file not found in $PATH");

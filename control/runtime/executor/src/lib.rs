@@ -189,8 +189,9 @@ pub trait Executor: Send + Sync {
         mounts::writes_volume(&self.files(task)?)
     }
 
-    /// Mounts the files of a container in any state, with or without its binds and volumes. The
-    /// container's next start waits until the view is dropped.
+    /// Mounts a container's file system for the daemon to access, whether or not the container
+    /// runs. Its binds and volumes are included on request. The container's next start waits until
+    /// the returned [`View`] is dropped.
     ///
     /// # Errors
     /// [`ExecutorError::Io`], of the kind `ResourceBusy` if another view lasts too long.
@@ -199,8 +200,8 @@ pub trait Executor: Send + Sync {
     }
 
     /// Reads back the contents of a running task's secret and config files, in the order of
-    /// [`TaskContext::files`]. They exist only in memory, so a restarted daemon has to ask for
-    /// them.
+    /// [`TaskContext::files`]. They are never written to disk, so a restarted daemon has to get
+    /// them from the task's shim.
     ///
     /// # Errors
     /// If the task has too few files, or has ended.
@@ -216,8 +217,8 @@ pub trait Executor: Send + Sync {
         Err(ExecutorError::Lost(task))
     }
 
-    /// Creates a standalone container without any process. It holds its image and its volumes until
-    /// [`Self::remove`].
+    /// Creates a standalone container, but starts no process. Its image and its volumes count as in
+    /// use until [`Self::remove`].
     ///
     /// # Errors
     /// As [`Self::fetch`] and [`Self::prepare`]. Nothing of the container is left then.
@@ -259,8 +260,10 @@ pub trait Executor: Send + Sync {
         Err(ExecutorError::Lost(task.id))
     }
 
-    /// Lets a stopped container's anonymous volumes outlive its removal, which must follow: on a
-    /// full disk, the container's writable layer and output are deleted to make room.
+    /// Makes a stopped container's anonymous volumes survive the container's removal.
+    ///
+    /// Call this only just before removing the container: if the disk is full, this call deletes
+    /// the container's writable layer and output to make room.
     ///
     /// # Errors
     /// [`ExecutorError::Io`], after which the call can be retried.
@@ -286,7 +289,7 @@ pub struct TaskContext {
     pub files: Vec<TaskFile>,
 }
 
-/// A task that is ready to be attached and started.
+/// A task that is ready to be attached to its networks and started.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Prepared {
     /// The task's network namespace.
@@ -325,7 +328,8 @@ pub struct ExecSpec {
     pub env: Vec<String>,
     /// The working directory. Defaults to the task's.
     pub dir: Option<PathBuf>,
-    /// The user, resolved by the container's own files. Defaults to the task's user.
+    /// The user, which is looked up in the container's `/etc/passwd` and `/etc/group`. Defaults to
+    /// the task's user.
     pub user: Option<String>,
     /// The columns and rows of a terminal to run on.
     pub tty: Option<(u16, u16)>,
@@ -437,7 +441,8 @@ impl ExecutorError {
         }
     }
 
-    /// Wraps a failure that has a specific cause. Any other becomes the error variant `step`.
+    /// Converts a failure with a specific cause into [`Self::Failed`]. For `Cause::Other`, only the
+    /// text is kept, in the variant that `step` constructs.
     pub(crate) fn from_failure(failure: Failure, step: fn(String) -> Self) -> Self {
         match failure.cause {
             Cause::Other => step(failure.text),

@@ -1,7 +1,8 @@
 //! A task's output in Docker's layout, `ID/ID-json.log` and `ID-json.log.1`, for log collectors.
 //!
-//! The files are hard links: they take no space, and unlike symbolic links they can be read where
-//! only this directory is mounted. A container may write to it, so no symbolic link is followed.
+//! The files are hard links: they take no space, and unlike symbolic links they work in a container
+//! that mounts only the directory of the links. Such a container may also write to the directory,
+//! so this module follows no symbolic link there.
 
 use std::{
     fs, io,
@@ -16,7 +17,8 @@ use rustix::fs::{AtFlags, CWD, Mode, OFlags, linkat, renameat, unlinkat};
 pub(crate) fn add(dir: &Path, log: &Path) -> io::Result<()> {
     fs::DirBuilder::new().recursive(true).mode(0o700).create(dir)?;
     let (dir_fd, [current, old]) = open(dir)?;
-    // The first time, there is no link to rename. After any other failure `linkat` fails too.
+    // Ignore errors: for the first log file there is no link to rename. If the rename fails for
+    // another reason, `linkat` fails too and reports it.
     let _ = renameat(&dir_fd, &current, &dir_fd, old);
     Ok(linkat(CWD, log, &dir_fd, current, AtFlags::empty())?)
 }

@@ -1,7 +1,8 @@
-//! The position of a log file in its task's output: how many lines were written before it. A reader
-//! that falls behind the rotation learns from it how many lines it missed.
+//! The position of a log file in its task's output: how many lines the task wrote before the file's
+//! first line. A reader that falls behind the rotation uses it to count the lines that it missed.
 //!
-//! It is an extended attribute, because log collectors read the files and expect Docker's lines.
+//! The position is stored in an extended attribute, not in the file, because log collectors read
+//! the files and expect only lines in Docker's format.
 
 use std::fs::File;
 
@@ -11,11 +12,13 @@ const ATTRIBUTE: &str = "user.mesh.lines_before";
 
 /// Call this before writing the first line, since readers fetch the position once they find a line.
 pub(crate) fn set(file: &File, lines_before: u64) {
-    // On a file system without such attributes, readers report a gap without its size.
+    // Ignore errors. On a file system without extended attributes, readers can still warn that
+    // lines may be missing, but cannot say how many.
     let _ = fsetxattr(file, ATTRIBUTE, lines_before.to_string().as_bytes(), XattrFlags::empty());
 }
 
-/// `None` for the files of older shims, and on file systems without extended attributes.
+/// How many lines the task wrote before this file. `None` if a shim of an older release wrote the
+/// file, or if the file system has no extended attributes.
 pub(crate) fn get(file: &File) -> Option<u64> {
     let mut digits = [0_u8; 20];
     let length = fgetxattr(file, ATTRIBUTE, &mut digits[..]).ok()?;

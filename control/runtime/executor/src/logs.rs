@@ -37,7 +37,8 @@ pub struct LogFilter {
     pub stderr: bool,
     /// Skips entries before this time, in nanoseconds since the Unix epoch.
     pub since_ns: i64,
-    /// Returns only this many of the last entries that exist at the start.
+    /// Limits the entries that already exist when the reader is opened: only this many of the
+    /// newest are returned.
     pub tail: Option<u64>,
 }
 
@@ -60,13 +61,13 @@ pub struct LogReader {
     files: VecDeque<Source>,
     /// The position of the next line in all of the task's output, if it is known.
     position: Option<u64>,
-    /// Reported before the next entry.
+    /// Lines that were rotated away unread. A notice about them precedes the next entry.
     gap: Option<Gap>,
     /// This reader continues an earlier reader, and has not read a line yet.
     resumes: bool,
     /// Bytes that were read but do not form a whole line yet.
     pending: Vec<u8>,
-    /// The number of entries to skip before the tail.
+    /// How many entries remain to be skipped, so that only the last `filter.tail` are returned.
     skip: u64,
 }
 
@@ -105,7 +106,8 @@ impl Gap {
             "[mesh: {missing} missing here: the log was rotated faster than it was read; \
              read faster, or keep more with --log-driver and --log-opt max-size]\n"
         );
-        // A reader that resumes after the notice's time must still get `next`.
+        // Date the notice 1 ns before `next`, so that a client that resumes just after the notice's
+        // time still gets `next`.
         LogEntry { stderr: filter.stderr, at_ns: next.at_ns.saturating_sub(1), text: text.into() }
     }
 }
@@ -127,8 +129,9 @@ fn is_same_file(file: &File, other: &File) -> io::Result<bool> {
     Ok(identity(file)? == identity(other)?)
 }
 
-/// Opens a consistent pair of the two files. A rotation between the two opens would skip the file
-/// that it renamed, so the opens are repeated until the older file has stayed the same.
+/// Opens the old and the current log file as a consistent pair. If the shim rotates between the two
+/// opens, the reader would miss the file that was renamed. So the opens are repeated until `old` is
+/// the same file before and after `current` is opened.
 fn open_both(
     old: &Path,
     current: &Path,
@@ -147,7 +150,8 @@ fn open_both(
         }
         older = reopened;
     }
-    // The reader finds the next file when it has read this one.
+    // The log rotated during every attempt. Start with the older file alone: the reader looks for
+    // the next file when it reaches the end.
     Ok(sources([older, None]).collect())
 }
 
@@ -175,8 +179,8 @@ impl LogReader {
         Ok(reader)
     }
 
-    /// Marks the reader as continuing for a client that was already following, so that lines
-    /// rotated away since `since_ns` are reported as a gap too.
+    /// Marks the reader as the successor of an earlier reader for the same client. Lines after
+    /// `since_ns` that were rotated away in between are then reported as missing.
     #[must_use]
     pub fn resumed(self) -> Self {
         if self.filter.since_ns == i64::MIN {
@@ -204,8 +208,8 @@ impl LogReader {
         Ok(count)
     }
 
-    /// Reads about `bytes_max` bytes at most of the available entries. Returns none if there are no
-    /// new entries. A notice replaces lines that were rotated away before they were read.
+    /// Reads the available entries, up to about `bytes_max` bytes. The result is empty if there are
+    /// no new entries. A notice replaces lines that were rotated away before they were read.
     ///
     /// # Errors
     /// File system errors.
@@ -291,12 +295,14 @@ impl LogReader {
         if is_last(&newer)? {
             return Ok(false);
         }
-        // After a failed rotation, the older file may predate this reader's file.
+        // After a failed rotation, the file at `self.old` may be older than the file that was just
+        // read. It must then be skipped.
         let is_stale = |file: &File| {
             let positions = log_position::get(file).zip(last.and_then(log_position::get));
             positions.is_some_and(|(file_start, last_start)| file_start < last_start)
         };
-        // Only one file is added: the shim may have rotated again since `newer` was opened.
+        // Queue either the old file or `newer`, never both. The shim may have rotated again since
+        // `newer` was opened, so the two may not be consecutive.
         let next = match open(&self.old)? {
             Some(older) if !is_last(&older)? && !is_stale(&older) => {
                 Source::new(older, last.is_some())
@@ -402,7 +408,8 @@ mod tests {
 
     use super::*;
 
-    /// A directory, and whether its files have positions. The files of older shims have none.
+    /// A log directory, and whether its files record the number of their first line
+    /// (`log_position`). Shims of older releases do not record it.
     struct Dir(PathBuf, bool);
 
     impl Dir {
@@ -466,7 +473,8 @@ mod tests {
         dir.rotate();
         dir.write(6..8);
         assert_eq!(seconds(reader.read(1 << 20).unwrap()), [5, 6, 7]);
-        // Two rotations between reads: both files that the reader has not begun still exist.
+        // Two rotations between reads must lose nothing: the reader has the deleted file open, and
+        // the two newer files still exist.
         dir.write(8..9);
         dir.rotate();
         dir.write(9..10);

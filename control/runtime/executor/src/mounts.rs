@@ -21,15 +21,18 @@ use crate::{
     contract::{ContainerMount, ContainerMountSource, ShimSpec, TaskDir},
 };
 
-/// The bind sources that are being checked, with the start time of each check. A source's file
-/// server may be down, and each waiting check occupies a thread.
+/// The bind sources whose existence is being checked, with the start time of each check. A check
+/// hangs and occupies a thread if the source's file server is down. This list keeps such checks
+/// from piling up.
 static PENDING_CHECKS: Mutex<Vec<(PathBuf, Instant)>> = Mutex::new(Vec::new());
 /// Once a check of a path has hung for this long, further checks of that path fail immediately.
 const SOURCE_TIMEOUT: Duration = Duration::from_secs(5);
 
-/// Prepares all mounts, outermost first. The task holds its volumes until they are released. If the
-/// task has run before, an anonymous volume is the one that `earlier` names for its target. This
-/// may wait for the disk and for file servers.
+/// Prepares all mounts, outermost first, and marks the volumes as in use by the task. This may wait
+/// for the disk and for file servers.
+///
+/// `earlier` maps mount targets to the volumes of the task's previous run, so that the task gets
+/// the same anonymous volumes again.
 ///
 /// # Errors
 /// A message for the user.
@@ -51,7 +54,8 @@ pub(crate) async fn prepare(
     }
     let user = task.id.to_string();
     let plain = task.spec.container.plain_volumes.clone();
-    // Dropped when the caller gives up, so that no further volume is acquired for the task.
+    // This marker is dropped if the caller cancels the future. The blocking thread sees that, and
+    // acquires no further volume for the task.
     let caller = Arc::new(());
     let weak_caller = Arc::downgrade(&caller);
     let work = move || {
@@ -94,8 +98,8 @@ pub(crate) fn add_api_socket(mounts: &mut Vec<ContainerMount>, dir: &TaskDir) {
     mounts.push(ContainerMount { target, read_only: true, source });
 }
 
-/// Populates the task's named volumes from the image. The copy may be large, so it runs during the
-/// fetch, which has no timeout. [`prepare`] then finds the volumes populated.
+/// Populates the task's named volumes from the image. The copy may be large, so it runs as part of
+/// `Executor::fetch`, which has no timeout. [`prepare`] then finds the volumes populated.
 ///
 /// # Errors
 /// A message for the user.
@@ -111,11 +115,12 @@ pub(crate) async fn fill(
         else {
             continue;
         };
-        // Templates are expanded only when the task is prepared.
+        // Leave a mount with a template to `prepare`, because templates are not expanded yet.
         if task.spec.container.templates && has_template(&mount) {
             continue;
         }
-        // A volume with mount options is mounted only while a task uses it.
+        // Leave a volume with mount options to `prepare`: it is mounted only while a task uses it,
+        // so it cannot be filled yet.
         let new = new_volume(&mount.source);
         if !new.options.is_empty() {
             continue;
@@ -188,7 +193,7 @@ fn prepare_mount(
     plain: &BTreeSet<String>,
 ) -> Result<ContainerMount, String> {
     let target = normalize(&mount.target);
-    // A template may expand to a target that the API would have refused.
+    // The API refuses these targets too, but it cannot see what a template expands to.
     if target == Path::new("/") || target.starts_with("/proc") {
         return Err(format!("invalid mount config: nothing can be mounted at {}", mount.target));
     }
@@ -218,7 +223,8 @@ fn prepare_mount(
             let volumes = volumes.ok_or("this node has no volume store")?;
             let volume =
                 volumes.take(new_volume(&mount.source), user).map_err(|error| error.to_string())?;
-            // The task holds the volume by now, so nobody can replace it after this check.
+            // `plain` lists the volumes that the task may use only if they have no mount options.
+            // The volume is marked as in use by now, so nobody can replace it after this check.
             if !volume.options.is_empty() && plain.contains(&volume.name) {
                 return Err(format!(
                     "volume {} has mount options on this node, so a deployer needs a grant for it: \

@@ -17,7 +17,8 @@ use crate::{
     terminal::Terminal,
 };
 
-/// How long an init that cannot be confined waits for the program's process to report why.
+/// If a container's init fails to confine itself, it waits this long before it exits. That gives
+/// its child, which fails in the same way, time to report the error.
 const REPORT_TIMEOUT: Duration = Duration::from_secs(2);
 
 /// The standard streams of a process to run.
@@ -42,7 +43,8 @@ pub(crate) fn forward_signals_until_exit(child: Pid) -> i32 {
                 }
             }
             signal => {
-                // It may have ended already; its SIGCHLD follows.
+                // Ignore errors: the child may have exited already, and its SIGCHLD then arrives
+                // next.
                 let _ = sys::send_signal(child, signal);
             }
         }
@@ -53,12 +55,13 @@ pub(crate) fn forward_signals_until_exit(child: Pid) -> i32 {
 /// stays as the init, which forwards signals, reaps orphans, and exits with the program's status.
 /// `confine` gives the init the same confinement as the program.
 pub(crate) fn stay_as_init(confine: impl FnOnce() -> Result<(), String>) -> Result<(), String> {
-    // The program's process unblocks them.
+    // The child unblocks the signals again before it execs the program.
     sys::block_signals();
     let child = match sys::fork_into(0) {
         Err(error) => return Err(format!("cannot fork: {error}")),
         Ok(Fork::Child) => {
-            // A terminal's Ctrl-C is for the program alone.
+            // Give the program its own foreground process group, so that a terminal's Ctrl-C does
+            // not reach the init too.
             let _ = setpgid(Pid::from_raw(0), Pid::from_raw(0));
             let _ = tcsetpgrp(io::stdin(), nix::unistd::getpid());
             return Ok(());
@@ -76,8 +79,8 @@ pub(crate) fn stay_as_init(confine: impl FnOnce() -> Result<(), String>) -> Resu
     }
     let _ = sys::close_from(3, false);
     if confine().is_err() {
-        // The program's process fails in the same way and reports why, unless our exit kills it
-        // first.
+        // The child applies the same confinement, so it fails too and reports why. Wait for it,
+        // because the init's exit would kill it before it could report.
         let deadline = Instant::now() + REPORT_TIMEOUT;
         while sys::reap().is_none() && Instant::now() < deadline {
             thread::sleep(Duration::from_millis(1));
@@ -99,12 +102,13 @@ pub(crate) fn exec_program(
     if let Err(reason) = prepare() {
         fail(writer, reason);
     }
-    // Otherwise the program's path could name a file through one of our descriptors.
+    // Close the inherited descriptors before the exec. Otherwise a program path such as
+    // `/proc/self/fd/N` could reach a file through them.
     let writer = match sys::close_all_except(writer) {
         Ok(writer) => writer,
         Err(error) => fail(writer, format!("cannot close inherited file descriptors: {error}")),
     };
-    // Set this again, because a change of user clears it.
+    // Set the parent-death signal again, because a change of user clears it.
     sys::die_with_parent();
     sys::reset_signals();
     fail(writer, sys::exec(argv, env))

@@ -1,4 +1,4 @@
-//! Derives from a task, for each runtime, the program that its shim runs.
+//! Works out the program that a task's shim runs, for a container or for a host program.
 
 use std::{
     collections::BTreeMap,
@@ -100,7 +100,8 @@ pub(crate) fn for_container(
         mounts: Vec::new(),
     };
     let mut env = with_defaults(env, context);
-    // Services have always kept the image's value, and may depend on it.
+    // `KEY` without a value unsets the variable, but only in standalone containers. Tasks of
+    // services keep the image's value, because existing services may depend on that.
     if task.standalone.is_some() {
         unset(&mut env, &task.spec.env);
     }
@@ -116,8 +117,8 @@ fn unset(env: &mut Vec<String>, requested: &[String]) {
     env.retain(|entry| last.get(name(entry)).is_none_or(|last| last.contains('=')));
 }
 
-/// Applies the settings that `--privileged` implies. As in Docker, a profile that the user names
-/// stays.
+/// Applies the settings that `--privileged` implies. As in Docker, a seccomp or AppArmor profile
+/// that the user names explicitly still applies.
 fn lift_confinement(requested: &mut Container) {
     requested.cap_add = ["ALL".to_owned()].into();
     requested.cap_drop.clear();
@@ -130,7 +131,8 @@ fn lift_confinement(requested: &mut Container) {
 /// Adds variables; later ones replace earlier ones.
 pub(crate) fn merge_env(env: &mut Vec<String>, entries: &[String]) {
     for entry in entries {
-        // In Docker, `KEY` without a value takes the client's value. There is no client here.
+        // Skip `KEY` without a value. Docker's CLI takes such a value from its own environment,
+        // which the node does not have.
         let Some((key, _)) = entry.split_once('=') else { continue };
         let prefix = format!("{key}=");
         env.retain(|old| !old.starts_with(&prefix));

@@ -26,7 +26,8 @@ pub(crate) struct Reclaimer(Mutex<State>);
 
 #[derive(Debug, Default)]
 struct State {
-    /// Each cgroup with its version 1 twins, and when its task ended.
+    /// Maps each ended task's cgroup to its counterparts in the cgroup v1 hierarchies, and to the
+    /// time when the task ended.
     cgroups: BTreeMap<PathBuf, (Vec<PathBuf>, Instant)>,
     /// When a task last ended or was removed. `None`: the thread is not running.
     active: Option<Instant>,
@@ -39,7 +40,7 @@ impl Reclaimer {
         self.wake();
     }
 
-    /// Leaves a cgroup alone from now on, since its task may be started again.
+    /// Cancels the pending removal of a cgroup, since its task may be started again.
     pub(crate) fn cancel(&self, cgroup: &Path) {
         self.state().cgroups.remove(cgroup);
     }
@@ -73,7 +74,8 @@ impl Reclaimer {
         }
     }
 
-    /// Holds the lock throughout, so that nothing is removed after a [`Self::cancel`].
+    /// Tries to remove an ended task's cgroups. Holds the lock throughout, so that nothing is
+    /// removed after a [`Self::cancel`].
     fn try_remove(&self, path: &Path) {
         let mut state = self.state();
         let Some((twins, since)) = state.cgroups.get(path) else { return };

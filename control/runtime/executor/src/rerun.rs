@@ -8,10 +8,12 @@ use crate::{
     remove_tree,
 };
 
-/// Writes a task's spec. Only the spec records which anonymous volumes belong to the task, so a
-/// spec with volumes is synced, like the volumes' own records. So is the spec of a standalone
-/// container that outlives its run, since the next daemon holds the image that the spec names.
-/// Other tasks do not wait for the disk.
+/// Writes a task's spec, and syncs it to disk only in these cases:
+///
+/// - The task has volumes. Only the spec records which anonymous volumes belong to the task, so it
+///   must be as durable as the volumes' own records.
+/// - The task is a standalone container that is kept after it exits. A restarted daemon reads the
+///   spec to learn which image the container still needs.
 ///
 /// # Errors
 /// File system errors.
@@ -26,7 +28,8 @@ pub(crate) fn write_spec(dir: &TaskDir, spec: &ShimSpec) -> io::Result<()> {
         return write_unsynced(&dir.spec(), &bytes);
     }
     write_atomic(&dir.spec(), &bytes)?;
-    // The next daemon removes the anonymous volumes of a task that has no directory.
+    // Sync the parent of a new task directory too. If a power cut lost the directory, the restarted
+    // daemon would remove the task's anonymous volumes.
     dir.path().parent().filter(|_| is_new).map_or(Ok(()), |tasks| fs::File::open(tasks)?.sync_all())
 }
 
@@ -45,7 +48,8 @@ pub(crate) fn volumes(dir: &TaskDir) -> io::Result<BTreeMap<PathBuf, String>> {
 }
 
 /// Removes the files of the last run, except its output and the spec that names its volumes. The
-/// directory stays, because the next daemon releases the volumes of a task that has none.
+/// directory stays, because a restarted daemon releases the volumes of any task without a
+/// directory.
 ///
 /// # Errors
 /// File system errors.

@@ -59,8 +59,8 @@ pub struct ExecutorConfig {
     /// The program whose `task-shim DIR` runs [`shim::main`]. By default this is meshd itself,
     /// through `/proc/self/exe`, so that an upgrade that replaced the file on disk does no harm.
     pub shim_program: PathBuf,
-    /// Output kept per task, in two files of at most this many bytes each. Below 64 KiB single
-    /// lines may exceed it. Default 10 MiB.
+    /// The size limit of each of a task's two log files, by default 10 MiB. If the limit is below
+    /// 64 KiB, a single line may exceed it.
     pub log_bytes_max: u64,
     /// The node's volumes. Without them, containers that request a volume are refused.
     pub volumes: Option<Volumes>,
@@ -107,7 +107,8 @@ pub struct Runtimes {
     reclaimer: Arc<Reclaimer>,
     images: Arc<dyn Images>,
     pending_clients: PendingClients,
-    /// The shims' program, which containers must not change.
+    /// The executable that shims run. It is opened through a read-only mount, so that no container
+    /// can overwrite it.
     shim_program: OwnedFd,
 }
 
@@ -141,7 +142,8 @@ impl Runtimes {
         })?;
         let tasks_dir = &config.tasks_dir;
         if let Some(volumes) = &config.volumes {
-            // A task whose directory is gone was removed while no daemon ran.
+            // Release the volumes of tasks that have no directory. Such tasks were removed while no
+            // daemon ran.
             if let Err(error) = volumes.retain_users(|user| tasks_dir.join(user).exists()) {
                 tracing::warn!(%error, "cannot release the volumes of removed tasks");
             }
@@ -286,8 +288,8 @@ impl Runtimes {
     }
 
     /// Releases what an ended task no longer needs. Volumes that were mounted only for this task
-    /// are unmounted, so that another node can mount them. The task holds its volumes until it is
-    /// removed.
+    /// are unmounted, so that another node can mount them. They still count as in use until the
+    /// task is removed.
     async fn release_ended(&self, task: TaskId) {
         // A standalone container needs its image for its next run.
         if !self.dir(task).is_standalone() {
@@ -374,9 +376,10 @@ impl Runtimes {
         let upper = dir.upper();
         let removed = blocking(move || remove_tree(&upper)).await;
         removed.map_err(|error| ExecutorError::io("remove", dir.path(), error))?;
-        // Release the volumes before removing the directory, without which nothing would retry.
+        // Release the volumes before removing the directory. If the release fails, the task is then
+        // still listed, so its removal can be retried.
         self.release_volumes(task).await?;
-        // A container may leave a great many files.
+        // Use a blocking thread, since a container may leave a great many files.
         let removed = tokio::task::spawn_blocking({
             let dir = dir.path().to_owned();
             move || remove_tree(&dir)
@@ -455,7 +458,8 @@ impl Executor for Runtimes {
         let signal = signal.or_else(|| self.image_stop_signal(task)).unwrap_or(SIGTERM);
         let grace_ms = u64::try_from(grace.as_millis()).unwrap_or(u64::MAX);
         let sent = self.send_command(task, &Request::Stop { signal, grace_ms }).await;
-        // Nothing waits for a program that never started, so release its resources here.
+        // `wait` normally releases a task's resources. It is not called for a program that never
+        // started, so release them here.
         if matches!(sent, Ok(()) | Err(ExecutorError::Lost(_))) && !self.dir(task).pid().exists() {
             self.pending_clients.dismiss(task);
             self.release_ended(task).await;
@@ -476,8 +480,9 @@ impl Executor for Runtimes {
     }
 
     async fn remove(&self, task: TaskId) -> Result<(), ExecutorError> {
-        // A copy in progress would skip the vanished files, and still succeed. But a slow client
-        // must not keep a node from dropping the tasks of its cluster.
+        // For a standalone container, wait for any `docker cp` in progress, which would otherwise
+        // skip the deleted files and still report success. For a task of the cluster, do not wait:
+        // a slow client must not keep the node from removing it.
         let dir = self.dir(task);
         let _no_views = if dir.is_standalone() { crate::view::exclude(&dir).await? } else { None };
         self.clear(task, false).await?;
@@ -497,7 +502,7 @@ impl Executor for Runtimes {
         let mut found = Vec::new();
         for entry in entries {
             let entry = entry.map_err(|error| ExecutorError::io("read", tasks_dir, error))?;
-            // Entries with other names are not ours, and are left alone.
+            // An entry whose name is not a task id is not ours, so leave it alone.
             let Some(task) = entry.file_name().to_str().and_then(|name| name.parse().ok()) else {
                 continue;
             };
@@ -516,7 +521,8 @@ impl Executor for Runtimes {
     async fn exec(&self, task: TaskId, spec: ExecSpec) -> Result<ExecSession, ExecutorError> {
         let dir = self.dir(task);
         let spec_path = dir.spec();
-        // The machine may have dropped the profile since the container started.
+        // Make sure that the default AppArmor profile is loaded. The host may have unloaded it
+        // since the container started.
         let load = move || match TaskDir::read_json::<ShimSpec>(&spec_path) {
             Ok(Some(ShimSpec { container: Some(container), .. }))
                 if container.apparmor.as_deref() == Some(apparmor::DEFAULT) =>
@@ -590,7 +596,8 @@ impl Executor for Runtimes {
             .pending_clients
             .add(task, stdin)
             .map_err(|error| ExecutorError::io("attach to the container in", dir.path(), error))?;
-        // The client is listed first, so a start or a removal after these checks finds it.
+        // The client was added to `pending_clients` before these checks, so a start or a removal
+        // that races with them cannot miss it.
         if !dir.path().exists() {
             self.pending_clients.dismiss(task);
         } else if !dir.exit().exists() && self.shim_is_alive(task) {

@@ -1,10 +1,11 @@
 //! Passes secrets and configs to a container without writing them to a disk.
 //!
-//! The daemon writes them into a memfd, which the task's shim gets as its standard input. It holds
-//! the length of a list, the list as JSON, and then the contents of the files in order. The shim
-//! moves them to a tmpfs as soon as it runs, since no other memory is kept out of swap. Only the
-//! shim sees that tmpfs, and it mounts the files from there into the container. A daemon that
-//! starts while the task runs reads them from there, since no other process on the node has them.
+//! The daemon writes them into a memfd, which the task's shim gets as its standard input. The memfd
+//! holds the length of a JSON list of the files, that list, and then the files' contents in order.
+//! As soon as the shim runs, it moves the files to a `noswap` tmpfs, since its other memory may be
+//! swapped. Only the shim sees that tmpfs, and it mounts the files from there into the container. A
+//! daemon that restarts while the task runs reads the files back from that tmpfs, since no other
+//! process on the node has them.
 
 use std::{
     ffi::OsString,
@@ -89,13 +90,14 @@ pub(crate) fn from_shim(dir: &TaskDir, count: usize) -> io::Result<Vec<Sensitive
 fn path_in_shim(dir: &TaskDir) -> io::Result<PathBuf> {
     let pid = fs::read_to_string(dir.shim_pid())?;
     let mut path = OsString::from(format!("/proc/{}/root", pid.trim()));
-    // An absolute symlink on the way would lead back to this process's root, and its mounts.
+    // Resolve symlinks first. Below `/proc/PID/root`, an absolute symlink would lead out of the
+    // shim's mounts and back to this process's root.
     path.push(fs::canonicalize(dir.secrets())?);
     Ok(path.into())
 }
 
-/// Reads a file, and fails if the shim may have begun to overwrite it. The shim unlinks a file
-/// first.
+/// Reads a secret or config file, and fails if the shim may have begun to zero it. The shim unlinks
+/// a file before zeroing it, so a file that is still linked after the read was intact.
 fn read_intact(mut file: &File) -> io::Result<Sensitive> {
     let mut bytes = Vec::with_capacity(usize::try_from(file.metadata()?.len()).unwrap_or(0));
     let read = file.read_to_end(&mut bytes);
@@ -104,7 +106,7 @@ fn read_intact(mut file: &File) -> io::Result<Sensitive> {
     if file.metadata()?.nlink() == 0 { Err(io::ErrorKind::NotFound.into()) } else { Ok(data) }
 }
 
-/// The shim's copies of the files. They are overwritten on drop.
+/// The shim's copies of a task's secret and config files. They are overwritten with zeros on drop.
 #[derive(Default)]
 pub(crate) struct SecretFiles {
     /// The tmpfs that holds the files, if there are any.

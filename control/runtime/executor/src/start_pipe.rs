@@ -1,7 +1,7 @@
 //! The pipe through which a child of the shim reports why its program did not start.
 //!
-//! Both ends are the same binary. The pipe closes without data when the program runs. Otherwise it
-//! carries the name of the cause, a newline and the text.
+//! The pipe closes without data when the program runs. Otherwise it carries the name of the cause,
+//! a newline and the text. Writer and reader are the same binary, so this format needs no version.
 
 use std::{io, os::fd::BorrowedFd};
 

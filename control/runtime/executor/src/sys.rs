@@ -45,9 +45,9 @@ pub(crate) fn fork_into(namespaces: libc::c_int) -> io::Result<Fork> {
         set_tid_size: 0,
         cgroup: 0,
     };
-    // SAFETY: clone3 without CLONE_VM and without a stack is fork(2); the process has one thread,
-    // so the child finds no lock held by another, and it never returns into the parent's frames'
-    // destructors: both callers end it with `_exit`.
+    // SAFETY: clone3 without CLONE_VM and without a stack is fork(2). The process has one thread,
+    // so the child inherits no lock that another thread holds. Callers end the child with an exec
+    // or `_exit`, so it never runs the destructors of the parent's stack frames.
     let pid = unsafe { libc::syscall(libc::SYS_clone3, &raw const args, size_of_val(&args)) };
     match pid {
         0 => Ok(Fork::Child),
@@ -83,8 +83,9 @@ pub(crate) fn close_from(first: RawFd, on_exec: bool) -> io::Result<()> {
     if result < 0 { Err(io::Error::last_os_error()) } else { Ok(()) }
 }
 
-/// Opens a program through a detached read-only mount of its own. Nothing that reaches the file
-/// through a process running it, even from a container, can then write to it.
+/// Opens an executable through its own detached read-only mount. If a process is started from this
+/// descriptor, nobody can overwrite the executable through its `/proc/PID/exe`, not even a
+/// container.
 pub(crate) fn read_only_program(path: &Path) -> io::Result<OwnedFd> {
     /// `struct mount_attr`
     #[repr(C)]
@@ -132,7 +133,8 @@ pub(crate) fn close_all_except(fd: BorrowedFd<'_>) -> io::Result<BorrowedFd<'sta
         libc::fcntl(3, libc::F_SETFD, libc::FD_CLOEXEC);
         BorrowedFd::borrow_raw(3)
     };
-    // Seccomp filters that predate close_range(2) refuse it.
+    // Seccomp profiles that predate close_range(2) refuse it. Then close the descriptors one by
+    // one.
     if close_from(4, false).is_err() {
         for fd in 4..1024 {
             // SAFETY: close(2) takes no pointers. This is a forked child, which never again uses or
@@ -161,8 +163,8 @@ pub(crate) fn reset_signals() {
     let no_old = std::ptr::null_mut::<u64>();
     // SAFETY: plain calls that read local values; SIG_DFL runs no code of ours.
     unsafe {
-        // Not through the C library, which refuses the two signals that it keeps for itself.
-        // posix_spawn(3) leaves just those ignored.
+        // Use the raw system call, because the C library refuses to reset the two signals that it
+        // reserves for itself. They need the reset too, since posix_spawn(3) leaves them ignored.
         for signal in 1..=libc::c_long::from(libc::SIGRTMAX()) {
             libc::syscall(
                 libc::SYS_rt_sigaction,
@@ -310,7 +312,7 @@ pub(crate) fn install_seccomp_filter(filter: &[libc::sock_filter]) -> io::Result
 #[repr(C)]
 pub(crate) struct Instruction {
     pub(crate) code: u8,
-    /// The destination in the lower half, the source in the upper one.
+    /// The destination register in the low four bits, and the source register in the high four.
     pub(crate) registers: u8,
     pub(crate) offset: i16,
     pub(crate) value: i32,
@@ -329,7 +331,7 @@ pub(crate) fn allow_devices(cgroup: &Path, program: &[Instruction]) -> io::Resul
         log_size: u32,
         log: u64,
     }
-    /// The same for BPF_PROG_ATTACH.
+    /// `union bpf_attr` for BPF_PROG_ATTACH, up to the last field that is needed.
     #[repr(C)]
     struct Attach {
         target: u32,

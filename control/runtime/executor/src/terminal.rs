@@ -59,8 +59,8 @@ impl Terminal {
     }
 }
 
-/// Opens a new master. A container may have put something else at the path, which is then opened
-/// only to be checked and refused.
+/// Opens a new pseudo-terminal master. A container may have replaced `/dev/pts/ptmx` with another
+/// file, so the opened file is checked before any use, and refused if it is not the multiplexer.
 fn master() -> io::Result<File> {
     let flags = libc::O_NOCTTY | libc::O_NOFOLLOW | libc::O_NONBLOCK;
     let file = OpenOptions::new().read(true).write(true).custom_flags(flags).open(PTMX);

@@ -1,5 +1,6 @@
-//! A task's resource usage, from the kernel's counters: those of cgroup v2, of a version 1
-//! hierarchy where the task has its own cgroup there, or else of its processes.
+//! A task's resource usage, from the kernel's counters. They come from the task's cgroup v2, or
+//! from its own cgroup in a v1 hierarchy. If neither has them, they are summed over the task's
+//! processes.
 
 use std::{
     collections::{BTreeMap, BTreeSet},

@@ -1,8 +1,10 @@
-//! Gives the daemon a container's files, whether the container runs, has stopped or never started.
+//! Gives the daemon access to a container's files (a [`View`]), whether the container runs, has
+//! stopped or never started.
 //!
 //! A writable layer must not be part of two overlays at once. So whoever mounts it holds an
-//! exclusive lock on the task's directory: a start, or a view of a container without a shim. Views
-//! of a running container use the shim's overlay and share the lock.
+//! exclusive lock on the task's directory. A start of the container does that, and so does a view
+//! of a container that has no shim. Views of a running container reuse the shim's overlay, and take
+//! a shared lock.
 
 use std::{
     fs::{self, File, TryLockError},
@@ -20,7 +22,8 @@ use crate::{
     oci::view::{Mounted, mount_files, stored_mounts},
 };
 
-/// How long a start or a view waits for earlier views, which a slow client can keep open.
+/// How long a container's start, or a new [`View`] of its files, waits for earlier views to close.
+/// A slow client can keep a view open.
 const LOCK_TIMEOUT: Duration = Duration::from_secs(20);
 const LOCK_INTERVAL: Duration = Duration::from_millis(5);
 
@@ -59,7 +62,8 @@ pub(crate) async fn open(
     let failed = |error| ExecutorError::io("open the container's files in", dir.path(), error);
     let locked = Lock::wait(&dir, |file| {
         file.try_lock_shared()?;
-        // The shim is checked afterwards, since its pid may have been reused.
+        // Open the namespace first, and then check that the pid is still the shim's. In the other
+        // order, another process could reuse the pid in between.
         let shim = shim_namespace(&dir).filter(|_| shim_is_alive());
         if shim.is_none() {
             file.try_lock()?;
@@ -81,7 +85,8 @@ pub(crate) async fn open(
     tokio::task::spawn_blocking(mount).await.map_err(io::Error::other).flatten().map_err(failed)
 }
 
-/// Waits until a task has no view, and admits none while the lock is held.
+/// Waits until no [`View`] of the task's files is open. No new view can open until the returned
+/// lock is dropped.
 pub(crate) async fn exclude(dir: &TaskDir) -> Result<Option<Lock>, ExecutorError> {
     match Lock::wait(dir, File::try_lock).await {
         Ok((lock, ())) => Ok(Some(lock)),
@@ -122,13 +127,16 @@ impl Lock {
 
 impl Drop for Lock {
     fn drop(&mut self) {
-        // Closing is not enough while a child that was just forked has a copy of the descriptor.
+        // Unlock explicitly. Closing the file would not release the lock while a child that was
+        // just forked has a copy of the descriptor.
         let _ = self.0.unlock();
     }
 }
 
-/// Keeps a volume's device mounted, even if the container is stopped. If the daemon is killed, the
-/// next daemon releases the volume, because `user` names no task.
+/// Keeps a volume's device mounted during a copy, even if the container is stopped.
+///
+/// It registers `user`, a made-up name, as a user of the volume. A killed daemon leaks nothing,
+/// because at its start the daemon drops all users that are not tasks.
 #[derive(Debug)]
 struct Device {
     volumes: Volumes,

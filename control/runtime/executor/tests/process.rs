@@ -314,7 +314,7 @@ fn cgroup_parent() -> PathBuf {
     root.join("mesh-executor-test")
 }
 
-/// A cgroup's twins on the version 1 hierarchies.
+/// A cgroup's counterparts in the cgroup v1 hierarchies.
 fn twins(cgroup: &Path) -> Vec<PathBuf> {
     mesh_executor::cgroup::Hierarchies::observe(&cgroup_parent()).unwrap().twins(cgroup)
 }
@@ -343,7 +343,8 @@ impl Fixture {
     fn new(argv: &[&str]) -> Self {
         static NEXT: AtomicU64 = AtomicU64::new(1);
         let number = NEXT.fetch_add(1, Ordering::Relaxed);
-        // Longer than `sun_path`, on purpose.
+        // Make the path too long for a Unix socket address (`sun_path`). The shim's socket must
+        // still work.
         let name = format!("mesh-executor-{}-{number}-{}", std::process::id(), "x".repeat(60));
         let dir = std::env::temp_dir().join(name);
         fs::create_dir_all(&dir).unwrap();

@@ -59,7 +59,7 @@ pub struct Healthcheck {
     /// How long one check may take.
     #[serde(deserialize_with = "nanoseconds")]
     pub timeout: Duration,
-    /// How long after the start failures are not counted.
+    /// Failed checks do not count for this long after the container's start.
     #[serde(deserialize_with = "nanoseconds")]
     pub start_period: Duration,
     /// The time between two checks during the start period.

@@ -25,7 +25,7 @@ impl From<Vec<LayerProgress>> for Progress {
 pub struct Retry {
     /// Why the request failed.
     pub reason: String,
-    /// The whole wait.
+    /// The total length of the wait, not the time that remains.
     pub wait: Duration,
     /// Which retry this is, from 1.
     pub number: usize,

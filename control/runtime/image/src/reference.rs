@@ -57,7 +57,8 @@ impl Reference {
     /// The name without tag and digest, as Docker shows it: `nginx`, `registry.test:5000/a/b`.
     pub fn familiar_name(&self) -> String {
         let short = self.repository.strip_prefix(LIBRARY).unwrap_or(&self.repository);
-        // Omit only what the parser would add back: `docker.io/a.b/c` is not `a.b/c`.
+        // Shorten the name only if it parses back to the same reference. For example,
+        // `docker.io/a.b/c` keeps its prefix, because `a.b` would be taken for a registry.
         for name in [short, &self.repository] {
             let read = split_registry(name);
             if read.is_ok_and(|read| read == (self.registry.clone(), self.repository.clone())) {

@@ -20,13 +20,15 @@ const FILE_BYTES_MAX: u64 = 4 << 20;
 /// The keys whose values are numbers.
 const NUMBERS: &[&str] = &["additionalGids", "fileMode", "gid", "major", "minor", "timeout", "uid"];
 
-/// One file. Edits are parsed when they are used, so an unsupported edit affects only its device.
+/// One CDI file. Its `containerEdits` stay raw JSON until they are used, so an unsupported edit of
+/// one device does not break the file's other devices.
 #[derive(Deserialize)]
 #[serde(rename_all = "camelCase")]
 struct Spec {
     kind: String,
     devices: Vec<Device>,
-    /// Applies once if any of the devices is used.
+    /// The edits that all devices of this file share. They are applied once if the container uses
+    /// any of the devices.
     container_edits: Option<Value>,
 }
 
@@ -86,8 +88,10 @@ pub(crate) struct Hook {
     pub(crate) timeout: Option<u32>,
 }
 
-/// The supported OCI hooks. `startContainer` would run a program of the image before the container
-/// is confined, and `poststop` needs a runtime that outlives the shim.
+/// The supported OCI hooks.
+///
+/// Two hooks are not supported: `startContainer` would run a program of the image before the
+/// container is confined, and `poststop` needs a runtime that outlives the shim.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
 #[serde(rename_all = "camelCase")]
 pub(crate) enum Stage {
@@ -98,7 +102,8 @@ pub(crate) enum Stage {
 }
 
 impl DeviceNode {
-    /// The file to create. The node's own file supplies what the entry leaves out.
+    /// The device file to create in the container. If this CDI entry lacks the device's type or
+    /// major number, the device file on the host is copied.
     pub(super) fn file(&self) -> Result<DeviceFile, String> {
         let source = self.host_path.as_ref().unwrap_or(&self.path);
         let unsupported = || format!("{} is not a block or character device", source.display());
@@ -152,7 +157,8 @@ pub(super) fn edits(dirs: &[PathBuf], names: &[&str]) -> Result<Vec<Edits>, Stri
     Ok(all)
 }
 
-/// The files of all directories. One vendor's broken file does not affect another's devices.
+/// The CDI files of all configured directories. One vendor's broken file does not affect another
+/// vendor's devices.
 struct Registry {
     files: Vec<(PathBuf, Result<Spec, String>)>,
 }
@@ -166,7 +172,8 @@ impl Registry {
         Self { files: paths.map(|path| (path.clone(), read(&path))).collect() }
     }
 
-    /// A later directory overrides an earlier one. Within a directory a name must be unique.
+    /// Finds a CDI device by name. A later directory overrides an earlier one. Within a directory a
+    /// name must be unique.
     fn find(&self, name: &str) -> Result<(&Path, &Spec, &Device), String> {
         let mut found = self.files.iter().rev().filter_map(|(path, spec)| {
             let spec = spec.as_ref().ok()?;
@@ -213,7 +220,8 @@ fn read(path: &Path) -> Result<Spec, String> {
     serde_json::from_value(spec).map_err(|error| error.to_string())
 }
 
-/// A key without a value counts as absent. Go writes an empty list as `null`.
+/// Removes the keys whose value is `null`, so that they count as absent. Generators written in Go
+/// emit `null` for an empty list.
 fn drop_nulls(value: &mut Value) {
     match value {
         Value::Array(items) => items.iter_mut().for_each(drop_nulls),

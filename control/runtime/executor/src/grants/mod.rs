@@ -72,9 +72,10 @@ impl DeviceFile {
     }
 }
 
-/// Refuses a task that asks for more than the node allows. The scheduler avoids such a node, but
-/// its copy of the node's configuration may be stale. A standalone container comes from the node's
-/// own operator.
+/// Refuses a task that asks for more access to the host than the node allows.
+///
+/// The scheduler checks this too, but its copy of the node's configuration may be stale. Standalone
+/// containers are exempt, because the node's own operator creates them.
 pub(crate) fn check(task: &TaskAssignment, allowed: &AllowedAccess) -> Result<(), String> {
     match allowed.denies(&task.spec.container.host_access) {
         Some(denied) if task.standalone.is_none() => Err(format!(
@@ -85,7 +86,8 @@ pub(crate) fn check(task: &TaskAssignment, allowed: &AllowedAccess) -> Result<()
     }
 }
 
-/// Fills in the container's grants, and adds the variables and groups of its CDI devices.
+/// Fills in `container.grants` with the files, mounts and hooks that the container's devices need.
+/// Also adds the environment variables and groups of its CDI devices.
 ///
 /// # Errors
 /// A message for the user.
@@ -154,7 +156,8 @@ fn files_at(
     Ok(files)
 }
 
-/// Follows no symbolic links. Devices come and go, so a file that cannot be read is skipped.
+/// Lists the device files below `source`, without following symbolic links. Devices come and go, so
+/// a file that cannot be read is skipped.
 fn files_below(source: &Path, target: &Path, access: DeviceAccess) -> Vec<(PathBuf, DeviceFile)> {
     let mut files = Vec::new();
     for entry in fs::read_dir(source).into_iter().flatten().flatten() {

@@ -52,7 +52,7 @@ impl Reader<'_> {
     }
 }
 
-/// File modes are often octal.
+/// Parses a number. A leading `0` or `0o` means octal, which is common for file modes.
 fn number(text: &str) -> Option<u32> {
     let radix = if text.starts_with('0') { 8 } else { 10 };
     u32::from_str_radix(text.strip_prefix("0o").unwrap_or(text), radix).ok()

@@ -24,13 +24,15 @@ pub(super) fn event(writer: &Writer, exact: bool, message: &Message) -> Vec<u8> 
         ("container_id", writer.id.as_bytes()),
         ("container_name", writer.name.as_bytes()),
         ("source", source.as_bytes()),
-        // The bytes stay as they are, so that the receiver can convert another encoding.
+        // Send the raw bytes even if they are not UTF-8, so that the receiver can convert them from
+        // another encoding.
         ("log", message.text.as_slice()),
     ]);
     record.extend(writer.attributes.iter().map(|(key, value)| (key.as_str(), value.as_bytes())));
     let part = message.part.map(|part| part.fields(writer));
     if let Some([id, ordinal, last]) = &part {
-        // Unlike in the journal, the last part has `partial_message` too.
+        // Every part of a split line gets `partial_message`, even the last. The journald driver
+        // differs: it does not mark the last part.
         record.extend([
             ("partial_message", "true".as_bytes()),
             ("partial_id", id.as_bytes()),

@@ -16,7 +16,8 @@ pub(super) fn entry(writer: &Writer, ordinal: u64, message: &Message) -> Vec<u8>
         ("CONTAINER_LOG_EPOCH", writer.unique_id(0)),
     ];
     let mut fields = BTreeMap::from(standard.map(|(name, value)| (name.to_owned(), value)));
-    // As in Docker, a label or variable such as SYSLOG_IDENTIFIER replaces the field of its name.
+    // As in Docker, a label or variable that has the name of a standard field, such as
+    // `SYSLOG_IDENTIFIER`, overrides that field.
     fields.extend(writer.attributes.iter().map(|(key, value)| (name(key), value.clone())));
     let mut set = |name: &str, value: String| fields.insert(name.to_owned(), value);
     set("PRIORITY", message.severity().to_string());
@@ -52,8 +53,8 @@ fn field(out: &mut Vec<u8>, name: &str, value: &[u8]) {
     out.push(b'\n');
 }
 
-/// The journal drops fields whose names have anything but capitals, digits and underscores, or
-/// begin with an underscore.
+/// Converts a key into a valid field name. The journal drops fields whose names begin with an
+/// underscore, or contain anything but capitals, digits and underscores.
 fn name(key: &str) -> String {
     let plain = |c: char| if c.is_ascii_alphanumeric() { c.to_ascii_uppercase() } else { '_' };
     let name: String = key.chars().map(plain).collect();

@@ -62,7 +62,7 @@ impl Writer {
 pub(crate) struct Origin<'a> {
     pub(crate) argv: &'a [String],
     pub(crate) env: &'a [String],
-    /// `sha256:…`. A host program has none.
+    /// The image's id, `sha256:…`. `None` for a host program, which has no image.
     pub(crate) image_id: Option<String>,
     pub(crate) image_labels: Labels,
 }
@@ -147,11 +147,12 @@ pub(crate) struct Message {
 /// The position of a part in its line, from which receivers reassemble the line.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(crate) struct Part {
-    /// Counts the lines that were split, from 1.
+    /// Identifies the line that this part belongs to. Only split lines are numbered, from 1.
     pub(crate) line: u64,
-    /// Counts the parts of that line, from 1.
+    /// The number of this part within its line, from 1.
     pub(crate) ordinal: u64,
-    /// This part had the newline. Output that ends without one has no last part, as in Docker.
+    /// Whether this part ended with the line's newline. If the output ends without a newline, no
+    /// part of that line is marked as the last, as in Docker.
     pub(crate) last: bool,
 }
 
@@ -225,7 +226,8 @@ impl Sink {
     fn packets(&self, message: &Message) -> io::Result<Vec<Vec<u8>>> {
         Ok(match &self.server {
             LogServer::Journald => vec![journald::entry(&self.writer, self.sent + 1, message)],
-            // Docker sends no empty lines there, and Graylog rejects an empty `short_message`.
+            // Skip empty lines: Docker sends none to syslog or GELF servers, and Graylog rejects an
+            // empty `short_message`.
             LogServer::Syslog { .. } | LogServer::Gelf { .. } if message.text.is_empty() => {
                 Vec::new()
             }
@@ -233,7 +235,8 @@ impl Sink {
                 vec![syslog::line(&self.writer, *facility, *format, message)]
             }
             LogServer::Gelf { address: Address::Udp(..), compression } => {
-                // The server joins chunks by this number alone, whichever task sent them.
+                // The server reassembles chunks by this message id alone, so ids must not collide
+                // between tasks.
                 let number = RandomState::new().hash_one((&self.writer.id, self.sent));
                 gelf::datagrams(&gelf::json(&self.writer, message), *compression, number)?
             }

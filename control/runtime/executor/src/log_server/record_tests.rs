@@ -1,5 +1,5 @@
-//! Each driver's records, as Docker Engine 28.5 sends them for the same output. The differences
-//! that stay are listed in `docs/logging.md`.
+//! Checks that each log driver sends the same records as Docker Engine 28.5 does for the same
+//! output. The known differences are listed in `docs/logging.md`.
 
 use std::collections::BTreeMap;
 

@@ -84,7 +84,8 @@ fn a_server_that_comes_back_gets_the_next_line() {
     };
     sink.send(&message("one")).unwrap();
     assert!(next(&listener).ends_with(": one\n"));
-    // The server closed the connection, which must not lose the second line.
+    // The server has closed the first connection. The sink must notice and reconnect, so that the
+    // second line arrives.
     sink.send(&message("two")).unwrap();
     assert!(next(&listener).ends_with(": two\n"));
     drop(listener);
@@ -153,7 +154,7 @@ fn fluentd_gets_events() {
     assert_eq!((&*record["log"], &*record["source"]), ("hello", "stderr"));
     assert_eq!((&*record["container_name"], &*record["team.name"]), ("web.1.x", "blue"));
     let exact = fluentd::event(&sink.writer, true, &message("x"));
-    // Tag, then the extension.
+    // Skip the array header and the tag `web`. The time follows, as a MessagePack extension.
     let time = &exact[1 + 5 + 3..][..10];
     assert_eq!(time[..2], [0xd7, 0]);
     assert_eq!(time[6..], 250_000_000_u32.to_be_bytes());

@@ -125,7 +125,8 @@ fn devices(grants: &Grants) -> Vec<Value> {
     devices.collect()
 }
 
-/// libcontainer makes these mounts, unlike the user's, because the devices' hooks must see them.
+/// The mounts that CDI devices need. They go into `config.json`, so that libcontainer makes them
+/// before it runs the devices' hooks. The user's mounts are attached later, by our own code.
 fn device_mounts(grants: &Grants) -> impl Iterator<Item = Value> {
     grants.mounts.iter().map(|mount| {
         let is_bind = mount.options.iter().any(|option| option == "bind" || option == "rbind");
@@ -138,7 +139,8 @@ fn device_mounts(grants: &Grants) -> impl Iterator<Item = Value> {
     })
 }
 
-/// `None` without hooks, which saves libcontainer a round trip between its processes.
+/// The `hooks` section of `config.json`. Returns `None` if there are no hooks, because omitting the
+/// section saves libcontainer a round trip between its processes.
 fn hooks(grants: &Grants) -> Option<Value> {
     let mut stages: BTreeMap<_, Vec<Value>> = BTreeMap::new();
     for hook in &grants.hooks {
@@ -152,7 +154,8 @@ fn hooks(grants: &Grants) -> Option<Value> {
     (!stages.is_empty()).then(|| json!(stages))
 }
 
-/// The thermal state of each core is a side channel that reveals what others compute on it.
+/// The `thermal_throttle` path of each core. These paths are masked, because a core's thermal state
+/// is a side channel that reveals what other workloads compute on it.
 fn thermal_throttles() -> impl Iterator<Item = String> {
     let cores = fs::read_dir("/sys/devices/system/cpu").into_iter().flatten().flatten();
     let files = cores.map(|core| core.path().join("thermal_throttle"));

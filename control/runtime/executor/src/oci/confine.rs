@@ -83,7 +83,8 @@ impl Confinement {
         })
     }
 
-    /// The same confinement for another user, resolved by the files that the calling process sees.
+    /// The same confinement for another user, who is looked up in the `/etc/passwd` and
+    /// `/etc/group` that the calling process sees.
     ///
     /// # Errors
     /// A message for the user.
@@ -104,8 +105,9 @@ impl Confinement {
     pub(crate) fn apply(&self) -> Result<(), String> {
         let (uid, gid) = (Uid::from_raw(self.user.uid), Gid::from_raw(self.user.gid));
         umask(Mode::from_bits_truncate(0o022));
-        // Set even the default, since the daemon's score may be lower. If the daemon's is higher,
-        // lowering it needs a privilege, so that failure is ignored.
+        // Write the score even if it is the default of 0, since this process may have inherited a
+        // lower score from the daemon. If it inherited a higher score, lowering it needs a
+        // privilege, so a failure to set 0 is ignored.
         let adjusted = fs::write("/proc/self/oom_score_adj", self.oom_score_adj.to_string());
         if self.oom_score_adj != 0 {
             let failed = |error| format!("cannot set oom_score_adj: {error}");
@@ -127,8 +129,9 @@ impl Confinement {
         if self.no_new_privileges {
             set_no_new_privs().map_err(|error| format!("cannot set no_new_privs: {error}"))?;
         }
-        // Loading the filter needs a capability that the container may lack. Capabilities outside
-        // the bounding set are dropped afterwards, by the change of user or by execve.
+        // Load the seccomp filter now, because that needs a capability that the container may not
+        // get. This process still has it: capabilities outside the bounding set are lost only at
+        // the change of user or at execve.
         if !self.filter.is_empty() {
             sys::install_seccomp_filter(&self.filter)
                 .map_err(|error| format!("cannot load the system call filter: {error}"))?;
@@ -142,7 +145,7 @@ impl Confinement {
 }
 
 /// Reads a file of the container, or returns an empty text if it is missing. The container may have
-/// replaced the file with anything.
+/// put a device, a FIFO or a huge file there, so only regular files are read, up to a size limit.
 fn read_text(path: &str) -> Result<String, String> {
     let flags = libc::O_NONBLOCK | libc::O_NOCTTY;
     let read = || -> io::Result<String> {
@@ -166,7 +169,8 @@ impl Confinement {
     /// would keep the capabilities outside its bounding set, so they are dropped here.
     pub(crate) fn apply_now(&self) -> Result<(), String> {
         let failed = |error: caps::errors::CapsError| format!("cannot set capabilities: {error}");
-        // Open the file before the filter is loaded, which may allow only writes.
+        // Open the file that sets the AppArmor profile before `apply` loads the seccomp filter,
+        // since the filter may allow `write` but refuse `open`.
         let apparmor = match &self.apparmor {
             Some(profile) => Some((apparmor::open_current()?, profile)),
             None => None,

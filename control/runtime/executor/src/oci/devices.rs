@@ -14,8 +14,8 @@ const fn character(major: u32, minor: Option<u32>) -> DeviceRule {
     DeviceRule { kind, major: Some(major), minor, access: DeviceAccess::ALL }
 }
 
-/// Docker's defaults. A node may be created for any device, which is harmless because only the
-/// listed devices can be opened.
+/// Docker's default device rules. They allow `mknod` for any device, which is harmless because only
+/// the listed devices can be opened.
 const DEFAULT: &[DeviceRule] = &[
     DeviceRule { kind: None, major: None, minor: None, access: MKNOD },
     // null, zero, full, random, urandom
@@ -59,7 +59,8 @@ pub(crate) fn program(container: &ContainerSpec) -> Option<Vec<Instruction>> {
     let host = &container.host_access;
     let file_rules = container.grants.files.values().map(DeviceFile::rule);
     let rules = DEFAULT.iter().chain(&host.device_rules).copied().chain(file_rules);
-    // The verifier would reject the unreachable instructions after a rule that always matches.
+    // If a rule allows everything, build no program: the instructions after that rule would be
+    // unreachable, and the verifier rejects unreachable code.
     (!host.privileged && !host.device_rules.contains(&ANY)).then(|| compile(rules))
 }
 

@@ -1,17 +1,19 @@
-//! Creates containers, in their shim. libcontainer handles namespaces, mounts, devices and the
-//! change of the root. This module adds what libcontainer lacks or leaves open.
+//! Creates containers. This code runs in the task's shim.
 //!
-//! | | libcontainer | here |
+//! libcontainer handles namespaces, mounts, devices and the change of the root. This module adds
+//! the rest:
+//!
+//! | | libcontainer | this module |
 //! |---|---|---|
-//! | files | mounts Docker's own into the container | stacks the layers ([`rootfs`]) |
-//! | mounts | by path, without propagation | the user's mounts, by descriptor ([`mounts`]) |
-//! | user | changes to a number | finds it in the image ([`user`]) |
-//! | system calls | needs a C library, and omits `exec` | a filter of our own ([`seccomp`]) |
-//! | devices | needs C libraries on cgroup v2 | a program of our own ([`devices`]) |
-//! | cgroups | moves the container into one | a temporary one first, then the task's own |
+//! | files | mounts Docker's defaults, such as `/proc` | stacks the image's layers ([`rootfs`]) |
+//! | user's mounts | mounts by path, without propagation | mounts by descriptor ([`mounts`]) |
+//! | user | takes only a numeric id | looks the name up in the image ([`user`]) |
+//! | seccomp | needs a C library, and skips an `exec` | compiles its own filter ([`seccomp`]) |
+//! | device rules | needs C libraries on cgroup v2 | builds its own BPF program ([`devices`]) |
+//! | cgroups | puts the container in a temporary cgroup | then moves it to the task's cgroup |
 //!
-//! The shim has its own mount namespace for this. When the last process in it exits, for whatever
-//! reason, the kernel removes all of the container's mounts.
+//! The shim makes the mounts in its own mount namespace. When the last process in that namespace
+//! exits, for whatever reason, the kernel removes all of the container's mounts.
 
 mod config;
 mod confine;
@@ -67,7 +69,7 @@ pub(crate) struct CreatedContainer {
     pub(crate) confinement: Confinement,
     /// The environment of the container's program.
     pub(crate) env: Vec<String>,
-    /// Reaches EOF when the program runs, or carries the reason why it does not.
+    /// A pipe that reaches EOF once the program runs. If the start fails, it carries the reason.
     failure: fs::File,
 }
 
@@ -111,7 +113,8 @@ pub(crate) fn create(
     }
     config::OWN_FILES.iter().for_each(|name| files.remove_dangling(&format!("/etc/{name}")));
     files.mark_as_container()?;
-    // A mount would follow the link into /proc.
+    // Do not link `/etc/mtab` to `/proc/mounts` if the user mounts something there, because that
+    // mount would follow the link into `/proc`.
     if !mounts.has_target(Path::new(rootfs::MTAB)) {
         files.link_mtab()?;
     }
@@ -153,8 +156,8 @@ pub(crate) fn create(
     })?;
     let pid = container.pid().ok_or("the container ended before it was started")?;
     let pid = Pid::from_raw(pid.as_raw());
-    // The shim moves the process now, rather than the process itself after its start, so that the
-    // move overlaps with attaching the network.
+    // Move the container's process into the task's cgroups now, while the daemon is still attaching
+    // the network. If the process moved itself at its start, the move would delay the start.
     cgroups.add(pid)?;
     let _ = fs::remove_dir(cgroup.staging());
     Ok(CreatedContainer { container, pid, confinement, env, failure: reader.into() })
@@ -183,9 +186,10 @@ fn unshare_mounts() -> nix::Result<()> {
 
 /// Calls `create` with a temporary cgroup in which libcontainer may create the container.
 ///
-/// libcontainer always moves the container into a cgroup, looks for cgroups in one fixed place, and
-/// kills everything in that cgroup when it fails. So it gets a cgroup of its own, and sees none
-/// above this task's. This also keeps the cost of the creation from counting against the
+/// libcontainer always moves the container into a cgroup, and kills everything in that cgroup when
+/// it fails, so it must not share a cgroup with anything else. It looks for cgroups only in
+/// `/sys/fs/cgroup`, so the task's subtree is mounted there meanwhile, which hides all other
+/// cgroups. The temporary cgroup also keeps the cost of the creation from counting against the
 /// container's limits.
 fn in_staging_cgroup<T>(
     cgroup: &Cgroup,
@@ -209,15 +213,16 @@ fn build_container(dir: &TaskDir, entry: FirstProcess, stdio: Stdio) -> Result<C
         .with_stderr(stdio.stderr)
         .with_root_path(dir.path())
         .and_then(|builder| builder.as_init(dir.path()).with_systemd(false).build());
-    // libcontainer makes its caller non-dumpable, which hides it in /proc, where the daemon looks
-    // for the network namespace. Undoing that is safe: only a container in the node's PID
-    // namespace sees the shim, and needs CAP_SYS_PTRACE to look into it.
+    // libcontainer makes the shim non-dumpable. That hides the shim's entries in `/proc`, through
+    // which the daemon finds the network namespace. Undoing it is safe: a container sees the shim
+    // only if it shares the node's PID namespace, and even then needs CAP_SYS_PTRACE to inspect it.
     let _ = set_dumpable(true);
     created.map_err(|error| describe("cannot create the container", &error))
 }
 
-/// libcontainer leaves an input of `/dev/null` read-only. Docker's can also be written to, and
-/// programs that copy it to their other streams rely on that.
+/// If standard input is `/dev/null`, reopens it for reading and writing, as it is in Docker.
+/// libcontainer leaves it read-only, which breaks programs that duplicate it onto their output
+/// streams.
 fn reopen_null_input() -> io::Result<()> {
     let null = fs::File::options().read(true).write(true).open("/dev/null")?;
     if fstat(io::stdin())?.st_rdev == fstat(&null)?.st_rdev {
@@ -239,7 +244,8 @@ fn describe(context: &str, error: &dyn std::error::Error) -> String {
     format!("{context}: {}", mesh_types::with_sources(error))
 }
 
-/// The last steps of the container's first process.
+/// What the container's first process does after libcontainer's setup, up to the exec of the
+/// program.
 #[derive(Clone)]
 struct FirstProcess(Rc<Settings>);
 
@@ -252,12 +258,13 @@ struct Settings {
     mounts: Mounts,
     dir: Option<PathBuf>,
     terminal: Option<Terminal>,
-    /// The first process stays as the init of the program.
+    /// Whether the container's first process forks the program and stays as its init (`--init`).
     init: bool,
     /// The container may write to cgroups.
     privileged: bool,
     sees_all_cgroups: bool,
-    /// Closed when the program runs, or receives the reason why it does not.
+    /// A pipe to the shim that closes once the program runs. If the start fails, the reason is
+    /// written to it.
     failure: OwnedFd,
 }
 
@@ -273,7 +280,8 @@ impl Executor for FirstProcess {
                 terminal.install()?;
                 mount_console().map_err(|error| format!("cannot create /dev/console: {error}"))?;
             }
-            // First, so that a mount of the host's /sys or /sys/fs/cgroup covers the task's own.
+            // Mount the cgroups before the user's mounts, so that a bind of the host's `/sys` or
+            // `/sys/fs/cgroup` ends up on top.
             let flags = if privileged { MsFlags::empty() } else { MsFlags::MS_RDONLY };
             if self.0.sees_all_cgroups {
                 Cgroup::show_all(flags)?;
@@ -290,15 +298,17 @@ impl Executor for FirstProcess {
         exec_program(argv, env, self.0.failure.as_fd(), prepare)
     }
 
-    /// Validates nothing, since the program is looked up at exec. The caller is the container's
-    /// first process, which next waits for the start. It must die with the shim, or it would wait
-    /// for ever.
+    /// Only sets the parent-death signal. There is nothing to validate, since the program is looked
+    /// up at exec.
+    ///
+    /// libcontainer calls this in the container's first process, just before that process waits for
+    /// the start. Without the signal, it would wait for ever if the shim died.
     fn validate(&self, _: &Spec) -> Result<(), ExecutorValidationError> {
         sys::die_with_parent();
         Ok(())
     }
 
-    /// The environment is passed to the exec instead.
+    /// Does nothing, because the environment is passed directly to the program's exec.
     fn setup_envs(
         &self,
         _: std::collections::HashMap<String, String>,

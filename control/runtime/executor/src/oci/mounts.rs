@@ -54,8 +54,8 @@ enum Need {
     Required,
     /// The mount point is created if possible. Otherwise the container starts without the mount.
     Optional,
-    /// The mount is optional too, but its target is in a directory of the host, so the mount point
-    /// is never created.
+    /// The container may start without this mount. Its target is in a directory of the host, so a
+    /// missing mount point is never created.
     OptionalOnHost,
 }
 
@@ -66,12 +66,14 @@ impl Mounts {
     /// A message for the user.
     pub(super) fn open(mounts: &[ContainerMount], dir: &TaskDir) -> Result<Self, String> {
         let mut entries = mounts.iter().map(open_mount).collect::<Result<Vec<_>, _>>()?;
-        // A container that mounts all of /etc still gets the task's own files in it.
+        // If the user mounts something over `/etc`, mount the task's generated `resolv.conf`,
+        // `hostname` and `hosts` on top of it.
         let etc = mounts.iter().enumerate().find(|(_, mount)| mount.target == Path::new("/etc"));
         if let Some((index, etc)) = etc {
             let need = match &etc.source {
                 ContainerMountSource::Bind { .. } => Need::OptionalOnHost,
-                // Such a volume may be a directory of the host too.
+                // A volume that is itself a mount point may be a bind of a host directory, so treat
+                // it like a bind.
                 ContainerMountSource::Volume { path, .. } if is_mounted(path) => {
                     Need::OptionalOnHost
                 }
@@ -79,7 +81,8 @@ impl Mounts {
                     Need::Optional
                 }
             };
-            // These files do not exist before the container's first start.
+            // The generated files do not exist before the container's first start, so skip them
+            // then.
             for name in OWN_FILES.iter().filter(|_| dir.etc().exists()) {
                 let target = Path::new("/etc").join(name);
                 if !entries.iter().any(|entry| entry.target == target) {
@@ -120,12 +123,13 @@ impl Mounts {
     /// # Errors
     /// A message for the user.
     pub(super) fn create_mount_points(&self, files: &Rootfs) -> Result<(), String> {
-        // The optional mounts' targets are inside other mounts.
+        // Skip the optional mounts: their targets are inside other mounts, not in the image.
         let needed = self.0.iter().filter(|entry| entry.need() == Need::Required);
         needed.into_iter().try_for_each(|entry| entry.create_mount_point(files))
     }
 
-    /// Attaches the mounts below a root that the calling thread has not entered.
+    /// Attaches the required mounts below `files`, for a thread that has not changed its root to
+    /// the container's.
     ///
     /// # Errors
     /// A message for the user.
@@ -212,9 +216,11 @@ impl PendingMount {
     }
 }
 
-/// Resolves a mount's target. A link of the image can lead it into the container's `/proc`, where a
-/// mount could divert the write that sets the AppArmor profile. A bind of the host's `/proc` is
-/// another file system.
+/// Resolves a mount's target, and refuses a target in the container's `/proc`.
+///
+/// A symbolic link in the image can lead there, and such a mount could divert the write that sets
+/// the AppArmor profile. A target in a bind of the host's `/proc` is allowed, because that is a
+/// different file system.
 fn find_target(files: &Rootfs, target: &Path) -> Result<OwnedFd, String> {
     let mount_point = files.find(target)?;
     let device = |fd: &OwnedFd| fstat(fd).ok().map(|stat| stat.st_dev);
@@ -235,7 +241,8 @@ fn protect_cgroups(files: &Rootfs) -> Result<(), String> {
         return Ok(());
     }
     let mount_point = files.find(path)?;
-    // Private, because a hierarchy that the host mounts later would arrive writable.
+    // Also stop propagation, or a cgroup hierarchy that the host mounts later would appear writable
+    // in the container.
     let read_only = attributes(MOUNT_ATTR_RDONLY, libc::MS_PRIVATE);
     let (flags, size) = (EMPTY_PATH | AT_RECURSIVE, size_of::<MountAttr>());
     let set =

@@ -40,8 +40,8 @@ pub(super) fn mount_overlay(dir: &TaskDir, layers: &[PathBuf]) -> Result<Rootfs,
     mount_with_options(dir, layers, "")
 }
 
-/// As [`mount_overlay`], for writes that need not survive a power cut. Unmounting any other overlay
-/// syncs the whole file system below it.
+/// Like [`mount_overlay`], but with the `volatile` option, for writes that need not survive a power
+/// cut. Without that option, unmounting an overlay syncs the whole underlying file system.
 pub(super) fn mount_volatile_overlay(dir: &TaskDir, layers: &[PathBuf]) -> Result<Rootfs, String> {
     mount_with_options(dir, layers, ",volatile")
 }
@@ -53,7 +53,8 @@ fn mount_with_options(dir: &TaskDir, layers: &[PathBuf], extra: &str) -> Result<
         for path in [&target, &upper, &work] {
             fs::create_dir_all(path)?;
         }
-        // A volatile overlay leaves this mark, and the kernel refuses to mount over it.
+        // An earlier `volatile` mount leaves this directory behind, and the kernel refuses to mount
+        // the overlay again while it exists.
         crate::remove_tree(&work.join("work/incompat"))?;
         // Name the layers by descriptor: the options are limited to one page, and some characters
         // in paths are special.
@@ -81,7 +82,8 @@ fn mount_with_options(dir: &TaskDir, layers: &[PathBuf], extra: &str) -> Result<
     Rootfs::open(target)
 }
 
-/// The files of a container, seen from outside. No symbolic link of the image leads out of them.
+/// A container's root directory, accessed from outside the container. Paths are resolved inside it,
+/// so no symbolic link of the image can lead to a file of the host.
 pub(super) struct Rootfs {
     pub(super) path: PathBuf,
     root: Root,
@@ -134,10 +136,11 @@ impl Rootfs {
         self.create_if_absent(MARKER, &file)
     }
 
-    /// Links [`MTAB`] to the kernel's list. A file of the image would list its builder's mounts.
+    /// Makes [`MTAB`] a link to `/proc/mounts`. If the image has its own file there, that file is
+    /// replaced, since it lists the mounts from when the image was built.
     pub(super) fn link_mtab(&self) -> Result<(), String> {
         self.create_dir(Path::new("/etc"))?;
-        // Most images have none.
+        // Ignore errors, since most images have no `/etc/mtab`.
         let _ = self.root.remove_file(MTAB);
         self.create_if_absent(MTAB, &InodeType::Symlink("/proc/mounts".into()))
     }
@@ -213,7 +216,8 @@ impl Rootfs {
     }
 }
 
-/// Why pathrs failed. Its own message names only the function; the kernel's reason is its source.
+/// Describes a pathrs error. The error's own message names only the function that failed, so the
+/// kernel's reason is taken from its `source`.
 fn reason(error: &pathrs::error::Error) -> String {
     match error.kind() {
         pathrs::error::ErrorKind::OsError(Some(code)) => {

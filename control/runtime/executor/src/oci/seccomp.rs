@@ -54,7 +54,8 @@ const REFUSED: &str = "\
 /// and which distributions disable.
 const NEWEST: u32 = 466;
 
-/// The calls of 32-bit Arm that lie outside its table. Its C libraries start with `set_tls`.
+/// The private system calls of 32-bit Arm, whose numbers lie outside the regular table. C libraries
+/// need one of them, `set_tls`, when a program starts.
 const ARM_PRIVATE: [(u32, Option<&str>); 6] = [
     (0xf_0001, Some("breakpoint")),
     (0xf_0002, Some("cacheflush")),
@@ -75,7 +76,8 @@ struct Abi {
 }
 
 impl Abi {
-    /// Divides all numbers into ranges, each with its first number and its call's name, if any.
+    /// Divides all system call numbers into ranges. Each item is a range's first number, with the
+    /// name of the call, or `None` if the range has no known call.
     fn calls(&self) -> impl Iterator<Item = (u32, Option<&'static str>)> {
         let table = (0..=NEWEST).map(|number| (number, (self.name)(number)));
         let private = ARM_PRIVATE.into_iter().filter(|_| self.arch == ARM);
@@ -100,8 +102,8 @@ const ABIS: &[Abi] = &[abi!(0xc000_00b7, aarch64), abi!(ARM, arm)];
 enum Verdict {
     Allow,
     Refuse(i32),
-    /// Decides by the first argument under `mask`. With `one_of` it must be among `values`;
-    /// without, it must not be.
+    /// Decides by the call's first argument, ANDed with `mask`. If `one_of` is true, only `values`
+    /// are allowed. Otherwise only `values` are refused.
     ByFirstArgument {
         mask: u32,
         one_of: bool,
@@ -115,9 +117,11 @@ fn by_argument(name: &str) -> Option<Verdict> {
     Some(match name {
         // No new namespaces.
         "clone" => Verdict::ByFirstArgument { mask: 0x7e02_0000, one_of: true, values: &[0] },
-        // Its flags are in memory, which a filter cannot read. The C library falls back to `clone`.
+        // `clone3` passes its flags in memory, which a filter cannot read. ENOSYS makes the C
+        // library fall back to `clone`.
         "clone3" => Verdict::Refuse(libc::ENOSYS),
-        // PER_LINUX and PER_LINUX32, each with or without UNAME26, and the query.
+        // Allow PER_LINUX and PER_LINUX32, each with or without UNAME26, and 0xffffffff, which only
+        // reads the current value.
         "personality" => {
             let values = &[0, 0x8, 0x2_0000, 0x2_0008, 0xffff_ffff];
             Verdict::ByFirstArgument { mask: all, one_of: true, values }
@@ -128,7 +132,7 @@ fn by_argument(name: &str) -> Option<Verdict> {
     })
 }
 
-/// The calls that are named above, and whether these capabilities allow them.
+/// Maps each call in `REFUSED` and `PRIVILEGED` to whether a process with `caps` may make it.
 fn named(caps: &CapsHashSet) -> HashMap<&'static str, bool> {
     let mut named: HashMap<_, _> = REFUSED.split_whitespace().map(|call| (call, false)).collect();
     for (cap, calls) in PRIVILEGED {
@@ -326,7 +330,8 @@ mod tests {
             assert_eq!(run_filter(&program, NATIVE, number, 0), ENOSYS, "{number}");
         }
         assert_eq!(run_filter(&program, 0xc000_00b7, 0, 0), SECCOMP_RET_KILL_PROCESS);
-        // If the `syscalls` crate adds calls below `NEWEST`, they would be allowed without review.
+        // Pin the number of allowed calls. If an update of the `syscalls` crate adds calls below
+        // `NEWEST`, they would otherwise be allowed without review.
         let allowed =
             |arch| (0..=NEWEST).filter(|n| run_filter(&program, arch, *n, 0) == ALLOW).count();
         assert_eq!([allowed(NATIVE), allowed(COMPAT)], [308, 359]);

@@ -15,7 +15,9 @@ use nix::{
 
 use crate::contract::ContainerSpec;
 
-/// The sysctls to set, and the shim's `/proc/sys`, since the container's is read-only. A file there
+/// The sysctls to set, and a handle to the shim's `/proc/sys`.
+///
+/// The container's own `/proc/sys` is read-only. The shim's works instead, because a sysctl file
 /// applies to the namespaces of the process that opens it.
 pub(super) struct Sysctls {
     root: File,

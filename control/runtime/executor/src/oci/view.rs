@@ -29,8 +29,8 @@ pub(crate) struct Mounted {
     pub(crate) user: Result<Option<(u32, u32)>, String>,
 }
 
-/// The mounts whose files are on the node's disks: the container's own files in `/etc`, its binds
-/// and its volumes. As in Docker, a copy sees no tmpfs, secret or config.
+/// The mounts whose files are on the node's disks: the container's generated files in `/etc`, its
+/// binds and its volumes. As in Docker, `docker cp` sees no tmpfs, secret or config.
 pub(crate) fn stored_mounts(dir: &TaskDir, container: &ContainerSpec) -> Vec<ContainerMount> {
     let etc_files = OWN_FILES.iter().filter(|name| dir.etc().join(name).exists());
     let etc_files = etc_files.map(|name| ContainerMount {
@@ -46,7 +46,8 @@ pub(crate) fn stored_mounts(dir: &TaskDir, container: &ContainerSpec) -> Vec<Con
     let mut mounts: Vec<_> = etc_files.chain(container.mounts.iter().cloned()).collect();
     mounts.retain_mut(|mount| match &mut mount.source {
         ContainerMountSource::Bind { path, propagation, .. } => {
-            // A shared bind would pass the mounts below it on to the host.
+            // Turn propagation off. Otherwise mounts that are made below a shared bind would also
+            // appear on the host.
             propagation.clear();
             *path != dir.api_socket()
         }
@@ -56,9 +57,10 @@ pub(crate) fn stored_mounts(dir: &TaskDir, container: &ContainerSpec) -> Vec<Con
     mounts
 }
 
-/// Mounts the container's root, and `mounts` below it. `shim` is the mount namespace of the
-/// container's shim, if the shim is alive: a writable layer must not be part of two overlays at
-/// once.
+/// Mounts the container's root, and `mounts` below it.
+///
+/// `shim` is the mount namespace of the container's shim, if the shim is alive. The shim's overlay
+/// is then reused, because a writable layer must not be part of two overlays at once.
 ///
 /// # Errors
 /// A message for the user.
@@ -75,11 +77,13 @@ pub(crate) fn mount_files(
         let files = match is_mounted(&dir.root()) {
             true => Rootfs::open(dir.root())?,
             false if shim.is_some() => return Err("the container is starting: try again".into()),
-            // Like cp(1), a copy does not wait for the disk.
+            // A volatile overlay is not synced at its unmount. So `docker cp`, like cp(1), does not
+            // wait for the disk.
             false => rootfs::mount_volatile_overlay(dir, &container.layers)?,
         };
         let mounted = assemble(&files, container, &mounts);
-        // The kernel removes the namespace only some time after the thread has been joined.
+        // Unmount explicitly. Otherwise the overlay would last until the kernel removes this
+        // thread's mount namespace, which happens only some time after the thread has been joined.
         let _ = umount2(&files.path, MntFlags::MNT_DETACH);
         mounted
     };
@@ -91,7 +95,8 @@ pub(crate) fn mount_files(
     })
 }
 
-/// Moves the calling thread into a copy of the shim's mount namespace, or else of the daemon's.
+/// Moves the calling thread into a copy of the shim's mount namespace. Without a shim, it copies
+/// the daemon's namespace.
 fn enter(shim: Option<&File>) -> nix::Result<()> {
     unshare(CloneFlags::CLONE_FS)?;
     if let Some(shim) = shim {

@@ -44,8 +44,8 @@ impl Runtimes {
         let plan = self.plan_task(task, context).await?;
         let dir = self.dir(task.id);
         if task.standalone.is_some() {
-            // The `standalone` marker protects the writable layer, and a power cut may have lost
-            // it.
+            // Recreate the `standalone` marker file, in case a power cut lost it. Without the
+            // marker, `clear` would delete the container's writable layer.
             self.mark_standalone(task.id).await?;
         }
         let _no_views = crate::view::exclude(&dir).await?;
@@ -87,8 +87,8 @@ impl Runtimes {
             }
         }
         let docker = self.config.docker_paths.as_ref();
-        // As in Docker, only json-file logs are linked. A collector would otherwise ship lines
-        // again that another driver has sent.
+        // As in Docker, only json-file logs are linked into the directory that log collectors read.
+        // Other drivers send the lines themselves, so a collector would duplicate them.
         let json =
             log.as_ref().is_none_or(|(_, log)| ["", "json-file"].contains(&&*log.driver.name));
         let spec = ShimSpec {
@@ -254,9 +254,10 @@ impl Runtimes {
         limits
             .apply(&cgroup)
             .map_err(|error| ExecutorError::Prepare(format!("cannot set the limits: {error}")))?;
-        // A host program without limits has nothing to read from the controllers.
+        // Add the cgroup controllers from which language runtimes read their limits. A host program
+        // without limits does not need them.
         if spec.container.is_some() || limits.has_limits() {
-            // A host program has every capability.
+            // A host program has every capability, so it may always use real-time scheduling.
             let real_time = spec.container.as_ref().is_none_or(crate::oci::allows_real_time);
             spec.twins.extend(hierarchies.add_controllers(&spec.cgroup, real_time));
             spec.twins.sort();
@@ -289,7 +290,8 @@ impl Runtimes {
         let program = format!("/proc/self/fd/{}", self.shim_program.as_raw_fd());
         let log = fs::File::create(dir.shim_log())
             .map_err(|error| ExecutorError::io("create", &dir.shim_log(), error))?;
-        // Not earlier: the kernel creates no cgroup while a move is waiting.
+        // Start the dummy cgroup moves that spare the shim's moves a kernel delay. Do so only after
+        // the task's cgroups exist, because the kernel creates no cgroup while a move is waiting.
         self.moves.begin();
         let mut child = Command::new(program)
             .arg0("meshd")
@@ -345,8 +347,9 @@ pub(super) fn create_dir(dir: &TaskDir) -> io::Result<()> {
     fs::DirBuilder::new().recursive(true).mode(0o700).create(dir.path())
 }
 
-/// The task's `/etc/hosts`, in Docker's order. Resolvers take the first line of a name, so the
-/// user's lines win over the task's own addresses, but not over those of the node's file.
+/// Builds the task's `/etc/hosts`, in Docker's order. Resolvers take the first line that has a
+/// name, so the user's entries override the task's own addresses. On the host network, the entries
+/// from the node's `/etc/hosts` come first and override the user's.
 fn hosts_file(context: &TaskContext, requested: &[HostEntry], host_network: bool) -> String {
     const DEFAULTS: &str = "127.0.0.1\tlocalhost\n::1\tlocalhost ip6-localhost ip6-loopback\n\
                          fe00::\tip6-localnet\nff00::\tip6-mcastprefix\n\

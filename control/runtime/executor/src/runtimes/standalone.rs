@@ -24,10 +24,11 @@ use crate::{
 const FREEZE_POLL: Duration = Duration::from_millis(1);
 
 impl Runtimes {
-    /// Holds a container's image, makes its volumes, and writes the spec that names both.
+    /// Marks a container's image as in use, creates its volumes, and writes the spec that names the
+    /// image and the volumes.
     pub(super) async fn create_files(&self, task: &TaskAssignment) -> Result<(), ExecutorError> {
-        // A start usually follows at once, so let the kernel's delay for cgroup moves pass
-        // meanwhile.
+        // A start usually follows at once, and its first move between cgroups would wait for an RCU
+        // grace period. Begin dummy moves now, so that this wait overlaps with the creation.
         self.moves.begin();
         self.fetch(task, &watch::Sender::default()).await?;
         let hostname = task.spec.hostname.clone().unwrap_or_else(|| task.id.hostname());
@@ -56,7 +57,8 @@ impl Runtimes {
             .map_err(|error| ExecutorError::io("create", self.dir(task).path(), error))
     }
 
-    /// Completes the spec of a run. Returns the directory of the container whose network it joins.
+    /// Adds a standalone container's settings to `spec`. If the container joins another container's
+    /// network, returns that other container's directory.
     pub(super) fn add_run(
         &self,
         requested: &Standalone,
@@ -136,7 +138,7 @@ impl Runtimes {
             }
         };
         if timeout(RESPONSE_TIMEOUT, settled).await.is_err() {
-            // The other processes must not stay frozen after a pause that failed.
+            // The pause has failed, so thaw the processes that did freeze.
             cgroup.set_frozen(false).map_err(failed)?;
             let reason = "a process hangs in the kernel: check for a hung file system";
             return Err(failed(io::Error::new(io::ErrorKind::TimedOut, reason)));
@@ -160,7 +162,8 @@ impl Runtimes {
     }
 }
 
-/// Rewrites the records of a container's anonymous volumes, which needs a little free space.
+/// Makes a container's anonymous volumes survive its removal. Rewriting their records needs a
+/// little free space, so on a full disk the container's writable layer and output are deleted.
 pub(super) fn disown_volumes(volumes: &Volumes, task: TaskId, dir: &TaskDir) -> io::Result<()> {
     let user = task.to_string();
     match volumes.disown(&user) {
@@ -175,8 +178,9 @@ pub(super) fn disown_volumes(volumes: &Volumes, task: TaskId, dir: &TaskDir) -> 
     }
 }
 
-/// Replaces a container's `hosts`, `hostname` and `resolv.conf` by those of the network's owner.
-/// Hard links show the owner's later changes, and survive its removal.
+/// Makes a container share `hosts`, `hostname` and `resolv.conf` with `owner`, the container whose
+/// network it joins. The files are hard links, so they show the owner's later changes and survive
+/// its removal.
 pub(super) fn share_etc(owner: &TaskDir, dir: &TaskDir) -> io::Result<()> {
     ["hosts", "hostname", "resolv.conf"].iter().try_for_each(|name| {
         let own = dir.etc().join(name);

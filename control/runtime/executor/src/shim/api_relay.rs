@@ -1,7 +1,7 @@
 //! The process behind a container's `docker.sock`. It relays each connection to the node's API.
 //!
-//! A bind mount of the daemon's own socket would be dead after its restart, since the next daemon
-//! makes a new one. This socket lives as long as the task.
+//! A bind mount of the daemon's own socket would stop working when the daemon restarts and creates
+//! a new socket. The relay's socket lives as long as the task.
 
 use std::{
     fs::{self, File},
@@ -30,17 +30,20 @@ use crate::{
     sys::{self, Fork},
 };
 
-/// Further connections wait, so that one task cannot use up the API's connections.
+/// The most connections that are relayed at once. Further connections wait, so that one task cannot
+/// use up the API's connections.
 const CONNECTIONS_MAX: usize = 448;
-/// The same for a read-only socket, whose task is trusted less.
+/// The most connections that a read-only socket relays at once. The limit is lower, because a task
+/// with such a socket is trusted less.
 const READER_CONNECTIONS_MAX: usize = 64;
 /// A connection waits this long for a daemon that is being restarted.
 const CONNECT_TIMEOUT: Duration = Duration::from_secs(10);
 const RETRY_DELAY: Duration = Duration::from_millis(100);
 
-/// Creates the task's socket and starts the relay process. `reader` is the task, if its socket is
-/// read-only. Every user of the container may use such a socket. A full-access socket has the owner
-/// and mode of `api`.
+/// Creates the task's API socket and starts the relay process.
+///
+/// For a read-only socket, `reader` is the task's id, and every user in the container may connect.
+/// For a full-access socket, `reader` is `None`, and the socket gets the owner and mode of `api`.
 pub(super) fn start(dir: &TaskDir, api: &Path, reader: Option<TaskId>) -> io::Result<()> {
     let socket = dir.api_socket();
     let listener = {
@@ -49,7 +52,7 @@ pub(super) fn start(dir: &TaskDir, api: &Path, reader: Option<TaskId>) -> io::Re
     };
     listener.set_nonblocking(true)?;
     if reader.is_some() {
-        // The task's directory keeps the host's users out.
+        // Mode 0666 is safe, because the host's users cannot enter the task's directory.
         fs::set_permissions(&socket, fs::Permissions::from_mode(0o666))?;
     } else {
         let metadata = fs::metadata(api)?;
@@ -68,7 +71,8 @@ pub(super) fn start(dir: &TaskDir, api: &Path, reader: Option<TaskId>) -> io::Re
 fn run(listener: unix::net::UnixListener, api: &Path, reader: Option<TaskId>) -> io::Result<()> {
     sys::die_with_parent();
     sys::set_name(c"mesh-api");
-    // Standard input has the task's secrets, and meshd reads standard output to its end.
+    // Let go of the shim's standard input, which holds the task's secrets, and of its standard
+    // output, on which meshd waits for EOF.
     let null = File::open("/dev/null")?;
     sys::install_fd(null.as_raw_fd(), 0)?;
     sys::install_fd(null.as_raw_fd(), 1)?;
@@ -107,8 +111,9 @@ async fn relay(mut client: UnixStream, api: PathBuf, reader: Option<TaskId>) {
     let requests = async {
         let _ = copy(&mut from_client, &mut to_daemon).await;
         let _ = to_daemon.shutdown().await;
-        // Keep relaying the response: `exec` closes its input first, and a refusal may cut a
-        // request's body short.
+        // The request has ended, but the response must still be relayed. An `exec` client closes
+        // its input before the output ends, and the daemon may refuse a request without reading its
+        // whole body.
         std::future::pending::<()>().await;
     };
     tokio::select! {
@@ -136,7 +141,8 @@ mod tests {
             stream.read_to_end(&mut request).await.unwrap();
             stream.write_all(&request).await.unwrap();
         };
-        // The relay is polled first, and finds no socket.
+        // The relay is polled before the daemon has bound its socket, so it must retry its
+        // connection.
         let both = async { tokio::join!(relay(accepted, api.clone(), None), daemon) };
         tokio::time::timeout(CONNECT_TIMEOUT, both).await.unwrap();
         let mut answer = String::new();

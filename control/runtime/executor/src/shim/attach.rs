@@ -33,7 +33,8 @@ impl Shim {
         Ok(if self.spec.standalone.is_some() { client.with_long_timeout() } else { client })
     }
 
-    /// Sends a running program's input to the clients that wait for it.
+    /// Once the program runs, sends the descriptor for writing to its standard input to each client
+    /// that waits for it.
     pub(super) fn send_input(&mut self) {
         if !matches!(self.phase, Phase::Running(_)) {
             return;
@@ -47,7 +48,8 @@ impl Shim {
         let once = self.spec.standalone.as_ref().is_some_and(|run| run.stdin_once);
         let tty = self.spec.container.as_ref().is_some_and(|container| container.tty);
         if sent && once && !tty {
-            // The program reads EOF when the clients have closed their copies.
+            // Close the shim's copy of the descriptor, so that the program reads EOF once the
+            // clients have closed theirs.
             self.input = None;
         }
     }

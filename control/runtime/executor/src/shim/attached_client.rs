@@ -15,9 +15,11 @@ use crate::sys::nonblocking;
 /// A slow client blocks the program, as a terminal does. A client that reads nothing for this
 /// long is disconnected.
 const STALL_TIMEOUT: Duration = Duration::from_secs(10);
-/// The same for a standalone container, whose output may be piped into a pager.
+/// How long a client of a standalone container may read nothing before it is disconnected. It is
+/// long because the output may be piped into a pager.
 const LONG_STALL_TIMEOUT: Duration = Duration::from_secs(7 * 86400);
-/// Room for the output that is still on its way when a program ends.
+/// The size to which a slow client's pipes grow when the program ends, so that the remaining output
+/// fits into them.
 const LAST_OUTPUT_BYTES: i32 = 1 << 20;
 
 /// One attached client.
@@ -49,7 +51,8 @@ impl AttachedClient {
         })
     }
 
-    /// Lets the client hold up the program as the reader of a pipe does.
+    /// Lets the client stop reading for days without being disconnected. The program's writes block
+    /// meanwhile, as they would on an ordinary pipe.
     pub(super) fn with_long_timeout(self) -> Self {
         Self { stall_timeout: LONG_STALL_TIMEOUT, ..self }
     }

@@ -1,9 +1,10 @@
-//! The children of a shim: the task's init, and the helper of an `exec`.
+//! The children of a shim: the task's init, and the helper process that supervises the command of
+//! an `exec`.
 //!
 //! The init is PID 1 of the task's PID namespace. It does not exec the command itself, since the
 //! kernel drops signals for which a PID 1 has no handler (pid_namespaces(7)): a plain program would
-//! ignore SIGTERM. So it forks the command, forwards signals to it, reaps orphans, and ends with
-//! its status; the kernel then kills whatever is left in the namespace.
+//! ignore SIGTERM. So it forks the command, forwards signals to it, reaps orphans, and exits with
+//! the command's status. The kernel then kills whatever is left in the namespace.
 
 use std::{
     fs::File,
@@ -81,8 +82,8 @@ pub(super) fn start_exec(
     launch(0, program, || {
         sys::set_name(c"mesh-exec");
         let cgroups = Cgroups::for_exec(init, spec)?;
-        // All are opened before the first is entered: in the task's mount namespace /proc shows
-        // other process ids. The mount namespace comes last for the same reason.
+        // Open all namespaces before entering any, because `/proc` shows other process ids inside
+        // the task's mount namespace. The mount namespace is entered last for the same reason.
         let kinds = ["cgroup", "ipc", "uts", "net", "pid", "mnt"];
         let open = |kind: &str| {
             let path = format!("/proc/{init}/ns/{kind}");
@@ -128,13 +129,15 @@ fn supervise(
     set_up: impl FnOnce() -> Result<(), String>,
 ) -> ! {
     sys::die_with_parent();
-    // The shim may have died before that call; then nobody holds the pipe's other end.
+    // If the shim died before `die_with_parent`, no signal will come. Detect that by the shim's end
+    // of the pipe being closed.
     if sys::reader_is_gone(writer.as_fd()) {
         sys::exit_now(1);
     }
     sys::block_signals();
     if program.confinement.is_some() {
-        // Otherwise a process in the container could reach the host through this one.
+        // Become non-dumpable, or a process in the container could reach the host through this
+        // process's entries in `/proc`.
         let _ = nix::sys::prctl::set_dumpable(false);
     }
     let null = File::open("/dev/null");
@@ -177,7 +180,8 @@ fn run(program: &Program<'_>, writer: BorrowedFd<'_>) -> ! {
         env.push(format!("HOME={}", confinement.home()));
     }
     let dir = program.dir.unwrap_or(Path::new("/"));
-    // A path through a descriptor may lead outside the container, and `getcwd` then fails.
+    // A directory such as `/proc/self/fd/N` may lie outside the container. `getcwd` fails in that
+    // case, so calling it prevents the escape.
     if let Err(error) = chdir(dir).and_then(|()| getcwd()) {
         let cause = if error == Errno::ENOENT { Cause::FileNotFound } else { Cause::Other };
         let text =

@@ -41,13 +41,14 @@ pub(super) struct Conn {
     fds: Vec<OwnedFd>,
     /// The peer waits for the task's exit.
     pub(super) awaits_exit: bool,
-    /// The helper of the process that this connection started.
+    /// The helper process that supervises this connection's `exec` command.
     pub(super) exec: Option<Pid>,
     /// The connection belongs to an `exec`, whose process may have exited.
     pub(super) is_exec: bool,
-    /// Reaches EOF when that process runs, or carries the reason why it does not.
+    /// A pipe that reaches EOF once the `exec` command runs. If the start fails, it carries the
+    /// reason.
     pub(super) start: Option<File>,
-    /// The peer requested the status, which is sent once its process runs.
+    /// The peer has requested the status. The response is delayed until its `exec` command runs.
     pub(super) awaits_start: bool,
     /// Set if the peer is attached to the task's output.
     pub(super) client: Option<AttachedClient>,
@@ -120,8 +121,8 @@ impl Conn {
         Ok(length)
     }
 
-    /// Checks whether the `exec` process has started. Sends the error if it failed to, or else the
-    /// status if that was requested.
+    /// Checks whether the `exec` process has started. If the start failed, sends the error. If it
+    /// succeeded, sends `status` to a peer that has asked for it.
     pub(super) fn poll_start(&mut self, status: &Response) {
         let Some(start) = &mut self.start else { return };
         let mut reason = Vec::new();

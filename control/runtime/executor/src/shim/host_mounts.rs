@@ -19,7 +19,8 @@ use nix::mount::{MntFlags, MsFlags, mount, umount2};
 
 use crate::contract::TaskDir;
 
-/// Sets up these mounts. The calling process must have its own mount namespace.
+/// Mounts a host program's own `/etc`, `/proc` and `/sys`. The calling process must have its own
+/// mount namespace.
 ///
 /// # Errors
 /// A message for the user.
@@ -35,15 +36,17 @@ pub(super) fn mount_all(dir: &TaskDir) -> Result<(), String> {
     mount_etc(&dir.etc()).map_err(|error| format!("cannot create the task's /etc: {error}"))?;
     let flags = MsFlags::MS_NOSUID | MsFlags::MS_NODEV | MsFlags::MS_NOEXEC;
     attempt("/proc", mount(Some("proc"), "/proc", Some("proc"), flags, none))?;
-    // A mount that is only covered stays in mountinfo, where the JVM would find the host's cgroups
-    // before the task's and then ignore its limits. So everything at /sys is detached, however many
-    // mounts are stacked there. These are slave mounts by now, so the host keeps its own.
+    // Unmount everything that is stacked at `/sys`, rather than mounting over it. A covered mount
+    // stays in mountinfo, where the JVM would find the host's cgroups before the task's and then
+    // ignore the task's limits. These are slave mounts by now, so the unmounts do not affect the
+    // host.
     while umount2("/sys", MntFlags::MNT_DETACH).is_ok() {}
-    // sysfs shows the network namespace of whoever mounted it.
+    // Mount a new sysfs, because a sysfs shows the network namespace of whoever mounted it.
     let mount_sys = |kind: &str| mount(Some(kind), "/sys", Some(kind), flags, none);
     let mounted = match mount_sys("sysfs") {
-        // A security module may have forbidden the detaching. In the host's network the new sysfs
-        // is then the same one, which cannot be mounted on top of itself.
+        // A security module may have forbidden the unmount of `/sys`. On the host network, the new
+        // sysfs is the same file system as the old, and cannot be mounted directly on top of
+        // itself. So put a tmpfs between them.
         Err(nix::Error::EBUSY) => mount_sys("tmpfs").and_then(|()| mount_sys("sysfs")),
         mounted => mounted,
     };
@@ -70,7 +73,8 @@ fn mount_etc(task_etc: &Path) -> io::Result<()> {
         let to = Path::new("/etc").join(entry.file_name());
         let added = add(&entry, &to);
         let error_kind = added.as_ref().err().map(io::Error::kind);
-        // Our files came first and take precedence, and the host may have removed a file meanwhile.
+        // Two errors are expected. `AlreadyExists`: the task's own file was added first, and
+        // overrides the host's. `NotFound`: the host has removed the file meanwhile.
         if !matches!(error_kind, Some(io::ErrorKind::AlreadyExists | io::ErrorKind::NotFound)) {
             added.map_err(|error| {
                 io::Error::new(error.kind(), format!("{}: {error}", to.display()))
@@ -97,7 +101,8 @@ fn add(entry: &DirEntry, to: &Path) -> io::Result<()> {
     if kind.is_symlink() {
         return symlink(fs::read_link(from)?, to);
     }
-    // A socket or a pipe has its other end on the host.
+    // Skip special files. A copy of a socket or a pipe would not be connected to its other end on
+    // the host.
     if !kind.is_file() {
         return Ok(());
     }

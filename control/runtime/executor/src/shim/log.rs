@@ -49,7 +49,8 @@ fn entry_end(bytes: &[u8]) -> Option<usize> {
     if let Some(newline) = window.iter().position(|byte| *byte == b'\n') {
         return Some(newline + 1);
     }
-    // One more byte is needed, to see whether it continues a character.
+    // Cut a long line only when the byte after the limit has arrived, since that byte shows whether
+    // the cut would split a UTF-8 character.
     if bytes.len() <= PART_BYTES_MAX {
         return None;
     }
@@ -158,7 +159,7 @@ impl LogFile {
         if self.bytes > 0 && self.bytes + line.len() as u64 > self.bytes_max {
             self.rotate();
         } else if self.file.is_none() {
-            // The disk had no room for a new file at the last rotation.
+            // Try again to create the log file. The disk had no room for it at the last rotation.
             self.create();
         }
         if let Some(file) = &mut self.file
@@ -188,11 +189,12 @@ impl LogFile {
         }
     }
 
-    /// A failure is only logged, since the output is stored anyway.
+    /// Links the current file into the directory for log collectors. A failure is only logged,
+    /// since the output is stored anyway.
     fn link(&self) {
         let Some(dir) = &self.links else { return };
         if let Err(error) = log_links::add(dir, &self.current) {
-            // The disk may be full, where `eprintln!` would panic.
+            // Not `eprintln!`: standard error is a file, so it would panic on a full disk.
             let _ = writeln!(io::stderr(), "task shim: link to {}: {error}", dir.display());
         }
     }

@@ -51,8 +51,8 @@ pub(super) struct LogForwarder {
 struct Parts {
     /// How many lines were split.
     lines: u64,
-    /// For standard output and standard error: the latest part of an unfinished line, and the time
-    /// of its first part, which all of them carry.
+    /// The unfinished long line, if any, of standard output and of standard error. Each entry has
+    /// the line's latest part, and the time of its first part. All parts of a line carry that time.
     open: [Option<(Part, Timestamp)>; 2],
 }
 
@@ -84,7 +84,8 @@ impl LogForwarder {
         let Some(server) = checked.server else { return Ok(None) };
         let (local, remote) =
             socketpair(AddressFamily::Unix, SockType::SeqPacket, None, SockFlag::SOCK_CLOEXEC)?;
-        // The kernel charges about twice the size of the buffered data.
+        // Buffered data takes about twice its size in the kernel's accounting. The kernel doubles
+        // the requested buffer size to allow for that.
         let bytes = usize::try_from(checked.buffer_bytes).unwrap_or(usize::MAX);
         if setsockopt(&local, sockopt::SndBufForce, &bytes).is_err() {
             setsockopt(&local, sockopt::SndBuf, &bytes)?;

@@ -79,7 +79,8 @@ pub fn main(dir: &Path) -> io::Result<()> {
         Ok(mut shim) => {
             io::stdout().write_all(READY.as_bytes())?;
             io::stdout().flush()?;
-            // `prepare` reads to the end of the pipe.
+            // Redirect standard output to the shim's log. That closes the pipe on which the
+            // daemon's `prepare` waits for EOF.
             let log = OpenOptions::new().append(true).create(true).open(shim.dir.shim_log())?;
             sys::install_fd(log.as_raw_fd(), 1)?;
             shim.run();
@@ -145,7 +146,8 @@ struct Shim {
     secrets: SecretFiles,
     /// HOME was set explicitly, not derived from the user.
     has_explicit_home: bool,
-    /// The write end of the program's input if that stays open, or its terminal's master.
+    /// Where the program's input is written: its terminal's master, or else the write end of its
+    /// stdin pipe if stdin is kept open.
     input: Option<OwnedFd>,
     /// The sockets of the clients that get `input` once the program runs.
     input_requests: Vec<OwnedFd>,
@@ -268,12 +270,13 @@ impl Shim {
         self.finish_clients();
     }
 
-    /// Does the setup that needs no network while the daemon attaches the network. Most of that
-    /// time is spent waiting for the kernel.
+    /// Does the part of the setup that needs no network. It runs while the daemon attaches the
+    /// network, so that the two overlap. Most of the time is spent waiting for the kernel.
     fn prepare(&mut self) {
         let joined = if self.spec.log.is_none() { self.cgroup.join_as_shim() } else { Ok(()) };
         let joined = joined.map_err(|error| format!("cannot join the task's cgroup: {error}"));
-        // Bind sources must be resolved when the task starts, which may be much later.
+        // Create the container ahead of its start only if it has no bind mounts. Bind sources must
+        // be resolved at the start, which may be much later.
         let is_bind =
             |mount: &ContainerMount| matches!(mount.source, ContainerMountSource::Bind { .. });
         let early =
@@ -325,7 +328,8 @@ impl Shim {
             self.accept();
         }
         if ready[0] {
-            // The order matters: a task that got the same SIGTERM may have died of it already.
+            // Handle SIGTERM before reaping. At a shutdown the task gets SIGTERM too and may be
+            // dead already. If it were reaped first, it would not be marked as interrupted.
             self.read_signals();
             self.reap();
         }
@@ -359,7 +363,8 @@ impl Shim {
                     Input::Nothing => return true,
                     Input::Request(request, fds) => self.handle(conn, request, fds),
                     Input::Closed => {
-                        // No client is left to use the process's streams or its status.
+                        // Kill the connection's `exec` process, since no client is left to use its
+                        // streams or its exit status.
                         if let Some(helper) = conn.exec {
                             session::kill(helper);
                         }
@@ -398,7 +403,7 @@ impl Shim {
                 }
                 // The `exec` process has exited, and the signal is not meant for the task.
                 None if conn.is_exec => return,
-                // An attached connection gets no response either until the task has ended.
+                // Send no response: an attached client expects none until the task has ended.
                 None if conn.client.is_some() => {
                     return self.signal_task(signal).unwrap_or_default();
                 }
@@ -602,7 +607,8 @@ impl Shim {
                     let conn = self.conns.iter_mut().find(|conn| conn.exec == Some(pid));
                     if let Some(conn) = conn {
                         conn.poll_start(&status);
-                        // Otherwise the process never ran, and that error has been sent.
+                        // If the command never started, `poll_start` has sent that error and
+                        // cleared `conn.exec`, so no exit status is sent.
                         if conn.exec.take().is_some() {
                             conn.respond(&Response::Exited { code });
                         }

@@ -6,18 +6,18 @@ use nix::unistd::{Pid, getsid};
 
 use crate::sys;
 
-/// Processes may fork during a scan, so the scan is repeated. They cannot keep that up for long
-/// while being killed.
+/// The most scans of `/proc` for processes to kill. Processes may fork during a scan, so it is
+/// repeated, but they cannot keep forking for long while they are being killed.
 const ROUNDS_MAX: usize = 20;
 
-/// Sends SIGKILL to the helper of an `exec`, and to its program's session. Processes that left the
-/// session on purpose, as daemons do, survive.
+/// Sends SIGKILL to `helper`, the process that supervises an `exec` command, and to all processes
+/// in the command's session. Processes that left the session on purpose, as daemons do, survive.
 pub(super) fn kill(helper: Pid) {
     let shim_session = getsid(None);
     let sessions: Vec<i32> = processes()
         .filter(|process| process.parent == helper.as_raw())
         .map(|process| process.session)
-        // Skip the shim's session: the program may not have created its own yet.
+        // Never kill the shim's session. The program is still in it until it has created its own.
         .filter(|session| Ok(Pid::from_raw(*session)) != shim_session)
         .collect();
     let _ = sys::send_signal(helper, libc::SIGKILL);

@@ -5,7 +5,7 @@ use std::time::{Duration, Instant};
 use super::{Phase, Shim};
 use crate::{cgroup::Cgroup, sys};
 
-/// Longer than any task lives.
+/// The upper limit of a stop's grace period. It is longer than any task lives.
 const GRACE_MAX: Duration = Duration::from_secs(100 * 365 * 86400);
 
 impl Shim {
@@ -20,7 +20,8 @@ impl Shim {
         self.kill_at = Some(self.kill_at.map_or(at, |old| old.min(at)));
         self.signal_task(signal)?;
         if self.spec.standalone.is_some() {
-            // A paused container could not act on the signal. If this fails, SIGKILL still ends it.
+            // Thaw a paused container, so that it can act on the signal. If thawing fails, SIGKILL
+            // still ends it.
             let _ = self.cgroup.set_frozen(false);
         }
         Ok(())

@@ -63,7 +63,8 @@ fn image() -> String {
         fs::set_permissions(dir.join("lower/tmp"), Permissions::from_mode(0o1777)).unwrap();
         let passwd = "root:x:0:0::/root:/bin/sh\napp:x:1000:1001::/home/app:/bin/sh\n";
         fs::write(etc.join("passwd"), passwd).unwrap();
-        // A link of the image resolves inside the image.
+        // `/etc/group` is a link that tries to climb above the root. It must resolve inside the
+        // image.
         fs::write(dir.join("lower/groups"), "root:x:0:\napp:x:1001:\nlog:x:4:app\n").unwrap();
         symlink("/../../groups", etc.join("group")).unwrap();
         // A dangling link, as in images that create the target at their start.
@@ -155,7 +156,8 @@ pub(super) async fn a_container_is_stopped() {
 }
 
 pub(super) async fn a_lost_container_is_ended() {
-    // A change of user clears the signal that kills the program when its shim dies.
+    // The container must end when its shim is killed. The second script changes its user, which
+    // clears the parent-death signal, so the executor has to kill it.
     for script in ["echo ready; exec sleep 1000", "exec su app -c 'echo ready; exec sleep 1000'"] {
         let fixture = Fixture::container(&["sh", "-c", script]);
         let pid = fixture.start().await;
@@ -254,7 +256,7 @@ pub(super) async fn containers_have_dockers_mounts() {
     ] {
         assert_eq!(fixture.exec_output(script).await, expected, "{script}");
     }
-    // Some kernels have no such trigger.
+    // Some kernels have no `/proc/sysrq-trigger`.
     let trigger = Some("/proc/sysrq-trigger").filter(|path| Path::new(path).exists());
     for path in ["/proc/sys/kernel/domainname", "/sys/x"].into_iter().chain(trigger) {
         let answer = fixture.exec_output(&format!("echo x > {path}")).await;
@@ -293,7 +295,8 @@ pub(super) async fn containers_have_their_limits() {
     fixture.task.spec.container.ulimits.extend([limit("nofile=50")]);
     assert_eq!(fixture.run().await, "7\n50\n");
     fixture.end().await;
-    // Creating a container takes more CPU time than this limit allows in a second.
+    // Creating a container takes more CPU time than this limit allows in a second. The start must
+    // still succeed, because the creation does not count against the limit.
     let mut fixture = Fixture::container(&["true"]);
     fixture.task.spec.resources.limits.amount.nano_cpus = 1_000_000;
     fixture.start().await;

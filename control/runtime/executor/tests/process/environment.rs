@@ -24,7 +24,8 @@ pub(super) async fn a_task_cannot_change_the_hosts_etc() {
     fixture.end().await;
 }
 
-/// The host replaces two files as its programs do, after the task has read one of them.
+/// The host replaces two files in `/etc` by renaming, after the task has read one of them. The task
+/// must still see the old content of both.
 pub(super) async fn later_changes_of_the_hosts_etc_files_are_invisible() {
     let files = ["a", "b"].map(|name| format!("/etc/mesh-test-{}-{name}", std::process::id()));
     files.iter().for_each(|file| fs::write(file, "old\n").unwrap());
@@ -56,7 +57,7 @@ pub(super) async fn environment_and_directory() {
     }
     assert!(output.contains("PATH=/opt/mesh-test:/usr/local/sbin"), "{output}");
     assert!(!output.contains("CARGO"), "meshd's environment leaks: {output}");
-    // Standard streams, and the directory that ls itself reads.
+    // Only the three standard streams may be open, plus the directory that `ls` itself reads.
     assert!(output.ends_with("0\n1\n2\n3\n"), "descriptors leak: {output}");
     fixture.end().await;
 }
@@ -75,7 +76,7 @@ pub(super) async fn a_task_has_its_own_namespaces() {
         let host = fs::read_link(format!("/proc/self/ns/{kind}")).unwrap();
         assert_ne!(&host.to_string_lossy(), line, "{kind} is shared with the host");
     }
-    // Its init, the shell, `ls` and perhaps `wc`: nothing of the host's.
+    // The task must see only its own processes: its init, the shell, `ls` and perhaps `wc`.
     assert!(lines[6].trim().parse::<u32>().unwrap() <= 5, "{output}");
     assert_eq!(lines[7], "lo", "{output}");
     assert_eq!(lines[8], "0::/", "{output}");

@@ -27,7 +27,7 @@ pub(super) async fn exec_joins_the_task() {
     session.stdout.read_to_string(&mut out).await.unwrap();
     assert_eq!(out, "red\n/usr\n");
     assert_eq!(session.control.wait().await.unwrap(), 0);
-    // Much more than a pipe holds, in both directions at once.
+    // Send much more than a pipe holds, in both directions at once. It must not deadlock.
     let mut session = fixture
         .executor
         .exec(fixture.id(), ExecSpec { argv: strings(&["cat"]), ..ExecSpec::default() })

@@ -42,7 +42,7 @@ pub(super) async fn output_is_logged() {
     fixture.end().await;
 }
 
-/// The task ends long before its server reads.
+/// The task ends before the log server reads anything. The server must still get every line.
 pub(super) async fn a_log_server_gets_all_of_the_output() {
     let listener = TcpListener::bind("127.0.0.1:0").unwrap();
     let address = format!("tcp://{}", listener.local_addr().unwrap());

@@ -45,7 +45,8 @@ impl Fixture {
 }
 
 pub(super) async fn a_new_volume_is_populated_from_the_image() {
-    // Busybox's image has a user's home and a link in /etc that leads to another place in it.
+    // The volumes must get the image's content unchanged: `/etc/passwd`, the symbolic link
+    // `/etc/group`, and the mode and owner of `/tmp`.
     let script = "echo more >>/etc/passwd; stat -c '%a %u' /tmp; ls /etc";
     let fixture =
         Fixture::with_mounts(script, vec![volume(Some("etc"), "/etc"), volume(None, "/tmp")]);
@@ -73,12 +74,13 @@ pub(super) async fn a_task_that_runs_again_keeps_its_volumes_and_output() {
     assert_eq!(fixture.run().await, "a b layer\n");
     let dir = fixture.executor.files(fixture.id()).unwrap();
     dir.mark_interrupted().unwrap();
-    // A start that fails loses nothing either, even if the daemon restarts afterwards.
+    // A failed start must keep the task's volumes and output, even if the daemon restarts
+    // afterwards.
     fixture.task.spec.container.mounts.push(bind(Path::new("/no/such"), "/x"));
     fixture.executor.prepare(&fixture.task, &fixture.context).await.unwrap_err();
     fixture.task.spec.container.mounts.pop();
     fixture.reopen();
-    // Nor does a start that is cancelled.
+    // A cancelled start must keep the volumes and the output too.
     let netns = fixture.prepare().await;
     fixture.executor.stop(fixture.id(), None, Duration::ZERO).await.unwrap();
     until("the shim's end", || !netns.exists()).await;
@@ -279,11 +281,12 @@ pub(super) async fn an_ended_task_keeps_no_device_mounted() {
         0,
         "the device is still mounted"
     );
-    // The task holds the volume until the task is removed.
+    // The volume is unmounted, but its record must list the task as a user until the task is
+    // removed.
     let record = fs::read_to_string(volume_dir.join("volume.json")).unwrap();
     assert!(record.contains(&fixture.id().to_string()), "{record}");
-    // The same holds when the next run is cancelled or fails to start. The agent then stops the
-    // task.
+    // The device must also be unmounted if the next run is cancelled or fails to start. In both
+    // cases the agent calls `stop`, as this test does.
     fixture.task.spec.args = strings(&["nosuch"]);
     for starts in [false, true] {
         fixture.prepare().await;

@@ -39,7 +39,8 @@ pub fn changes(upper: &Path, layers: &[PathBuf]) -> io::Result<BTreeMap<PathBuf,
     Ok(found)
 }
 
-/// With `opaque`, this directory or an ancestor has replaced the image's.
+/// Adds the changes in and below one directory to `found`. `opaque` means that this directory or an
+/// ancestor is an opaque overlayfs directory, which hides the image's entries.
 fn compare(
     upper: &File,
     lower: &Lower,
@@ -70,13 +71,16 @@ fn compare(
     Ok(())
 }
 
-/// The layers' directories that merge into one directory of the image, topmost first. Layers never
-/// change, so paths into them are safe once each component is known to be a directory.
+/// The layers' directories that merge into one directory of the image, topmost first.
+///
+/// Access by path is safe here: each component was checked to be a directory, and layers never
+/// change, so none can have become a symlink.
 #[derive(Default)]
 struct Lower(Vec<PathBuf>);
 
 impl Lower {
-    /// Looks a name up as overlayfs does. For a file, the result has no directories.
+    /// Looks a name up as overlayfs does. Returns `None` if the image lacks it, and an empty list
+    /// if it is not a directory.
     fn find(&self, name: &OsStr) -> io::Result<Option<Self>> {
         let mut merged = Vec::new();
         for path in self.0.iter().map(|directory| directory.join(name)) {

@@ -42,9 +42,10 @@ pub struct Root<'a>(pub BorrowedFd<'a>);
 pub struct Found {
     /// The last component of the requested path, which may be `.` or `/`.
     pub name: String,
-    /// The metadata. That of a symlink describes the link itself.
+    /// The metadata. For a symlink, it describes the link and not its target.
     pub metadata: Metadata,
-    /// The absolute path in the container at which a symlink ends. It need not exist.
+    /// For a symlink, the absolute path in the container to which it finally resolves. That path
+    /// need not exist.
     pub link_target: Option<PathBuf>,
     handle: File,
 }
@@ -102,7 +103,8 @@ impl Root<'_> {
         let mut tree = Tree::for_container(self.0.try_clone_to_owned()?, options.keep_kinds)?;
         let mut entries = Entries::new(decompress(archive)?);
         while let Some(mut entry) = entries.next()? {
-            // The directory itself keeps its owner and its mode.
+            // Skip the archive's entry for `.`, so that the destination directory keeps its owner
+            // and mode.
             if normalise(&entry.path).is_ok_and(|path| path.is_empty()) {
                 continue;
             }

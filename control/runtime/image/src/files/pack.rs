@@ -1,7 +1,8 @@
 //! Writes a tree of files as a tar archive.
 //!
-//! The `tar` crate's builder walks by path and rewrites names. It also ends the archive when it is
-//! dropped, so a reader would take a failed archive for a whole one. Only its headers are used.
+//! This module uses the `tar` crate's headers, but not its builder. The builder walks by path and
+//! rewrites names. It also writes the end marker when it is dropped, so a reader would take a
+//! failed archive for a whole one.
 
 use std::{
     collections::HashMap,
@@ -35,7 +36,8 @@ pub(super) fn content(directory: &File, archive: impl Write) -> io::Result<()> {
 
 struct Packer<W> {
     archive: W,
-    /// The first name of each file that has several, by device and inode.
+    /// For each file with several hard links, the name under which it was first packed. The key is
+    /// its device and inode.
     linked: HashMap<(u64, u64), Vec<u8>>,
 }
 

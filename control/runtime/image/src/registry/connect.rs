@@ -1,9 +1,9 @@
-//! Opens connections to registries, directly or through a proxy. HTTPS passes a proxy in a tunnel
-//! (RFC 9110 section 9.3.6), and plain HTTP as requests with absolute URLs (RFC 9112 section
-//! 3.2.2).
+//! Opens connections to registries, directly or through a proxy. HTTPS goes through a proxy in a
+//! CONNECT tunnel (RFC 9110 section 9.3.6), and plain HTTP as requests with absolute URLs (RFC 9112
+//! section 3.2.2).
 //!
-//! hyper's client asks for the tunnel. hyper-util's `Tunnel` would not say with which status a
-//! proxy refused.
+//! This module sends the CONNECT request itself, because hyper-util's `Tunnel` does not report the
+//! status with which a proxy refused.
 
 use std::{
     error::Error,
@@ -80,7 +80,7 @@ async fn connect_via_proxy(
     proxy: &Proxy,
     target: &Uri,
 ) -> Result<Stream, String> {
-    // An `HttpConnector` with the system's resolver is always ready.
+    // `poll_ready` is not needed: an `HttpConnector` with the system's resolver is always ready.
     let io = connector.call(proxy.uri.clone()).await.map_err(|error| {
         let cause = innermost(&*error);
         format!(
@@ -115,7 +115,8 @@ async fn tunnel(
     if let Some(authorization) = &proxy.authorization {
         request.headers_mut().insert(PROXY_AUTHORIZATION, authorization.clone());
     }
-    // Some proxies know `Proxy-Authorization` only in this spelling.
+    // Send header names in title case, because some proxies do not recognise a lower-case
+    // `proxy-authorization`.
     let mut client = http1::Builder::new();
     let (mut sender, connection) = client.title_case_headers(true).handshake(io).await?;
     // This task ends with the upgrade, or when the request is dropped.
@@ -127,8 +128,8 @@ async fn tunnel(
     Ok(Ok(hyper::upgrade::on(response).await?))
 }
 
-/// Whether the response to a forwarded request is the proxy's refusal of its login. tinyproxy
-/// answers a wrong password with 401, as a registry would, but is the `Server` of that response.
+/// Whether a response means that the proxy, not the registry, refused our credentials. The standard
+/// status is 407. tinyproxy sends 401 like a registry, so it is recognised by its `Server` header.
 pub(super) fn refuses_login(status: StatusCode, headers: &HeaderMap) -> bool {
     let is_from_proxy =
         headers.get(SERVER).is_some_and(|server| server.as_bytes().starts_with(b"tinyproxy"));
@@ -136,7 +137,8 @@ pub(super) fn refuses_login(status: StatusCode, headers: &HeaderMap) -> bool {
         || (status == StatusCode::UNAUTHORIZED && is_from_proxy)
 }
 
-/// Explains that a proxy has refused a request for its login.
+/// The error message for a proxy that refused a request because the credentials were missing or
+/// wrong.
 pub(super) fn login_error(proxy: &Proxy) -> String {
     match proxy.authorization {
         Some(_) => format!(

@@ -183,16 +183,21 @@ impl RegistryError {
         }
     }
 
-    /// Whether the error is anything but a connection failure. If so, reaching the same registry in
-    /// another way would not help.
+    /// Whether the error is anything but a connection failure. If the registry did respond, trying
+    /// it again over another scheme would not help.
     pub(super) fn is_response(&self) -> bool {
         !matches!(self, Self::Unreachable { .. } | Self::Broken { .. })
     }
 
-    /// Merges the errors of two endpoints into one that names both. `before` comes from the
-    /// endpoint that was tried first. If it is an error response, it takes precedence unless `self`
-    /// is a transient error response. A transient `before` also takes precedence if the second
-    /// endpoint is unreachable, so that a mirror is retried in a closed network.
+    /// Merges the errors of two endpoints into one error whose text has both.
+    ///
+    /// `before` comes from the endpoint that was tried first. The result has the variant of `self`,
+    /// except in these cases, where it has the variant of `before`:
+    ///
+    /// - `before` is an error response, and `self` is a connection failure or a permanent error
+    ///   response.
+    /// - `before` is transient, and `self` is `Unreachable`. So a mirror is still retried in a
+    ///   network that cannot reach docker.io.
     pub(super) fn merge(self, before: Self) -> Self {
         let is_busy = self.is_response() && self.is_transient();
         let is_only_retryable = before.is_transient() && matches!(self, Self::Unreachable { .. });
@@ -208,7 +213,8 @@ impl RegistryError {
             | Self::NotFound { said: text, .. }
             | Self::TooMany { said: text, .. }
             | Self::Status { said: text, .. } => *text = format!("{text}; {other}"),
-            // Mistakes in settings and images do not depend on the endpoint.
+            // Errors in settings and images do not depend on the endpoint, so the other endpoint's
+            // error is not appended.
             Self::Setting { .. }
             | Self::Digest { .. }
             | Self::Manifest { .. }
@@ -262,7 +268,10 @@ pub(super) fn innermost<'a>(error: &'a (dyn Error + 'static)) -> &'a (dyn Error 
     }
 }
 
-/// Decides by text: rustls passes this error of its verifier on without exporting its type.
+/// Whether the server presented a CA certificate as its own.
+///
+/// Decides by text: rustls passes on this error from its certificate verifier, but does not export
+/// the error's type.
 fn is_ca_used_as_server(error: &OtherError) -> bool {
     error.to_string().contains("CaUsedAsEndEntity")
 }
@@ -285,7 +294,8 @@ pub(super) fn error_message(status: StatusCode, body: &[u8]) -> String {
         let code = entry.code.to_lowercase().replace('_', " ");
         let message: String =
             entry.message.chars().filter(|c| !c.is_control()).take(MESSAGE_MAX).collect();
-        // Most messages repeat the code in another case, or begin with it.
+        // Most messages already begin with the error code, apart from capitalisation. Prepend the
+        // code only to the other messages.
         match message.to_lowercase().starts_with(&code) {
             true => message,
             false if message.is_empty() => code,

@@ -63,8 +63,10 @@ pub enum ManifestError {
     Ambiguous,
 }
 
-/// Just enough of a manifest to tell the formats apart. The media type is not used for that,
-/// because clients that trusted it have been served other images than clients that did not.
+/// Just enough of a manifest to tell the formats apart by their fields.
+///
+/// The media type is not used for that. If it contradicts the fields, clients that trust it see a
+/// different image than clients that do not.
 #[derive(Deserialize)]
 #[serde(rename_all = "camelCase")]
 struct Shape {
@@ -134,7 +136,8 @@ fn blob(entry: &Descriptor) -> Result<Blob, ManifestError> {
 pub(crate) fn choose(variants: &[Variant], platform: &Platform) -> Result<Digest, Vec<Platform>> {
     let fit = |variant: &Variant| match &variant.platform {
         Some(offered) => platform.fit(offered),
-        // Use it as a last resort. The image's configuration will give the platform.
+        // A variant without a platform is the last resort. Its platform is known only once its
+        // configuration is read.
         None => Some(usize::MAX),
     };
     let fitting = variants.iter().filter_map(|variant| Some((fit(variant)?, variant.manifest)));

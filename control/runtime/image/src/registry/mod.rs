@@ -58,9 +58,10 @@ use crate::{Credentials, DOCKER_IO, Digest, Platform, Reference, ReferenceError}
 
 /// Idle connections are closed after this time.
 const IDLE_TIMEOUT: Duration = Duration::from_secs(20);
-/// How long a client waits for a name to be resolved.
+/// The timeout for resolving an image name to a digest.
 const RESOLVE_TIMEOUT: Duration = Duration::from_secs(8);
-/// After a registry fails to respond, attempts to resolve names there fail at once for this long.
+/// After a registry fails to respond, requests to resolve its image names fail immediately for this
+/// long.
 const UNREACHABLE_BACKOFF: Duration = Duration::from_secs(60);
 
 /// How to reach registries.
@@ -225,7 +226,8 @@ impl Registry {
         let found = repository.manifest(reference.digest()).await?;
         let platforms = match &found.manifest {
             Manifest::List(variants) => {
-                // A variant without a platform may suit any, so the result is then empty.
+                // A variant that names no platform might run anywhere. If there is such a variant,
+                // report an empty list rather than an incomplete one.
                 let platforms = variants.iter().map(|variant| variant.platform.clone());
                 platforms.collect::<Option<_>>().unwrap_or_default()
             }
@@ -240,15 +242,16 @@ impl Registry {
     /// # Errors
     /// A [`RegistryError`] that can be shown to the user.
     pub async fn login(&self, host: &str, credentials: &Credentials) -> Result<(), RegistryError> {
-        // A login involves no repository, but a reference needs one.
+        // A `Reference` needs a repository and a login has none, so `login` serves as a dummy name.
         let invalid = |error: ReferenceError| RegistryError::Setting {
             what: "registry",
             value: host.to_owned(),
             why: error.to_string(),
         };
         let name = format!("{host}/login").parse::<Reference>().map_err(invalid)?;
-        // A bare name would parse as a repository on docker.io, which would then receive a password
-        // that was meant for another registry.
+        // A host without a dot or a port, such as `myregistry`, parses as part of a repository name
+        // on docker.io. Refuse it, or docker.io would receive a password that was meant for another
+        // registry.
         if name.registry() == DOCKER_IO && ![DOCKER_IO, "index.docker.io"].contains(&host) {
             return Err(invalid(ReferenceError::Registry(host.to_owned())));
         }

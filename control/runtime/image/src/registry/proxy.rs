@@ -1,6 +1,8 @@
-//! Which requests go through which proxy. The rules are those of Go's `httpproxy`, on which the
-//! settings of Docker's users rely. hyper-util's matcher follows curl's, which know neither ports
-//! nor `*.example.com`, and it ignores a URL that it cannot parse.
+//! Decides which requests go through which proxy.
+//!
+//! The rules follow Go's `httpproxy`, because Docker users' settings rely on them. hyper-util's
+//! matcher is not used: it follows curl, whose `NO_PROXY` supports neither ports nor
+//! `*.example.com`, and it ignores a proxy URL that it cannot parse.
 
 use std::{fmt, net::IpAddr};
 
@@ -20,9 +22,11 @@ pub struct Proxies {
     pub no_proxy: String,
 }
 
-/// The URL of a proxy, or none if the text was empty. Parsing never fails, because a parse error
-/// would be shown with the text and its password. [`Self::check`] validates instead. Neither
-/// `Display` nor `Debug` shows the user name or the password.
+/// The URL of a proxy, or no proxy if the text was empty.
+///
+/// Parsing never fails, because the message of a parse error would quote the URL, including its
+/// password. Call [`Self::check`] to validate the URL. Neither `Display` nor `Debug` shows the user
+/// name or the password.
 #[derive(Debug, Clone, Default)]
 pub struct ProxyUrl(Option<Result<Proxy, &'static str>>);
 
@@ -149,7 +153,8 @@ impl Proxy {
         let (login, rest) = rest.rsplit_once('@').map_or((None, rest), |(a, b)| (Some(a), b));
         let authority = rest.split('/').next().unwrap_or_default();
         let uri: Uri = format!("{scheme}://{authority}").parse().map_err(|_| BAD_FORMAT)?;
-        // `Uri` accepts any text as a port.
+        // `Uri` accepts any text as a port. So rebuild the authority from the host and the numeric
+        // port, and check that it equals the input.
         let host = uri.host().unwrap_or_default();
         let plain = uri.port_u16().map_or(host.to_owned(), |port| format!("{host}:{port}"));
         if host.is_empty() || plain != authority {

@@ -38,7 +38,8 @@ impl Repository<'_> {
         let call = ApiCall { method: Method::HEAD, ..blob_call(blob, 0) };
         match self.request(&call).await {
             Ok(_) => Ok(true),
-            // A user who may push does not necessarily have read access yet.
+            // Treat a denied read as a missing blob: a user who may push does not necessarily have
+            // read access yet.
             Err(RegistryError::NotFound { .. } | RegistryError::Denied { .. }) => Ok(false),
             Err(error) => Err(error),
         }
@@ -57,7 +58,8 @@ impl Repository<'_> {
         loop {
             // A retry begins a new upload, since a registry may have discarded the failed one.
             let reply = self.request(&begin).await?;
-            // The registry has just answered, so even a late failure or a stall is worth a retry.
+            // Unlike other requests, an upload is retried even after a timeout, because the
+            // registry has just answered and so is known to be up.
             match self.send_blob((&begin, reply), blob, file, &report).await {
                 Err(error) if error.is_transient() => self.retries.wait(retries, error).await?,
                 result => return result,
@@ -66,7 +68,8 @@ impl Repository<'_> {
         }
     }
 
-    /// Sends a blob to the place that the registry's answer to `begin` names.
+    /// Sends a blob to the upload URL in `reply`, which is the registry's response to the request
+    /// `begin`.
     async fn send_blob(
         &self,
         (begin, reply): (&ApiCall, Reply),

@@ -38,9 +38,10 @@ use super::{
 };
 use crate::{Config, Credentials, Digest, Progress, Reference};
 
-/// The limit that registries themselves enforce.
+/// The size limit of a manifest. Registries enforce the same limit.
 const MANIFEST_BYTES_MAX: usize = 4 << 20;
-/// Even configurations with thousands of build steps are far smaller.
+/// The size limit of an image's configuration. Even configurations with thousands of build steps
+/// are far smaller.
 const CONFIG_BYTES_MAX: usize = 8 << 20;
 const ERROR_BYTES_MAX: usize = 64 << 10;
 const TOKEN_BYTES_MAX: usize = 64 << 10;
@@ -109,7 +110,8 @@ impl<'a> Repository<'a> {
         Self { registry, name, credentials, endpoints, first, authorizations, retries }
     }
 
-    /// Gives up within seconds, for a user who waits and sees no progress.
+    /// Shortens the retries so that a request fails within seconds. Use it when a user waits
+    /// without seeing any progress.
     pub(super) fn with_brief_retries(mut self) -> Self {
         self.retries.shorten();
         self
@@ -239,7 +241,8 @@ impl<'a> Repository<'a> {
             tracing::debug!(address = endpoint.base, %error, "registry endpoint failed");
             worst = Some(match worst {
                 Some(before) if self.endpoints[0].mirror => error.merge(before),
-                // Both endpoints are the same registry, with and without TLS.
+                // Keep only the latest error. Without mirrors, the endpoints are the same registry
+                // with and without TLS.
                 _ => error,
             });
         }
@@ -261,7 +264,8 @@ impl<'a> Repository<'a> {
         let cached = self.authorizations()[index].clone();
         let mut response = self.send(endpoint, &uri, call, cached.as_ref()).await?;
         if response.status() == StatusCode::UNAUTHORIZED {
-            // Tokens expire within minutes, so a long pull needs several.
+            // Authorise again even if a token was cached: tokens expire within minutes, so a long
+            // pull needs several.
             let authorization = self.authorize(endpoint, call, response.headers()).await?;
             if authorization.is_some() {
                 response = self.send(endpoint, &uri, call, authorization.as_ref()).await?;
@@ -306,8 +310,8 @@ impl<'a> Repository<'a> {
             };
             let mut response = self.exchange(endpoint, request, body).await?;
             if cross_origin {
-                // A redirect to another origin gets no credentials, and must not be able to name a
-                // token server that would receive them.
+                // A redirect to another origin gets no credentials. Drop that origin's challenge
+                // too, or it could name a token server to which we would send the credentials.
                 response.headers_mut().remove(WWW_AUTHENTICATE);
             }
             let location =
@@ -348,11 +352,13 @@ impl<'a> Repository<'a> {
         let request = request.header(USER_AGENT, agent).body(body);
         let mut request = request.map_err(|error| self.unusable(&error.to_string()))?;
         if !request.method().is_safe() && request.body().is_end_stream() {
-            // hyper leaves the length out, and Google's registry then answers 411.
+            // hyper omits `Content-Length` for an empty body, and Google's registry then answers
+            // 411.
             request.headers_mut().insert(CONTENT_LENGTH, HeaderValue::from_static("0"));
         }
-        // Inside a tunnel this header would reach the registry. An unusable proxy is reported by
-        // the connector.
+        // Add `Proxy-Authorization` only to plain HTTP requests. HTTPS requests are tunnelled, so
+        // the header would reach the registry. An invalid proxy URL is ignored here, because the
+        // connector reports it.
         let proxy = self.registry.connector.proxies.for_target(request.uri()).unwrap_or_default();
         let forwarder = proxy.filter(|_| !is_https(request.uri()));
         if let Some(authorization) = forwarder.and_then(|proxy| proxy.authorization.clone()) {

@@ -28,7 +28,7 @@ impl Retries {
         Self { pauses: config.pauses.clone(), wait_max: config.wait_max, watchers: Vec::new() }
     }
 
-    /// Gives up within seconds.
+    /// Reduces the number and the length of the retries, so that a request fails within seconds.
     pub(super) fn shorten(&mut self) {
         self.pauses.truncate(BRIEF.0);
         self.wait_max = self.wait_max.min(BRIEF.1);
@@ -60,7 +60,8 @@ impl Retries {
         }
         sleep(retry.wait).await;
         for progress in &self.watchers {
-            // Another layer's retry may have taken its place.
+            // Clear the displayed retry only if it is still this one. Another layer's download may
+            // have replaced it meanwhile.
             progress.send_if_modified(|state| {
                 state.retry.take_if(|current| *current == retry).is_some()
             });
@@ -70,7 +71,8 @@ impl Retries {
 }
 
 /// Reads `Retry-After` (RFC 9110 section 10.2.3), which is a number of seconds or a date. A date is
-/// compared with the response's own, since this machine's clock may differ from the registry's.
+/// compared with the response's `Date` header, since this machine's clock may differ from the
+/// registry's.
 pub(super) fn retry_after(headers: &HeaderMap, now: Timestamp) -> Option<Duration> {
     let date = |text: &str| DateTimeParser::new().parse_timestamp(text).ok();
     let text = headers.get(RETRY_AFTER)?.to_str().ok()?.trim();

@@ -77,9 +77,11 @@ struct Verifier {
     algorithms: WebPkiSupportedAlgorithms,
 }
 
-/// Checks the dates and the purpose of a certificate that is itself trusted, and so needs no
-/// issuer. Docker's recipe for a self-signed certificate makes one with `CA:TRUE`. Go accepts that
-/// from a server, and webpki does not.
+/// Checks the dates and the purpose of a server certificate that is trusted directly, and so needs
+/// no issuer.
+///
+/// webpki cannot do this check, because it rejects a server certificate with `CA:TRUE`. Docker's
+/// recipe for a self-signed certificate sets that flag, and Go accepts it.
 fn check_pinned(certificate: &[u8], now: UnixTime) -> Result<(), CertificateError> {
     let parsed = x509_parser::parse_x509_certificate(certificate);
     let (_, parsed) = parsed.map_err(|_| CertificateError::BadEncoding)?;

@@ -27,8 +27,11 @@ pub(super) struct NewImage {
     pub(super) is_pinned: bool,
 }
 
-/// The key under which the store keeps an image's extra layer of implied directories. Whoever adds
-/// the image must claim this key.
+/// The store's key for an image's extra top layer. That layer restores the metadata of directories
+/// that a layer's archive uses but does not list.
+///
+/// Whoever adds the image must include this key in its `Claim`, which protects the layer from
+/// garbage collection.
 pub(super) fn top_layer_key(id: Digest) -> Digest {
     Digest::of(format!("directories of {id}").as_bytes())
 }
@@ -61,7 +64,8 @@ impl Inner {
             Ok(self.image(snapshot, id))
         })
     }
-    /// Builds the image's extra layer of implied directories, if it needs one.
+    /// Builds the image's extra top layer, if it needs one. That layer restores the metadata of
+    /// directories that a layer's archive uses but does not list.
     fn top(&self, id: Digest, layers: &[Digest]) -> Result<Option<Digest>, StoreError> {
         let name = top_layer_key(id);
         if self.has_tree(name) {
@@ -80,7 +84,7 @@ impl Inner {
                 Ok(Some(name))
             }
             result => {
-                // If the removal fails, the next start cleans up.
+                // If the removal fails, the daemon cleans up at its next start.
                 let _ = fs::remove_dir_all(&new);
                 result.map_err(io_context("complete", &new)).map(|_| None)
             }

@@ -1,6 +1,8 @@
-//! Image archives, for `docker save` and `docker load`. Archives are written in the OCI layout plus
-//! Docker's `manifest.json`, with every blob exactly as the registry served it. Loading accepts
-//! both formats, including archives of older releases, whose layers are uncompressed.
+//! Image archives, for `docker save` and `docker load`.
+//!
+//! Archives are written in the OCI layout plus Docker's `manifest.json`, with every blob exactly as
+//! the registry served it. Loading accepts both formats, including archives of older Docker
+//! releases, whose layers are uncompressed.
 
 use std::{
     collections::BTreeMap,
@@ -198,7 +200,8 @@ impl Store {
         }
         let part = store.files.part(diff_id);
         fs::rename(&from, &part).map_err(io_context("create", &part))?;
-        // The whole blob is on disk, so the job gets a closed channel.
+        // The unpack job normally receives downloaded chunks on this channel. Here the whole blob
+        // is on disk already, so the channel is closed from the start.
         let (_, chunks) = mpsc::channel(1);
         let (claim, blob) = (claim.clone(), blob.clone());
         let job = Job { claim, on_disk: blob.size, blob, diff_id, chunks, _lock: lock };
@@ -296,7 +299,7 @@ struct Spool {
 
 impl Drop for Spool {
     fn drop(&mut self) {
-        // If the removal fails, the next start cleans up.
+        // If the removal fails, the daemon cleans up at its next start.
         let _ = fs::remove_dir_all(&self.directory);
     }
 }
@@ -320,7 +323,7 @@ impl Spool {
                     spool.write(store, &mut entry, &path)?;
                     spool.files.insert(name, path);
                 }
-                // Older releases use a link to give a layer a second name.
+                // Archives of older Docker releases use a link to give a layer a second name.
                 EntryType::Symlink | EntryType::Link => {
                     let symbolic = entry.header().entry_type() == EntryType::Symlink;
                     let target = entry.link_name().map_err(invalid_archive)?.unwrap_or_default();
@@ -433,7 +436,8 @@ impl Spool {
         if matches { Ok(json) } else { Err(invalid_archive(format!("{digest} is damaged"))) }
     }
 
-    /// Reads an image in the format of older releases, and generates a manifest for it.
+    /// Reads an image in the archive format of older Docker releases, and generates a manifest for
+    /// it.
     fn read_legacy_image(&self, image: &DockerImage) -> Result<ArchivedImage, LoadError> {
         let json = self.json(&image.config)?;
         let config = descriptor(CONFIG_TYPE, Digest::of(&json), json.len() as u64);

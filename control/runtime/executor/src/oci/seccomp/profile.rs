@@ -33,7 +33,8 @@ pub(in crate::oci) fn compile(text: &str, caps: &CapsHashSet) -> Result<Vec<sock
         let verdict = |name: Option<_>| name.map_or_else(Vec::new, |name| verdict(name, &rules));
         let mut all: Vec<_> = abi.calls().map(|(first, name)| (first, verdict(name))).collect();
         all.dedup_by(|(_, next), (_, before)| next == before);
-        // Otherwise each refused call could be made through its x32 equivalent.
+        // Refuse all x32 calls. Otherwise a call that the profile refuses could be made through its
+        // x32 equivalent.
         all.push((X32, vec![(&[][..], SECCOMP_RET_ERRNO | libc::ENOSYS as u32)]));
         all
     };
@@ -118,7 +119,8 @@ fn decide(steps: &[Step<'_>], default: u32) -> Vec<sock_filter> {
         rule.push(statement(BPF_RET | BPF_K, *result));
         let length = rule.len();
         for (index, instruction) in rule.iter_mut().enumerate() {
-            // Six tests of seven instructions each stay far below a jump's limit of 255.
+            // The distance always fits: a rule has at most six tests of seven instructions each,
+            // far below a jump's limit of 255.
             let distance = u8::try_from(length - index - 1).unwrap_or(ELSE - 1);
             for jump in [&mut instruction.jt, &mut instruction.jf] {
                 if *jump == ELSE {
