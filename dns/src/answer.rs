@@ -105,7 +105,8 @@ pub fn answer(
         Found::Outside if client.forward => Decision::Forward,
         Found::Outside if question.name.is_root() => reply.negative(ResponseCode::NoError),
         Found::NoSuchName if search::applies(client, question) => Decision::Search,
-        // An external name gets NXDOMAIN too: on any other code, some libraries retry for seconds.
+        // A task that may not resolve external names gets NXDOMAIN for them too. On any other code,
+        // some libraries retry for seconds.
         Found::NoSuchName | Found::Outside => reply.no_such_name(client),
     }
 }
@@ -215,8 +216,8 @@ fn resolve(index: &Index, client: &Client, question: &Query) -> Found {
         Lookup::Addresses(records) => {
             Found::Records(addresses(records.addresses(), question.query_type))
         }
-        // A recursive resolver in the task sends such queries for top-level domains. No client
-        // sends them for a service.
+        // Treat an NS, SOA, DS or DNSKEY query for a single label as external. A recursive resolver
+        // in the task sends these for top-level domains, and no client sends them for a service.
         Lookup::NoSuchName if index.is_top_level(key) && is_zone_query(question.query_type) => {
             Found::Outside
         }
@@ -250,9 +251,11 @@ fn resolve_reverse(index: &Index, client: &Client, key: &[u8], kind: RecordType)
         return Found::Records(records.map(|name| RData::PTR(PTR(name))).into_iter().collect());
     }
     if index.has_addresses(&range) {
-        // A parent name of cluster addresses exists, but has no records.
+        // A partial reverse name that covers cluster addresses, such as `0.10.in-addr.arpa`, exists
+        // but has no records.
         let is_parent_name = !range.is_single_address() && !range.is_subdomain;
-        // The parent name of a public range also covers addresses outside the cluster.
+        // In a public range, a partial reverse name also covers addresses outside the cluster, so
+        // it is treated as external.
         if is_parent_name && !range.is_private() {
             return Found::Outside;
         }

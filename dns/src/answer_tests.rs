@@ -289,7 +289,8 @@ fn known_names_without_records_of_the_type_get_nodata() {
     assert_eq!(v6.answers[0].data.to_string(), "fd00::6");
 }
 
-/// After NXDOMAIN, clients assume that no name exists below that name either (RFC 8020).
+/// A suffix of an existing name must not get NXDOMAIN, because clients would then assume that no
+/// name exists below it (RFC 8020).
 #[test]
 fn parent_names_exist() {
     let mut all = snapshot();
@@ -531,7 +532,8 @@ fn bad_queries_get_their_error() {
     let mut edns = Edns::new();
     edns.set_version(1);
     new_edns.edns = Some(edns);
-    // 16 is BADVERS here, and BADSIG in another context (RFC 6895 section 2.3).
+    // Compare the number, because code 16 has two names: BADVERS, which is meant here, and BADSIG
+    // (RFC 6895 section 2.3).
     assert_eq!(u16::from(code(&new_edns.to_vec().unwrap())), 16);
 
     let mut response = good.clone();

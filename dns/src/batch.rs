@@ -25,14 +25,16 @@ pub(crate) const BATCH: usize = 64;
 pub(crate) const QUERY_MAX: usize = 1232;
 /// The buffer size for one query. It exceeds [`QUERY_MAX`] so that oversized queries are detected.
 const SLOT: usize = QUERY_MAX + 8;
-/// The size of a journal.
+/// The size of a journal, the shared memory that keeps received queries across a restart of the
+/// resolver.
 pub(crate) const JOURNAL_BYTES: usize = size_of::<Received>().next_multiple_of(4096);
 
 /// The version of the layout of [`Received`]. Raise it when that type changes, because a resolver
 /// of another version may have written the journal.
 const LAYOUT: u64 = 1;
 
-/// The received queries, by slot. In a journal, any field may hold garbage.
+/// The received queries, one per buffer. If this memory is inherited from an earlier resolver, any
+/// field may hold garbage.
 #[repr(C)]
 struct Received {
     /// If this is not [`LAYOUT`], the other fields are meaningless.
@@ -83,7 +85,8 @@ impl Batch {
         Ok(Self::from_mapping(pointer.cast()))
     }
 
-    /// Maps a journal as the buffers, keeping any queries that an earlier resolver left in it.
+    /// Uses a journal (a memfd that outlives the resolver) as the buffers. Any queries that an
+    /// earlier resolver left in it are kept.
     pub(crate) fn shared(journal: BorrowedFd<'_>) -> io::Result<Self> {
         let size = nix::sys::stat::fstat(journal)?.st_size;
         if u64::try_from(size).unwrap_or(0) < JOURNAL_BYTES as u64 {
@@ -110,7 +113,8 @@ impl Batch {
                 header.msg_len = 0;
             }
         }
-        // Pointers that another process wrote are invalid in this process.
+        // Set all pointers anew: any that an earlier resolver left in this memory are invalid in
+        // this process.
         for slot in 0..BATCH {
             received.vectors[slot].iov_base = received.queries[slot].as_mut_ptr().cast();
             received.vectors[slot].iov_len = SLOT;
@@ -181,7 +185,8 @@ impl Batch {
         &mut self,
         mut decide: impl FnMut(&[u8], &Source<'_>, &mut [u8; QUERY_MAX]) -> Outcome,
     ) {
-        // SAFETY: as in `received`; the other fields of `self` are outside the mapping.
+        // SAFETY: the memory is mapped for as long as `self` lives, is page-aligned, and is valid
+        // with any bit pattern. The other fields of `self` are outside the mapping.
         let received = unsafe { self.received.as_mut() };
         let to_send = &mut *self.to_send;
         self.sending = 0;
@@ -355,7 +360,7 @@ mod tests {
         for number in 1..=9 {
             assert_eq!(receive(&client), Some(vec![number]));
         }
-        // The journal records that the queries were answered.
+        // The queries are answered now, so the next resolver must not find them in the journal.
         drop(second);
         assert_eq!(Batch::shared(journal.as_fd()).unwrap().recover(), None);
     }

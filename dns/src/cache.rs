@@ -23,7 +23,7 @@ const POSITIVE_MAX: u32 = 3600;
 /// The longest time to cache a negative answer, in seconds.
 const NEGATIVE_MAX: u32 = 300;
 
-/// See [`Cache::hold`].
+/// How long [`Cache::hold`] caches a negative reply that has no TTL.
 const HOLD: Duration = Duration::from_secs(1);
 
 const NO_ERROR: u8 = 0;
@@ -101,8 +101,8 @@ impl Cache {
         self.store(key, entry);
     }
 
-    /// Caches a negative reply for [`HOLD`] even if it has no TTL, like REFUSED (RFC 9520 section
-    /// 3.2). Use this for a query that a client is about to repeat.
+    /// Caches a negative reply for [`HOLD`], even one without a TTL, such as REFUSED (RFC 9520
+    /// section 3.2). Use this for a query that a client is about to repeat.
     pub(crate) fn hold(&mut self, key: CacheKey, query: &[u8], reply: &[u8], now: Instant) {
         let is_cached = self.entries.get(&key).is_some_and(|entry| now < entry.until);
         if !is_cached && repeats_question(query, reply) {
@@ -170,7 +170,8 @@ fn entry(query: &[u8], reply: &[u8], now: Instant) -> Option<Entry> {
             negative = Some(record.ttl.min(u32::from_be_bytes(*minimum)).min(NEGATIVE_MAX));
         }
     }
-    // An SOA record beside answers means that an alias leads to a name without such records.
+    // A reply with both answers and an SOA record is negative too: its CNAME leads to a name that
+    // has no records of the requested type.
     if answers == 0 || code == NX_DOMAIN || negative.is_some() {
         // A negative reply without an SOA record has no TTL, and is not cached (RFC 2308 section
         // 5).

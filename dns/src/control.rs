@@ -25,8 +25,8 @@ pub enum Request {
     /// The frame carries these tasks' sockets: serve them instead of opening new sockets. Send this
     /// only to a resolver that [supports](Status::takes_sockets) it.
     Sockets(Vec<SocketsOf>),
-    /// The frame carries a [journal](crate::handover::journal). Send this only to a resolver that
-    /// [supports](Status::takes_journal) it.
+    /// The frame carries a [journal](crate::handover::journal), the shared memory for received
+    /// queries. Send this only to a resolver that [supports](Status::takes_journal) it.
     Journal,
     /// Delete the state file and exit.
     Shutdown,
@@ -53,10 +53,11 @@ pub struct Status {
     pub takes_sockets: bool,
     /// Whether the resolver supports [`Request::Journal`].
     pub takes_journal: bool,
-    /// Whether the resolver [learns](crate::learn) addresses for name rules. Those of releases 1
-    /// and 2 do not.
+    /// Whether the resolver [records](crate::learn) the addresses of the DNS names in network
+    /// policy rules. Resolvers of releases 1 and 2 do not.
     pub learns_names: bool,
-    /// Why the resolver cannot write those addresses to the kernel.
+    /// Why the resolver cannot write the addresses of the DNS names in network policy rules to the
+    /// BPF map.
     pub learning_failure: Option<String>,
     /// The tasks whose sockets this frame carries. Each socket is sent once per connection.
     pub sockets: Vec<SocketsOf>,
@@ -79,7 +80,8 @@ pub struct FailingServer {
 pub struct Counts {
     /// All received queries.
     pub queries: u64,
-    /// Queries answered on the fast path.
+    /// Queries answered on the fast path, which handles A and AAAA queries for cluster names over
+    /// UDP.
     pub fast: u64,
     /// Queries forwarded to upstream servers.
     pub forwarded: u64,

@@ -74,7 +74,8 @@ pub(crate) fn answer(
         Lookup::NoSuchName if client.searches(key) && !index.is_parent_name(client, key) => {
             return None;
         }
-        // Only the slow path can add the explanation.
+        // The name exists, but is not visible to this task. Only the slow path can add the extended
+        // DNS error that explains this.
         Lookup::NoSuchName if header.has_opt && index.explain_invisible(client, key).is_some() => {
             return None;
         }

@@ -40,7 +40,8 @@ struct Suspect {
     last_failed: Instant,
     /// The result of the last check.
     failure: Option<Failure>,
-    /// The server has since answered a task's query, which overrides the result of any check.
+    /// Whether the server has answered a task's query since it failed. That overrides the result of
+    /// any check.
     answered: bool,
 }
 
@@ -62,7 +63,7 @@ impl Health {
         self.suspects.iter().filter_map(failing).collect()
     }
 
-    /// Forgets the last answered query of each server that is no longer in use.
+    /// Removes the servers that are no longer in use from `last_answered`.
     pub(crate) fn retain_in_use(&mut self, serving: &ServingState) {
         self.last_answered.retain(|(server, task), _| match task {
             Some(task) => serving.own_servers.contains_key(task),
@@ -183,7 +184,8 @@ mod tests {
         }
         shared.forward(task, &inner, Transport::Udp).await.unwrap();
         assert_eq!(failing(), 0);
-        // The next name that the server refuses does not bring the warning back.
+        // The server has now answered one name, so it must pass the check although it still refuses
+        // other names.
         assert_eq!(check(&shared, (server, None), &outer, Transport::Udp).await, None);
         shared.serve(ServingState::default());
         assert!(lock(&shared.health).last_answered.is_empty());

@@ -86,7 +86,8 @@ pub enum Reverse {
     Outside,
 }
 
-/// The number of a network. It is also the number of the table with the network's shared names.
+/// The index of a network. It is also the number of the table with the names that all tasks on that
+/// network can see.
 type ZoneIndex = TableIndex;
 
 /// A table of names on one network.
@@ -130,7 +131,7 @@ impl Zone {
     }
 
     /// Whether this network may supply an address family that the network `first` lacks. A client's
-    /// choice of family must not move its traffic from an encrypted network to a clear one.
+    /// choice of family must not move its traffic from an encrypted network to an unencrypted one.
     fn complements(&self, first: &Self) -> bool {
         let adds_family = (self.has_ipv4 && !first.has_ipv4) || (self.has_ipv6 && !first.has_ipv6);
         adds_family && (self.encrypted || !first.encrypted)
@@ -171,7 +172,8 @@ enum Match {
 #[derive(Debug, Clone, Default)]
 pub(crate) struct Client {
     zones: Vec<ZoneIndex>,
-    /// The tables of the task's own stack or links, in search order.
+    /// The name tables of the task's own stack, or of a container's `--link` aliases, in search
+    /// order.
     own: Vec<Table>,
     /// Whether the task may resolve external names.
     pub(crate) forward: bool,
@@ -240,7 +242,8 @@ impl Index {
             let zones: Vec<_> =
                 view.networks.iter().filter_map(|network| numbers.get(network)).copied().collect();
             let stack = service.and_then(|service| service.stack.as_deref());
-            // A task's own servers are queried from its namespace, so they bypass no isolation.
+            // A task with its own DNS servers (`--dns`) may always forward. They are queried from
+            // its namespace, so the queries reach only what the task could reach itself.
             let forward = view.forward || !view.servers.is_empty();
             let domains = view.search.iter().filter(|_| forward).take(SEARCH_MAX);
             let domains = domains.filter_map(|it| Key::from_text(it.trim_end_matches('.')));
@@ -298,7 +301,8 @@ impl Index {
             Match::Name(zone, name) => {
                 return Lookup::Addresses(self.records(client, key, zone, name));
             }
-            // The name of an SRV record exists, and has no address.
+            // An SRV name such as `_80._tcp.web` exists but has no address, so it must not get
+            // NXDOMAIN.
             Match::Missing | Match::Unknown if self.srv_entry(client, key).is_some() => {
                 return Lookup::Addresses(Records::default());
             }
@@ -318,9 +322,11 @@ impl Index {
         Lookup::Outside
     }
 
-    /// The addresses of `name`, which is what `key` matched on the network `zone`. The task's other
-    /// networks supply a family that this network lacks. A key that ends in the network's name
-    /// matches nothing there.
+    /// Returns the addresses of `name`, which is what `key` matched on the network `zone`.
+    ///
+    /// If that network lacks IPv4 or IPv6, the task's other networks may supply the missing family.
+    /// They supply nothing for a key like `web.NETWORK`, which matches only on the network that it
+    /// names.
     fn records(
         &self,
         client: &Client,
@@ -353,7 +359,8 @@ impl Index {
             if let Some(find_match) = self.search(client, &[zone], host) {
                 return find_match;
             }
-            // A network named `test` must not hide `www.example.test`.
+            // Report the name as missing only if it looks like a cluster name. Otherwise a network
+            // named `test` would hide the external name `www.example.test`.
             let is_parent =
                 self.zones.get(zone as usize).is_some_and(|it| it.parents.contains(host));
             if host.is_empty() || has_internal_form(host) || is_parent {
@@ -363,7 +370,8 @@ impl Index {
         Match::Unknown
     }
 
-    /// Searches some networks of a task for a name, in the order given at the top of this file.
+    /// Searches some networks of a task for a name: first the task's own stack or links, then the
+    /// names that all tasks share, then host names.
     fn search(&self, client: &Client, zones: &[ZoneIndex], key: &[u8]) -> Option<Match> {
         let in_stack = |key: &[u8]| {
             let mut tables = client.own.iter().filter(|table| zones.contains(&table.zone));
@@ -374,7 +382,8 @@ impl Index {
         }
         for &zone in zones {
             let Some(name) = self.find(zone, key) else { continue };
-            // If a wildcard matched, the task's stack may have the same wildcard.
+            // If a wildcard alias matched and the task's own stack has the same wildcard, the
+            // stack's takes precedence.
             let matched = self.names.key(name);
             let own = if matched.starts_with(b"\x01*") { in_stack(matched) } else { None };
             return own.or(Some(Match::Name(zone, name)));
@@ -386,7 +395,7 @@ impl Index {
         self.names.find(self.zones.get(zone as usize)?.hosts?.number, key)
     }
 
-    /// Whether a network has a name, for any task on it.
+    /// Whether this name resolves on a network, for the tasks that are attached to it.
     fn has(&self, zone: ZoneIndex, key: &[u8]) -> bool {
         self.find(zone, key).or_else(|| self.find_host(zone, key)).is_some()
     }
@@ -506,8 +515,8 @@ impl Index {
     }
 }
 
-/// Strips the leading labels that begin with `_`. Returns `None` if there are no such labels, or no
-/// others.
+/// Strips the leading labels that begin with `_`. Returns `None` if the name has no such labels, or
+/// consists only of them.
 fn host_of_attribute(key: &[u8]) -> Option<&[u8]> {
     let is_attribute = |(_, label): &(usize, &[u8])| label.starts_with(b"_");
     if !labels(key).next().as_ref().is_some_and(is_attribute) {

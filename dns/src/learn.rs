@@ -1,5 +1,6 @@
-//! Learns the addresses of the names in outbound rules from the answers to tasks, and writes them
-//! to the map that the BPF programs read. The kernel and its clock are behind [`ResolvedMap`].
+//! Lets outbound network policy rules name hosts by DNS name. When a task resolves such a name,
+//! this writes the answer's addresses to a map that the BPF programs read. [`ResolvedMap`]
+//! abstracts that map and the kernel's clock.
 
 mod history;
 mod reply;
@@ -21,19 +22,22 @@ use mesh_types::{TaskId, policy::NamePattern, traffic::Identity};
 use self::{history::History, reply::Reply};
 use crate::snapshot::Snapshot;
 
-/// The maximum number of remembered addresses that are written for one workload at once. A broad
-/// wildcard must not evict the entries of all other workloads.
+/// The maximum number of addresses from past DNS answers that are written to the BPF map for one
+/// workload at once. Without a limit, a rule with a broad wildcard could evict the entries of all
+/// other workloads.
 const SEEDS_MAX: usize = 4096;
 
-/// The map `POLICY_RESOLVED`.
+/// The BPF map `POLICY_RESOLVED`. For each workload and address, it lists the DNS name patterns in
+/// the workload's rules that resolved to that address.
 pub trait ResolvedMap: Send {
-    /// Opens the map if its pin is new, and returns whether it did.
+    /// Opens the map that is pinned in `pin_dir`, unless that same map is already open. Returns
+    /// whether it opened the map.
     ///
     /// # Errors
     /// The map cannot be opened.
     fn follow(&mut self, pin_dir: &Path) -> io::Result<bool>;
 
-    /// Reads an entry. A missing entry has only unused slots.
+    /// Reads an entry. A missing entry is returned as one with no names.
     ///
     /// # Errors
     /// The kernel rejects the call.
@@ -59,7 +63,7 @@ struct Grant {
     until_secs: u32,
 }
 
-/// A workload that has name rules and a task on this node.
+/// A workload that has a task on this node, and DNS names in its outbound rules.
 #[derive(PartialEq, Eq)]
 struct Workload {
     patterns: Vec<NamePattern>,
@@ -73,9 +77,11 @@ impl Workload {
         self.patterns.iter().filter(|it| it.matches(name)).map(NamePattern::id).collect()
     }
 
-    /// Adds patterns to an entry, or postpones their expiry. A full entry first loses the names
-    /// that are in no rule any more, and then those that expire first. A valid answer gets a slot,
-    /// because its client is about to connect.
+    /// Adds the name patterns `ids` to a map entry, or postpones their expiry.
+    ///
+    /// If the entry overflows, patterns that are in no rule any more are evicted first, and then
+    /// those that expire soonest. Unless the answer has expired, `ids` are evicted last, because
+    /// the client is about to connect.
     fn merge(&self, entry: &Resolved, ids: &[u32], until_secs: u32, now_secs: u32) -> Resolved {
         let mut names: Vec<_> = entry.iter().copied().filter(|name| name.id != 0).collect();
         for &id in ids {
@@ -95,7 +101,7 @@ impl Workload {
     }
 }
 
-/// Keeps the map in step with the answers and the rules.
+/// Keeps the BPF map `POLICY_RESOLVED` in step with the DNS answers and the outbound rules.
 pub(crate) struct Learner {
     map: Box<dyn ResolvedMap>,
     pin_dir: PathBuf,
@@ -120,7 +126,8 @@ impl Learner {
         }
     }
 
-    /// Applies a snapshot's rules, and writes the remembered answers for those that changed.
+    /// Applies a snapshot's rules. For each workload whose rules changed, writes the matching past
+    /// DNS answers to the map.
     pub(crate) fn apply(&mut self, snapshot: &Snapshot) {
         self.pin_dir.clone_from(&snapshot.name_rules.pin_dir);
         let before = std::mem::take(&mut self.workloads);
@@ -143,7 +150,8 @@ impl Learner {
         self.record_result(seeded);
     }
 
-    /// Learns from a server's reply. Call this before the task gets the reply.
+    /// Records the addresses in an upstream server's reply. Call this before the task gets the
+    /// reply, so that its rules already allow them when it connects.
     pub(crate) fn forwarded(&mut self, task: TaskId, source: Source, reply: &[u8]) {
         let Some(reply) = Reply::read(reply, self.map.now_secs()) else { return };
         let written = self.allow(task, &reply);
@@ -151,15 +159,16 @@ impl Learner {
         self.history.insert(source, reply);
     }
 
-    /// Learns from a cached reply. The history already has the reply, so only tasks with name rules
-    /// need this.
+    /// Records the addresses in a cached reply, if the task's rules contain DNS names. For other
+    /// tasks there is nothing to do, because the reply entered the history when it was first
+    /// forwarded.
     pub(crate) fn cached(&mut self, task: TaskId, source: Source, reply: &[u8]) {
         if self.tasks.contains_key(&task) {
             self.forwarded(task, source, reply);
         }
     }
 
-    /// Why the map may lack entries.
+    /// The error that may have left the BPF map incomplete, if any.
     pub(crate) fn failure(&self) -> Option<String> {
         self.failure.clone()
     }
@@ -194,7 +203,7 @@ impl Learner {
         reply.grants.iter().try_for_each(|grant| self.write(identity, &ids, *grant))
     }
 
-    /// Fills the map if it has been replaced.
+    /// If the pinned BPF map was replaced, opens the new map and fills it from past DNS answers.
     fn follow(&mut self) -> io::Result<()> {
         if self.map.follow(&self.pin_dir)? { self.seed_all() } else { Ok(()) }
     }
@@ -203,8 +212,9 @@ impl Learner {
         self.workloads.iter().try_for_each(|(identity, workload)| self.seed(*identity, workload))
     }
 
-    /// Writes the remembered answers that a workload's rules cover. Expired answers stay expired,
-    /// so they only keep open connections alive.
+    /// Writes the past DNS answers that match a workload's rules to the map. They keep their
+    /// original expiry, so an expired answer lets established connections continue but allows no
+    /// new ones.
     fn seed(&self, identity: Identity, workload: &Workload) -> io::Result<()> {
         let mut remaining = SEEDS_MAX;
         for (name, grants) in self.history.newest_first(&workload.sources) {
@@ -221,8 +231,9 @@ impl Learner {
         Ok(())
     }
 
-    /// Reads the entry from the map every time, because the kernel may have evicted it, and an
-    /// earlier resolver may have written it.
+    /// Merges the patterns `ids` into the map entry for an address. The entry is read from the map
+    /// every time, because the kernel may have evicted it, or an earlier resolver may have written
+    /// it.
     fn write(&self, identity: Identity, ids: &[u32], grant: Grant) -> io::Result<()> {
         let old = self.map.get(identity, grant.address)?;
         let new = self.workloads[&identity].merge(&old, ids, grant.until_secs, self.map.now_secs());

@@ -14,14 +14,15 @@ use crate::wire::{CLASS_IN, TYPE_A, TYPE_AAAA};
 pub(crate) const A_LEN: usize = 16;
 /// The length of an AAAA record whose name points to the question.
 pub(crate) const AAAA_LEN: usize = 28;
-/// The maximum number of addresses in one answer, and of each family in a set. No client needs
-/// more.
+/// The maximum number of addresses in one answer, and the maximum that is stored for a name in each
+/// address family. No client needs more.
 pub(crate) const MAX_ADDRESSES: usize = 2048;
 
 /// The number of a table of names. The same name may be in several tables.
 pub(crate) type TableIndex = u32;
 
-/// The addresses of a name, as encoded records whose names point to the question.
+/// The addresses of a name, as records in wire format. Each record's name is a compression pointer
+/// to the question.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Default)]
 pub struct Records<'a> {
     /// A records.
@@ -135,7 +136,8 @@ impl Names {
         Some(number)
     }
 
-    /// Adds a name for a set. Returns `None` if the table already has the name.
+    /// Adds a name that resolves to the address set `set`. Returns `None` if the table already has
+    /// the name.
     pub(crate) fn add(&mut self, table: TableIndex, key: &[u8], set: u32) -> Option<NameIndex> {
         if self.find(table, key).is_some() {
             return None;
@@ -182,7 +184,8 @@ impl Names {
     }
 }
 
-/// Returns the table and key of a name. An index that is out of range matches no real table.
+/// Returns the table and key of a name. For an index that is out of range, returns a table number
+/// that no table has.
 fn name<'a>(entries: &[Entry], keys: &'a [u8], index: NameIndex) -> (TableIndex, &'a [u8]) {
     let Some(entry) = entries.get(index as usize) else { return (TableIndex::MAX, &[]) };
     let offset = entry.offset as usize;

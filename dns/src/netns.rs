@@ -13,8 +13,8 @@ use tokio::sync::oneshot;
 
 /// The address of the resolver in every task.
 pub const RESOLVER_ADDRESS: Ipv4Addr = Ipv4Addr::new(127, 0, 0, 11);
-/// The port that the resolver listens on; a program on the task's `lo` rewrites port 53 to it, so
-/// that the task may bind port 53 itself.
+/// The port that the resolver listens on. A BPF program on the task's `lo` rewrites port 53 to it,
+/// so that the task may bind port 53 itself.
 pub const RESOLVER_PORT: u16 = 10_053;
 
 /// The two sockets of one task.
@@ -60,7 +60,7 @@ pub(crate) async fn connect_tcp(
     .await
 }
 
-/// Runs `work` on a new thread, because it changes the thread's namespace permanently.
+/// Runs `work` on a new thread, because `work` permanently changes its thread's network namespace.
 async fn on_new_thread<T: Send + 'static>(
     work: impl FnOnce() -> io::Result<T> + Send + 'static,
 ) -> io::Result<T> {

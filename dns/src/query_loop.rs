@@ -61,7 +61,8 @@ pub(crate) struct Shared {
     counts: Mutex<Counts>,
     limited: Mutex<BTreeMap<TaskId, u64>>,
     pub(crate) health: Mutex<Health>,
-    /// `None` in a resolver that has no map for name rules.
+    /// Records the addresses of the DNS names in outbound rules. `None` if the resolver was started
+    /// without a BPF map for them.
     learner: Option<Mutex<Learner>>,
     /// Notified when counters or server health changed, so that the change is reported to meshd.
     pub(crate) status_changed: Notify,
@@ -72,8 +73,8 @@ struct Buffers {
     /// Picks the rotation of address lists. A counter would not do: a client that alternates A and
     /// AAAA queries would see only every second rotation.
     rng: SmallRng,
-    /// A journal in which an earlier resolver left queries of this task. It replaces `batch` when
-    /// those queries are answered or discarded.
+    /// A journal (shared query buffers) in which an earlier resolver left unanswered queries of
+    /// this task. It replaces `batch` once those queries are answered or discarded.
     unanswered_batch: Option<(TaskId, Batch)>,
 }
 
@@ -171,8 +172,8 @@ impl Shared {
         (*lock(&self.counts), lock(&self.limited).clone())
     }
 
-    /// Calls the learner, if there is one. While the learner is failing, each call schedules a
-    /// status report, which also triggers a retry.
+    /// Calls the [`Learner`], if there is one. While it cannot write its BPF map, each call
+    /// schedules a status report to meshd, and the writes are retried before that report.
     pub(crate) fn learn<T>(&self, call: impl FnOnce(&mut Learner) -> T) -> Option<T> {
         let mut learner = lock(self.learner.as_ref()?);
         let result = call(&mut learner);
@@ -186,8 +187,9 @@ impl Shared {
         self.serving.load()
     }
 
-    /// Stores received queries in a journal from now on. If the journal holds unanswered queries,
-    /// the switch waits until their task's sockets are served.
+    /// Stores received queries in a journal (memory that outlives this process) from now on. If an
+    /// earlier resolver left unanswered queries there, the switch waits until their task's sockets
+    /// are served.
     pub(crate) fn take_journal(&self, journal: OwnedFd) -> io::Result<()> {
         let mut batch = Batch::shared(journal.as_fd())?;
         let mut buffers = self.buffers();
@@ -251,7 +253,8 @@ impl Shared {
         let mut found = search::Found::default();
         let each_domain = async {
             for query in &queries {
-                // A search domain may be the name of a network.
+                // Try the cluster's names before forwarding, because a search domain may be the
+                // name of a network.
                 let decision =
                     answer(&self.serving().index, task, query, transport, self.rotation());
                 let reply = match decision {
@@ -264,7 +267,8 @@ impl Shared {
                 if matches!(found, search::Found::Addresses(_)) {
                     break;
                 }
-                // If no domain has the name, glibc sends this very query next.
+                // Cache even a failure briefly. If no domain has the name, glibc runs the search
+                // itself and repeats this query.
                 if let Some(key) = self.serving().cache_key(task, query, transport) {
                     lock(&self.cache).hold(key, query, &reply, Instant::now());
                 }
@@ -278,8 +282,8 @@ impl Shared {
         }
     }
 
-    /// Every answer for an outside name comes from here, so the addresses for name rules are
-    /// recorded here.
+    /// Answers a query for an external name, from the cache or an upstream server. All such answers
+    /// pass through here, so this also records the addresses of the DNS names in outbound rules.
     pub(crate) async fn forward(
         self: &Arc<Self>,
         task: TaskId,
@@ -538,7 +542,8 @@ mod tests {
     use super::*;
     use crate::answer::tests as sample;
 
-    /// Clients ask for A, then for AAAA.
+    /// Clients alternate A and AAAA queries, so their A queries see only every second rotation.
+    /// Each address must still come first sometimes.
     #[test]
     fn every_address_comes_first_at_some_time() {
         let shared = Shared::new(None).unwrap();
@@ -556,8 +561,8 @@ mod tests {
         timeout(IDLE_TIMEOUT, shared.wait_for_forwards()).await.unwrap();
     }
 
-    /// glibc repeats the search after NXDOMAIN. The test's server replies REFUSED, which has no
-    /// TTL.
+    /// After NXDOMAIN, glibc repeats the resolver's search. The cache must answer that, although
+    /// the test's server replies REFUSED, which has no TTL.
     #[tokio::test]
     async fn a_client_that_repeats_the_search_causes_no_second_query() {
         let server = UdpSocket::bind("127.0.0.1:0").await.unwrap();

@@ -74,7 +74,8 @@ pub fn run_with(config: &RunConfig, map: Option<Box<dyn ResolvedMap>>) -> io::Re
     // Start a new session, so that signals to meshd's session do not reach this process. The call
     // fails harmlessly if the process already leads a session.
     let _ = nix::unistd::setsid();
-    // Two sockets per task and one per forwarded query.
+    // Raise the descriptor limit: the resolver needs two sockets per task and one per forwarded
+    // query.
     if let Ok((_, hard)) = getrlimit(Resource::RLIMIT_NOFILE) {
         let _ = setrlimit(Resource::RLIMIT_NOFILE, hard, hard);
     }
@@ -320,8 +321,9 @@ impl Resolver {
                     while self.saving.join_next().await.is_some() {}
                     self.save();
                     while self.saving.join_next().await.is_some() {}
-                    // Wait for forwarded queries last, so that no new one starts afterwards. The
-                    // next resolver would not know about it.
+                    // Wait for forwarded queries as the last step before the exit. A query that was
+                    // forwarded during a later step would be lost, because the next resolver would
+                    // not know about it.
                     let _ = timeout(SHUTDOWN_TIMEOUT, self.shared.wait_for_forwards()).await;
                     return Ok(());
                 }
@@ -346,7 +348,8 @@ impl Resolver {
         let own_servers = own_servers.collect();
         let rate_limit = snapshot.policy.rate_limit;
         self.shared.serve(ServingState { index, upstreams, own_servers, rate_limit });
-        // Apply the rules before reporting: new tasks and new rules wait for the report.
+        // Write the addresses for the outbound rules' DNS names before reporting this revision.
+        // meshd waits for that report before it starts new tasks or enforces new rules.
         self.shared.learn(|learner| learner.apply(&snapshot));
 
         let desired: HashMap<TaskId, PathBuf> =

@@ -35,8 +35,8 @@ pub struct Snapshot {
     pub endpoints: Vec<EndpointRecord>,
     /// The names of all services of the cluster, including those on none of this node's networks.
     pub all_services: Vec<String>,
-    /// The target ports of the services' published SCTP ports. They are not in the records, because
-    /// a resolver of release 1 or 2 would reject the whole snapshot for the unknown protocol.
+    /// The target ports of the services' published SCTP ports. They are kept out of `services`,
+    /// because a resolver of release 1 or 2 does not know SCTP and would reject the whole snapshot.
     pub sctp_ports: Vec<(ServiceId, u16)>,
     /// The tasks on this node, which are the resolver's clients.
     pub tasks: Vec<TaskView>,
@@ -48,7 +48,8 @@ pub struct Snapshot {
     pub name_rules: NameRules,
 }
 
-/// The names whose addresses the resolver [learns](crate::learn).
+/// The DNS names in outbound network policy rules. The resolver [records](crate::learn) their
+/// addresses for the BPF programs.
 #[derive(Debug, Clone, PartialEq, Eq, Default, Serialize, Deserialize)]
 #[serde(default)]
 pub struct NameRules {
@@ -106,9 +107,9 @@ pub struct TaskView {
     pub netns: PathBuf,
     /// The task's overlay and local networks, in the order of its interfaces.
     pub networks: Vec<NetworkId>,
-    /// Whether the task may resolve external names, which it may if it has a default route (`gw0`).
-    /// A task with only internal networks must not reach the outside through its resolver either
-    /// (CVE-2024-29018).
+    /// Whether the task may resolve external names, which it may if it has a default route (through
+    /// its interface `gw0`). A task with only internal networks must not reach hosts outside the
+    /// cluster through its resolver either (CVE-2024-29018).
     pub forward: bool,
     /// The task's own servers (`--dns`), which replace the node's. They are queried from the task's
     /// namespace, so they receive only what the task could send itself. That makes them safe even
@@ -118,10 +119,10 @@ pub struct TaskView {
     /// The domains in which the resolver looks for a single label that is not a cluster name.
     #[serde(default)]
     pub search: Vec<String>,
-    /// The service or the attachment whose rules apply to the task.
+    /// The service or the attachment whose network policy rules apply to the task.
     #[serde(default)]
     pub workload: Identity,
-    /// The task's own names for containers, each with its network.
+    /// The task's `--link` aliases for other containers, each with its network.
     #[serde(default)]
     pub links: Vec<(NetworkId, Link)>,
 }

@@ -1,7 +1,8 @@
 //! Who talks to whom: the connections that a node's BPF programs count.
 //!
-//! Each connection is counted on one node, so a cluster's figures are the sums of its nodes'. Only
-//! an audited connection is counted again, by each end whose rules forbid it.
+//! Each connection is counted on one node, so a cluster's figures are the sums over its nodes. The
+//! exception is a connection that network policy rules in audit mode forbid but let through: each
+//! end whose rules forbid it counts it again.
 
 use std::{
     net::{IpAddr, SocketAddr},
@@ -17,8 +18,9 @@ use crate::{
     record::{EndpointRecord, NO_SERVICE},
 };
 
-/// The number by which the programs know a service, or an attachment that has no service. Every
-/// node derives the same number from the id, so nothing allocates it.
+/// The number by which the BPF programs identify a service, or an attachment that has no service.
+/// Every node derives the same number from the service's or attachment's id, so nothing allocates
+/// it.
 #[derive(
     Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash, Default, Serialize, Deserialize,
 )]
@@ -26,7 +28,8 @@ use crate::{
 pub struct Identity(u64);
 
 impl Identity {
-    /// The default, which the leases of releases 1 and 2 have until they are attached again.
+    /// The default. A task that release 1 or 2 attached has this identity in its leases until it is
+    /// attached again.
     pub const UNKNOWN: Self = Self(0);
 
     /// The identity of all tasks of a service.
@@ -35,7 +38,8 @@ impl Identity {
         Self::of_id(service.bits())
     }
 
-    /// The identity of a task or an attachment: that of its service, if it has one.
+    /// The identity of a task or an attachment. If it belongs to a service, this is the service's
+    /// identity.
     #[must_use]
     pub fn of_task(service: ServiceId, task: TaskId) -> Self {
         if service == NO_SERVICE { Self::of_id(task.bits()) } else { Self::of_service(service) }
@@ -47,19 +51,20 @@ impl Identity {
         Self::of_task(record.service, record.task)
     }
 
-    /// Ids are random, so folding them is as good as a hash. The top bit rules out zero. Pinned
-    /// maps hold the result, so the formula must not change.
+    /// XORs the id's two halves, which is as good as a hash because ids are random. Setting the top
+    /// bit rules out zero. Pinned BPF maps keep the result across upgrades, so the formula must not
+    /// change.
     const fn of_id(bits: u128) -> Self {
         Self((bits as u64 ^ ((bits >> 64) as u64).rotate_left(31)) | 1 << 63)
     }
 
-    /// The identity that a map holds as this number.
+    /// Converts a number from a BPF map to an identity.
     #[must_use]
     pub const fn from_bits(bits: u64) -> Self {
         Self(bits)
     }
 
-    /// The number in the maps.
+    /// The number that stands for this identity in the BPF maps.
     #[must_use]
     pub const fn bits(self) -> u64 {
         self.0
@@ -76,7 +81,7 @@ pub enum Peer {
     Node,
     /// An address outside the overlay networks, which may be another node's.
     Outside(IpAddr),
-    /// The outside addresses for which the node had no room.
+    /// All addresses outside the overlay networks that the node had no room to count separately.
     OtherOutside,
 }
 
@@ -89,11 +94,12 @@ pub struct TrafficKey {
     pub destination: Peer,
     /// The transport protocol.
     pub protocol: Protocol,
-    /// The server's own port, after any translation. `None` stands for the ports for which the node
-    /// had no room, as in a port scan.
+    /// The server's own port, after any translation. `None` stands for all ports that the node had
+    /// no room to count separately, as in a port scan.
     pub port: Option<u16>,
-    /// The rules that forbid the connections. A denied connection is counted only under such a key,
-    /// and an audited connection under the key without a violation too.
+    /// The network policy rules that forbid the connections. A denied connection is counted only
+    /// under a key with a violation. A connection that audit mode lets through is also counted
+    /// under the same key without the violation.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub violation: Option<Violation>,
 }
@@ -119,7 +125,8 @@ pub struct TrafficEntry {
 pub struct TrafficCounts {
     /// The entries, ordered by key.
     pub entries: Vec<TrafficEntry>,
-    /// Connections that were counted without their outside address or their port, for lack of room.
+    /// Connections that were counted under a catch-all key ([`Peer::OtherOutside`], or no port),
+    /// because there was no room for their exact key.
     pub folded: u64,
     /// Connections that are in no entry, because the table was full.
     pub overflow: u64,
@@ -135,9 +142,10 @@ pub enum Outcome {
     Opened,
     /// The connection was refused. If the server did that, an [`Outcome::Opened`] came before.
     Refused,
-    /// The rules of one end dropped the connection.
+    /// The network policy rules of the client or the server dropped the connection.
     Denied,
-    /// The rules of one end forbid the connection, but are in audit mode.
+    /// The network policy rules of the client or the server forbid the connection, but let it
+    /// through because they are in audit mode.
     Audited,
 }
 
@@ -146,11 +154,13 @@ pub enum Outcome {
 pub struct ConnectionEvent {
     /// When it happened (CLOCK_MONOTONIC, nanoseconds).
     pub at_ns: u64,
-    /// The connection's peers and port. Nothing is folded here.
+    /// The connection's exact peers and port. Unlike in the counts, they are never replaced by a
+    /// catch-all such as [`Peer::OtherOutside`].
     pub key: TrafficKey,
     /// The client's address and port.
     pub client: SocketAddr,
-    /// The server's address and port. Without a backend, this is the client's original destination.
+    /// The server's address and port. If the service had no backend, this is the client's original
+    /// destination.
     pub server: SocketAddr,
     /// What happened.
     pub outcome: Outcome,

@@ -1,5 +1,5 @@
-//! The messages in which a node reports its [traffic](crate::traffic) to a manager. Windows are
-//! durations before the request, so the nodes' clocks need not agree.
+//! The messages in which a node reports its [traffic](crate::traffic) to a manager. A time window
+//! is given as a duration that ends at the request, so the nodes' clocks need not agree.
 
 use std::{
     collections::BTreeMap,
@@ -24,7 +24,8 @@ pub struct WorkloadName {
     pub is_attachment: bool,
 }
 
-/// Names by identity. Nodes send them along, because the store forgets removed services.
+/// Workload names by identity. Nodes include them in their reports, because the store no longer has
+/// the names of removed services.
 pub type WorkloadNames = BTreeMap<Identity, WorkloadName>;
 
 /// Selects the connections from and to the workloads of one name, including removed workloads.
@@ -77,7 +78,7 @@ pub struct TrafficRequest {
 pub struct TrafficReport {
     /// The selected keys that had a packet within the window.
     pub rows: Vec<TrafficRow>,
-    /// The names of their workloads.
+    /// The names of the workloads in `rows`.
     pub names: WorkloadNames,
     /// How far back the node's history goes, whatever the request.
     pub watched: Duration,
@@ -85,9 +86,11 @@ pub struct TrafficReport {
     pub covered: Duration,
     /// How many keys the window or the selector excluded.
     pub filtered: u64,
-    /// Connections within the window that belong to no key, for lack of room.
+    /// Connections within the window that are in no row, because the node had no room for their
+    /// keys.
     pub unlisted: u64,
-    /// The host's addresses. Other nodes count them as outside addresses.
+    /// The host's addresses. Other nodes do not recognise them as a node's, and count them as
+    /// `Peer::Outside`.
     pub addresses: Vec<IpAddr>,
 }
 
@@ -120,7 +123,7 @@ pub struct ConnectionsRequest {
 pub struct ConnectionBatch {
     /// The selected events, oldest first.
     pub connections: Vec<Connection>,
-    /// The names of their workloads.
+    /// The names of the workloads in `connections`.
     pub names: WorkloadNames,
     /// Events that were dropped because a queue was full.
     pub lost: u64,

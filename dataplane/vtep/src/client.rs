@@ -192,13 +192,15 @@ impl Vtep {
         &self.0.config.link
     }
 
-    /// Returns the number of threads per direction, which is also the number of queues for its SAs.
+    /// Returns the number of threads per direction, which is also the number of queues that this
+    /// node's SAs are spread over.
     #[must_use]
     pub fn queues(&self) -> usize {
         self.0.queues
     }
 
-    /// Installs new tables. When this returns, no thread uses earlier tables.
+    /// Installs new tables (peers, keys and endpoints) in the packet process. When this returns,
+    /// none of its threads uses earlier tables.
     ///
     /// # Errors
     /// Fails if there are too many peers, if the process rejects the tables, or if the process died
@@ -248,9 +250,11 @@ impl Vtep {
         Ok(())
     }
 
-    /// Sets the maps of the BPF path, `ESP_PEERS` and `ESP_INBOUND`. The maps in use, also those of
-    /// an earlier meshd, may be passed again at any time. If they are replaced, their SAs are
-    /// erased and lost, which [`Self::sent`] reports.
+    /// Sets the maps of the BPF path, `ESP_PEERS` and `ESP_INBOUND`.
+    ///
+    /// Passing the maps that are already in use does nothing, even if an earlier meshd set them.
+    /// Passing other maps erases the SAs in the old ones for good, and [`Self::sent`] then reports
+    /// that their peers need new keys.
     ///
     /// # Errors
     /// Fails if the maps cannot be mapped into memory. The previous ones then stay in use.
@@ -261,7 +265,8 @@ impl Vtep {
             return Ok(());
         }
         let maps = Arc::new(Maps::open(fds)?);
-        // This saves the counters of the previous maps, from which the new ones continue.
+        // Reading the statistics also saves the old maps' counters, so that the new maps can
+        // continue from them.
         link.peer_stats(&self.0.state);
         if let Some(running) = &link.running {
             match running.execute(&Request::UseMaps, &maps.fds()) {
@@ -275,9 +280,9 @@ impl Vtep {
         Ok(())
     }
 
-    /// Sets whether probes show that a peer receives what the BPF programs send. This needs no
-    /// packet process, and lasts as long as the peer's entry in the map. It does nothing if the
-    /// peer has no entry, and a new entry is not verified.
+    /// Records in a peer's BPF map entry whether probes show that the peer receives what the BPF
+    /// programs send. This works without a running packet process. It does nothing if the peer has
+    /// no entry, and each new entry starts as unverified.
     pub fn set_verified(&self, node: NodeNumber, verified: bool) {
         if let Some(peer) = self.0.link().maps.as_ref().and_then(|maps| maps.peer(node)) {
             peer.set_verified(verified);
@@ -307,8 +312,9 @@ impl Vtep {
         tap::set_mtu(&self.0.config.link, mtu)
     }
 
-    /// Sets the largest inner IP packet that reaches each peer, through its relay if it needs one.
-    /// For other peers the TAP's MTU applies. The datagrams of larger packets are fragmented.
+    /// Sets the size of the largest inner IP packet that reaches each peer, through the peer's
+    /// relay if it needs one. For peers that are not in `mtus`, the TAP's MTU applies. A larger
+    /// packet is still sent, but its outer datagram is fragmented.
     pub fn set_path_mtus(&self, mtus: BTreeMap<NodeNumber, Mtu>) {
         let mut link = self.0.link();
         link.path_mtus = mtus;
@@ -331,9 +337,10 @@ impl Vtep {
         }
     }
 
-    /// Returns how many packets each outbound SA of the tables has sent. If a peer's BPF SA is
-    /// lost or has sent 2³¹ packets, all its outbound SAs report `u64::MAX`, so that the pair gets
-    /// new keys.
+    /// Returns how many packets each installed outbound SA has sent.
+    ///
+    /// If a peer's BPF SA has lost its map entry or has sent 2³¹ packets, all outbound SAs of that
+    /// peer report `u64::MAX`, so that the two nodes get new keys.
     #[must_use]
     pub fn sent(&self) -> BTreeMap<SaId, u64> {
         let link = self.0.link();
@@ -399,14 +406,15 @@ fn erase(maps: Option<Arc<Maps>>) {
     }
 }
 
-/// Returns the BPF maps of a process that has this configuration.
+/// Asks a running packet process for its BPF maps, if its `setup` says that it has any.
 fn maps_of(running: &Running, setup: &Setup) -> io::Result<Option<Arc<Maps>>> {
     let fds = if setup.maps { running.call(&Request::Maps, &[])?.1 } else { Vec::new() };
     Ok(Maps::received(fds.into_iter())?.map(Arc::new))
 }
 
-/// Kills a process that gets no successor. The BPF programs would go on encrypting without it, so
-/// its maps are erased, unless it does not answer.
+/// Kills a packet process that will not be replaced, and erases its BPF maps, because the BPF
+/// programs would otherwise go on encrypting. The maps' descriptors come from the process, so
+/// nothing is erased if it does not answer.
 fn kill_and_erase(running: &Running) -> io::Result<()> {
     let maps = match running.call(&Request::Hello, &[]) {
         Ok((Reply::Hello(Some(setup)), _)) => maps_of(running, &setup).ok().flatten(),
@@ -465,7 +473,8 @@ impl Resources {
             return Err(mismatch("the process belongs to another node"));
         }
         let taps: Vec<_> = fds.by_ref().take(setup.queues).collect();
-        // A TAP that an earlier version created may lack the steering program.
+        // A TAP that an earlier version created may lack the BPF program that keeps each flow on
+        // one queue.
         tap::steer(&taps)?;
         Ok(Self { state, tables, maps: maps_of(running, &setup)?, taps, sockets: fds.collect() })
     }
@@ -491,8 +500,8 @@ impl Inner {
         self.link.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
-    /// Writes each peer's path MTU to the shared memory. That needs no request, so it works while
-    /// no process runs, and a process of release 1 or 2 ignores it.
+    /// Writes each peer's path MTU to the shared memory. Unlike a control request, this works while
+    /// no packet process runs, and a process of release 1 or 2 simply ignores the values.
     fn share_mtus(&self, link: &Link) {
         let Some((_, tables)) = &link.tables else { return };
         let Ok(direct) = Mtu::new(self.mtu.load(Ordering::Relaxed)) else { return };

@@ -4,9 +4,11 @@
 //! meshd may find a packet process of another version, which it then replaces with its own. So all
 //! versions must understand [`Request::Hello`] and its reply: [`Setup`], the order of the
 //! descriptors, the encoding of [`Tables`] and the layout of the counters. These may only gain
-//! fields that have a default. Releases 1 and 2 count the descriptors, so the BPF maps are not
-//! among them: a meshd that knows [`Setup::maps`] asks for them with [`Request::Maps`]. All other
-//! messages pass between processes of the same version.
+//! fields that have a default.
+//!
+//! Releases 1 and 2 reject a reply with extra descriptors, so it does not carry the BPF maps: a
+//! meshd that knows [`Setup::maps`] asks for them with [`Request::Maps`]. All other messages pass
+//! between processes of the same version.
 
 #![allow(unsafe_code, reason = "takes ownership of received descriptors")]
 
@@ -50,12 +52,12 @@ pub(crate) enum Request {
     Hello,
     /// Asks for the BPF maps, which are attached to [`Reply::Done`].
     Maps,
-    /// Starts forwarding with this configuration and the attached descriptors. The BPF maps follow
-    /// the sockets.
+    /// Starts forwarding with this configuration and the attached descriptors. The descriptors of
+    /// the BPF maps come last, after the sockets.
     Adopt(Setup),
     /// Installs the tables in the one attached descriptor.
     Install,
-    /// Changes to the two attached BPF maps.
+    /// Makes the process switch to the two attached BPF maps.
     UseMaps,
 }
 
@@ -144,7 +146,7 @@ pub(crate) fn unpack(memory: &OwnedFd) -> io::Result<Tables> {
     let mut bytes = zeroize::Zeroizing::new(vec![0; length]);
     let mut read = 0;
     while let Some(rest) = bytes.get_mut(read..).filter(|rest| !rest.is_empty()) {
-        // The file offset is shared with the other process, so `pread` leaves it unchanged.
+        // Use `pread`, because the file offset is shared with the other process.
         let at = i64::try_from(read).map_err(io::Error::other)?;
         let more = nix::sys::uio::pread(memory, rest, at)?;
         if more == 0 {

@@ -10,9 +10,11 @@ use crate::{
 
 /// EtherType of probes (`mesh_dataplane::probe`).
 const PROBE: [u8; 2] = [0x88, 0xb5];
-/// Replaces the first byte of the destination MAC in a mesh-forward (`06`) frame that was relayed
-/// by a node other than the ingress node. It appears only on the TAP, and informs the BPF programs
-/// there, which cannot see which peer sent the frame.
+/// Marks a routing mesh frame to a backend that came from a node other than the ingress node (the
+/// node that the client called).
+///
+/// It replaces `06` as the first byte of the destination MAC. The mark appears only on the TAP,
+/// whose BPF programs cannot see which peer sent a frame.
 const KIND_MESH_RELAYED: u8 = 0x0e;
 /// The length of an Ethernet header.
 const ETHERNET: usize = 14;
@@ -57,9 +59,11 @@ pub(crate) fn route(lookup: &Lookup, header: &[u8; ETHERNET]) -> Result<(u32, us
     }
 }
 
-/// Whether the packet that carries a frame may be fragmented if it exceeds the path MTU. The BPF
-/// programs have already answered the IP packets that forbid that. A probe must arrive whole or
-/// not at all.
+/// Whether the packet that carries a frame may be fragmented if it exceeds the path MTU.
+///
+/// This is true for all IP frames: the BPF programs have already answered oversized packets that
+/// forbid fragmentation with an ICMP error. It is false for probes, which must arrive whole or not
+/// at all.
 pub(crate) fn may_fragment(header: &[u8; ETHERNET]) -> bool {
     matches!(header, [.., 0x08, 0x00] | [.., 0x86, 0xdd])
 }
@@ -69,7 +73,8 @@ pub(crate) fn may_fragment(header: &[u8; ETHERNET]) -> bool {
 /// - a routing mesh frame on the ingress network;
 /// - a probe in its own name.
 ///
-/// A mesh-forward frame that does not come from its ingress node is marked as relayed.
+/// A routing mesh frame to a backend is marked with `KIND_MESH_RELAYED` unless it comes from the
+/// node that the client called.
 pub(crate) fn admit(lookup: &Lookup, peer: usize, vni: u32, frame: &mut [u8]) -> Result<(), Drop> {
     let Some(header) = frame.first_chunk_mut::<ETHERNET>() else { return Err(Drop::Inner) };
     let macs = Macs::of(header);
@@ -107,7 +112,8 @@ pub(crate) fn admit(lookup: &Lookup, peer: usize, vni: u32, frame: &mut [u8]) ->
             (macs.dst == lookup.node).then_some(()).ok_or(Drop::NotHere)
         }
         KIND_MESH_RETURN => {
-            // The backend may be newer than our records. If it is known, it must be on the sender.
+            // Accept replies from an unknown backend, whose record may not have reached this node
+            // yet. A known backend must run on the sending node.
             let known = lookup.endpoint(macs.src).is_some();
             if !ingress || macs.src_kind != KIND_MESH_FORWARD || (known && !owns(macs.src)) {
                 return Err(Drop::NotPeers);

@@ -1,5 +1,5 @@
-//! The tables, indexed for the packet threads: the peer for an outgoing frame, and the SA for an
-//! incoming packet.
+//! Indexes the configuration from meshd (`Tables`), so that the packet threads quickly find the
+//! peer for an outgoing frame and the SA for an incoming packet.
 
 use std::{
     collections::{BTreeMap, HashMap},
@@ -56,15 +56,18 @@ pub(crate) enum Place {
     Nowhere,
 }
 
-/// A placeholder for the announced address of an outbound-only peer. It keeps the address that was
-/// learned from packets when the managers report another, since their report is older.
+/// Stands in for the announced address of an outbound-only peer.
+///
+/// A change of the announced address normally discards the address that was learned from the peer's
+/// packets. This placeholder never changes, so the learned address stays: it is newer than anything
+/// that the managers report.
 const UNKNOWN: SocketAddr = SocketAddr::new(IpAddr::V4(Ipv4Addr::UNSPECIFIED), 0);
 
 /// A peer's current address. It follows the source of the peer's authentic packets, and is saved in
 /// shared memory, so that a restarted process continues with it.
 #[derive(Debug)]
 pub(crate) struct Address {
-    /// The address in the tables.
+    /// The address that meshd configured for the peer, or [`UNKNOWN`].
     announced: SocketAddr,
     /// Incremented at every change, so that threads can detect a change without taking the lock.
     changes: AtomicU32,
@@ -117,7 +120,8 @@ pub(crate) struct RxEntry {
     pub(crate) slot: Slot,
     /// The peer's index.
     pub(crate) peer: usize,
-    /// The SA's index in the BPF map, if its replay window is there and not in its slot.
+    /// The SA's index in the BPF map, if its replay window is there. `None` if the window is in the
+    /// shared memory (`State`).
     pub(crate) in_map: Option<u32>,
     id: SaId,
     locked: Arc<AtomicBool>,
@@ -132,7 +136,8 @@ impl RxEntry {
         while self.locked.swap(true, Ordering::Acquire) {
             tries += 1;
             if tries % 1000 == 0 {
-                // The lock's holder may have a lower priority (`priority`) and need this CPU.
+                // Sleep instead of spinning: the lock's holder may have a lower scheduling priority
+                // (see the `priority` module), and may need this CPU.
                 std::thread::sleep(std::time::Duration::from_micros(50));
             }
             std::hint::spin_loop();
@@ -168,16 +173,17 @@ impl Drop for WindowGuard<'_> {
 pub(crate) struct PeerEntry {
     pub(crate) node: NodeNumber,
     pub(crate) route: Route,
-    /// Whether the peer answers echoes. The kernel does not.
+    /// Whether the peer answers echo requests, which serve as keepalives and test relays. Only a
+    /// packet process answers them, so a peer that uses the kernel's ESP does not.
     pub(crate) echoes: bool,
     pub(crate) address: Arc<Address>,
-    /// The bulk SAs. The process never encrypts with a BPF SA.
+    /// The SAs with which the packet process encrypts. It never uses the BPF programs' outbound SA.
     pub(crate) tx: Vec<TxEntry>,
     /// The peer's index in the BPF map.
     in_map: Option<u32>,
 }
 
-/// The tables, indexed.
+/// The peers, SAs and endpoints of one `Tables` value, indexed for the packet threads.
 #[derive(Debug)]
 pub(crate) struct Lookup {
     pub(crate) node: u64,
@@ -189,7 +195,8 @@ pub(crate) struct Lookup {
     pub(crate) peers: Vec<PeerEntry>,
     nodes: Ids<usize>,
     endpoints: Ids<(u32, Place)>,
-    /// For each slot, the index in `rx` plus one, or 0 if the slot is unused.
+    /// Maps the slot number in an SPI to the SA's index in `rx` plus one, or to 0 if the slot is
+    /// unused.
     slots: Vec<u32>,
     rx: Vec<RxEntry>,
     maps: Option<Arc<Maps>>,
@@ -236,7 +243,8 @@ impl Lookup {
                 Route::Learned | Route::Relayed => UNKNOWN,
             };
             let known = before.nodes.get(&peer.node.get()).and_then(|at| before.peers.get(*at));
-            // No packet corrects a neighbour's address, so it must not inherit a learned one.
+            // A neighbour (a peer that is reached at its private address) must not inherit a
+            // learned address. Its packets never update its address, so a wrong one would stay.
             let follows = route != Route::Neighbour;
             let learned = || state.peer(peer.node).learned_address(announced).filter(|_| follows);
             let known = known.filter(|known| follows && known.address.announced == announced);
@@ -326,14 +334,16 @@ impl Lookup {
         self.nodes.get(&number).copied()
     }
 
-    /// Returns a node's index among the peers, if envelopes can be sent to it.
+    /// Returns a node's index among the peers, if it can serve as a relay: it must be reachable
+    /// without a relay itself.
     pub(crate) fn relay(&self, number: u64) -> Option<usize> {
         let is_direct = |peer: &PeerEntry| peer.route != Route::Relayed;
         self.node(number).filter(|at| self.peers.get(*at).is_some_and(is_direct))
     }
 
-    /// Whether this node forwards packets from one peer to another, given by their indexes. Only
-    /// outbound-only nodes need that, and their routes are learned unless they are neighbours.
+    /// Whether this node relays packets from one peer to another, given by their indexes. Only
+    /// outbound-only nodes need a relay, so both peers must have a route that such a node can have:
+    /// `Learned` or `Neighbour`.
     pub(crate) fn relays_between(&self, from: usize, to: usize) -> bool {
         let may_need = |at: usize| {
             self.peers

@@ -1,5 +1,5 @@
-//! A thread's outgoing packets: it encrypts them, wraps those for a relay, and sends them in
-//! batches.
+//! A thread's outgoing packets. The outbox encrypts them, adds a relay header (the envelope) where
+//! needed, and sends them in batches.
 
 use std::os::fd::OwnedFd;
 
@@ -26,7 +26,7 @@ const BATCH_SENDS: usize = 64;
 /// The size of the packet buffer. It holds a batch and the GSO frame that overflows it: 64 KiB in
 /// segments of 500 bytes, plus the overhead of each segment.
 const BUFFER_LEN: usize = BATCH_BYTES + (256 << 10);
-/// The limit for a datagram that must not be fragmented.
+/// A size limit that no datagram exceeds. Pass it for a datagram that must not be fragmented.
 pub(crate) const NO_FRAGMENTS: usize = usize::MAX;
 
 /// The packets that a thread has yet to send. They name peers by their index, so the outbox must be
@@ -41,7 +41,7 @@ pub(crate) struct Outbox<'a> {
     packets: Vec<u8>,
     used: usize,
     sends: Vec<Send>,
-    /// For each peer, the change count and the address that this thread saw last.
+    /// Caches each peer's address, with the value of `Address::changes` at which it was read.
     addresses: Vec<(u32, Option<(libc::sockaddr_storage, libc::socklen_t)>)>,
 }
 
@@ -74,8 +74,9 @@ impl<'a> Outbox<'a> {
         self.used >= BATCH_BYTES || self.sends.len() >= BATCH_SENDS
     }
 
-    /// Encrypts each segment of a frame for `peer`, in an envelope if there is a `relay`. A
-    /// datagram of more than `limit` bytes is fragmented. Returns the bytes of the inner frames.
+    /// Encrypts each segment of a frame for `peer`, and adds a relay header if there is a `relay`.
+    /// A datagram of more than `limit` bytes is fragmented. Returns the total length of the inner
+    /// frames.
     pub(crate) fn encrypt(
         &mut self,
         lookup: &Lookup,
@@ -117,8 +118,8 @@ impl<'a> Outbox<'a> {
         Ok(bytes)
     }
 
-    /// Adds an echo for `peer`, through the relay that the echo names. An echo that cannot be sent
-    /// is not counted as a drop: its missing reply has the same effect.
+    /// Queues an echo (a keepalive or a relay test) for `peer`, through the relay that the echo
+    /// names. A failure is not counted as a drop, because it already shows as a missing reply.
     pub(crate) fn echo(&mut self, lookup: &Lookup, peer: usize, echo: Echo) {
         let relay = match echo.relay.map(|relay| lookup.relay(relay.get())) {
             Some(None) => return,
@@ -191,7 +192,8 @@ impl<'a> Outbox<'a> {
         Ok((sa, first))
     }
 
-    /// Adds the packet that was just written.
+    /// Queues the packet that was just written to the buffer. If it exceeds `limit`, it is sent at
+    /// once in fragments.
     fn add(&mut self, (peer, entry): (usize, &PeerEntry), len: usize, limit: usize) {
         if len <= limit {
             self.append(peer, len);
@@ -200,8 +202,10 @@ impl<'a> Outbox<'a> {
         }
     }
 
-    /// Sends the packet that was just written at once, and the earlier packets before it. Its bytes
-    /// still count towards the batch, which bounds how long the thread keeps its tables.
+    /// Sends all queued packets, and then the packet that was just written, as IP fragments.
+    ///
+    /// The packet still counts towards the batch's size. Otherwise a stream of oversized packets
+    /// would not fill the batch, and the thread checks for new tables only between batches.
     #[cold]
     fn send_in_fragments(
         &mut self,

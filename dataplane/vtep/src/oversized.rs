@@ -30,7 +30,8 @@ impl Oversized {
         datagram: &[u8],
         limit: usize,
     ) -> Result<(), Drop> {
-        // A new spare port has no number until its first keepalive.
+        // After a switch to a new source port (`SparePort`), the socket has port 0 until it sends
+        // its first keepalive.
         let from = socket::local_address(udp).filter(|it| it.port() != 0).ok_or(Drop::NotSent)?;
         let segment = fragment::split((from, to), datagram, limit, &mut self.packets);
         let segment = segment.ok_or(Drop::TooBig)?;

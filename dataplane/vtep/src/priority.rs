@@ -22,8 +22,9 @@ pub(crate) const SMALL: usize = 512;
 
 /// More than this many small frames per [`BURST`] count as a stream.
 const STREAM: u64 = 400;
-/// The lower threshold that applies if the thread was busy for more than a quarter of the time.
-/// Sequential requests can be as frequent, but they leave the thread mostly idle.
+/// Replaces [`STREAM`] as the threshold if the thread was busy for more than a quarter of the time.
+/// Sequential requests can also reach this rate, but they leave the thread mostly idle, so they
+/// keep real-time priority.
 const BUSY_STREAM: u64 = 100;
 
 /// Manages the scheduling class of the thread that created it.

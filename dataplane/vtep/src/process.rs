@@ -81,7 +81,7 @@ fn owned(fd: i32) -> OwnedFd {
     unsafe { OwnedFd::from_raw_fd(fd) }
 }
 
-/// The configuration and resources that the process has adopted.
+/// The configuration and resources that meshd passed with `Request::Adopt`.
 struct Work {
     setup: Setup,
     shared: Arc<Shared>,
@@ -92,8 +92,9 @@ struct Work {
 }
 
 impl Work {
-    /// Applies these tables to the BPF maps, and then to the packet threads. Without tables, the
-    /// maps must be empty too: their entries are left from a process whose state is lost.
+    /// Applies these tables to the BPF maps, and then to the packet threads. With `None`, this
+    /// unpublishes all map entries: they can only be left over from an earlier process whose state
+    /// is lost.
     fn apply(&mut self, tables: Option<&Tables>) {
         let Self { shared, writer, .. } = self;
         if let Some(writer) = writer {
@@ -113,7 +114,8 @@ impl Work {
         Ok(())
     }
 
-    /// Changes to the BPF maps in these descriptors, or to none. meshd erases the previous ones.
+    /// Switches to the BPF maps in these descriptors, or stops using maps if `fds` is empty. meshd
+    /// erases the previous maps.
     fn use_maps(&mut self, fds: Vec<OwnedFd>) -> io::Result<()> {
         let tables = self.tables.as_ref().map(unpack).transpose()?;
         let maps = Maps::received(fds.into_iter())?;
@@ -128,7 +130,8 @@ struct Process {
     /// Locked for the whole of a request. So whoever holds the lock knows that no packet thread
     /// uses earlier tables.
     work: Mutex<Option<Work>>,
-    /// Signalled after each request, which may have retired entries of the BPF maps.
+    /// Signalled after each request, because it may have unpublished BPF map entries that must now
+    /// be erased.
     changed: Condvar,
 }
 
@@ -137,8 +140,8 @@ impl Process {
         self.work.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
-    /// Erases retired entries of the BPF maps, for ever. The grace periods pass on this thread and
-    /// without the lock, so they delay neither packets nor requests.
+    /// Erases unpublished entries of the BPF maps, in an endless loop. It waits for the RCU grace
+    /// periods on this thread and without the lock, so they delay neither packets nor requests.
     fn erase_retired_keys(&self) {
         fn writer(work: &mut Option<Work>) -> Option<&mut Writer> {
             work.as_mut()?.writer.as_mut()
@@ -235,7 +238,8 @@ fn adopt(setup: Setup, fds: Vec<OwnedFd>) -> io::Result<Work> {
     Ok(work)
 }
 
-/// Starts the timers' thread, which in turn starts the spare port's thread when that is needed.
+/// Starts the timer thread. If that thread later opens a second source port (`SparePort`), it also
+/// starts a thread that receives on that port.
 fn spawn_timers(work: &Work, events: Receiver<Event>) -> io::Result<()> {
     let (shared, taps, sockets) =
         (Arc::clone(&work.shared), Arc::clone(&work.taps), Arc::clone(&work.sockets));

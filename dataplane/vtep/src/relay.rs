@@ -1,4 +1,5 @@
-//! The relay: checks the envelopes that peers send, and forwards the ESP packets in them unopened.
+//! Relays packets between outbound-only peers: checks each packet's relay header (the envelope),
+//! and forwards the ESP packet behind it without decrypting it.
 
 use std::sync::atomic::Ordering;
 
@@ -11,8 +12,8 @@ use crate::{
     state::{Drop, State},
 };
 
-/// Forwards the packets of consecutive envelopes of this SA. Each datagram in `datagrams` but the
-/// last has the length `segment`. Returns how many bytes were handled.
+/// Relays consecutive datagrams whose relay headers (envelopes) use this SA. Each datagram in
+/// `datagrams` but the last has the length `segment`. Returns how many bytes were handled.
 pub(crate) fn run(
     (lookup, state): (&Lookup, &State),
     sa: &RxEntry,

@@ -14,7 +14,7 @@ use netlink_packet_route::{
 };
 use nix::sys::socket::{AddressFamily, SockFlag, SockProtocol, SockType, socket};
 
-/// Fits the description of a TAP device.
+/// The size of the reply buffer, which is enough for the kernel's description of a TAP device.
 const REPLY_MAX: usize = 8192;
 
 pub(crate) fn delete_link(name: &str) -> io::Result<()> {
@@ -102,7 +102,7 @@ mod tests {
     #[test]
     fn drops_are_read_past_an_unparsable_attribute() {
         for count in [23_u64, 40] {
-            // Each counter is its own index, and `tx_dropped` is the eighth.
+            // Each counter's value is its index, so `tx_dropped`, the eighth counter, is 7.
             let counters: Vec<u8> = (0..count).flat_map(u64::to_ne_bytes).collect();
             let alias = attribute(libc::IFLA_IFALIAS, &[0xff; 4]);
             let body = [vec![0; 16], alias, attribute(libc::IFLA_STATS64, &counters)].concat();

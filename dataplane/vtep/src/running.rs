@@ -119,7 +119,8 @@ impl Running {
                 format!("process {} was killed but has not exited", self.pid),
             ));
         }
-        // Reap the process if it is our child. A process that an earlier meshd started is not.
+        // Reap the process if it is our child. If an earlier meshd started it, this call fails
+        // harmlessly.
         let _ = waitid(Id::PIDFd(self.process.as_fd()), WaitPidFlag::WEXITED);
         Ok(())
     }

@@ -50,7 +50,7 @@ pub(crate) fn run(shared: &Shared, tap: &OwnedFd, socket: &OwnedFd, worker: usiz
     };
     let mut view = View::new(shared, worker);
     let mut receiver = Receiver::new(socket, BUFFERS);
-    // For each peer, the change count and the address that this thread saw last.
+    // Caches each peer's address, with the value of `Address::changes` at which it was read.
     let mut addresses: Vec<(u32, Option<SocketAddr>)> = Vec::new();
     let mut unwritten = 0;
     let mut priority = Priority::new();
@@ -91,7 +91,9 @@ struct Batch<'a> {
     frames: Coalescer,
     /// Packets that this node relays, and replies to echoes.
     outbox: Outbox<'a>,
-    /// The echoes of the current run. They are handled after it, when the peer's address is known.
+    /// The echoes (keepalives and relay tests) among the current consecutive packets of one SA.
+    /// They are handled after those packets have updated the peer's address, so that replies go to
+    /// the right place.
     echoes: Vec<Echo>,
 }
 
@@ -103,7 +105,8 @@ pub(crate) struct Run {
     replayed: u64,
     forged: u64,
     refused: u64,
-    /// Whether a packet of the run came directly, and had the highest sequence number so far.
+    /// Whether one of these packets arrived without a relay and had the highest sequence number so
+    /// far. Only such a packet may update the peer's address.
     pub(crate) newest: bool,
 }
 
@@ -117,11 +120,11 @@ impl Run {
     }
 }
 
-/// An SA's replay window, for the time of a run.
+/// An SA's replay window, borrowed while consecutive packets of that SA are handled.
 enum Window<'a> {
-    /// Only the process uses the window.
+    /// The window is in the shared memory, where only the packet process uses it.
     Locked(WindowGuard<'a>),
-    /// The BPF programs use it at the same time.
+    /// The window is in a BPF map, where the BPF programs use it at the same time.
     Shared(&'a bpf::Inbound),
 }
 
@@ -185,7 +188,8 @@ impl Batch<'_> {
                 Err(Reason::Keepalive) => return,
                 Err(_) => (envelope::parse(first).map(|header| header.spi), true),
             };
-            // Only the BPF programs send with a BPF SA, and they never send relay envelopes.
+            // Reject a relay envelope that names an SA of the BPF path. Only the peer's BPF
+            // programs send with such an SA, and they never use a relay.
             let find = |spi| lookup.rx(spi).filter(|sa| !wrapped || sa.in_map.is_none());
             let sa = spi.ok_or(Drop::NotEsp).and_then(|spi| find(spi).ok_or(Drop::UnknownSpi));
             match sa {
@@ -211,7 +215,7 @@ impl Batch<'_> {
         }
     }
 
-    /// Replies to a peer's requests, and passes its replies to the timers' thread.
+    /// Answers a peer's echo requests, and passes the peer's echo replies to the timer thread.
     fn handle_echoes(&mut self, lookup: &Lookup, peer: usize) {
         for echo in self.echoes.drain(..) {
             match (echo.kind, lookup.peers.get(peer)) {
@@ -269,8 +273,8 @@ impl Batch<'_> {
             let opened =
                 if arrival == Some(Arrival::Duplicate) { Err(Drop::Replay) } else { opened };
             let result = opened.and_then(|opened| {
-                // The sender counts the lost probe. No task's packet is lost, so no drop is
-                // counted.
+                // Ignore a probe from an unexpected address. Its sender counts it as lost. It is
+                // not counted as a drop here, because it is no task's packet.
                 if is_stray {
                     return Ok(None);
                 }
@@ -354,14 +358,16 @@ fn part(buffers: &[Box<[u8]>], place: Place) -> &[u8] {
     buffers.get(place.buffer as usize).and_then(|b| b.get(range)).unwrap_or_default()
 }
 
-/// Whether a packet is a probe of the BPF path from another source than the peer's process, as when
-/// the peer's host translates only the packets of its sockets. Such a probe must neither be
-/// answered nor update the peer's address, or the peer's address would alternate between the two
-/// sources.
+/// Whether a packet is a probe from the peer's BPF programs whose source address differs from the
+/// address of the peer's packet process.
+///
+/// This happens if the peer's host applies NAT only to packets from sockets. Such a probe must
+/// neither be answered nor update the peer's address, or that address would alternate between the
+/// two sources.
 fn is_stray_probe(lookup: &Lookup, sa: &RxEntry, vni: u32, from: Option<SocketAddr>) -> bool {
     let is_elsewhere =
         |peer: &PeerEntry| peer.route != Route::Neighbour && peer.address.get() != from;
-    // The only packets that the programs send with VNI 0 are probes.
+    // The only packets that the BPF programs send with VNI 0 are probes.
     vni == 0 && sa.in_map.is_some() && lookup.peers.get(sa.peer).is_some_and(is_elsewhere)
 }
 

@@ -16,8 +16,8 @@ use crate::{
     timers::Event,
 };
 
-/// The most threads that use tables: one per queue and direction, one for the timers, and one for
-/// the spare port.
+/// The most threads that use tables: one per queue and direction, one for the timers, and one that
+/// receives on the second source port (`SparePort`).
 const WORKERS_MAX: usize = 2 * Queue::MAX + 2;
 /// The most events that wait for the timers' thread.
 const EVENTS_MAX: usize = 4096;
@@ -29,7 +29,8 @@ const IDLE: u64 = 0;
 pub(crate) struct Shared {
     pub(crate) state: State,
     pub(crate) spare_port: SparePort,
-    /// The port from which the BPF programs send, or 0 while the spare port has no number.
+    /// The port from which the BPF programs send. It is 0 after a switch to a new random source
+    /// port, until the kernel has assigned that port.
     source_port: AtomicU16,
     events: SyncSender<Event>,
     generation: AtomicU64,
@@ -38,7 +39,7 @@ pub(crate) struct Shared {
 }
 
 impl Shared {
-    /// Also returns the events for the timers' thread.
+    /// Creates the shared state, and the receiver from which the timer thread reads its events.
     pub(crate) fn new(state: State, esp_port: u16) -> (Self, Receiver<Event>) {
         let (events, received) = sync_channel(EVENTS_MAX);
         let shared = Self {
@@ -74,7 +75,8 @@ impl Shared {
                 std::thread::yield_now();
             }
         }
-        // No worker writes a destination from the old tables any more.
+        // Write the peers' addresses to the BPF map only now, when no worker can overwrite them
+        // with addresses from the old tables.
         self.update_destinations(&self.lookup());
         self.notify(Event::Tables);
     }
@@ -93,7 +95,8 @@ impl Shared {
     /// Passes a peer's current address on to the BPF programs.
     pub(crate) fn update_destination(&self, lookup: &Lookup, peer: &PeerEntry) {
         let Some(entry) = lookup.bpf_peer(peer) else { return };
-        // The port is read under the address's lock too, so the last store has both newest values.
+        // Read the port under the address's lock too. If threads race here, the last one then
+        // writes both the newest address and the newest port.
         peer.address.with(|address| {
             let address = address.filter(|_| peer.route != Route::Relayed);
             entry.set_destination(address, self.source_port.load(Ordering::SeqCst));
@@ -124,7 +127,8 @@ impl<'a> View<'a> {
         loop {
             let generation = self.shared.generation.load(Ordering::SeqCst);
             working.store(generation, Ordering::SeqCst);
-            // New tables were published meanwhile, and the publisher may have missed our store.
+            // If the generation has changed, `publish` may have seen this worker as idle and not
+            // waited for it. So retry with the new generation.
             if self.shared.generation.load(Ordering::SeqCst) != generation {
                 continue;
             }
@@ -137,7 +141,7 @@ impl<'a> View<'a> {
         }
     }
 
-    /// Ends the batch, so that publishers no longer wait for this worker.
+    /// Ends the batch, so that `Shared::publish` no longer waits for this worker.
     pub(crate) fn end(&self) {
         if let Some(working) = self.shared.working.get(self.worker) {
             working.store(IDLE, Ordering::SeqCst);

@@ -27,7 +27,8 @@ pub(crate) const BYTES_MAX: usize = 65_000;
 pub(crate) const DATAGRAM_MAX: usize = 65_536;
 /// Received buffers that average more bytes than this indicate a bulk transfer.
 const BULK: usize = 16 << 10;
-/// After this many calls that each received one packet, a call checks whether more are queued.
+/// After this many `recvmmsg` calls that each received one packet, the next call offers more
+/// buffers, to find out whether more packets are queued.
 const LOOK_AHEAD_EVERY: u32 = 8;
 
 /// How long to wait for the port. A process whose link was removed needs time to exit and close its
@@ -39,9 +40,10 @@ const BIND_TIMEOUT: Duration = Duration::from_secs(1);
 /// # Errors
 /// Fails if the address is not local, or if the port is in use.
 pub(crate) fn create(local: SocketAddr, queues: usize) -> io::Result<Vec<OwnedFd>> {
-    // With `SO_REUSEPORT`, the sockets could join those of another process, which would then get
-    // some of the packets. So first check that the port can be bound exclusively. A child that
-    // another thread forks meanwhile holds that socket until it execs, so both steps are retried.
+    // With `SO_REUSEPORT`, the sockets could share the port with another process, which would then
+    // get some of the packets. So first check with a test socket that the port can be bound
+    // exclusively. If another thread forks meanwhile, the child keeps the test socket open until it
+    // execs, so both steps are retried.
     let bind_all = || -> io::Result<Vec<OwnedFd>> {
         drop(UdpSocket::bind(local)?);
         (0..queues).map(|_| bind(local)).collect()
@@ -75,7 +77,8 @@ pub(crate) fn bind(local: SocketAddr) -> io::Result<OwnedFd> {
     bound(fd, local)
 }
 
-/// Creates a socket that sends whole IP packets, by the routes for this source address.
+/// Creates a raw socket that sends whole IP packets. It is bound to `local`, so the routes for that
+/// source address apply.
 pub(crate) fn raw(local: IpAddr) -> io::Result<OwnedFd> {
     bound(open(local.is_ipv6(), libc::SOCK_RAW, libc::IPPROTO_RAW)?, (local, 0).into())
 }
@@ -91,7 +94,8 @@ fn open(v6: bool, kind: libc::c_int, protocol: libc::c_int) -> io::Result<OwnedF
         OwnedFd::from_raw_fd(fd)
     };
     set(&fd, libc::SOL_SOCKET, libc::SO_SNDBUFFORCE, &BUFFER)?;
-    // Our probes find the path MTU, so the kernel ignores its cached value, and fragments nothing.
+    // Our own probes find the path MTU, so tell the kernel to ignore its cached path MTU and never
+    // to fragment.
     if v6 {
         set(&fd, libc::IPPROTO_IPV6, libc::IPV6_MTU_DISCOVER, &libc::IPV6_PMTUDISC_PROBE)?;
     } else {
@@ -188,7 +192,7 @@ pub(crate) fn to_sockaddr(address: SocketAddr) -> (libc::sockaddr_storage, libc:
                 sin6_addr: libc::in6_addr { s6_addr: v6.ip().octets() },
                 sin6_scope_id: v6.scope_id(),
             };
-            // SAFETY: as above.
+            // SAFETY: `sockaddr_storage` is large enough and aligned for any address.
             unsafe { at.cast::<libc::sockaddr_in6>().write(raw) };
             size_of::<libc::sockaddr_in6>()
         }
@@ -206,7 +210,7 @@ fn from_sockaddr(storage: &libc::sockaddr_storage) -> Option<SocketAddr> {
             Some((IpAddr::from(ip), u16::from_be(v4.sin_port)).into())
         }
         libc::AF_INET6 => {
-            // SAFETY: as above.
+            // SAFETY: the kernel wrote an address of this family.
             let v6 = unsafe { *at.cast::<libc::sockaddr_in6>() };
             let ip = Ipv6Addr::from(v6.sin6_addr.s6_addr);
             Some((IpAddr::from(ip), u16::from_be(v6.sin6_port)).into())
@@ -316,8 +320,8 @@ impl Sender {
         }
     }
 
-    /// Sends up to the first send that must be segmented in user space. Returns how many sends were
-    /// completed or reported as failed.
+    /// Transmits the sends in order, and stops before the first one that must be segmented in user
+    /// space. Returns how many were completed or reported as failed.
     fn send_unsplit<'a>(
         &mut self,
         buffer: &[u8],
@@ -516,7 +520,8 @@ impl Receiver {
         } else if filled > 1 {
             2 * filled
         } else {
-            // A call with one buffer cannot show that more packets are queued.
+            // A call with one buffer cannot show that more packets are queued, so offer more
+            // buffers now and then.
             self.single_calls = (self.single_calls + 1) % LOOK_AHEAD_EVERY;
             1 + usize::from(self.single_calls == 0)
         };

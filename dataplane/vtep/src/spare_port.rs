@@ -1,7 +1,8 @@
-//! A second source port, for an outbound-only node whose router keeps a dead mapping of the first.
+//! A second source port for an outbound-only node. The node switches to it if its NAT router keeps
+//! a mapping for the ESP port that no longer works.
 //!
-//! The ESP port stays open for neighbours. All other peers follow the source of authentic packets,
-//! so they reply to whichever port is in use.
+//! The ESP port stays open for peers that reach this node at its private address. All other peers
+//! reply to the source of this node's authentic packets, and so to whichever port is in use.
 
 use std::{
     io,
@@ -17,8 +18,8 @@ use nix::sys::socket::{SockaddrIn, getsockname};
 
 use crate::socket;
 
-/// The socket with the second port. It is created when it is first needed, and ends with the
-/// process, whose successor begins at the ESP port again.
+/// The socket with the second source port. It is created when it is first needed. It does not
+/// outlive the packet process, so a restarted process sends from the ESP port again.
 #[derive(Debug, Default)]
 pub(crate) struct SparePort {
     socket: OnceLock<OwnedFd>,
@@ -26,13 +27,16 @@ pub(crate) struct SparePort {
 }
 
 impl SparePort {
-    /// The socket from which all packets are sent, unless they are sent from the ESP port.
+    /// The spare port's socket if all packets are now sent from it, or `None` if they are sent from
+    /// the ESP port.
     pub(crate) fn in_use(&self) -> Option<&OwnedFd> {
         self.socket.get().filter(|_| self.in_use.load(Ordering::Relaxed))
     }
 
-    /// The port's number if it is in use. That is 0 between a change and the next send, and for
-    /// IPv6, where nobody needs it.
+    /// The spare port's number, if the port is in use.
+    ///
+    /// The number is 0 after [`Self::change`] until the next send assigns a port. It is also 0 for
+    /// IPv6, because only the BPF programs need it and they send only over IPv4.
     pub(crate) fn number(&self) -> Option<u16> {
         let name = getsockname::<SockaddrIn>(self.in_use()?.as_raw_fd());
         Some(name.map_or(0, |name| name.port()))

@@ -78,7 +78,8 @@ pub enum Drop {
     NoAddress,
     /// The peer needs a relay, and none has been found.
     NoRelay,
-    /// The envelope is authentic, but this node does not relay to the destination that it names.
+    /// The packet's relay header is authentic, but this node does not relay to the destination that
+    /// it names.
     NotRelayed,
 }
 
@@ -148,17 +149,20 @@ struct RxSlot {
     window: Window,
 }
 
-/// Where an inbound SA's replay window is. It never moves.
+/// Where an inbound SA's replay window is stored. This never changes during the SA's life.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(crate) enum WindowLocation {
-    /// In the SA's slot.
+    /// In the SA's slot of the shared memory ([`State`]).
     State,
-    /// In a BPF map, unless it is lost.
+    /// In a BPF map. If the SA's entry is gone from the map, the window is lost and the SA is
+    /// unusable.
     Map,
 }
 
-/// The owner of the slot of an SA that was placed in a BPF map. It differs from the SA's id, so the
-/// slot gives that SA no sequence number, and one store both claims the slot and marks it.
+/// The value of a slot's `owner` field for an SA that was written to a BPF map.
+///
+/// It differs from the SA's id, so [`State::take`] gives the packet process no sequence numbers for
+/// that SA. One atomic store both claims the slot and records that the SA is in a map.
 const fn placed(id: SaId) -> u64 {
     !id.0
 }
@@ -181,7 +185,8 @@ pub(crate) struct PeerCounters {
     pub(crate) refused: AtomicU64,
     /// The address from which the peer last sent, encoded for [`PeerCounters::learned_address`].
     learned: [AtomicU64; 4],
-    /// The number of the relay to the peer, or 0, with [`RELAY_WORKS`].
+    /// The node number of the relay to the peer, or 0 if there is none. The top bit is
+    /// [`RELAY_WORKS`].
     relay: AtomicU64,
     /// The peer's packets that this node forwarded as a relay.
     pub(crate) forwarded_packets: AtomicU64,
@@ -190,10 +195,11 @@ pub(crate) struct PeerCounters {
     datagram_max: AtomicU64,
 }
 
-// In the memory of release 2, the fields after `learned` are padding, and so zeros.
+// In shared memory that release 2 created, the fields after `learned` were padding, so they read as
+// zeros. The size must stay the same for that memory to be usable.
 const _: () = assert!(size_of::<PeerCounters>() == 128);
 
-/// Set beside a relay's number while the peer answers through it.
+/// The bit of `PeerCounters::relay` that is set while the peer answers through that relay.
 const RELAY_WORKS: u64 = 1 << 63;
 
 impl PeerCounters {
@@ -236,7 +242,8 @@ impl PeerCounters {
         self.relay.store(word, Ordering::Relaxed);
     }
 
-    /// Records that the peer is at `here`, while the tables give the address `announced`.
+    /// Records that the peer's packets come from `here`, while its configured address is
+    /// `announced`.
     pub(crate) fn set_learned_address(&self, announced: SocketAddr, here: SocketAddr) {
         let (ip, port) = (here.ip(), here.port().into());
         let ip = match ip {
@@ -248,8 +255,8 @@ impl PeerCounters {
         self.learned.iter().zip(words).for_each(|(word, to)| word.store(to, Ordering::Relaxed));
     }
 
-    /// Returns the peer's last learned address, if the tables gave the same `announced` address
-    /// when it was recorded.
+    /// Returns the address from which the peer last sent, unless its configured address
+    /// (`announced`) has changed since that was recorded.
     pub(crate) fn learned_address(&self, announced: SocketAddr) -> Option<SocketAddr> {
         let [high, low, port, stored] =
             self.learned.each_ref().map(|word| word.load(Ordering::Relaxed));
@@ -259,8 +266,9 @@ impl PeerCounters {
     }
 }
 
-/// Ties a learned address to the announced address. Also detects a torn write, because a process
-/// may be killed between two words.
+/// Covers both addresses, so that a saved learned address becomes invalid when the announced
+/// address changes. It also detects a torn write, because a process may be killed between two
+/// words.
 fn checksum(announced: SocketAddr, here: SocketAddr) -> u64 {
     let mut hasher = DefaultHasher::new();
     (announced, here).hash(&mut hasher);
@@ -273,9 +281,11 @@ struct Memory {
     drops: [AtomicU64; 63],
     peers: [PeerCounters; PEERS],
     tx: [TxSlot; Slot::COUNT],
-    /// Each window is changed under its SA's lock, while shared references to this struct exist.
+    /// An `UnsafeCell`, because each replay window is changed, under its SA's lock, while shared
+    /// references to this struct exist.
     rx: UnsafeCell<[RxSlot; Slot::COUNT]>,
-    /// Indexed like `peers`. The memory of release 2 ends before this field.
+    /// Indexed like `peers`. Shared memory that release 2 created ends before this field, so
+    /// `State::open` extends it.
     bpf: [SavedCounts; PEERS],
 }
 
@@ -288,7 +298,8 @@ pub struct State {
 
 // SAFETY: all fields but the windows are atomics, and a window is only used under its SA's lock.
 unsafe impl Send for State {}
-// SAFETY: as above.
+// SAFETY: all fields but the replay windows are atomics, and a window is only used under its SA's
+// lock.
 unsafe impl Sync for State {}
 
 impl State {
@@ -380,14 +391,16 @@ impl State {
                     || ((free == UNOWNED || free == TOMBSTONE)
                         && claim().map_or_else(|owner| owner == node, |_| true))
             };
-            // `set_peers` gave the current peers their entries, so the shared fallback is meant
-            // only for a peer that is about to be removed.
+            // If the table is full, share another peer's counters. That should only happen to a
+            // peer that is about to be removed, because `set_peers` gave each current peer an
+            // entry.
             chain().find(claims).unwrap_or(&peers[start])
         })
     }
 
-    /// Returns what the BPF programs have counted for a peer, in all maps so far. `now` is what
-    /// its entry holds, if it has one, and is saved.
+    /// Returns what the BPF programs have counted for a peer, including in maps that were since
+    /// replaced. `now` holds the counts of the peer's current map entry, if it has one. They are
+    /// saved in the shared memory.
     pub(crate) fn bpf_counts(&self, node: NodeNumber, now: Option<Counts>) -> Counts {
         let memory = self.memory();
         let offset = (&raw const *self.peer(node)).addr() - memory.peers.as_ptr().addr();
@@ -450,8 +463,8 @@ impl State {
     pub(crate) fn take(&self, slot: Slot, id: SaId, count: u64) -> Option<u64> {
         let counter = self.tx(slot);
         let taken = counter.next.fetch_add(count, Ordering::Acquire);
-        // The owner is checked after the increment, not before. So a thread that got a number from
-        // the next owner's counter sees that its SA has lost the slot.
+        // Check the owner after the increment. If the slot passed to another SA meanwhile, the
+        // number may come from that SA's counter and must not be used.
         (counter.owner.load(Ordering::Acquire) == id.0).then(|| taken.saturating_add(1))
     }
 
@@ -483,8 +496,8 @@ impl State {
         self.tx(slot).next.store(taken, Ordering::Relaxed);
     }
 
-    /// Advances an SA's replay window to this number, for the same tests. No packet may arrive
-    /// during the call.
+    /// Advances an SA's replay window to this number, for tests of high sequence numbers. No packet
+    /// may arrive during the call.
     #[doc(hidden)]
     pub fn set_received(&self, slot: Slot, number: u64) {
         // SAFETY: the caller ensures that no packet thread is using the window.
@@ -496,8 +509,8 @@ impl State {
     pub(crate) fn claim_rx(&self, slot: Slot, id: SaId) {
         let owner = self.rx_owner(slot);
         if owner.load(Ordering::Acquire) != id.0 {
-            // SAFETY: the pointer is within the mapping. No thread uses the window, because the
-            // slot's previous SA is in no table any more (slots are quarantined).
+            // SAFETY: the pointer is within the mapping. No thread uses the window: a freed slot is
+            // not reused for a minute, so its previous SA is in no table any more.
             unsafe { (&raw mut (*self.rx(slot)).window).write(Window::new()) };
             owner.store(id.0, Ordering::Release);
         }
@@ -587,8 +600,9 @@ mod tests {
         assert!(first.iter().all(|peer| sum(peer) == 0));
     }
 
-    /// A thread that still uses old tables gets no number from the new owner's restarted counter.
-    /// Such a number could repeat one that the old keys have used.
+    /// After a slot has passed to a new SA, a thread that still uses the old SA must get no
+    /// sequence number. The counter has restarted, so the number could be one that the old keys
+    /// have already used.
     #[test]
     fn only_a_slots_owner_gets_sequence_numbers() {
         let state = State::create().expect("memory");

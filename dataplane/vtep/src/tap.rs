@@ -135,7 +135,7 @@ fn offload(fd: i32) -> io::Result<bool> {
     if all.is_ok() {
         return Ok(true);
     }
-    // SAFETY: as above.
+    // SAFETY: the call takes only integers.
     unsafe { tun_set_offload(fd, tcp)? };
     Ok(false)
 }

@@ -1,6 +1,6 @@
-//! The timers of an outbound-only node: it keeps its router's mappings open, and chooses a relay
-//! for each peer that needs one. They run here and not in meshd, because packets need no daemon. On
-//! any other node this thread sleeps until the tables change.
+//! The timer thread of an outbound-only node. It keeps the NAT router's mappings open, and chooses
+//! a relay for each peer that needs one. It runs in the packet process, because traffic must keep
+//! flowing while meshd is down. On any other node this thread sleeps until the tables change.
 
 use std::{
     collections::BTreeMap,
@@ -55,7 +55,8 @@ struct Timers<'a> {
     relayed: BTreeMap<NodeNumber, Relayed>,
 }
 
-/// Runs the timers. `receive` must start a thread that receives from a further socket.
+/// Runs the timers. `receive` is called with the socket of a newly opened source port, and must
+/// start a thread that receives from it.
 pub(crate) fn run<'a>(
     shared: &'a Shared,
     events: &Receiver<Event>,
@@ -87,7 +88,8 @@ pub(crate) fn run<'a>(
             }
             timers.probe_relays(&lookup, now);
             timers.outbox.flush();
-            // A new spare port gets its number from the first send, so this follows the flush.
+            // This must come after the flush, because the kernel assigns a new source port only at
+            // the socket's first send.
             shared.set_source_port(&lookup, shared.spare_port.number().unwrap_or(local.port()));
         }
         drop(lookup);
@@ -138,7 +140,8 @@ impl<'a> Timers<'a> {
         let shared = self.shared;
         let traffic = |peer: &PeerEntry| {
             let counters = shared.state.peer(peer.node);
-            // Packets of the BPF path keep the same mapping open, and may be the only traffic.
+            // Count the BPF path's packets too: they keep the same NAT mapping open, and may be the
+            // only traffic.
             let [bpf_sent, _, bpf_received, ..] =
                 lookup.bpf_peer(peer).map(bpf::Peer::counts).unwrap_or_default();
             let sent = counters.tx_packets.load(Ordering::Relaxed) + bpf_sent;
@@ -149,8 +152,8 @@ impl<'a> Timers<'a> {
         let due = self.keepalives.tick(now, &peers.filter_map(traffic).collect());
         let mut created = None;
         if due.new_port {
-            // A packet that the programs sent from the old port would make the peer reply to that
-            // port again.
+            // Stop the BPF programs from sending until the new port is known. A packet from the old
+            // port would make the peer reply to that port again.
             shared.set_source_port(lookup, 0);
             match shared.spare_port.change(local) {
                 Ok(socket) => created = socket,

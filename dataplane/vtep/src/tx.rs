@@ -55,7 +55,8 @@ pub(crate) fn run(shared: &Shared, tap: &OwnedFd, socket: &OwnedFd, queue: usize
             }
             if outbox.is_full() || frames >= BATCH_FRAMES {
                 outbox.flush();
-                // Under a flood this loop never ends, and a publisher of new tables may be waiting.
+                // Under a flood this loop never ends, so release the tables after each batch:
+                // `Shared::publish` may be waiting to replace them.
                 view.end();
                 priority.update(small);
                 (frames, small) = (0, 0);

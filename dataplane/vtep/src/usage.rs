@@ -1,4 +1,5 @@
-//! A peer's traffic counters and key usage on both encryption paths, as meshd reads them.
+//! A peer's traffic counters and key usage, in both the packet process and the BPF programs, as
+//! meshd reads them.
 
 use std::sync::atomic::{AtomicU64, Ordering};
 
@@ -13,7 +14,8 @@ use crate::{
 /// A BPF SA is replaced when it has used half of its sequence numbers.
 const BPF_PACKETS_MAX: u64 = 1 << 31;
 
-/// Counters of the traffic to and from one peer, on the process path and the BPF path together.
+/// Counters of the traffic to and from one peer, summed over the packet process and the BPF
+/// programs.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Default)]
 pub struct PeerStats {
     /// Packets encrypted.
@@ -44,12 +46,12 @@ pub struct PeerStats {
 /// The traffic with one peer that the BPF programs handled.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Default)]
 pub struct BpfStats {
-    /// Packets that the programs encrypted.
+    /// Packets that the BPF programs encrypted.
     pub tx_packets: u64,
-    /// Packets that the programs decrypted and accepted.
+    /// Packets that the BPF programs decrypted and accepted.
     pub rx_packets: u64,
-    /// Whether the programs encrypt for the peer now: they have its keys and its address, and the
-    /// path is verified.
+    /// Whether the BPF programs encrypt for the peer now: they have its keys and its address, and
+    /// probes show that their packets reach it.
     pub sending: bool,
     /// Whether the peer has a BPF SA for sending, but other peers occupy all its candidate entries
     /// in the map.
@@ -84,14 +86,15 @@ pub(crate) fn stats(state: &State, maps: Option<&Maps>, peer: &Peer) -> PeerStat
     }
 }
 
-/// Returns how many packets each outbound SA of a peer has sent. All of them count as used up if
-/// the pair needs new keys because of a BPF SA.
+/// Returns how many packets each outbound SA of a peer has sent. If a BPF SA has lost its map entry
+/// or reached [`BPF_PACKETS_MAX`], all SAs report `u64::MAX`, so that the two nodes get new keys.
 pub(crate) fn sent(state: &State, maps: Option<&Maps>, peer: &Peer) -> Vec<(SaId, u64)> {
     let bpf = peer.bpf_tx.iter().filter(|sa| state.is_tx_placed(sa.slot, sa.id));
     let bpf =
         bpf.map(|sa| (sa.id, maps.and_then(|it| it.taken(peer.node, sa)).unwrap_or(u64::MAX)));
     let mut sent: Vec<_> = bpf.collect();
-    // A lost SA of an earlier generation has a successor already, and stays only for a minute.
+    // Only an SA of the current key generation needs new keys if it has lost its map entry. An
+    // older SA has already been replaced, and is removed within a minute.
     let epoch = peer.tx.first().map(|sa| sa.epoch);
     let is_inbound_lost = peer.bpf_rx.iter().filter(|sa| Some(sa.epoch) == epoch).any(|sa| {
         state.rx_location(Slot::of(sa.spi), sa.id) == Some(WindowLocation::Map)

@@ -1,5 +1,5 @@
-//! One packet process with real BPF maps. The test acts as the peer, and as the programs: it reads
-//! and writes the maps by system calls, in the layout of `mesh_ebpf_abi::esp`.
+//! Tests one packet process with real BPF maps. The test acts as the peer, and as the BPF programs:
+//! it reads and writes the maps by system calls, in the layout of `mesh_ebpf_abi::esp`.
 //!
 //! Everything runs over the loopback of a private network namespace. The test binary also serves as
 //! the packet process, so it has no harness.
@@ -109,7 +109,7 @@ impl<T> Array<T> {
         }
     }
 
-    /// Changes an entry as a program would. The process must not write it meanwhile.
+    /// Changes an entry as a BPF program would. The packet process must not write it meanwhile.
     fn change(&self, index: u32, change: impl FnOnce(&mut T)) {
         let (update, mut value) = (2, self.get(index));
         change(&mut value);
@@ -165,8 +165,9 @@ fn number(number: u64) -> NodeNumber {
     NodeNumber::new(number).unwrap()
 }
 
-/// Builds an SA whose key begins with `name`. The BPF SAs of generation `g` have the names `g`
-/// (inbound) and `10 + g` (outbound), and the outbound bulk SA has `20 + g`.
+/// Builds an SA whose key begins with the byte `name`. In key generation `g`, that byte is `g` for
+/// the inbound BPF SA, `10 + g` for the outbound BPF SA, and `20 + g` for the packet process's
+/// outbound SA.
 fn sa(generation: u8, name: u8) -> TxSa {
     let slot = Slot(16 * u16::from(name));
     TxSa {
@@ -311,9 +312,11 @@ impl Test {
         Pid::from_raw(credentials.unwrap().pid())
     }
 
-    /// Does what a restarted meshd does before it has loaded the programs.
+    /// Opens a new handle to the packet process without passing maps, as a restarted meshd does
+    /// before it has loaded the BPF programs.
     fn reopen(&mut self, exe: PathBuf) {
-        // Two handles must not supervise one process, so a handle of another stands in meanwhile.
+        // Two handles must not supervise one process. To drop the old handle first, replace it with
+        // the handle of a throwaway process.
         let (link, dir) = ("stand-in".to_owned(), self.config.dir.join("stand-in"));
         let local = SocketAddr::new(NODE.ip(), 4600);
         self.vtep = Vtep::open(Config { link, dir, local, ..self.config.clone() }).unwrap();
@@ -330,7 +333,8 @@ fn the_window_is_shared(test: Test) {
 
     assert_eq!([1, 3, 3].map(|it| test.send(1, it)), ["accepted", "accepted", "esp_replay"]);
     assert_eq!([1, 2, 3].map(is_new), [false, true, false]);
-    // The programs accept packet 2.
+    // Record packet 2 as if the BPF programs had accepted it. The packet process must then reject
+    // it as a replay.
     test.maps.inbound.change(index(1), |it| it.window[0] = window::record(it.window[0], 2));
     assert_eq!(test.send(1, 2), "esp_replay");
 
@@ -348,8 +352,8 @@ fn the_destination_follows_the_peer(test: Test) {
     assert_eq!(test.send_from(&moved, &packet(1, 1)), "accepted");
     wait(|| test.maps.destination() == there);
 
-    // The programs accept packet 100. An earlier packet is valid, but must not change the peer's
-    // address.
+    // Record packet 100 as if the BPF programs had accepted it. A packet with a lower number is
+    // still valid, but must not change the peer's address.
     test.maps.inbound.change(index(1), |it| it.window[window::index(100)] = window::record(0, 100));
     assert_eq!(test.send_from(&stranger, &packet(1, 50)), "accepted");
     assert_eq!(test.send_from(&stranger, &packet(1, 100)), "esp_replay");
@@ -360,7 +364,8 @@ fn the_destination_follows_the_peer(test: Test) {
     test.vtep.install(&changed).unwrap();
     assert_eq!(test.maps.destination(), None);
 
-    // An outbound-only peer has no address before it sends, and none while it needs a relay.
+    // The map must have no address for an outbound-only peer that has not sent yet, or that is
+    // reached through a relay.
     let mut changed = tables(1, &[1]);
     changed.routes.outbound_peers.insert(number(2));
     test.vtep.install(&changed).unwrap();
@@ -375,7 +380,8 @@ fn the_destination_follows_the_peer(test: Test) {
 fn a_probe_from_elsewhere_is_ignored(test: Test) {
     UdpSocket::bind("127.0.0.3:0").unwrap().send_to(&probe(2), NODE).unwrap();
     wait(|| test.maps.inbound(1).window[0] != 0);
-    // This probe is older, so it would not change the peer's address back.
+    // This probe from the real peer has a lower sequence number. So if the first probe had wrongly
+    // changed the peer's address, this one would not hide that by changing it back.
     assert_eq!(test.send_from(&test.peer, &probe(1)), "accepted");
     assert_eq!((test.stats().rx_packets, test.maps.destination()), (1, Some((PEER, 4500))));
 }
@@ -384,7 +390,8 @@ fn the_destination_follows_the_spare_port(test: Test) {
     let mut changed = tables(1, &[1]);
     changed.routes.outbound_only = true;
     test.vtep.install(&changed).unwrap();
-    // The keepalives get no reply, so the process changes its port. They use the bulk SA.
+    // The keepalives get no reply, so the packet process must change its source port. It must
+    // encrypt them with its own SA, not the BPF programs' SA.
     test.peer.set_read_timeout(Some(TIMEOUT)).unwrap();
     let source = || {
         let mut bytes = [0; 256];
@@ -472,13 +479,15 @@ fn restarts_lose_nothing(mut test: Test) {
 }
 
 fn entries_without_tables_are_erased(mut test: Test) {
-    // A process of an earlier release ran in between, or both processes died.
+    // Set up maps with leftover keys that no packet process knows. That happens if a process of an
+    // earlier release ran in between, or if meshd and the packet process both died.
     let left = Maps::new();
     left.peers.change(2, |it| *it = test.maps.peer());
     left.inbound.change(index(1), |it| *it = test.maps.inbound(1));
     assert_eq!(left.keys(), [1, 11]);
 
-    // The next meshd has no use for a packet process.
+    // A restarted meshd that needs no packet process calls `sweep`, which must erase the keys.
+    // First drop the old handle, so that it does not restart the process.
     let (link, dir) = ("next".to_owned(), test.config.dir.join("next"));
     let local = SocketAddr::new(NODE.ip(), 4600);
     test.vtep = Vtep::open(Config { link, dir, local, ..test.config.clone() }).unwrap();
@@ -490,7 +499,8 @@ fn entries_without_tables_are_erased(mut test: Test) {
     wait(|| left.keys().is_empty());
 }
 
-/// Releases 1 and 2 take over only if they get exactly the descriptors that they expect.
+/// A meshd of release 1 or 2 takes over a packet process only if the reply to `Hello` has exactly
+/// the descriptors that it expects. So the reply must not include the BPF maps.
 fn hello_is_that_of_the_releases(test: Test) {
     #[derive(serde::Deserialize)]
     struct Setup {

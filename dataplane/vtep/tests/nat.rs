@@ -240,7 +240,8 @@ fn follow(v6: bool) {
     let forgeries: Vec<_> = [3, 39, 40, 41, 9_000, u64::from(u32::MAX)].map(forged).into();
     test.send_and_wait(&stranger, &forgeries, false);
     test.assert_reaches(&rebound, &[&announced, &behind, &stranger]);
-    // A delayed packet does not change it either: the packet is valid, but not the newest.
+    // A delayed packet from another source must not change the peer's address: the packet is valid,
+    // but not the newest.
     test.send_and_wait(&stranger, &[withheld], true);
     test.assert_reaches(&rebound, &[&announced, &behind, &stranger]);
 
@@ -253,19 +254,21 @@ fn follow(v6: bool) {
     test.send_and_wait(&announced, &[packet(40)], true);
     test.assert_reaches(&announced, &[&behind, &rebound, &stranger]);
 
-    // A relayed packet comes from the relay, or from whoever took it out of its envelope.
+    // A packet that is marked as relayed must not change the peer's address. Its source is the
+    // relay, or anyone who captured it and removed the relay header.
     test.send_and_wait(&stranger, &[encrypt(41, true)], true);
     test.assert_reaches(&announced, &[&behind, &rebound, &stranger]);
 
-    // A neighbour stays at its private address.
+    // A peer that is reached at its private address (a neighbour) keeps that address, wherever its
+    // packets come from.
     let mut changed = tables(rebound.local_addr().unwrap());
     changed.routes.neighbours.insert(number(2));
     test.vtep.install(&changed).unwrap();
     test.send_and_wait(&announced, &[packet(42)], true);
     test.assert_reaches(&rebound, &[&announced, &behind, &stranger]);
 
-    // An outbound-only peer gets nothing before it has sent, and then stays where it sent from,
-    // whatever address the managers report.
+    // Nothing is sent to an outbound-only peer before its first packet arrives. After that, packets
+    // go to that packet's source, whatever address the managers report.
     changed.routes.outbound_peers = std::mem::take(&mut changed.routes.neighbours);
     test.vtep.install(&changed).unwrap();
     test.task.send(b"for the peer").unwrap();

@@ -75,8 +75,8 @@ fn packets_pass_both_ways() {
     }
 }
 
-/// Both TAPs pass far fewer frames than the tunnel has packets, as the speed of bulk transfers
-/// requires.
+/// Bulk transfers are only fast with segmentation and coalescing, so each TAP must carry far fewer
+/// frames than the tunnel carries packets.
 fn ipv6_is_segmented_and_coalesced() {
     let mut testbed = Testbed::new(Family::V4);
     testbed.install(1, Suite::Aes256Gcm);
@@ -92,12 +92,12 @@ fn ipv6_is_segmented_and_coalesced() {
         assert!(packets > 4 * frames, "{counter}: {frames} frames for {packets} packets");
     }
     testbed.assert_no_drops();
-    // The process cannot finish a CRC, so the kernel must.
+    // The packet process cannot compute SCTP's CRC, so the TAP must not offer that offload.
     assert!(testbed.sh(0, "ethtool -k mesh-vtep").contains("tx-checksum-sctp: off [fixed]"));
 }
 
-/// The path carries 1,320 bytes. It drops node 0's larger packets silently, so that node's kernel
-/// does not know its MTU.
+/// The path's MTU is 1,320. It drops node 0's larger packets silently, so that node's kernel never
+/// learns the MTU, and the packet process must fragment them.
 fn oversized_packets_cross_a_path_with_a_low_mtu() {
     for family in [Family::V4, Family::V6] {
         let mut testbed = Testbed::new(family);
@@ -126,7 +126,8 @@ fn oversized_packets_cross_a_path_with_a_low_mtu() {
         receiver.set_read_timeout(Some(Duration::from_secs(5))).unwrap();
         let sender = inside(&testbed.nodes[0].netns, || UdpSocket::bind("10.77.0.1:0")).unwrap();
         let (sizes, mut buffer) = ([100_usize, 101, 3000, 102, 1300, 1301, 103], [0_u8; 3000]);
-        // The frames wait in the TAP meanwhile, and so form one batch.
+        // While the packet process is stopped, the frames queue up in the TAP, so it later reads
+        // them as one batch.
         testbed.signal(0, "-STOP");
         for size in sizes {
             sender.send_to(&buffer[..size], "10.77.0.2:9").unwrap();
@@ -134,7 +135,7 @@ fn oversized_packets_cross_a_path_with_a_low_mtu() {
         testbed.signal(0, "-CONT");
         assert_eq!(sizes.map(|_| receiver.recv(&mut buffer).unwrap()), sizes);
 
-        // Each full segment of these GSO frames is oversized.
+        // Each full-sized segment of these GSO frames exceeds the path MTU, and must be fragmented.
         testbed.use_inner_ipv6();
         testbed.iperf(&["-n", "2M", "-M", "1220"]);
         assert!(reassembled(&testbed) > 100);
@@ -142,8 +143,8 @@ fn oversized_packets_cross_a_path_with_a_low_mtu() {
     }
 }
 
-/// A flow stays on its queue wherever its replies arrive, also on a link that an earlier version
-/// created. Otherwise its packets would be reordered.
+/// A flow must stay on one TAP queue, whichever queue its replies arrive on, or its packets would
+/// be reordered. This must also hold for a TAP that an earlier version created.
 fn a_flow_keeps_its_queue() {
     let mut testbed = Testbed::new(Family::V4);
     testbed.install(1, Suite::Aes256Gcm);
@@ -166,7 +167,8 @@ fn a_flow_keeps_its_queue() {
     }
 }
 
-/// The kernel refuses UDP GSO on a link without checksum offload.
+/// The kernel refuses UDP GSO on a link without checksum offload, so the packet process must send
+/// the segments singly.
 fn a_link_without_checksum_offload() {
     let testbed = Testbed::new(Family::V4);
     testbed.install(1, Suite::Aes256Gcm);
@@ -231,8 +233,8 @@ fn an_upgrade_takes_over() {
     testbed.assert_no_drops();
 }
 
-/// If the unreachable process stayed, it would share the TAP and the port, and take half the
-/// packets.
+/// A packet process whose control socket is gone must be ended. Otherwise it would share the TAP
+/// and the port with its replacement, and take half the packets.
 fn an_unreachable_process_is_replaced() {
     let mut testbed = Testbed::new(Family::V4);
     testbed.install(1, Suite::Aes256Gcm);
@@ -257,7 +259,8 @@ fn rotation_loses_nothing() {
     assert_eq!(flood.lost(), 0);
 }
 
-/// Packets carry only the low 32 bits of their sequence number.
+/// Packets carry only the low 32 bits of their sequence number. Traffic must continue when those
+/// bits wrap around.
 fn numbers_cross_32_bits() {
     let testbed = Testbed::new(Family::V4);
     testbed.install(1, Suite::Aes256Gcm);

@@ -1,4 +1,5 @@
-//! Tests the answers on dual-stack, IPv6-only and grown networks.
+//! Tests the answers on dual-stack networks, IPv6-only networks, and networks to which a subnet was
+//! added.
 
 use mesh_types::{
     NetworkId, Protocol,
@@ -29,7 +30,8 @@ fn dual_endpoint(id: u64, service: u128, name: &str, address: &str) -> EndpointR
     EndpointRecord { address6, ..endpoint(DUAL, id, service, name, address) }
 }
 
-/// `web` is on all three networks, and `dual` has grown by a subnet. The client is on `networks`.
+/// `web` is on all three networks, and the network `dual` has an additional subnet. The client is
+/// on `networks`.
 fn cluster(networks: &[u128]) -> Snapshot {
     let more = [("2001:db8::/64", "2001:db8::1"), ("198.51.100.0/24", "198.51.100.1")];
     let more_subnets = Vec::from(more.map(|(range, gateway)| Subnet {
@@ -162,7 +164,8 @@ fn addresses_of_all_subnets_have_names_and_are_never_forwarded() {
     }
 }
 
-/// A resolver of an earlier release cannot parse a record with an SCTP port.
+/// A resolver of an earlier release cannot parse a service or endpoint record with an SCTP port. So
+/// the snapshot must carry those ports separately, and SRV queries must still find them.
 #[test]
 fn sctp_ports_have_srv_records_but_stay_out_of_the_records() {
     let all = cluster(&[DUAL]);

@@ -17,7 +17,7 @@ use crate::{
     wire::{Key, labels},
 };
 
-/// Whether to search for a name that the cluster does not have.
+/// Whether to try the task's search domains for a name that the cluster does not have.
 pub(super) fn applies(client: &Client, question: &Query) -> bool {
     matches!(question.query_type, RecordType::A | RecordType::AAAA)
         && Key::from_labels(question.name.iter()).is_some_and(|key| client.searches(key.as_bytes()))
@@ -57,7 +57,8 @@ impl Found {
             return;
         }
         let is_address = |record: &Record| matches!(record.data, RData::A(_) | RData::AAAA(_));
-        // A truncated reply makes the client ask again over TCP.
+        // A truncated reply also ends the search, even without addresses: the client will ask again
+        // over TCP.
         *self = match reply.metadata.truncation || reply.answers.iter().any(is_address) {
             true => Self::Addresses(Box::new(reply)),
             false => Self::Name,
@@ -84,8 +85,8 @@ pub(crate) fn conclude(
     let Some(full) = found.queries.first() else { return reply.no_such_name(index.client(task)) };
     let mut answer = reply.start(ResponseCode::NoError);
     answer.metadata.truncation = found.metadata.truncation;
-    // The alias has the short TTL of cluster names, so a service that gets this name later soon
-    // takes precedence.
+    // The CNAME has the short TTL of cluster names. So if a service with this name is created
+    // later, clients soon resolve the name to that service.
     let alias = RData::CNAME(CNAME(full.name.clone()));
     answer.answers.push(Record::from_rdata(question.name.clone(), index.ttl(), alias));
     answer.answers.extend(found.answers.iter().cloned());
@@ -164,7 +165,8 @@ mod tests {
             (concluded.metadata.response_code, Vec::from_iter(data).join(" "))
         };
         let mut upstream = query("db01.b.test.", RecordType::A);
-        // A lone CNAME would end glibc's own search, though a later domain may have the host.
+        // Without an address, the reply must have no CNAME either. A lone CNAME would end glibc's
+        // own search, though a later domain may have the host.
         assert_eq!(concluded(&upstream), (ResponseCode::NoError, String::new()));
         let (name, address) = (upstream.queries[0].name.clone(), A::new(192, 0, 2, 5));
         upstream.answers.push(Record::from_rdata(name, 60, RData::A(address)));

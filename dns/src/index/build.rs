@@ -22,20 +22,21 @@ use crate::{
 /// A value for each service on each network.
 type PerService<T> = HashMap<(NetworkId, ServiceId), T>;
 
-/// One stack's own tables on one network.
+/// The name tables on one network that only the tasks of one stack search.
 #[derive(Clone, Copy)]
 struct StackTables {
     services: Option<Table>,
     hosts: Option<Table>,
 }
 
-/// Builds the tables of all networks at once, and those of a stack when a local task needs them.
+/// Builds the name tables. The networks' tables are built at the start, and a stack's tables only
+/// when a task on this node needs them.
 pub(super) struct Builder<'a> {
     names: Names,
     zones: &'a mut [Zone],
     numbers: &'a HashMap<NetworkId, ZoneIndex>,
     srv_entries: HashMap<NameIndex, SrvEntry>,
-    /// The number of the next table that is not a network's own.
+    /// The next free table number. The lowest numbers are taken by the networks' main tables.
     next_table: TableIndex,
     /// The addresses of the ready tasks.
     backends: PerService<Vec<IpAddr>>,
@@ -86,7 +87,8 @@ impl<'a> Builder<'a> {
         services.chain(tables.iter().filter_map(|tables| tables.hosts)).collect()
     }
 
-    /// The tables of a container's links, one for each network that has any.
+    /// Builds the name tables for a container's `--link` aliases, one for each network that has
+    /// any.
     pub(super) fn links(&mut self, view: &TaskView, endpoints: &[EndpointRecord]) -> Vec<Table> {
         let mut tables = Vec::new();
         for network in &view.networks {
@@ -94,7 +96,8 @@ impl<'a> Builder<'a> {
             for (_, link) in view.links.iter().filter(|(on, _)| on == network) {
                 let peers = endpoints.iter().filter(|it| it.network == *network);
                 for peer in peers.filter(|it| has_name(it, &link.container)) {
-                    // On the default network, a link also makes the container's own name known.
+                    // A link makes both the alias and the linked container's name resolve. On the
+                    // default network, that name would not resolve otherwise.
                     for name in [&link.alias, &peer.task_name] {
                         names.entry(name.to_ascii_lowercase()).or_default().push(peer);
                     }
@@ -166,7 +169,8 @@ impl<'a> Builder<'a> {
         }
         let hosts = services.iter().filter_map(|it| self.hosts.get(&(it.network, it.id)));
         let mut hosts: Vec<_> = hosts.flatten().copied().collect();
-        // A stack's table is searched first, and a service must stay reachable by its full name.
+        // Leave out host names that equal a service's full name. A stack's table is searched first,
+        // so they would hide that service.
         hosts.retain(|endpoint| {
             let name = endpoint.hostname.as_deref().unwrap_or_default();
             !self.service_names.contains(&name.to_ascii_lowercase())
@@ -232,7 +236,7 @@ impl<'a> Builder<'a> {
         self.add_parents(table.zone, alias);
     }
 
-    /// Records the parent names of a name that has several labels.
+    /// Records the suffixes of a name that has several labels: `b.c` and `c` for `a.b.c`.
     fn add_parents(&mut self, zone: ZoneIndex, name: &str) {
         if let (Some(zone), Some(key)) = (self.zones.get_mut(zone as usize), Key::from_text(name)) {
             let key = key.as_bytes();
@@ -262,14 +266,16 @@ impl<'a> Builder<'a> {
     fn add_hosts(&mut self, zone: ZoneIndex, endpoints: &[&EndpointRecord]) -> Option<Table> {
         let mut hosts: BTreeMap<String, Vec<&EndpointRecord>> = BTreeMap::new();
         for endpoint in endpoints {
-            // A name like `git.example.com` belongs to the proxy in front of the task.
+            // Skip host names with a dot. A name like `git.example.com` should resolve to the proxy
+            // in front of the task, not to the task itself.
             if let Some(name) = endpoint.hostname.as_ref().filter(|name| !name.contains('.')) {
                 hosts.entry(name.to_ascii_lowercase()).or_default().push(endpoint);
             }
         }
         let table = (!hosts.is_empty()).then(|| self.new_table(zone))?;
-        // Replicas must find each other before they are healthy, so a starting task's name resolves
-        // too. While a task is being replaced, the name resolves to the task that can serve.
+        // Replicas must find each other before they are healthy, so a starting task's host name
+        // resolves too. If tasks share a name, as during a replacement, ready tasks win over
+        // starting ones, and starting tasks over draining ones.
         let rank = |endpoint: &EndpointRecord| match endpoint.state {
             EndpointState::Ready => 0,
             EndpointState::Starting => 1,
@@ -286,8 +292,9 @@ impl<'a> Builder<'a> {
     }
 
     fn add_endpoints(&mut self, endpoints: &[EndpointRecord]) {
-        // Attachments choose their own names, so add the tasks first to protect their names.
-        // On a local network only aliases count, and the default network gives none.
+        // The first entry for a name wins. Add tasks first, so that an attachment, which chooses
+        // its own names, cannot take a task's name. An endpoint on a local network resolves only by
+        // its aliases, and on the default network it has none.
         let (tasks, attached): (Vec<_>, Vec<_>) =
             endpoints.iter().partition(|it| it.aliases.is_empty() && !it.id.is_local());
         let mut named: Vec<_> = tasks.into_iter().map(|it| (it, self.add_task(it))).collect();

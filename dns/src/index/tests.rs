@@ -122,7 +122,9 @@ fn a_host_name_never_shadows_a_service() {
     check(&all, &[("web", "10.0.0.2"), ("git.example.com", "forwarded")]);
 }
 
-/// Otherwise the answer would depend on which other tasks run on the caller's node.
+/// A dotted alias on a network that the caller is not on must still be forwarded upstream. A node
+/// knows only the networks of its own tasks, so otherwise the answer would depend on which other
+/// tasks run there.
 #[test]
 fn a_dotted_name_on_another_network_hides_nothing() {
     let mut all = snapshot();
@@ -133,7 +135,8 @@ fn a_dotted_name_on_another_network_hides_nothing() {
     }
 }
 
-/// The resolver and its daemon may be of different releases.
+/// The resolver and meshd may be of different releases, so the newer fields must be left out of the
+/// JSON while they are unused.
 #[test]
 fn snapshots_without_stacks_and_host_names_keep_their_released_form() {
     let json = serde_json::to_string(&snapshot()).unwrap();

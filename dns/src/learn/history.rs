@@ -1,5 +1,6 @@
-//! Remembers the addresses of outside names beyond their TTLs. A rule is often added long after a
-//! task resolved the name and connected.
+//! Remembers the addresses of external DNS names beyond their TTLs. A network policy rule for a
+//! name is often added long after a task resolved the name and connected, and must then allow that
+//! connection.
 
 use std::{
     cmp::Reverse,
@@ -56,7 +57,7 @@ impl History {
         }
     }
 
-    /// Lists the names that these sources have answered, with their addresses.
+    /// Lists the names that these upstream servers have answered, with their addresses.
     pub(super) fn newest_first(
         &self,
         sources: &BTreeSet<Source>,

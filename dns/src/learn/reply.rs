@@ -26,7 +26,8 @@ pub(super) struct Reply {
 }
 
 impl Reply {
-    /// Ignores the records that are not on the question's CNAME chain (RFC 5452 section 6).
+    /// Parses a reply, and ignores the records that are not on the question's CNAME chain (RFC 5452
+    /// section 6).
     pub(super) fn read(reply: &[u8], now_secs: u32) -> Option<Self> {
         let mut decoder = BinDecoder::new(reply);
         let header = Header::read(&mut decoder).ok()?;
@@ -34,11 +35,13 @@ impl Reply {
             return None;
         }
         let question = Query::read(&mut decoder).ok()?;
-        // As text, a label with a dot in it would be mistaken for a name in another zone.
+        // Ignore a name with a dot inside a label. Rules are matched against the name as text,
+        // where it would look like a name in another zone.
         if question.name.iter().any(|label| label.contains(&b'.')) {
             return None;
         }
-        // A truncated reply may end within a record, and clients use the records before it.
+        // Keep the records up to the first that cannot be parsed. A truncated reply may end within
+        // a record, and clients still use the earlier records.
         let records: Vec<Record> =
             (0..header.counts.answers).map_while(|_| Record::read(&mut decoder).ok()).collect();
         let chain = std::iter::successors(Some(&question.name), |owner| {

@@ -1,4 +1,5 @@
-//! Tests what the learner writes, against a map in memory.
+//! Tests which addresses `Learner` writes for the DNS names in outbound rules, with an in-memory
+//! stand-in for the BPF map.
 
 use std::sync::{Arc, Mutex, MutexGuard};
 
@@ -80,7 +81,7 @@ fn start(patterns: &[&str]) -> (Learner, Fake) {
     (learner, map)
 }
 
-/// Builds a reply from owners and their data, which is an address or a CNAME's target.
+/// Builds a reply. Each record is a name, and either an address or a CNAME's target.
 fn reply(question: &str, ttl: u32, records: &[(&str, &str)]) -> Vec<u8> {
     let name = |text: &str| rr::Name::from_ascii(format!("{text}.")).unwrap();
     let mut message = Message::query();

@@ -1,5 +1,6 @@
-//! Tests that every kind of answer for an outside name reaches the map of name rules. The resolver,
-//! its task and the upstream server share one namespace. Needs root, `ip` and `dig`.
+//! Tests that the addresses of a DNS name in an outbound rule reach the policy map, however the
+//! name was resolved. The resolver, its task and the upstream server share one namespace. Needs
+//! root, `ip` and `dig`.
 
 #![allow(clippy::unwrap_used, reason = "a failed step should fail the test")]
 
@@ -120,7 +121,8 @@ async fn every_kind_of_answer_reaches_the_map() {
     resolve("b.test");
     assert!(!map.take("*.a.test"));
 
-    // The data plane relies on the entries being there when the revision is reported.
+    // Add a rule for a name that was resolved earlier. Its address must be in the map by the time
+    // the resolver reports the revision, because the data plane relies on that.
     let mut control = Control::connect(&socket).await;
     control.push(with_rule(2, "b.test")).await;
     control.wait("the new rule", |s| s.revision.get() == 2 && s.counts.cached == 1).await;

@@ -310,8 +310,8 @@ async fn tasks_find_services_and_the_world() {
     let mut control = Control::connect(&config.control_socket).await;
     write_frame(&mut control.0, &Request::Shutdown).await.unwrap();
     resolver.join().unwrap();
-    // The sockets that the resolver sent are still queued in this connection, which keeps them
-    // bound.
+    // Close the connection, so that the next resolver can bind the task's sockets. The old
+    // resolver's descriptors are still queued in it, which keeps them bound.
     drop(control);
     assert!(!config.state_file.exists() && !config.control_socket.exists());
     std::fs::write(&config.state_file, saved_state).unwrap();
@@ -376,7 +376,8 @@ async fn queries_wait_for_the_next_resolver() {
     assert_eq!((task, &held.netns), (id, &view.netns));
     end.notify_one();
     first.join().unwrap();
-    // A child of the other test may hold the dead listener open between its fork and its exec.
+    // Remove the old control socket, so that this test cannot connect to it. A process that a
+    // parallel test forks may keep that listener open until it execs.
     std::fs::remove_file(&config.control_socket).unwrap();
 
     // No resolver runs now, but neither UDP queries nor a TCP connection are refused.
@@ -437,7 +438,7 @@ fn start_in_place(config: RunConfig) -> thread::JoinHandle<()> {
     })
 }
 
-/// Removes the namespace and the directory of the test above when dropped.
+/// Removes the namespace `ALONE` and this directory when dropped.
 struct Cleanup(PathBuf);
 
 impl Drop for Cleanup {

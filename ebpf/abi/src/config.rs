@@ -28,8 +28,9 @@ pub struct Config {
     pub flags: u32,
     /// The ifindex of the encrypted link. If it is 0, encrypted traffic to other nodes is dropped.
     pub sealed_ifindex: u32,
-    /// The subnets of `gw0` addresses: the node-local one and the ingress network's. A task's `gw0`
-    /// can reach addresses in them only through a published port.
+    /// The two subnets from which a task's `gw0` (its interface for the default route) can get its
+    /// address: the node-local subnet and the ingress network's. From `gw0`, addresses in them are
+    /// reachable only through a published port.
     pub gateway_subnets: [Subnet; 2],
     /// The ingress network's VNI if that network is encrypted, otherwise 0.
     pub sealed_ingress_vni: u32,
@@ -48,26 +49,27 @@ pub struct Config {
 #[repr(C)]
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Default)]
 pub struct Subnet {
-    /// The network address, IPv4 mapped.
+    /// The network address. An IPv4 address is in its IPv4-mapped IPv6 form.
     pub addr: Addr,
     /// The mask. For an IPv4 range, the first 12 bytes are `ff`.
     pub mask: Addr,
 }
 
-/// Encapsulate and decapsulate through the VXLAN device instead of directly (the fallback).
+/// Fall back to the kernel's VXLAN device to encapsulate and decapsulate, instead of doing that in
+/// the BPF programs.
 pub const CONFIG_VIA_DEVICE: u32 = 1;
 /// Call `bpf_skb_change_type` before `redirect_peer`, as kernels before 6.15 require.
 pub const CONFIG_CHANGE_TYPE: u32 = 2;
 /// The encrypted link is a VXLAN device, and each packet's tunnel key carries the VNI and the peer.
 /// Without this flag the link is a TAP, and the packet process derives both from the MACs.
 pub const CONFIG_ENCRYPTED_DEVICE: u32 = 4;
-/// Published ports do not answer on the uplink, which has no Ethernet headers.
+/// Set if the uplink has no Ethernet headers. Published ports then do not answer on it.
 pub const CONFIG_UPLINK_CLOSED: u32 = 8;
 /// This node is behind NAT.
 pub const CONFIG_BEHIND_NAT: u32 = 16;
-/// Some node has a [`Node::shared_be`].
+/// Some nodes have the same private IPv4 address: see [`Node::shared_be`].
 pub const CONFIG_SHARED_ADDRESSES: u32 = 32;
-/// Some task has a routed address: see [`PORT_ROUTED`].
+/// Some task uses its own IPv6 address outside the cluster: see [`PORT_ROUTED`].
 pub const CONFIG_ROUTED: u32 = 64;
 
 const _: () = assert!(size_of::<Config>() == 136);

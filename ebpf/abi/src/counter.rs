@@ -3,13 +3,14 @@
 #[cfg(doc)]
 use crate::{map, prog, trace};
 
-/// The capacity of [`map::COUNTERS`]. A counter below this needs no new version of the map.
+/// The capacity of [`map::COUNTERS`]. A counter with a lower index can be added without a new
+/// version of the map.
 pub const COUNTERS_CAPACITY: u32 = 512;
 
 macro_rules! counters {
     ($($(#[$doc:meta])* $variant:ident = $value:literal, $name:literal;)*) => {
-        /// What the programs count, by index in [`map::COUNTERS`]. From [`Counter::FIRST_DROP`] on
-        /// they are reasons for which a packet was dropped.
+        /// What the BPF programs count, by index in [`map::COUNTERS`]. The counters from
+        /// [`Counter::FIRST_DROP`] on are reasons for which a packet was dropped.
         #[repr(u32)]
         #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash)]
         pub enum Counter { $($(#[$doc])* $variant = $value,)* }
@@ -34,26 +35,26 @@ counters! {
     ToTunnel = 1, "to_tunnel";
     /// Packets from a tunnel, clear or encrypted, to local endpoints.
     FromTunnel = 2, "from_tunnel";
-    /// Packets of published ports that came in here.
+    /// Packets to published ports that entered the cluster at this node.
     MeshIn = 3, "mesh_in";
-    /// Replies of published ports that left here.
+    /// Replies from published ports that left the cluster at this node.
     MeshOut = 4, "mesh_out";
     /// Packets of tasks handed to the host's routing.
     ToHost = 5, "to_host";
-    /// ARP requests answered in place.
+    /// ARP requests that the BPF programs answered themselves.
     ArpAnswered = 6, "arp_answered";
-    /// ICMP echo requests to VIPs answered in place.
+    /// ICMP echo requests to VIPs that the BPF programs answered themselves.
     EchoAnswered = 7, "echo_answered";
-    /// New flows balanced.
+    /// New flows for which a backend was chosen.
     FlowNew = 8, "flow_new";
     /// ICMP "fragmentation needed" sent.
     TooBigSent = 9, "too_big_sent";
-    /// Packets whose flow found the established table full. The flow stays in the LRU, where it may
-    /// be evicted.
+    /// Packets whose flow did not fit in the table of established flows (`FLOWS`). The flow stays
+    /// in the table of unestablished flows (`FLOWS_NEW`), from which it may be evicted.
     FlowTableFull = 10, "flow_table_full";
     /// ICMP errors translated and passed on.
     IcmpRelayed = 11, "icmp_relayed";
-    /// Probes of other nodes answered in place.
+    /// Other nodes' probes that the BPF programs answered themselves.
     ProbeReflected = 12, "probe_reflected";
     /// Packets to published ports that were sent to another backend because their backend left this
     /// node.
@@ -62,12 +63,14 @@ counters! {
     ToSealed = 14, "to_sealed";
     /// Frames received from the encrypted link.
     FromSealed = 15, "from_sealed";
-    /// Packets to published ports that were replies to the host or to a masqueraded task.
+    /// Packets to a published port that were passed to the host's stack, because they were replies
+    /// to the host or to a masqueraded task.
     HostAnswer = 16, "host_answer";
-    /// Packets that the programs encrypted and sent.
+    /// Packets that the BPF programs encrypted and sent.
     BpfEncrypted = 17, "bpf_encrypted";
-    /// Packets that the programs decrypted and accepted. A trace shows it in the event of
-    /// `from_sealed`, because no filter matches a packet while it is encrypted.
+    /// Packets that the BPF programs decrypted and accepted. A packet trace shows this counter in
+    /// the later event of the program `from_sealed`, because no trace filter matches a packet that
+    /// is still encrypted.
     BpfDecrypted = 18, "bpf_decrypted";
     /// Frames that [`prog::TO_TAP`] left to the packet process.
     ToProcess = 19, "to_process";
@@ -75,7 +78,7 @@ counters! {
     FragmentHeld = 20, "fragment_held";
     /// Packets that were larger than the tunnel's MTU, so that the tunnel's packet was fragmented.
     TunnelFragmented = 21, "tunnel_fragmented";
-    /// IPv6 neighbour solicitations answered in place.
+    /// IPv6 neighbour solicitations that the BPF programs answered themselves.
     NeighbourAnswered = 22, "neighbour_answered";
     /// Messages that every IPv6 interface sends by itself and that need no answer here, such as
     /// multicast listener reports.
@@ -100,25 +103,27 @@ counters! {
     DropNoBackend = 39, "no_backend";
     /// The tunnel's outer source is not a node of the cluster.
     DropTunnelSource = 40, "tunnel_source";
-    /// The tunnel's outer source does not own the inner source.
+    /// The inner source endpoint is not on the node that sent the tunnel packet.
     DropTunnelOwner = 41, "tunnel_owner";
     /// The VXLAN header is not one of ours, or names another network than the endpoint's.
     DropTunnelVni = 42, "tunnel_vni";
-    /// The packet is larger than the path, and can be neither fragmented nor answered with ICMP.
+    /// The packet exceeds the path MTU, and can be neither fragmented nor answered with ICMP.
     DropTooBig = 43, "too_big";
-    /// A fragment whose first fragment was dropped, or that could not wait for it.
+    /// The first fragment of this fragment's datagram was dropped, or this fragment arrived before
+    /// it and could not be buffered.
     DropFragment = 44, "fragment";
     /// Connection tracking could not take a new flow.
     DropFlowTable = 45, "flow_insert";
     /// A protocol that cannot be balanced.
     DropProtocol = 46, "protocol";
-    /// A mesh frame for a port or endpoint that is not published here.
+    /// A routing mesh frame for a port or endpoint that is not published on this node.
     DropMesh = 47, "mesh_unpublished";
     /// A kernel helper failed (out of memory, neighbour missing).
     DropHelper = 48, "helper_failed";
-    /// A packet to or from a routed address has used up its hop limit.
+    /// A packet to or from a task's externally routed IPv6 address has used up its hop limit.
     DropTtl = 49, "ttl";
-    /// A task's `gw0` sent to another task's `gw0`, which is not allowed.
+    /// A task sent from `gw0`, its interface for the default route, to another task's `gw0`, which
+    /// is not allowed.
     DropGatewayPeer = 50, "gateway_peer";
     /// An IPv6 packet is from or for an interface that has no IPv6 address, or no IPv6 route out.
     DropIpv6 = 51, "ipv6";
@@ -130,20 +135,20 @@ counters! {
     DropNodePort = 54, "node_port";
     /// A packet of an encrypted network is for another node, but there is no encrypted link.
     DropNoSeal = 55, "no_seal";
-    /// A packet of an encrypted network used the clear tunnel, or the reverse.
+    /// A packet of an encrypted network used the unencrypted tunnel, or the reverse.
     DropClear = 56, "clear";
     /// An unencrypted packet used the port that is reserved for VXLAN inside ESP.
     DropClearPort = 57, "clear_4790";
-    /// A TCP segment of a connection that no backend has any more. Its sender gets a reset.
+    /// A TCP segment of a connection whose backend is gone. Its sender gets a reset.
     DropBackendGone = 58, "backend_gone";
-    /// The replay window refused an ESP packet. The packet process has a counter of the same name
-    /// for this reason and for the next four, and users see the sum.
+    /// The replay window refused an ESP packet. For each `esp_*` reason, the packet process has a
+    /// counter of the same name, and users see the sum of both.
     DropEspReplay = 59, "esp_replay";
     /// An ESP packet failed authentication.
     DropEspForged = 60, "esp_forged";
     /// An authentic ESP packet held no VXLAN frame.
     DropEspInner = 61, "esp_inner";
-    /// An authentic frame came from an endpoint or a network that is not its sender's.
+    /// An authentic frame's source endpoint or network does not belong to the node that sent it.
     DropEspNotPeers = 62, "esp_not_peers";
     /// An authentic frame's destination is not on this node.
     DropEspNotHere = 63, "esp_not_here";
@@ -158,8 +163,8 @@ counters! {
 impl Counter {
     /// The first index that is a drop.
     pub const FIRST_DROP: u32 = 32;
-    /// The entries of the map that are in use, rounded up to whole words of a [`trace::Event`]. It
-    /// grows with the list of counters.
+    /// The highest counter index plus one, rounded up to a multiple of 8 so that the counters fill
+    /// whole words in a [`trace::Event`].
     pub const CAPACITY: u32 = {
         let (mut end, mut at) = (0, 0);
         while at < Self::ALL.len() {

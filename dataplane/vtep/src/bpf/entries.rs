@@ -1,5 +1,6 @@
-//! The entries of the maps as user space sees them. They have the layout of `mesh_ebpf_abi::esp`,
-//! but each field is an atomic, because programs and another process use them at the same time.
+//! The entries of the ESP maps as user space sees them. They have the layout of
+//! `mesh_ebpf_abi::esp`, but each field is an atomic, because the BPF programs, the packet process
+//! and meshd use them at the same time.
 //!
 //! No type here implements `Debug`, since they hold keys.
 
@@ -74,7 +75,7 @@ same_layout!(Peer: node, destination, active, verified, tx_packets, tx_bytes, pa
 same_layout!(Peer: rx_packets, rx_bytes, replayed, forged, refused, more_pad);
 same_layout!(Inbound: spi_be, peer, id, secret, held_until_ns, window);
 
-/// What the programs counted for one peer: the packets and bytes sent, the packets and bytes
+/// What the BPF programs counted for one peer: the packets and bytes sent, the packets and bytes
 /// received, and the packets that were replayed, forged and refused.
 pub(crate) type Counts = [u64; 7];
 
@@ -100,7 +101,7 @@ impl Peer {
         self.outbound.get(self.side()?)
     }
 
-    /// Whether the programs encrypt the packets of tasks for this peer.
+    /// Whether the BPF programs encrypt the packets of tasks for this peer.
     pub(crate) fn is_sending(&self) -> bool {
         self.in_use().is_some()
             && self.verified.load(Ordering::Relaxed) != 0
@@ -111,8 +112,8 @@ impl Peer {
         self.verified.store(verified.into(), Ordering::Relaxed);
     }
 
-    /// Makes the programs send to this address from this port. They leave the peer to the process
-    /// if the address is unknown or IPv6, or if the port is 0.
+    /// Makes the BPF programs send to this address from this port. If the address is unknown or
+    /// IPv6, or if the port is 0, they pass this peer's packets to the packet process instead.
     pub(crate) fn set_destination(&self, address: Option<SocketAddr>, local_port: u16) {
         let word = match address {
             Some(SocketAddr::V4(address)) if local_port != 0 => Destination {
@@ -135,7 +136,8 @@ impl Inbound {
         &self.window[window::index(sequence)]
     }
 
-    /// Whether a packet with this number is worth authenticating.
+    /// Whether this sequence number passes the replay check, so that its packet is worth
+    /// authenticating.
     pub(crate) fn check(&self, sequence: u32) -> bool {
         window::record(self.word(sequence).load(Ordering::Relaxed), sequence) != 0
     }
@@ -147,10 +149,12 @@ impl Inbound {
         self.word(sequence).fetch_update(Ordering::Relaxed, Ordering::Relaxed, record).is_ok()
     }
 
-    /// Whether neither the programs nor the process have accepted a higher number.
+    /// Whether this is the highest sequence number that the BPF programs or the packet process have
+    /// accepted.
     pub(crate) fn is_newest(&self, sequence: u32) -> bool {
-        // The block is a word's high half and later numbers have higher bits, so words compare as
-        // their highest numbers do.
+        // A word of the window covers a block of 32 sequence numbers. Its high half identifies the
+        // block, and its low half is a bitmap with higher bits for later numbers. So comparing
+        // words as integers compares the highest numbers that they record.
         let alone = window::record(0, sequence);
         let with_all_earlier = alone | u64::from((alone as u32).wrapping_sub(1));
         self.window.iter().all(|word| word.load(Ordering::Relaxed) <= with_all_earlier)
@@ -179,7 +183,8 @@ mod tests {
     fn only_the_highest_number_is_the_newest() {
         let maps = Maps::in_memory();
         let entry = maps.inbound_at(0);
-        // Some late numbers fall into words that were never used, however old they are.
+        // 70 and 200,000 arrive far behind the highest number. They are still accepted, because no
+        // later number has used their words of the replay window.
         let numbers = [1, 3, 2, 31, 32, 30, 100_000, 70, 99_999, 100_001, u32::MAX, 200_000];
         let mut highest = 0;
         for number in numbers {

@@ -1,4 +1,5 @@
-//! The two arrays, mapped into this process, and the search for their published entries.
+//! Maps the BPF arrays `ESP_PEERS` and `ESP_INBOUND` into this process's memory, and looks up their
+//! published entries.
 
 #![allow(unsafe_code, reason = "memory that is shared with the kernel and another process")]
 
@@ -25,7 +26,7 @@ struct Array<T, const N: usize> {
 
 // SAFETY: the array gives out only shared references, as a `&[T]` does.
 unsafe impl<T: Sync, const N: usize> Send for Array<T, N> {}
-// SAFETY: as above.
+// SAFETY: the array gives out only shared references to its entries, and `T` is `Sync`.
 unsafe impl<T: Sync, const N: usize> Sync for Array<T, N> {}
 
 impl<T, const N: usize> Array<T, N> {
@@ -77,12 +78,14 @@ impl Maps {
         })
     }
 
-    /// Opens the maps in the next two descriptors of a message, if it has any more.
+    /// Opens the maps from the next two descriptors of a control message. Returns `None` if fewer
+    /// than two are left.
     pub(crate) fn received(mut fds: impl Iterator<Item = OwnedFd>) -> io::Result<Option<Self>> {
         fds.next().zip(fds.next()).map(Self::open).transpose()
     }
 
-    /// Two memfds, which behave as the maps do while no program runs.
+    /// Creates stand-ins for the maps from two memfds. They behave like real maps that no BPF
+    /// program uses.
     #[cfg(test)]
     pub(crate) fn in_memory() -> Self {
         use nix::sys::memfd::{MFdFlags, memfd_create};
@@ -132,7 +135,8 @@ impl Maps {
         })
     }
 
-    /// How many sequence numbers the programs have taken from an SA, if it is published.
+    /// How many sequence numbers of an SA the BPF programs have used. `None` if the SA is not
+    /// published in the map.
     pub(crate) fn taken(&self, node: NodeNumber, sa: &TxSa) -> Option<u64> {
         let entry = self.peer(node)?.in_use()?;
         (entry.id.load(Ordering::Relaxed) == sa.id.0)
@@ -140,12 +144,12 @@ impl Maps {
     }
 }
 
-/// The indexes at which the programs search for a node.
+/// The indexes in `ESP_PEERS` at which the BPF programs search for a node.
 pub(super) fn peer_indexes(node: NodeNumber) -> impl Iterator<Item = u32> + Clone {
     (0..PLACES).map(move |nth| esp::peer_index(node.get(), nth))
 }
 
-/// The indexes at which the programs search for an SA.
+/// The indexes in `ESP_INBOUND` at which the BPF programs search for an SA.
 pub(super) fn inbound_indexes(sa: &RxSa) -> impl Iterator<Item = u32> + Clone + use<> {
     let spi = sa.spi.get();
     (0..PLACES).map(move |nth| esp::inbound_index(spi, nth))

@@ -1,5 +1,6 @@
-//! The writer against a model of the programs, which read the maps after each of its stores. A run
-//! of a program in the model is as slow as it may be: it lasts until the next grace period.
+//! Tests the map writer against a model of the BPF programs, which reads the maps after each of the
+//! writer's stores. The model assumes the worst case: a program keeps using an entry that it has
+//! found until the next RCU grace period.
 
 use std::{
     cell::{Cell, RefCell},
@@ -25,14 +26,15 @@ use crate::{
     usage,
 };
 
-/// The peers and SAs of these tests compete for the first few entries of each map.
+/// How many entries at the start of each map the model checks. The peers and SAs of these tests are
+/// chosen so that they all compete for those entries.
 const WATCHED: u32 = PLACES + 1;
 
 fn node(peer: u8) -> NodeNumber {
     NodeNumber::new(u64::from(peer) * u64::from(PEERS_CAPACITY)).unwrap()
 }
 
-/// Builds the inbound SA with a number below 16. The SPI names the peer and the number.
+/// Builds an inbound SA whose SPI encodes `peer` and `number`. `number` must be below 16.
 fn rx(peer: u8, number: u8) -> RxSa {
     let slot = Slot(u16::from(number) * INBOUND_CAPACITY as u16);
     let spi = slot.spi(Queue(0), peer.into()).unwrap();
@@ -71,7 +73,7 @@ fn read(secret: &Secret) -> KeyMaterial {
     KeyMaterial { key, salt: secret.salt.load(Relaxed).to_ne_bytes() }
 }
 
-/// An entry that a program has looked up, and may still use.
+/// A map entry that a BPF program has looked up, and may still use.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
 enum Found {
     Peer { node: u64, at: u32 },
@@ -84,12 +86,13 @@ struct Killed;
 
 struct Model {
     maps: Arc<Maps>,
-    /// The stores after which the writer is killed.
+    /// The writer is killed whenever its count of memory stores reaches one of these numbers.
     kills: Vec<u32>,
     stores: Cell<u32>,
     grace_periods: Cell<u32>,
     programs: RefCell<BTreeSet<Found>>,
-    /// The packet threads ignore grace periods, and use their SAs until they get new tables.
+    /// The entries that the packet threads use. Unlike BPF programs, the threads keep using them
+    /// across grace periods, until they get new tables.
     threads: RefCell<Vec<Found>>,
     /// Each SPI with each sequence number that it was used with.
     nonces: RefCell<BTreeSet<(u32, u64)>>,
@@ -202,7 +205,8 @@ fn needs_keys(state: &State, maps: Option<&Maps>, peer: &Peer) -> bool {
     usage::sent(state, maps, peer).iter().any(|(_, sent)| *sent == u64::MAX)
 }
 
-/// Takes a writer and its successors through rotations, changes of peers and a teardown.
+/// Takes a writer through key rotations, changes of peers and a teardown. Whenever the model kills
+/// the writer, a new writer continues.
 fn run_lifecycle(model: &Model, erases_between: bool) {
     let steps = [
         vec![peer(1, 1, &[1])],
@@ -230,7 +234,8 @@ fn run_lifecycle(model: &Model, erases_between: bool) {
             }
             writer = model.writer();
         }
-        // The maps hold what the tables name and nothing else, or the pair gets new keys.
+        // The maps must hold only the SAs of `peers`. If a kill lost a peer's current SA, that peer
+        // must be reported as needing new keys.
         let mut found = 0;
         for peer in peers {
             let tx = peer.bpf_tx.iter().filter(|sa| maps.taken(peer.node, sa).is_none());
@@ -258,7 +263,7 @@ fn the_writer_may_be_killed_after_any_store() {
         run_lifecycle(&whole, erases_between);
         assert_eq!(whole.accepted.borrow().len(), 7);
         for store in 1..=whole.stores.get() {
-            // The successor is killed too, early in its work.
+            // Also kill the replacement writer, within its first 11 stores.
             run_lifecycle(&Model::new(&maps, &[store, store + 1 + store % 11]), erases_between);
         }
     }
@@ -314,7 +319,8 @@ fn an_sa_that_does_not_fit_stays_with_the_process() {
     let no_room = |n| usage::stats(&state, Some(maps), &peer(n, n, &[n])).bpf.no_room;
     assert_eq!([4, 5].map(no_room), [false, true]);
 
-    // With room, the outbound SA gets a place, since it is unused. The inbound one has a window.
+    // Once there is room, the outbound SA enters the map, because it was never used. The inbound SA
+    // must stay with the packet process, which already keeps its replay window.
     let [_, lookup] = [(); 2].map(|()| install(vec![peer(5, 5, &[5])]));
     assert!(maps.taken(node(5), &tx(5, 5)).is_some() && !in_map(&lookup, rx(5, 5).spi));
     assert_eq!(state.rx_location(Slot::of(rx(5, 5).spi), rx(5, 5).id), Some(WindowLocation::State));

@@ -1,4 +1,5 @@
-//! Keeps the maps equal to the tables, under the three rules of `mesh_ebpf_abi::esp`.
+//! Keeps the BPF maps in step with the configured SAs, under the three rules for writers that
+//! `mesh_ebpf_abi::esp` lists.
 //!
 //! ```text
 //!  erased ──fill──► filled ──record, publish──► published ──unpublish──► retired
@@ -6,9 +7,10 @@
 //!     └────────────────────────── grace period, erase ──────────────────────┘
 //! ```
 //!
-//! The writer may be killed after any store. Its successor keeps what is published, and treats all
-//! else as just retired. An SA is recorded in the shared [`State`] before it is published, so a
-//! recorded SA that is not published is *lost*, and is never written again.
+//! The writer may be killed between any two writes. The next writer keeps the published entries,
+//! and treats all others as just retired. An SA is recorded in the shared [`State`] before it is
+//! published. A recorded SA that is not published is *lost*: its sequence counter or replay window
+//! may be gone, so it is never written again.
 
 use std::{
     collections::{BTreeMap, BTreeSet},
@@ -30,25 +32,27 @@ use super::{
 };
 use crate::state::{State, WindowLocation};
 
-/// The only cipher that the programs have.
+/// The only cipher that the BPF programs implement.
 const SUITE: Suite = Suite::Chacha20Poly1305;
 
-/// The programs, which read the maps while the writer changes them. Tests put a model here.
+/// The BPF programs, which read the maps while the writer changes them. Tests implement this trait
+/// with a model.
 pub(crate) trait Readers {
     /// Waits until every run of a program that began before this call has ended.
     fn wait(&self);
 
-    /// Called after each store.
+    /// Called after each write to the maps or the shared state, so that tests can check every
+    /// intermediate state.
     fn stored(&self) {}
 }
 
-/// The programs in the kernel.
+/// The real BPF programs, in the kernel.
 #[derive(Debug, Clone, Copy)]
 pub(crate) struct Programs;
 
 impl Readers for Programs {
-    /// Programs run under RCU, and a global memory barrier waits for a grace period. Kernels with
-    /// `nohz_full` refuse the call.
+    /// BPF programs run under RCU, and a global `membarrier` waits for an RCU grace period. Kernels
+    /// with `nohz_full` refuse that call, so there this sleeps for `GRACE_FALLBACK` instead.
     #[allow(unsafe_code, reason = "nix has no membarrier")]
     fn wait(&self) {
         // SAFETY: the call takes only integers.
@@ -58,7 +62,7 @@ impl Readers for Programs {
     }
 }
 
-/// Something that is published, retired and erased as a whole.
+/// A part of the BPF maps that is published, unpublished and erased as a whole.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
 enum Entry {
     /// Sorts before `Peer`, so an SA is unpublished before the peer that it refers to.
@@ -68,7 +72,8 @@ enum Entry {
     Peer(u32),
 }
 
-/// The entries that were retired up to some moment.
+/// Identifies the map entries that were unpublished up to some moment, and can be erased after one
+/// grace period.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Default)]
 pub(crate) struct Batch(u64);
 
@@ -78,7 +83,7 @@ pub(crate) struct Writer<R = Programs> {
     maps: Arc<Maps>,
     readers: R,
     published: BTreeSet<Entry>,
-    /// Entries that are not published, but that a program may still be reading.
+    /// Entries that are no longer published, but that a BPF program may still be reading.
     retired: BTreeMap<Entry, Batch>,
     /// The batch of the entries that were retired last.
     batch: Batch,
@@ -95,7 +100,8 @@ impl<R: Readers> Writer<R> {
                 retired.insert(entry, Batch::default());
             }
         };
-        // An SA's id is written first and erased last.
+        // An SA's id is written first and erased last, so an id of zero means that the whole entry
+        // is erased.
         let is_zero = |word: &AtomicU64| word.load(Ordering::Acquire) == 0;
         for at in 0..INBOUND_CAPACITY {
             let sa = maps.inbound_at(at);
@@ -103,8 +109,8 @@ impl<R: Readers> Writer<R> {
         }
         for at in 0..PEERS_CAPACITY {
             let peer = maps.peer_at(at);
-            // A peer that was just unpublished cannot be distinguished from an entry that was never
-            // used.
+            // A peer that was just unpublished looks like an entry that was never used. So treat
+            // every unpublished entry as one that a BPF program may still be reading.
             note(Entry::Peer(at), !is_zero(&peer.node), false);
             for (side, sa) in peer.outbound.iter().enumerate() {
                 note(Entry::Outbound(at, side), peer.side() == Some(side), is_zero(&sa.id));
@@ -120,7 +126,8 @@ impl<R: Readers> Writer<R> {
     /// Publishes the BPF SAs of these peers, and unpublishes all others. It writes only what has
     /// changed, and waits for a grace period only if it needs an entry that is not erased yet.
     ///
-    /// The packet threads must be done with earlier tables before the next call of any method.
+    /// The next call of any method may erase the unpublished entries, so the packet threads must
+    /// have switched to the new tables by then.
     pub(crate) fn apply(&mut self, peers: &[mesh_esp::Peer], state: &State) {
         let mut wanted = BTreeSet::new();
         for peer in peers {
@@ -136,7 +143,8 @@ impl<R: Readers> Writer<R> {
             wanted.extend(rx.filter_map(|sa| self.inbound(at, sa, state)));
             wanted.extend(tx.and_then(|sa| self.outbound(at, sa, state)));
         }
-        // This comes last, so that no wait above erases an entry that a packet thread still uses.
+        // Retire entries last. The steps above may erase all retired entries to make room, while
+        // the packet threads still use the entries that are retired here.
         self.retire_all_but(wanted);
     }
 
@@ -168,7 +176,8 @@ impl<R: Readers> Writer<R> {
         }
     }
 
-    /// Returns the first of these places that is not published, once it is erased.
+    /// Claims the first of these candidate entries that is not published. If it is not erased yet,
+    /// this waits for a grace period and erases it.
     fn claim_free_entry<P: Copy>(
         &mut self,
         mut places: impl Iterator<Item = P>,
@@ -185,7 +194,8 @@ impl<R: Readers> Writer<R> {
     fn add_peer(&mut self, node: NodeNumber, state: &State) -> Option<u32> {
         let at = self.claim_free_entry(peer_indexes(node), Entry::Peer)?;
         let peer = self.maps.peer_at(at);
-        // The counters continue from those of the peer's entry in earlier maps.
+        // If the peer had an entry in maps that were since replaced, continue from its saved
+        // counts.
         for (counter, count) in peer.counters().into_iter().zip(state.bpf_counts(node, None)) {
             self.store(counter, count);
         }
@@ -239,7 +249,8 @@ impl<R: Readers> Writer<R> {
                 Entry::Inbound(at) => self.store_half(&self.maps.inbound_at(at).spi_be, 0),
                 Entry::Outbound(at, side) => {
                     let peer = self.maps.peer_at(at);
-                    // Otherwise the SA was already unpublished when its successor was activated.
+                    // If the peer's other outbound SA is active, the switch to it has already
+                    // unpublished this SA.
                     if peer.side() == Some(side) {
                         self.store_half(&peer.active, 0);
                     }
@@ -285,7 +296,8 @@ impl<R: Readers> Writer<R> {
         self.store_half(&secret.salt, u32::from_ne_bytes(keys.salt));
     }
 
-    /// Each store is a release, so programs and successors see the stores in their order here.
+    /// Stores with `Release` ordering, so that the BPF programs and any later writer see the stores
+    /// in the order in which they were made.
     fn store(&self, word: &AtomicU64, value: u64) {
         if word.swap(value, Ordering::Release) != value {
             self.readers.stored();

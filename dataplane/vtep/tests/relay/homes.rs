@@ -1,6 +1,6 @@
-//! A test bed: two outbound-only nodes and two reachable ones, each with a packet process. One
-//! router joins them. It gives both homes the same public address with random ports, and passes
-//! nothing from one home to the other.
+//! A test bed: two outbound-only nodes (the *homes*) and two reachable nodes, each with a packet
+//! process. One NAT router joins them. It gives both homes the same public address with random
+//! ports, and passes nothing from one home to the other.
 
 use std::{
     env, fs,
@@ -21,9 +21,10 @@ use mesh_vtep::{Config, PeerStats, Vtep};
 pub(crate) const RELAYS: [u8; 2] = [1, 2];
 pub(crate) const A: u8 = 3;
 pub(crate) const B: u8 = 4;
-/// An outbound-only node that has keys with the others but no process. A test may act as it.
+/// An outbound-only node that shares keys with the other nodes but has no packet process. A test
+/// can send packets in its name.
 pub(crate) const ACTOR: u8 = 5;
-/// The router's namespace, in place of a node.
+/// Pass this instead of a node's number to select the router's namespace.
 pub(crate) const ROUTER: u8 = 0;
 const QUEUES: u8 = 2;
 const TIMEOUT: Duration = Duration::from_secs(30);
@@ -99,7 +100,7 @@ pub(crate) fn until(what: &str, mut condition: impl FnMut() -> bool) -> Duration
 }
 
 impl Homes {
-    /// Builds the bed, and waits until both homes have found a relay.
+    /// Builds the test bed, and waits until both outbound-only nodes have found a relay.
     pub(crate) fn new() -> Self {
         static BEDS: AtomicU32 = AtomicU32::new(0);
         let name = format!("mvr-{}-{}", std::process::id(), BEDS.fetch_add(1, Ordering::Relaxed));
@@ -196,8 +197,8 @@ impl Homes {
         assert!(output.status.success(), "{script}: {output:?}");
     }
 
-    /// Gives the homes the public address 198.51.100.`host`. The router keeps the mappings that it
-    /// has, although nothing arrives at their addresses any more.
+    /// Gives the outbound-only nodes the public address 198.51.100.`host`. The router keeps its
+    /// existing NAT mappings, although nothing arrives at the old address any more.
     pub(crate) fn set_public_address(&self, host: u8) {
         let script = format!(
             "nft 'flush chain t out

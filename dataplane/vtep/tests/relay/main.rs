@@ -79,7 +79,8 @@ fn transfer(homes: &Homes, from: u8, to: u8) -> f64 {
 
 fn two_homes_talk_through_a_relay() {
     let homes = Homes::new();
-    // A reachable node can begin, although the home has sent nothing but keepalives.
+    // A reachable node can send first, although the outbound-only node has sent nothing but
+    // keepalives.
     assert!(homes.ping(RELAYS[1], A, 1408) && homes.ping(RELAYS[0], B, 1408));
     assert_eq!((homes.relay(A, RELAYS[1]), homes.relay(RELAYS[1], A)), (None, None));
     assert!(homes.ping(A, B, 1372) && homes.ping(B, A, 1372));
@@ -94,7 +95,8 @@ fn two_homes_talk_through_a_relay() {
     assert!(forwarded() > 32 << 20);
     assert_eq!(RELAYS.map(|relay| homes.stats(relay, B).rx_packets), opened);
 
-    // The envelope takes exactly what the MTU allows for it.
+    // The MTU of 1,372 leaves exactly enough room for the relay header: nothing was fragmented so
+    // far, but a packet with one more byte must be.
     let reassembled = || RELAYS.map(|relay| homes.reassembled(relay)).iter().sum::<u64>();
     assert_eq!(reassembled(), 0);
     homes.sh(A, "ip route del 10.77.0.4");
@@ -120,12 +122,13 @@ fn oversized_packets_pass_a_relay() {
     for size in [1172, 1173, 1280, 65_404] {
         assert!(homes.ping(A, B, size), "{size}");
     }
-    // With its envelope, this packet fits no UDP datagram.
+    // With its relay header, this packet is too large for a UDP datagram.
     let socket = homes.inside(A, || UdpSocket::bind("10.77.0.3:0")).unwrap();
     socket.send_to(&vec![0; 65_405 - 28], "10.77.0.4:9").unwrap();
     until("the packet is dropped", || homes.dropped(A, "esp_too_big") == 1);
 
-    // An ordinary envelope may hold a probe, so the relay does not fragment its packet.
+    // This relay header does not permit fragmentation, as for a path MTU probe. So the relay must
+    // drop the oversized packet.
     let relay = RELAYS[0];
     assert!(homes.ping(relay, B, 100));
     let socket = homes.inside(ROUTER, || UdpSocket::bind("0.0.0.0:0")).unwrap();
@@ -145,7 +148,8 @@ fn another_relay_takes_over() {
     };
     until("packets arrive", || arrives(0));
 
-    // Only the far leg fails: the relay still answers the sender.
+    // Cut only the path from the relay to `B`. The relay still answers `A`, which must switch to
+    // the other relay anyway.
     let first = homes.relay(A, B).unwrap();
     let cut = format!("nft add rule t far iifname n{first} oifname n{B} drop");
     homes.sh(ROUTER, &cut);
@@ -164,7 +168,8 @@ fn another_relay_takes_over() {
     until("no relay is reported", || !arrives(3) && homes.relay(A, B).is_none());
 }
 
-/// A number that is used twice would be dropped as a replay, by the relay or by the destination.
+/// Kills each packet process under load. A sequence number that was then used twice would show as a
+/// replay drop, on the relay or on the destination.
 fn no_number_is_used_twice() {
     let homes = Homes::new();
     let socket = homes.inside(A, || UdpSocket::bind("10.77.0.3:0")).unwrap();
@@ -173,7 +178,8 @@ fn no_number_is_used_twice() {
     thread::scope(|scope| {
         scope.spawn(|| {
             until("the last process was killed", || {
-                // Envelopes share their SA with the packets for the relay itself.
+                // Also send to the relays themselves: those packets take their sequence numbers
+                // from the same SA as the relay headers of the packets for `B`.
                 for to in [B, RELAYS[0], RELAYS[1]].repeat(4) {
                     socket.send_to(&[0; 100], format!("10.77.0.{to}:9")).unwrap();
                 }
@@ -192,10 +198,12 @@ fn no_number_is_used_twice() {
     }
 }
 
-/// The homes are idle, and the router keeps their dead mappings, so they need new source ports.
+/// The public address changes while the outbound-only nodes are idle. The router keeps their old
+/// NAT mappings, which no longer work, so the nodes must switch to new source ports.
 fn a_home_returns_at_a_new_address() {
     let homes = Homes::new();
-    // The second time, the ESP port's mapping and the spare port's are both dead.
+    // After the second address change, the NAT mappings of both the ESP port and the spare port are
+    // stale, so recovery takes longer.
     for (host, seconds) in [(2, 8), (3, 12)] {
         homes.set_public_address(host);
         assert!(!homes.ping(RELAYS[0], A, 100));
@@ -205,7 +213,7 @@ fn a_home_returns_at_a_new_address() {
     }
 }
 
-/// Builds the actor's envelope with this sequence number, around `inner`.
+/// Wraps `inner` in a relay header from the node `ACTOR`, with this sequence number.
 fn wrap(via: u8, sequence: u64, to: u8, inner: &[u8]) -> Vec<u8> {
     let sa = sa(ACTOR, via, 1);
     let mut datagram = [&[0; envelope::LEN], inner].concat();
@@ -214,12 +222,12 @@ fn wrap(via: u8, sequence: u64, to: u8, inner: &[u8]) -> Vec<u8> {
     datagram
 }
 
-/// Builds a packet from the actor's endpoint to that of `B`.
+/// Builds a packet from `ACTOR`'s endpoint to `B`'s endpoint.
 fn packet(sequence: u64) -> Vec<u8> {
     packet_of(sequence, 60)
 }
 
-/// The same, with an inner frame of this length.
+/// Builds a packet from `ACTOR`'s endpoint to `B`'s endpoint, with an inner frame of this length.
 fn packet_of(sequence: u64, length: usize) -> Vec<u8> {
     let sa = sa(ACTOR, B, 0);
     let mut packet = vec![0; wire::packet_len(length)];

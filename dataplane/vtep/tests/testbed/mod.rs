@@ -80,7 +80,8 @@ impl Testbed {
         for node in 0..2 {
             run("ip", &["netns", "add", &name(node)]);
             run("ip", &["-n", &name(node), "link", "set", "lo", "up"]);
-            // Otherwise each retransmission changes a flow's hash, and possibly its queue.
+            // With `txrehash` on, each retransmission would change a flow's hash, and possibly its
+            // TAP queue.
             let disable_rehash = "echo 0 > /proc/sys/net/core/txrehash";
             run("ip", &["netns", "exec", &name(node), "sh", "-c", disable_rehash]);
         }
@@ -122,8 +123,9 @@ impl Testbed {
         run("ip", &["-n", netns, "neigh", "add", &peer.0, "lladdr", &peer.1, "dev", tap]);
     }
 
-    /// Changes the endpoints to IPv6. On a real node the TAP has no IPv6, and only the BPF programs
-    /// use it. Here it also sends multicast, which is dropped as `esp_no_peer`.
+    /// Switches the endpoints to IPv6. This enables IPv6 on the TAP, so the kernel also sends
+    /// multicast there, which is dropped as `esp_no_peer`. On a real node the TAP has no IPv6, and
+    /// only the BPF programs send to it.
     pub(crate) fn use_inner_ipv6(&mut self) {
         self.inner = Family::V6;
         for node in 0..2 {
