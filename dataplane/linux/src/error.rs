@@ -18,7 +18,8 @@ pub enum OpError {
     /// `nft` refused our table.
     #[error("nft: {0}")]
     Nft(String),
-    /// A link that the object needs is missing. The link has its own failure, or has just vanished.
+    /// A link that the object needs is missing. Either creating the link failed, which is reported
+    /// separately, or it has just vanished.
     #[error("its link does not exist")]
     NoLink,
     /// The task's namespace is gone or not attached.
@@ -47,7 +48,7 @@ pub enum OpenError {
     /// This machine does not meet a requirement. Nothing was changed.
     #[error("this machine cannot run the data plane:{}", list(.0))]
     Missing(Vec<Missing>),
-    /// No link has the underlay address, or the one that was named does not exist.
+    /// No link has the underlay address, or no link has the configured uplink name.
     #[error("no uplink: {0}")]
     Uplink(String),
     /// Programs and maps could not be loaded.

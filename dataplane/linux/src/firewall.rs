@@ -19,9 +19,11 @@ use mesh_dataplane::{Family, nft::table_of};
 pub use self::watch::FirewallWatch;
 use crate::error::Missing;
 
-/// Lists the firewalls in this thread's namespace that drop forwarded packets and have no exception
-/// for `ranges`, the tasks' outbound address ranges, and the rules that drop those ranges by name.
-/// Each comes with a remedy. This reads all rules, which may be slow.
+/// Lists what blocks the tasks' outbound address `ranges` in this thread's namespace, each with a
+/// remedy.
+///
+/// It finds firewalls that drop forwarded packets without an exception for the ranges, and rules
+/// that explicitly drop packets from them. This reads all rules, which may be slow.
 #[must_use]
 pub fn obstacles(ranges: &[IpNetwork]) -> Vec<Missing> {
     Family::ALL.into_iter().flat_map(|family| obstacles_of(family, ranges)).collect()
@@ -45,11 +47,12 @@ fn obstacles_of(family: Family, ranges: &[IpNetwork]) -> Vec<Missing> {
     };
     for kind in [ip, "inet"] {
         let listing = stdout_of("nft", &["-s", "-t", "list", "ruleset", kind]);
-        // Our own table drops some packets of tasks on purpose.
+        // Skip our own table: it drops some packets of tasks on purpose.
         let others = tables(&listing).filter(|(name, _)| *name != own);
         others.for_each(|(name, table)| check(name, table));
     }
-    // Running the legacy tool would load the legacy tables on a host that has none.
+    // Run the `iptables-legacy` tools only if legacy tables are in use, because running them would
+    // load those tables.
     let old =
         fs::read_to_string(format!("/proc/thread-self/net/{ip}_tables_names")).unwrap_or_default();
     if old.lines().any(|name| name == "filter") {
@@ -85,7 +88,8 @@ fn tables(listing: &str) -> impl Iterator<Item = (&str, &str)> {
 /// Checks one table. The ranges must be of one family.
 fn check_table(name: &str, table: &str, ranges: &[String]) -> Option<Missing> {
     let chains = Chains::read(table);
-    // firewalld works by zones, so its verdict on a packet cannot be derived here.
+    // firewalld decides by zones, which this parser cannot follow. Assume that it drops every range
+    // that its table does not mention.
     let firewalld = name == "inet firewalld";
     let is_dropped = |range: &&str| {
         if firewalld { !table.contains(range) } else { chains.drops_forwarded(range) }

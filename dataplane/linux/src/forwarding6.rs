@@ -5,11 +5,13 @@
 //! sysctls has side effects (net/ipv6/addrconf.c, `addrconf_fixup_forwarding`):
 //!
 //! - Any value other than 0, for any link, deletes the routes learnt from advertisements on every
-//!   link whose `accept_ra` is not 2. So the links that accept advertisements get that value first.
-//! - A value for `all` overwrites that of every link, and of `default`. So those are written back.
-//!   Every link then accepts advertisements as before, and so do links that appear later.
+//!   link whose `accept_ra` is not 2. So we first set `accept_ra` to 2 on the links that accept
+//!   advertisements.
+//! - Writing `all/forwarding` overwrites `forwarding` for every link and for `default`, so we
+//!   restore their values. Every link then accepts advertisements as before, and so do links that
+//!   appear later.
 //!
-//! `accept_ra` is written back last. If the daemon dies in between, no link loses its routes.
+//! `accept_ra` is restored last, so no link loses its routes if the daemon dies halfway.
 
 use std::{
     collections::BTreeSet,
@@ -26,8 +28,8 @@ use crate::{
     underlay::has_plain_name,
 };
 
-/// The value that enables forwarding and marks the setting as ours. Some hosts use 2, which had a
-/// meaning in old kernels.
+/// The value that we write to enable forwarding. It is unusual, so it marks the setting as ours. 2
+/// would not do: it had a meaning in old kernels, and some hosts still use it.
 const OURS: u32 = 3;
 /// The value of `accept_ra` that accepts advertisements in spite of forwarding.
 const ACCEPT_RA_ALWAYS: u32 = 2;
@@ -39,7 +41,8 @@ pub fn has_ipv6() -> bool {
     sysctl_path("net/ipv6").exists()
 }
 
-/// The settings whose value passes the test, or `None` if the kernel has no IPv6.
+/// Which of the sysctls `all/forwarding` and `lo/forwarding` have a value that passes `test`, or
+/// `None` if the kernel has no IPv6.
 fn settings_with(
     socket: &mut Socket,
     links: &[Link],
@@ -84,7 +87,7 @@ fn is_enabled_by_host(forwarding: u32) -> bool {
     forwarding != 0 && forwarding != OURS
 }
 
-/// The settings of a link, or of `default`, before a write.
+/// The IPv6 sysctls of a link, or of `default`, saved before we change forwarding.
 #[derive(Debug)]
 struct SavedSettings {
     directory: PathBuf,
@@ -104,14 +107,16 @@ impl SavedSettings {
         })
     }
 
-    /// Whether the link accepts advertisements, and would lose their routes by a write.
+    /// Whether the link accepts router advertisements, and would lose the routes learnt from them
+    /// when we enable forwarding.
     fn needs_protection(&self) -> bool {
         !is_enabled_by_host(self.forwarding) && ![0, ACCEPT_RA_ALWAYS].contains(&self.accept_ra)
     }
 
     /// Undoes what a write to `all/forwarding` did to this link.
     fn restore_forwarding(&self) -> io::Result<()> {
-        // Only `lo` is meant to have our value. Elsewhere an interrupted daemon has left it.
+        // Only `lo` should have the value `OURS`. On any other link it is a leftover of an
+        // interrupted daemon, so reset it to 0.
         let is_preserved = is_enabled_by_host(self.forwarding) || self.directory.ends_with("lo");
         let forwarding = if is_preserved { self.forwarding } else { 0 };
         for (name, value) in
@@ -142,8 +147,9 @@ pub(crate) fn set(setting: Forwarding6, on: bool) -> io::Result<()> {
     protected().try_for_each(|link| write(&link.directory, "accept_ra", link.accept_ra))
 }
 
-/// Reads the settings of `default` and of all links but the tasks'. `lo` comes first, because the
-/// programs need its setting, and then `default`, which a new link would inherit.
+/// Reads the settings of `default` and of all links but the tasks', in the order in which to
+/// restore them. `lo` comes first, because the BPF programs need its setting. `default` is next,
+/// because a new link would inherit it.
 fn foreign_links() -> io::Result<Vec<SavedSettings>> {
     let mut links = Vec::new();
     for entry in fs::read_dir(sysctl_path(CONF))? {
@@ -179,7 +185,7 @@ mod tests {
     use super::*;
     use crate::netns;
 
-    /// Needs root, like the tests of the kernel.
+    /// Needs root, like the tests in `tests/kernel`.
     #[test]
     fn links_keep_their_own_settings() {
         if !has_ipv6() {

@@ -34,7 +34,7 @@ const ROTATION_PERIOD: Duration = Duration::from_secs(30);
 pub(crate) struct Tables {
     pub(crate) links: Vec<Link>,
     pub(crate) addresses: Vec<(u32, IpNetwork)>,
-    /// The addresses that cannot be used yet, or that another host has too.
+    /// The addresses for which duplicate address detection is still running or has failed.
     pub(crate) tentative: BTreeSet<(u32, IpNetwork)>,
     pub(crate) routes: Vec<Route>,
 }
@@ -100,8 +100,8 @@ impl TaskCache {
         self.notifications.as_ref().is_none_or(Notifications::is_waiting)
     }
 
-    /// Makes the next round reread a namespace. Use it if the inode number may have been reused, or
-    /// after a change that the kernel sends no notification for.
+    /// Makes the next round reread a namespace. Use it if a new namespace may have reused this id
+    /// (an inode number), or after a change that the kernel sends no notification for.
     pub(crate) fn forget(&mut self, task: NetnsId) {
         self.tasks.remove(&task);
     }
@@ -121,8 +121,8 @@ impl TaskCache {
         with_fixed_macs: &BTreeSet<NetnsId>,
     ) -> Result<(), OpError> {
         let rotation = self.rotation();
-        // Notifications arrive only once. So if a read fails, the cache stays empty and the next
-        // round rereads all namespaces.
+        // Empty the cache while updating it. If a read fails, the notifications are already
+        // consumed, so the next round must reread all namespaces.
         let mut known_tasks = mem::take(&mut self.tasks);
         known_tasks.retain(|id, _| tasks.contains_key(id));
         // Take the notifications before reading, so the next round sees any concurrent change.

@@ -58,7 +58,7 @@ impl Notifications {
     pub(crate) fn take(&mut self) -> Option<BTreeSet<PeerId>> {
         let mut changed = Some(BTreeSet::new());
         let mut control = cmsg_space!(i32);
-        // Only the sender matters, so the message may be truncated.
+        // Only the namespace that a notification came from matters, so its body may be truncated.
         let mut body = [0; 16];
         loop {
             let mut parts = [IoSliceMut::new(&mut body)];

@@ -1,4 +1,4 @@
-//! Reads our kernel state and converts it to the core's objects.
+//! Reads our kernel state and converts it to the objects that `mesh_dataplane` plans with.
 
 use std::{
     collections::{BTreeMap, BTreeSet},
@@ -77,7 +77,8 @@ pub(crate) struct Kernel<'a> {
 }
 
 /// Reads all our state. `host` is the state of the node's namespace, and `tasks` are the namespaces
-/// of live attachments. With a change, the large maps are read only where it concerns them.
+/// of live attachments. If `change` is given, only the entries that it affects are read from the
+/// large maps.
 pub(crate) fn observe(
     Kernel { node_netns, socket, bpf, nft, task_cache }: Kernel<'_>,
     host: &Tables,
@@ -154,14 +155,15 @@ fn our_veth(link: &Link) -> Option<EndpointId> {
     endpoint_of(&link.name).filter(|_| ours && link.kind == "veth")
 }
 
-/// Recognises a veth that has lost our marks but has exactly the name of a desired one.
+/// Recognises a veth that has lost our alias and MAC but has exactly the name of a desired veth.
 fn wanted_veth(link: &Link, desired: &Desired) -> Option<EndpointId> {
     let wanted = |endpoint: &EndpointId| desired.objects.contains_key(&Key::Veth(*endpoint));
     endpoint_of(&link.name).filter(|endpoint| link.kind == "veth" && wanted(endpoint))
 }
 
-/// Whether a link has our type and marks but not one of our names, because someone renamed or
-/// copied it. It would occupy an interface name in a task, or a UDP port, that our own link needs.
+/// Whether a link is marked as ours but has none of our names, because someone renamed or copied
+/// it. If left in place, it would occupy a UDP port or a task's interface name that our own link
+/// needs.
 fn is_stray(link: &Link) -> bool {
     link.alias == LINK_ALIAS
         && match link.kind.as_str() {
@@ -181,7 +183,8 @@ fn tunnel(link: &Link) -> Option<Tunnel> {
 fn has_routes(routes: &[Route], index: u32, address: IpNetwork) -> bool {
     let local = |route: &Route| route.is_local(index, address.ip());
     let on_link = |route: &Route| route.is_on_link(index, address);
-    // A work queue adds the local route of an IPv6 address, so a new address may still lack it.
+    // Do not require the local route for IPv6: the kernel adds it asynchronously, so a new address
+    // may still lack it.
     (address.is_ipv6() || routes.iter().any(local))
         && (is_host(address) || routes.iter().any(on_link))
 }
@@ -266,7 +269,8 @@ impl Round {
                 ..unplugged(host)
             };
             self.put(Key::Veth(*endpoint), Value::Veth(veth));
-            // Any other alternative name belongs to the task.
+            // Only this alternative name is ours. Any other was added by the task and is left
+            // alone.
             let altname = Key::AltName(*endpoint, GATEWAY_IFNAME);
             if desired.objects.contains_key(&altname)
                 && link.altnames.iter().any(|name| name == GATEWAY_IFNAME)
@@ -278,8 +282,8 @@ impl Round {
             task.index_of.iter().map(|(endpoint, index)| (*index, *endpoint)).collect();
         let mut broken = BTreeSet::new();
         for &(index, address) in addresses {
-            // Addresses that the task added itself are left alone. The source guard drops their
-            // packets.
+            // Addresses that the task added itself are left alone. The BPF programs drop packets
+            // from them as spoofed.
             let Some(&endpoint) = endpoint_at.get(&index) else { continue };
             let key = Key::Address(endpoint, address);
             if desired.objects.contains_key(&key) || self.was_assigned(endpoint, address) {
@@ -304,8 +308,8 @@ impl Round {
             let is_well_formed =
                 route.has_default_priority() && route.to.is_none() == route.gateway.is_some();
             match route.oif.and_then(|oif| Some((oif, *endpoint_at.get(&oif)?))) {
-                // Recreating a broken address also deletes this route, so the route counts as
-                // missing.
+                // An address of this link has lost its kernel routes and will be recreated, which
+                // deletes this route too. Report the route as missing, so that it is added again.
                 Some((oif, _)) if is_well_formed && broken.contains(&oif) => {}
                 Some((_, endpoint)) if is_well_formed => {
                     let Metrics { mtu, advmss } = route.metrics;
@@ -331,8 +335,9 @@ impl Round {
         Ok(())
     }
 
-    /// Whether an earlier round gave this IPv6 address to a `gw0`. That address can change while
-    /// the interface stays.
+    /// Whether an earlier round gave this IPv6 address to a task's `gw0`. The desired address can
+    /// change while the interface stays, and the old one must then be recognised as ours to be
+    /// removed.
     fn was_assigned(&self, endpoint: EndpointId, address: IpNetwork) -> bool {
         let port = self.observed.objects.get(&Key::Port(LinkRef::Veth(endpoint)));
         let Some(Value::Port(port)) = port else { return false };
@@ -348,7 +353,8 @@ impl Round {
     ) -> Result<(), OpError> {
         let (dumped, unread) = settings(desired, Ns::Node, host.links.iter());
         for (key, value) in dumped.into_iter().chain(read_sysctls(&unread)) {
-            // A setting that the host enabled itself counts as enabled, and is left to the host.
+            // The host may have enabled a sysctl of `lo` with a value other than ours. Report any
+            // non-zero value as the desired one, so that it is not overwritten.
             let wanted = desired.objects.get(&key).filter(|wanted| **wanted == loopback_on());
             let on = wanted.filter(|_| value != Value::Sysctl("0".to_owned()));
             let value = on.cloned().unwrap_or(value);
@@ -428,7 +434,8 @@ impl Round {
                     }
                 }
             }
-            // The older `ingress` queueing discipline keeps one filter list for both sides.
+            // The older `ingress` queueing discipline keeps one filter list for ingress and egress,
+            // so read it only once.
             let sides = [rtnl::INGRESS, rtnl::EGRESS];
             let sides = &sides[..if one_way.contains(&link.index) { 1 } else { 2 }];
             for &parent in sides {
@@ -449,8 +456,8 @@ impl Round {
         Ok(())
     }
 
-    /// Records our filters on one side of a link, which is given as link, index and side. `hook`
-    /// maps a filter's name to its hook.
+    /// Records our tc filters on the ingress or egress side of a link. The tuple holds the link,
+    /// its index and the side. `hook` maps a filter's name to its hook.
     fn filters(
         &mut self,
         filters: &[Filter],
@@ -506,7 +513,8 @@ impl Round {
 
 fn stray_route(route: &Route) -> Stray {
     let Route { to, gateway, oif, metric, v4, .. } = *route;
-    // Deleting the route needs its family, which the destination supplies.
+    // Deleting a route takes the family from its destination, so an IPv6 default route needs `::/0`
+    // instead of `None`.
     let to = if v4 { to } else { Some(route.destination()) };
     Stray::Route { to, gateway, oif, metric }
 }

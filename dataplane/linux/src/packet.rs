@@ -54,8 +54,8 @@ impl PacketSocket {
         Ok(socket)
     }
 
-    /// Opens a socket that only sends. On the encrypted link, the BPF programs encrypt its probes
-    /// or drop them, but never leave them to the packet process.
+    /// Opens a send-only socket for probes of the BPF path. Its frames carry a mark that makes the
+    /// BPF programs either encrypt or drop them, and never pass them to the packet process.
     ///
     /// # Errors
     /// Fails if the link does not exist or permission is denied.

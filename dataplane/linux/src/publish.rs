@@ -18,8 +18,8 @@ use crate::{
 /// The maximum number of ranges in which published ports answer, besides the host's single
 /// addresses.
 const RANGES_MAX: usize = 4096;
-/// Ranges that no route forwards, although they are not addresses for clients: "this network",
-/// loopback, link-local, and multicast.
+/// Ranges that are excluded from publishing: "this network", loopback, link-local, and multicast.
+/// Like local addresses they are never forwarded, but clients do not connect to them.
 const SPECIAL: [([u8; 4], u8); 4] =
     [([0, 0, 0, 0], 8), ([127, 0, 0, 0], 8), ([169, 254, 0, 0], 16), ([224, 0, 0, 0], 3)];
 
@@ -27,19 +27,22 @@ const SPECIAL: [([u8; 4], u8); 4] =
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "snake_case")]
 pub enum PublishOn {
-    /// Wherever a program of the host would: at every local address, on all links that are not
-    /// ours.
+    /// Wherever a host process that listens on the wildcard address would answer: at every local
+    /// address, on all links that are not ours.
     All,
-    /// Where release 2 answered: at the addresses of links, on the links that have one.
+    /// As in release 2: at addresses that are assigned to a link, for packets that arrive on any
+    /// link with an address.
     Assigned,
-    /// Where release 1 answered: at the addresses of links, but only on the uplink.
+    /// As in release 1: at addresses that are assigned to a link, but only for packets that arrive
+    /// on the uplink.
     Uplink,
     /// At these addresses, within these prefixes, and at the addresses of links with these names.
     Only(BTreeSet<String>),
 }
 
 impl PublishOn {
-    /// Whether this preserves an earlier release's behaviour, so that an upgrade opens nothing.
+    /// Whether this value preserves an earlier release's behaviour, so that an upgrade does not
+    /// expose published ports at more addresses.
     pub(crate) fn is_inherited(&self) -> bool {
         matches!(self, Self::Assigned | Self::Uplink)
     }
@@ -58,7 +61,8 @@ impl PublishOn {
             || self.ranges().iter().any(|range| range.contains(address))
     }
 
-    /// The ranges within which every local address answers, whether or not a link has it.
+    /// The ranges in which published ports answer at every local address, even one that is not
+    /// assigned to a link.
     fn ranges(&self) -> Vec<IpNetwork> {
         match self {
             Self::All => everything().into_iter().collect(),
@@ -76,10 +80,12 @@ impl PublishOn {
 pub(crate) struct Places {
     pub(crate) addresses: BTreeMap<IpAddr, bool>,
     pub(crate) links: BTreeMap<String, (u32, BTreeSet<IpAddr>)>,
-    /// Only IPv4 ranges. An IPv6 address answers once a round has seen it.
+    /// IPv4 ranges only. At a new IPv6 address, published ports answer only after a reconciliation
+    /// round has added it to `addresses`.
     pub(crate) ranges: BTreeMap<IpNetwork, bool>,
     pub(crate) entrances: BTreeSet<u32>,
-    /// The entrances for IPv6 clients.
+    /// The indexes of the links, other than the uplink, on which IPv6 clients reach published
+    /// ports.
     pub(crate) entrances6: BTreeSet<u32>,
     pub(crate) uplink_closed: bool,
     /// The addresses at which the operator may expect published ports, but where they stay closed
@@ -104,13 +110,15 @@ impl Places {
             let ip = address.ip();
             let answers = publish.names_link(link) || named.iter().any(|range| range.contains(ip));
             let is_usable = !host.tentative.contains(&(link.index, address));
-            // Some hosts have one address on several links.
+            // Some hosts have one address on several links. Ports answer there if any of those
+            // links qualifies.
             *places.addresses.entry(ip).or_insert(false) |= answers && is_usable;
             for name in link.altnames.iter().chain([&link.name]) {
                 let empty = (link.index, BTreeSet::new());
                 places.links.entry(name.clone()).or_insert(empty).1.insert(ip);
             }
-            // A floating address appears on the link that has its subnet.
+            // `publish_on` may name a floating address that the host does not have yet. It will
+            // appear on the link with its subnet, so accept clients there already.
             let awaited = named.iter().any(|range| overlap(*range, address).is_some());
             if (answers || awaited) && *publish != PublishOn::Uplink {
                 let entrances =
@@ -136,7 +144,8 @@ impl Places {
         places
     }
 
-    /// Adds the addresses that are local without being a link's, or that may become local.
+    /// Adds the addresses that only a `local` route makes local, and the ranges in which the host
+    /// may get an address later.
     fn local_routes(
         &mut self,
         host: &Tables,
@@ -167,8 +176,8 @@ impl Places {
                 }
             }
         }
-        // The programs' route look-up returns the same result for a local address as for an
-        // unroutable address. So they may use it only for addresses that a route covers.
+        // The BPF programs recognise a local address by a route look-up, but an unroutable address
+        // gives the same result. So include only the ranges that a route covers.
         let foreign = |route: &&Route| route.is_main() && route.protocol != rtnl::ROUTE_PROTOCOL;
         let has_default = routes().filter(foreign).any(|route| route.to.is_none());
         let covers =
@@ -185,8 +194,11 @@ impl Places {
         self.ranges.extend(excluded);
     }
 
-    /// Adds macvlans and their parents. The parent answers ARP for a macvlan's address too, and
-    /// then gets its packets. A macvlan without an address may be waiting for a floating one.
+    /// Adds macvlans and their parents to the links on which clients reach published ports.
+    ///
+    /// The parent is needed because it also answers ARP for the macvlan's address, and then gets
+    /// its packets. A macvlan without an address is included because it may get a floating address
+    /// later.
     fn stacked_links(&mut self, links: &BTreeMap<u32, &Link>, publish: &PublishOn) {
         for link in links.values().filter(|link| STACKED.contains(&link.kind.as_str())) {
             if publish.names_link(link) || self.entrances.contains(&link.index) {
@@ -197,13 +209,13 @@ impl Places {
     }
 }
 
-/// Whether published ports may answer at a link's address. An IPv4-mapped address would have the
-/// key of an IPv4 address in the maps.
+/// Whether published ports may answer at a link's address. IPv4-mapped IPv6 addresses are excluded,
+/// because their BPF map keys would collide with IPv4 addresses.
 fn is_for_clients(ip: IpAddr) -> bool {
     !ip.is_loopback() && !is_link_local(ip) && ip.to_canonical() == ip
 }
 
-/// The kinds of links that share the wire of another link, without a tag.
+/// The kinds of links that send and receive through a parent link, without a VLAN tag.
 const STACKED: [&str; 2] = ["macvlan", "ipvlan"];
 
 /// The parent of a macvlan, if it is in this namespace.

@@ -22,18 +22,21 @@ use crate::{
 const LIST: &str = "net/ipv4/ip_local_reserved_ports";
 /// The ephemeral port range.
 const RANGE: &str = "net/ipv4/ip_local_port_range";
-/// The map's name in the pin directory. It is outside the schema directories, so it outlives them.
+/// The map's name in the pin directory. The pin is outside the versioned subdirectories such as
+/// `v2`, so it survives their removal.
 const PIN: &str = "reserved";
 /// The map's one value has a bit for each port.
 const BITS: usize = (u16::MAX as usize + 1) / 8;
-/// The kernel accepts less than a page per write, and could otherwise split a number.
+/// The maximum number of bytes per write to the sysctl. The kernel takes less than a page at a
+/// time, and could cut a longer write in the middle of a port number.
 const CHUNK_MAX: usize = 4000;
-/// An upper bound on the list's length, which is greatest with every second port.
+/// An upper bound on the bytes in `ip_local_reserved_ports`. The text is longest if every second
+/// port is reserved, since none then merge into ranges.
 const LIST_LEN_MAX: usize = 6 * (1 << 15);
 
 type PortSet = BTreeSet<u16>;
 
-/// The result of reconciling the list.
+/// The result of reconciling `ip_local_reserved_ports`.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(crate) enum ReserveOutcome {
     /// The list was already correct.
@@ -44,7 +47,7 @@ pub(crate) enum ReserveOutcome {
     Repaired,
 }
 
-/// The ports that we have added to the list.
+/// The ports that we have added to `ip_local_reserved_ports`.
 #[derive(Debug)]
 pub(crate) struct ReservedPorts {
     pin: PathBuf,
@@ -53,7 +56,8 @@ pub(crate) struct ReservedPorts {
     id: u32,
     ours: PortSet,
     published: PortSet,
-    /// The list and the range as they were when last found correct.
+    /// The text of `ip_local_reserved_ports` and `ip_local_port_range` when the reservations were
+    /// last found correct.
     verified: Option<(String, String)>,
     /// Whether some ports could not be reserved.
     incomplete: bool,
@@ -107,7 +111,7 @@ impl ReservedPorts {
         self.incomplete
     }
 
-    /// Reconciles the list in the calling thread's namespace.
+    /// Reconciles `ip_local_reserved_ports` in the calling thread's namespace.
     pub(crate) fn reconcile(&mut self) -> io::Result<ReserveOutcome> {
         self.restore_pins()?;
         let (list, range) = (read_list()?, fs::read_to_string(sysctl_path(RANGE))?);
@@ -130,7 +134,8 @@ impl ReservedPorts {
         if surplus.is_disjoint(&listed) {
             write(&missing, false)?;
         } else {
-            // Write the foreign ports first, so that they are not lost if the daemon dies here.
+            // Write the ports that other software reserved before ours, so that they are not lost
+            // if the daemon dies between the writes.
             write(&(&listed - &self.ours), true)?;
             write(&wanted, false)?;
         }
@@ -196,7 +201,8 @@ pub fn leave_free_ports(pin_dir: &Path) {
     }
 }
 
-/// Reads the list in one call, because the kernel returns data only to the first read.
+/// Reads `ip_local_reserved_ports` in one call, because the kernel returns data only to the first
+/// read.
 fn read_list() -> io::Result<String> {
     let mut text = vec![0; CHUNK_MAX];
     loop {

@@ -35,9 +35,11 @@ const UNCONNECTED: u32 = 1 << 7;
 /// The offset of the inode in `struct inet_diag_msg`. The attributes follow it.
 const INODE_AT: usize = 68;
 
-/// Finds the processes in the calling thread's namespace that listen on any of these ports, and
-/// where each port can still answer for the mesh. `addresses` lists the node's addresses, each with
-/// whether published ports answer on it.
+/// Finds the processes in the calling thread's namespace that listen on any of these ports. For
+/// each such port, it also returns where the mesh can still answer without taking the process's
+/// traffic.
+///
+/// `addresses` lists the node's addresses, each with whether published ports answer on it.
 ///
 /// # Errors
 /// Fails if the kernel's socket tables cannot be read.
@@ -60,8 +62,8 @@ pub(crate) fn programs_at(
     }
     let names = names(&found.iter().map(|conflict| conflict.inode).collect());
     let mut programs = Programs::new();
-    // Among several sockets on one port, the first in sort order restricts the published port the
-    // most.
+    // If several sockets share a port, keep the first: the sort order puts first the socket that
+    // restricts the published port the most.
     for Conflict { port, family, remaining, inode } in found {
         let name = || names.get(&inode).map_or(KERNEL, String::as_str).to_owned();
         programs.entry((port, family)).or_insert_with(|| (remaining, name()));
@@ -86,7 +88,8 @@ fn conflicts(
     let mut ipv6_only: BTreeMap<Protocol, BTreeSet<u64>> = BTreeMap::new();
     for (port, at, inode) in listening_sockets()? {
         let Some(reach) = ports.get(&port) else { continue };
-        // Without the kernel's module for that protocol, every socket counts as dual-stack.
+        // Without the kernel's `tcp_diag` or `udp_diag` module, `IPV6_V6ONLY` cannot be read, so
+        // every IPv6 socket counts as dual-stack.
         let list = || ipv6_only_sockets(port.0).unwrap_or_default();
         let is_dual_stack = at == Family::V6.unspecified()
             && !ipv6_only.entry(port.0).or_insert_with(list).contains(&inode);
@@ -243,7 +246,8 @@ fn read<T: FromReadSI>(tables: &Path, protocol: &str, version: &str) -> io::Resu
 fn names(sockets: &BTreeSet<u64>) -> BTreeMap<u64, String> {
     let mut found = BTreeMap::new();
     let mut processes: Vec<_> = all_processes().into_iter().flatten().flatten().collect();
-    // Init comes last: a socket that it holds for a service belongs to that service once it runs.
+    // Check init last. With socket activation both init and the service hold the socket, and the
+    // service is the one to name.
     processes.sort_by_key(|process| process.pid == 1);
     for process in processes {
         // The process may exit at any time.
@@ -292,7 +296,7 @@ mod tests {
         assert_eq!(sctp_endpoint(line), Some(vec![at("192.0.2.1"), at("::1")]));
     }
 
-    /// Needs root, like the tests of the kernel.
+    /// Needs root, like the tests in `tests/kernel`.
     #[test]
     fn an_ipv6_only_socket_leaves_ipv4_to_the_mesh() {
         let test = || {

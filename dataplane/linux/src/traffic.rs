@@ -1,6 +1,7 @@
-//! Reads the connections that the programs count, and removes idle entries.
+//! Reads the connection counts that the BPF programs keep, and removes idle entries.
 //!
-//! Nothing here needs the engine or the node's namespace, so any thread may do it during a round.
+//! Nothing here needs the engine or the node's namespace, so any thread may call it while the
+//! engine reconciles.
 
 mod expiry;
 
@@ -34,8 +35,8 @@ use crate::{
     engine::monotonic_ns,
 };
 
-/// How long the programs queue events after the last request for them. They outlive the daemon, so
-/// they must stop by themselves.
+/// How long the BPF programs keep queueing events after the daemon last asked for events. The
+/// programs outlive the daemon, so they must stop by themselves.
 const LISTEN_NS: u64 = 5_000_000_000;
 const POOLS: [u32; 4] =
     [state::ADDRESSES, state::EXTRA_PORTS, state::VIOLATION_ADDRESSES, state::VIOLATION_PORTS];
@@ -94,14 +95,14 @@ impl Traffic {
         &self.0.state.slots()[index as usize]
     }
 
-    /// Leaves connections with the [mark](mark_as_probe) of a probe uncounted, if they begin within
-    /// `time`. Any program can set that mark, so at other times it has no effect.
+    /// For the next `time`, new connections that are [marked as probes](mark_as_probe) are not
+    /// counted. At other times the mark is ignored, because any application can set it.
     pub fn expect_probes(&self, time: Duration) {
         let time = u64::try_from(time.as_nanos()).unwrap_or(u64::MAX);
         self.state(state::PROBES_UNTIL_NS).store(monotonic_ns().saturating_add(time), SeqCst);
     }
 
-    /// Reads the cumulative counts, including those of violations.
+    /// Reads the cumulative connection counts, including connections that violated network policy.
     ///
     /// # Errors
     /// Fails if the kernel rejects the call.
@@ -114,7 +115,8 @@ impl Traffic {
             Some(TrafficEntry {
                 key: decode_key(&key)?,
                 connections: counts.connections,
-                // A refusal may find an entry that was created after its connection was folded.
+                // Refusals can exceed connections: with a quota exhausted, a connection is counted
+                // under a catch-all key, but its exact key may exist by the time it is refused.
                 refused: counts.refused.min(counts.connections),
                 created_ns: counts.created_ns,
                 idle: since(counts.last_ns),
@@ -130,12 +132,16 @@ impl Traffic {
         })
     }
 
-    /// Removes the entries that have been idle for `max_idle`, and returns their number. Where a
-    /// quota is exhausted, the timeout is ten minutes for outside addresses, and for ports that
-    /// were called only once or always refused. That timeout also applies to all entries of a table
-    /// that is three quarters full.
+    /// Removes the entries that have been idle for `max_idle`, and returns their number.
     ///
-    /// The quotas are recounted, so the next call corrects a race with the programs.
+    /// Ten idle minutes are enough where space is short:
+    ///
+    /// - for all entries of a table that is three quarters full;
+    /// - where a quota of entries is exhausted, for addresses outside the cluster, and for ports
+    ///   that were called only once or always refused.
+    ///
+    /// Each call recomputes the quotas' usage. If that races with the BPF programs, the next call
+    /// corrects it.
     ///
     /// # Errors
     /// Fails if the kernel rejects a call.
@@ -181,7 +187,7 @@ impl Traffic {
             return Err(io::Error::new(io::ErrorKind::ResourceBusy, message));
         }
         let subscription = Subscription(self.clone());
-        // An earlier reader may have left events, and losses that are not this reader's.
+        // Discard the events, and the count of lost events, that an earlier subscriber left.
         subscription.drain()?;
         subscription.renew();
         Ok(subscription)
@@ -226,7 +232,7 @@ impl Drop for Subscription {
 }
 
 fn dump<V: Plain>(map: &RawMap) -> io::Result<BTreeMap<Key, V>> {
-    // The largest table is that of the quotas.
+    // This limit fits the largest table, `QUOTAS`.
     let entries = map.dump(2 * abi::CAPACITY as usize)?;
     Ok(entries.iter().filter_map(|(key, value)| parse(key).zip(parse(value))).collect())
 }

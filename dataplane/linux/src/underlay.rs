@@ -54,7 +54,8 @@ pub(crate) fn read(
         let other = route.oif.filter(|index| *index != uplink.index);
         if let Some(link) = other.and_then(|index| links.iter().find(|link| link.index == index)) {
             detours.insert(peer, Mtu::new(link.mtu).unwrap_or(Mtu::MAX));
-            // The peer's probes arrive there.
+            // The route to this peer bypasses the uplink, so its probes arrive on this link. The
+            // link needs the BPF programs to answer them.
             if !publish.is_inherited() && !is_ours(link) && !link.is_loopback() {
                 places.entrances.insert(link.index);
             }
@@ -63,9 +64,11 @@ pub(crate) fn read(
     let mut unforwarded = unforwarded(links, addresses, routes, uplink.index);
     let mut mtu = Mtu::new(uplink.mtu).unwrap_or(Mtu::MAX);
     if vtep.is_loopback() && uplink.is_loopback() {
-        // The tasks' packets leave the machine by other links, whose MTU is far below that of `lo`.
+        // The uplink is `lo`, whose MTU is huge. Cap it, because the tasks' packets leave the
+        // machine by real links.
         mtu = mtu.min(Mtu::ETHERNET);
-        // The route of a published port's reply is looked up as if it came in by the uplink.
+        // `lo` needs forwarding too: a published port's reply is routed as if it had arrived on the
+        // uplink.
         if is_ours_to_forward(uplink) {
             unforwarded.insert(uplink.name.clone());
         }
@@ -101,12 +104,13 @@ fn unforwarded(
     routes: &[Route],
     uplink: u32,
 ) -> BTreeSet<String> {
-    // Some links have no address but still carry routes to the outside.
+    // Include links that have a route but no address: the tasks' traffic may use them too.
     let routed: BTreeSet<u32> =
         routes.iter().filter(|route| route.v4 && route.is_main()).filter_map(|r| r.oif).collect();
     let used = |link: &&Link| {
         let own = |(index, address): &(u32, IpNetwork)| *index == link.index && address.is_ipv4();
-        // A link that lost its address keeps our setting, and must not forward foreign traffic.
+        // A link that lost its address still has the forwarding that we enabled. Keep it listed, so
+        // that it stays barred from forwarding foreign traffic.
         let has_our_setting = || forwarding(link).is_some_and(|value| value == FORWARDING);
         link.index == uplink
             || routed.contains(&link.index)
@@ -207,8 +211,9 @@ pub fn read_host_routes() -> Result<HostRoutes, NetlinkError> {
 pub(crate) fn host_routes(Tables { links, addresses, routes, .. }: &Tables) -> HostRoutes {
     let ours: BTreeSet<u32> =
         links.iter().filter(|link| is_ours(link)).map(|link| link.index).collect();
-    // Single addresses still count where a whole pool is routed. The pools are IPv4, and a host's
-    // IPv6 addresses change often.
+    // Also report addresses and next hops singly, so that new subnets can avoid them even if a host
+    // route covers the whole address pool. Skip IPv6: the pools are IPv4, and a host's IPv6
+    // addresses change often.
     let single = |ip: IpAddr| (ip.is_ipv4() && !is_link_local(ip)).then(|| IpNetwork::from(ip));
     let mut found = HostRoutes::default();
     for (index, address) in addresses {
@@ -217,7 +222,8 @@ pub(crate) fn host_routes(Tables { links, addresses, routes, .. }: &Tables) -> H
             found.extra.extend(single(address.ip()));
         }
     }
-    // VPNs often keep their routes in a table of their own.
+    // Read the other IPv4 routing tables too, because VPNs often keep their routes outside the main
+    // table.
     let foreign = |route: &&Route| {
         (route.is_main() || route.v4 && route.is_unicast())
             && route.protocol != rtnl::ROUTE_PROTOCOL

@@ -36,8 +36,8 @@ impl Drop for Permit {
     }
 }
 
-/// Deletes a link, and returns once it has left its namespace, as has a veth's peer. The socket
-/// must be in the calling thread's namespace.
+/// Deletes a link, and returns once the link and its veth peer, if any, have left their namespaces.
+/// The socket must be in the calling thread's namespace.
 pub(crate) fn unlink(socket: &mut Socket, index: u32) -> Result<(), NetlinkError> {
     match delete_in_background(index) {
         Ok(()) => Ok(()),

@@ -1,8 +1,9 @@
-//! Decides when a round must read all maps from the kernel, which is called an audit.
-//!
-//! With many records, an audit takes a second or more, and changes would wait for it. So the large
-//! maps are compared with what the engine wrote in short steps, and any difference triggers an
+//! Decides when a reconciliation round must read all BPF maps from the kernel, which is called an
 //! audit.
+//!
+//! With many records, an audit takes a second or more, and changes would wait for it. So between
+//! audits the engine checks the large maps a small part at a time. Any difference from what it
+//! wrote triggers an audit.
 
 use std::{
     sync::atomic::Ordering,
@@ -16,11 +17,13 @@ use crate::cached_map::Position;
 
 /// With fewer records than this an audit is short, and every periodic round is an audit.
 const STEPWISE_FROM: usize = 2000;
-/// Audits also replace the patched desired state with one that is computed from all records. So
-/// they run without a difference too, after a pause of this length for each record.
+/// The time between audits, per record, while the maps show no damage.
+///
+/// Audits are needed even then: other rounds only patch the desired state, and an audit recomputes
+/// it from all records.
 const PAUSE_PER_RECORD: Duration = Duration::from_millis(20);
-/// The pause per record while rounds fail. Stepwise audits cannot run then, since the last plan is
-/// not in the maps.
+/// The time between audits, per record, while reconciliation fails. The maps then lack a part of
+/// the last plan, so [`Engine::check_maps`] cannot compare them with it.
 const PAUSE_WHILE_FAILING: Duration = Duration::from_micros(500);
 /// A step ends once it has compared this many slots of `MAGLEV`.
 const SLOTS_PER_STEP: usize = 1 << 17;
@@ -30,7 +33,7 @@ const SLOTS_PER_STEP: usize = 1 << 17;
 enum Step {
     /// A part of the map with this index in [`Change::MAPS`].
     Map(usize, Position),
-    /// The tables from this offset on.
+    /// The backend selection tables in `MAGLEV`, from this slot on.
     Tables(u32),
 }
 
@@ -68,7 +71,8 @@ impl Engine {
             return;
         }
         self.check_policies();
-        // The next round reads the small maps from the kernel, and repairs them.
+        // Drop the cached copies of the small maps, so that the next round reads them from the
+        // kernel and repairs them.
         let small = MapId::ALL.into_iter().filter(|map| !Change::MAPS.contains(map));
         small.for_each(|map| self.bpf.map(map).forget());
         let (is_equal, next) = match &self.audit.next {
@@ -80,7 +84,7 @@ impl Engine {
 
     fn check_entries(&self, index: usize, position: &Position) -> (bool, Step) {
         let Some(map) = Change::MAPS.get(index) else { return self.check_tables(0) };
-        // The audit reports why a map cannot be read.
+        // An unreadable map counts as damaged. That triggers an audit, which reports the error.
         match self.bpf.map(*map).compare(position).unwrap_or((false, None)) {
             (is_equal, Some(next)) => (is_equal, Step::Map(index, next)),
             (is_equal, None) => (is_equal, Step::Map(index + 1, Position::default())),

@@ -48,7 +48,8 @@ impl Engine {
         let before = self.ipvs_link;
         match self.balancer {
             Balancer::Ipvs => self.ipvs_link = self.ipvs.reconcile(node, desired, &mut changes),
-            // IPVS must stay while the programs may still send packets to it.
+            // After a failed round the BPF programs may still send packets to IPVS, so keep it for
+            // now.
             Balancer::Ebpf if !report.is_converged() => {}
             Balancer::Ebpf => self.remove_ipvs(report),
         }

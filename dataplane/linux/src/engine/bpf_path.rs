@@ -11,8 +11,11 @@ use crate::{bpf::BpfPath, error::Failure};
 pub const TAP_NAME: &str = "mesh-vtep";
 
 impl Engine {
-    /// Whether the programs encrypt and decrypt single packets. A round may change
-    /// [`BpfPath::On`] to [`BpfPath::Refused`], because some programs are loaded on first use.
+    /// Whether the BPF programs encrypt and decrypt packets themselves, bypassing the packet
+    /// process.
+    ///
+    /// Some programs are loaded on first use, so a later round may change [`BpfPath::On`] to
+    /// [`BpfPath::Refused`].
     #[must_use]
     pub fn bpf_path(&self) -> BpfPath {
         self.bpf.path().clone()
@@ -37,7 +40,8 @@ impl Engine {
         if self.keys_erased {
             return;
         }
-        // A process that the daemon has not announced yet may be writing to the maps.
+        // If the TAP exists, a packet process that the engine has not been told about yet may be
+        // writing keys, so leave them.
         let Ok(host) = self.host() else { return };
         if !host.links.iter().any(|link| link.name == TAP_NAME) {
             self.erase_keys(report);

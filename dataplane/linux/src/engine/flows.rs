@@ -1,11 +1,12 @@
-//! Removes ended flows from the flow table, and migrates flows: a part of the table at a time.
+//! Removes ended flows from the flow table, and moves flows out of an earlier release's tables.
+//! Both jobs handle a part of the table at a time.
 
 use mesh_ebpf_core::{balance, flow};
 
 use super::{Engine, Report};
 use crate::{codec, error::Failure};
 
-/// The minimum step budget of one call of the flow collector.
+/// The minimum for the number of entries that one call of [`Engine::collect_flows`] may visit.
 const FLOW_STEPS: usize = 8192;
 
 impl Engine {
@@ -29,7 +30,8 @@ impl Engine {
             Ok(false) => {}
             Ok(true) => {
                 report.applied.push("migrate the flow tables".to_owned());
-                // The attached programs keep the old tables in memory.
+                // The attached BPF programs still reference the old tables. Another round replaces
+                // the programs, which frees the tables.
                 self.round_again(report);
             }
             Err(error) => {
@@ -42,7 +44,8 @@ impl Engine {
     /// Removes ended flows. Each call scans only a part of the table, so calling it every second is
     /// cheap. Returns the number of removed entries. `now_ns` is CLOCK_MONOTONIC.
     pub fn collect_flows(&mut self, now_ns: u64) -> usize {
-        // An entry whose partner is not copied yet would be mistaken for an orphan.
+        // A flow has an entry for each direction. During a migration only one may have been copied
+        // yet, and it would be removed as an orphan.
         if self.is_migrating() {
             return 0;
         }
@@ -76,7 +79,8 @@ impl Engine {
             if !flow::expired(now_ns, &key, &value, other.as_ref()) {
                 self.flows_seen += 1;
             } else {
-                // If the cursor is the partner entry, the pass restarts, which is harmless.
+                // Delete the entries of both directions. If that deletes the cursor's key, the scan
+                // restarts, which is harmless.
                 for (key, value) in std::iter::once((key, value)).chain(partner.zip(other)) {
                     let bytes = codec::flow_bytes(&key);
                     // If a BPF program deleted the entry first, it has also counted the flow's end.

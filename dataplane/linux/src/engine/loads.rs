@@ -43,7 +43,8 @@ impl Engine {
         for entry in services.filter(|entry| entry.id == service) {
             for backend in &entry.backends {
                 let (flows, total) = self.bpf.load_of(backend.endpoint.get());
-                // Host ports come last, and may repeat a backend of the routing mesh.
+                // A backend may be listed twice: for the routing mesh, and later for a host port.
+                // Keep the first entry.
                 loads.entry(backend.endpoint).or_insert(BackendLoad {
                     network: entry.network,
                     service,
@@ -83,8 +84,8 @@ impl Bpf {
 
     /// Removes the counts of the endpoints that a plan removes.
     pub(super) fn forget_loads(&self, ops: &[Op]) {
-        // An entry that stayed in the earlier version would be carried over again, and never be
-        // removed.
+        // During an upgrade, delete from the earlier version of `LOADS` too. An entry left there
+        // would be copied to the current map again, and never be removed.
         let earlier = LazyCell::new(|| self.earlier_loads());
         for op in ops {
             if let Op::Delete { key: Key::Endpoint(endpoint), .. } = op {

@@ -13,8 +13,9 @@ use super::{Engine, Report};
 use crate::{error::OpError, netns, nft::Nft};
 
 impl Engine {
-    /// Why the kernel cannot masquerade IPv6, if a task has needed that. The programs then refuse
-    /// the tasks' IPv6 packets to the outside, for as long as this engine is open.
+    /// Why the kernel cannot masquerade IPv6, if a task has needed that. The BPF programs then
+    /// refuse the tasks' IPv6 packets to destinations outside the cluster, for as long as this
+    /// engine is open.
     #[must_use]
     pub fn without_nat6(&self) -> Option<&str> {
         self.without_nat6.as_deref()
@@ -29,8 +30,10 @@ impl Engine {
     }
 
     /// Whether this round has shown that the kernel lacks IPv6 NAT. The next round then omits IPv6
-    /// masquerading. A failure that does not repeat in an empty namespace has another cause, and is
-    /// retried as usual.
+    /// masquerading.
+    ///
+    /// If installing the IPv6 nft table failed, this tries the table in an empty namespace. If it
+    /// works there, the failure has another cause and is retried as usual.
     pub(super) fn detect_missing_nat6(&mut self, report: &Report) -> bool {
         let failed = report.failures.iter().any(|it| it.key == Some(Key::Nft(Family::V6)));
         if !failed || self.without_nat6.is_some() {
@@ -56,7 +59,7 @@ fn probe_table_error(family: Family, body: &str) -> Option<String> {
 mod tests {
     use super::*;
 
-    /// Needs root, like the tests of the kernel.
+    /// Needs root, like the tests in `tests/kernel`.
     #[test]
     fn only_a_table_that_the_kernel_refuses_has_a_reason() {
         assert_eq!(probe_table_error(Family::V4, "chain c {\n}\n"), None);

@@ -10,14 +10,17 @@ use mesh_dataplane::{
 use super::{Engine, Report, monotonic_ns};
 
 impl Engine {
-    /// Writes the rules that the plan's flags and published ports will need.
+    /// Writes the network policy rules. This runs before the plan is applied, so the rules exist
+    /// before any interface or published port needs them.
     pub(super) fn install_policies(&mut self, full: &Desired, report: &mut Report) {
         let (wanted, mut outcome) = (wanted(full, &self.records), Outcome::default());
         let result = self.policy.install(&wanted, &mut self.bpf.policy, &mut outcome);
         report.add_policy(outcome, result);
     }
 
-    /// Retires unwanted rules, unless the plan has left an outdated entry that may still need them.
+    /// Retires the policy rules that are no longer wanted. Does nothing if the map entry of an
+    /// interface, endpoint or service could not be changed or deleted, because it may still need
+    /// them.
     pub(super) fn retire_policies(&mut self, ops: &[Op], done: &[Key], report: &mut Report) {
         let has_identity =
             |key: &&Key| matches!(key, Key::Port(_) | Key::Endpoint(_) | Key::Service(_));

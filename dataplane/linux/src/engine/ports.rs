@@ -53,8 +53,8 @@ impl Engine {
         }
     }
 
-    /// The local addresses at which published ports stay closed until `publish_on` asks for them,
-    /// because an earlier release did not answer there.
+    /// The local addresses at which published ports stay closed because an earlier release did not
+    /// answer there. The operator opens them with the setting `publish_on`.
     pub fn withheld_addresses(&mut self) -> BTreeSet<IpNetwork> {
         let (Ok(underlay), Ok(host)) = (self.underlay(), self.host()) else {
             return BTreeSet::new();
@@ -64,21 +64,24 @@ impl Engine {
         places.unwrap_or_default().withheld
     }
 
-    /// Whether no published port answers at `127.0.0.1`. The programs replace that address with one
-    /// of the node's IPv4 addresses for published ports, and the node may have none.
+    /// Whether published ports are unreachable at `127.0.0.1`. The BPF programs rewrite that
+    /// address to an IPv4 address of the node at which ports are published, so it fails if there is
+    /// none.
     #[must_use]
     pub fn lacks_ipv4_loopback(&self) -> bool {
         let config = self.last.as_ref().and_then(|last| last.objects.get(&Key::Config));
         matches!(config, Some(Value::Config(config)) if config.own.is_none())
     }
 
-    /// Why processes can bind a published port without getting "address in use", if they can.
+    /// Why the BPF programs that refuse a `bind` to a published port could not be attached, if so.
+    /// Processes can then bind such a port without getting "address in use".
     #[must_use]
     pub fn unguarded(&self) -> Option<&str> {
         self.unguarded.as_deref()
     }
 
-    /// Why the kernel may assign a published port as an ephemeral port, if it may.
+    /// Why published ports could not be reserved, if so. The kernel may then assign them as
+    /// ephemeral ports.
     #[must_use]
     pub fn unreserved(&self) -> Option<&str> {
         self.unreserved.as_deref()
@@ -92,16 +95,19 @@ impl Engine {
     }
 
     /// Returns a closure that finds processes which listen on a published port and so receive no
-    /// connections. They bound the port while no guard was attached, for example before the host's
-    /// first daemon started. Any thread in this namespace may run the closure.
+    /// connections. Any thread in this namespace may run the closure.
+    ///
+    /// Such a process bound the port while no BPF program was attached to refuse the `bind`, for
+    /// example before the host's first daemon started.
     pub fn scan_unguarded_listeners(&mut self) -> impl FnOnce() -> Vec<Missing> + Send + use<> {
-        // For UDP, a server's socket cannot be distinguished from a client's.
+        // Check only TCP: a UDP server's socket cannot be distinguished from a client's.
         let ours = |port: &&PublishedPort| {
             port.protocol == Protocol::Tcp && port.answers != Answers::Nowhere
         };
         let reach = |port: &PublishedPort| {
             let (_, mut reach) = port.opening();
-            // On loopback a host socket gets its connections in any case.
+            // Ignore loopback addresses: there a host process gets its connections even if the port
+            // is published.
             reach.addresses.retain(|address, _| !address.is_loopback());
             ((port.protocol, port.port), reach)
         };
@@ -131,7 +137,8 @@ impl Engine {
         }
     }
 
-    /// Looks up the owner of each port whose owner is uncertain. Returns whether any owner changed.
+    /// For each published port that is still undecided, checks whether it belongs to the mesh or to
+    /// a host process that listens on it. Returns whether any owner changed.
     pub(super) fn check_port_owners(&mut self, underlay: &Underlay) -> bool {
         self.port_check_error = None;
         if self.ports.pending().is_empty() {
@@ -139,7 +146,8 @@ impl Engine {
         }
         let pending = self.ports.pending().iter().map(|(port, claim)| (*port, claim.reach.clone()));
         let programs = sockets::programs_at(&pending.collect(), &underlay.addresses);
-        // A process that binds a port listed in the maps gets "address in use".
+        // Once a port is in the BPF maps, binding it fails with "address in use". Until then a
+        // process could still take it, so it must be checked again.
         let guarded = answered_among(&self.bpf, self.ports.pending().keys().copied());
         match programs.and_then(|programs| Ok((programs, guarded?))) {
             Ok((programs, guarded)) => Arc::make_mut(&mut self.ports).settle(programs, &guarded),

@@ -37,8 +37,9 @@ pub struct Report {
     pub healed: usize,
     /// The operations that failed. The next round retries them.
     pub failures: Vec<Failure>,
-    /// Why the rules of some workloads are not in force. The round converges all the same, because
-    /// one service's rules must not hold up the revision that all others wait for.
+    /// Why the network policy rules of some workloads are not in force. The round still counts as
+    /// converged, so that one service's rules cannot keep the node from acknowledging a revision
+    /// that other services wait for.
     pub policy_failures: Vec<String>,
     /// Leases whose namespace is gone, along with its interfaces. The caller should detach them.
     pub gone: Vec<Lease>,
@@ -104,7 +105,8 @@ impl Engine {
         if self.detect_missing_nat6(&report) {
             self.round_again(&mut report);
         }
-        // From now on, binding a new port fails. A process that bound it before then keeps it.
+        // Newly published ports are now in the maps, so binding them fails. Check once more for a
+        // process that bound one just before: it keeps the port.
         if !self.ports.pending().is_empty()
             && let Ok(underlay) = self.underlay()
             && self.check_port_owners(&underlay)
@@ -173,7 +175,8 @@ impl Engine {
             self.patched = true;
         }
         change.reassign_forms(&full, &mut self.tables);
-        // The round distinguishes repairs from changes by comparing the same part of both states.
+        // An operation counts as a repair if `last` wanted the same state. This round plans only
+        // the changed part, so `last` must be the old state of just that part.
         self.last = Some(Arc::new(change.before.clone()));
         let report = self.reconcile_now(Arc::clone(&full), Some(&change), tasks);
         self.last = Some(Arc::clone(&full));
@@ -218,12 +221,14 @@ impl Engine {
             if let Key::Hook(hook) = key
                 && let Err(error) = self.bpf.load_for(*hook)
             {
-                // Tasks without rules do not need `to_task`.
+                // Only tasks with policy rules need the program `to_task`, so attribute its failure
+                // to this hook and not to the whole round.
                 let key = matches!(hook, Hook::ToTask(_)).then(|| key.clone());
                 report.failures.push(Failure { key, message: error.to_string() });
             }
         }
-        // If ports are published on the uplink only, processes may still bind them for other links.
+        // Make `bind` fail for published ports. Skip that if they are published on the uplink only,
+        // since processes may then use them on other links.
         if !desired.objects.is_empty() && self.config.publish_on != PublishOn::Uplink {
             let guarded = self.bpf.guard_ports();
             self.unguarded = guarded.as_ref().err().map(ToString::to_string);
@@ -276,7 +281,8 @@ impl Engine {
         let done = apply.apply_all(&plan.ops, &mut report.failures);
         self.bpf.forget_loads(&plan.ops);
         self.changed(&plan.ops).into_iter().for_each(|task| self.task_cache.forget(task));
-        // A hook that has no program at all cannot hold up a migration.
+        // A flow migration must wait while any hook still runs its old program. A hook that had no
+        // program does not count, even if attaching failed.
         let keeps_old = |op: &Op| {
             let had_program = !matches!(op, Op::Put { old: None, .. });
             matches!(op.key(), Key::Hook(_)) && had_program && !done.contains(op.key())
@@ -303,9 +309,10 @@ impl Engine {
         report
     }
 
-    /// Adds the applied operations to the report, and counts the repairs among them. `were_cramped`
-    /// means that the previous round could not place every table. Changes to the services' entries
-    /// then finish that round's work, and are not repairs.
+    /// Adds the applied operations to the report, and counts the repairs among them.
+    ///
+    /// `were_cramped` means that the previous round found no room in `MAGLEV` for some backend
+    /// table. Changes to the services' entries then finish that round's work, and are not repairs.
     fn record_applied(
         &self,
         ops: &[Op],
@@ -326,8 +333,8 @@ impl Engine {
             desired.objects.get(key),
         ) {
             (Some(before), Some(now)) => before == now,
-            // The object belongs to a service or is a stray, or it is left over from something
-            // that disappeared by itself, such as an ended task. It is a repair only if no
+            // Neither desired state lists the object: it is a service's map entry, a stray, or a
+            // leftover of something like an ended task. The operation is a repair only if no
             // service changed and no desired object went away.
             (None, None) => !were_cramped && *only_grew,
             _ => false,

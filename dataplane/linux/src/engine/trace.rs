@@ -1,4 +1,5 @@
-//! The engine's part in a trace: selecting the copy of the programs that rounds attach.
+//! The engine's part in `meshctl trace`: switching between the normal BPF programs and a copy that
+//! reports trace events.
 
 use std::io;
 

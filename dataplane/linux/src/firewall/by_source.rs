@@ -26,7 +26,7 @@ pub(super) fn check_table(name: &str, table: &str, ranges: &[String]) -> Vec<Mis
                 continue;
             };
             let owner = if chain.starts_with("ts-") { "Tailscale's" } else { "the firewall's" };
-            // The IPv6 range is the same in every cluster.
+            // Suggest other ranges only for IPv4: the IPv6 range is the same in every cluster.
             let alternative = match family_of(range) {
                 Family::V4 => ", or create the cluster again with other ranges",
                 Family::V6 => "",
@@ -71,8 +71,8 @@ fn walk<'a>(
             Verdict::Drop if rule.names_range && !rule.has_unknown_match => {
                 return Some(Outcome::DroppedBySource(chain, text));
             }
-            // If a rule accepts some of the range by name, its owner has made an exception for the
-            // tasks.
+            // The rule explicitly accepts packets from the range, so the administrator has made an
+            // exception for the tasks.
             Verdict::Accept if rule.names_range => return Some(Outcome::Other),
             Verdict::Accept | Verdict::Drop if for_all => return Some(Outcome::Other),
             Verdict::Return if for_all => return None,
@@ -122,7 +122,8 @@ impl<'a> Rule<'a> {
                         "{" => words.by_ref().take_while(|word| *word != "}").collect(),
                         one => vec![one],
                     };
-                    // The members of a named set are not listed.
+                    // The rule does not show the members of a named set (`@name`), so it is unknown
+                    // what the set matches.
                     has_unknown_match |= values.iter().any(|value| value.starts_with('@'));
                     let is_source = matches!(word, "saddr" | "-s");
                     let fits = |value: &&str| match is_source {

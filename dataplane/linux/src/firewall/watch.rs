@@ -35,7 +35,8 @@ const EVENTS_MAX: usize = 4096;
 const DROPS_MAX: usize = 64;
 const RECEIVE_BUFFER: i32 = 2 << 20;
 
-/// Reports the drops of matching packets in one namespace. Dropping it restores the ruleset.
+/// Reports which matching packets the firewall drops in one namespace. The ruleset is restored when
+/// this value goes out of scope.
 #[derive(Debug)]
 pub struct FirewallWatch {
     /// The kernel deletes the table when this socket closes, even if the process is killed.
@@ -168,7 +169,8 @@ mod tests {
         sender.send();
         let found = watch.take().unwrap().into_iter().find(|it| (it.src, it.dst) == (from, to));
         drop(watch);
-        // A child process of another test may hold the socket until it calls `exec`.
+        // The table disappears when its socket closes. Wait for that, because a child forked by
+        // another test may hold the socket until it calls `exec`.
         let deadline = Instant::now() + Duration::from_secs(10);
         while stdout_of("nft", &["list", "ruleset"]) != before {
             assert!(Instant::now() < deadline, "the table stays");
@@ -176,7 +178,7 @@ mod tests {
         found.map(|it| (format!("{} {}", it.table, it.chain), it.handle.is_some()))
     }
 
-    /// Needs root, like the tests of the kernel.
+    /// Needs root, like the tests in `tests/kernel`.
     #[test]
     fn the_dropping_chain_is_named_and_the_ruleset_is_restored() {
         let test = || {

@@ -96,7 +96,8 @@ impl Family {
                 .text(SVC_ATTR_SCHED_NAME, name)
                 // The flags are followed by a mask, which selects all of them.
                 .attr(SVC_ATTR_FLAGS, &[flags.to_ne_bytes(), [0xff; 4]].concat())
-                // Both attributes are for persistence, but the kernel requires them in any case.
+                // The timeout and the netmask matter only for persistent services, but the kernel
+                // always requires them.
                 .u32(SVC_ATTR_TIMEOUT, 0)
                 .u32(SVC_ATTR_NETMASK, if key.at.is_ipv4() { u32::MAX } else { 128 })
         })
@@ -158,7 +159,8 @@ fn socket_addr(nest: &[u8], [family, address, port]: [u16; 3]) -> Option<SocketA
     Some(SocketAddr::new(address, u16::from_be(u16_at(find(nest, port)?, 0)?)))
 }
 
-/// Also returns `None` for firewall-mark and SCTP services, which our packets never match.
+/// Parses a virtual service. Returns `None` if it is malformed, and for firewall-mark and SCTP
+/// services, which our packets never match.
 pub(super) fn parse_service(body: &[u8]) -> Option<(Virtual, Scheduler)> {
     let nest = find(body.get(HEADER..)?, CMD_ATTR_SERVICE)?;
     let number = u16_at(find(nest, SVC_ATTR_PROTOCOL)?, 0)?;

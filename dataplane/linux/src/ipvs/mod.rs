@@ -116,7 +116,8 @@ impl Ipvs {
         changes.was_in_use = self.written.is_some();
         let mut result = self.write((node_netns, node), desired, changes);
         if matches!(result, Err(Problem::Failed { .. })) {
-            // Someone may have changed state that this round had cached or had already read.
+            // The failure may come from someone changing IPVS after we read its state. Drop the
+            // cache and retry once.
             self.kernel = None;
             result = self.write((node_netns, node), desired, changes);
         }
@@ -176,7 +177,8 @@ impl Ipvs {
 
 fn refused(step: &Step, error: OpError) -> Problem {
     match (step, &error) {
-        // The kernel has already tried to load the scheduler's module.
+        // `ENOENT` means that the scheduler is not installed: the kernel has already tried to load
+        // its module.
         (
             Step::AddService(_, scheduler) | Step::SetService(_, scheduler),
             OpError::Netlink(error),

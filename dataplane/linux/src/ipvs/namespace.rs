@@ -31,23 +31,26 @@ use crate::{
 };
 
 const DIRECTORY: &str = "/run/netns";
-/// The pair's end in the node's namespace.
+/// The name of the veth in the node's namespace that leads to IPVS's namespace.
 const OUTER: &str = "mesh-lb";
 /// No frame is addressed to this MAC. It marks the link as ours until the alias is set.
 const OUTER_MAC: Mac = Mac([0x0a, 0xff, 0xff, 0xff, 0xff, 0xff]);
 const INNER: &str = "mesh0";
-/// The largest MTU of a veth. The BPF programs know each backend's path MTU and report it.
+/// The largest MTU that a veth allows. This link need not limit packets: the BPF programs know each
+/// backend's path MTU and report it to the sender.
 const MTU: u32 = 65_535;
 
 /// Sysctls below `/proc/sys/net/ipv4` with their acceptable values. The first value is written.
 const SETTINGS: [(&str, &[&str]); 9] = [
-    // There is no route back to clients.
+    // This namespace has no route back to clients, so reverse path filtering would drop their
+    // packets.
     ("conf/all/rp_filter", &["0"]),
     ("conf/mesh0/rp_filter", &["0"]),
     // A client's address may be one of this node's, if a router hairpins its packets.
     ("conf/all/accept_local", &["1"]),
     ("vs/conntrack", &["0"]),
-    // IPVS adopts connections that it does not know: those from another node, or older ones.
+    // Let IPVS adopt a connection whose SYN it did not see, because the connection began on another
+    // node or before IPVS tracked it.
     ("vs/sloppy_tcp", &["1"]),
     // A reused client port is rescheduled instead of returning to a draining backend.
     ("vs/conn_reuse_mode", &["3"]),
@@ -59,13 +62,13 @@ const SETTINGS: [(&str, &[&str]); 9] = [
     ("vs/drop_entry", &["1", "2"]),
 ];
 
-/// Whether a link in the node's namespace is the outer end of the pair.
+/// Whether a link in the node's namespace is our veth to IPVS's namespace.
 pub(crate) fn is_outer_end(link: &Link) -> bool {
     (link.name == OUTER && link.kind == "veth")
         && (link.alias == LINK_ALIAS || link.mac == Some(OUTER_MAC))
 }
 
-/// Finds the outer end of the pair.
+/// Finds the node's end of the veth pair to IPVS's namespace.
 pub(super) fn outer(node: &mut Socket) -> Result<Option<Link>, OpError> {
     Ok(rtnl::link_named(node, OUTER)?.filter(is_outer_end))
 }
@@ -189,8 +192,8 @@ impl Namespace {
         let (outer, inner) = match (outer(node)?, rtnl::link_named(&mut self.route, INNER)?) {
             (Some(outer), Some(inner)) if self.are_paired(node, &outer, &inner)? => (outer, inner),
             (outer, inner) => {
-                // One end was renamed or moved, or the pair leads to a namespace that lost its
-                // name.
+                // Delete what is left of a broken pair before creating a new one. An end may have
+                // been renamed or moved, or may lead to a namespace that lost its name.
                 for (socket, end) in [(&mut *node, outer), (&mut self.route, inner)] {
                     if let Some(end) = end {
                         ignore_missing(rtnl::delete_link(socket, end.index))?;
@@ -223,7 +226,7 @@ impl Namespace {
         let end = |name, mac| VethEnd { name, mac, mtu: MTU, gso_max: None, gso_segments: None };
         let (outer, inner) = (end(OUTER, OUTER_MAC), end(INNER, Mac(IPVS_MAC)));
         rtnl::add_veth(node, &outer, &inner, self.netns.file().as_fd())?;
-        // Otherwise the kernel would send its own IPv6 packets on the link.
+        // Disable IPv6, or the kernel would send IPv6 packets of its own on the link.
         let disable_ipv6 =
             |link: &str| write_sysctl(&format!("net/ipv6/conf/{link}/disable_ipv6"), "1");
         disable_ipv6(OUTER)?;
@@ -272,7 +275,8 @@ fn path(name: &str) -> PathBuf {
     Path::new(DIRECTORY).join(name)
 }
 
-/// The alias names the node's namespace, so that two nodes on one machine stay apart.
+/// The alias for `lo` that marks IPVS's namespace as ours. It includes the id of the node's
+/// namespace, so that two nodes on one machine do not take each other's.
 fn mark(node_netns: &Netns) -> String {
     format!("{LINK_ALIAS}: IPVS of {}", node_netns.id())
 }

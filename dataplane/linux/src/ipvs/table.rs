@@ -20,9 +20,12 @@ use crate::{
     rtnl::{self, Route},
 };
 
-/// For established TCP this is twice IPVS's default of 900 s. It is not longer because IPVS does
-/// not see a backend's reset, so `wlc` counts such a connection until it times out. A connection
-/// that timed out still works: its next packet is rescheduled, and the programs know its backend.
+/// IPVS's idle timeouts in seconds: for established TCP, for TCP after a FIN, and for UDP.
+///
+/// The first is twice IPVS's default of 900 s. It is not longer because IPVS does not see a
+/// backend's reset, so the `wlc` scheduler counts such a connection until it times out. A
+/// connection that timed out still works: IPVS schedules its next packet anew, but the BPF programs
+/// remember its original backend.
 const TIMEOUTS: Timeouts = [1800, 120, 300];
 /// IPVS sends no change notifications, and listing a service's servers takes one request. So each
 /// round rereads only this many services, plus those that are new or that we changed.
@@ -65,7 +68,7 @@ impl Kernel {
         Ok(())
     }
 
-    /// Reads the current state. `link` is the index of the pair's inner end.
+    /// Reads the current state. `link` is the index of the veth inside IPVS's namespace.
     pub(super) fn read(&mut self, namespace: &mut Namespace, link: u32) -> Result<&Held, OpError> {
         let routes = rtnl::routes(&mut namespace.route)?;
         let local = |(index, address): (u32, IpNetwork)| {
@@ -110,7 +113,8 @@ impl Kernel {
                 Some(known) => known.servers,
                 None => {
                     let replies = socket.dump(&self.family.service(Command::GetDest, key, None))?;
-                    // The kernel lists the newest first.
+                    // The kernel lists the newest server first. Reverse that to get the order in
+                    // which they were added.
                     let replies = replies.iter().rev();
                     replies.filter_map(|reply| message::parse_server(&reply.body)).collect()
                 }
@@ -133,7 +137,8 @@ impl Kernel {
         let host = |to: &IpAddr| IpNetwork::from(*to);
         let request = match step {
             Step::AddAddress(at) => {
-                // Adding an address that already exists would not restore its route.
+                // Delete the address first: if it exists but has lost its local route, adding it
+                // again would not restore the route.
                 ignore_missing(rtnl::delete_address(route, LOOPBACK_IFINDEX, host(at)))?;
                 return Ok(rtnl::add_address(route, LOOPBACK_IFINDEX, host(at))?);
             }

@@ -53,7 +53,8 @@ pub(crate) fn add_address(
     let mut message = address_message(index, address);
     message.attributes.push(AddressAttribute::Address(address.ip()));
     message.attributes.push(AddressAttribute::Flags(AddressFlags::Nodad));
-    // Programs and scripts expect an address on an Ethernet link to name its subnet's broadcast.
+    // Set the subnet's broadcast address too: applications and scripts expect one on an Ethernet
+    // link.
     if let IpNetwork::V4(subnet) = address
         && subnet.prefix() < 31
         && !subnet.ip().is_loopback()

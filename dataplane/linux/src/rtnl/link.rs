@@ -85,7 +85,8 @@ fn parse_link(body: &[u8]) -> Option<Link> {
     for attribute in attributes_after(&header, body) {
         let value = attribute.value();
         match attribute.kind() {
-            // The kernel allows names and aliases that are not UTF-8, and the library does not.
+            // Decode these ourselves: the kernel allows names and aliases that are not UTF-8, which
+            // `netlink-packet-route` rejects.
             libc::IFLA_IFNAME => link.name = text_of(value),
             libc::IFLA_IFALIAS => link.alias = text_of(value),
             libc::IFLA_PROP_LIST => {
@@ -137,7 +138,8 @@ fn parse_vxlan(options: &[u8], link: &mut Link) {
             Ok(InfoVxlan::Port(port)) => link.vxlan_port = Some(port),
             Ok(InfoVxlan::Learning(on)) => link.vxlan_learning = on,
             Ok(InfoVxlan::CollectMetadata(on)) => link.vxlan_metadata = on,
-            // The library accepts this option only as a byte. As a flag it has no value.
+            // `netlink-packet-route` parses this option only if it has a one-byte value. It may
+            // also come as a flag without a value, which means that it is on.
             Err(_) if option.kind() == InfoVxlan::CollectMetadata(true).kind() => {
                 link.vxlan_metadata = option.value().is_empty();
             }

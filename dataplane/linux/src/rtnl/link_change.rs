@@ -70,7 +70,8 @@ pub(crate) fn add_vxlan(
         InfoVxlan::Learning(false),
         InfoVxlan::Port(port),
         InfoVxlan::UDPCsum(false),
-        // The programs compute no outer checksum over IPv6 either (RFC 6935).
+        // Accept a zero UDP checksum over IPv6 (RFC 6935), because the BPF programs send tunnel
+        // packets without one.
         InfoVxlan::UDPZeroCsumRX(true),
     ];
     create(socket, message, InfoKind::Vxlan, InfoData::Vxlan(options))

@@ -1,4 +1,4 @@
-//! Connects the library's messages to our socket.
+//! Sends and receives `netlink-packet-route` messages over our netlink socket.
 
 use std::net::IpAddr;
 

@@ -16,9 +16,11 @@ use netlink_packet_route::{
 use super::message::{attributes_after, dump, family_of, request};
 use crate::netlink::{NetlinkError, Socket};
 
-/// The interval between a link's requests for an address, in milliseconds. The kernel defaults to 3
-/// probes, 1000 ms apart, so a task would wait a second if it called another just before the node
-/// learned of that task. Our programs answer the requests on the node, so more probes cost little.
+/// The interval between a link's ARP requests or neighbour solicitations, in milliseconds.
+///
+/// The kernel defaults to 3 probes, 1000 ms apart. A task would then wait a second if it contacted
+/// a new task just before its node learned of that task. The BPF programs answer the requests
+/// locally, so more probes cost little.
 const PROBE_INTERVAL: u64 = 100;
 /// The probes take three seconds in total, as by default.
 const PROBES: u32 = 30;

@@ -35,7 +35,7 @@ const NEEDED: [u16; 6] = [
     libc::RTA_TABLE,
 ];
 
-/// The sizes that a route sets. 0 means that it does not set that size.
+/// A route's MTU and advertised MSS. 0 means that the route does not set the value.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Default)]
 pub(crate) struct Metrics {
     pub(crate) mtu: u32,
@@ -132,8 +132,8 @@ impl Route {
 
 /// The routes of all tables.
 pub(crate) fn routes(socket: &mut Socket) -> Result<Vec<Route>, NetlinkError> {
-    // A cached IPv6 entry has the protocol of its route, so it would be mistaken for one of our
-    // routes.
+    // Skip cached entries. An IPv6 one inherits `rtm_protocol` from the route that it derives from,
+    // so it could be mistaken for one of our routes.
     let parse = |body: &[u8]| parse_route(body).filter(|route| !route.is_cached);
     dump(socket, &RouteNetlinkMessage::GetRoute(RouteMessage::default()), parse)
 }

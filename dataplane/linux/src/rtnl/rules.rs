@@ -26,7 +26,7 @@ const PRIORITY: u32 = 32_765;
 /// Whether the kernel has rules in a family (`CONFIG_IP_MULTIPLE_TABLES`, and its IPv6 equivalent).
 /// A kernel without them would put a route for [`REPLY_TABLE`] into the main table.
 pub(crate) fn are_supported(socket: &mut Socket, family: Family) -> bool {
-    // A kernel that has rules lists at least that of the main table.
+    // A kernel that supports rules lists at least one: the rule for the main table.
     let listed = socket.dump(&request(&listing(family_of(family.unspecified())), 0));
     listed.map_or_else(|error| !is_unsupported(&error), |all| !all.is_empty())
 }

@@ -7,7 +7,8 @@ use netlink_packet_route::link::{AfSpecInet, AfSpecInet6};
 use super::{link::Link, message::attributes};
 use crate::netlink::{NetlinkError, Request, Socket};
 
-// The library has no netconf messages (`include/uapi/linux/netconf.h`).
+// `netlink-packet-route` has no netconf messages, so these come from
+// `include/uapi/linux/netconf.h`.
 const NETCONFA_IFINDEX: u16 = 1;
 const NETCONFA_FORWARDING: u16 = 2;
 const NETCONFA_RP_FILTER: u16 = 3;

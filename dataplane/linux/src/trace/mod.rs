@@ -1,8 +1,8 @@
-//! A node's part in `meshctl trace`: a traced copy of the programs, the events that it reports, and
-//! the probe packet.
+//! A node's part in `meshctl trace`: a copy of the BPF programs with tracing enabled, the events
+//! that it reports, and the probe packet.
 //!
-//! The copy uses the node's real maps. While the engine holds the copy, its programs are the
-//! desired ones. One round attaches them and a later round replaces them, just as after a daemon
+//! The copy uses the node's real maps. While the engine has the copy, reconciliation attaches it in
+//! place of the normal programs, and afterwards swaps them back. Both swaps work as after a daemon
 //! restart, so no packet ever passes a hook without a program.
 
 #![allow(unsafe_code, reason = "the entries of two maps are plain bytes")]
@@ -86,7 +86,8 @@ struct Plain<T>(T);
 // SAFETY: the type is `repr(C)` and has only integers. The ABI crate asserts its size, so it has no
 // padding.
 unsafe impl Pod for Plain<abi::Filter> {}
-// SAFETY: as above.
+// SAFETY: `Event` is `repr(C)` and has only integers. The ABI crate asserts its size, so it has no
+// padding.
 unsafe impl Pod for Plain<Event> {}
 
 /// Sets the packet filter of a [`Traced`] copy, and reads its events.
@@ -113,8 +114,8 @@ impl Tap {
         })
     }
 
-    /// Reports matching packets for at most `time`. The limit is needed because the programs
-    /// outlive the daemon.
+    /// Reports matching packets for at most `time`. Without this limit, the BPF programs would
+    /// trace for ever if the daemon died.
     ///
     /// # Errors
     /// Fails if the kernel rejects the call.
@@ -181,11 +182,12 @@ fn sighting(event: &Event, link: &str) -> Option<Sighting> {
     let before = packet(&event.before)?;
     let grew = |counter: &Counter| event.counted.get(*counter as usize).is_some_and(|by| *by != 0);
     let counted = || Counter::ALL.iter().copied().filter(grew);
-    // On both encryption paths, a packet leaves `to_tap` for the tunnel, and the next node sees the
-    // same inner headers. The counters show which path it took. Managers of release 2 rely on this
-    // to follow the packet.
+    // Report a packet that `to_tap` encrypted like one that it left to the packet process: as
+    // passed, with its inner headers, which the next node sees too. Managers of release 2 need that
+    // to follow the packet. Only the counters show who encrypted it.
     let is_encrypted = grew(&Counter::BpfEncrypted);
-    // The filter has not checked the packet that left, and a manager of release 2 cannot read IPv6.
+    // Keep the original headers also if the program changed the IP version. The trace filter has
+    // matched only the original packet, and a manager of release 2 cannot parse IPv6 headers.
     let is_readable = !is_encrypted && event.after.version == event.before.version;
     Some(Sighting {
         at_ns: event.at_ns,

@@ -171,8 +171,8 @@ fn checksum(bytes: &[u8]) -> u16 {
     !(fold(fold(bytes.chunks(2).map(word).sum())) as u16)
 }
 
-/// Whether a raw socket has received the reply to our echo request. Only for IPv4 does it pass on
-/// the IP header.
+/// Whether a raw socket has received the reply to our echo request. `packet` includes the IP header
+/// for IPv4, but not for IPv6.
 fn is_reply(packet: &[u8], is_ipv6: bool, identifier: u16) -> bool {
     let (header, reply) = match is_ipv6 {
         true => (0, icmp6::ECHO_REPLY),

@@ -5,12 +5,15 @@ use std::{collections::BTreeMap, time::Duration};
 use mesh_ebpf_abi::traffic::{CAPACITY, Counts, Key, PEER_ADDRESS, POOL, QUOTA};
 use mesh_ebpf_core::traffic::pool;
 
-/// The idle timeout of entries that a scan or a flood has left, if they block new entries.
+/// The shorter idle timeout that applies when a port scan or a flood has left too little room for
+/// new entries.
 const CROWDED_IDLE: Duration = Duration::from_secs(600);
-/// Idle entries stay in the kernel, where they outlive the daemon, until their table has this many.
+/// Once a table has this many entries, they expire after [`CROWDED_IDLE`] at the latest. Until then
+/// idle entries stay in the kernel, where they survive a restart of the daemon.
 const CROWDED_ENTRIES: usize = CAPACITY as usize / 4 * 3;
 
-/// How much of each quota and pool some entries use.
+/// How many entries are charged to each limit. A quota limits one workload or pair of peers, and a
+/// pool is shared by all.
 #[derive(Default)]
 pub(super) struct Usage {
     pub(super) quotas: BTreeMap<Key, u64>,
@@ -34,7 +37,8 @@ impl Usage {
         self.pools.get(&index).copied().unwrap_or(0)
     }
 
-    /// Whether this key's quota or pool is exhausted, so that the programs would fold further keys.
+    /// Whether this key's quota or pool is exhausted, so that the BPF programs would count new
+    /// ports or addresses under a catch-all key.
     fn is_crowded(&self, key: &Key) -> bool {
         let used = self.quotas.get(&key.quota()).copied().unwrap_or(0);
         used >= QUOTA || pool(key, used).is_some_and(|index| self.pool(index) >= POOL)

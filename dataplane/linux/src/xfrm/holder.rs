@@ -33,7 +33,8 @@ const EXIT_TIMEOUT_MS: u16 = 5000;
 #[derive(Debug)]
 pub(crate) struct Holder {
     socket: UdpSocket,
-    /// The holder's program and arguments. If empty, no holder is started.
+    /// The program and arguments of the process that keeps the socket open. If empty, no such
+    /// process is started.
     command: Vec<OsString>,
     pid_file: PathBuf,
     process: Option<Process>,
@@ -41,8 +42,8 @@ pub(crate) struct Holder {
 }
 
 impl Holder {
-    /// Takes the socket from the running holder, or opens the socket and starts a holder. A holder
-    /// whose socket has another address is killed.
+    /// Takes the ESP socket from the process that keeps it open (the holder), or opens the socket
+    /// and starts a holder. A holder whose socket has another address is killed.
     pub(crate) fn open(
         local: SocketAddr,
         directory: &Path,
@@ -66,7 +67,7 @@ impl Holder {
         Ok(holder)
     }
 
-    /// Restarts the holder if it has exited.
+    /// Restarts the process that keeps the socket open, if it has exited.
     pub(crate) fn ensure(&mut self) -> io::Result<()> {
         if self.process.as_ref().is_some_and(Process::is_running) {
             return Ok(());
@@ -106,7 +107,7 @@ impl Holder {
     }
 }
 
-/// Kills the holder that an earlier daemon left, if any.
+/// Kills the process that an earlier daemon started to keep the ESP socket open, if any.
 pub(crate) fn sweep(directory: &Path) -> io::Result<()> {
     if let Some((process, _)) = find(directory) {
         process.kill()?;
@@ -193,8 +194,8 @@ fn owned(result: libc::c_long) -> io::Result<OwnedFd> {
 
 /// Opens a socket on which the kernel decrypts ESP.
 ///
-/// It must not use `UDP_GRO`. Datagrams that were coalesced, or never segmented as on a veth, would
-/// be treated as a single packet.
+/// It must not use `UDP_GRO`. Several datagrams could then arrive in one buffer, merged by GRO or
+/// left unsegmented by a veth, and would be treated as a single ESP packet.
 pub(crate) fn open(local: SocketAddr) -> io::Result<UdpSocket> {
     let socket = UdpSocket::bind(local)?;
     let value = UDP_ENCAP_ESPINUDP;

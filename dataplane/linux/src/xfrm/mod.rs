@@ -83,10 +83,10 @@ pub struct KernelEncryptor {
     socket: Socket,
     nft: Nft,
     holder: Holder,
-    /// The SAs that have been created. None of them may be created a second time.
+    /// The SAs that have been created. Creating one a second time would reuse its sequence numbers.
     created: BTreeSet<SaId>,
     state: State,
-    /// The lost SAs that the last installation reported.
+    /// The SAs that someone else removed or changed, as last reported in [`Installed::lost`].
     lost: BTreeSet<SaId>,
 }
 
@@ -98,11 +98,11 @@ struct State {
     sums: Totals,
 }
 
-/// The result of an installation.
+/// The result of installing SAs and policies in the kernel.
 #[derive(Debug, Default)]
 pub struct Installed {
-    /// SAs that someone removed or changed. They are not recreated. The affected node pairs need
-    /// new keys, and get them because no traffic passes between them.
+    /// SAs that someone removed or changed. They are not recreated with the same keys. Traffic with
+    /// the peer then stops, which makes the two nodes agree on new keys.
     pub lost: BTreeSet<SaId>,
     /// Problems that prevent encryption for some or all peers, and how to fix them.
     pub failures: Vec<String>,
@@ -292,8 +292,10 @@ impl KernelEncryptor {
         Ok(desired.rx.into_iter().chain(desired.tx).filter_map(usage).collect())
     }
 
-    /// Returns each SA's latest sequence number, or [`LOST`], for the keyring. Probes notice a lost
-    /// bulk SA too, but no probe of this node uses a BPF SA.
+    /// Returns each SA's latest sequence number, or [`LOST`] if someone removed or changed it.
+    ///
+    /// The keyring needs [`LOST`] for the SAs on which a peer's BPF programs send. Failing probes
+    /// reveal the loss of any other SA, but this node's probes never use these.
     ///
     /// # Errors
     /// Fails if the kernel's state cannot be read.
@@ -397,7 +399,8 @@ fn block_cleartext(socket: &mut Socket, nft: &mut Nft) -> Result<(), KernelError
     Ok(())
 }
 
-/// Removes the link first: tasks may still send on it, and nothing would encrypt those packets.
+/// Removes all our state, starting with the encrypted link: tasks may still send on it, and without
+/// the policies nothing would encrypt those packets.
 fn remove_all(socket: &mut Socket, nft: &mut Nft) -> Result<(), KernelError> {
     remove_link().map_err(KernelError::Link)?;
     let observed = observe(socket)?;
@@ -506,8 +509,8 @@ fn probe_features(v6: bool) -> Vec<Missing> {
     };
     let between = (end(1), end(2));
     let reqid = plan::reqid(node).unwrap_or_default();
-    // Both suites are needed, because each peer chooses the suite that it sends with. So every
-    // kernel that passes can receive BPF SAs.
+    // Require both suites, because each peer chooses the suite that it sends with. That also covers
+    // ChaCha20-Poly1305, which a peer's BPF programs always use.
     for suite in [Suite::Aes256Gcm, Suite::Chacha20Poly1305] {
         let sa = plan::sa(between, reqid, spi, suite, &keys);
         let created = sa.add().map(|request| socket.change(request));

@@ -139,8 +139,9 @@ pub(crate) fn desired(local: SocketAddr, tables: &Tables, lost: &BTreeSet<SaId>)
             all.skipped.insert(peer.node, "its number does not fit in 24 bits");
             continue;
         };
-        // A BPF SA is ordinary ESP with the peer's reqid, so the inbound policy covers it. The
-        // kernel never sends on one.
+        // This includes the SAs on which the peer's BPF programs send. They are ordinary ESP with
+        // the peer's reqid, so the inbound policy covers them. This kernel only receives on such
+        // SAs.
         for rx in peer.inbound().filter(|rx| !lost.contains(&rx.id)) {
             let sa = sa((remote, local), reqid, rx.spi, rx.suite, &rx.keys);
             all.rx.insert(rx.id, sa);
@@ -202,7 +203,8 @@ pub(crate) fn plan(desired: &Desired, observed: &Observed) -> Vec<Op> {
         ops.push(Op::AddSa(*id, sa.clone()));
     }
     ops.extend(set(&mut peer_policies(Direction::Out)));
-    // Packets that matched the old policy may still be in flight, so delete its SA after it.
+    // Delete an old SA only after its policy, because packets that matched the policy may still be
+    // in flight.
     let mut obsolete: Vec<_> = observed
         .policies
         .iter()

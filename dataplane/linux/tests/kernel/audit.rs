@@ -1,4 +1,5 @@
-//! Tests a node with so many records that it plans only changes, and checks its maps in steps.
+//! Tests a node with so many records that it plans only what changed, and checks its BPF maps a
+//! part at a time.
 
 use std::{net::Ipv4Addr, sync::Arc};
 

@@ -42,7 +42,7 @@ const CLIENT: u8 = 1;
 /// The backends' endpoints on the overlay network. On the ingress network they are 100 higher.
 const TASKS: [u8; 6] = [CLIENT, 11, 12, 13, 14, 15];
 const REDIRECT: i32 = 7;
-/// The capacity of the table of new flows.
+/// The capacity of the table of unestablished flows (`FLOWS_NEW`).
 const LRU: u32 = 1 << 16;
 
 #[test]
@@ -154,7 +154,8 @@ fn flows_that_were_reset_give_up_their_ports(engine: &Engine) {
     }
 }
 
-/// Short connections, 200 at a time, fill the LRU table twice over. None loses its return path.
+/// Short connections, 200 at a time, fill the table of unestablished flows (`FLOWS_NEW`) twice
+/// over. No open connection may lose the entry that its replies need.
 fn a_full_lru_keeps_flows_that_wait_for_an_answer(engine: &Engine) {
     let flow = |at| local_flow(SocketAddrV4::new(Ipv4Addr::from_bits(0xc613_0000 + at), 4000));
     for at in 0..if in_vm() { 0 } else { LRU } {
@@ -277,7 +278,8 @@ impl Run {
         let at = self.below(self.flows.len());
         let mut flow = self.flows[at];
         if let Entrance::Ipvs(_) = flow.entrance {
-            // IPVS may have forgotten the flow, which must keep its backend anyway.
+            // Simulate IPVS forgetting the flow and choosing any backend. The flow must keep its
+            // original backend.
             flow.entrance = Entrance::Ipvs(100 + TASKS[self.below(TASKS.len())]);
         }
         match (flow.stage, self.below(4)) {
@@ -369,7 +371,8 @@ impl Run {
             Algorithm::SourceHash => return by_hash(source_hash(flow.tuple().src)),
             Algorithm::RoundRobin => backends[turn % backends.len()].0,
             Algorithm::Weighted => {
-                // The n-th of a backend's turns is due (n + 1/2) / weight into the round.
+                // A backend's n-th turn comes at the fraction (n + 1/2) / weight of a round-robin
+                // cycle.
                 let due = |(id, weight): &(u8, u16)| {
                     let (id, weight) = (*id, *weight);
                     (0..weight).map(move |n| ((2 * n + 1) * 60 / weight, id))
@@ -436,7 +439,8 @@ impl Flow {
         let out = self.send(engine, hook, &frame);
         let inner = if self.is_local() { &out[..] } else { &out[50..] };
         assert_eq!(inner[5], self.backend, "the backend of {self:?}");
-        // Late DNAT: the backend's node translates a published port.
+        // A packet for a published port reaches a remote backend's node untranslated, and that node
+        // does the DNAT.
         let late = self.entrance != Entrance::Vip && !self.is_local();
         assert_eq!(inner[30..34], if late { NODE } else { address(self.backend) }.octets());
         let seen = if self.backend == CLIENT { VIP } else { self.client };

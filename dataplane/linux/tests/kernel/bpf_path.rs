@@ -78,7 +78,8 @@ fn pin(pins: &Path, name: &str) -> PathBuf {
     pins.join(format!("v{}/maps/{name}", map::version(name)))
 }
 
-/// One entry of a map. A write replaces the whole entry, so no packet may pass meanwhile.
+/// One entry of a BPF map. A write replaces the whole entry and would undo a concurrent update by
+/// the programs, so write only while no packets flow.
 struct Entry {
     map: RawMap,
     index: u32,
@@ -120,11 +121,13 @@ struct Keys {
 }
 
 impl Keys {
-    /// Gives the node `own` a verified peer.
+    /// Writes the keys for the peer `other` into the maps of the node `own`, and marks the BPF path
+    /// to it as proven by probes.
     fn install(pins: &Path, own: u64, other: u64, at: SocketAddrV4) -> Self {
         let (tx, rx) = (Sa::between(own, other), Sa::between(other, own));
         let peer = Entry::open(pins, esp::PEERS, esp::peer_index(other, 0));
-        // Using the second candidate entry tests that the programs search beyond the first.
+        // An SPI has several possible slots in the map. Use the second, to test that the BPF
+        // programs search beyond the first.
         let inbound = Entry::open(pins, esp::INBOUND, esp::inbound_index(rx.spi.get(), 1));
         let outbound = offset_of!(Peer, outbound);
         tx.write_secret(&peer, outbound + offset_of!(Outbound, secret));

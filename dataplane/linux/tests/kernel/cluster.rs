@@ -55,13 +55,14 @@ pub(crate) const INGRESS_VNI: u32 = 4096;
 pub(crate) const VIP: Ipv4Addr = Ipv4Addr::new(10, 0, 0, 200);
 pub(crate) const CLIENT: Ipv4Addr = Ipv4Addr::new(198, 51, 100, 7);
 pub(crate) const ROUTER: Ipv4Addr = Ipv4Addr::new(192, 0, 2, 1);
-/// How many entries of rules a node can hold.
+/// The capacity of each node's map of network policy rules.
 pub(crate) const POLICY_RULES: u32 = 8192;
 /// The MAC that [`Cluster::set_uplink_mac`] gives.
 pub(crate) const UPLINK_MAC: [u8; 6] = [0x52, 0, 0, 0, 0, 1];
 /// The router's IPv6 address on the switch.
 const ROUTER6: Ipv6Addr = Ipv6Addr::new(0xfd00, 1, 0, 0, 0, 0, 0, 0xff);
-/// A test provokes more ICMP errors in a second than a host would send to one peer.
+/// Sysctls that turn off ICMP rate limits, because tests provoke more errors per second than the
+/// defaults allow.
 pub(crate) const NO_RATE_LIMITS: &str = "net.ipv4.icmp_ratelimit=0 net.ipv6.icmp.ratelimit=0";
 
 /// How a node sends and receives tunnel packets, and how its programs are attached.
@@ -341,7 +342,8 @@ impl Cluster {
             node: node(number),
             vtep,
             uplink: None,
-            // The second link simulates kernel-encrypted traffic, which passes no programs there.
+            // In these modes a second link stands in for the kernel's encryption. Publish on the
+            // uplink only, so that no BPF program is attached to that link.
             publish_on: match mode.encryption {
                 Encryption::Device | Encryption::DeviceV6 => PublishOn::Uplink,
                 _ => PublishOn::All,
@@ -351,7 +353,8 @@ impl Cluster {
             vxlan_port: 4789,
             esp_port: 4500,
             via_device: mode.via_device,
-            // The cipher costs the verifier time, and only a node with a TAP can use it.
+            // The BPF cipher is slow to verify, so load it only on nodes with a TAP, which alone
+            // can use it.
             encrypt_in_bpf: matches!(mode.encryption, Encryption::Tap),
             force_clsact: mode.clsact,
             gateway_range: "172.30.0.0/20".parse().unwrap(),
@@ -384,7 +387,8 @@ impl Cluster {
         let mut member = self.members.remove(index);
         let leases = member.engine.leases().to_vec();
         drop(member.engine);
-        // The node must be a member again before a panic drops the cluster, or its pins would stay.
+        // Delay any panic until the node is back in `members`. Otherwise dropping the cluster would
+        // not remove the node's pins.
         let result = panic::catch_unwind(AssertUnwindSafe(|| work(self)));
         member.engine = inside(&member.netns, || Engine::open(member.config.clone()).unwrap());
         member.engine.restore(leases);
@@ -485,7 +489,8 @@ impl Cluster {
         mut interfaces: [InterfaceSpec; 2],
         service: ServiceId,
     ) {
-        // The overlay interface is left to get its identity from its record.
+        // Set the policy identity only for `gw0`. The overlay interface must get it from its
+        // endpoint record.
         interfaces[1].identity = Identity::of_service(service);
         let netns = self.netns(name);
         let path = netns::create(&netns).expect("a namespace");
@@ -508,7 +513,8 @@ impl Cluster {
                 address: interface.address.ip(),
                 address6: interface.address6.map(|address| address.ip()),
                 bindings: Default::default(),
-                // A task with the same bits as a service would have that service's identity.
+                // Bit 48 keeps task ids apart from service ids, since equal ids would give the same
+                // policy identity.
                 task: TaskId::from_bits(1 << 48 | u128::from(interface.endpoint.get())),
                 task_name: name.to_owned(),
                 service,
@@ -580,13 +586,14 @@ impl Cluster {
         ip(&format!("netns exec {} sysctl -qw {range}", self.netns(&format!("n{number}"))));
     }
 
-    /// Makes the nodes finish checksums and segments before their uplinks. A veth verifies no
-    /// checksum that was left to a device, so only then does the far end verify any.
+    /// Turns off checksum and segmentation offload on the nodes' uplinks. With offload, the far end
+    /// of a veth verifies no checksum, so a wrong one would go unnoticed.
     pub(crate) fn switch_off_uplink_offloads(&self) {
         switch_off_offloads(self.members.iter().map(|member| (&member.netns, "up0")));
     }
 
-    /// Makes the tasks and the client send finished packets, which the programs then translate.
+    /// Turns off offloads in the tasks and the client, so that the BPF programs must translate
+    /// packets that are already segmented and checksummed.
     pub(crate) fn switch_off_sender_offloads(&self) {
         let client = self.netns("client");
         let tasks = self.tasks.values().flat_map(|it| [(&it.netns, "eth0"), (&it.netns, "gw0")]);
@@ -620,7 +627,8 @@ impl Cluster {
     pub(crate) fn set_withdrawn(&mut self, number: u64, others: &[u64]) {
         let member = self.members.iter_mut().find(|member| member.number == number).unwrap();
         let nodes: BTreeSet<_> = others.iter().map(|other| node(*other)).collect();
-        // Clear and encrypted networks each have their own set, and ignore the other.
+        // Unreachable peers are tracked separately for unencrypted and encrypted networks. Set them
+        // for the kind that this cluster uses.
         if self.wire.is_some() {
             member.engine.set_withdrawn_encrypted(nodes);
         } else {
@@ -692,7 +700,7 @@ impl Cluster {
     }
 }
 
-/// Each link is a namespace and a name there.
+/// Turns off offloads on these links, each given as its namespace and its name.
 fn switch_off_offloads<'a>(links: impl Iterator<Item = (&'a String, &'a str)>) {
     let each = links.map(|(netns, link)| format!("ip netns exec {netns} ethtool -K {link} tx off"));
     sh(&each.collect::<Vec<_>>().join(" && "));

@@ -27,12 +27,12 @@ fn attach_modes(test: &str) -> impl Iterator<Item = (String, Mode)> {
     [(test.to_owned(), Mode::default())].into_iter().chain((!in_vm()).then_some(clsact))
 }
 
-/// An operator's filter still drops packets on both sides of the uplink, because our programs pass
-/// foreign traffic on to the next filter.
+/// An operator's tc filters on the uplink's ingress and egress still drop packets, because our
+/// programs pass foreign traffic on to the next filter.
 #[test]
 fn filters_behind_ours_still_run() {
     for (name, mode) in attach_modes("filter") {
-        // This mode also attaches an egress program.
+        // `Encryption::Broken` makes the node attach a program to the uplink's egress too.
         let mut cluster = Cluster::new(&name, &[Mode { encryption: Encryption::Broken, ..mode }]);
         cluster.round(1);
         let (node, router) = (cluster.netns("n1"), cluster.netns("router"));
@@ -104,8 +104,9 @@ fn answers_to_published_ports_arrive() {
     }
 }
 
-/// The programs mark the packets that they send in `tc_index`, which survives a veth. A packet that
-/// arrives with that mark is still inspected on egress, so its reply arrives.
+/// The BPF programs mark the packets that they send in `tc_index`. A task can set that mark too,
+/// and it survives a veth. The task's packet must still be inspected on the uplink's egress, or its
+/// reply would not arrive.
 #[test]
 fn a_mark_from_elsewhere_does_not_count() {
     let mut cluster = Cluster::new("mark", &[Mode::default()]);
@@ -226,7 +227,8 @@ fn tasks_are_answered_by_links_without_an_address() {
     let mut cluster = Cluster::new("nameless", &[Mode::default()]);
     cluster.add_task("c", 1, 3, false);
     let (node, side) = (cluster.netns("n1"), cluster.second_link());
-    // The only route to the neighbouring host uses such a link, with the uplink's source address.
+    // Make the only route to the neighbouring host use a link without an address, with the uplink's
+    // address as the source.
     ip(&format!("-n {node} addr flush dev up1"));
     ip(&format!("-n {node} route add {SIDE}/32 dev up1 src {}", vtep(1)));
     ip(&format!("-n {side} route add {}/32 dev up1", vtep(1)));

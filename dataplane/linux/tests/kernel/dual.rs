@@ -1,7 +1,7 @@
 //! Tests clusters that have IPv6, and datagrams that need fragments, with real sockets.
 //!
-//! Each scenario is a test of its own over a clear IPv4 underlay. Every other kind of tunnel has
-//! one test that runs them all, because a cluster costs more time than its scenarios.
+//! Each scenario is a test of its own over an unencrypted IPv4 underlay. Every other kind of tunnel
+//! has one test that runs all scenarios, because building a cluster takes longer than running them.
 
 mod affinity;
 mod bindings;
@@ -32,7 +32,8 @@ const A: u8 = 1;
 const C: u8 = 3;
 const D: u8 = 4;
 
-/// Where a [`Pair`] has its server in the backend, and the published port that leads there.
+/// The backend task and the port on which a [`Pair`] runs its server. [`PUBLISHED`] leads to this
+/// port.
 const BACKEND: (&str, u16) = ("a", 82);
 const PUBLISHED: u16 = 8082;
 /// The port of the server on the client's host.
@@ -163,7 +164,8 @@ fn assert_served(cluster: &Cluster, from: &str, to: IpAddr, port: u16, seen: IpA
     }
 }
 
-/// Asserts that both protocols are refused. Silence would end in another error.
+/// Asserts that both TCP and UDP get "connection refused". A silent drop gives another error and
+/// fails the assertion.
 fn assert_refused(cluster: &Cluster, from: &str, to: IpAddr, port: u16) {
     assert_udp_refused(cluster, from, to, port);
     cluster.step(format!("TCP from {from} to port {port} of {to} is refused"));

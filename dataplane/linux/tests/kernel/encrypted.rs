@@ -171,8 +171,8 @@ impl Shared {
     }
 }
 
-/// Does what decryption does to a routing mesh frame: marks it if its ingress node is not the
-/// sender.
+/// Marks a routing mesh frame as relayed if its sender is not its ingress node, as the packet
+/// process does after decrypting.
 fn open(from: u64, frame: &mut [u8]) {
     if frame[0] == MESH_FORWARD && number_of(&frame[6..12]) != from {
         frame[0] = MESH_RELAYED;
@@ -283,7 +283,8 @@ fn clear_frames(name: &str, encryption: Encryption) {
     let router = cluster.netns("router");
     let [end1, end2, end3] = [1, 2, 3].map(|number| cluster.end(number));
     let router_address = cluster.router_end();
-    // This holds even for the sender's own node, which could send the same frame encrypted.
+    // Unencrypted frames are dropped even from the source task's own node, which could send the
+    // same frame encrypted.
     for (forged, netns, from, counter) in [
         (good, &n3, end3, Counter::DropClear),
         (good, &n2, end2, Counter::DropClear),
@@ -303,10 +304,11 @@ fn clear_frames(name: &str, encryption: Encryption) {
         let what = format!("{forged:?} from {from} counts as {}", counter.name());
         eventually(&what, || cluster.counted(1, counter) == before + 1);
         if encryption != Encryption::Tap {
-            // In this mode the inner port has a separate route, which stands in for XFRM policies.
+            // Skip the check of port 4790. Without a TAP, the test routes that port separately to
+            // simulate XFRM, so the packet would count as encrypted.
             continue;
         }
-        // Nothing passes on the port that is only used inside ESP.
+        // Cleartext to port 4790, which is only used inside ESP, must be dropped too.
         let before = cluster.counted(1, Counter::DropClearPort);
         forged.send_to(netns, from, (end1, 4790));
         eventually("the inner port is refused", || {
@@ -464,7 +466,7 @@ fn forged_frames_of_the_link() {
     let cluster = cluster("forged", [TAPS; 3]);
     let (a, d) = (cluster.task("a"), cluster.task("d"));
     let target = inside(&a.netns, || UdpSocket::bind((Ipv4Addr::UNSPECIFIED, 9999)).unwrap());
-    // The link has no VXLAN headers.
+    // Frames on the encrypted link have no VXLAN header, so `frame` strips those 8 bytes.
     let good = Forged::direct(MARKER);
     let frame = |forged: Forged| forged.bytes().split_off(8);
     let tagged = {
@@ -641,7 +643,8 @@ fn low_path_mtu(name: &str, encryption: Encryption) {
         // TCP segments fit in both directions, because the other side learns the path MTU as well.
         Connection::open(netns, to, port).unwrap().exchange(300_000).unwrap();
     }
-    // A VXLAN device's packets do not cross the simulated wire.
+    // This checks only nodes with a TAP, since a VXLAN device's packets do not cross the simulated
+    // wire.
     assert!(cluster.encrypted_wire().longest() <= 1314, "{}", cluster.encrypted_wire().longest());
     // A node whose path is not limited can use the link's full MTU.
     ping(&cluster.task("b").netns, &a.address.to_string());
@@ -650,7 +653,8 @@ fn low_path_mtu(name: &str, encryption: Encryption) {
     drop(server);
 }
 
-/// Both ends of a veth on an encrypted network have the right MTU and GSO size, which are repaired.
+/// Both ends of a veth on an encrypted network have the right MTU and GSO size, and a manual change
+/// to either is repaired.
 #[test]
 fn links_have_their_sizes() {
     let mut cluster = cluster("sizes", [TAPS; 3]);
@@ -668,7 +672,7 @@ fn links_have_their_sizes() {
             let size = Mtu::new(1408).unwrap().gso_inside_esp();
             assert!(output.contains(&format!("gso_max_size {size} ")), "{output}");
         }
-        // A node-local gw0 is on no network.
+        // A node-local `gw0` is on no encrypted network, so it keeps the default GSO size.
         let local = host_name(endpoint(103));
         let output = ip(&format!("-n {} -d -o link show {local}", cluster.netns("n1")));
         assert!(output.contains("gso_max_size 65536 "), "{output}");

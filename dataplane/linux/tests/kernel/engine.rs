@@ -53,8 +53,8 @@ fn tasks_of_a_node_reach_each_other() {
     });
 }
 
-/// Quick rounds use a cached copy of the maps. The copy stays correct, and hides no damage from a
-/// full round.
+/// `Engine::follow` works from a cached copy of the maps. The copy must stay correct, and must not
+/// hide damage from `Engine::round`.
 #[test]
 fn quick_rounds_leave_nothing_undone() {
     run("quick", async |net| {
@@ -115,8 +115,8 @@ fn corruption_heals() {
         ] {
             sh(&damage);
             let mut report = engine.round().await;
-            // The kernel releases an unpinned link with a short delay, and only then accepts the
-            // same program at the same hook.
+            // Retry: the kernel releases an unpinned BPF link after a short delay, and only then
+            // accepts the same program at the same hook.
             let deadline = Instant::now() + timeout();
             while !report.is_converged() && Instant::now() < deadline {
                 assert!(report.failures[0].message.contains("File exists"), "{report:#?}");
@@ -162,8 +162,8 @@ fn corruption_heals() {
     });
 }
 
-/// A copy of our program is removed if it is attached by a link other than the pinned one. This
-/// covers both the current program and an earlier daemon's, which would run in its place.
+/// Our program is detached wherever a BPF link other than the pinned one attaches it. That includes
+/// an earlier daemon's program, which would otherwise run instead of the current one.
 #[test]
 fn copies_of_programs_are_removed() {
     run("copies", async |net| {
@@ -367,7 +367,8 @@ fn a_restart_cuts_nothing() {
         engine.set_records(net.records());
         let report = engine.round().await;
         assert_converged(&report);
-        // Only the programs are replaced, and the nft table, which a new engine cannot verify.
+        // A restart may replace only the BPF programs and the nft table. The table is rewritten
+        // because a new engine cannot verify it.
         let others: Vec<_> = report
             .applied
             .iter()
@@ -515,7 +516,8 @@ fn the_way_out_is_masqueraded() {
     });
 }
 
-/// Replies from the address on `ingress` leave by `gw0`, also to an address of the overlay.
+/// Replies from a task's address on the `ingress` network leave by `gw0`, even if the client's
+/// address lies in the overlay's subnet.
 #[test]
 fn replies_of_published_ports_have_their_own_route() {
     run("reply", async |net| {
@@ -532,7 +534,8 @@ fn replies_of_published_ports_have_their_own_route() {
         engine.attach(&a, &[net.eth0(1), gw0.clone()]).await.unwrap();
         assert!(leaves_by("from 10.255.0.2", "gw0"));
         assert!(leaves_by("from 10.0.0.1", "eth0") && leaves_by("", "eth0"));
-        // A client in the subnet of `ingress` is behind the gateway too.
+        // Replies must go via the gateway even if the client's address lies in the subnet of
+        // `ingress`.
         let route_get = |to: &str| format!("ip -n {name} route get {to} from 10.255.0.2");
         assert_eq!(count(&route_get("10.255.0.77"), "via 10.255.0.254"), 1);
         // The task's own links, as for nested containers, keep their routes.
@@ -547,7 +550,8 @@ fn replies_of_published_ports_have_their_own_route() {
             assert!(leaves_by("from 10.255.0.2", "gw0"), "after `{damage}`");
             assert_eq!(engine.round().await.applied, [""; 0], "after `{damage}`");
         }
-        // The namespace of a CNI attachment can lose its ports, and can outlive its interfaces.
+        // A namespace attached through CNI can lose its published ports or its interfaces and live
+        // on. In both cases our routing rules must be removed.
         engine.attach(&a, &[net.eth0(1), net.gw0(3)]).await.unwrap();
         assert_eq!(rules(), 0);
         let lease = engine.attach(&a, &[net.eth0(1), gw0]).await.unwrap();
@@ -575,7 +579,8 @@ fn a_gateway_with_another_name_is_also_gw0() {
     });
 }
 
-/// A round does not read hundreds of namespaces, yet misses no change in any of them.
+/// The engine does not reread every task's namespace in every round. One round must still repair
+/// damage in all of them.
 #[test]
 fn many_namespaces_heal_at_once() {
     // With this many tasks, the pause between rounds outlasts a round even on a busy machine.
@@ -587,13 +592,13 @@ fn many_namespaces_heal_at_once() {
             .map(|id| (net.task(&format!("t{id}")), vec![net.eth0(id), net.gw0(100 + id)]))
             .collect();
         assert!(engine.attach_all(&wanted).await.iter().all(Result::is_ok));
-        // These rounds reread some namespaces in rotation.
+        // These rounds reread a few namespaces each, and must find nothing to change.
         for _ in 0..4 {
             let report = engine.round().await;
             assert_converged(&report);
             assert!(report.applied.is_empty(), "not stable: {:#?}", report.applied);
         }
-        // The kernel may still be configuring IPv6 addresses.
+        // Wait for the notifications to stop: the kernel may still be configuring IPv6 addresses.
         let deadline = Instant::now() + timeout();
         while engine.is_round_due() {
             assert!(Instant::now() < deadline, "rounds are due though nothing happens");
@@ -620,8 +625,8 @@ fn many_namespaces_heal_at_once() {
     });
 }
 
-/// A task reaches the outside through every link of its node. The node routes between those links
-/// only while the host itself has forwarding enabled.
+/// A task reaches external hosts through every link of its node. The node routes between those
+/// links only while the host itself has forwarding enabled.
 #[test]
 fn no_host_becomes_a_router() {
     run("router", async |net| {
@@ -742,10 +747,11 @@ fn a_taken_port_is_reported() {
 fn old_flows_are_collected() {
     run("flows", async |net| {
         let mut engine = net.engine();
-        // The caller supplies the time.
+        // `collect_flows` takes the time as an argument, so the test can invent one.
         let now = 1u64 << 50;
-        // `FlowKey`: protocol at byte 40, kind (mesh) at 41; `FlowValue`: time at 32, state
-        // (replied, one entry only) at 44.
+        // Build the entries from bytes. `FlowKey` has the protocol at offset 40, and the kind
+        // (routing mesh) at 41. `FlowValue` has the time at 32, and the state at 44 (replied, with
+        // no entry for the other direction).
         for (client, last) in [(1u8, 0), (2, now), (3, 0), (4, now)] {
             let mut key = vec![0; 44];
             (key[0], key[40], key[41]) = (client, 17, 3);

@@ -33,7 +33,8 @@ pub(crate) const PASS: i32 = -1;
 pub(crate) const SHOT: i32 = 2;
 pub(crate) const STOLEN: i32 = 4;
 pub(crate) const REDIRECT: i32 = 7;
-/// The drops whose sender may get a reset or an ICMP error in place of its packet.
+/// The drop reasons for which the program may turn the packet into a reset or an ICMP error for its
+/// sender.
 const ANSWERED: [Counter; 3] =
     [Counter::DropBackendGone, Counter::DropNoBackend, Counter::DropIpv6];
 /// The frame sizes that the kernel accepts (`bpf_test_init` in net/bpf/test_run.c).
@@ -109,8 +110,9 @@ struct Fuzzer<'a> {
 
 impl Fuzzer<'_> {
     fn run(&mut self, hook: Hook, link: u32, frame: &[u8]) -> Result<(), String> {
-        // A test run has no tunnel key, which no frame from outside can lack. So `from_vxlan` would
-        // take these for frames that a program has sent to its own node.
+        // Skip the MAC kinds that the programs use for frames to their own node. `from_vxlan`
+        // trusts those if they have no tunnel key. Real frames from other hosts always have one,
+        // but `BPF_PROG_TEST_RUN` sets none.
         let is_own = matches!(frame.first(), Some(&(mac::REPLAY | mac::REMAINDER | mac::DETOUR)));
         if hook == Hook::FromVxlan && is_own {
             return Ok(());
@@ -128,14 +130,16 @@ impl Fuzzer<'_> {
         let has = |counter| counted.iter().any(|(it, _)| *it == counter);
         let drops: Vec<_> = counted.iter().copied().filter(|(it, _)| it.is_drop()).collect();
         let is_sound = match (action, &drops[..]) {
-            // Holding a new fragment may evict others.
+            // Storing a fragment until its first fragment arrives may evict other fragments, which
+            // count as drops.
             (PASS | SHOT | STOLEN, [] | [(Counter::DropFragment, _)])
                 if has(Counter::FragmentHeld) =>
             {
                 true
             }
             (PASS | REDIRECT, []) | (SHOT, [(_, 1)]) => true,
-            // A fragment that cannot be held is still passed to the host's stack.
+            // A fragment that cannot be stored counts as a drop, but is still passed to the host's
+            // stack.
             (PASS, [(Counter::DropFragment, 1)]) => true,
             (SHOT, []) => has(Counter::NeighbourIgnored),
             (REDIRECT, [(reason, 1)]) => ANSWERED.contains(reason),
@@ -159,8 +163,9 @@ fn is_truncated(frame: &[u8]) -> bool {
 /// The gateway's MAC, the same everywhere.
 const GATEWAY: [u8; 6] = [2, 0, 0, 0, 0, 0];
 
-/// Gives first and later fragments different identifications. Otherwise a first fragment would
-/// release those that wait, and their counts would arrive during the run of another frame.
+/// Gives first and later fragments different IP identifications. Otherwise a first fragment would
+/// release the stored later ones, and they would change the counters while another frame is being
+/// checked.
 fn separate_fragments(frame: &mut [u8]) {
     let (id_at, is_later) = match frame[12..14] {
         [0x08, 0x00] if frame.len() >= 22 => (18, frame[20] & 0x1f != 0 || frame[21] != 0),
@@ -343,7 +348,7 @@ impl Random {
             kind => {
                 let mut frame = self.forged(id).bytes().split_off(8);
                 if kind == 2 {
-                    // To the gateway, as for the VIP or the outside.
+                    // Address the frame to the gateway's MAC, as for a VIP or an external host.
                     frame[..6].copy_from_slice(&GATEWAY);
                 }
                 if id == 103 {
@@ -382,7 +387,8 @@ impl Random {
         }
         if self.below(4) == 0 {
             let number = self.pick(&[FRAGMENT, FRAGMENT, HOP_BY_HOP, DESTINATION_OPTIONS]);
-            // As a fragment it is the only one, or a first, a middle or a last one.
+            // If this is a fragment header, its offset and flag make the packet the only, first,
+            // middle or last fragment.
             rest.splice(0..0, [next, 0, 0, self.pick(&[0, 1, 73, 72]), 0, 0, 0, 0]);
             next = number;
         }

@@ -58,7 +58,8 @@ fn table(cluster: &Cluster, node: u64) -> Vec<String> {
     listed(cluster, node, "").iter().map(|words| words[..words.len().min(4)].join(" ")).collect()
 }
 
-/// Maps each client TCP port to the backend that IPVS chose. IPVS's counters would lag by seconds.
+/// Maps each client TCP port to the backend that IPVS chose. Tests use this instead of IPVS's
+/// counters, which lag by seconds.
 fn picked(cluster: &Cluster, node: u64) -> BTreeMap<u16, &'static str> {
     let read = || fs::read_to_string("/proc/thread-self/net/ip_vs_conn").unwrap();
     let flow = |line: &str| {
@@ -144,7 +145,8 @@ fn agreement(cluster: &mut Cluster) {
         let (one, other) = (at(1), at(2));
         assert!(one == other && one != "b", "{one} and {other} for port {own}");
     }
-    // The kernel's order of the servers determines each slot, so it must match too.
+    // IPVS fills its hash table in the order of the servers, so both nodes must list them in the
+    // same order.
     let order =
         |node| listed(cluster, node, "--nosort").into_iter().skip(1).map(|it| it[1].clone());
     assert!(order(1).eq(order(2)));

@@ -30,7 +30,8 @@ const BACK: u8 = 2;
 const INTERNAL: u8 = 3;
 const WITHOUT_ICC: u8 = 4;
 const UNMASQUERADED: u8 = 5;
-/// The link between the host, which is its first address, and the world, which is its second.
+/// The network number of the uplink. Host 1 on it is the machine, and host 2 is the external
+/// namespace `world`.
 const WIRE: u8 = 99;
 
 fn v4(network: u8, host: u8) -> IpAddr {
@@ -74,7 +75,7 @@ struct Machine<'a> {
     host: String,
 }
 
-/// A container, whose name is that of its namespace.
+/// A container. It has the same name as its namespace.
 struct Container {
     name: String,
     lease: Lease,
@@ -219,7 +220,8 @@ fn a_container_reaches_its_peers_the_host_and_the_world() {
         }
         drop(servers);
 
-        // `a` still has the MAC of the address's former owner.
+        // A new container takes over the address of `b`. `a` must reach it, although its neighbour
+        // cache still has the MAC of `b`.
         machine.engine.detach(&b.lease).await;
         let heir = machine.run("heir", &[FRONT], 3).await;
         let _server = Server::start_dual("heir", &heir.name, 80);
@@ -243,7 +245,8 @@ fn networks_are_isolated() {
         let inner = machine.run("inner", &[INTERNAL], 3).await.name;
         let lone = machine.run("lone", &[WITHOUT_ICC], 3).await.name;
         let _servers = [&back, &machine.host, &world].map(|it| Server::start_dual(it, it, 80));
-        // This turns forwarding on for every link, until the next round.
+        // Isolation must hold even if the host turns forwarding on for every link and no round has
+        // run since.
         sh("sysctl -qw net.ipv4.ip_forward=1");
         for at in FAMILIES {
             request_tcp(&inner, at(INTERNAL, 2), 80);
@@ -252,7 +255,7 @@ fn networks_are_isolated() {
             assert_cut_off(&front, &back, at(BACK, 2));
             assert_cut_off(&world, &front, at(FRONT, 2));
             assert_cut_off(&lone, &back, at(WITHOUT_ICC, 2));
-            // A container with `NET_ADMIN` can add routes.
+            // Isolation must hold even if a container with `NET_ADMIN` adds routes via the gateway.
             ip(&format!("-n {lone} route add {} via {}", at(WITHOUT_ICC, 2), at(WITHOUT_ICC, 1)));
             assert_cut_off(&lone, &back, at(WITHOUT_ICC, 2));
             ip(&format!("-n {inner} route add default via {}", at(INTERNAL, 1)));
@@ -356,7 +359,8 @@ fn a_connection_outlives_a_join_and_a_leave() {
         for (config, records, tunnels) in [(member, cluster, 1), (alone, RecordSet::default(), 0)] {
             machine.reopen(config, records).await;
             assert_eq!(count("ip -o link", "mesh-vxlan"), tunnels);
-            // The server sends first, while the flow still has the node's former number.
+            // Joining or leaving changes the node's number. Let the server send first, while the
+            // flow entry still has the old number.
             server.write_all(b"?").unwrap();
             client.read_exact(&mut [0]).unwrap();
             client.write_all(b"!").unwrap();

@@ -1,5 +1,5 @@
-//! Tests upgrades that change the version of a map. The labs' upgrade cases start from the real
-//! programs of earlier releases; these tests stop at each step, which a lab cannot.
+//! Tests upgrades that change the version of a BPF map, pausing at each step. The end-to-end
+//! upgrade tests cannot pause, but they start from the real programs of earlier releases.
 
 use std::{
     collections::{BTreeMap, VecDeque},
@@ -34,9 +34,9 @@ use crate::{
     stack::OBJECT,
 };
 
-/// More entries than one step copies.
+/// The number of idle entries in the old flow table. It is more than one migration step copies.
 const IDLE_FLOWS: u16 = 1500;
-/// The protocol of those entries, which no packet of the test has.
+/// The IP protocol of the idle flow entries. No packet of the test uses it.
 const IDLE: u8 = 253;
 const PROTOCOL_AT: usize = std::mem::offset_of!(FlowKey, protocol);
 /// Maps that have a new version, with the size of their values in releases 1 and 2.
@@ -120,7 +120,8 @@ fn idle_flows(pin: &Path) -> BTreeMap<Vec<u8>, Vec<u8>> {
 /// A client's namespace, and the address and port that it calls.
 type Call = (String, Ipv4Addr, u16);
 
-/// Opens connections all the time, and ends each some connections later.
+/// Background traffic that keeps opening connections, and closes each one after a few more have
+/// opened.
 struct Load {
     ended: Arc<AtomicUsize>,
     stop: Arc<AtomicBool>,
@@ -147,7 +148,8 @@ impl Load {
         Self { ended, stop, thread }
     }
 
-    /// Waits until connections have both begun and ended in the current state.
+    /// Waits until connections have been both opened and closed during the migration's current
+    /// step.
     fn wait_for_progress(&self) {
         let enough = self.ended.load(SeqCst) + 12;
         eventually("more connections", || self.ended.load(SeqCst) >= enough);
@@ -159,7 +161,8 @@ impl Load {
     }
 }
 
-/// Flows that stay open to the end. Backends take turns, so a lost flow would get another one.
+/// Flows that stay open for the whole test. Balancing is round-robin, so a flow whose entry was
+/// lost would move to another backend.
 #[derive(Default)]
 struct OpenFlows {
     tcp: Vec<Connection>,
@@ -167,7 +170,8 @@ struct OpenFlows {
 }
 
 impl OpenFlows {
-    /// Checks the UDP flows, where no retransmission hides a loss, and opens more of both kinds.
+    /// Checks the UDP flows, where no retransmission hides a loss, and opens more TCP and UDP
+    /// flows.
     fn check_and_add(&mut self, calls: &[Call]) {
         for (socket, server) in &self.udp {
             assert_eq!(exchange_udp(socket, 5).unwrap().server, *server);
@@ -202,7 +206,8 @@ fn flows_survive_a_migration_and_restarts_during_it() {
     let mut idle = idle_flows(&old);
     idle.values_mut().for_each(|value| value.resize(size_of::<Flow>(), 0));
 
-    // Before the first full round, every flow is where the programs of an earlier release look.
+    // Until the first `Engine::round`, all flows must stay in the old tables, where an earlier
+    // release's programs look for them.
     cluster.restart(1);
     assert!(cluster.drive(1, |engine| block_on(engine.follow())).is_converged());
     let (load, mut flows) = (Load::start(calls.clone()), OpenFlows::default());
@@ -236,7 +241,7 @@ fn flows_survive_a_migration_and_restarts_during_it() {
     load.stop();
     flows.tcp.into_iter().for_each(|connection| connection.exchange(100).unwrap());
 
-    // A segment that missed its flow would have been answered with a reset.
+    // Nobody may have sent a reset. One would mean that a segment did not find its flow entry.
     for name in ["a", "b", "c", "caller", "client"] {
         assert_eq!(resets(&cluster.netns(name)), 0, "resets of {name}");
     }
@@ -244,10 +249,11 @@ fn flows_survive_a_migration_and_restarts_during_it() {
     for removed in [old.with_file_name(map::FLOWS_NEW), old, new.with_file_name(TARGET)] {
         assert!(!removed.exists(), "{} is left", removed.display());
     }
-    // No copy has brought a closed connection back.
+    // Copying the old table must not have recreated the entry of a closed connection.
     let is_tcp = |key: &Vec<u8>| i32::from(key[PROTOCOL_AT]) == libc::IPPROTO_TCP;
     eventually("all connections to be closed", || !entries(&new).keys().any(is_tcp));
-    // The last flows began under the usual programs, which know their start.
+    // The last flows began after the migration, so the normal programs must have recorded their
+    // start time.
     let started = |value: &Vec<u8>| value[size_of::<FlowValue>()..][..8] != [0; 8];
     assert!(entries(&new).values().any(started));
 }
@@ -285,7 +291,8 @@ fn other_maps_are_carried_over_and_later_versions_are_removed() {
         for ((name, _), before) in RELEASED.into_iter().zip(before) {
             assert_eq!(net.dump(name), before, "{name}, before any program is attached");
         }
-        // The earlier programs go on writing their maps.
+        // The previous daemon's programs are still attached and write to the old maps. Those writes
+        // must be carried over too.
         turns.put(&second, &[2; 8]).unwrap();
         ping(&net.name("a"), "10.0.0.3");
         engine.restore(leases);
@@ -302,7 +309,8 @@ fn other_maps_are_carried_over_and_later_versions_are_removed() {
     });
 }
 
-/// A node that rejected one of these could not be upgraded.
+/// The BPF programs have a variant that runs during a flow migration. A node whose verifier
+/// rejected it could not be upgraded.
 #[test]
 fn the_verifier_accepts_the_migrating_programs_with_their_btf() {
     let mut ebpf = small_loader().override_global(MIGRATING, &1u64, true).load(OBJECT).unwrap();
@@ -310,7 +318,8 @@ fn the_verifier_accepts_the_migrating_programs_with_their_btf() {
         let Program::SchedClassifier(program) = program else { continue };
         program.load().unwrap_or_else(|error| panic!("{name}: {error}"));
         let info = program.info().unwrap();
-        // aya goes on without BTF if the kernel rejects it.
+        // Check for BTF explicitly, because aya silently loads the program without it if the kernel
+        // rejects it.
         assert!(info.btf_id().is_some(), "{name} has no BTF");
         println!("{name}: {:?} instructions verified", info.verified_instruction_count());
     }
@@ -321,7 +330,8 @@ fn the_object_names_no_directory_of_its_builder() {
     let text = String::from_utf8_lossy(OBJECT);
     let files: Vec<_> = text.split('\0').filter(|name| name.ends_with(".rs")).collect();
     assert!(files.contains(&"./prog/src/main.rs"), "{files:?}");
-    // The paths of the compiler's own sources contain its commit hash.
+    // Allow `/rustc/<commit hash>/`: these paths of the standard library are the same on every
+    // build machine.
     let is_absolute = |name: &&&str| name.starts_with('/') && !name.starts_with("/rustc/");
     assert_eq!(files.iter().find(is_absolute), None);
 }

@@ -22,7 +22,7 @@ use crate::{
     random::{Random, seed},
 };
 
-/// The kind and the number in a MAC.
+/// A mesh MAC in short form: its first byte, which gives its kind, and the endpoint or node number.
 type Mac = (u8, u8);
 const GATEWAY: Mac = (ENDPOINT, 0);
 const LOCAL: Mac = (ENDPOINT, 1);
@@ -35,7 +35,7 @@ const PIECE: usize = 32;
 
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 enum Entrance {
-    /// The link of the frame's source.
+    /// The veth of the task that sends the frame.
     Task,
     /// The uplink, from a client. The frame's MACs are ignored.
     Uplink,
@@ -69,7 +69,8 @@ enum Outcome {
     Passed,
     /// The fragment is held until the first fragment arrives.
     Held,
-    /// The fragment is held, and also passed to the host's stack.
+    /// The fragment is stored until the first fragment arrives, and is also passed to the host's
+    /// stack.
     HeldAndPassed,
     /// The frame is delivered to a task on this node.
     Delivered(Counter, Frame),
@@ -99,13 +100,15 @@ impl Model {
             (Part::Fragment(_) | Part::Orphan, Entrance::Tunnel) => vec![Outcome::Passed],
             (_, Entrance::Tunnel) => {
                 let own = if part == Part::Whole { whole } else { malformed };
-                // Linux 6.1 cannot strip headers of the other family, so the VXLAN device may.
+                // On Linux 6.1 the program cannot strip outer headers whose family differs from the
+                // inner packet's. So it may pass such a packet on to the VXLAN device.
                 let is_mixed = frame.packet.family() != self.underlay;
                 [own].into_iter().chain(is_mixed.then_some(Outcome::Passed)).collect()
             }
             (Part::Orphan, Entrance::Uplink) => vec![Outcome::HeldAndPassed],
             (Part::Orphan, Entrance::Task) if frame.to == GATEWAY => vec![Outcome::Held],
-            // Only the first fragment shows whether this is a reply that gets a VIP as its source.
+            // The program may forward the fragment or keep it waiting: only the first fragment
+            // shows whether it is a reply whose source must become a VIP.
             (Part::Orphan, Entrance::Task) => vec![whole, Outcome::Held],
             (Part::Whole | Part::Fragment(_), _) => vec![whole],
         }

@@ -34,7 +34,8 @@ fn clear_tunnels_and_probes_cross_nat() {
     for (from, to) in [("n2", PRIVATE), ("n2", Ipv4Addr::LOCALHOST), ("b", PRIVATE)] {
         assert_eq!(request_tcp(&cluster.netns(from), to, 8080).server, "a");
     }
-    // A peer on the same private network would take this for a packet of the task's node.
+    // A task sends to the VXLAN port of a host on the private network. That must be dropped: once
+    // masqueraded, it would look like a tunnel packet from the task's node.
     udp(&cluster.netns("b"), Ipv4Addr::new(172, 20, 0, 6), 4789).send(b"forged").unwrap();
     eventually("it is dropped", || cluster.counted(2, Counter::DropNodePort) == 1);
 }
@@ -49,21 +50,21 @@ fn ingress_nodes_with_the_same_private_address_are_distinguished() {
         cluster.settle();
         let _web = Server::start("a", &cluster.netns("a"), 80);
         let client = cluster.netns("client");
-        // The backend's own node comes last, and then first.
+        // Try both orders: with the backend's node (3) called last, and called first.
         for nodes in [[1, 2, 3], [3, 2, 1]] {
             let own = unique_port();
             let open = |node| Connection::open_from(&client, own, vtep(node), 8080).unwrap();
             let connections = nodes.map(open);
             let seen: BTreeSet<_> = connections.iter().map(|it| it.answer.client).collect();
             assert!(seen.len() == 3 && seen.iter().all(|it| it.ip() == CLIENT), "{seen:?}");
-            // The later flows outlive the first.
+            // Each exchange closes its connection, which must not break the remaining ones.
             connections.into_iter().for_each(|connection| connection.exchange(100_000).unwrap());
             let sockets = nodes.map(|node| udp_from(&client, own, vtep(node), 8080));
             let answers = || sockets.each_ref().map(|it| exchange_udp(it, 5).unwrap().client);
             let first = answers();
             assert_eq!(BTreeSet::from(first).len(), 3, "{first:?}");
             assert_eq!([answers(), answers()], [first; 2]);
-            // Errors follow their own flows.
+            // Each ICMP error must return to the socket that caused it.
             for socket in nodes.map(|node| udp_from(&client, own, vtep(node), 8081)) {
                 let error = exchange_udp(&socket, 5).expect_err("nobody listens");
                 assert_eq!(error.raw_os_error(), Some(libc::ECONNREFUSED), "{error}");

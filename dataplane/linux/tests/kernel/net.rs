@@ -100,7 +100,7 @@ pub(crate) fn send_packets(netns: &str, to: IpAddr, packets: &[Vec<u8>]) {
     }
 }
 
-/// Starts below the kernel's ephemeral range.
+/// The next port for [`unique_port`]. It starts below the kernel's ephemeral range.
 static NEXT_PORT: AtomicU16 = AtomicU16::new(16_000);
 
 /// Returns a source port that no other client uses. The kernel sometimes reuses an earlier flow's
@@ -152,7 +152,8 @@ impl Server {
         let at = SocketAddr::new(address.into(), port);
         let (tcp, udp) = inside(netns, || {
             let mut both = None;
-            // A child that another thread has forked holds the last server's port until it execs.
+            // Retry, because a child forked by another thread holds the previous server's port
+            // until it execs.
             eventually("the server's port is free", || {
                 both = TcpListener::bind(at).ok().zip(UdpSocket::bind(at).ok());
                 both.is_some()
@@ -439,7 +440,8 @@ pub(crate) const MESH_RELAYED: u8 = 0x0e;
 #[derive(Debug, Clone, Copy)]
 pub(crate) struct Forged {
     pub(crate) vni: u32,
-    /// The kind and the number of each MAC.
+    /// The source and destination MACs, each as its first byte (its kind) and its endpoint or node
+    /// number.
     pub(crate) from: (u8, u8),
     pub(crate) to: (u8, u8),
     /// Addresses and ports.

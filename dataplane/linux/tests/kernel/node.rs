@@ -34,7 +34,7 @@ pub(crate) enum Damage {
 
 /// One node with its tasks.
 pub(crate) struct Node {
-    /// The name of the node's namespace, with which those of its tasks begin.
+    /// The name of the node's namespace. It is also the prefix of its tasks' namespace names.
     pub(crate) prefix: String,
     tasks: Vec<String>,
     pub(crate) pins: PathBuf,
@@ -68,7 +68,8 @@ impl Node {
         netns::create(&node.prefix).expect("a namespace");
         let name = &node.prefix;
         ip(&format!("-n {name} link set lo up"));
-        // A new namespace inherits this setting from the host.
+        // Turn forwarding off explicitly, because a new namespace inherits the setting from the
+        // host.
         ip(&format!("netns exec {name} sysctl -qw net.ipv4.ip_forward=0"));
         ip(&format!("-n {name} link add up0 type veth peer name wire0"));
         ip(&format!("-n {name} addr add 192.0.2.1/24 dev up0"));
@@ -104,7 +105,8 @@ impl Node {
             vxlan_port: 4789,
             esp_port: 4500,
             via_device: false,
-            // The cipher costs the verifier time, which is a minute in an emulator.
+            // Leave out the BPF cipher in a virtual machine: verifying it takes a minute under
+            // emulation.
             encrypt_in_bpf: !crate::host::in_vm(),
             force_clsact: self.clsact,
             gateway_range: "172.30.0.0/20".parse().unwrap(),
@@ -166,7 +168,8 @@ impl Node {
         }
     }
 
-    /// Two nodes, two networks, a service with a VIP over endpoints 1 and 3 and one elsewhere.
+    /// Records for two nodes, two networks and a service with a VIP. Its backends are the endpoints
+    /// 1 and 3 on this node, and one on the other node.
     pub(crate) fn records(&self) -> Arc<RecordSet> {
         let mut set = RecordSet::default();
         for number in 1..=2 {

@@ -1,5 +1,5 @@
-//! Tests against messages that are written out with the numbers of the kernel's headers, so that
-//! they do not depend on the library.
+//! Tests against messages that are built from the numbers in the kernel's headers, so that the
+//! expected bytes do not depend on `netlink-packet-route`.
 
 mod replies;
 mod requests;

@@ -1,4 +1,5 @@
-//! Replies with attributes that the library cannot parse. None may hide an object or fail a dump.
+//! Tests replies with attributes that `netlink-packet-route` cannot parse. Such an attribute must
+//! neither hide its object nor fail the dump.
 
 use std::collections::BTreeSet;
 
@@ -174,7 +175,8 @@ fn only_bpf_filters_are_listed() {
     let header = || tcmsg(7, 1, rtnl::INGRESS, our_info());
     let options = || nest(2, &[odd_attributes(&[]), text(7, "hook"), number(11, 42)]);
     let priority = [header(), text(1, "bpf")].concat();
-    // In a u32 filter, the attribute with the number of the program's id holds flags.
+    // A u32 filter must be skipped. Its attribute 11 holds flags, whereas in a BPF filter it holds
+    // the program's id.
     let foreign = [header(), text(1, "u32"), options()].concat();
     let ours = [header(), text(1, "bpf"), odd_attributes(&[1, 2]), options()].concat();
     let filters = listed(&[priority, foreign, ours], |s| rtnl::filters(s, 7, rtnl::INGRESS));
@@ -198,7 +200,7 @@ fn a_port_that_leaves_a_bridge_is_not_deleted() {
     assert!(!rtnl::is_deletion_of(7, 17, &body));
 }
 
-/// Well-framed attributes of small types, with any values.
+/// Generates attributes with valid lengths, low type numbers and arbitrary values.
 fn any_attributes() -> impl Strategy<Value = Vec<u8>> {
     let one = (0..60_u16, prop::collection::vec(any::<u8>(), 0..20));
     prop::collection::vec(one, 0..20).prop_map(|all| {

@@ -230,7 +230,8 @@ fn a_changed_policy_is_repaired() {
     }
 }
 
-/// Two outbound-only peers may share an address, and the kernel would not follow their ports.
+/// A peer behind a home router gets no SAs: two such peers may share an address, and XFRM would not
+/// follow their changing NAT ports.
 #[test]
 fn an_outbound_only_peer_is_left_out() {
     let mut tables = tables(vec![peer(2, Some(1), &[1])]);

@@ -47,7 +47,7 @@ impl Pair {
             let pins = Path::new("/sys/fs/bpf").join(cluster.netns(&format!("n{own}")));
             Keys::install(&pins, own, other, SocketAddrV4::new(vtep(other), PORT))
         });
-        // The nodes' probes keep their neighbours resolved.
+        // Resolve the peer's MAC. In a real cluster the nodes' periodic probes keep it resolved.
         ping(&cluster.netns("n1"), &vtep(2).to_string());
         Self { keys, _server: Server::start("b", &cluster.netns("b"), 80), cluster }
     }
@@ -153,7 +153,8 @@ fn a_checksum_inside_the_payload(pair: &Pair) {
     assert!(received.starts_with(b"a tunnel's header"), "{received:02x?}");
 }
 
-/// A GSO frame goes to the packet process, and for a moment so does the rest of its flow.
+/// A GSO frame goes to the packet process. For a moment the later packets of its flow must go there
+/// too, so that they do not overtake it.
 fn super_frames_that_leave(pair: &Pair) {
     let Pair { cluster, .. } = pair;
     let (a, b) = (cluster.task("a"), cluster.task("b"));
@@ -172,12 +173,14 @@ fn super_frames_that_leave(pair: &Pair) {
     eventually("two single packets take the BPF path", || encrypted_of(&[10, 10]) == 2);
     eventually("a GSO frame does not", || encrypted_of(&[600]) == 0);
     eventually("the flow returns", || encrypted_of(&[10]) == 1);
-    // On a busy machine, the hold may end between the two sends.
+    // Retry: a flow stays with the packet process only briefly, and on a busy machine that time may
+    // end between the two sends.
     eventually("a single packet stays behind a GSO frame", || encrypted_of(&[600, 10]) == 0);
     Connection::open(&a.netns, b.address, 80).unwrap().exchange(200_000).unwrap();
 }
 
-/// A marked probe takes the BPF path to an unverified peer, and never the packet process.
+/// A probe with `PROBE_MARK` must be encrypted by the BPF programs, even if the BPF path to the
+/// peer is not proven yet. It must never go to the packet process.
 fn marked_probes(pair: &Pair) {
     let Pair { cluster, keys, .. } = pair;
     let (n1, capture) = (cluster.netns("n1"), Capture::start(&cluster.netns("router")));
@@ -221,8 +224,8 @@ fn traces(pair: &mut Pair) {
     }
 }
 
-/// Packets that arrive as one buffer reach the packet process's socket unchanged. The router stands
-/// in for the peer, whose TUN device would segment them.
+/// Several packets that arrive as one GSO buffer must reach the packet process's socket unchanged.
+/// The router sends them, because the peer's TUN device would segment the buffer.
 fn super_frames_that_arrive(pair: &Pair) {
     let Pair { cluster, keys: [keys, _], .. } = pair;
     let process = inside(&cluster.netns("n1"), || UdpSocket::bind((vtep(1), PORT)).unwrap());

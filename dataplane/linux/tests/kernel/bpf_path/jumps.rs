@@ -1,5 +1,6 @@
-//! Checks the compiled cipher against the list of its jumps in `ebpf/README.md`. The compiler is
-//! free to turn arithmetic on a secret into a jump, and no vector would show that.
+//! Checks the compiled cipher against the list of its jumps in `ebpf/README.md`. The compiler may
+//! turn arithmetic on a secret into a branch, which leaks timing, and no test vector would show
+//! that.
 
 use mesh_ebpf_abi::esp::cipher_test::SYMBOL;
 use object::{Object, ObjectSection, ObjectSymbol, SymbolKind, read::elf::ElfFile64};
@@ -28,7 +29,8 @@ fn is_conditional_jump(opcode: u8) -> bool {
     matches!(opcode & 7, 5 | 6) && !matches!(opcode >> 4, 0 | 8 | 9)
 }
 
-/// The time of a division or a remainder depends on the operands.
+/// Whether an opcode is a division or a remainder. Their time depends on the operands, so the
+/// cipher must not use them.
 fn is_division(opcode: u8) -> bool {
     matches!(opcode & 7, 4 | 7) && matches!(opcode >> 4, 3 | 9)
 }
@@ -45,7 +47,8 @@ fn the_cipher_has_only_the_listed_jumps() {
         let code = section.data_range(symbol.address(), symbol.size()).unwrap().unwrap();
         let opcodes = || code.iter().copied().step_by(8);
         assert!(!opcodes().any(is_division), "{name} divides");
-        // A part of a crate that is not inlined would have jumps that are not listed.
+        // Allow only the known calls. A library function that was not inlined could hide jumps from
+        // this test.
         let calls = opcodes().filter(|opcode| *opcode == CALL).count();
         assert_eq!(calls, usize::from(matches!(name, "aead_absorb" | "aead_xor")), "{name}");
         let jumps: Vec<u8> = opcodes().filter(|opcode| is_conditional_jump(*opcode)).collect();

@@ -70,7 +70,8 @@ fn the_path_follows_the_setting_and_the_backend() {
 
 #[test]
 fn the_path_follows_them_with_clsact() {
-    // The virtual machine with Linux 6.1 uses clsact in the other test.
+    // Skip this in virtual machines: Linux 6.1 has no tcx, so
+    // `the_path_follows_the_setting_and_the_backend` covers clsact there.
     if !in_vm() {
         follow_the_setting("esp-cls", true);
     }
@@ -89,7 +90,8 @@ fn follow_the_setting(name: &str, clsact: bool) {
         assert_eq!((engine.bpf_path(), engine.esp_maps().is_some()), (BpfPath::On, true));
         assert_eq!(changes(&mut engine, "to_tap").await, ["create"]);
         assert!(Entry::open(&net.pins, esp::PEERS, 0).is_erased());
-        // Releases 1 and 2 remove all but `v2`, so a downgrade leaves no keys.
+        // The pins must be under `v3`. Releases 1 and 2 remove every version directory but `v2`, so
+        // a downgrade then leaves no keys behind.
         let pins = pins_of_the_path(net);
         assert!(pins.iter().all(|pin| pin.starts_with("v3/")), "{pins:?}");
 
@@ -108,7 +110,7 @@ fn follow_the_setting(name: &str, clsact: bool) {
         let mut engine = start(net, true);
         assert_eq!(changes(&mut engine, "to_tap").await, ["change"]);
         assert_eq!(engine.round().await.applied, [""; 0]);
-        // The packet process may still be running while its TAP exists.
+        // The keys must stay while the TAP exists, because the packet process may still be running.
         engine.set_encrypted_link(None);
         assert_eq!(changes(&mut engine, "to_tap").await, ["delete"]);
         let peer = Entry::open(&net.pins, esp::PEERS, keys.peer.index);
@@ -138,7 +140,8 @@ fn follow_the_setting(name: &str, clsact: bool) {
     });
 }
 
-/// The verifier refuses the programs with the cipher, because they write to a read-only map.
+/// Makes `ESP_PEERS` read-only, so that the verifier refuses the programs that encrypt. The node
+/// must still work without them.
 #[test]
 fn a_refused_path_leaves_a_working_node() {
     Node::new("esp-refused").inside(async |net| {
@@ -157,7 +160,8 @@ fn a_refused_path_leaves_a_working_node() {
         engine.attach(&b, &[net.eth0(3)]).await.unwrap();
         ping(&net.name("a"), "10.0.0.3");
 
-        // The next daemon tries again. Its teardown erases the keys, whoever has the maps open.
+        // The next daemon tries the BPF path again. Its teardown must erase the keys, even if
+        // another process still has the maps open.
         let leases = engine.leases().to_vec();
         drop(engine);
         let mut engine = start(net, true);

@@ -39,7 +39,7 @@ const PEER: SocketAddrV4 = SocketAddrV4::new(Ipv4Addr::new(192, 0, 2, 2), 34_500
 /// The length of the Ethernet, IPv4 and UDP headers.
 const HEADERS: usize = 42;
 
-/// The kind and the number in a MAC.
+/// A mesh MAC in short form: its first byte, which gives its kind, and the endpoint or node number.
 type Mac = (u8, u8);
 /// The endpoints of the overlay network on this node, on the peer, and on node 3.
 const LOCAL: Mac = (ENDPOINT, 1);
@@ -55,7 +55,8 @@ fn datagram(from: SocketAddrV4, to: SocketAddrV4, payload: &[u8]) -> Vec<u8> {
     packet
 }
 
-/// An inner frame. Each length is a flow of its own.
+/// Builds an inner frame. Its ports derive from `len`, so frames of different lengths belong to
+/// different flows.
 fn frame(from: Mac, to: Mac, len: usize) -> Vec<u8> {
     let end = |(_, id): Mac| SocketAddrV4::new(Ipv4Addr::new(10, 0, 0, id), 2000 + len as u16);
     let macs = [to, from].map(|(kind, id)| [kind, 0, 0, 0, 0, id]).concat();
@@ -130,7 +131,8 @@ impl Rig {
     /// Checks that `to_tap` produces the same packet for a frame as the packet process would.
     fn assert_encrypts(&self, frame: &[u8], vni: u32) {
         let (sequence, len) = (self.keys.peer.word(SEQUENCE) + 1, frame.len());
-        // A dense stream goes to the packet process until it pauses.
+        // Retry, because `to_tap` leaves frames that come in quick succession to the packet process
+        // until they pause.
         let mut outer = None;
         eventually(&format!("a frame of {len} bytes is encrypted"), || {
             outer = self.send(frame);
@@ -193,7 +195,8 @@ fn the_programs_speak_esp_like_the_packet_process() {
 }
 
 fn every_length(rig: &mut Rig) {
-    // Thirteen has no common factor with the sizes of the padding and of the ciphers' blocks.
+    // A slow virtual machine tests every 13th length. 13 is coprime to the padding and block sizes,
+    // so every remainder still occurs.
     let lengths = (HEADERS..=esp::FRAME_MAX).rev().step_by(if in_vm() { 13 } else { 1 });
     let (mut packets, mut bytes) = (0, 0);
     for len in lengths {
@@ -218,7 +221,8 @@ fn every_kind_of_frame(rig: &Rig) {
     rig.assert_encrypts(&frame((MESH_FORWARD, 101), (MESH_RETURN, 2), 81), INGRESS_VNI);
 }
 
-/// Each case is followed by the same frame without its obstacle, which rules out other causes.
+/// Tests the frames that `to_tap` must leave to the packet process. Once an obstacle is removed,
+/// the same frame must be encrypted, which rules out other causes.
 fn frames_for_the_process(rig: &Rig) {
     let good = frame(LOCAL, REMOTE, 100);
     let untouched = |what: &str, frame: &[u8]| {
@@ -243,11 +247,12 @@ fn frames_for_the_process(rig: &Rig) {
     untouched("a peer without a route", &good);
     rig.keys.set_destination(PEER);
     rig.assert_encrypts(&good, OVERLAY_VNI);
-    // The helper looks up a route as for forwarding, which honours only a locked MTU.
+    // Lock the MTU: `bpf_fib_lookup` routes as for forwarding, which honours only a locked MTU.
     ip("route add 192.0.2.2 dev up0 mtu lock 1000");
     untouched("a frame that exceeds the route's MTU", &frame(LOCAL, REMOTE, 1000));
-    // Test runs have no flow hash, so these are one flow. On a busy machine, its hold may end
-    // between the two frames.
+    // `BPF_PROG_TEST_RUN` sets no flow hash, so both frames are one flow, and the short one must
+    // follow the long one to the packet process. That lasts only briefly, so retry on a busy
+    // machine.
     let long = frame(LOCAL, REMOTE, 1000);
     eventually("a short frame stays behind one that exceeds the route's MTU", || {
         rig.send(&long).is_none() && rig.send(&good).is_none()
@@ -317,7 +322,8 @@ fn replays(rig: &mut Rig) {
     assert_eq!(rig.keys.peer.word(offset_of!(Peer, replayed)), 3);
 }
 
-/// Authentic packets get the verdicts of the packet process's `frame::admit`.
+/// The BPF programs must accept and drop the same authentic packets as `frame::admit` does in the
+/// packet process.
 fn guards(rig: &mut Rig) {
     use Counter::{DropEspInner, DropEspNotHere, DropEspNotPeers};
     let between = |from, to| frame(from, to, 70);

@@ -1,4 +1,5 @@
-//! Tests the replay window that the programs and the packet process share, against a set.
+//! Tests the replay window that the BPF programs and the packet process share. The reference is a
+//! plain set of the accepted sequence numbers.
 
 use std::{
     collections::BTreeSet,

@@ -27,8 +27,8 @@ pub(crate) enum Overlay {
 }
 
 impl Cluster {
-    /// Gives IPv6 to the nodes' Ethernet uplinks and to the outside, and lets published ports
-    /// answer on it. The cluster must not have tasks yet.
+    /// Gives IPv6 to the nodes' Ethernet uplinks, the router and the client, and lets published
+    /// ports answer on it. The cluster must not have tasks yet.
     pub(crate) fn with_ipv6(mut self, overlay: Overlay) -> Self {
         self.connect_ipv6();
         self.publish_ipv6(true);
@@ -53,8 +53,8 @@ impl Cluster {
         self.records.networks.get_mut(&INGRESS).unwrap().publish_ipv6 = on;
     }
 
-    /// A host that forwards solicits its neighbours from a link-local address. The kernel's own are
-    /// tentative for a second or two, so these hosts get further ones.
+    /// Configures IPv6 on the underlay. Forwarding hosts get an extra link-local address: they need
+    /// one to solicit neighbours, and the automatic one is tentative for a second or two.
     fn connect_ipv6(&self) {
         let (router, client) = (self.netns("router"), self.netns("client"));
         let mut script = format!(

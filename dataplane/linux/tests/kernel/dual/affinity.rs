@@ -70,7 +70,8 @@ fn a_client_keeps_its_backend_while_that_is_ready() {
     assert_all_reach(cluster, "a+b", "without affinity");
 }
 
-/// The second node prefers `b`, so only a remembered client would still reach `a`.
+/// A client's affinity to `a` expires, and then the timeout is raised. The node now prefers `b`, so
+/// reaching `a` would mean that the expired entry was revived.
 #[test]
 fn a_longer_timeout_revives_no_client() {
     let Fixture { cluster, .. } = &mut Fixture::new("affinity-end", Overlay::V4);
@@ -86,7 +87,8 @@ fn a_longer_timeout_revives_no_client() {
     assert_eq!(backends(cluster, call), "b");
 }
 
-/// The default algorithm makes the first choice by the client's address.
+/// With affinity, the default algorithm picks a client's first backend by the client's address, so
+/// all nodes must agree.
 #[test]
 fn all_nodes_give_a_client_the_same_backend() {
     let Fixture { cluster, .. } = &mut Fixture::new("affinity-all", Overlay::V4);

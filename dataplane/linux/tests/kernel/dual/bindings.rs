@@ -24,7 +24,7 @@ fn may_listen(cluster: &Cluster, at: IpAddr) -> bool {
     bound.inspect_err(|error| assert_eq!(error.kind(), ErrorKind::AddrInUse, "{at}")).is_ok()
 }
 
-/// The second node has the address, and the backend is on the first.
+/// The port is bound to an address of the second node, and the backend is on the first node.
 #[test]
 fn on_one_address() {
     let Fixture { cluster, .. } = &mut Fixture::new("bound", Overlay::DualStack);
@@ -51,8 +51,8 @@ fn on_loopback() {
         for (node, task, number) in [("n1", "c", 1), ("n2", "d", 2)] {
             request_both(cluster, node, bound.localhost(), 8080);
             assert_refused(cluster, node, other.localhost(), 8080);
-            // The backend sees an address of the node as its client, but the port must not answer
-            // at that address.
+            // Loopback clients are translated to the node's address, but that must not open the
+            // port at the node's address.
             for from in ["client", node, task] {
                 assert_refused(cluster, from, bound.node(number), 8080);
             }
@@ -91,7 +91,8 @@ fn on_one_link() {
         let [at, seen] = addresses.map(|text| text.parse::<IpAddr>().unwrap());
         let on_uplink = Family::of(at).node(2);
         assert_served(cluster, "side", at, 8080, seen);
-        // This client has the link's address, but arrives by the uplink.
+        // This client calls the address of `up1`, but its packets arrive on the uplink, so it must
+        // be refused.
         assert_refused(cluster, "client", at, 8080);
         assert_refused(cluster, "client", on_uplink, 8080);
         assert!(!may_listen(cluster, at) && may_listen(cluster, on_uplink), "{at}");

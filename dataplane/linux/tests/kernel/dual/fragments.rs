@@ -18,7 +18,7 @@ use crate::{
 /// Sends datagrams of several sizes in both directions, with their fragments in each order.
 fn assert_carries_all(cluster: &Cluster, from: &str, to: (IpAddr, u16), server: (&str, u16)) {
     let pair = Pair::open(cluster, from, to, server);
-    // The flow begins with a datagram whose ports arrive last.
+    // Send the flow's first datagram in reverse, so that the fragment with the ports arrives last.
     pair.exchange(3000, Order::Reversed);
     for len in [1400, 3000, DATAGRAM_MAX] {
         pair.exchange(len, Order::Stack);
@@ -67,7 +67,8 @@ pub(super) fn large_of_the_host(cluster: &mut Cluster) {
         assert_carries_all(cluster, "client", (family.node(1), 9000), ("n1", 9000));
         let pair = Pair::open(cluster, "n1", (family.localhost(), 9000), ("n1", 9000));
         pair.exchange(DATAGRAM_MAX, Order::Stack);
-        // The backend is on the first node, and `lo` leaves these datagrams in one piece.
+        // `lo` does not fragment these large datagrams. They must reach the backend both from its
+        // own node, `n1`, and through the tunnel from `n2`.
         for node in ["n1", "n2"] {
             let pair = Pair::open(cluster, node, (family.localhost(), PUBLISHED), BACKEND);
             for len in [1500, 9000] {
@@ -107,7 +108,8 @@ pub(super) fn too_big_for_the_tunnel(cluster: &mut Cluster) {
     assert_eq!(sizes(cluster), [0, 1]);
 }
 
-/// Fragments whose first fragment never arrives overflow the table of held fragments.
+/// Fragments whose first fragment never arrives overflow the table in which they wait for it. Other
+/// flows must keep working.
 #[test]
 fn a_flood_of_orphans_harms_no_flow() {
     // The host's stack gets copies of some fragments. This number stays below its reassembly limit.
@@ -139,7 +141,8 @@ fn a_flood_of_orphans_harms_no_flow() {
             established.exchange(5, Order::Stack);
             assert_eq!(cluster.counted(2, Counter::FlowNew), flows, "the flow was evicted");
             drop(established);
-            // The stack could choose an orphan's identification, so these are hand-made.
+            // Build the fragments ourselves, because the kernel could choose the same IP
+            // identification as a waiting orphan.
             let new = Pair::open(cluster, from, to, BACKEND);
             new.exchange(DATAGRAM_MAX, Order::Forward);
             new.exchange(DATAGRAM_MAX, Order::Shuffled);
@@ -176,7 +179,8 @@ fn cross_a_low_mtu_underlay(name: &str, encryption: Encryption) {
         pair.exchange(9000, Order::Shuffled);
     }
     assert_eq!([1, 2].map(|number| cluster.counted(number, Counter::TooBigSent)), [0, 0]);
-    // No ICMP error can make these segments smaller, and they reach the programs merged.
+    // TCP must work too, although no ICMP error can shrink its packets below IPv6's minimum MTU,
+    // and they reach the BPF programs as GSO packets.
     for (from, to, _, port) in paths {
         assert_carries_bulk(cluster, from, to, port);
     }

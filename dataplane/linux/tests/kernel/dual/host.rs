@@ -60,7 +60,8 @@ fn the_host_keeps_its_route_from_advertisements() {
         advertise(&cluster, SHORT);
         has_route()
     });
-    // If the host ignored advertisements, it would still have the route of the first one.
+    // The route might be left from the first advertisement. Withdraw it, to prove that the host
+    // still processes new ones.
     advertise(&cluster, 0);
     eventually("an advertisement withdraws the route", || !has_route());
     advertise(&cluster, LONG);

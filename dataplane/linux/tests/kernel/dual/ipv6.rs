@@ -58,7 +58,8 @@ pub(super) fn published_to_the_outside(cluster: &mut Cluster) {
     }
 }
 
-/// The backend sees the caller's node as its client.
+/// Calls a published port from inside the cluster. The backend sees the caller's node as its
+/// client.
 pub(super) fn published_to_the_inside(cluster: &mut Cluster) {
     for (from, on) in [("n1", 1), ("n2", 2), ("a", 1), ("c", 1), ("d", 2)] {
         assert_served(cluster, from, V6.node(on), 8080, V6.node(on));
@@ -71,7 +72,8 @@ pub(super) fn published_to_the_inside(cluster: &mut Cluster) {
     }
 }
 
-/// The `gw0` of `a` is on the ingress network, and that of `d` is node-local.
+/// Tests masquerading with both kinds of `gw0`: `a` has one on the ingress network, and `d` has a
+/// node-local one.
 pub(super) fn masqueraded(cluster: &mut Cluster) {
     for (from, on) in [("a", 1), ("d", 2)] {
         assert_served(cluster, from, V6.client(), OUTSIDE, V6.node(on));
@@ -80,7 +82,8 @@ pub(super) fn masqueraded(cluster: &mut Cluster) {
     assert_pings(cluster, "d", V6.client());
 }
 
-/// Adds the routed task `r` to the first node, and returns its address.
+/// Adds the task `r` to the first node, and returns its IPv6 address. That address is routed
+/// instead of masqueraded, so hosts outside the cluster see it.
 pub(super) fn add_routed(cluster: &mut Cluster) -> IpAddr {
     const R: u8 = 5;
     let own = V6.task(R);
@@ -93,7 +96,8 @@ pub(super) fn add_routed(cluster: &mut Cluster) -> IpAddr {
     own
 }
 
-/// A task on the first node keeps its address outside, whichever node the router sends to.
+/// A task on the first node talks to external hosts under its own IPv6 address, whichever node the
+/// router sends the task's packets to.
 pub(super) fn routed(cluster: &mut Cluster) {
     let own = add_routed(cluster);
     let _server = Server::start_dual("r", &cluster.netns("r"), 9000);
@@ -117,7 +121,7 @@ fn a_masqueraded_task_reaches_a_routed_one_on_its_node() {
     let Fixture { cluster, .. } = &mut Fixture::new("v6-both", Overlay::DualStack);
     let routed = add_routed(cluster);
     let _server = Server::start_dual("r", &cluster.netns("r"), 9000);
-    // This route makes `c` behave like a task of another network.
+    // Make `c` reach `r` through `gw0` instead of the overlay, as a task of another network would.
     ip(&format!("-n {} route add {routed} via fe80::1 dev gw0", cluster.netns("c")));
     assert_served(cluster, "c", routed, 9000, V6.node(1));
     assert_carries_bulk(cluster, "c", routed, 9000);
@@ -158,13 +162,15 @@ fn an_idle_service_refuses() {
     cluster.detach("a");
     cluster.records_mut().endpoints.retain(|_, endpoint| endpoint.task_name != "a");
     cluster.settle();
-    // A TCP client would react to the error only at its second SYN, a second later.
+    // Test only UDP: a TCP client would react to the ICMP error only at its second SYN, a second
+    // later.
     assert_udp_refused(cluster, "d", V6.vip(), 80);
     assert_eq!(cluster.counted_in_step(2, Counter::DropNoBackend), 1);
     assert_refused(cluster, "client", V6.node(2), 8080);
 }
 
-/// Running tasks follow the setting, on a network that has no IPv6 itself.
+/// Toggling `publish_ipv6` takes effect for running tasks, even if their overlay network has no
+/// IPv6.
 #[test]
 fn ports_answer_on_ipv6_only_while_that_is_set() {
     let Fixture { cluster, .. } = &mut Fixture::new("v6-setting", Overlay::V4);

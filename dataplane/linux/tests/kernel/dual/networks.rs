@@ -14,7 +14,7 @@ use crate::{
     uplink::Uplink,
 };
 
-/// The tasks' `gw0` has IPv4 all the same.
+/// The overlay network has only IPv6, but each task's `gw0` still has IPv4.
 #[test]
 fn a_network_without_ipv4() {
     let Fixture { cluster, .. } = &Fixture::new("v6-only", Overlay::V6);

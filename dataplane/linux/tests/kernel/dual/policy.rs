@@ -53,18 +53,19 @@ const PORTS: [u16; 2] = [80, 81];
 const SPARE: u16 = 82;
 /// A port without a server.
 const CLOSED: u16 = 83;
-/// A server's port that is above its clients' ports, so that comparing ports cannot identify the
-/// client.
+/// A server port that is higher than its clients' ports. It catches code that takes the end with
+/// the higher port for the client.
 const HIGH: u16 = 50_051;
-/// What is added to each of these ports of `web` to give its published port, and its host port.
+/// A port of `web` plus this offset is its published port. [`HOST_OFFSET`] gives its host port in
+/// the same way.
 const PUBLISHED_OFFSET: u16 = 8000;
 const HOST_OFFSET: u16 = 10;
 
-/// Stands for a missing label.
+/// Stands for a missing policy label, which allows all connections in that direction.
 const OPEN: &str = "";
 /// A service, its `mesh.allow-from` and its `mesh.allow-to`.
 type Labels<'a> = (&'a str, &'a str, &'a str);
-/// Every service has both directions closed.
+/// Labels that deny all inbound and outbound connections of every service.
 const ISOLATED: [Labels; 3] = all("none", "none");
 
 /// The same labels for every service.
@@ -99,7 +100,8 @@ fn record((service, from, to): Labels, mode: Mode) -> PolicyRecord {
     }
 }
 
-/// The cluster of this module's table.
+/// The two-node cluster with the services `web`, `api` and `db`, laid out as in the module's
+/// documentation.
 struct Site {
     prober: Prober,
     cluster: Cluster,
@@ -137,7 +139,7 @@ impl Site {
         site
     }
 
-    /// Chooses the node to which the router sends the packets for the routed address.
+    /// Chooses the node to which the router sends packets for the IPv6 address of the task `r`.
     fn route_via(&self, node: u64) {
         let router = self.cluster.netns("router");
         ip(&format!("-n {router} route replace {}/64 via {}", V6.task(0), V6.node(node)));

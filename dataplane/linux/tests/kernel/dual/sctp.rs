@@ -28,8 +28,8 @@ fn open(family: Family) -> nix::Result<OwnedFd> {
     socket(family.domain(), SockType::Stream, SockFlag::SOCK_CLOEXEC, SockProtocol::Sctp)
 }
 
-/// Opens a socket with a single address. A multihomed socket would announce addresses to its peer
-/// that no VIP has.
+/// Opens an SCTP socket that is bound to a single address. Otherwise it would announce all its
+/// addresses to its peer, and those are not behind the VIP.
 fn bound(netns: &str, address: IpAddr, port: u16) -> OwnedFd {
     let socket = inside(netns, || open(Family::of(address)).unwrap());
     bind(socket.as_raw_fd(), &SockaddrStorage::from(SocketAddr::new(address, port))).unwrap();

@@ -108,7 +108,8 @@ pub(super) fn each_connection_is_counted_once(cluster: &mut Cluster) {
             let closed = || assert_refused(cluster, from, to, port + 1);
             assert_adds(cluster, both(source, WEB, 81, 1), closed);
         }
-        // No ICMP error reaches these clients, so only TCP is refused.
+        // Try the closed port only with TCP: a UDP refusal is an ICMP error, which does not reach
+        // these clients.
         for (from, source, to, port) in [
             ("a", WEB, family.vip(), 80),
             ("a", WEB, family.node(1), 8080),
@@ -192,7 +193,8 @@ fn floods_are_folded_and_displace_no_services() {
     let syn = |from: IpAddr, to: IpAddr, port| {
         Packet::new((from, 5000), (to, port), Transport::Tcp(TCP_SYN), Vec::new()).bytes()
     };
-    // These calls also resolve the neighbours, whose queues would drop most of a burst.
+    // These calls also fill the neighbour caches. While an address is unresolved, the kernel would
+    // drop most of a burst.
     request_tcp(&cluster.netns("router"), V4.node(1), 8080);
     request_tcp(&cluster.netns("c"), V4.task(A), 80);
     let spoofed = |nth: u16| Ipv4Addr::from_bits(0xc612_0000 + u32::from(nth)).into();
@@ -215,7 +217,8 @@ fn floods_are_folded_and_displace_no_services() {
     assert_eq!((counts.folded, counts.overflow), (2 * rest, 0));
     assert_adds(cluster, both(WEB, WEB, 80, 0), || request_both(cluster, "a", V4.vip(), 80));
 
-    // Expiry keeps the quotas of the entries that stay, and frees those of the others.
+    // Entries that survive expiry must still count against their quota, and expired entries must
+    // not.
     let call = || request_both(cluster, "client", V4.node(1), 8080);
     assert_eq!(first.expire(Duration::from_secs(3600)).unwrap(), 0);
     assert_adds(cluster, both(Peer::OtherOutside, WEB, 80, 0), call);

@@ -124,7 +124,7 @@ impl<'a> Programs<'a> {
     fn matches(&self, run: &Run, outcome: &Outcome, part: Part) -> bool {
         let Run { input, action, output, counted } = run;
         let is_held = counted.contains(&Counter::FragmentHeld);
-        // Holding a new fragment may evict another.
+        // Storing a fragment may evict another one. That drop does not concern this frame.
         let is_own_drop = |it: &Counter| it.is_drop() && !(is_held && *it == Counter::DropFragment);
         let drops: Vec<_> = counted.iter().copied().filter(is_own_drop).collect();
         // A datagram may be counted once, or with each of its fragments.
@@ -150,8 +150,8 @@ impl<'a> Programs<'a> {
         }
     }
 
-    /// Describes an expected outcome with the bytes that should leave, aligned with those of a
-    /// whole frame.
+    /// Describes an expected outcome for a failure message. Expected IP packets get a zeroed
+    /// Ethernet header, so that they line up with the dump of the actual frame.
     fn describe(&self, outcome: &Outcome, part: Part) -> String {
         let unframed = |packet: Vec<u8>| hex(&[vec![0; ETHERNET], packet].concat());
         match outcome {

@@ -34,8 +34,8 @@ fn open_connections_follow_the_rules() {
     ]);
 }
 
-/// The programs have not seen these connections begin. If they mistook the client for the server,
-/// they would compare the rule with the client's port.
+/// The connections open before any policy exists, so the BPF programs have not recorded which end
+/// is the server. They must work that out, or they would compare the rule with the client's port.
 pub(super) fn a_first_label_resets_only_forbidden_connections(site: &mut Site) {
     let paths = each_kind();
     for (from, to, ports, first) in [
@@ -158,7 +158,8 @@ fn a_connection_to_a_name_outlives_the_answer(site: &mut Site) {
     assert_eq!(site.check(&by_address), 0);
     Family::BOTH.iter().for_each(|family| answer(family.client(), now + 3600));
     assert_eq!(site.check(&by_name), 4);
-    // The DNS answer is valid neither for another service nor for another address.
+    // The DNS answer that `d` got must not let another service reach that address, or let `d` reach
+    // another address.
     assert_eq!(site.check(&paths(&[("b", Target::Outside), ("d", Target::Host(1))])), 0);
 
     let mut streams = Streams::open(&site.cluster, &by_name, SPARE);

@@ -25,8 +25,8 @@ pub(super) enum End {
     Server,
 }
 
-/// Binds a server for both families. A child that another thread has forked holds the last server's
-/// port until it execs.
+/// Binds a server for both families. It retries, because a child forked by another thread holds the
+/// previous server's port until it execs.
 fn bind<T: Send>(netns: &str, port: u16, open: fn(SocketAddr) -> io::Result<T>) -> T {
     let mut bound = None;
     eventually("the server's port is free", || {
@@ -36,7 +36,7 @@ fn bind<T: Send>(netns: &str, port: u16, open: fn(SocketAddr) -> io::Result<T>) 
     bound.unwrap()
 }
 
-/// A TCP connection along each of some paths, to one port.
+/// Open TCP connections to one port, one for each path.
 pub(super) struct Streams {
     port: u16,
     /// The client's socket and the server's.
@@ -78,7 +78,8 @@ impl Streams {
             let mut turns = [(End::Client, client, server), (End::Server, server, client)];
             turns.sort_by_key(|turn| turn.0 != first);
             for (end, mut sender, receiver) in turns {
-                // The programs cannot send a reset in the host's name, and only drop the segment.
+                // Skip this case: if the client is the host itself, the BPF programs cannot send
+                // the server a reset on its behalf, and only drop the segment.
                 if end == End::Server && path.is_host_to_own_port() && !is_allowed(path) {
                     continue;
                 }
@@ -103,7 +104,8 @@ pub(super) fn udp_server(cluster: &Cluster, name: &str) -> UdpSocket {
     socket
 }
 
-/// A UDP socket that calls a server's own port along a path.
+/// Opens a UDP socket that calls along `path`. `port` is the port on which the server listens, not
+/// the published one.
 pub(super) fn udp_client(cluster: &Cluster, path: &Path, port: u16) -> UdpSocket {
     let to = path.to(port);
     udp(&cluster.netns(path.from), to.ip(), to.port())

@@ -119,7 +119,8 @@ fn audit_passes_and_counts(site: &mut Site) {
     assert!(prober.counted(Counter::PolicyAudited) > audited);
 }
 
-/// A task cannot hide by marking its packets, because the mark counts only while probes are due.
+/// Connections that are marked as probes go uncounted only while the node expects probes. So a task
+/// cannot hide by marking its packets.
 fn expected_probes_are_not_counted(site: &mut Site) {
     site.enforce(&[("web", "db", OPEN)]);
     let Site { cluster, prober } = &*site;
@@ -145,7 +146,8 @@ fn expected_probes_are_not_counted(site: &mut Site) {
     assert_eq!(counted_probes(), 0);
 }
 
-/// Allowed clients use up their quota of addresses, and then their table fills up.
+/// Allowed clients exhaust the quota of counted addresses, and then the table of allowed
+/// connections fills up. Denied connections must still be counted.
 fn denials_survive_a_flood(site: &mut Site) {
     site.enforce(&[("web", "outside:83", OPEN)]);
     let first = traffic(&site.cluster, 1);

@@ -32,7 +32,8 @@ fn rules_hold_at_all_times() {
     ]);
 }
 
-/// The node learns of the rules together with the task, and runs no further round.
+/// The node learns of the rules together with the task. They must be in force once the task is
+/// attached, without a further reconciliation round.
 fn a_new_task_is_filtered_and_answered_at_once(site: &mut Site) {
     let labels = [("db", "api:80", "web:80, outside:81/udp"), ("web", "db", "none")];
     site.stage(labels.map(|labels| record(labels, Mode::Enforce)));
@@ -43,7 +44,8 @@ fn a_new_task_is_filtered_and_answered_at_once(site: &mut Site) {
     assert_eq!(site.check(&paths(&[("c", Task("new")), ("n1", Gateway("new"))])), 2);
 }
 
-/// The rules name no port, so they allow the flow whichever end the programs see first.
+/// A UDP flow must lose no packet while the rules change. The rules that allow it name no port, so
+/// it does not matter which end the BPF programs take for the client.
 fn changes_lose_no_allowed_packet(site: &mut Site) {
     let _server = Server::start_dual("a", &site.cluster.netns("a"), SPARE);
     let socket = udp_client(&site.cluster, &paths(&[("d", Vip)])[0], SPARE);
@@ -83,21 +85,23 @@ fn damaged_maps_heal(site: &mut Site) {
                 if is_erased { map.delete(&key) } else { map.put(&key, &wrong) }.unwrap();
             }
             if is_erased {
-                // Missing entries must not open anything.
+                // With the map emptied, forbidden connections must still be denied.
                 assert_eq!(site.check(&paths(&[("a", Task("c")), ("b", Task("c"))])), 0);
             }
             assert!(site.cluster.round(1).healed > 0, "nothing of {name} was repaired");
             site.check(&each_kind());
         }
     }
-    // Only connections that the programs do not track depend on the ids of the namespaces.
+    // Check the repaired `NAMESPACES` map. It is read only for untracked connections, so open some
+    // and then erase their tracking entries.
     site.enforce(&all("any:50051", "any:50051"));
     let mut streams = Streams::open(&site.cluster, &each_kind(), HIGH);
     site.empty(abi::STREAMS);
     streams.check(&site.cluster, End::Server);
 }
 
-/// A service whose new rules do not fit keeps its earlier ones, or is closed if it had none.
+/// A service whose new rules do not fit keeps its earlier ones. If it had none, its connections are
+/// denied.
 fn a_full_map_is_reported(site: &mut Site) {
     let too_many = |service| {
         let mut record = record((service, "db:81", OPEN), Mode::Enforce);
@@ -112,7 +116,8 @@ fn a_full_map_is_reported(site: &mut Site) {
     for service in ["web", "api"] {
         assert!(failures.iter().any(|it| it.starts_with(service)), "{service}: {failures:?}");
     }
-    // No round follows, so only the model reads these records.
+    // Tell the model which rules should be in force. No reconciliation follows, so the nodes never
+    // see these records.
     site.stage(in_force.map(|labels| record(labels, Mode::Enforce)));
     let paths = paths(&[("d", Task("a")), ("d", Task("c"))]);
     assert_eq!(site.check(&paths), 2);

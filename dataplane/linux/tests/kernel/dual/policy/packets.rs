@@ -54,14 +54,16 @@ fn assert_dropped(site: &Site, path: &Path, packet: &Packet) {
     site.prober.assert_drops(&what, || send(site, path, &[packet.bytes()]));
 }
 
-/// `web` may call anybody, so these segments would pass if they were taken for replies.
+/// TCP segments that belong to no connection must be dropped. `web` may call anybody, so they would
+/// pass if they were mistaken for replies.
 fn stray_segments_reach_no_task(site: &mut Site) {
     site.enforce(&[("web", "any:82/udp", "any")]);
     let (server, netns) = (udp_server(&site.cluster, "a"), site.cluster.netns("a"));
     let calls = [("c", Task("a")), ("d", Vip), ("client", Published(2)), ("n1", Gateway("a"))];
     for path in &paths(&calls) {
         let before = snmp(&netns, "Tcp", "InSegs");
-        // All have one source port, so an entry that one leaves behind would admit the final SYN.
+        // All segments share a source port. If one wrongly created a tracking entry, the final SYN
+        // would get through.
         let stray = packet(site, path, 80, Transport::Udp, b"");
         let flags = [TCP_ACK, TCP_SYN | TCP_ACK, TCP_FIN, TCP_RST, 0, TCP_SYN | TCP_FIN, TCP_SYN];
         let segment = |flags| Packet { transport: Transport::Tcp(flags), ..stray.clone() }.bytes();
@@ -90,7 +92,8 @@ fn fragments_follow_the_first(site: &mut Site) {
         let to = path.to(SPARE);
         let pair =
             Pair::open(&site.cluster, path.from, (to.ip(), to.port()), (path.server(), SPARE));
-        // Held fragments are not replayed to the host's stack, and a task sends its own in order.
+        // Skip the reversed order on paths through the host's stack. Fragments that waited for the
+        // first one are not replayed to that stack, and a real task sends its fragments in order.
         if !matches!(path.target, Gateway(_) | Outside) {
             pair.exchange(3000, Order::Reversed);
         }
@@ -109,7 +112,8 @@ fn fragments_follow_the_first(site: &mut Site) {
         }
         send(site, path, &[packet(site, path, SPARE, Transport::Udp, b"sentinel").bytes()]);
         assert_receives(path, &server, "sentinel");
-        // Of the host's fragments only the first is dropped, which makes the others useless.
+        // If the host is the sender, only the first fragment is dropped. The later ones reach the
+        // server, but cannot be reassembled.
         let later = if path.from == "n1" { 4 } else { 0 };
         assert!(counted_by_server(site, path, "Ip", "ReasmReqds") <= before + later, "{path}");
     }
@@ -158,14 +162,15 @@ fn ping_needs_a_rule_without_ports(site: &mut Site) {
         ("db", "none", "any"),
     ]);
     calls.iter().for_each(|path| assert_pings(&site.cluster, path.from, path.to(0).ip()));
-    // A ping in one direction does not open the other.
+    // An allowed ping in one direction must not allow pings in the opposite direction.
     paths(&[("a", Task("d")), ("a", Host(1))]).iter().for_each(|path| assert_no_ping(site, path));
     let all_ports = "any:1-65535, any:1-65535/udp";
     site.enforce(&all(all_ports, all_ports));
     calls.iter().for_each(|path| assert_no_ping(site, path));
 }
 
-/// Otherwise an error's quote could carry data to or from an isolated task.
+/// An ICMP error that matches no connection must be dropped. Otherwise the packet that it quotes
+/// could carry data to or from an isolated task.
 fn errors_about_no_connection_are_dropped(site: &mut Site) {
     site.enforce(&ISOLATED[..1]);
     for path in &paths(&[("c", Task("a")), ("d", Task("a")), ("a", Task("d")), ("a", Outside)]) {
@@ -174,7 +179,8 @@ fn errors_about_no_connection_are_dropped(site: &mut Site) {
     }
 }
 
-/// The routing mesh records a flow before the rules deny it, and must not relay errors along it.
+/// The routing mesh creates a flow entry before the policy denies the connection. ICMP errors that
+/// match this entry must still be dropped.
 fn errors_about_denied_connections_are_dropped(site: &mut Site) {
     site.enforce(&[("web", "any:82/udp", "none")]);
     let server = udp_server(&site.cluster, "a");
@@ -196,7 +202,8 @@ fn error_about_reply(request: &Packet) -> Packet {
     Packet::new(request.from, request.to, unreachable, [vec![0; 4], reply.bytes()].concat())
 }
 
-/// The programs give the node's address to its own clients, after they have checked the rules.
+/// An external packet with a node's address as its source must not match `own-node`. Real local
+/// clients get that address only after the rules are checked.
 fn an_outside_client_cannot_pose_as_the_node(site: &mut Site) {
     site.enforce(&[("web", "own-node, api, db, 198.51.100.7, 2001:db8:c::7", OPEN)]);
     let (server, router) = (udp_server(&site.cluster, "a"), site.cluster.netns("router"));
@@ -232,8 +239,8 @@ fn closed_ports_refuse_allowed_clients(site: &mut Site) {
     }
 }
 
-/// No rule names the router. Its route to the client keeps its low MTU, so this scenario comes
-/// last.
+/// The router's "packet too big" errors must pass although no rule allows the router. This scenario
+/// must run last, because it leaves a low MTU on the route to the client.
 fn a_router_can_report_a_smaller_mtu(site: &mut Site) {
     let rules = "198.51.100.7:82, 198.51.100.7:82/udp, [2001:db8:c::7]:82, [2001:db8:c::7]:82/udp";
     site.enforce(&[("web", rules, "none"), ("api", "none", rules), ("db", "none", rules)]);

@@ -59,7 +59,7 @@ pub(super) enum Target {
     Gateway(&'static str),
     /// The server behind the router.
     Outside,
-    /// The routed address of `r`.
+    /// The IPv6 address of the task `r`, which external hosts reach without NAT.
     Routed,
 }
 
@@ -72,7 +72,7 @@ pub(super) struct Path {
     pub(super) name: Option<&'static str>,
 }
 
-/// These calls in each family that has them.
+/// Returns a path for each call in each address family in which its target exists.
 pub(super) fn paths(calls: &[(&'static str, Target)]) -> Vec<Path> {
     let in_family =
         |family| calls.iter().map(move |&(from, target)| Path { from, target, family, name: None });
@@ -180,7 +180,8 @@ impl Path {
                 leaves(by_identity(self.server()), port) && enters(by_identity(self.from))
             }
             Target::Published(_) | Target::HostPort if is_own_node => {
-                // In the client's rules, `own-node` covers only the host's own servers.
+                // In the client's outbound rules, `own-node` covers the host's processes but not
+                // the node's published ports.
                 let called = Remote { is_own_node: false, ..called };
                 (leaves(by_identity(self.server()), port) || leaves(called, to.port()))
                     && enters(neighbour)

@@ -58,7 +58,8 @@ pub(super) struct Prober {
     servers: Vec<(TcpListener, UdpSocket)>,
     /// Each node's counters, by their pin, so that reading them needs no engine.
     counters: [PerCpuArray<MapData, u64>; 2],
-    /// Probes are too many for the range of `unique_port`, so they count down from the top.
+    /// The next source port. It counts down from 50,000, because the range of `unique_port` is too
+    /// small for all probes.
     next_port: Cell<u16>,
 }
 

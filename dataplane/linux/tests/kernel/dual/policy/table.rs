@@ -30,7 +30,8 @@ pub(super) const MIXED: [Labels; 3] = [
 
 const NAMED_PEERS: &[&str] =
     &["web", "web", "api", "db", "stack=back", "label=unused", "any", "outside", "own-node"];
-/// These ranges nest. Some cover the addresses of tasks, and must not match those.
+/// Nested address ranges for the generated rules. Some contain tasks' addresses, but a range rule
+/// must not match a task.
 const RANGES: &[&str] = &[
     "0.0.0.0/0",
     "10.0.0.0/8",
@@ -82,13 +83,13 @@ fn compare(site: &mut Site, sets: u64) {
             record((service, &from, &to), mode)
         });
         site.stage(records.into_iter().filter(|it| it.inbound.is_some() || it.outbound.is_some()));
-        // The daemon applies a change with this quick kind of round.
+        // Use `Engine::follow` instead of a full round, as the daemon does after a change.
         for node in [1, 2] {
             let report = site.cluster.drive(node, |engine| block_on(engine.follow()));
             assert!(report.is_converged() && report.policy_failures.is_empty(), "{report:#?}");
         }
         site.route_via(1 + nth % 2);
-        // No collector runs here, and the table is small.
+        // Empty the small flow table, because nothing else removes ended flows in this test.
         site.empty(map::FLOWS);
         site.check(&paths);
     }
@@ -97,7 +98,7 @@ fn compare(site: &mut Site, sets: u64) {
 #[test]
 fn generated_rules_match_the_model() {
     let (mut site, paths) = (Site::new("policy-table"), every_path());
-    // These totals do not depend on the model.
+    // First check policies whose results are obvious, in case the model itself is wrong.
     assert_eq!(site.check(&paths), 4 * paths.len());
     site.enforce(&ISOLATED);
     assert_eq!(site.check(&paths), 0);
