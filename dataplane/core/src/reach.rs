@@ -1,4 +1,5 @@
-//! Resolves the places of a published port to the addresses at which it answers on this node.
+//! Resolves the addresses and interface names to which a published port is restricted (its
+//! *places*) into the addresses at which it answers on this node.
 
 use std::{
     collections::{BTreeMap, BTreeSet},
@@ -10,24 +11,27 @@ use serde::{Deserialize, Serialize};
 
 use crate::{desired::Underlay, family::Family};
 
-/// The link of a binding that accepts clients from every link.
+/// Stands in for a link index if a port accepts clients from every link.
 pub const ANY_LINK: u32 = 0;
 
-/// In which families a port answers, and whether only at its addresses in `BINDINGS`. The default
-/// is what releases 1 and 2 do: the port answers at all IPv4 addresses.
+/// The address families in which a published port answers, and for each family whether the port is
+/// restricted to the addresses in the `BINDINGS` map. The default matches releases 1 and 2: the
+/// port answers at all IPv4 addresses.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Default, Serialize, Deserialize)]
 pub struct Exposure {
     /// Whether the port answers on IPv6.
     pub ipv6: bool,
-    /// Whether the port answers on IPv4 only at its bindings.
+    /// Whether the port is restricted on IPv4 to its addresses in the `BINDINGS` map.
     pub bound4: bool,
-    /// Whether the port answers on IPv6 only at its bindings. If `ipv6` is false, this means that a
-    /// host program has the port on IPv6, and must be able to bind it again.
+    /// Whether the port is restricted on IPv6 to its addresses in the `BINDINGS` map.
+    ///
+    /// If `ipv6` is false, this flag has another meaning: a host program owns the port on IPv6, and
+    /// must be able to `bind` it again.
     pub bound6: bool,
 }
 
 impl Exposure {
-    /// Whether the port answers in this family only at its bindings.
+    /// Whether the port is restricted in this family to its addresses in the `BINDINGS` map.
     #[must_use]
     pub fn is_bound(self, family: Family) -> bool {
         match family {
@@ -54,15 +58,18 @@ impl Exposure {
 /// Where a published port answers on this node, if no host program has it.
 #[derive(Debug, Clone, PartialEq, Eq, Default, Serialize, Deserialize)]
 pub struct Reach {
-    /// The port's families.
+    /// The address families in which the port answers, and which of them are restricted to
+    /// `addresses`.
     pub exposure: Exposure,
-    /// The addresses in the bound families, each with the kernel index of the link by which clients
-    /// must arrive, or [`ANY_LINK`].
+    /// Where the port answers in the families that `exposure` restricts to specific addresses. Each
+    /// address maps to the kernel index of the link by which clients must arrive, or to
+    /// [`ANY_LINK`].
     pub addresses: BTreeMap<IpAddr, u32>,
 }
 
 impl Reach {
-    /// Resolves a port's places. A place opens no address that the node's `publish_on` closes.
+    /// Resolves the addresses and interface names to which a port is restricted. An address that
+    /// the node's `publish_on` setting excludes is left out, even if `places` names it.
     #[must_use]
     pub fn of(places: &BTreeSet<Place>, underlay: &Underlay, publish_ipv6: bool) -> Self {
         let ipv6 = publish_ipv6 && underlay.ipv6.is_some();

@@ -32,7 +32,8 @@ pub enum SlotKey {
     Vip(u32, IpAddr),
     /// A published port.
     Published(Protocol, u16),
-    /// One address of a port that has several owners. It takes precedence over the port itself.
+    /// A published port at one host address. It is used if a container shares the port number with
+    /// other containers or a service, and takes precedence over [`Self::Published`].
     Shared(Protocol, u16, IpAddr),
 }
 
@@ -54,9 +55,11 @@ pub struct Target {
     pub port: u16,
     /// Where the mesh answers the published port.
     pub answers: Answers,
-    /// The published port's families, and which of them are bound.
+    /// The address families in which the port answers, and which of them are restricted to specific
+    /// addresses.
     pub exposure: Exposure,
-    /// Whether the port's clients on this node belong to containers on local networks.
+    /// Whether containers on this node's local networks publish this port number. Clients that
+    /// connect to this node then reach those containers.
     pub for_containers: bool,
 }
 
@@ -65,7 +68,8 @@ pub struct Target {
 pub struct Service {
     /// The service's id.
     pub id: ServiceId,
-    /// The identity of the service's backends.
+    /// The number by which the BPF programs identify the service's backends in network policy and
+    /// traffic counts.
     pub identity: Identity,
     /// The service's name, for messages.
     pub name: String,
@@ -77,14 +81,14 @@ pub struct Service {
     pub vni: u32,
     /// How the backend of a new flow is chosen.
     pub algorithm: Algorithm,
-    /// Whether clients keep their backends.
+    /// Set if a client's new connections go to the same backend as its last connection.
     pub affinity: Option<Affinity>,
     /// Whether the service prefers backends near the caller.
     pub has_preference: bool,
     /// The backends, sorted by endpoint. Tasks that are still starting are not included.
     pub backends: Vec<Backend>,
-    /// The number of endpoints that are ready according to the records. No node has more active
-    /// backends.
+    /// The number of endpoints that are ready according to the records. It is an upper bound for
+    /// the number of active backends on every node.
     pub ready: usize,
     /// Whether the service's record sets weights.
     pub weighted: bool,
@@ -102,7 +106,8 @@ impl Service {
         self.backends.iter().filter(|backend| backend.state == BackendState::Active)
     }
 
-    /// Identifies the service among those of a node, which share no keys.
+    /// The service's first VIP or port. It identifies the service on this node, because no two
+    /// services share a key.
     pub(crate) fn first_key(&self) -> Option<SlotKey> {
         self.keys.keys().next().copied()
     }
@@ -114,7 +119,8 @@ impl Service {
 
     /// Whether IPVS may balance the IPv4 clients of this service's ports with this protocol.
     pub(crate) fn suits_ipvs(&self, protocol: Protocol) -> bool {
-        // Far backends have weight 0, at which IPVS's `sh` still gives them buckets.
+        // With a preference for near backends, the other backends get weight 0. IPVS's source-hash
+        // scheduler (`sh`) would still assign hash buckets to them.
         let wastes_buckets = self.has_preference && self.algorithm == Algorithm::SourceHash;
         !self.host_mode && !wastes_buckets && self.affinity.is_none() && protocol != Protocol::Sctp
     }
@@ -139,12 +145,12 @@ pub enum BackendState {
     /// The backend gets new flows.
     Active,
     /// The backend only keeps its existing flows: its task is stopping or unhealthy, its node is
-    /// withdrawn, or the service prefers nearer backends.
+    /// considered unreachable, or the service prefers nearer backends.
     Draining,
 }
 
-/// The services of a node, and whether any of their keys is claimed twice. `objects` must contain
-/// all endpoints that packets can reach.
+/// Returns the services that a node balances, and whether any VIP or port is claimed twice.
+/// `objects` must contain all endpoints that packets can reach.
 pub(crate) fn services(input: &Input, objects: &BTreeMap<Key, Value>) -> (Vec<Service>, bool) {
     let mut endpoints: BTreeMap<_, Vec<&EndpointRecord>> = BTreeMap::new();
     for endpoint in input.records.endpoints.values() {
@@ -211,7 +217,7 @@ impl ServiceBuilder<'_> {
         let withdrawn = self.input.withdrawn_on(network);
         let reachable = |it: &EndpointRecord| self.serves(it) && !withdrawn.contains(&it.node);
         // If no endpoint seems reachable, the probes may be wrong, and refusing clients cannot
-        // help. So withdrawal is ignored.
+        // help. So the endpoints on seemingly unreachable nodes are then used anyway.
         let none_reachable = !endpoints.iter().any(|endpoint| reachable(endpoint));
         let is_ready =
             |it: &EndpointRecord| if none_reachable { self.serves(it) } else { reachable(it) };
@@ -239,8 +245,9 @@ impl ServiceBuilder<'_> {
         }
     }
 
-    /// One service for each local endpoint that has host ports. Ports in `taken` stay with the
-    /// routing mesh, because other nodes send their clients here.
+    /// Builds one service for each local endpoint that has host ports (`mode=host`). The ports in
+    /// `taken` are already published cluster-wide and keep their service, because other nodes
+    /// forward its clients to this node.
     fn host_ports(&self, mut taken: BTreeSet<SlotKey>) -> Vec<Service> {
         let Input { records, node, .. } = *self.input;
         let mut by_endpoint = BTreeMap::new();
@@ -268,8 +275,8 @@ impl ServiceBuilder<'_> {
         }
         let service = |(endpoint, keys): (&EndpointRecord, _)| Service {
             id: endpoint.service,
-            // The record of an attachment's `gw0` names no service, so the identity comes from its
-            // map entry.
+            // For a container that is not a task, the record of the gateway interface (`gw0`) names
+            // no service. So take the identity from the endpoint's map entry instead.
             identity: match self.objects.get(&Key::Endpoint(endpoint.id)) {
                 Some(Value::Endpoint(entry)) => entry.identity,
                 _ => Identity::of_endpoint(endpoint),
@@ -307,7 +314,8 @@ impl ServiceBuilder<'_> {
             && matches!(entry, Some(Value::Endpoint(entry)) if !entry.closed)
     }
 
-    /// Whether this node prefers the backends on a node. Without the label it prefers none.
+    /// Whether this node prefers the backends on `node`. If the preference is by a node label that
+    /// this node lacks, no node is preferred.
     fn is_near(&self, preference: &Preference, node: NodeNumber) -> bool {
         match preference {
             Preference::None => false,

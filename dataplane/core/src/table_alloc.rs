@@ -69,9 +69,9 @@ fn allocations(objects: &BTreeMap<Key, Value>) -> impl Iterator<Item = (u32, Opt
     })
 }
 
-/// Allocates an index and a slice for each service, and returns the resulting map entries. A table
-/// that does not fit in its granted form gets a smaller form. `before` caches the last plan's
-/// tables.
+/// Allocates a `SERVICES` index and a `MAGLEV` slice for each service, and returns the resulting
+/// map entries. A table that does not fit in the layout given in `forms` gets a smaller layout.
+/// `before` caches the last plan's tables.
 pub(crate) fn place(
     desired: &Desired,
     forms: &[Form],
@@ -84,7 +84,8 @@ pub(crate) fn place(
     let ipvs = desired.objects.contains_key(&Key::IpvsLink);
     let mut objects = BTreeMap::new();
     let mut refusals = Vec::new();
-    // Handle services that keep their index first, so that it is not reallocated.
+    // Claim the indexes that services already have first, so that none of them is given to a new
+    // service.
     let existing: Vec<Option<u32>> = desired
         .services
         .iter()
@@ -97,9 +98,9 @@ pub(crate) fn place(
     }
     let refused = std::mem::take(&mut tables.refused);
     let was_refused = |service: &Service| refused.contains(&service.first_key());
-    // Services that the last plan refused come first, so that no other service takes the range that
-    // was cleared for them. Short tables are next, because they have no smaller form to fall back
-    // to.
+    // Services for which the last plan found no room come first, so that no other service takes the
+    // range that was cleared for them. Short tables are next, because they have no smaller layout
+    // to fall back to.
     queue.sort_by_cached_key(|(it, _, form, lens)| (!was_refused(it), lens[*form as usize]));
     if !refused.is_empty() {
         let others = queue.iter().filter(|(service, ..)| !was_refused(service));
@@ -127,8 +128,8 @@ pub(crate) fn place(
             let list = tables.get_or_build(service, Form::List, before);
             (offset, Arc::from(&list[..list.len().min(old_len as usize)]))
         };
-        // Without an active backend, IPVS would drop flows that it has forgotten but that the BPF
-        // programs still track.
+        // A service without an active backend is left to the BPF programs. IPVS would drop the
+        // packets of flows that it has forgotten but that the BPF programs still track.
         let by_ipvs = ipvs && !table.is_empty();
         write(&mut objects, service, index, (offset, table), by_ipvs);
     }
@@ -163,7 +164,8 @@ fn write(
         }
     }
     let choice = match service.algorithm {
-        // Each node remembers its own clients, so all nodes must make the same first choice.
+        // Nodes do not share their affinity entries. Hashing only the source address makes every
+        // node pick the same backend for a client that it has not seen yet.
         Algorithm::Maglev if service.affinity.is_some() => Choice::BySource,
         Algorithm::Maglev => Choice::ByFlow,
         Algorithm::SourceHash => Choice::BySource,
@@ -193,8 +195,9 @@ fn write(
     }
 }
 
-/// A number other than 0 that differs for each service and network. It does not depend on the
-/// service's index, so a later service with that index inherits no clients.
+/// The id under which a service's client affinities are stored: never 0, and different for each
+/// service and network. It does not depend on the service's index, so a later service that reuses
+/// the index inherits no affinities.
 fn affinity_id(service: &Service) -> u64 {
     // The multiplication keeps close ids from colliding on networks with close VNIs.
     service.seed().wrapping_mul(0x9e37_79b9_7f4a_7c15).wrapping_add(service.vni.into()).max(1)
@@ -214,9 +217,10 @@ struct Allocator {
     next_index: u32,
     /// For each requested length, the offset at which the search for a free slice resumes.
     next_slice: BTreeMap<u32, u32>,
-    /// The offsets of the tables that can be moved to clear a range for a refused service.
+    /// The offsets of the tables that can be moved to make room for a service whose table fitted
+    /// nowhere.
     movable: BTreeSet<u32>,
-    /// The offsets of the tables that must move out of a cleared range.
+    /// The offsets of the tables that must move to make room for another service's table.
     evicted: BTreeSet<u32>,
 }
 
@@ -358,7 +362,7 @@ impl Allocator {
     }
 
     fn allocate_index(&mut self) -> u32 {
-        // At most one index per service is taken, so the search ends.
+        // Each service takes at most one index, so a free index always exists.
         let index = (self.next_index..).find(|it| !self.indexes.contains(it)).unwrap_or(u32::MAX);
         self.next_index = index;
         self.indexes.insert(index);
@@ -372,7 +376,8 @@ impl Allocator {
             return Some(0);
         }
         let mut start = self.next_slice.get(&len).copied().unwrap_or(0);
-        // `start` may lie in a slice that was allocated since, so the scan begins with that slice.
+        // `start` is where the previous search ended. A slice may have been allocated over it
+        // since, so begin the scan with the last slice that starts at or before it.
         let first = self.slices.range(..=start).next_back().map_or(0, |(from, _)| *from);
         for (used_from, used_to) in self.slices.range(first..) {
             if used_from.checked_sub(start).is_some_and(|gap| gap >= len) {

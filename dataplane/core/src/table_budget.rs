@@ -17,9 +17,9 @@ use crate::{
 pub(crate) struct Demand {
     /// See [`Form::lens`].
     lens: [usize; 3],
-    /// Set if all nodes must choose the same form: upper bounds for the table's length in
-    /// [`Form::Turns`] and in [`Form::Full`]. They depend only on the ingress network's records, so
-    /// every node computes the same bounds.
+    /// Upper bounds for the table's length in [`Form::Turns`] and in [`Form::Full`]. They are set
+    /// only if all nodes must choose the same form for this service. They depend only on the
+    /// ingress network's records, so every node computes the same bounds.
     cluster_wide_lens: Option<(usize, usize)>,
     low_priority: bool,
 }
@@ -39,7 +39,8 @@ pub(crate) fn forms(services: &[Service], capacity: u32) -> Vec<Form> {
     share(&Vec::from_iter(services.iter().map(Demand::new)), capacity)
 }
 
-/// The form that each demand is granted.
+/// Divides `capacity` slots among the services' demands, and returns the table layout that each
+/// service gets.
 pub(crate) fn share(demands: &[Demand], capacity: u32) -> Vec<Form> {
     // One eighth of the map is headroom for moving slices and for fragmentation. If published
     // services use up the budget, the headroom also holds the backend lists of the other services.
@@ -65,7 +66,8 @@ pub(crate) fn share(demands: &[Demand], capacity: u32) -> Vec<Form> {
     forms
 }
 
-/// Decides the forms on which all nodes must agree, and gives all other services [`Form::List`].
+/// Chooses the table layouts of the published services that need the same table on every node. All
+/// other services get [`Form::List`].
 fn published(demands: &[Demand], budget: usize) -> Vec<Form> {
     let mut forms = vec![Form::List; demands.len()];
     let (mut used, mut requests) = (0, Vec::new());
@@ -114,8 +116,8 @@ fn grant(mut requests: Vec<Request>, mut budget: usize) -> Vec<usize> {
     granted
 }
 
-/// Whether all nodes must choose the same backend for a flow. The algorithms that do not hash
-/// choose by each node's own counters.
+/// Whether all nodes must choose the same backend for a flow, and so need the same table. This
+/// applies only to algorithms that hash: the others depend on each node's own counters anyway.
 fn needs_same_form_everywhere(service: &Service) -> bool {
     matches!(service.algorithm, Algorithm::Maglev | Algorithm::SourceHash)
         && !service.host_mode
@@ -186,7 +188,8 @@ mod tests {
 
     #[test]
     fn tables_that_fit_release_2_are_full() {
-        // These take 1,027 * 1,021 + 9 slots, which is exactly the map of release 2.
+        // The full tables of these services take 1,027 * 1,021 + 9 slots, which is exactly the size
+        // of `MAGLEV` in release 2.
         let backends = |n: u16| if n < 9 { 1 } else { 10 };
         for published in [0, 500, 1036] {
             let services: Vec<_> = (0..1036)

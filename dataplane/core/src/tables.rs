@@ -1,13 +1,15 @@
-//! The eBPF balancer's tables: for each service, the slots that the programs choose from.
+//! The eBPF balancer's tables: for each service, the slots from which the BPF programs choose a
+//! backend.
 //!
-//! | algorithm | table | the programs choose |
+//! | algorithm | table | the BPF programs choose |
 //! |---|---|---|
 //! | maglev, source-hash | [`maglev::table`] | the slot that a hash selects |
 //! | round-robin, weighted | one round of turns | the next slot |
 //! | least-connections | each backend once, with its weight | the least loaded backend |
 //!
-//! If `MAGLEV` has no room for such a table, the service gets a short round of turns or just the
-//! list of its backends. The programs use a slice of any length.
+//! A *round* is one round-robin cycle, in which each backend has slots (*turns*) in proportion to
+//! its weight. If the `MAGLEV` map has no room for a service's table, the service gets a short
+//! round or just the list of its backends. The BPF programs work with a table of any length.
 
 use std::{
     collections::{BTreeMap, BTreeSet},
@@ -26,15 +28,15 @@ use crate::{
     table_budget,
 };
 
-/// The number of entries that `MAGLEV` should have. Full tables get seven eighths of it, which is
-/// the whole map of releases 1 and 2. So services that fit in those releases get the same tables in
-/// this release.
+/// The number of entries that `MAGLEV` should have. Full-size tables may use seven eighths of them,
+/// which equals the whole map of releases 1 and 2. So services that fitted in those releases get
+/// the same tables in this release.
 pub const CAPACITY: u32 = (1 << 20) + (1 << 20) / 7;
 
-/// The maximum number of turns in a round; larger weights are scaled down. Every backend gets at
-/// least one turn, so a round can be longer by up to one turn per backend.
+/// The maximum number of slots in a weighted round-robin table; larger weights are scaled down.
+/// Every backend gets at least one slot, so a table can exceed this by up to one slot per backend.
 const TURNS_MAX: u64 = 8192;
-/// The maximum number of turns per backend in [`Form::Turns`].
+/// The maximum number of slots per backend in a table of the layout [`Form::Turns`].
 pub(crate) const SHORT_ROUND_TURNS: usize = 4;
 
 /// One entry of a table.
@@ -63,9 +65,10 @@ impl Slot {
 /// The layout of a service's table. Smaller forms save space in `MAGLEV`, but balance less well.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
 pub(crate) enum Form {
-    /// Each backend once. Only least-connections keeps its weights.
+    /// Each backend appears once. Weights are ignored, unless the algorithm is least-connections.
     List,
-    /// A short round of turns, with the weights scaled down. For equal weights it is the list.
+    /// A short round-robin cycle, in which each backend appears in proportion to its scaled-down
+    /// weight. With equal weights it is the same as [`Self::List`].
     Turns,
     /// The algorithm's own table.
     Full,
@@ -111,7 +114,7 @@ fn short_round_len(backends: usize) -> u64 {
 /// All inputs that determine a table.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub(crate) struct TableInputs {
-    /// Makes the table differ from that of another service with the same backends.
+    /// Ensures that two services with the same backends get different tables.
     seed: u64,
     algorithm: Algorithm,
     form: Form,
@@ -151,7 +154,8 @@ fn list(backends: &[(EndpointId, Weight)]) -> Vec<EndpointId> {
     backends.iter().map(|(endpoint, _)| *endpoint).collect()
 }
 
-/// Each backend's number of turns in a round of about `max_turns` turns or fewer.
+/// How often each backend appears in a weighted round-robin cycle of at most about `max_turns`
+/// slots.
 fn turn_counts(
     weights: impl Iterator<Item = Weight> + Clone,
     max_turns: u64,
@@ -162,13 +166,13 @@ fn turn_counts(
     units.map(move |units| (units * max_turns / total).max(1))
 }
 
-/// One round of weighted turns, with each backend's turns spread evenly over it.
+/// Builds one weighted round-robin cycle, with each backend's slots spread evenly over it.
 fn turns(backends: &[(EndpointId, Weight)], max_turns: u64) -> Vec<EndpointId> {
     let counts = turn_counts(backends.iter().map(|(_, weight)| *weight), max_turns);
     let mut turns = Vec::new();
     for ((endpoint, _), count) in backends.iter().zip(counts) {
-        // Divide the round into `count` equal parts, and put a turn in the middle of each part.
-        // Positions are in units of 2^-32 rounds.
+        // Divide the cycle into `count` equal parts, and put the backend in the middle of each
+        // part. Positions are in units of 2^-32 of the cycle.
         turns.extend((0..count).map(|turn| (((2 * turn + 1) << 31) / count, *endpoint)));
     }
     turns.sort_unstable();
@@ -189,11 +193,13 @@ pub struct Tables {
     pub(crate) allocations: Allocations,
     /// See [`Self::is_cramped`].
     pub(crate) cramped: bool,
-    /// The services, by [`Service::first_key`], for whose lists the last plan found no slice.
+    /// The services, by [`Service::first_key`], for which the last plan found no room in `MAGLEV`,
+    /// not even for a plain list of their backends.
     pub(crate) refused: BTreeSet<Option<SlotKey>>,
-    /// The demand of each service of the last plan's desired state, in that state's order.
+    /// The space that each service of the last plan needs in `MAGLEV`, in the order of
+    /// `Desired::services`.
     pub(crate) demands: Vec<table_budget::Demand>,
-    /// The form that each of those services was granted.
+    /// The table layout that each service in `demands` was granted.
     pub(crate) granted: Vec<Form>,
 }
 
@@ -212,14 +218,14 @@ impl Tables {
         }
     }
 
-    /// The tables that `MAGLEV` holds once the last plan is applied, each with its offset, from the
-    /// given offset on.
+    /// Lists the tables that start at or after `offset` in `MAGLEV` once the last plan is applied,
+    /// each with its own offset.
     pub fn placed_from(&self, offset: u32) -> impl Iterator<Item = (u32, &[Slot])> {
         self.allocations.tables.range(offset..).map(|(offset, table)| (*offset, &**table))
     }
 
-    /// Whether the last plan found no slice for some table. The next plan may then change the maps
-    /// although the desired state is the same.
+    /// Whether the last plan had to shrink or omit a table because `MAGLEV` had no large enough
+    /// gap. The next plan may then change the maps although the desired state is the same.
     #[must_use]
     pub fn is_cramped(&self) -> bool {
         self.cramped
@@ -274,7 +280,8 @@ mod tests {
     }
 
     proptest! {
-        /// The shares hold for every prefix of a round, not only for the whole round.
+        /// Each backend's share must match its weight in every prefix of the round-robin cycle, not
+        /// only in the whole cycle.
         #[test]
         fn turns_follow_the_weights(weights in prop::collection::vec(1u16..=100, 2..20)) {
             let round = turns(&backends(&weights), TURNS_MAX);

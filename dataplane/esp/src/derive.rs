@@ -8,8 +8,8 @@ use zeroize::Zeroizing;
 
 use crate::suite::{BPF_SUITE, KeyMaterial, SaId, Suite};
 
-/// The domain separation labels of bulk SAs and BPF SAs, which include the version of the
-/// derivation. Neither is a prefix of the other.
+/// The domain separation labels for the packet process's SAs (bulk SAs) and for the BPF programs'
+/// SAs. They include the version of the derivation, and neither is a prefix of the other.
 const LABEL: &[u8] = b"mesh esp sa 1";
 const BPF_LABEL: &[u8] = b"mesh esp bpf sa 1";
 /// The output length: key, salt and id.
@@ -22,7 +22,7 @@ pub struct Side {
     pub node: NodeNumber,
     /// The node's ephemeral X25519 public key, used for this agreement only.
     pub public: [u8; 32],
-    /// A random nonce that changes whenever the node has lost its counters.
+    /// A random nonce that changes whenever the node has lost its ESP sequence counters.
     pub boot: [u8; 16],
 }
 
@@ -64,14 +64,14 @@ impl Agreement {
         Self { prk, initiator, responder, epoch, suite }
     }
 
-    /// The keys of one bulk SA, and their id.
+    /// Derives the keys and the id of a bulk SA: any SA that is not for the BPF programs.
     #[must_use]
     pub fn sa(&self, direction: Direction, spi: Spi) -> (KeyMaterial, SaId) {
         self.expand(LABEL, self.suite, direction, spi)
     }
 
-    /// The keys of a BPF SA, and their id. They differ from a bulk SA's even if the suite and the
-    /// SPI are the same.
+    /// Derives the keys and the id of an SA with which the BPF programs encrypt. They differ from
+    /// the result of [`Self::sa`] even if the suite and the SPI are the same.
     #[must_use]
     pub fn bpf_sa(&self, direction: Direction, spi: Spi) -> (KeyMaterial, SaId) {
         self.expand(BPF_LABEL, BPF_SUITE, direction, spi)
@@ -161,8 +161,8 @@ mod tests {
         (keys.key, keys.salt, id)
     }
 
-    /// The ids are the last bytes of HKDF's output, as Python's `hmac` computes it. Nodes of all
-    /// releases must derive the same keys.
+    /// The expected ids are the last bytes of HKDF's output, computed independently with Python's
+    /// `hmac`. They must never change, because nodes of all releases must derive the same keys.
     #[test]
     fn bulk_and_bpf_sas_have_their_own_fixed_derivations() {
         let both = agreement(1, 1, BPF_SUITE, [side(1), side(2)]);

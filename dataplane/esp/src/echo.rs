@@ -21,7 +21,7 @@ pub const LEN: usize = 32;
 
 const PREFIX: [u8; 15] = [0, 0, 0, 0, 0, 0, 0, 0, 0, 0, 0, 0, 0x88, 0xb6, 1];
 
-/// Which half of the exchange an echo is.
+/// Whether an echo is a request or a reply.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum Kind {
     /// The receiver replies once.
@@ -33,7 +33,7 @@ pub enum Kind {
 /// A request, or the reply that repeats its fields.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct Echo {
-    /// Whether it is the request.
+    /// Whether this is a request or a reply.
     pub kind: Kind,
     /// The relay that the request and the reply both take.
     pub relay: Option<NodeNumber>,

@@ -27,8 +27,9 @@ pub const LEN: usize = HEAD + TAG_LEN;
 
 /// The length of the fields before the tag.
 const HEAD: usize = 20;
-/// The first word, without the queue in its low bits. ESP reserves this range of SPIs (RFC 4303
-/// section 2.1), and the low bits select the receiving socket, as in an SPI.
+/// An envelope's first word, before the queue number is added in its low bits. It cannot be
+/// mistaken for an SPI, because ESP reserves this range (RFC 4303 section 2.1). The low bits select
+/// the receiving socket, as they do in an SPI.
 const MARKER: u32 = 0x10;
 /// Added to the first word for [`Header::oversized`].
 const OVERSIZED: u32 = 0x20;
@@ -47,8 +48,8 @@ pub struct Header {
     pub sequence_low: u32,
     /// The ESP packet's destination node.
     pub destination: NodeNumber,
-    /// Whether the relay may fragment the packet. It cannot see for itself whether the packet is a
-    /// probe of the path MTU.
+    /// Whether the relay may fragment the packet. Probes of the path MTU must not be fragmented,
+    /// and the relay cannot recognise them because they are encrypted.
     pub oversized: bool,
 }
 
@@ -88,7 +89,7 @@ pub fn wrap_oversized(
     write(key, (marker(spi) | OVERSIZED, spi), sequence, destination, datagram)
 }
 
-/// `first` is the envelope's first word.
+/// Writes an envelope whose first word is `first`.
 fn write(
     key: &SealingKey,
     (first, spi): (u32, Spi),

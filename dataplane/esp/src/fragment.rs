@@ -17,7 +17,7 @@ use crate::{
 const UDP_HEADER: usize = 8;
 /// The length of IPv6's fragment header.
 const FRAGMENT_HEADER: usize = 8;
-/// Matches the hop limit of packets on the BPF path.
+/// The same hop limit as in the packets that the BPF programs encrypt.
 const HOP_LIMIT: u8 = 64;
 
 /// The source and the destination address.
@@ -50,7 +50,8 @@ impl Addresses {
                 let mut header = [0; 20];
                 (header[0], header[8], header[9]) = (0x45, HOP_LIMIT, UDP);
                 put16(&mut header, 2, 20 + length);
-                // The kernel would replace an id of 0, with another value in each fragment.
+                // Avoid an IP id of 0. The kernel would replace it with a different value in each
+                // fragment, which would break reassembly.
                 put16(&mut header, 4, (id as u16).max(1));
                 put16(&mut header, 6, (u16::from(more) << 13) | (offset / 8));
                 header[12..].copy_from_slice(self.bytes());
@@ -72,8 +73,8 @@ impl Addresses {
 }
 
 /// Replaces the content of `out` with the IP packets that carry `datagram`, which is a UDP payload.
-/// No packet is longer than one whose UDP payload has `limit` bytes, and none forbids further
-/// fragmenting. Returns the length of each packet but the last, which may be shorter.
+/// `limit` is the largest UDP payload that fits in one packet on the path. The packets do not set
+/// DF. Returns the length of each packet but the last, which may be shorter.
 ///
 /// The datagram must end with an ESP packet's ICV, because the fragments take their id from there.
 /// So off-path attackers cannot predict ids (RFC 7739), and no counter has to outlive the process.

@@ -48,7 +48,8 @@ pub fn packets(mut data: &[u8]) {
                 assert!(opened.frame.start == HEADROOM && opened.frame.len() >= INNER_MIN);
                 assert!(opened.frame.end < datagram.len());
             }
-            // The packet is still authentic, so its sequence number is consumed.
+            // The inner headers are invalid, but the packet passed authentication, so its sequence
+            // number is consumed.
             Err(Reason::Inner) => assert!(is_authentic, "forged"),
             Err(_) => continue,
         }
@@ -83,7 +84,8 @@ pub fn examples() -> Vec<Vec<u8>> {
     let key = OpeningKey::new(Suite::Aes256Gcm, &KEYS);
     let aad = [&spi().get().to_be_bytes()[..], &1_u64.to_be_bytes()].concat();
     let text = key.open(1_u64.to_be_bytes(), &aad, &mut text).expect("decryption succeeds");
-    // The raw packet uses another key, because a raw packet that authenticates counts as forged.
+    // `packets` reports a forgery if a datagram that it did not encrypt itself authenticates. So
+    // encrypt this ready-made datagram with a different key.
     let length = encrypt(&KeyMaterial { key: [8; 32], ..KEYS }, &mut packet);
     let part = |kind: u8, part: &[u8]| [&[kind, part.len() as u8], part].concat();
     let numbered = |number: u64| part(1, &[&number.to_be_bytes()[..], text].concat());

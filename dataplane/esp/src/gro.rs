@@ -269,7 +269,8 @@ impl<'a> Candidate<'a> {
             Ip::V4 => {
                 l4 == ETHERNET + 20
                     && usize::from(get16(frame, ETHERNET + 2)) == len
-                    // The reserved flag (the "evil bit"), which a merge might lose.
+                    // The reserved flag (the "evil bit") must be clear, because a merge might lose
+                    // it.
                     && frame[ETHERNET + 6] & 0x80 == 0
                     // A checksum of −0 is valid, but segmentation would write +0.
                     && frame[ETHERNET + 10..ETHERNET + 12] != [0xff; 2]
@@ -362,7 +363,8 @@ impl Group {
         match ip {
             Ip::V4 => {
                 let (header, frame) = (&header[ETHERNET..l4], &frame[ETHERNET..l4]);
-                // Type of service with ECN; flags; TTL, protocol; addresses.
+                // These fields must match: type of service with ECN, flags, TTL, protocol and
+                // addresses.
                 if header[1] != frame[1]
                     || header[6..10] != frame[6..10]
                     || header[12..20] != frame[12..20]
@@ -392,7 +394,8 @@ impl Group {
         }
         let mut last = candidate.size < self.size as usize;
         if protocol == TCP {
-            // Acknowledgement number and data offset; flags; window; urgent pointer and options.
+            // The sequence number must continue the group's data. The acknowledgement number, data
+            // offset, flags (except FIN and PSH), window, urgent pointer and options must match.
             if get32(header, 4).wrapping_add(self.total) != get32(frame, 4)
                 || header[8..13] != frame[8..13]
                 || (header[13] ^ frame[13]) & !(flag::FIN | flag::PSH) != 0

@@ -112,7 +112,8 @@ impl<'a> Segmenter<'a> {
             Mode::Sum { start, at } => {
                 let out = &mut out[..self.frame.len()];
                 out[..*start].copy_from_slice(&self.frame[..*start]);
-                // The field holds the pseudo-header's sum, and is summed like the rest.
+                // The checksum field already holds the pseudo-header's sum, so summing it with the
+                // other bytes gives the complete checksum.
                 let mut sum = checksum::copy(&self.frame[*start..], &mut out[*start..]).checksum();
                 if sum == [0; 2] && at - start == 6 {
                     // In UDP, a checksum of 0 means that there is none.
@@ -150,8 +151,9 @@ impl Plan {
         let pseudo = if !headers.has_extensions() {
             checksum::pseudo(headers.addresses(frame), headers.protocol, 0)
         } else if hdr.needs_csum {
-            // A routing header or an option may hold the pseudo-header's addresses. So its sum is
-            // taken from the checksum field, less the length of the unsegmented packet.
+            // With extension headers, the pseudo-header's addresses may come from a routing header
+            // or an option instead of the IPv6 header. So take the pseudo-header's sum from the
+            // checksum field, and subtract the length of the unsegmented packet.
             let field = &l4[headers.checksum_offset()..][..2];
             Sum::of(field).plus(Sum::of_u16(!((frame.len() - headers.l4) as u16)))
         } else {

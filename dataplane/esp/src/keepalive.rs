@@ -1,4 +1,5 @@
-//! Keeps an outbound-only node's NAT mappings open, and notices when its source port is dead.
+//! Keeps the NAT mappings of a node that accepts no inbound connections open, and notices when
+//! packets no longer reach its source port.
 //!
 //! A keepalive is an [echo](crate::echo), not the single byte of RFC 3948. Only an authentic packet
 //! can show the peer a new address, and only a reply shows that the mapping works.
@@ -12,11 +13,13 @@ use crate::SaId;
 /// The shortest and the longest interval between keepalives to an idle peer. Linux forgets an
 /// unanswered UDP mapping after 30 s.
 const INTERVAL: (Duration, Duration) = (Duration::from_secs(1), Duration::from_secs(20));
-/// The interval grows by this much with each peer, which keeps the rate near 100 a second.
+/// The keepalive interval grows by this much with each peer, so that the node sends about 100
+/// keepalives a second in total.
 const PER_PEER: Duration = Duration::from_millis(10);
 /// The maximum number of keepalives in one tick. A router may limit the rate of new NAT mappings.
 const BURST_MAX: usize = 64;
-/// The source port is given up when no peer's packet arrives for two intervals plus this time.
+/// The node changes its source port when nothing has arrived from any peer for two keepalive
+/// intervals plus this time.
 const GRACE: Duration = Duration::from_secs(2);
 
 /// The current state of the traffic with one peer.
@@ -33,10 +36,11 @@ pub struct Traffic {
 /// What the caller must do now.
 #[derive(Debug, Clone, PartialEq, Eq, Default)]
 pub struct Due {
-    /// First change the source port. After its address has changed, a router may keep a useless
-    /// mapping for as long as packets use it.
+    /// Whether to change the source port before sending. After a NAT router's public address has
+    /// changed, the router may keep the old, broken mapping for as long as packets use it. A new
+    /// port gets a new mapping.
     pub new_port: bool,
-    /// Then send a keepalive to each of these peers.
+    /// The peers to send a keepalive to, after any change of the source port.
     pub peers: Vec<NodeNumber>,
 }
 
@@ -64,8 +68,9 @@ impl Keepalives {
         self.last_received = now;
     }
 
-    /// Returns what is due. `peers` are those beyond the router. Call it several times a second,
-    /// and at once after new keys.
+    /// Returns the keepalives to send now, and whether to change the source port. `peers` are the
+    /// peers on the other side of this node's NAT router. Call it several times a second, and at
+    /// once after new keys are installed.
     pub fn tick(&mut self, now: Duration, peers: &BTreeMap<NodeNumber, Traffic>) -> Due {
         self.mappings.retain(|peer, _| peers.contains_key(peer));
         let has_received = |(peer, mapping): (&NodeNumber, &Mapping)| {
@@ -86,7 +91,8 @@ impl Keepalives {
             let new = Mapping { traffic, received: traffic.received, until: None };
             let mapping = self.mappings.entry(*peer).or_insert(new);
             mapping.received = traffic.received;
-            // A peer with new keys may have restarted, and then does not know where this node is.
+            // A peer with new keys may have restarted and forgotten this node's public address, so
+            // send it a keepalive at once.
             mapping.until = mapping.until.filter(|_| mapping.traffic.keys == traffic.keys);
             if mapping.until.is_some_and(|until| now < until) || due.len() == BURST_MAX {
                 continue;

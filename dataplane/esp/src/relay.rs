@@ -20,13 +20,15 @@ const PERIOD: Duration = Duration::from_millis(200);
 const IDLE_PERIOD: Duration = Duration::from_secs(5);
 /// A relay has failed after this time plus its round trip: three unanswered probes in a row.
 const TIMEOUT: Duration = Duration::from_millis(500);
-/// The longest pause between two searches. The peer may be down for days.
+/// The longest pause before all relays are probed again while none answers. That can go on for days
+/// if the peer is down.
 const SEARCH_PERIOD_MAX: Duration = Duration::from_secs(2);
 /// After this many probes of the relay in use, one of the other relays is measured.
 const COMPARE_EVERY: u32 = 5;
 /// A relay is nearer if it saves a quarter of the round trip, and at least this much.
 const GAIN_MIN: Duration = Duration::from_millis(5);
-/// A change reorders packets, so a relay must be nearer this many times in a row.
+/// Switching relays reorders packets, so another relay takes over only after it was clearly faster
+/// in this many probes in a row.
 const WINS: u8 = 3;
 /// For this long after a relay has failed, a shorter round trip is no reason to switch to it.
 const HOLD: Duration = Duration::from_secs(30);
@@ -38,7 +40,7 @@ struct Candidate {
     probed: Option<Duration>,
     /// How many consecutive round trips were clearly shorter than those of the relay in use.
     wins: u8,
-    /// When the last of these probes was sent.
+    /// When the latest probe that counted towards `wins` was sent.
     won: Option<Duration>,
     /// Until this time, a shorter round trip is no reason to switch to this relay.
     held_until: Duration,
@@ -58,7 +60,7 @@ struct Current {
 enum State {
     /// The relay in use answers, or has not yet timed out.
     Working,
-    /// No relay answers, since this time. All are probed again at `next`.
+    /// No relay has answered since the time `since`. All relays are probed again at `next`.
     Searching { since: Duration, next: Duration },
 }
 
@@ -74,15 +76,15 @@ pub struct Choice {
 }
 
 impl Choice {
-    /// Starts with the relay that an earlier process used, if there is one.
+    /// Starts with the relay that the packet process used before it restarted, if there is one.
     #[must_use]
     pub fn new(relay: Option<NodeNumber>) -> Self {
         let current = relay.map(|node| Current { node, round_trip: None, unanswered: None });
         Self { candidates: Vec::new(), current, state: State::Working, probes: 0 }
     }
 
-    /// Sets the relays among which to choose. If none works, all are probed at the next tick, since
-    /// whatever changed the tables may have helped.
+    /// Sets the relays among which to choose. If no relay works at present, all are probed at the
+    /// next tick, because the configuration change behind this call may have fixed the problem.
     pub fn set_relays(&mut self, relays: &[NodeNumber]) {
         self.candidates.retain(|candidate| relays.contains(&candidate.node));
         for &node in relays {
@@ -103,7 +105,8 @@ impl Choice {
         }
     }
 
-    /// The relay to send through. It stays while no other answers, since it may come back.
+    /// The relay to send through. A failed relay stays selected until another one answers, because
+    /// it may come back.
     #[must_use]
     pub fn relay(&self) -> Option<NodeNumber> {
         self.current.as_ref().map(|current| current.node)
@@ -162,7 +165,8 @@ impl Choice {
         self.probes = self.probes.wrapping_add(1);
         let others =
             self.candidates.iter().filter(|it| it.node != current.node && it.held_until <= now);
-        // A relay whose last probe was nearer goes first, and else the one that has waited longest.
+        // Prefer a relay whose last probe was clearly faster than the relay in use. Otherwise take
+        // the relay that was probed longest ago.
         let other = others.min_by_key(|it| (it.won.is_none() || it.won != it.probed, it.probed));
         let other = other.filter(|_| self.probes.is_multiple_of(COMPARE_EVERY));
         [current.node].into_iter().chain(other.map(|other| other.node)).collect()
@@ -174,7 +178,8 @@ impl Choice {
         else {
             return;
         };
-        // The reply is to a probe of an earlier process, which had another clock.
+        // Ignore a reply whose send time is later than this process's last probe. It answers a
+        // probe from before a restart, whose clock was different.
         let Some(probed) = candidate.probed.filter(|probed| sent <= *probed) else { return };
         let sample = now.saturating_sub(sent);
         let unanswered = (sent < probed).then_some(sent + PERIOD);

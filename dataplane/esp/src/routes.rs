@@ -13,20 +13,23 @@ pub const RELAYS_MAX: usize = 16;
 /// Where the packets for a peer are sent.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum Route {
-    /// To the announced address, until the peer's authentic packets come from another.
+    /// Send to the peer's announced address, until its authentic packets come from a different
+    /// address.
     Announced,
     /// To the peer's private address, wherever its packets come from. A packet that is still on its
     /// way from the public address must not switch the route back to that address.
     Neighbour,
-    /// To the source of the peer's authentic packets, and nowhere before the first. The peer is
-    /// outbound-only, so its announced address may be out of date or lead to another node.
+    /// Send to the source address of the peer's authentic packets, and send nothing until one has
+    /// arrived. The peer accepts no inbound connections, so its announced address may be out of
+    /// date or lead to another node.
     Learned,
-    /// To a relay, because both nodes are outbound-only.
+    /// Send through a relay, because neither node accepts inbound connections.
     Relayed,
 }
 
 impl Route {
-    /// The largest inner packet on this route, over links that carry `direct` without a relay.
+    /// The largest inner packet on this route. `direct` is the largest inner packet that fits
+    /// without a relay's extra header.
     #[must_use]
     pub fn mtu(self, direct: Mtu) -> Mtu {
         match self {
@@ -45,14 +48,16 @@ impl Route {
     }
 }
 
-/// What a node knows of the NAT between itself and its peers. The default is a flat network.
+/// What a node knows of the NAT between itself and its peers. The default describes a network
+/// without NAT.
 #[derive(Debug, Clone, PartialEq, Eq, Default, Serialize, Deserialize)]
 #[serde(default)]
 pub struct Routes {
-    /// Whether this node is outbound-only. It then keeps its router's mappings open, and does not
-    /// relay.
+    /// Whether this node can open connections but accepts none. It then keeps its router's NAT
+    /// mappings open, and does not act as a relay.
     pub outbound_only: bool,
-    /// The peers that are outbound-only, and are not neighbours.
+    /// The peers that accept no inbound connections, except those that this node reaches at their
+    /// private addresses.
     pub outbound_peers: BTreeSet<NodeNumber>,
     /// The peers that answer at their private addresses.
     pub neighbours: BTreeSet<NodeNumber>,

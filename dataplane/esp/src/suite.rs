@@ -6,7 +6,8 @@ pub use mesh_types::Suite;
 use serde::{Deserialize, Serialize};
 use zeroize::{Zeroize, ZeroizeOnDrop};
 
-/// The suite of every BPF SA. The programs cannot use the processor's AES instructions.
+/// The suite with which the BPF programs encrypt. It is not AES, because they cannot use the
+/// processor's AES instructions.
 pub const BPF_SUITE: Suite = Suite::Chacha20Poly1305;
 
 /// The key material of one SA: a 32-byte key and a salt. It is never printed or logged, and is

@@ -11,8 +11,9 @@ use crate::{
     suite::{KeyMaterial, SaId, Suite},
 };
 
-/// How long keys stay in the BPF maps after they were unpublished, where the kernel offers no RCU
-/// grace period. A program runs for microseconds, and is not preempted.
+/// How long to wait for running BPF programs to finish, such as before erasing their keys, if the
+/// kernel offers no way to wait for an RCU grace period. This is ample: a program runs for
+/// microseconds, and is not preempted.
 pub const GRACE_FALLBACK: Duration = Duration::from_secs(1);
 
 /// One of a node's queues. Each queue has its own SAs, so that every counter and replay window
@@ -100,8 +101,8 @@ pub struct Peer {
     pub node: NodeNumber,
     /// The peer's announced ESP address. Authentic packets from another address override it (NAT).
     pub address: SocketAddr,
-    /// The outbound SAs. Queue `q` of this node uses entry `q` modulo their number. If there are
-    /// none, packets to the peer are dropped.
+    /// The outbound SAs. Queue `q` of this node uses `tx[q % tx.len()]`. If there are none, packets
+    /// to the peer are dropped.
     pub tx: Vec<TxSa>,
     /// The inbound SAs of all generations that are still valid.
     pub rx: Vec<RxSa>,
@@ -109,8 +110,9 @@ pub struct Peer {
     /// with it. Its suite is ChaCha20-Poly1305, and no other outbound SA has its slot.
     #[serde(default)]
     pub bpf_tx: Option<TxSa>,
-    /// The inbound BPF SAs, at most one for each generation of [`Peer::rx`]. Their suite is
-    /// ChaCha20-Poly1305, and no other inbound SA has their slots.
+    /// The inbound SAs for packets that the peer's BPF programs encrypt, at most one for each
+    /// generation of [`Peer::rx`]. Their suite is ChaCha20-Poly1305, and each has its own replay
+    /// window slot.
     #[serde(default)]
     pub bpf_rx: Vec<RxSa>,
     /// The keyring's metadata about the outbound keys. Packet processing does not use it.
@@ -118,12 +120,12 @@ pub struct Peer {
 }
 
 impl Peer {
-    /// All outbound SAs: the bulk SAs, then the BPF SA.
+    /// All outbound SAs: those in `tx`, then the BPF programs' SA.
     pub fn outbound(&self) -> impl Iterator<Item = &TxSa> {
         self.tx.iter().chain(&self.bpf_tx)
     }
 
-    /// All inbound SAs: the bulk SAs, then the BPF SAs.
+    /// All inbound SAs: those in `rx`, then those in `bpf_rx`.
     pub fn inbound(&self) -> impl Iterator<Item = &RxSa> {
         self.rx.iter().chain(&self.bpf_rx)
     }
@@ -135,11 +137,13 @@ impl Peer {
 pub struct KeyMetadata {
     /// When the keys were agreed on, in seconds since boot.
     pub at_secs: u64,
-    /// The revision of the records at that time. Rotations requested up to this revision are done.
+    /// The revision of the records when the keys were agreed on. Rotations requested up to this
+    /// revision are done.
     pub revision: Revision,
     /// The capabilities that the peer announced.
     pub peer: Option<Abilities>,
-    /// What this node announced about BPF SAs.
+    /// Whether this node told the peer that it can send and receive packets that BPF programs
+    /// encrypt.
     pub bpf: BpfAbility,
 }
 

@@ -35,15 +35,19 @@ pub struct View {
     pub endpoints: Vec<Endpoint>,
     /// The nodes that need keys with this one.
     pub wanted: BTreeMap<NodeNumber, Wanted>,
-    /// The routes to these nodes. The relays are all that the records allow, with or without keys.
+    /// The routes to the nodes in `wanted`. The list of relays includes every node that may relay
+    /// according to the records, even if there are no keys with it yet.
     pub routes: Routes,
 }
 
 impl View {
-    /// Builds the view of node `own`. All nodes share the ingress network. Any other network is
-    /// shared by the nodes that have endpoints on it; a node receives those endpoints' records only
-    /// if it has an endpoint there itself. An outbound-only node also has keys with every manager,
-    /// so that any two such nodes have a relay in common. `records` must be localized.
+    /// Builds the view of node `own`. `records` must have passed through `RecordSet::localize`.
+    ///
+    /// Two nodes need keys if they share an encrypted network. All nodes share the ingress network.
+    /// Any other network is shared by the nodes that have endpoints on it; a node receives those
+    /// endpoints' records only if it has an endpoint there itself. A node that accepts no inbound
+    /// connections also has keys with every manager, so that any two such nodes have a relay in
+    /// common.
     pub fn new(own: NodeNumber, records: &RecordSet) -> Self {
         let ingress = records.ingress().filter(|network| network.encrypted);
         let mut endpoints = Vec::new();
@@ -106,7 +110,8 @@ impl View {
     }
 }
 
-/// Whether a node is outbound-only, even if it is a neighbour and so can be called from here.
+/// Whether a node accepts no connections at its public address. The result is true even if this
+/// node can call it at its private address.
 fn is_outbound_only(records: &RecordSet, node: &NodeRecord) -> bool {
     let as_neighbour = records.neighbours.get(&node.number);
     node.is_outbound_only() || as_neighbour.is_some_and(|nat| nat.outbound_only)
@@ -118,8 +123,9 @@ fn routes(own: NodeNumber, records: &RecordSet, wanted: &BTreeMap<NodeNumber, Wa
     let may_relay =
         |node: &&NodeRecord| outbound_only && !node.lost && !is_outbound_only(records, node);
     let mut relays: Vec<_> = peers().filter(may_relay).collect();
-    // Only the first few are used. Managers have keys with every outbound-only node. The others
-    // come in an order that differs from node to node, which spreads the load.
+    // Only the first few relays are used. Managers come first, because they have keys with every
+    // node that needs a relay. The other relays come in an order that differs from node to node,
+    // which spreads the load.
     let spread = |node: &NodeRecord| {
         (node.number.get() ^ own.get().rotate_left(20)).wrapping_mul(0x9e37_79b9_7f4a_7c15)
     };
@@ -227,7 +233,8 @@ mod tests {
         let view = View::new(number(1), &records(&networks, &endpoints));
         assert_eq!(view.ingress, None);
         let ids: Vec<_> = view.endpoints.iter().map(|e| (e.id.get(), e.vni.get())).collect();
-        // Local endpoints are included and those of clear networks are not. The order is by id.
+        // The list includes local endpoints, omits the endpoints of unencrypted networks, and is
+        // sorted by id.
         assert_eq!(ids, [(9, 4098), (10, 4099), (12, 4098)]);
         let (rpc, esp) = ("198.51.100.2:7946".parse().unwrap(), "192.0.2.2:4502".parse().unwrap());
         let wanted = Wanted { id: NodeId::from_bits(2), rpc, esp, rotated: Revision::new(3).ok() };
@@ -239,7 +246,9 @@ mod tests {
         let mut networks = [network(1, true, true), network(2, true, false)];
         let mut endpoints = [endpoint(9, 2, 2), endpoint(10, 1, 2)];
         let with_ipv4 = View::new(number(1), &records(&networks, &endpoints));
-        // The task's network has only IPv6 and is routed, so its `gw0` has the same address.
+        // Make the task's network IPv6-only and routed outside the cluster, so that the task's
+        // ingress endpoint (`gw0`) has the same address as its other endpoint. The view must not
+        // change.
         networks[1].subnet = "2001:db8::/64".parse().unwrap();
         networks[1].gateway = "2001:db8::1".parse().unwrap();
         endpoints[0].address = "2001:db8::9".parse().unwrap();
@@ -257,7 +266,7 @@ mod tests {
     }
 
     /// The view of node `own`, where node 1 is a manager, node 2 a reachable worker, and nodes 3 to
-    /// 5 are outbound-only.
+    /// 5 accept no inbound connections.
     fn behind_nat(own: u64, neighbours: &[u64], networks: &[NetworkRecord]) -> View {
         let mut set = records(networks, &[]);
         set.nodes.insert(number(5), node(5));

@@ -100,7 +100,8 @@ pub struct Opened {
     pub vni: u32,
     /// The position of the inner Ethernet frame in the datagram.
     pub frame: Range<usize>,
-    /// Whether the sender gave the packet to a relay. Its source address is then not the sender's.
+    /// Whether the packet came through a relay. If so, the datagram's source address does not
+    /// belong to the sender.
     pub relayed: bool,
 }
 
@@ -130,8 +131,8 @@ pub fn seal(
     encrypt(key, spi, sequence, vni << 8, packet, inner_len)
 }
 
-/// Like [`seal`], for a packet that goes through a relay. The mark is encrypted, so it holds even
-/// if someone takes the packet out of its envelope and delivers it.
+/// Like [`seal`], but marks the packet as sent through a relay. The mark is in the encrypted part,
+/// so it survives even if someone strips the relay header and delivers the packet directly.
 ///
 /// # Errors
 /// As for [`seal`].
@@ -146,7 +147,8 @@ pub fn seal_relayed(
     encrypt(key, spi, sequence, vni << 8 | RELAYED, packet, inner_len)
 }
 
-/// `vxlan` is the second word of the VXLAN header.
+/// Builds and encrypts a packet. `vxlan` is the second word of the VXLAN header, which holds the
+/// VNI.
 fn encrypt(
     key: &SealingKey,
     spi: Spi,
@@ -296,7 +298,8 @@ mod tests {
         let mut text = packet[16..].to_vec();
         let text = key.open(sequence.to_be_bytes(), &aad(spi(), sequence), &mut text);
         let text = text.expect("decryption succeeds");
-        // Ports, length, no checksum; the VNI.
+        // Check the inner UDP header (ports, length, no checksum), and then the VXLAN header with
+        // the VNI.
         assert_eq!(text[..8], [0x12, 0xb6, 0x12, 0xb6, 0, 77, 0, 0]);
         assert_eq!(text[8..16], [8, 0, 0, 0, 0xab, 0xcd, 0xef, 0]);
         assert_eq!(text[16..77], frame(61));

@@ -58,13 +58,15 @@ impl Apply<'_> {
             {
                 self.bring_up(&mut created, &mut broken, failures);
             }
-            // IPv6 forwarding must never be on without the table that restricts it.
+            // IPv6 forwarding must never be on without the nftables table that restricts it. So if
+            // the operation on one of the two fails, the other is skipped.
             let is_forwarding =
                 matches!(key, Key::Nft(Family::V6) | Key::Forwarding6(Forwarding6::All));
             if key.veth().is_some_and(|veth| broken.contains(&veth))
                 || (is_forwarding && is_forwarding_stuck)
             {
-                // The failure that this operation depends on is already reported.
+                // Skip this operation: one that it depends on has failed, and that failure is
+                // already reported.
                 continue;
             }
             match self.apply_op(op) {
@@ -79,7 +81,8 @@ impl Apply<'_> {
                     if let Key::Veth(endpoint) = key {
                         broken.insert(*endpoint);
                     }
-                    // A new filtered veth stays down without its programs.
+                    // If a BPF program cannot be attached to a new veth, keep the veth down, so
+                    // that no traffic bypasses network policy.
                     if is_veth_hook
                         && let Some(at) = created.iter().position(|it| key.veth() == Some(*it))
                     {
@@ -95,8 +98,9 @@ impl Apply<'_> {
         done
     }
 
-    /// Brings the task ends of new veth pairs up. That must wait for their sysctls. With the
-    /// defaults, the kernel would start duplicate address detection and solicit routers.
+    /// Brings up the task-side ends of new veth pairs. Call it only after their sysctls are set:
+    /// with the default values, the kernel would start duplicate address detection and solicit
+    /// routers.
     fn bring_up(
         &mut self,
         created: &mut Vec<EndpointId>,
@@ -141,7 +145,8 @@ impl Apply<'_> {
             }
             (Key::Address(endpoint, address), _) => {
                 let (socket, index) = self.task_link(*endpoint)?;
-                // IPv6 may have been enabled on the link since it was created.
+                // Shorten the interval of neighbour solicitations here, because the link may not
+                // have had IPv6 when it was created.
                 if address.is_ipv6() {
                     rtnl::speed_up_resolution(socket, index, Family::V6)?;
                 }
@@ -309,7 +314,8 @@ impl Apply<'_> {
 
     fn sysctl(&mut self, ns: Ns, path: &str, value: &str) -> Result<(), OpError> {
         match ns {
-            // Someone else enabled forwarding since the round began, so the setting is not ours.
+            // Someone else has enabled forwarding since we observed the kernel. Keep their value,
+            // because writing `FORWARDING` would mark the setting as ours to undo.
             Ns::Node if value == FORWARDING && is_on(path) => Ok(()),
             Ns::Node => Ok(write_sysctl(path, value)?),
             Ns::Task(id) => {

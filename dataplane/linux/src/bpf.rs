@@ -49,8 +49,8 @@ use crate::{
 /// The capacity of each map, in entries. Each one limits what the node can hold.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct MapSizes {
-    /// Endpoints of all networks that have tasks on this node, and likewise their addresses and
-    /// VIPs. Flows are counted for half as many backends.
+    /// The endpoints of all networks that have tasks on this node. The map of their addresses and
+    /// VIPs has the same capacity. The maps that count each backend's flows have half of it.
     pub endpoints: u32,
     /// Virtual addresses and services with published ports.
     pub services: u32,
@@ -83,7 +83,7 @@ pub(crate) struct Bpf {
     ebpf: Ebpf,
     ids: ProgramIds,
     path: BpfPath,
-    /// The maps that hold keys, while the BPF path is on.
+    /// The maps with the ESP keys. `None` unless encryption in the BPF programs is on.
     esp: Option<EspMaps>,
     maps: BTreeMap<MapId, CachedMap>,
     pub(crate) maglev: SharedArray,
@@ -103,14 +103,15 @@ pub(crate) struct Bpf {
     /// Why this kernel rejected the programs in [`GUARDS`], if it did.
     guard_error: Option<String>,
     pub(crate) tcx: bool,
-    /// The traced copy of the programs, which rounds attach while a trace runs.
+    /// A copy of the BPF programs with tracing enabled. It is attached instead of the normal copy
+    /// while a trace runs.
     traced: Option<Traced>,
-    /// Whether a different copy of the programs has been selected, and is not attached everywhere
-    /// yet.
+    /// Whether a different copy of the BPF programs has been selected, and is not attached
+    /// everywhere yet.
     pub(crate) swapping: bool,
 }
 
-/// A copy of the programs that is about to take the place of the one in use.
+/// A newly loaded copy of the BPF programs that is about to replace the copy in use.
 struct Replacement {
     ebpf: Ebpf,
     ids: ProgramIds,
@@ -138,12 +139,14 @@ const OWN_MAPS: [&str; 9] = [
     map::AFFINITY,
 ];
 
-/// The maps whose earlier versions are not simply [carried over](pins::carry_over). The first round
-/// writes all tables of `MAGLEV` before it attaches a program.
+/// The maps that an upgrade does not fill by [copying](pins::carry_over) their earlier version.
+/// `MAGLEV` needs no copy, because the first reconciliation writes all its tables before it
+/// attaches a program.
 const NOT_CARRIED: [&str; 5] =
     [map::COUNTERS, map::FLOWS, map::FLOWS_NEW, map::MAGLEV, traffic::EVENTS];
 
-/// The maps that are carried over and that the programs write.
+/// The maps that an upgrade copies from their earlier version while the BPF programs still write to
+/// them. They are copied again once the old programs are detached.
 const WRITTEN_BY_PROGRAMS: [&str; 8] = [
     map::VIP_CLIENTS,
     map::TURNS,
@@ -155,7 +158,7 @@ const WRITTEN_BY_PROGRAMS: [&str; 8] = [
     policy::DATAGRAMS,
 ];
 
-/// The names of the pinned maps, apart from [those of the BPF path](esp_maps).
+/// The names of the pinned maps, apart from [the maps with ESP keys](esp_maps).
 fn pinned_maps() -> impl Iterator<Item = &'static str> {
     let policy = policy::MAPS.into_iter().filter(|name| *name != MapId::PolicyNetns.name());
     MapId::ALL.map(MapId::name).into_iter().chain(OWN_MAPS).chain(traffic::MAPS).chain(policy)
@@ -166,8 +169,9 @@ const GUARDS: [(&str, u32); 2] =
     [(prog::BIND4, bpf_sys::CGROUP_BIND4), (prog::BIND6, bpf_sys::CGROUP_BIND6)];
 
 impl Bpf {
-    /// Loads the object, reusing any maps that are already pinned. A map of a new version gets the
-    /// entries of the earlier one, except that flows [migrate](migration) later.
+    /// Loads the BPF object, reusing any maps that are already pinned. If a map has a new version,
+    /// the entries of the earlier version are copied into it. The flow tables are an exception:
+    /// they [migrate](migration) later.
     pub(crate) fn load(
         pin_dir: &Path,
         sizes: &MapSizes,
@@ -271,8 +275,9 @@ impl Bpf {
         self.migration.iter_mut().for_each(Migration::note_hooks_replaced);
     }
 
-    /// Takes the next step of a migration. Returns whether the migration is complete, in which case
-    /// the next round attaches the standard programs.
+    /// Takes the next step in moving flows from an earlier version's tables to the current ones.
+    /// Returns whether the migration is complete. The next reconciliation then attaches BPF
+    /// programs that use only the current tables.
     pub(crate) fn migrate(&mut self) -> Result<bool, OpenError> {
         let Some(migration) = &mut self.migration else { return Ok(false) };
         if !migration.advance().map_err(failed("cannot copy the flows"))? {
@@ -291,8 +296,8 @@ impl Bpf {
         Ok(true)
     }
 
-    /// Loads another copy of the programs over the maps in use. Returns `None` if a pin was
-    /// missing, because that copy would have a new, empty map in its place.
+    /// Loads another copy of the BPF programs, which shares the maps in use. Returns `None` if a
+    /// map's pin was missing, because the copy would then use a new, empty map instead.
     fn load_copy(
         &self,
         migration: Option<Source>,
@@ -308,7 +313,7 @@ impl Bpf {
         Ok(Some(Replacement { ebpf, ids, guard_error, path }))
     }
 
-    /// Selects these programs for the next round to attach.
+    /// Selects this copy of the BPF programs, so that the next reconciliation attaches it.
     fn replace_programs(&mut self, copy: Replacement) -> Result<(), OpenError> {
         let Replacement { ebpf, ids, guard_error, path } = copy;
         (self.ebpf, self.ids, self.guard_error, self.path) = (ebpf, ids, guard_error, path);
@@ -316,8 +321,8 @@ impl Bpf {
         self.release_unused_keys()
     }
 
-    /// Unpins the maps of the BPF path unless it is on. The kernel frees them once the packet
-    /// process and the programs that are still attached have let go of them.
+    /// Unpins the maps with the ESP keys, unless encryption in the BPF programs is on. The kernel
+    /// frees the maps once neither the packet process nor an attached program uses them.
     fn release_unused_keys(&mut self) -> Result<(), OpenError> {
         if self.path == BpfPath::On {
             return Ok(());
@@ -334,20 +339,23 @@ impl Bpf {
         &self.path
     }
 
-    /// Duplicates the descriptors of `ESP_PEERS` and `ESP_INBOUND`, if the BPF path is on.
+    /// Duplicates the descriptors of `ESP_PEERS` and `ESP_INBOUND`, if encryption in the BPF
+    /// programs is on.
     pub(crate) fn esp_maps(&self) -> Option<(OwnedFd, OwnedFd)> {
         self.esp.as_ref()?.duplicate().ok()
     }
 
-    /// Erases the keys in those maps. Returns whether there were any.
+    /// Erases the keys in `ESP_PEERS` and `ESP_INBOUND`. Returns whether there were any.
     pub(crate) fn erase_keys(&self) -> io::Result<bool> {
         self.esp.as_ref().map_or(Ok(false), EspMaps::erase)
     }
 
-    /// Returns a closure that loads a traced copy of the loaded programs. Any thread may run it.
+    /// Returns a closure that loads a copy of the BPF programs with tracing enabled. Any thread may
+    /// run it.
     ///
-    /// If the kernel refuses that copy with the cipher, the packet process decrypts everything
-    /// while the trace runs, and the untraced `to_tap` stays attached.
+    /// If the kernel rejects programs that both trace and encrypt, the copy is loaded without the
+    /// cipher. The packet process then decrypts everything while the trace runs, and the untraced
+    /// `to_tap` stays attached.
     pub(crate) fn load_traced(&self) -> impl FnOnce() -> Result<Traced, OpenError> + Send + use<> {
         let names = trace::PROGRAMS.iter().map(|(_, name, _)| *name);
         let names: Vec<_> = names.filter(|name| self.ids.contains_key(name)).collect();
@@ -371,12 +379,14 @@ impl Bpf {
         self.migration.as_ref().map(|migration| migration.source.clone())
     }
 
-    /// Selects the copy of the programs that rounds attach from now on.
+    /// Selects the BPF programs that reconciliation attaches from now on: this traced copy, or the
+    /// normal copy for `None`.
     pub(crate) fn set_traced(&mut self, traced: Option<Traced>) -> io::Result<()> {
         if let Some(source) = traced.as_ref().and_then(|traced| traced.source.as_ref())
             && !self.is_migrating()
         {
-            // Loading the copy may have pinned empty maps in the place of the released ones.
+            // The flow migration ended while the traced copy was loading. The loader may have
+            // pinned empty maps at the paths of the old flow tables, so remove those pins again.
             source.pins().into_iter().try_for_each(|(_, path)| self.pins.release(path))?;
             return Err(io::Error::other("the flow tables have just been migrated: try again"));
         }
@@ -404,8 +414,8 @@ impl Bpf {
         traced.map_or((&self.ebpf, &self.ids), |traced| (&traced.ebpf, &traced.ids))
     }
 
-    /// Loads the hook's program, unless it is already loaded. If the kernel refuses the cipher in
-    /// it, all programs are replaced by those without the BPF path.
+    /// Loads the hook's program, unless it is already loaded. If the kernel rejects the program
+    /// because of its cipher code, all programs are replaced by copies that do not encrypt.
     pub(crate) fn load_for(&mut self, hook: Hook) -> Result<(), OpenError> {
         let name = program_of(hook);
         if self.ids.contains_key(name) {
@@ -431,7 +441,8 @@ impl Bpf {
         &self.maps[&id]
     }
 
-    /// Drops the cached entries, so that the next round sees what others changed in the maps.
+    /// Drops the cached map entries, so that the next reconciliation sees what other processes
+    /// changed in the maps.
     pub(crate) fn invalidate_cache(&self) {
         self.maps.values().for_each(CachedMap::forget);
     }
@@ -452,7 +463,8 @@ impl Bpf {
         self.copy_for(name).1.get(name) == Some(&program)
     }
 
-    /// Whether a program was loaded by this daemon, or uses our maps, as an earlier daemon's does.
+    /// Whether a BPF program is ours: either this daemon loaded it, or it uses our maps. The second
+    /// test recognises the programs of an earlier daemon.
     pub(crate) fn is_ours(&self, program: u32) -> bool {
         let is_our_map = |map: &u32| self.pins.contains(*map);
         self.ids.values().any(|id| *id == program)
@@ -520,10 +532,12 @@ impl Bpf {
         bpf_sys::test_run(self.program(hook)?, ifindex, frame)
     }
 
-    /// Whether the hook's program is attached by a pinned tcx link. The links of tasks use filters
-    /// instead: creating a tcx link waits for an RCU grace period under the RTNL lock
-    /// (`tcx_entry_sync`, measured at 15 ms), which would delay every task start on the machine.
-    /// Only `to_task` pays that price: after a downgrade, nothing would remove its filter.
+    /// Whether the hook's program is attached by a pinned tcx link.
+    ///
+    /// Tasks' interfaces use clsact filters instead: creating a tcx link waits for an RCU grace
+    /// period under the RTNL lock (`tcx_entry_sync`, measured at 15 ms), which would delay every
+    /// task start on the machine. `to_task` uses tcx anyway, because after a downgrade the older
+    /// release would remove its pin, but would never remove a filter.
     pub(crate) fn is_pinned(&self, hook: Hook) -> bool {
         self.tcx && !matches!(hook, Hook::FromTask(_) | Hook::TaskLo(_) | Hook::ToFixedMac(_))
     }
@@ -545,8 +559,9 @@ impl Bpf {
         }
     }
 
-    /// Attaches the hook's program to a link, or replaces the program that is there. The link is in
-    /// the socket's namespace or, with tcx, in the calling thread's.
+    /// Attaches the hook's program to an interface, or replaces the program that is there.
+    /// `ifindex` refers to the socket's network namespace, or with tcx to the calling thread's
+    /// namespace.
     pub(crate) fn attach(
         &self,
         socket: &mut Socket,
@@ -555,8 +570,8 @@ impl Bpf {
     ) -> Result<(), OpError> {
         let program = self.program(hook)?;
         let path = self.pin_of(hook);
-        // An existing tcx link is reused even where this release would use a filter, because
-        // removing the link also waits for a grace period.
+        // An existing tcx link is reused even where this release would use a filter. Removing a tcx
+        // link is as slow as creating one: both wait for an RCU grace period.
         if let Ok(link) = bpf_sys::open_pin(&path) {
             let attached = bpf_sys::link_info(link.as_fd()).ok().flatten();
             if attached.is_some_and(|info| info.ifindex == ifindex) {
@@ -602,14 +617,16 @@ impl Bpf {
     /// Removes the pins of the maps' other versions, once no attached program uses them. Returns
     /// what it removed.
     pub(crate) fn remove_other_versions(&self) -> io::Result<Vec<String>> {
-        // The earlier programs have kept writing since the first copy.
+        // The previous daemon's BPF programs kept writing to the old maps after these were copied
+        // at startup. So copy the entries that were added since.
         for name in WRITTEN_BY_PROGRAMS {
             pins::carry_over(&self.pins.directory, name)?;
         }
         self.pins.remove_unused()
     }
 
-    /// Opens the earlier version of `LOADS`, while its entries are still being carried over.
+    /// Opens the earlier version of `LOADS`. After an upgrade it stays pinned until its entries
+    /// have been copied to the current version.
     pub(crate) fn earlier_loads(&self) -> Option<RawMap> {
         pins::earlier(&self.pins.directory, map::LOADS).next().map(|(_, loads)| loads)
     }
@@ -694,7 +711,7 @@ fn program_of(hook: Hook) -> &'static str {
     }
 }
 
-/// The side of the link that the hook is on.
+/// Whether the hook is on the interface's ingress or egress side, as a tc parent handle.
 pub(crate) fn parent_of(hook: Hook) -> u32 {
     match hook {
         Hook::TaskLo(_) | Hook::HostLo | Hook::ToTap(_) | Hook::ToTask(_) => rtnl::EGRESS,
@@ -715,8 +732,9 @@ fn side_of(hook: Hook) -> u32 {
     if parent_of(hook) == rtnl::EGRESS { TCX_EGRESS } else { TCX_INGRESS }
 }
 
-/// Finds the hook that one of our filters is attached to. On a foreign link several hooks are
-/// possible, and the filter's name tells them apart. `uplink` is the underlay link's index.
+/// Finds the hook that one of our filters is attached to. An interface that is known only by its
+/// index can have several kinds of hook, and the filter's name tells them apart. `uplink` is the
+/// underlay link's index.
 pub(crate) fn hook_at(link: LinkRef, parent: u32, name: &str, uplink: u32) -> Option<Hook> {
     Some(match (link, parent == rtnl::EGRESS) {
         (LinkRef::Veth(endpoint), false) => Hook::FromTask(endpoint),

@@ -92,7 +92,8 @@ impl Attr {
     /// # Safety
     /// See [`Attr::call`].
     unsafe fn call_in_place(&mut self, command: i32) -> io::Result<i32> {
-        // SAFETY: the length is that of the attribute, and the caller guarantees its pointers.
+        // SAFETY: the length is the attribute's size, and the caller guarantees that the pointers
+        // in the attribute are valid.
         let result =
             unsafe { libc::syscall(libc::SYS_bpf, command, self.0.as_mut_ptr(), self.0.len()) };
         if result < 0 { Err(io::Error::last_os_error()) } else { Ok(result as i32) }
@@ -213,7 +214,7 @@ fn raw_link_info(link: BorrowedFd) -> io::Result<[u64; 16]> {
 
 /// Returns the program id of a cgroup link, or `None` if someone detached the link.
 pub(crate) fn program_at(link: BorrowedFd) -> io::Result<Option<u32>> {
-    // type, id | prog_id, (padding) | cgroup.cgroup_id
+    // The 64-bit words of `bpf_link_info` are: type, id | prog_id, (padding) | cgroup.cgroup_id
     let info = raw_link_info(link)?;
     Ok((info[2] != 0).then_some((info[1].to_le() & 0xffff_ffff) as u32))
 }
@@ -221,7 +222,7 @@ pub(crate) fn program_at(link: BorrowedFd) -> io::Result<Option<u32>> {
 /// Describes a tcx link. Returns `None` for any other kind of link.
 pub(crate) fn link_info(link: BorrowedFd) -> io::Result<Option<TcxInfo>> {
     let info = raw_link_info(link)?;
-    // type, id | prog_id, (padding) | tcx.ifindex, tcx.attach_type
+    // The 64-bit words of `info` are: type, id | prog_id, (padding) | tcx.ifindex, tcx.attach_type
     let low = |word: u64| (word & 0xffff_ffff) as u32;
     if low(info[0].to_le()) != BPF_LINK_TYPE_TCX {
         return Ok(None);
@@ -325,9 +326,9 @@ pub(crate) fn map_info(map: BorrowedFd) -> io::Result<(usize, usize, u32)> {
     Ok((info[2] as usize, info[3] as usize, info[4]))
 }
 
-/// Waits until every run of a program that began before this call has ended: programs run under
-/// RCU, and a global memory barrier waits for a grace period. Kernels with `nohz_full` refuse it,
-/// and the wait then lasts [`GRACE_FALLBACK`].
+/// Waits until all BPF programs that are running now have finished. They run under RCU, and a
+/// global `membarrier` waits for an RCU grace period. Kernels with `nohz_full` refuse that call, so
+/// there this sleeps for [`GRACE_FALLBACK`] instead.
 pub(crate) fn wait_for_running_programs() {
     barrier_or_sleep(libc::MEMBARRIER_CMD_GLOBAL);
 }
@@ -396,7 +397,8 @@ pub struct RawMap {
 }
 
 impl RawMap {
-    /// Opens a pinned map. A value of a per-CPU map consists of those of all possible CPUs.
+    /// Opens a pinned map. For a per-CPU map, each value is the concatenation of the values of all
+    /// possible CPUs.
     ///
     /// # Errors
     /// Fails if the pin does not exist or permission is denied.
@@ -579,7 +581,7 @@ impl RawMap {
     }
 }
 
-/// An array of `u64` shared with the programs.
+/// An array of `u64` in memory that is shared with the BPF programs.
 #[derive(Debug)]
 pub(crate) struct SharedArray {
     base: NonNull<AtomicU64>,
@@ -652,7 +654,8 @@ mod tests {
 
     use super::*;
 
-    /// An unknown command fails with `EINVAL`, as the global barrier does with `nohz_full`.
+    /// A kernel with `nohz_full` refuses the global `membarrier` with `EINVAL`. An unknown command
+    /// simulates that, and the call must then sleep instead.
     #[test]
     fn a_refused_barrier_still_waits() {
         let start = Instant::now();

@@ -1,7 +1,8 @@
 //! A map that only the daemon writes, with a cached copy of its entries.
 //!
 //! To list a hash map the kernel walks every bucket, however few entries there are. That takes
-//! about 2 ms for all our maps, so a round that a caller waits for reads the copies instead.
+//! about 2 ms for all our maps. So when a caller is waiting for a reconciliation, it uses the
+//! cached copies instead.
 
 use std::{
     collections::BTreeMap,
@@ -14,17 +15,18 @@ use crate::bpf_sys::{Cursor, RawMap};
 /// The maximum number of entries that are listed. Entries beyond this limit are not repaired.
 const ENTRIES_MAX: usize = 1 << 20;
 
-/// How many entries of the copy one step of a comparison looks up in the kernel.
+/// How many cached entries one call of [`CachedMap::compare`] looks up in the kernel.
 const LOOKUPS: usize = 1024;
 
 type Entries = BTreeMap<Vec<u8>, Vec<u8>>;
 
-/// Where the comparison of a map with its copy continues.
+/// Where the stepwise comparison of a kernel map with its cached copy resumes.
 #[derive(Debug)]
 pub(crate) enum Position {
     /// The walk over the kernel's entries, which finds added and changed ones.
     Kernel(Cursor),
-    /// The walk over the copy's entries from this key on, which finds deleted ones.
+    /// The walk over the cached entries from this key on, which finds entries that were deleted
+    /// from the kernel's map.
     Copy(Vec<u8>),
 }
 
@@ -47,7 +49,7 @@ impl CachedMap {
         Self { map, copy: Mutex::new(None) }
     }
 
-    /// Drops the copy, so that the next read sees changes by others.
+    /// Drops the cached copy, so that the next read sees changes by other processes.
     pub(crate) fn forget(&self) {
         *self.copy() = None;
     }
@@ -63,8 +65,9 @@ impl CachedMap {
         Ok(())
     }
 
-    /// Compares some entries with the copy. Returns whether they are equal, and the next position
-    /// unless the comparison is complete. The map may be written between the steps.
+    /// Compares the next batch of entries between the kernel's map and the cached copy. Returns
+    /// whether they are equal, and the position for the next call unless the comparison is
+    /// complete. The map may be written between calls.
     pub(crate) fn compare(&self, at: &Position) -> io::Result<(bool, Option<Position>)> {
         let copy = self.copy();
         let Some(copy) = &*copy else { return Ok((true, None)) };
@@ -77,7 +80,8 @@ impl CachedMap {
             Position::Copy(from) => {
                 let mut entries = copy.range(from.clone()..);
                 for (key, value) in entries.by_ref().take(LOOKUPS) {
-                    // For a deleted entry, a trie answers with the value of a shorter prefix.
+                    // Compare the value too: looking up a deleted entry in an LPM trie can still
+                    // succeed, with the value of a shorter prefix.
                     if self.map.get(key)?.as_ref() != Some(value) {
                         return Ok((false, None));
                     }

@@ -27,7 +27,7 @@ use crate::{notifications::PeerId, rtnl::Link};
 const _: () = assert!(ENCRYPTED_VXLAN_PORT == abi::ENCRYPTED_VXLAN_PORT);
 const _: () = assert!(Slot::WEIGHT_SHIFT == abi::SLOT_WEIGHT_SHIFT);
 
-/// The bits before an IPv4 address that is mapped into IPv6.
+/// The length of the prefix of IPv4-mapped IPv6 addresses.
 const MAPPED_BITS: u32 = 96;
 
 /// Maps our links to their kernel indexes, and back.
@@ -112,9 +112,9 @@ plain!(
 );
 // SAFETY: integers and byte arrays have no padding and no invalid bit patterns.
 unsafe impl Plain for u32 {}
-// SAFETY: as above.
+// SAFETY: an integer has no padding and no invalid bit patterns.
 unsafe impl Plain for u64 {}
-// SAFETY: as above.
+// SAFETY: a byte array has no padding and no invalid bit patterns.
 unsafe impl Plain for abi::Addr {}
 
 pub(crate) fn bytes<T: Plain>(value: &T) -> Vec<u8> {
@@ -299,7 +299,8 @@ pub(crate) fn encode_value(value: &Value, links: &LinkTable) -> Option<Vec<u8>> 
 }
 
 fn encode_config(config: &Config, links: &LinkTable) -> Option<abi::Config> {
-    // If there is an ingress network, exactly one of the two VNI fields is set.
+    // The ingress network's VNI goes into `sealed_ingress_vni` if the network is encrypted, and
+    // otherwise into `ingress_vni`. The other field is 0.
     let vni =
         |encrypted: bool| if config.ingress_sealed == encrypted { config.ingress_vni } else { 0 };
     let encrypted = match config.sealed {
@@ -507,7 +508,8 @@ fn decode_value(map: MapId, key: &[u8], value: &[u8], links: &LinkTable) -> Opti
                 },
             }
         }
-        // Only one value is right for a link. Encoding it again shows whether the map has that one.
+        // The link in the key determines the only correct value, so the stored value is not parsed.
+        // `decode` encodes the result again, and so notices if the map holds something else.
         MapId::PolicyNetns => Value::NetnsBehind(links.link(parse(key)?)),
         MapId::Bindings => Value::Binding(parse(value)?),
         MapId::Ipvs => Value::IpvsLink(parse(value)?),
@@ -589,7 +591,7 @@ mod tests {
         links
     }
 
-    /// Fixes the byte order and the offsets that the programs read.
+    /// Checks the exact bytes, because the BPF programs rely on this byte order and these offsets.
     #[test]
     fn golden_endpoint() {
         let clear = NodeEntry {

@@ -83,25 +83,27 @@ pub struct EngineConfig {
     pub esp_port: u16,
     /// Encapsulate and decapsulate in the kernel's VXLAN device instead of in BPF.
     pub via_device: bool,
-    /// Load the programs that encrypt and decrypt single packets. See [`Engine::bpf_path`].
+    /// Load the BPF programs that encrypt and decrypt single packets. See [`Engine::bpf_path`].
     pub encrypt_in_bpf: bool,
     /// Attach with clsact filters even if tcx works, to test the code path for older kernels.
     pub force_clsact: bool,
-    /// The range that node-local `gw0` addresses come from.
+    /// The range from which the node itself assigns addresses to tasks' gateway interfaces (`gw0`).
     pub gateway_range: IpNetwork,
     /// The sizes of the maps. A map that is already pinned keeps its size.
     pub maps: MapSizes,
 }
 
 impl EngineConfig {
-    /// Returns the settings for a machine outside any cluster, which has only local networks. It
-    /// needs no address or route, and gets no VXLAN device and no range for `gw0`.
+    /// Returns the settings for a machine outside any cluster, which has only local networks. Such
+    /// a machine needs no address or route. It gets no VXLAN device, and no address range for
+    /// tasks' gateway interfaces (`gw0`).
     #[must_use]
     pub fn without_cluster(self) -> Self {
         Self {
             vtep: Ipv4Addr::LOCALHOST.into(),
             uplink: None,
-            // Restrictions inherited from an earlier release apply only to a cluster's ports.
+            // An inherited `publish_on` only keeps an upgrade from exposing a cluster's ports at
+            // more addresses than the older release did. So it does not apply outside a cluster.
             publish_on: if self.publish_on.is_inherited() {
                 PublishOn::All
             } else {
@@ -135,12 +137,14 @@ pub struct Engine {
     balancer: Balancer,
     ipvs: Ipvs,
     records: Arc<RecordSet>,
-    /// The keys at which `records` may differ from those of `wanted`, if they are known.
+    /// The keys of the records that may have changed since `wanted` was computed. `None` if that is
+    /// unknown.
     changed: Option<BTreeSet<RecordKey>>,
     withdrawn: BTreeSet<NodeNumber>,
     withdrawn_encrypted: BTreeSet<NodeNumber>,
     encrypted_link: Option<EncryptedLink>,
-    /// Whether the maps of the BPF path were erased since the encrypted link last was a TAP.
+    /// Whether the ESP keys in the BPF maps have been erased. It is reset whenever the packet
+    /// process's TAP is in use, because that process may write new keys.
     keys_erased: bool,
     path_mtu: BTreeMap<NodeNumber, Mtu>,
     /// The index of the link to IPVS, once IPVS is ready to balance.
@@ -155,16 +159,17 @@ pub struct Engine {
     last: Option<Arc<Desired>>,
     /// The cached desired state, and the inputs that it was computed from.
     wanted: Option<(Inputs, Arc<Desired>)>,
-    /// Whether `wanted` was updated by a change since it was last computed from all records.
+    /// Whether `wanted` has been updated incrementally since it was last computed from all records.
     patched: bool,
-    /// Whether the last round left the kernel as desired, so that the next may plan only a change.
+    /// Whether the last reconciliation left the kernel in the desired state, so that the next one
+    /// may plan incrementally.
     settled: bool,
     audit: audit::Audit,
     /// The cached state of the node's namespace, and when it was read.
     host: Option<(Instant, Arc<Tables>)>,
     /// The cached state of the tasks' namespaces.
     task_cache: TaskCache,
-    /// The owner of each published port on this host.
+    /// For each published port, whether the mesh or a host program owns it.
     ports: Arc<Ports>,
     /// The underlay from which `ports` was last updated. `None` forces an update from the records.
     ports_followed: Option<Underlay>,
@@ -172,13 +177,14 @@ pub struct Engine {
     reserved: ReservedPorts,
     /// Why some published ports could not be reserved, if so.
     unreserved: Option<String>,
-    /// Why processes can bind published ports without getting an error, if they can.
+    /// Why host processes are not prevented from binding published ports. `None` if they are
+    /// prevented.
     unguarded: Option<String>,
     /// Why the lookup of processes that listen on published ports failed, if it did.
     port_check_error: Option<String>,
     /// See [`Engine::without_nat6`].
     without_nat6: Option<String>,
-    /// The number of repairs in all rounds so far.
+    /// The number of kernel objects that reconciliation has repaired so far.
     healed: u64,
     /// The key at which the flow collector continues.
     flow_cursor: Option<Vec<u8>>,
@@ -228,8 +234,8 @@ impl Inputs {
 const HOST_CACHE_TTL: Duration = Duration::from_millis(500);
 
 impl Engine {
-    /// Checks the machine, then loads the programs, reusing any pinned maps. Nothing is attached
-    /// before the first round.
+    /// Checks the machine, then loads the BPF programs, reusing any pinned maps. Nothing is
+    /// attached before the first reconciliation.
     ///
     /// # Errors
     /// Returns [`OpenError::Missing`] before changing anything, or else the step that failed.
@@ -318,7 +324,7 @@ impl Engine {
         self.features
     }
 
-    /// Takes over the leases of an earlier daemon.
+    /// Takes over the namespaces that an earlier daemon had attached, from their persisted leases.
     pub fn restore(&mut self, leases: Vec<Lease>) {
         self.leases = leases;
     }
@@ -329,14 +335,15 @@ impl Engine {
         &self.leases
     }
 
-    /// Sets the records from the revision stream. They apply from the next round on.
+    /// Sets the records from the revision stream. They take effect at the next reconciliation.
     pub fn set_records(&mut self, records: Arc<RecordSet>) {
         self.update_records(records, |_| None);
     }
 
-    /// Like [`Engine::set_records`], but the next round need not compare all records. Given the
-    /// engine's former records, `changed` returns at least the keys of all services and endpoints
-    /// that differ, or `None` if it does not know them.
+    /// Like [`Engine::set_records`], but saves the next reconciliation from comparing all records.
+    ///
+    /// `changed` is called with the engine's previous records. It must return at least the keys of
+    /// all services and endpoints that differ, or `None` if it does not know them.
     pub fn update_records(
         &mut self,
         records: Arc<RecordSet>,
@@ -350,13 +357,14 @@ impl Engine {
             let (ports, node) = (Arc::make_mut(&mut self.ports), self.config.node);
             keys.as_ref().is_some_and(|keys| ports.follow_changes(node, both, keys, underlay))
         });
-        // A round that cannot read the underlay leaves the keys pending, so they need a limit.
+        // While the underlay cannot be read, no reconciliation consumes the changed keys, so they
+        // pile up. Once they outnumber the records, drop them, which forces a full comparison.
         let pending = self.changed.take().filter(|keys| keys.len() <= self.record_count());
         self.changed = pending.zip(keys).map(|(pending, keys)| &pending | &keys);
         self.records = records;
     }
 
-    /// Sets the nodes whose endpoints get no new flows, from the next round on.
+    /// Sets the nodes whose endpoints get no new flows, from the next reconciliation on.
     pub fn set_withdrawn(&mut self, nodes: BTreeSet<NodeNumber>) {
         self.withdrawn = nodes;
     }
@@ -367,16 +375,17 @@ impl Engine {
         self.withdrawn_encrypted = nodes;
     }
 
-    /// Sets the link that encrypted networks use, from the next round on. With `None`, their
-    /// packets to other nodes are dropped and counted. A starting daemon must call this before its
-    /// first round, or that round detaches the programs from the link that the previous daemon
-    /// left.
+    /// Sets the link that encrypted networks use, from the next reconciliation on. With `None`,
+    /// their packets to other nodes are dropped and counted.
+    ///
+    /// A starting daemon must call this before it first reconciles. Otherwise it detaches the BPF
+    /// programs from the link that the previous daemon left.
     pub fn set_encrypted_link(&mut self, link: Option<EncryptedLink>) {
         self.encrypted_link = link;
     }
 
-    /// The kernel index of the encrypted link, if one is set. Our own VXLAN device has an index
-    /// only after a round has created it.
+    /// The kernel index of the encrypted link, if one is set. If that link is our own VXLAN device,
+    /// it has no index until a reconciliation has created it.
     pub fn encrypted_ifindex(&mut self) -> Option<u32> {
         match &self.encrypted_link.as_ref()?.kind {
             EncryptedLinkKind::Tap { ifindex, .. } => Some(*ifindex),
@@ -388,7 +397,8 @@ impl Engine {
     }
 
     /// Sets the path MTU to each node for encrypted traffic, as the size of the largest inner IP
-    /// packet. It applies from the next round on. An unlisted node gets the encrypted link's MTU.
+    /// packet. It takes effect at the next reconciliation. An unlisted node gets the encrypted
+    /// link's MTU.
     pub fn set_path_mtu(&mut self, path_mtu: BTreeMap<NodeNumber, Mtu>) {
         self.path_mtu = path_mtu;
     }
@@ -440,7 +450,7 @@ impl Engine {
         Ok(underlay)
     }
 
-    /// [`HostRoutes::main`] of [`Self::all_host_routes`].
+    /// Like [`Self::all_host_routes`], but returns only [`HostRoutes::main`].
     ///
     /// # Errors
     /// Fails if the kernel did not answer.
@@ -456,8 +466,8 @@ impl Engine {
         Ok(underlay::host_routes(&*self.host()?))
     }
 
-    /// The address ranges that tasks use for traffic to the outside. IPv6 ranges are among them
-    /// while the host masquerades IPv6.
+    /// The source address ranges of tasks' traffic that leaves the cluster. IPv6 ranges are
+    /// included only while the host masquerades IPv6.
     #[must_use]
     pub fn gateway_ranges(&self) -> Vec<IpNetwork> {
         let mut ranges = Vec::new();
@@ -478,7 +488,8 @@ impl Engine {
         self.nft.table(Family::V4).generation()
     }
 
-    /// Whether published ports would answer on more links if the operator chose them all.
+    /// Whether the host has interfaces besides the uplink on which published ports would answer if
+    /// `publish_on` allowed it.
     pub fn could_publish_on_more(&mut self) -> bool {
         let Ok(host) = self.host() else { return false };
         let EngineConfig { uplink, vtep, .. } = &self.config;
@@ -538,8 +549,9 @@ impl Engine {
             options: Options {
                 vxlan_port: self.config.vxlan_port,
                 esp_port: self.config.esp_port,
-                // The programs of releases 1 and 2 share `CONFIG` until they are replaced. Without
-                // this flag they would write IPv4 outer headers for an IPv6 underlay.
+                // During an upgrade, the BPF programs of releases 1 and 2 read the same `CONFIG`
+                // map until they are replaced. They would write IPv4 outer headers even on an IPv6
+                // underlay, so let the VXLAN device encapsulate meanwhile.
                 via_device: self.config.via_device
                     || (self.config.vtep.is_ipv6() && self.is_migrating()),
                 encrypt_in_bpf: *self.bpf.path() == BpfPath::On,
@@ -611,13 +623,15 @@ impl Engine {
         self.host = None;
         let mut report = self.reconcile_now(Arc::default(), None, self.tasks());
         if let Ok(underlay) = self.underlay() {
-            // The round may have missed an earlier daemon's filter on the uplink.
+            // `reconcile_now` may have missed a filter that an earlier daemon left on the uplink,
+            // so detach both hooks explicitly.
             let uplink = Some(underlay.ifindex);
             for hook in [Hook::FromUplink, Hook::ToUplink] {
                 let _ = self.bpf.detach(&mut self.socket, hook, uplink);
             }
         }
-        // The maps outlive their pins for as long as another process has them open.
+        // Unpinning would not destroy the keys, because the maps live on while another process has
+        // them open. So erase the keys first.
         self.erase_keys(&mut report);
         self.remove_ipvs(&mut report);
         let reserved = match self.unreserved.take() {

@@ -20,7 +20,7 @@ pub(super) struct Claims<'a> {
     /// Whether the cluster's ports answer on IPv6.
     publish_ipv6: bool,
     underlay: &'a Underlay,
-    /// The first claim of each port, which wins.
+    /// Each port's first claim. It wins over any later claim of the same port.
     pub(super) first: BTreeMap<PortKey, Claim>,
     /// The ports with several claims. If the winning claim is removed, the next takes effect.
     pub(super) contested: BTreeSet<PortKey>,
@@ -42,7 +42,9 @@ impl<'a> Claims<'a> {
         self.add(endpoint.service, &endpoint.bindings, port);
     }
 
-    /// Claims a port at the addresses of all its owners. This must come before the other claims.
+    /// Claims a port for the containers on local networks that publish it (`owners`), at all the
+    /// host addresses that they ask for. Call this before adding the other claims, because it
+    /// replaces any existing claim.
     pub(super) fn add_containers(&mut self, port: PortKey, owners: &[Owner]) {
         let places = owners.iter().flat_map(Owner::addresses).map(Place::Address).collect();
         let ipv6 = owners.iter().any(|owner| is_local_with_ipv6(owner.endpoint));

@@ -1,4 +1,5 @@
-//! Tests who owns a port, and where the port answers.
+//! Tests whether the mesh or a host program owns a published port, and at which addresses the port
+//! answers.
 
 use mesh_types::{
     ids::{NetworkId, Vni},
@@ -18,7 +19,8 @@ fn address(text: &str) -> IpAddr {
     text.parse().unwrap()
 }
 
-/// A node whose link `eth0` has an address of each family. Ports do not answer at a third address.
+/// A node whose link `eth0` has an IPv4 and an IPv6 address. The node also has 203.0.113.1, which
+/// is excluded from published ports.
 fn underlay() -> Underlay {
     let own = ["192.0.2.1", "2001:db8::1"].map(address);
     Underlay {
@@ -89,7 +91,8 @@ fn program(port: PortKey, remaining: Answers) -> Programs {
     BTreeMap::from([((port, Family::V4), (remaining, "program".to_owned()))])
 }
 
-/// Settles the ports against `found` until no port is pending.
+/// Calls `settle` until every port has its final owner. `found` lists the host programs that have
+/// bound ports.
 fn settle_all(ports: &mut Ports, found: &Programs) {
     let guarded = BTreeSet::from([SSH, WEB]);
     while !ports.pending().is_empty() {
@@ -106,8 +109,8 @@ fn the_first_owner_keeps_a_port_until_it_is_published_again() {
         assert!(ports.pending().keys().eq(&[SSH, WEB]));
         settle_all(&mut ports, &program(SSH, remaining));
         assert_eq!((ports.answers(SSH), ports.answers(WEB)), (remaining, Answers::Everywhere));
-        // The ownership survives if the program, the daemon, the host or the records are away
-        // for a while.
+        // Each port must keep its saved owner after a restart of the daemon or the host, even if
+        // the host program is not running and the records are empty at first.
         let saved: Vec<_> = ports.iter().cloned().collect();
         let mut ports = Ports::new([after].into());
         ports.restore(saved);
@@ -128,9 +131,9 @@ fn the_first_owner_keeps_a_port_until_it_is_published_again() {
     }
 }
 
-/// A program that later gets one of the mesh's ports changes nothing, whether an older daemon
-/// let it bind or it started before the daemon after a reboot. Ownership is decided again for
-/// another service.
+/// A port that the mesh owns stays with the mesh even if a host program has bound it since. That
+/// can happen under a daemon of an older release, or before the daemon starts after a reboot. Only
+/// when another service publishes the port does the host program get it.
 #[test]
 fn the_mesh_keeps_a_port_that_it_owns() {
     let published = records(&[(1, &[SSH])]);
@@ -178,7 +181,8 @@ fn the_mesh_takes_no_port_before_checking_its_owner() {
     assert_eq!(ports.answers(SSH), Answers::Nowhere);
 }
 
-/// Publishes [`WEB`] at the places of this label, or everywhere if it is empty.
+/// Publishes [`WEB`] at the addresses and interfaces that `label` lists, or everywhere if `label`
+/// is empty.
 fn publish(ports: &mut Ports, label: &str, ipv6: bool) {
     let mut records = records(&[(1, &[WEB])]);
     records.networks.values_mut().for_each(|network| network.publish_ipv6 = ipv6);
@@ -247,7 +251,8 @@ fn other_places_are_checked_before_they_answer() {
     settle_all(&mut ports, &program(WEB, Answers::Nowhere));
     publish(&mut ports, "eth0", false);
     assert!(ports.pending().is_empty() && ports.answers(WEB) == Answers::Nowhere);
-    // The user moves the port out of the program's way.
+    // The user moves the published port to loopback, where it does not conflict with the host
+    // program.
     publish(&mut ports, "lo", false);
     settle_all(&mut ports, &Programs::new());
     assert_eq!(ports.opening(WEB), (Answers::Everywhere, reach_of("lo", false)));
@@ -287,7 +292,8 @@ fn the_mesh_answers_where_a_socket_does_not_listen() {
     }
 }
 
-/// Two services take each combination of two ports, and one or both then change theirs.
+/// Two services each publish any subset of two ports. For every change from one such state to
+/// another, the incremental `follow_changes` must either match the full `follow` or change nothing.
 #[test]
 fn following_changes_equals_following_everything() {
     let choices: [&[PortKey]; 4] = [&[], &[SSH], &[WEB], &[SSH, WEB]];
@@ -298,7 +304,8 @@ fn following_changes_equals_following_everything() {
         let keys = new.services.keys().map(|(network, id)| RecordKey::Service(*network, *id));
         let (keys, mut ports) = (BTreeSet::from_iter(keys), Ports::default());
         ports.follow(node, old, &underlay());
-        // The ports are new, then taken, then protected.
+        // Each `settle` advances the ports by one stage: without an owner, then owned by the mesh,
+        // then protected against `bind`. Compare at all three stages.
         for _ in 0..3 {
             let (mut some, mut all) = (ports.clone(), ports.clone());
             all.follow(node, new, &underlay());
@@ -308,6 +315,7 @@ fn following_changes_equals_following_everything() {
             ports.settle(Programs::new(), &[SSH, WEB].into());
         }
     }
-    // In nine states no port has two claims.
+    // In nine of the states, the services publish no port in common. Every change between two of
+    // these states must be handled incrementally, in each of the three passes.
     assert!(incremental >= 3 * 9 * 9, "only {incremental} changes were followed");
 }

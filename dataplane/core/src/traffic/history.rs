@@ -12,25 +12,27 @@ use super::{
     series::{PRECISION, Series, Span},
 };
 
-/// How long counts are kept. Weekly jobs should be in the history.
+/// How long counts are kept: a week, so that the connections of weekly jobs appear in the history.
 pub const RETENTION: Duration = Duration::from_secs(7 * 24 * 3600);
-/// The longest pause between two readings.
+/// The longest pause between two readings of the kernel's counters.
 pub const SAMPLE_INTERVAL: Duration = Duration::from_secs(10);
-/// The maximum number of keys in a [`Table`]. It exceeds the size of the kernel's table, whose keys
-/// must stay.
+/// The maximum number of keys in a [`Table`]. It exceeds the size of the kernel's table, because a
+/// key cannot be evicted while the kernel still has it.
 pub(super) const KEYS_MAX: usize = 20_000;
-/// The programs record the time of the last packet only about once a second.
+/// How far the time of a key's last packet may lag, because the BPF programs update it only about
+/// once a second.
 const LAST_SEEN_ERROR: u64 = 2 * SECOND;
 
-/// The counts of each key over time.
+/// The connection counts of each [`TrafficKey`] over time.
 #[derive(Debug, Default)]
 pub struct History {
     passed: Table,
-    /// Violations have their own table, so no number of allowed connections displaces a denial.
+    /// The connections that violated a network policy. They have their own table, so that allowed
+    /// connections can never evict them.
     violations: Table,
     /// The connections that did not fit in the kernel's table, or in this history.
     unlisted: Series,
-    /// The kernel's count of such connections at the last reading.
+    /// How many connections had not fitted in the kernel's table, as of the last reading.
     overflow: u64,
     /// When the kernel began to count, which may be long before the first reading.
     counting_since: u64,
@@ -49,12 +51,13 @@ struct Row {
     last_seen: u64,
     /// The creation time and the totals of the kernel's entry, when it was last read.
     entry: (u64, Counts),
-    /// The last reading that had this key.
+    /// When this key was last read from the kernel's table.
     read_at: u64,
 }
 
 impl History {
-    /// Records a reading, and returns the increases since the previous reading, if there was one.
+    /// Records a reading of the kernel's counters, and returns their increases since the previous
+    /// reading. The first call returns none.
     pub fn record(&mut self, reading: &TrafficCounts, now: u64) -> Vec<(TrafficKey, Counts)> {
         let is_first = self.first_reading.is_none();
         if is_first {
@@ -142,8 +145,9 @@ impl History {
 }
 
 impl Table {
-    /// Enforces [`KEYS_MAX`] without losing a count. Outside addresses are folded first, and then
-    /// ports, so neither a flood of clients nor a port scan displaces the pairs of services.
+    /// Enforces [`KEYS_MAX`] by merging keys, so that no count is lost. Keys that differ only in an
+    /// address outside the cluster are merged first, then keys that differ only in the port. So
+    /// neither a flood of clients nor a port scan evicts the counts between two services.
     fn enforce_limit(&mut self, unlisted: &mut Series, now: u64) {
         let fold = |peer| if matches!(peer, Peer::Outside(_)) { Peer::OtherOutside } else { peer };
         let without_addresses = |key: TrafficKey| {
@@ -154,8 +158,9 @@ impl Table {
         self.fold(|_| None, unlisted, now);
     }
 
-    /// Moves the counts of surplus keys to a coarser key, or with `None` to the unlisted
-    /// connections. A key that the kernel still has must stay, or it would be counted again.
+    /// Removes the keys beyond [`KEYS_MAX`], and adds their counts to the key that `coarser`
+    /// returns, or to `unlisted` if it returns `None`. A key that the kernel still has must stay,
+    /// or the next reading would count its total again.
     fn fold(
         &mut self,
         coarser: impl Fn(TrafficKey) -> Option<TrafficKey>,
@@ -168,10 +173,13 @@ impl Table {
         let mut candidates: Vec<_> = (self.rows.iter())
             .filter(|(key, row)| row.read_at != now && coarser(**key) != Some(**key))
             .map(|(key, row)| {
-                // A single unanswered attempt is what a scan leaves behind.
+                // A port scan leaves keys with a single attempt, or with only refused attempts.
+                // Such keys do not count as in use, and are merged sooner.
                 let totals = row.series.sum(0);
                 let is_in_use = totals.connections > totals.refused.max(1);
-                // Even a single denial between services matters more than many from outside.
+                // Policy violations never count as accepted, so they rank by how many of their ends
+                // are workloads. A single denial between two services thus outlasts many denials of
+                // clients outside the cluster.
                 let was_accepted = is_in_use && key.violation.is_none();
                 (was_accepted, workloads(key).count(), is_in_use, row.last_seen, *key)
             })

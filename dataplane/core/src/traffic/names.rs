@@ -1,4 +1,5 @@
-//! The names of the workloads that a node knows, and of removed workloads in its history.
+//! The names of the services and containers (*workloads*) that a node knows, including removed ones
+//! that still appear in its traffic history.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -9,13 +10,14 @@ use mesh_types::{
     traffic_report::{Selector, WorkloadName, WorkloadNames, workloads},
 };
 
-/// Names by identity.
+/// The names of services and containers, by the number that the BPF programs use for them.
 #[derive(Debug, Default)]
 pub struct Names {
     names: WorkloadNames,
     /// The workloads that were learned since the last [`Self::prune`].
     learned: BTreeSet<Identity>,
-    /// The workloads in the latest records, and the revision and size of those records.
+    /// The workloads in the latest records. `version` holds the revision of those records and their
+    /// number of endpoints.
     recorded: BTreeSet<Identity>,
     version: (Revision, usize),
     /// The endpoints on local networks, which change without a new revision.
@@ -36,9 +38,11 @@ impl Names {
         self.names = saved;
     }
 
-    /// Learns the services and attachments in the records. Unchanged records cost little.
+    /// Learns the names of the services and attached containers in the records. The call is cheap
+    /// if the records have not changed.
     pub fn learn(&mut self, records: &RecordSet) {
-        // A new subscription can add records without a new revision.
+        // When the node subscribes to another network, it can get more records at the same
+        // revision. So compare the number of endpoints too.
         let version = (records.revision, records.endpoints.len());
         let known = self.local.iter().map(|(id, name)| (*id, name));
         if self.version == version && local_endpoints(records).eq(known) {
@@ -62,12 +66,14 @@ impl Names {
         }
     }
 
-    /// Learns the service of a local task. A service without a network has no record.
+    /// Learns the name of a local task's service. [`Self::learn`] misses a service without a
+    /// network, because such a service has no record.
     pub fn learn_service(&mut self, service: ServiceId, name: &str) {
         name.clone_into(&mut self.entry(Identity::of_service(service)).name);
     }
 
-    /// Learns a standalone container. A short run may fall between two polls of the records.
+    /// Learns the name of a standalone container. [`Self::learn`] misses a container that starts
+    /// and exits between two polls of the records.
     pub fn learn_container(&mut self, task: TaskId, name: &str) {
         let known = self.entry(Identity::of_task(NO_SERVICE, task));
         name.clone_into(&mut known.name);
@@ -79,8 +85,9 @@ impl Names {
         self.names.entry(identity).or_default()
     }
 
-    /// Forgets the workloads that are gone, except those in `used`. A name outlives one call,
-    /// because the workload's last connections may not have been read yet.
+    /// Forgets the workloads that are gone, except those in `used`. A name that was learned since
+    /// the previous call is kept until the next call, because the workload's last connections may
+    /// not have been read yet.
     pub fn prune(&mut self, used: &WorkloadNames) {
         let learned = std::mem::take(&mut self.learned);
         self.names.retain(|identity, _| {
@@ -100,7 +107,7 @@ impl Names {
         identities.into_iter().filter_map(|it| Some((it, self.get(it)?.clone()))).collect()
     }
 
-    /// Whether a selector matches either end of a key. `None` matches every key.
+    /// Whether a selector matches the source or the destination of a key. `None` matches every key.
     #[must_use]
     pub fn selects(&self, selector: Option<&Selector>, key: &TrafficKey) -> bool {
         let Some(Selector { name, identity }) = selector else { return true };

@@ -12,15 +12,18 @@ use super::{Names, SECOND};
 
 /// A pair without a new connection for this long is evicted.
 const IDLE_MAX: u64 = 24 * 3600 * SECOND;
-/// The label of the pairs beyond the limit. No service's name has parentheses.
+/// The metric label under which the pairs beyond the limit are summed. It cannot clash with a
+/// service's name, which never has parentheses.
 const OTHER: &str = "(other)";
 
-/// Totals by the labels of source and destination. The default keeps none.
+/// Connection totals by the metric labels of source and destination. The default value tracks
+/// nothing.
 #[derive(Debug, Default)]
 pub struct Pairs {
     limit: usize,
     attempts: Totals,
-    /// Violations have a separate limit, so allowed connections never displace them.
+    /// The network policy violations. They count against `limit` separately, so allowed connections
+    /// never displace them.
     violations: Totals,
 }
 
@@ -39,7 +42,7 @@ impl Pairs {
         Self { limit, ..Self::default() }
     }
 
-    /// Adds the increases of a reading.
+    /// Adds the connections that were counted since the previous reading of the kernel's counters.
     pub fn add(&mut self, increases: &[(TrafficKey, Counts)], names: &Names, now: u64) {
         if self.limit == 0 {
             return;
@@ -53,7 +56,8 @@ impl Pairs {
                 *self.violations.counts_mut((pair.clone(), key.violation), self.limit, now) +=
                     *counts;
             }
-            // An audited connection is counted under the key without a violation too.
+            // In audit mode a forbidden connection passes, so it also appears under a key without a
+            // violation. Skip it here, or it would be counted twice.
             if key.violation.is_none_or(|violation| violation.mode == Mode::Enforce) {
                 *self.attempts.counts_mut((pair, None), self.limit, now) += *counts;
             }
@@ -65,7 +69,8 @@ impl Pairs {
         self.attempts.list().map(|(pair, _, counts)| (pair, counts))
     }
 
-    /// Lists how many connections of each pair were denied or audited.
+    /// Lists how many connections of each pair violated a network policy, whether they were denied
+    /// or only counted (audit mode).
     pub fn violations(&self) -> impl Iterator<Item = ([&str; 2], Violation, u64)> {
         self.violations.list().filter_map(|(pair, kind, sum)| Some((pair, kind?, sum.connections)))
     }
@@ -93,7 +98,8 @@ impl Totals {
     }
 }
 
-/// Addresses and attachments come and go too quickly to get series of their own.
+/// The metric label for one end of a connection. Outside addresses share one label, and attached
+/// containers another, because they come and go too quickly to get their own series.
 fn label(peer: Peer, names: &Names) -> &str {
     match peer {
         Peer::Workload(identity) => match names.get(identity) {

@@ -2,8 +2,9 @@
 
 use mesh_types::traffic_report::Counts;
 
-/// Spans are merged while the result is this many times shorter than its age. So a window that
-/// begins inside a span is rounded by at most this fraction of its length.
+/// Two time spans are merged if the merged span's age is at least this many times its length. So if
+/// a queried window begins inside a span, including the whole span lengthens the window by at most
+/// `1 / PRECISION`.
 pub(super) const PRECISION: u64 = 8;
 /// The maximum number of spans. A week of steady traffic needs about 100.
 pub(super) const SPANS_MAX: usize = 128;
@@ -65,7 +66,8 @@ impl Series {
         sum
     }
 
-    /// Estimates the connections after exactly `time`, as if each span's were evenly spread.
+    /// Estimates the number of connections since `time`. A span that straddles `time` counts
+    /// proportionally.
     pub(super) fn interpolate(&self, time: u64) -> u64 {
         let part = |Span { from, to, counts }| {
             let share = if from < time { (to - time) as f64 / (to - from) as f64 } else { 1.0 };

@@ -13,7 +13,8 @@ fn withdrawn_nodes_get_no_flows_while_others_are_reachable() {
     assert_eq!(active(&world.desired().services[0]), [endpoint(1), endpoint(3)]);
 }
 
-/// A flow ends only if the managers consider the node lost and this node's probes fail too.
+/// Existing flows to an endpoint end only if the managers consider its node lost and this node's
+/// probes to that node fail too.
 #[test]
 fn an_endpoint_is_removed_once_its_node_is_lost_and_unreachable() {
     for case in 0..16 {
@@ -41,7 +42,8 @@ fn an_endpoint_is_removed_once_its_node_is_lost_and_unreachable() {
     }
 }
 
-/// A service without tasks may soon have some, unless it was scaled to 0.
+/// An idle service refuses connections at once. Having no tasks is not enough for that, because
+/// tasks may soon start: the service must also be scaled to 0.
 #[test]
 fn a_service_that_was_scaled_to_0_is_idle_after_its_last_task() {
     let mut world = small();
@@ -75,9 +77,9 @@ fn withdrawal_is_per_tunnel() {
     }
 }
 
-/// A closed endpoint gets no new flows whatever the records say, because its own node knows first.
-/// This holds even if no other backend is left: a flow that this node forwards would only be sent
-/// back.
+/// An endpoint is closed when its local task is about to end. It then gets no new flows even if its
+/// record still says ready, because the records lag behind the task's node. This holds even if no
+/// other backend is left: a flow that this node forwards would only be sent back.
 #[test]
 fn closed_endpoints_get_no_new_flows_and_stay_attached() {
     let mut world = small();
@@ -99,7 +101,9 @@ fn closed_endpoints_get_no_new_flows_and_stay_attached() {
 
 #[test]
 fn a_host_port_leads_to_the_newest_local_task_that_serves() {
-    // The states of a task and of its successor; a third task serves on another node.
+    // `old` and `new` are the states of a local task and of its successor, and `backend` is the
+    // endpoint that must get the port. A third task is ready on another node, and must never get
+    // it.
     for (old, new, backend) in [(2, 0, Some(2)), (2, 2, Some(4)), (2, 1, Some(2)), (1, 0, None)] {
         let world = World {
             nodes: [1, 2].into(),

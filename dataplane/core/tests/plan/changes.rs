@@ -1,4 +1,4 @@
-//! Compares the plans of single changes with the computation of everything.
+//! Tests that incremental plans for single changes have the same result as full plans.
 
 use std::convert::Infallible;
 
@@ -7,10 +7,10 @@ use mesh_types::record::RecordKey;
 
 use super::*;
 
-/// A world with its records, which a test may edit.
+/// A test cluster and its records, which a test may edit.
 type State = (World, RecordSet);
 
-/// A node that follows changes as the engine does.
+/// A simulated node that plans each change incrementally where it can, as the real data plane does.
 struct Node {
     state: State,
     full: Desired,
@@ -49,7 +49,8 @@ impl Node {
         plan.ops.iter().for_each(|op| self.model.apply(op));
     }
 
-    /// Returns the number of entries read and the operations, unless everything was computed.
+    /// Moves the node to the state `next`. Returns the number of entries that the incremental plan
+    /// read and its operations, or `None` if a full plan was needed.
     fn follow(&mut self, next: State, is_checked: bool) -> Option<(usize, Vec<Op>)> {
         let keys = changed_keys(&self.state.1, &next.1);
         let change = with_input(&self.state, |old| {
@@ -107,7 +108,8 @@ impl Node {
     }
 }
 
-/// Makes a state in which some endpoints have host ports, routed addresses or the same address.
+/// Makes a state in which `variants` gives some endpoints a host port, an externally routed IPv6
+/// address, or a duplicate address.
 fn state(world: &World, variants: &BTreeMap<u64, u8>) -> State {
     let mut records = world.records();
     for record in records.endpoints.values_mut() {
@@ -174,7 +176,7 @@ fn a_change_touches_its_own_entries_and_the_tables_that_it_displaces() {
         assert_eq!(node.remaining_ops(), []);
         (read, ops.len())
     };
-    // The two gateways are read in any case.
+    // Even without a change, the plan reads the entries of the two gateway addresses.
     assert_eq!(follow(&world), (2, 0));
     world.endpoints.insert(199, (2, 50, 1));
     assert_eq!(follow(&world), (8, 3), "the endpoint, the table and the service");

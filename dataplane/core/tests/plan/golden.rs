@@ -61,7 +61,7 @@ fn golden_changes() {
         "change link mv0000000002\nchange CONFIG\nchange ENDPOINTS[2]\nchange ENDPOINTS[4]\n\
          change PORTS[mv0000000002]\n"
     );
-    // A program had the port first.
+    // A host program had bound the port before it was published.
     assert_eq!(
         diff(&|world| {
             let sshd = (Answers::Nowhere, "sshd".to_owned());

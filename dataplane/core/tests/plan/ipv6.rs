@@ -133,7 +133,8 @@ fn both_vips_share_a_table() {
     assert_eq!(["fd00::fffe", "fd00::3"].map(used), uses.map(Value::MapAddress));
 }
 
-/// With a third entry for each task, 100,000 backends would not fit `ADDRESSES`.
+/// A remote task with a published port must take only two entries in the `ADDRESSES` map. With
+/// three, 100,000 backends would not fit.
 #[test]
 fn a_published_task_on_another_node_takes_two_addresses() {
     let mut world = dual_stack();

@@ -36,7 +36,8 @@ fn a_low_mtu_link_has_no_ipv6_sysctls() {
     assert!(!world.desired().objects.keys().any(is_ipv6_sysctl));
 }
 
-/// An interface may be attached before the record of its network arrives.
+/// An interface may be attached before the record of its network arrives. The network may turn out
+/// to be encrypted, so the endpoint must not use the unencrypted tunnel meanwhile.
 #[test]
 fn a_network_that_is_not_known_is_not_clear() {
     let world = small();

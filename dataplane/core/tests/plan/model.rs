@@ -33,7 +33,8 @@ impl Model {
         }
     }
 
-    /// Removes the objects that the kernel removes with a link, and makes references to it stale.
+    /// Removes the objects that the kernel deletes together with a link, and makes the remaining
+    /// references to that link stale.
     pub(crate) fn remove_link_dependents(&mut self, id: EndpointId) {
         let stale = LinkRef::Index(1000 + u32::try_from(id.get()).unwrap());
         let old = std::mem::take(&mut self.0.objects);

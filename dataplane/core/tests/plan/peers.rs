@@ -13,7 +13,8 @@ fn address(node: u8) -> IpAddr {
     Ipv4Addr::new(192, 0, 2, node).into()
 }
 
-/// Four nodes. Each of the last three has a clear endpoint, 3 to 7, and an encrypted one, 4 to 8.
+/// Four nodes. Nodes 2, 3 and 4 have the endpoints 3, 5 and 7 on an unencrypted network, and the
+/// endpoints 4, 6 and 8 on an encrypted network.
 fn world() -> World {
     World {
         nodes: [1, 2, 3, 4].into(),
@@ -43,7 +44,8 @@ fn entry(desired: &Desired, id: u64) -> Option<EndpointEntry> {
     }
 }
 
-/// Their public address may be that of a reachable node, whose router forwards its ports.
+/// A peer that accepts no inbound connections must get no unencrypted tunnel. It may share its
+/// public address with another node, to which the router forwards the tunnel's port.
 #[test]
 fn outbound_only_peers_take_no_part_in_clear_tunnels() {
     let world = world();
@@ -66,11 +68,14 @@ fn an_outbound_only_node_has_no_clear_tunnels() {
     let desired = world.desired_of(&records, &[]);
     assert_eq!([2, 3, 4].map(|id| node(&desired, id).vtep), [NO_ADDRESS; 3]);
     assert!((3..=8u64).all(|id| entry(&desired, id).is_some() == id.is_multiple_of(2)));
-    // The node's tasks must still be blocked from the peers' cluster ports.
+    // The peer's address must stay in the map even without a tunnel, because the entry also blocks
+    // this node's tasks from the peer's cluster ports.
     assert_eq!(desired.objects[&Key::Vtep(address(2))], Value::Vtep(number(2)));
 }
 
-/// Flows would change their keys if finding a neighbour changed which addresses are shared.
+/// A private address that two nodes use is marked `shared`, which affects the keys of their flows.
+/// The mark must not change when this node finds that it can reach one of them at that address, or
+/// existing flows would change their keys.
 #[test]
 fn a_private_address_is_shared_whoever_is_a_neighbour() {
     let world = world();
@@ -90,7 +95,8 @@ fn a_private_address_is_shared_whoever_is_a_neighbour() {
 #[test]
 fn a_node_cannot_claim_the_tunnel_address_of_another() {
     let world = world();
-    // Node 2 is an honest neighbour, and node 4 names another node's address for its tunnels.
+    // Node 2 really is reachable at its private address. Node 4 falsely claims another node's
+    // address as its tunnel endpoint, and the address must stay with its true owner.
     let owner = |claimed: IpAddr, is_neighbour: bool| {
         let mut records = world.records();
         put_behind_nat(&mut records, 2, address(2), false);

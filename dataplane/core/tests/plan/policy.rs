@@ -1,4 +1,5 @@
-//! Which interfaces and ports are filtered, and in which order their objects appear.
+//! Tests which interfaces and ports network policy filters, and in which order a plan creates their
+//! kernel objects.
 
 use std::sync::Arc;
 
@@ -11,7 +12,7 @@ fn identity(service: u64) -> Identity {
     Identity::of_service(ServiceId::from_bits(service.into()))
 }
 
-/// The record that closes a service's inbound direction.
+/// A policy record that denies all inbound connections to a service.
 pub(crate) fn closing(service: u64) -> Record {
     let (workload, inbound) = (identity(service), Some(Vec::new()));
     Record::Policy(Arc::new(PolicyRecord { workload, inbound, ..PolicyRecord::default() }))
@@ -78,7 +79,8 @@ fn gw0_and_host_ports_obey_the_service_of_the_other_interfaces() {
     check(&want);
     assert_eq!(want.services.iter().find(|it| it.host_mode).unwrap().identity, identity(1));
 
-    // A node-local `gw0` has no record, and its lease may be old or name an earlier service.
+    // A node-local gateway interface (`gw0`) has no record, and the identity in its lease may be
+    // missing or belong to an earlier service. It must still get the current service's identity.
     records.endpoints.remove(&gateway);
     attachments[0].interfaces[1].vni = None;
     for leased in [Identity::UNKNOWN, identity(2)] {
@@ -105,7 +107,8 @@ fn an_interface_without_a_service_obeys_the_service_of_another_interface() {
     assert_eq!((port.identity, port.filtered), (own, true));
     assert_eq!(wanted(&want, &records)[&own].workload, identity(1));
 
-    // A denying network gives the attachment its own record, which takes precedence.
+    // On a network that denies connections by default, the attached container gets its own policy
+    // record. That record must take precedence over the service's.
     let closed = PolicyRecord { workload: own, ..PolicyRecord::default() };
     records.policies.insert(own, Arc::new(closed));
     assert_eq!(wanted(&want, &records)[&own].workload, own);

@@ -107,8 +107,9 @@ proptest! {
         model.assert_matches(&want);
     }
 
-    /// An endpoint of an encrypted network never has a clear tunnel endpoint, whether it is local
-    /// or remote, and with or without an encrypted link. Every other endpoint has one.
+    /// An endpoint of an encrypted network never has an address for the unencrypted tunnel, whether
+    /// it is local or remote, and even if the encrypted link does not exist. Every other endpoint
+    /// has such an address.
     #[test]
     fn encrypted_endpoints_have_no_clear_tunnel(world in worlds()) {
         let want = world.desired();
@@ -126,7 +127,8 @@ proptest! {
                 prop_assert_eq!(entry.clear.is_none(), encrypted, "{}", key);
                 prop_assert!(entry.mtu == 0 || encrypted == (entry.mtu < 1342), "{}", key);
             }
-            // If the kernel encrypts by XFRM policies, no packet may bypass them.
+            // Each hook must match the kind of encrypted link. In particular, if the kernel
+            // encrypts (XFRM), no packet may bypass its policies through a TAP.
             let device = world.encrypted_link == Some(EncryptedLinkKind::Vxlan);
             if matches!(key, Key::Hook(Hook::ToSealed)) {
                 prop_assert!(device);
@@ -139,7 +141,7 @@ proptest! {
         }
     }
 
-    /// A service's table does not move while its size stays.
+    /// A service's table does not move within `MAGLEV` as long as its size stays the same.
     #[test]
     fn services_keep_their_slices(world in worlds(), others in worlds()) {
         let mut after = others;

@@ -1,11 +1,12 @@
-//! Tests where ports answer while their bindings change, and which backends get new flows.
+//! Tests where a published port answers while the addresses that it is restricted to change, and
+//! which backends get new flows.
 
 use mesh_dataplane::{Choice, ServiceEntry};
 use mesh_types::balance::{Affinity, Preference};
 
 use super::*;
 
-/// The addresses and links at which the programs would accept a client of the first service.
+/// The addresses and links at which the BPF programs would accept a client of the first service.
 fn open_to(model: &Model) -> BTreeSet<(&'static str, u32)> {
     let objects = &model.0.objects;
     let Value::Published { exposure, .. } = objects[&Key::Published(Protocol::Tcp, 8001)] else {
@@ -22,7 +23,9 @@ fn open_to(model: &Model) -> BTreeSet<(&'static str, u32)> {
     addresses.into_iter().flat_map(|at| [(at, 2), (at, 3)]).filter(answers).collect()
 }
 
-/// The port passes to other backends in the same plan, as if another service had published it.
+/// One plan changes both a port's addresses and its backends, as if another service had taken the
+/// port over. At every step, the old backends may be reachable only at the old addresses, and the
+/// new backends only at the new addresses.
 #[test]
 fn a_port_answers_only_where_its_current_service_asks() {
     let places = ["0.0.0.0,[::]", "0.0.0.0", "lo", "eth0", "192.0.2.1,[::]", "192.0.2.9"];

@@ -8,7 +8,8 @@ fn key(table: RouteTable) -> Key {
     Key::Route(netns(100), table, "0.0.0.0/0".parse().unwrap())
 }
 
-/// The tables that get a route, in order, once the default route is gone and `edit` has run.
+/// Removes a task's default route from the observed state, and applies `edit` to that state.
+/// Returns the routing tables that the plan then writes to, in order.
 fn written(owns_route: bool, edit: impl FnOnce(&mut BTreeMap<Key, Value>)) -> Vec<RouteTable> {
     let world = small();
     let mut attachments = world.attachments();
@@ -32,7 +33,9 @@ fn a_default_route_is_repaired_unless_the_task_owns_it() {
     assert!(written(true, |_| ()).is_empty());
 }
 
-/// In the other order, a crash in between would leave the task without a route for good.
+/// The receipt is a copy of the default route, which records that the route was created and must
+/// not be created again. If it were written first, a crash in between would leave the task without
+/// a route for good.
 #[test]
 fn a_route_is_written_before_its_receipt() {
     let tables = written(true, |seen| _ = seen.remove(&key(RouteTable::Receipt)));

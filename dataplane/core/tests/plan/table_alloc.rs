@@ -1,8 +1,10 @@
-//! Tests the tables that find no slice of `MAGLEV`.
+//! Tests what happens when `MAGLEV` has no gap that is large enough for a service's table.
 
 use super::*;
 
-/// The full tables are granted, but the slices of a removed service are still in their way.
+/// A new service's full tables fit the budget, but a service that the same plan removes still
+/// occupies the space. The new service must get plain backend lists first, and full tables in the
+/// next plan.
 #[test]
 fn a_table_without_a_free_slice_is_a_list_until_there_is_one() {
     let (mut tables, mut model) = (Tables::new(600), Model::default());
@@ -23,7 +25,8 @@ fn a_table_without_a_free_slice_is_a_list_until_there_is_one() {
     }
 }
 
-/// The VIP's list comes first in the map, and only the port's list has a free slot behind it.
+/// The map has five slots: two for the VIP's backend list, two for the published port's, and a free
+/// one at the end. So the port's list can grow in place, but the VIP's cannot.
 #[test]
 fn a_list_that_cannot_move_grows_in_place_or_keeps_its_length() {
     for (added, lens, refusals) in [(6, [2, 3], 0), (5, [2, 2], 1)] {
@@ -53,8 +56,8 @@ fn a_refusal_names_the_service_and_the_full_map() {
     assert!(plan.refusals[0].to_string().contains("a fixed limit"), "no option raises it");
 }
 
-/// Every second list of 40 is removed, which leaves gaps of two slots. Then two long lists are
-/// added.
+/// Of 40 services, every second one is removed, which leaves gaps of two slots. Then two services
+/// with long backend lists are added, and the third plan must have room for them.
 #[test]
 fn tables_are_moved_for_lists_that_fit_in_no_gap() {
     let (mut tables, mut model) = (Tables::new(84), Model::default());

@@ -24,7 +24,7 @@ pub(crate) struct World {
     pub(crate) withdrawn_encrypted: BTreeSet<u64>,
     /// The path MTU of the encrypted tunnel to each node.
     pub(crate) path_mtu: BTreeMap<u64, u32>,
-    /// The peers that are routed through a link other than the uplink, with its MTU.
+    /// The peers that are routed through a link other than the uplink, each with that link's MTU.
     pub(crate) detours: BTreeMap<std::net::IpAddr, Mtu>,
     pub(crate) programs: Programs,
     pub(crate) balancing: Balancing,

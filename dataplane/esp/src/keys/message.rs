@@ -34,13 +34,15 @@ impl BackendKind {
     }
 }
 
-/// What a node can do with BPF SAs. A direction of a pair has one if its sender
-/// [`sends`](Self::sends) and its receiver [`receives`](Self::receives).
+/// Whether a node can use BPF SAs: the SAs with which BPF programs, not the packet process,
+/// encrypt. There is such an SA from one node to another if the first [`sends`](Self::sends) and
+/// the second [`receives`](Self::receives).
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Default, Serialize, Deserialize)]
 pub struct BpfAbility {
     /// The node's BPF programs can encrypt.
     pub sends: bool,
-    /// The node can decrypt a BPF SA's packets: in its programs, its packet process or XFRM.
+    /// The node can decrypt the packets that a peer's BPF programs encrypt, whether in its own BPF
+    /// programs, its packet process or XFRM.
     pub receives: bool,
 }
 
@@ -85,10 +87,11 @@ pub struct Half {
     /// The latest revision of the records that the node knows
     /// ([`KeyMetadata::revision`](crate::KeyMetadata)).
     pub revision: Revision,
-    /// Whether the node can send on a BPF SA.
+    /// Whether the node's BPF programs can encrypt packets.
     #[serde(default, skip_serializing_if = "std::ops::Not::not")]
     pub bpf_sends: bool,
-    /// The SPI of the BPF SA to this node, if it can receive on one.
+    /// The SPI with which the peer's BPF programs send to this node. `None` if this node cannot
+    /// receive such packets.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub bpf_spi: Option<Spi>,
 }
@@ -135,8 +138,9 @@ pub struct Confirm {
     /// The id of one of the sender's outbound SAs. The epoch alone is ambiguous, because a node
     /// that has lost its state may reuse an epoch for different keys.
     pub id: SaId,
-    /// The id of the sender's inbound BPF SA of this epoch, if it has one installed. The recipient
-    /// uses no other BPF SA.
+    /// The id of the inbound SA that the confirming node has installed in this epoch for packets
+    /// from the recipient's BPF programs, if any. The recipient drops its outbound BPF SA unless it
+    /// has this id.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub bpf: Option<SaId>,
 }
@@ -146,7 +150,8 @@ pub struct Confirm {
 pub enum Answer {
     /// The offer is accepted, and the responder's inbound SAs are installed.
     Accept(Box<Accept>),
-    /// The responder sends with this epoch, which is that of the [`Confirm`] or a later one.
+    /// The responder now sends with the keys of this epoch, which is at least as high as the epoch
+    /// in the [`Confirm`].
     Confirmed(Epoch),
     /// The offer's epoch is too low. Holds the highest epoch that the pair has had.
     Stale(Epoch),
@@ -173,7 +178,7 @@ pub enum Invalid {
     /// An SPI names a queue that the node does not have, or the same queue as another SPI.
     #[error("SPI {0} names a queue that does not exist or already has an SPI")]
     Queue(Spi),
-    /// The BPF SA's SPI names a queue that the node does not have, or is also a bulk SA's.
+    /// The SPI in `bpf_spi` names a queue that the node does not have, or also appears in `spis`.
     #[error("SPI {0} of the BPF SA names a queue that does not exist, or belongs to another SA")]
     BpfSpi(Spi),
     /// An epoch outside the valid range.
@@ -194,7 +199,7 @@ impl Half {
         BpfAbility { sends: self.bpf_sends, receives: self.bpf_spi.is_some() }
     }
 
-    /// The SPI of the BPF SA from this node to `receiver`, if that direction has one.
+    /// The SPI with which this node's BPF programs send to `receiver`, if both nodes support that.
     pub(super) fn bpf_spi_to(&self, receiver: &Self) -> Option<Spi> {
         receiver.bpf_spi.filter(|_| self.bpf_sends)
     }

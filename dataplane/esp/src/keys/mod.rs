@@ -46,7 +46,8 @@ pub use self::message::{Abilities, Answer, BackendKind, Body, BpfAbility, EPOCH_
 use self::{pair::Pair, slots::Slots};
 use crate::{Peer, Queue, RxSa, SaId, Slot, Tables, TxSa, suite::BPF_SUITE};
 
-/// A BPF SA is replaced after this many packets, which is half of its sequence numbers.
+/// An SA with which the BPF programs encrypt is replaced after this many packets, which is half of
+/// its sequence numbers.
 pub const BPF_PACKETS: u64 = 1 << 31;
 /// The packet count that signals to [`Keyring::sent`] that an SA has lost its counter or replay
 /// window.
@@ -91,7 +92,8 @@ pub struct Settings {
     /// Keys are also replaced after one SA has sent this many packets.
     pub packets: u64,
     /// The cipher suite. With `None`, a pair uses AES-256-GCM if both nodes have AES instructions,
-    /// and ChaCha20-Poly1305 otherwise. Naming AES-256-GCM rules out BPF SAs.
+    /// and ChaCha20-Poly1305 otherwise. Setting AES-256-GCM explicitly turns off encryption in the
+    /// BPF programs, which support only ChaCha20-Poly1305.
     pub suite: Option<Suite>,
 }
 
@@ -171,11 +173,11 @@ pub struct Status {
 /// Describes a node's current outbound keys.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct Current {
-    /// Their cipher.
+    /// The cipher suite of the keys.
     pub suite: Suite,
-    /// Their generation.
+    /// The generation of the keys.
     pub epoch: Epoch,
-    /// When they were agreed on.
+    /// When the keys were agreed on.
     pub since: Duration,
 }
 
@@ -183,14 +185,15 @@ pub struct Current {
 struct LocalNode {
     facts: Facts,
     settings: Settings,
-    /// `None` until the caller knows it.
+    /// Whether this node can send and receive packets that BPF programs encrypt. `None` until
+    /// [`Keyring::set_bpf`] is called.
     bpf: Option<BpfAbility>,
     boot: [u8; 16],
     entropy: Box<dyn Entropy>,
     rx_slots: Slots,
     tx_slots: Slots,
-    /// The generation of the desired tables. `polled` is the last generation that the caller
-    /// polled, and `installed` the one in use.
+    /// Counts the changes to the SA tables that the encryption backend should have. `polled` is the
+    /// last generation that the caller fetched, and `installed` is the generation in use.
     generation: u64,
     polled: u64,
     installed: u64,
@@ -222,19 +225,22 @@ impl LocalNode {
         pause.saturating_mul(384 + u32::from(byte)) / 512
     }
 
-    /// This node's BPF ability, as restricted by its backend and the settings. `None` if unknown.
+    /// Whether this node may send and receive packets that BPF programs encrypt, given its backend
+    /// and the settings. `None` if that is not known yet.
     fn bpf_ability(&self) -> Option<BpfAbility> {
         if self.settings.suite.is_some_and(|suite| suite != BPF_SUITE) {
             return Some(BpfAbility::default());
         }
-        // The programs encrypt at the packet process's TAP, which the kernel backend lacks.
+        // The BPF programs encrypt at the packet process's TAP. The kernel backend has no TAP, so
+        // they cannot encrypt there.
         let has_tap = self.facts.backend == BackendKind::User;
         self.bpf.map(|bpf| BpfAbility { sends: bpf.sends && has_tap, ..bpf })
     }
 
-    /// Builds this node's contribution, with SPIs for `bulk` SAs and, if it can receive on one, for
-    /// a BPF SA. It reuses the `spare` SPIs or frees them. Returns `None` if there are not enough
-    /// slots.
+    /// Builds this node's half of a key agreement. It has `bulk` SPIs for ordinary SAs, plus one
+    /// for the peer's BPF programs if this node can receive their packets. The `spare` SPIs are
+    /// reused if their number fits, and freed otherwise. Returns `None` if too few replay window
+    /// slots are free.
     fn half(
         &mut self,
         now: Duration,
@@ -265,7 +271,7 @@ impl LocalNode {
         })
     }
 
-    /// Allocates `count` inbound SPIs, for one queue after the other.
+    /// Allocates `count` inbound SPIs, and assigns them to this node's queues in turn.
     fn spis(&mut self, now: Duration, peer: NodeNumber, count: u8) -> Option<Vec<Spi>> {
         let queues = u64::from(self.facts.queues);
         let slots = self.rx_slots.take(now, count.into())?;
@@ -281,7 +287,7 @@ impl LocalNode {
         Some(spis)
     }
 
-    /// Records that the tables have changed, and returns their new generation.
+    /// Records that the desired SA tables have changed, and returns their new generation number.
     fn change(&mut self) -> u64 {
         self.generation += 1;
         self.generation
@@ -419,8 +425,8 @@ impl Keyring {
                 continue;
             }
             // Both nodes learn of each other at about the same time and one offer is enough, so the
-            // higher number waits. A node that has just started does not wait, because its peers
-            // may not notice that it has no keys.
+            // node with the higher number waits. A node that has just started does not wait,
+            // because its peers may not notice that it has no keys.
             let defers = self.has_records && own.facts.node > *node;
             let wait = if defers { Duration::from_millis(250) } else { Duration::ZERO };
             own.change();
@@ -444,8 +450,9 @@ impl Keyring {
         }
     }
 
-    /// Sets what this node can do with BPF SAs. Pairs whose keys were made for another ability get
-    /// new keys. Until the first call, new keys have no BPF SAs and restored keys keep theirs.
+    /// Sets whether this node can send and receive packets that BPF programs encrypt. Keys that no
+    /// longer match this ability are replaced. Until the first call, new keys include no SAs for
+    /// the BPF programs, but restored keys keep such SAs.
     pub fn set_bpf(&mut self, ability: BpfAbility) {
         self.own.bpf = Some(ability);
     }
@@ -465,9 +472,9 @@ impl Keyring {
         }
     }
 
-    /// Reports how many packets each SA has carried so far. That covers the outbound SAs, and the
-    /// BPF SAs of both directions. A BPF SA in use leads to new keys once it has reached
-    /// [`BPF_PACKETS`] or is [`LOST`].
+    /// Reports how many packets each SA has carried so far. `sent` covers all outbound SAs, and the
+    /// inbound SAs for peers' BPF programs. A pair gets new keys once the count of a current BPF SA
+    /// reaches [`BPF_PACKETS`] or is [`LOST`].
     pub fn sent(&mut self, sent: &BTreeMap<SaId, u64>) {
         for pair in self.pairs.values_mut() {
             pair.sent(&self.own, |id| sent.get(&id).copied().unwrap_or(0));
@@ -545,8 +552,9 @@ impl Keyring {
         self.own.outputs.pop_front()
     }
 
-    /// Returns the generation and the peers for the tables, if they have changed since the last
-    /// call. Pass the generation to [`Keyring::installed`] once the tables are in use.
+    /// Returns the peers and their SAs for the encryption backend, with a generation number, if
+    /// they have changed since the last call. Pass that number to [`Keyring::installed`] once the
+    /// backend uses them.
     pub fn poll_peers(&mut self) -> Option<(u64, Vec<Peer>)> {
         if self.own.polled == self.own.generation {
             return None;
@@ -561,13 +569,14 @@ impl Keyring {
         self.own.polled = self.own.installed;
     }
 
-    /// The desired peers for the tables.
+    /// The peers and SAs that the encryption backend should have.
     #[must_use]
     pub fn peers(&self) -> Vec<Peer> {
         self.pairs.iter().map(|(node, pair)| pair.to_peer(*node)).collect()
     }
 
-    /// Reports that the tables of `generation` are in use. Earlier generations may be skipped.
+    /// Reports that the encryption backend now uses the SA tables of `generation`. Earlier
+    /// generations need not have been reported.
     pub fn installed(&mut self, now: Duration, generation: u64) {
         let own = &mut self.own;
         if generation <= own.installed || generation > own.polled {

@@ -132,9 +132,11 @@ pub(super) struct Pair {
     next: Duration,
     failures: u32,
     rekey: Option<RekeyReason>,
-    /// Limits how often silence leads to new keys. `None` while the peer answers.
+    /// Limits how often the keys are replaced because the peer does not answer over the encrypted
+    /// tunnel. `None` while the peer answers.
     silent: Option<Backoff>,
-    /// Limits how often the BPF SAs lead to new keys.
+    /// Limits how often the keys are replaced in order to add, remove or renew an SA of the BPF
+    /// programs.
     bpf_backoff: Backoff,
     /// Why the last attempt failed.
     pub(super) error: Option<String>,
@@ -201,7 +203,8 @@ impl Pair {
             if peer.tx.iter().any(|sa| (sa.epoch, sa.suite) != (epoch, suite)) {
                 return None;
             }
-            // A higher inbound epoch means that the peer made an offer and may have abandoned it.
+            // An inbound epoch above the outbound one means that the peer started an agreement that
+            // did not finish. The peer may have abandoned it, so start a new one.
             pair.rekey = (pair.highest > epoch).then_some(RekeyReason::Unfinished);
             pair.highest = pair.highest.max(epoch);
             pair.since = Duration::from_secs(peer.made.at_secs).min(now);
@@ -219,7 +222,7 @@ impl Pair {
         Some(pair)
     }
 
-    /// The pair's entry in the tables.
+    /// The peer's entry in the encryption backend's tables: its address and its SAs.
     pub(super) fn to_peer(&self, node: NodeNumber) -> Peer {
         let tx = self.tx.as_ref();
         Peer {
@@ -288,7 +291,8 @@ impl Pair {
         }
     }
 
-    /// Advances the agreements that were waiting for the tables up to generation `done`.
+    /// Advances the agreements that were waiting for their SAs to be installed, now that the tables
+    /// of generation `done` are in use.
     pub(super) fn installed(&mut self, own: &mut LocalNode, now: Duration, done: u64) {
         if matches!(self.initiator, Initiator::Installing { generation } if generation <= done) {
             self.initiator = Initiator::Confirming { call: None, next: now };

@@ -1,5 +1,7 @@
-//! The slot allocator. A released slot is not reused until no installed table refers to it. It then
-//! goes into quarantine, and to the back of the queue of free slots.
+//! Allocates slots: the indexes of the SAs' sequence counters and replay windows.
+//!
+//! A released slot stays reserved while an installed table refers to it. It then waits out a
+//! quarantine period at the back of the queue of free slots.
 
 use std::{collections::VecDeque, time::Duration};
 
@@ -8,7 +10,7 @@ use crate::Slot;
 /// How long a slot stays unused after it has left the tables: longer than packets stay in flight.
 pub(super) const QUARANTINE: Duration = Duration::from_secs(60);
 
-/// The slots of one direction.
+/// The slot allocator for either the inbound or the outbound SAs.
 #[derive(Debug)]
 pub(super) struct Slots {
     /// Which slots have ever been allocated.
@@ -67,7 +69,7 @@ impl Slots {
         self.quarantined.pop_front().map(|(_, slot)| slot)
     }
 
-    /// Releases slots that no table contains from `generation` on.
+    /// Releases slots that are absent from the SA tables of `generation` and all later generations.
     pub(super) fn release(&mut self, generation: u64, slots: impl IntoIterator<Item = Slot>) {
         self.released.extend(slots.into_iter().map(|slot| (generation, slot)));
     }

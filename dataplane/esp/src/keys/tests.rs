@@ -212,7 +212,7 @@ fn restored_keys_are_confirmed_with_the_peer() {
     a.tick(later);
     assert_eq!(a.poll(), None);
     assert_eq!(pair_of(&a).since, NOW, "the keys' age is restored");
-    // A peer that has lost the keys reports that.
+    // A peer that has lost the keys must answer the `Confirm` with `Unknown`.
     let mut b = node(2, 2, 1);
     let unknown = ask(&mut b, later, &confirm).unwrap();
     assert_eq!(unknown, Answer::Unknown(Epoch::MIN));
@@ -271,11 +271,13 @@ fn keys_are_replaced_once_for_each_rotation_request() {
     };
     a.set_wanted(NOW, revision(10), &wanted(2));
     agree(&mut a, &mut b, NOW);
-    // The nodes start to share a network whose last rotation is older than their keys.
+    // The nodes start to share a network whose last rotation request is older than their keys, so
+    // they must not rekey.
     request_rotation(&mut a, 2, 12, 9);
     request_rotation(&mut b, 1, 12, 9);
     assert_eq!((a.poll(), b.poll()), (None, None), "the keys are newer than the request");
-    // Node `b` learns of the next rotation request only after the keys have been replaced.
+    // Node `b` learns of the next rotation request only after `a` has had the keys replaced for it,
+    // so `b` must not rekey again.
     request_rotation(&mut a, 2, 13, 13);
     let later = NOW + SEC;
     agree(&mut a, &mut b, later);
@@ -333,7 +335,8 @@ fn there_are_no_more_peers_than_slots() {
     a.set_wanted(NOW, Revision::MIN, &all);
     a.set_reached(NOW, &all.keys().copied().collect());
     let mut now = NOW;
-    // Each peer holds 16 slots, even while it is unreachable, so 4,096 peers fit.
+    // Each peer takes 16 of the 65,536 inbound SA slots, even while it is unreachable. So only
+    // 4,096 peers fit, and the rest must fail.
     let mut reasons = BTreeSet::new();
     for _ in 0..200 {
         now += Duration::from_millis(1);

@@ -73,7 +73,8 @@ fn a_changed_bit_is_refused_by_the_relay_or_by_the_destination() {
                 assert_eq!(opened, Err(Reason::Forged), "bit {bit}");
             }
         }
-        // Nobody can make the relay send more than the sender did.
+        // The tag covers the length, so an attacker cannot insert bytes and have the relay forward
+        // them.
         let longer = [&datagram[..60], &[0; 1000], &datagram[60..]].concat();
         assert_eq!(forwarded(suite, &longer), None);
     }

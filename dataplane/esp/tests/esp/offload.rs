@@ -63,7 +63,7 @@ enum Change {
     BadIpSum,
     Padding,
     Fragment,
-    /// IPv6 extension headers. They make no difference to IPv4.
+    /// The packet has IPv6 extension headers. An IPv4 packet stays unchanged.
     Extensions,
     Mac,
 }
@@ -383,7 +383,8 @@ proptest! {
         prop_assert_eq!((again.gso, again.gso_size), (gso, size as u16));
         let sum_at = usize::from(again.csum_start + again.csum_offset);
         let (mut joined, mut frame) = (joined.clone(), frame);
-        // The coalesced frame holds only the pseudo-header's sum, and the original a full checksum.
+        // Ignore the checksum field: in the coalesced frame it holds only the pseudo-header's sum,
+        // but in the original it holds the full checksum.
         joined[sum_at..sum_at + 2].fill(0);
         frame[sum_at..sum_at + 2].fill(0);
         prop_assert_eq!(joined, frame);
@@ -400,7 +401,8 @@ proptest! {
         let packet = Packet { flow: 1, size: size * count, change: Change::Extensions };
         let mut frame = flow.frame(1, &packet);
         let (gso, protocol, at) = if flow.tcp { (Gso::Tcp6, 6, 16) } else { (Gso::Udp, 17, 6) };
-        // The pseudo-header has the final destination, which is not the IPv6 header's.
+        // With a routing header, the pseudo-header uses the final destination instead of the
+        // destination in the IPv6 header.
         let addresses = [&frame[22..38], &[9_u8; 16][..]].concat();
         let pseudo = |frame: &[u8]| {
             sum(&[&addresses, &((frame.len() - L4) as u32).to_be_bytes(), &[0, protocol]])

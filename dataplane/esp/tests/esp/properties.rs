@@ -131,7 +131,8 @@ proptest! {
         prop_assert_eq!(&packet[opened.frame], &frame);
     }
 
-    /// Kernels use IVs other than the sequence number, and choose their own source ports.
+    /// A kernel's ESP packets must decrypt too. Unlike ours, their IV is not the sequence number,
+    /// and their inner source port is arbitrary.
     #[test]
     fn packets_of_another_implementation_are_opened(
         suite in suites(), keys in keys(), spi in spis(), sequence: u64, iv: u64, source: u16,
@@ -226,7 +227,8 @@ fn an_authentic_packet_with_invalid_content_is_rejected() {
     for (at, byte) in wrong.into_iter().chain([(78, 255), (79, 4), (79, 59)]) {
         assert_eq!(open_with(at, byte), Err(Reason::Inner), "byte {at} as {byte}");
     }
-    // Extra padding is valid if its bytes count up. A frame shorter than an Ethernet header is not.
+    // Extra padding is valid if its bytes count up from 1. A frame shorter than an Ethernet header
+    // is invalid.
     for (frame_len, padding) in [(14, 100), (15, u8::MAX)] {
         let mut padded = text(1, 77, &vec![5; frame_len]);
         padded.truncate(16 + frame_len);
@@ -266,7 +268,7 @@ fn sequence_numbers_continue_past_32_bits() {
         let (sealing, opening) = (SealingKey::new(suite, &keys), OpeningKey::new(suite, &keys));
         let (mut window, mut ivs) = (Window::new(), HashSet::new());
         let start = (1 << 32) - 1000;
-        // The SA has been in use for a long time.
+        // Advance the window, as if the SA had been in use for a long time.
         assert!(window.accept(start - 1));
         let mut packets: Vec<_> = (start..start + 2000)
             .map(|sequence| {
@@ -422,8 +424,9 @@ proptest! {
         prop_assert_eq!(inferred as u32, low);
         match model.infer(low) {
             Some(expected) => prop_assert_eq!(inferred, expected),
-            // There are no numbers below 0, so the high half is 0 there. Past `u64::MAX` the
-            // inferred number is rejected.
+            // The model has no answer if the number would be negative or above `u64::MAX`. In the
+            // first case the window must infer a high half of 0, and in the second it must reject
+            // the number.
             None if top < 8191 => prop_assert_eq!(inferred, u64::from(low)),
             None => prop_assert!(!window.check(inferred)),
         }

@@ -6,7 +6,8 @@ use mesh_esp::relay::Choice;
 use mesh_types::NodeNumber;
 use rand::{RngExt as _, SeedableRng as _, rngs::StdRng};
 
-/// One node's choice. Times are in milliseconds, and relay `n` has the index `n - 1`.
+/// Simulates how one node chooses its relay. Times are in milliseconds, and relay `n` has the index
+/// `n - 1`.
 struct Simulation {
     choice: Choice,
     now: u64,
@@ -45,7 +46,7 @@ impl Simulation {
         }
     }
 
-    /// Runs for `millis`, and returns the relay if it works.
+    /// Runs for `millis`, and returns the chosen relay if it is answering.
     fn run(&mut self, millis: u64) -> Option<u64> {
         let ms = Duration::from_millis;
         for now in self.now..self.now + millis {
@@ -99,7 +100,7 @@ fn a_nearer_relay_takes_over_but_not_soon_after_it_failed() {
 fn jitter_and_loss_rarely_change_the_relay() {
     for seed in 0..4 {
         let mut pair = Simulation::new(&[300, 300, 310], seed);
-        // One per cent on each of the four legs.
+        // A probe and its reply make four hops in all, and each hop loses 1 %.
         (pair.loss, pair.jitter) = (0.04, 40);
         assert!(pair.run(600_000).is_some());
         assert!(pair.changes <= 2, "{} changes with seed {seed}", pair.changes);
@@ -134,7 +135,7 @@ fn a_relay_is_inherited_until_the_tables_drop_it() {
     let mut pair = Simulation::new(&[10, 10], 0);
     pair.choice = Choice::new(Some(number(2)));
     pair.choice.set_relays(&[1, 2].map(number));
-    // This reply is to a probe of the earlier process.
+    // This reply answers a probe from before the packet process restarted, so it must be ignored.
     pair.choice.answered(Duration::ZERO, number(1), Duration::from_secs(9));
     assert_eq!(pair.run(5000), Some(2));
     pair.choice.set_relays(&[number(1)]);

@@ -1,8 +1,8 @@
-//! The maps of the BPF path, which hold keys.
+//! The maps that hold the ESP keys with which the BPF programs encrypt and decrypt.
 //!
 //! The packet process writes them. The engine never compares or copies them, and erases them only
-//! when there is no such process to do it. They are pinned only while the path is on. A new version
-//! starts empty, because a copy of a counter would use its nonces again.
+//! when there is no packet process to do it. They are pinned only while encryption in BPF is on. A
+//! new version of a map starts empty, because copying a sequence counter could reuse nonces.
 
 use std::{
     io,
@@ -20,18 +20,20 @@ use crate::{
     error::OpenError,
 };
 
-/// The maps that are pinned while the BPF path is on.
+/// The maps that are pinned while encryption in the BPF programs is on.
 pub(super) const NAMES: [&str; 2] = [esp::PEERS, esp::INBOUND];
 
-/// Whether the programs encrypt and decrypt single packets themselves.
+/// Whether the BPF programs encrypt and decrypt single packets themselves, instead of leaving all
+/// packets to the packet process.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub enum BpfPath {
-    /// The programs encrypt and decrypt, once the packet process has given them keys.
+    /// The BPF programs encrypt and decrypt, once the packet process has given them keys.
     On,
     /// [`EngineConfig::encrypt_in_bpf`](crate::EngineConfig::encrypt_in_bpf) is off.
     Off,
-    /// The kernel refused the programs with the cipher, so the node runs those without it. The text
-    /// is one line, and ends with the verifier's verdict if there is one.
+    /// The kernel rejected the BPF programs that contain the cipher, so the node runs programs
+    /// without it. The text gives the reason in one line, and ends with the verifier's verdict if
+    /// there is one.
     Refused(String),
 }
 
@@ -43,7 +45,8 @@ pub(super) struct EspMaps {
 }
 
 impl EspMaps {
-    /// Opens the pinned maps, and checks that the packet process can map all that it expects.
+    /// Opens the pinned maps, and checks that they have the sizes that the packet process expects
+    /// to `mmap`.
     pub(super) fn open(pin_dir: &Path) -> Result<Self, OpenError> {
         let open = |name, value: usize, capacity: u32| {
             let path = pins::path(pin_dir, name);
@@ -67,7 +70,8 @@ impl EspMaps {
         Ok((self.peers.as_fd().try_clone_to_owned()?, self.inbound.as_fd().try_clone_to_owned()?))
     }
 
-    /// Erases all entries by the rules of [`esp`]. Returns whether there were any.
+    /// Erases all entries in the order that [`esp`] requires: it marks them invalid, waits for
+    /// running BPF programs, and then zeroes them. Returns whether there were any.
     pub(super) fn erase(&self) -> io::Result<bool> {
         // Inbound entries come first, because they refer to peers.
         let maps = [
@@ -84,13 +88,14 @@ impl EspMaps {
     }
 }
 
-/// One of the maps in this process's memory, so that no key is copied.
+/// A map of ESP keys, accessed through `mmap` so that no key is copied into this process.
 struct Entries {
     words: SharedArray,
     words_per_entry: usize,
 }
 
-// The first word of an entry publishes it.
+// `unpublish` zeroes the first word of each entry, so the field that marks an entry as valid must
+// come first.
 const _: () = assert!(offset_of!(esp::Peer, node) == 0 && offset_of!(esp::Inbound, spi_be) == 0);
 
 impl Entries {

@@ -36,10 +36,12 @@ use crate::{
 /// A full table is copied in this many steps, except that no step copies more than [`STEP_MAX`]
 /// entries.
 const STEPS: u32 = 32;
-/// Each entry takes two system calls, and other work on the node's data plane waits meanwhile.
+/// The maximum number of flows that one step copies. Each takes two system calls, and other work on
+/// the node's data plane waits meanwhile.
 const STEP_MAX: u32 = 32_768;
 
-/// The pins of a migration.
+/// The pin paths of the old flow tables, and of the flag that tells the BPF programs into which
+/// tables to insert new flows.
 #[derive(Debug, Clone)]
 pub(crate) struct Source {
     flows: PathBuf,
@@ -63,15 +65,17 @@ impl Source {
         })
     }
 
-    /// The pins with their names in the object. A migration ends when the first is removed.
+    /// Each pin's path, with the name of its map in the BPF object. Once the first pin
+    /// (`OLD_FLOWS`) is removed, a restarted daemon considers the migration finished.
     pub(super) fn pins(&self) -> [(&'static str, &Path); 3] {
         [(OLD_FLOWS, &self.flows), (OLD_FLOWS_NEW, &self.flows_new), (TARGET, &self.target)]
     }
 
-    /// Makes a loader load the copy of the programs that uses both versions.
+    /// Configures the loader for BPF programs that use both the old and the new flow tables.
     pub(super) fn configure(&self, loader: &mut EbpfLoader<'_>, sizes: &MapSizes) {
         loader.override_global(MIGRATING, &1u64, true);
-        // The size matters only if somebody has removed this table's pin.
+        // This size matters only if somebody has removed the table's pin, so that the loader has to
+        // create the table.
         loader.map_max_entries(OLD_FLOWS_NEW, sizes.flows_new.max(1));
         for (name, path) in self.pins() {
             loader.map_pin_path(name, path.to_owned());
@@ -81,7 +85,7 @@ impl Source {
 
 #[derive(Debug)]
 enum Stage {
-    /// Programs that know only the old tables may be attached.
+    /// Some hooks may still have old BPF programs, which know only the old flow tables.
     Sharing,
     /// All old programs are detached, but new flows may still go to the old tables.
     Replaced,
@@ -131,7 +135,8 @@ pub(super) struct Migration {
 }
 
 impl Migration {
-    /// Opens the maps. Loading the object has pinned those that were missing.
+    /// Opens the old and the new flow tables. Call it after loading the BPF object, which creates
+    /// and pins any missing map.
     pub(super) fn open(pin_dir: &Path, source: Source) -> io::Result<Self> {
         let current = |name| pins::path(pin_dir, name);
         let migration = Self {
@@ -141,8 +146,9 @@ impl Migration {
             source,
             stage: Stage::Sharing,
         };
-        // Programs already use the new tables, whose entries would hide newer ones in the old. An
-        // earlier release leaves this state if it starts and attaches nothing.
+        // If the new tables have entries, the attached BPF programs already use them. New flows
+        // must then go there too, or a stale entry there would hide a newer one in the old tables.
+        // This happens after an older release has started but has attached no programs.
         if migration.new.lru.next(None)?.is_some() {
             migration.insert_new()?;
         }
@@ -166,8 +172,8 @@ impl Migration {
             Stage::Sharing | Stage::Copied => {}
             Stage::Replaced => {
                 self.insert_new()?;
-                // A program that read the flag before this write may still insert a flow in the old
-                // tables.
+                // A running BPF program that read the flag before `insert_new` set it may still
+                // insert a flow in the old tables. Wait for such programs before copying.
                 bpf_sys::wait_for_running_programs();
                 self.stage = Stage::Copying(Table::Established, Cursor::default());
             }
@@ -198,13 +204,15 @@ impl Migration {
         let (Some(parsed), Some(mut flow)) = (codec::flow_key(key), codec::flow(value)) else {
             return Ok(());
         };
-        // Most LRU entries belong to ended flows. Copying them would evict live flows.
+        // Most entries in the LRU table of half-open and closing flows (`FLOWS_NEW`) belong to
+        // flows that have ended. Skip them, because copying them would evict live flows.
         if table == Table::Lru && flow::is_forgotten(now_ns, parsed.protocol, &flow.base) {
             return Ok(());
         }
         let (old, new) = (self.old.get(table), self.new.get(table));
         match copy_entry(old, new, key, value) {
-            // As in the programs, a flow for which there is no room stays in the LRU.
+            // The table of established flows is full. Keep the flow in the LRU table (`FLOWS_NEW`)
+            // instead, as the BPF programs do.
             Err(error) if error.raw_os_error() == Some(libc::E2BIG) => {
                 flow.base.state |= FLOW_STATE_REPLIED;
                 self.new.lru.put(key, &codec::flow_value_bytes(&flow))
@@ -214,8 +222,9 @@ impl Migration {
     }
 }
 
-/// Copies an entry that had `value` a moment ago, unless the new table has its key. Until the copy
-/// hides it, the programs may change or remove the old entry, so it is read once more afterwards.
+/// Copies an entry, just read as `value`, from `old` to `new`, unless `new` already has the key.
+/// Until the copy exists, the BPF programs may still change or remove the old entry. So the old
+/// entry is read again afterwards, and the copy is corrected.
 fn copy_entry(old: &RawMap, new: &RawMap, key: &[u8], value: &[u8]) -> io::Result<()> {
     let padded = |value: &[u8]| {
         let mut value = value.to_vec();
@@ -227,7 +236,8 @@ fn copy_entry(old: &RawMap, new: &RawMap, key: &[u8], value: &[u8]) -> io::Resul
         return Ok(());
     }
     let current = old.get(key)?;
-    // A copy that the programs have changed since is newer than the old entry.
+    // No correction is needed if the old entry is unchanged, or if the BPF programs have already
+    // updated the copy, which is then the newer of the two.
     if current.as_deref() == Some(value) || new.get(key)? != Some(copy) {
         return Ok(());
     }

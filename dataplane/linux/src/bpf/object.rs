@@ -1,4 +1,5 @@
-//! Loads copies of the BPF object, and retries without the BPF path if the kernel refuses it.
+//! Loads copies of the BPF object. If the kernel rejects the programs that encrypt, it retries
+//! without encryption.
 
 use std::{
     collections::BTreeMap,
@@ -18,7 +19,7 @@ use mesh_types::with_sources;
 use super::{BpfPath, GUARDS, MapSizes, Source, esp_maps, pinned_maps, pins};
 use crate::{bpf_sys, error::OpenError, trace};
 
-/// The programs, prebuilt by `cargo xtask ebpf`.
+/// The BPF programs, prebuilt by `cargo xtask ebpf`.
 static OBJECT: &[u8] = aya::include_bytes_aligned!("../../../../ebpf/mesh.bpf.o");
 
 /// The programs that every node needs. The others are loaded when a link first needs them, because
@@ -75,7 +76,8 @@ fn verdict(log: &str) -> Option<String> {
     Some(line.chars().take(QUOTE_MAX).collect())
 }
 
-/// Runs `load` for `path`. If that fails with the BPF path on, runs it again without.
+/// Calls `load` with `path`. If that fails while encryption in the BPF programs is on, calls it
+/// again with that encryption off.
 pub(super) fn with_fallback<T>(
     path: BpfPath,
     load: impl Fn(BpfPath) -> Result<T, LoadError>,
@@ -88,23 +90,25 @@ pub(super) fn with_fallback<T>(
     .map_err(|failure| failure.error)
 }
 
-/// Describes one copy of the object.
+/// The options with which one copy of the BPF object is loaded.
 #[derive(Debug, Clone)]
 pub(super) struct Variant {
     pin_dir: PathBuf,
     sizes: MapSizes,
-    /// The earlier flow tables, if the programs use those too.
+    /// The flow tables of an earlier version, if the BPF programs must also use those during a
+    /// migration.
     pub(super) migration: Option<Source>,
-    /// Whether the programs report to a trace.
+    /// Whether packet tracing is enabled in the BPF programs.
     pub(super) traced: bool,
-    /// Whether the copy has the pinned maps of the BPF path, or placeholders of its own.
+    /// Whether this copy uses the pinned maps with the ESP keys. Otherwise it gets its own
+    /// placeholder maps.
     shares_keys: bool,
-    /// Whether the programs contain the cipher.
+    /// Whether the BPF programs include the code that encrypts and decrypts.
     pub(super) cipher: bool,
 }
 
 impl Variant {
-    /// The copy that is attached while no flows migrate and no trace runs.
+    /// The options for normal operation, when no flows are being migrated and no trace runs.
     pub(super) fn standard(pin_dir: &Path, sizes: MapSizes, path: &BpfPath) -> Self {
         let on = *path == BpfPath::On;
         let pin_dir = pin_dir.to_owned();
@@ -156,14 +160,16 @@ impl Variant {
         loader.load(OBJECT).map_err(|error| OpenError::Load(with_sources(&error)))
     }
 
-    /// Loads [`PROGRAMS`] and [`GUARDS`]. Also returns why the kernel rejected a guard, if it did.
+    /// Loads [`PROGRAMS`] and the `bind` hooks in [`GUARDS`]. Also returns why the kernel rejected
+    /// a `bind` hook, if it did.
     pub(super) fn load_programs(
         &self,
         ebpf: &mut Ebpf,
     ) -> Result<(ProgramIds, Option<String>), LoadError> {
         let (mut ids, mut guard_error) = (BTreeMap::new(), None);
-        // The node announces the BPF path before it has a TAP, so it must know by then whether the
-        // verifier accepts the TAP's program.
+        // Load `to_tap` now, although there is no TAP yet. The node tells its peers that it can
+        // encrypt in BPF before the TAP exists, so it must already know that the verifier accepts
+        // this program.
         for name in self.cipher.then_some(prog::TO_TAP).into_iter().chain(PROGRAMS) {
             ids.insert(name, load_program(ebpf, name)?);
         }

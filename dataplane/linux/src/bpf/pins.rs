@@ -28,11 +28,12 @@ pub(super) fn links(pin_dir: &Path) -> PathBuf {
     pin_dir.join(format!("v{SCHEMA}/links"))
 }
 
-/// The version in whose directory [`newer_links`] lies.
+/// The version number in the path of the [`newer_links`] directory.
 const NEWER_LINKS: u32 = 3;
 
-/// The directory of the links that releases 1 and 2 do not know. They remove it after a downgrade,
-/// so that no pinned link keeps `to_task`, or `to_tap` and its keys, in the kernel.
+/// The directory of the pinned links that releases 1 and 2 do not know. After a downgrade, those
+/// releases remove the directory. That detaches the programs `to_task` and `to_tap`, and frees the
+/// keys that `to_tap` uses.
 pub(super) fn newer_links(pin_dir: &Path) -> PathBuf {
     pin_dir.join(format!("v{NEWER_LINKS}/links"))
 }
@@ -53,7 +54,7 @@ pub(super) fn carry_over(pin_dir: &Path, name: &str) -> io::Result<()> {
     if old_key_size != key_size || old_value_size > value_size {
         return Ok(());
     }
-    // An array has every entry, so all zeros stands for "no entry".
+    // In an array map every index always exists, so all zeros stands for "no entry".
     let is_set = |value: &[u8]| value.iter().any(|byte| *byte != 0);
     for (key, mut value) in old.dump(usize::MAX)? {
         if is_set(&value) && !new.get(&key)?.is_some_and(|value| is_set(&value)) {
@@ -123,7 +124,7 @@ impl Pins {
         Ok(())
     }
 
-    /// Whether the map with this kernel id is one of these.
+    /// Whether the map with this kernel id is one of our pinned maps.
     pub(super) fn contains(&self, id: u32) -> bool {
         self.held.iter().any(|pin| pin.id == id)
     }

@@ -1,4 +1,5 @@
-//! `POLICIES` and `POLICY_RULES`, as the core's installer reads and writes them.
+//! Gives the rule installer of `mesh-dataplane` access to the network policy maps `POLICIES` and
+//! `POLICY_RULES`.
 
 use std::{collections::BTreeMap, io, path::Path};
 
@@ -20,7 +21,8 @@ pub(crate) struct PinnedPolicy {
     policies: CachedMap,
     rules: CachedMap,
     capacity: usize,
-    /// Where the comparison of `rules` with its copy continues.
+    /// Where the next call of `find_damage` resumes comparing the kernel's rules with their cached
+    /// copy.
     position: Position,
 }
 
@@ -36,13 +38,16 @@ impl PinnedPolicy {
         })
     }
 
-    /// Makes the next round read `POLICIES` from the kernel, and compares about a thousand rule
-    /// entries with their copy. Returns whether they differ, and then drops that copy too.
+    /// Compares the next thousand or so rule entries in the kernel with their cached copy. If they
+    /// differ, it drops that cache and returns true. It always drops the cache of `POLICIES`, so
+    /// that the next reconciliation reads that map from the kernel.
     pub(crate) fn find_damage(&mut self) -> bool {
         self.policies.forget();
-        // Two steps are a whole pass over a small map.
+        // Two steps check a small map completely: one walks the kernel's entries, and one the
+        // cached entries.
         for _ in 0..2 {
-            // The next round reports why the map cannot be read.
+            // Treat a read error as a difference. The next reconciliation then reads the map again,
+            // and reports the error.
             let Ok((true, next)) = self.rules.compare(&std::mem::take(&mut self.position)) else {
                 self.rules.forget();
                 return true;

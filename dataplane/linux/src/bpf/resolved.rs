@@ -8,7 +8,7 @@ use mesh_types::{record::wide, traffic::Identity};
 use super::pins;
 use crate::bpf_sys::RawMap;
 
-/// The map of the addresses that the names in outbound rules have resolved to.
+/// The BPF map of the addresses to which the DNS names in outbound policy rules have resolved.
 #[derive(Debug, Default)]
 pub struct ResolvedNames {
     /// The map, with the device and the inode of the pin that it was opened from.
@@ -16,8 +16,8 @@ pub struct ResolvedNames {
 }
 
 impl ResolvedNames {
-    /// Opens the map if its pin is new, and returns whether it did. An open map stays in use while
-    /// its pin is missing, because the programs still read it.
+    /// Opens the map if it is not open yet or its pin was replaced, and returns whether it did. An
+    /// open map stays in use while its pin is missing, because the BPF programs still read it.
     ///
     /// # Errors
     /// The pin cannot be opened, or its map has another layout.
@@ -40,7 +40,7 @@ impl ResolvedNames {
         Ok(true)
     }
 
-    /// Reads an entry. A missing entry has only unused slots.
+    /// Reads an entry. If there is none, it returns a value that lists no names.
     ///
     /// # Errors
     /// The map is not open, or the kernel rejects the call.

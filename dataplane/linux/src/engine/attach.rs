@@ -17,8 +17,8 @@ use crate::{
 };
 
 /// A record of the interfaces attached to one namespace. The caller must persist it. A starting
-/// engine needs the valid leases ([`Engine::restore`]) before its first round, because that round
-/// removes every interface without a lease.
+/// engine needs the valid leases ([`Engine::restore`]) before it first reconciles, because
+/// reconciliation removes every interface without a lease.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Lease {
     /// The namespace's path.
@@ -33,8 +33,8 @@ pub struct Lease {
 }
 
 impl Lease {
-    /// Whether exactly these interfaces are attached. Identities are not compared, because the
-    /// leases of releases 1 and 2 have none.
+    /// Whether exactly these interfaces are attached. Their `identity` fields are ignored, because
+    /// leases saved by releases 1 and 2 lack them.
     #[must_use]
     pub fn has(&self, interfaces: &[InterfaceSpec]) -> bool {
         let without_identity =
@@ -152,7 +152,8 @@ impl Engine {
         if wanted.len() == 1 || round_failed {
             return results;
         }
-        // A failure may belong to another request or to none, so retry each failed request alone.
+        // A request may have failed only because of another request in the batch, or because of an
+        // unrelated error. So retry each failed request alone.
         let retry_alone =
             |(result, request): (Result<Lease, AttachError>, &(PathBuf, Vec<_>))| match result {
                 Err(AttachError::Failed { .. }) => {
@@ -163,7 +164,7 @@ impl Engine {
         results.into_iter().zip(wanted).map(retry_alone).collect()
     }
 
-    /// Validates and records a lease. The next round attaches its interfaces.
+    /// Validates and records a lease. The next reconciliation attaches its interfaces.
     fn add_lease(
         &mut self,
         path: &Path,
@@ -173,14 +174,16 @@ impl Engine {
         let failed = |source| AttachError::Netns { path: path.to_owned(), source };
         let netns = open.map_err(failed)?.id();
         let endpoints: BTreeSet<EndpointId> = interfaces.iter().map(|i| i.endpoint).collect();
-        // A restarted daemon attaches all tasks again, and a closed lease must stay closed.
+        // A restarted daemon attaches all tasks again. Keep `closed`, so that a task that is
+        // stopping does not get new flows again.
         let closed = self.leases.iter().any(|existing| {
             let same = |interface: &InterfaceSpec| endpoints.contains(&interface.endpoint);
             existing.closed && existing.netns == netns && existing.interfaces.iter().all(same)
         });
         let lease = Lease { path: path.to_owned(), netns, interfaces: interfaces.to_vec(), closed };
         self.check(&lease)?;
-        // A deleted namespace may have had the same inode number.
+        // Drop any cached state for this id: it may describe a deleted namespace that had the same
+        // inode number.
         self.task_cache.forget(netns);
         self.leases.retain(|existing| existing.netns != netns);
         self.leases.push(lease.clone());
@@ -229,7 +232,7 @@ impl Engine {
         self.detach_all(std::slice::from_ref(lease)).await
     }
 
-    /// Like [`Engine::detach`] for several leases, in one round.
+    /// Like [`Engine::detach`] for several leases, in one reconciliation.
     pub async fn detach_all(&mut self, leases: &[Lease]) -> Report {
         let is_released = |existing: &Lease| leases.iter().any(|lease| same(existing, lease));
         (self.leaving, self.leases) =
@@ -256,7 +259,8 @@ impl Engine {
     }
 }
 
-/// Whether two leases are the same. The inode number alone is not enough, since it is reused.
+/// Whether two leases are the same. Comparing their namespaces' inode numbers is not enough,
+/// because the kernel reuses those.
 fn same(existing: &Lease, lease: &Lease) -> bool {
     existing.netns == lease.netns && existing.path == lease.path
 }

@@ -9,28 +9,32 @@ pub(in crate::keys) struct Tx {
     pub(in crate::keys) suite: Suite,
     pub(super) sas: Vec<TxSa>,
     pub(super) bpf: Option<TxSa>,
-    /// What this node announced in the agreement.
+    /// Whether this node told the peer, during the agreement, that it can send and receive packets
+    /// that BPF programs encrypt.
     pub(super) announced: BpfAbility,
-    /// Whether a BPF SA of this generation, in either direction, is lost or nearly used up.
+    /// Whether one of this generation's SAs for the BPF programs, in either direction, has reached
+    /// its packet limit or lost its counter or replay window.
     pub(super) bpf_spent: bool,
     /// The latest revision of the records that either side knew during the agreement.
     pub(super) revision: Revision,
 }
 
 impl Tx {
-    /// Frees the slots of keys that are in no table from the current generation on.
+    /// Frees the sequence counter slots of these SAs. The SAs must be absent from the current
+    /// desired tables and from all later ones.
     pub(super) fn release(&self, own: &mut LocalNode, now: Duration) {
         own.release_tx(now, self.sas.iter().chain(&self.bpf));
     }
 
-    /// Drops the BPF SA if the peer confirms these keys without it. The peer may have restarted as
-    /// an earlier release, or found the SA gone.
+    /// Drops the BPF programs' outbound SA if the peer's `Confirm` does not name it. The peer may
+    /// have lost that SA, or restarted as an older release that does not support it.
     pub(super) fn check_bpf(&mut self, own: &mut LocalNode, now: Duration, confirm: Confirm) {
         let missing = |sa: &mut TxSa| sa.epoch == confirm.epoch && Some(sa.id) != confirm.bpf;
         if let Some(sa) = self.bpf.take_if(missing) {
             own.change();
             own.release_tx(now, [&sa]);
-            // The keys now count as made without this ability, so they are replaced.
+            // Pretend that this node never announced that its BPF programs can send. `bpf_due` then
+            // sees a new ability and schedules new keys.
             self.announced.sends = false;
         }
     }
@@ -42,7 +46,8 @@ pub(super) struct Rx {
     pub(super) epoch: Epoch,
     pub(super) sas: Vec<RxSa>,
     pub(super) bpf: Option<RxSa>,
-    /// Whether the peer offered these keys, and so knows whether it will ever send with them.
+    /// Whether the peer initiated the agreement on these keys. If so, its next offer shows whether
+    /// it has abandoned them.
     pub(super) offered: bool,
     /// When to drop the keys. `None` until the peer is known to send with newer keys.
     pub(super) retire: Option<Duration>,
@@ -54,7 +59,7 @@ impl Rx {
         self.sas.iter().chain(&self.bpf)
     }
 
-    /// Returns the generation `epoch` of the restored keys, and adds it if it is missing.
+    /// Returns the entry of `all` for `epoch`, and adds an empty one if it is missing.
     pub(super) fn restored(all: &mut Vec<Self>, epoch: Epoch) -> &mut Self {
         let at = all.iter().position(|rx| rx.epoch == epoch).unwrap_or_else(|| {
             all.push(Self { epoch, sas: Vec::new(), bpf: None, offered: false, retire: None });
@@ -76,7 +81,7 @@ pub(super) struct Derived<'a> {
 }
 
 impl Derived<'_> {
-    /// Returns `None` if there are not enough slots.
+    /// Derives the outbound SAs. Returns `None` if too few sequence counter slots are free.
     pub(super) fn tx(
         &self,
         own: &mut LocalNode,
@@ -84,8 +89,8 @@ impl Derived<'_> {
         direction: Direction,
     ) -> Option<Tx> {
         let Self { agreement, epoch, suite, half, peer } = *self;
-        // Queue `q` sends with entry `q` modulo their number, so more SAs than queues would be
-        // idle.
+        // Each of this node's queues sends with one SA (queue `q` with `sas[q % sas.len()]`), so
+        // SAs beyond the number of queues would never be used.
         let spis = &peer.spis[..peer.spis.len().min(half.queues.into())];
         let bpf_spi = half.bpf_spi_to(peer);
         let slots = own.tx_slots.take(now, spis.len() + usize::from(bpf_spi.is_some()))?;
@@ -108,7 +113,8 @@ impl Derived<'_> {
         })
     }
 
-    /// Also frees the slot of the announced BPF SPI if the peer cannot send to it.
+    /// Derives the inbound SAs. If the peer's BPF programs cannot encrypt, this also frees the SPI
+    /// that was reserved for them.
     pub(super) fn rx(&self, own: &mut LocalNode, now: Duration, direction: Direction) -> Rx {
         let Self { agreement, epoch, suite, half, peer } = *self;
         let sas = half.spis.iter().map(|spi| {

@@ -32,7 +32,8 @@ impl Pair {
         if self.accepted.is_some_and(|at| now.saturating_sub(at) < OFFER_INTERVAL_MIN) {
             return own.answer(token, Answer::Busy);
         }
-        // The peer will never send with keys that it offered earlier and does not use now.
+        // The peer will never use keys from its earlier offers, except those that it sends with
+        // now. So retire or drop the others.
         if let Some(sends) = offer.sends {
             self.retire_before(now, sends);
         }
@@ -115,7 +116,8 @@ impl Pair {
             {
                 tx.check_bpf(own, now, confirm);
                 self.switch_tx(own, now, tx);
-                // The peer already knows everything that this node's own `Confirm` would report.
+                // The peer already knows everything that this node's own pending `Confirm` would
+                // report, so cancel that `Confirm`.
                 if matches!(
                     self.initiator,
                     Initiator::Installing { .. } | Initiator::Confirming { .. }
@@ -132,7 +134,8 @@ impl Pair {
                 own.answer(
                     token,
                     match current {
-                        // This node sends with the new keys only once its tables are installed.
+                        // `Confirmed` would claim that this node sends with the new keys, but they
+                        // are not installed yet. So let the peer retry.
                         _ if busy => Answer::Busy,
                         Some(current) if current >= confirm.epoch => Answer::Confirmed(current),
                         Some(_) | None => Answer::Unknown(self.highest),

@@ -7,16 +7,17 @@ const BACKOFF: (Duration, Duration) = (Duration::from_millis(200), Duration::fro
 /// The initial and the maximum wait for a silent peer to answer after a rekey. The wait doubles
 /// after each rekey that does not help.
 const SILENCE_BACKOFF: (Duration, Duration) = (Duration::from_secs(1), Duration::from_secs(60));
-/// The wait after a rekey if the peer does not answer outside the tunnel either. A node that has
-/// just started agrees on keys before its programs answer any probe.
+/// How long to wait before replacing new keys again if the peer answers neither inside nor outside
+/// the encrypted tunnel. It may have just started: a node agrees on keys before its BPF programs
+/// answer any probe.
 const STARTUP_GRACE: Duration = Duration::from_secs(10);
-/// The initial and the maximum time between two agreements that BPF SAs trigger. The packet process
-/// carries the traffic meanwhile, so a lasting fault need not be retried often.
+/// The initial and the maximum time between two rekeys that only the BPF programs' SAs need. The
+/// packet process carries the traffic meanwhile, so a lasting fault need not be retried often.
 const BPF_BACKOFF: (Duration, Duration) = (Duration::from_secs(1), Duration::from_secs(300));
 /// Error messages, which may come from the peer, are truncated to this many characters for the log.
 const REASON_MAX: usize = 200;
 
-/// Spaces out the agreements that have one cause.
+/// Spaces out repeated key agreements that have the same cause.
 #[derive(Debug, Default)]
 pub(super) struct Backoff {
     tries: u32,
@@ -58,7 +59,8 @@ impl Pair {
         }
     }
 
-    /// Until when the current keys are too new to be blamed for the peer's silence.
+    /// Until this time, the current keys are too new to be replaced just because the peer does not
+    /// answer.
     pub(super) fn trusted_until(&self) -> Duration {
         self.since.saturating_add(if self.reached { SILENCE_BACKOFF.0 } else { STARTUP_GRACE })
     }
@@ -69,11 +71,13 @@ impl Pair {
         }
     }
 
-    /// When the BPF SAs require new keys, if they do.
+    /// When to rekey in order to add, remove or renew an SA of the BPF programs. `None` if there is
+    /// no need.
     fn bpf_due(&self, own: &LocalNode) -> Option<Duration> {
         let tx = self.tx.as_ref()?;
-        // A new ability is announced even if the peer lacked its counterpart, because the peer may
-        // have gained that too. A lost ability matters only if an SA relies on it.
+        // If this node has become able to send or receive, always rekey: even a peer that could not
+        // do its part last time may be able to now. If this node has lost an ability, rekey only if
+        // an SA relies on it.
         let differs =
             |able: bool, announced: bool, used: bool| if able { !announced } else { used };
         let changed = own.bpf_ability().is_some_and(|able| {
@@ -83,7 +87,8 @@ impl Pair {
         (changed || tx.bpf_spent).then_some(self.bpf_backoff.next)
     }
 
-    /// Delays the next agreement for BPF SAs, if the keys that are about to be replaced needed one.
+    /// Extends `bpf_backoff` if the BPF programs' SAs are among the reasons for the current rekey,
+    /// so that a lasting fault does not cause constant rekeying.
     pub(super) fn back_off_bpf(&mut self, own: &mut LocalNode, now: Duration) {
         if self.bpf_due(own).is_none() {
             return;
@@ -171,7 +176,8 @@ impl Pair {
         (self.rotation_due(own, node) <= now).then_some(RekeyReason::Age)
     }
 
-    /// Until when this node waits for the peer's `Confirm`. The peer may have forgotten its offer.
+    /// Until when this node waits for the peer's `Confirm`. The wait is limited because the peer
+    /// may have forgotten its offer.
     fn confirm_deadline(&self) -> Option<Duration> {
         let Responder::Waiting { since, .. } = self.responder else { return None };
         Some(since.saturating_add(CONFIRM_TIMEOUT))

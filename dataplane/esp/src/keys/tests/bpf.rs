@@ -1,4 +1,5 @@
-//! Tests of the BPF SAs: who gets them, and what replaces them.
+//! Tests the SAs with which the BPF programs encrypt (BPF SAs): which pairs of nodes get them, and
+//! when they are replaced.
 
 use super::*;
 
@@ -83,7 +84,8 @@ fn naming_aes_removes_the_bpf_sas() {
     let (mut a, mut b) = keyed();
     let suites = |peer: Peer| (peer.tx[0].suite, peer.bpf_tx.map(|sa| sa.suite));
     assert_eq!(suites(tables(&a)), (Suite::Aes256Gcm, Some(BPF_SUITE)));
-    // The bulk suite stays the same, and `b` learns of the setting only after the new keys.
+    // The ordinary SAs already use AES, so the setting only removes the BPF SAs. `b` learns of the
+    // setting after the rekey, and must not start another.
     let aes = Settings { suite: Some(Suite::Aes256Gcm), ..Settings::default() };
     a.set_settings(aes);
     agree(&mut a, &mut b, NOW + SEC);
@@ -111,7 +113,8 @@ fn a_lost_or_exhausted_bpf_sa_of_either_direction_is_replaced() {
         a.sent(&[(id, count)].into());
         agree(&mut a, &mut b, NOW + SEC);
         assert_eq!(directions(&a, &b), (true, true));
-        // The old inbound SA is reported until it retires.
+        // The old inbound SA's count is still reported until that SA is dropped. This must not
+        // cause another rekey.
         a.sent(&[(id, count)].into());
         assert_quiet(&mut a, NOW + 30 * SEC);
         assert_eq!(tables(&a).bpf_rx.len(), 2);
@@ -131,7 +134,7 @@ fn a_restart_keeps_the_bpf_sas() {
     assert_quiet(&mut b, NOW + SEC);
     assert_eq!(tables(&a), tables(&before));
 
-    // The next keys take none of the restored slots.
+    // New SAs must not reuse the replay window slots of the restored SAs.
     a.set_bpf(BpfAbility { sends: false, ..ABLE });
     agree(&mut a, &mut b, NOW + SEC);
     assert_eq!(directions(&a, &b), (false, true));
@@ -153,7 +156,8 @@ fn a_restart_with_the_path_off_replaces_the_keys() {
 #[test]
 fn sending_stops_when_the_peer_confirms_without_the_sa() {
     let (a, mut b) = keyed();
-    // An earlier release reads the tables without the fields that it does not know.
+    // Simulate a downgrade of `a`: an older release ignores the BPF SAs when it restores the
+    // tables.
     let mut a = restored(&a, |peer| (peer.bpf_tx, peer.bpf_rx) = (None, Vec::new()));
     confirm(&mut a, &mut b);
     assert_eq!(directions(&a, &b), (false, false));

@@ -1,4 +1,5 @@
-//! The BPF SAs in the simulation: what can happen to them, and the state in which they must end.
+//! Simulates faults and upgrades that affect the SAs with which the BPF programs encrypt (BPF SAs),
+//! and checks that the right SAs exist afterwards.
 
 use mesh_esp::keys::{BackendKind, BpfAbility};
 
@@ -7,8 +8,9 @@ use super::*;
 pub(super) const ABLE: BpfAbility = BpfAbility { sends: true, receives: true };
 
 impl Sim {
-    /// Restarts the daemon as the current release, or with `None` as an earlier release, which has
-    /// no BPF ability, and reads the tables without the fields that it does not know.
+    /// Restarts the daemon of node `n`. With `bpf` set, it runs the current release. With `None`,
+    /// it runs an older release, which cannot use BPF SAs and ignores them when it restores its
+    /// tables.
     pub(super) fn restart_as(&mut self, n: u64, bpf: Option<BpfAbility>) {
         let node = self.nodes.get_mut(&n).unwrap();
         node.bpf = bpf;
@@ -19,7 +21,8 @@ impl Sim {
         self.restart(n, true);
     }
 
-    /// Changes the ability of a running node, unless it is of an earlier release.
+    /// Changes whether a running node can send and receive on BPF SAs. A node of an older release
+    /// is left unchanged.
     pub(super) fn change_ability(&mut self, n: u64, ability: BpfAbility) {
         self.update(n, |node, _| {
             if let Some(bpf) = &mut node.bpf {
@@ -29,7 +32,8 @@ impl Sim {
         });
     }
 
-    /// Loses the replay windows or the counters of a node's BPF SAs, and reports that.
+    /// Makes a node lose the replay windows (if `inbound`) or the sequence counters of its BPF SAs,
+    /// and reports the loss to its keyring.
     pub(super) fn lose_bpf_sas(&mut self, n: u64, inbound: bool) {
         let process = &mut self.nodes.get_mut(&n).unwrap().process;
         for peer in &process.peers {
@@ -42,7 +46,8 @@ impl Sim {
         self.count(n);
     }
 
-    /// Whether exactly those directions have a BPF SA that should, and each is intact at both ends.
+    /// Whether there is a BPF SA from one node to another exactly where one is expected, and each
+    /// is intact at both ends.
     pub(super) fn has_expected_bpf_sas(&self) -> bool {
         self.nodes.iter().all(|(n, node)| {
             node.process.peers.iter().all(|peer| {
@@ -75,7 +80,8 @@ fn an_upgrade_gives_each_pair_new_keys_once() {
             sim.restart_as(n, Some(ABLE));
             sim.traffic(15 * SEC);
             assert!(sim.converged() && sim.has_expected_bpf_sas(), "seed {seed}: node {n}");
-            // A call that times out costs an epoch too.
+            // The upgrade must cause one rekey per pair. The epoch may still rise by two, because
+            // an offer that times out uses up an epoch as well.
             let once = |(old, new): (&u64, u64)| (1..=2).contains(&(new - old));
             assert!(before.iter().zip(epochs(&sim)).all(once), "seed {seed}: node {n}");
         }

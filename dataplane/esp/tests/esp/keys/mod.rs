@@ -38,7 +38,7 @@ fn all_pairs_have_keys_at_once() {
     let mut sim = Sim::new(1, 12, HOUR);
     let elapsed = sim.await_within(20 * SEC, "keys", Sim::converged);
     assert!(elapsed < 10 * SEC, "{elapsed:?}");
-    // One agreement per pair, which both nodes may have started.
+    // The bound allows for one agreement per pair, even if both nodes of the pair sent an offer.
     assert!(sim.calls < 12 * 11 * 3, "{} calls", sim.calls);
     let calls = sim.calls;
     sim.run(HOUR / 2);
@@ -96,7 +96,8 @@ fn packets_stay_decryptable_under_random_faults() {
         });
         assert!(elapsed < 30 * SEC, "seed {seed}: converged after {elapsed:?}");
         sim.traffic(2 * SEC);
-        // Faults of BPF SAs are polled for, and the resulting rekey may be minutes away.
+        // A keyring notices a broken BPF SA only when the counters are reported to it, and backoff
+        // may then delay the rekey by minutes. So report the counters and wait.
         for _ in 0..2 {
             (1..=count).for_each(|n| sim.count(n));
             sim.run(400 * SEC);

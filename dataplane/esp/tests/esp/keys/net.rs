@@ -89,7 +89,7 @@ enum Event {
         from: u64,
         sa: TxSa,
         sent: Duration,
-        /// Whether the pair was known to lack matching keys when the packet was sent.
+        /// Whether the two nodes were known to lack matching keys when the packet was sent.
         broken: bool,
     },
 }
@@ -115,7 +115,8 @@ pub(crate) struct Sim {
     returns: HashMap<u64, ReplyTo>,
     /// The pairs whose packets may fail to decrypt, and since when.
     pub(crate) broken: BTreeMap<(u64, u64), Duration>,
-    /// When each node last lost its keys or had a clock jump. Packets in flight then may be lost.
+    /// When each node last lost its keys or had a clock jump. Packets that were in flight at that
+    /// moment may be lost.
     disrupted: BTreeMap<u64, Duration>,
     /// The inbound BPF SAs that a downgrade has dropped. Their senders learn of that later.
     pub(crate) forgotten: BTreeSet<SaId>,
