@@ -1,9 +1,10 @@
-//! Restricts a round to the part of the desired state that a change affects.
+//! Restricts a reconciliation to the part of the desired state that a change affects.
 //!
 //! The map entries of a service on one network (a group) depend only on the records of that service
 //! and of its endpoints. So [`desired`] runs on only the changed groups, once with the old input
-//! and once with the new. Both results also contain all objects of the node and of its tasks. Any
-//! other kind of difference yields no [`Change`], and the caller recomputes the full state.
+//! and once with the new. Both results also contain all objects of the node and of its tasks. A
+//! difference that may affect any group, such as a changed node or network, yields no [`Change`],
+//! and the caller recomputes the full state.
 
 use std::{
     cmp::Ordering,
@@ -27,29 +28,33 @@ use crate::{
     tables::{Form, TableCache, Tables},
 };
 
-/// A change computes each group twice. Computing everything is faster if the changed groups exceed
-/// both this number and a third of all groups.
+/// A [`Change`] computes each changed group (a service on one network) twice: before and after.
+/// Computing the full state once is faster if the changed groups exceed both this number and a
+/// third of all groups.
 const GROUPS_THRESHOLD: usize = 100;
 
 /// The part of the desired state that a change concerns.
 #[derive(Debug, Clone)]
 pub struct Change {
-    /// That part before the change.
+    /// The affected part of the desired state before the change.
     pub before: Desired,
-    /// That part after the change.
+    /// The affected part of the desired state after the change.
     pub after: Desired,
-    /// The forms of the tables of `after`.
+    /// The kind and size of the backend table of each service in `after`.
     forms: Vec<Form>,
 }
 
 impl Change {
-    /// The maps of which a change concerns only [some entries](Self::entries).
+    /// The BPF maps that are not read in full for a change. Only the [affected
+    /// entries](Self::entries) are read.
     pub const MAPS: [MapId; 5] =
         [MapId::Addresses, MapId::Endpoints, MapId::Services, MapId::Published, MapId::Bindings];
 
-    /// Finds what differs between two inputs. `full` is the desired state of `old`. `changed` has
-    /// at least the keys of all services and endpoints that differ; without it, all records are
-    /// compared. Returns `None` if the difference may concern any service.
+    /// Finds what differs between two inputs. Returns `None` if the caller must recompute the full
+    /// state, for example because the difference is not limited to certain services.
+    ///
+    /// `full` is the desired state of `old`. `changed` has at least the keys of all services and
+    /// endpoints that differ; without it, all records are compared.
     #[must_use]
     pub fn between(
         old: &Input,
@@ -92,8 +97,8 @@ impl Change {
         change.is_independent_of(full).then_some(change)
     }
 
-    /// Whether this part is independent of the rest of `full`: the rest does not affect it, and
-    /// uses none of its new keys.
+    /// Whether the change can be applied on its own: the rest of `full` does not affect the changed
+    /// objects, and uses none of the keys that the change adds.
     fn is_independent_of(&self, full: &Desired) -> bool {
         let old_keys: BTreeSet<Key> = keys(&self.before).collect();
         let is_taken =
@@ -129,9 +134,11 @@ impl Change {
         }
     }
 
-    /// Divides `MAGLEV` again among the services of `full`, the state after the change, and adds
-    /// each service whose table changes its form to this change. Call this before [`Self::entries`]
-    /// and [`Self::plan`].
+    /// Redistributes the slots of the `MAGLEV` map among the services of `full`, the state after
+    /// the change.
+    ///
+    /// If that changes the kind or size of a service's backend table, the service is added to this
+    /// change. Call this before [`Self::entries`] and [`Self::plan`].
     pub fn reassign_forms(&mut self, full: &Desired, tables: &mut Tables) {
         let changed = std::mem::take(&mut self.after.services);
         let changed: BTreeSet<usize> =
@@ -141,8 +148,8 @@ impl Change {
         let former = std::mem::replace(&mut tables.granted, forms);
         for (index, (service, &form)) in full.services.iter().zip(&tables.granted).enumerate() {
             if !changed.contains(&index) {
-                // If `MAGLEV` is short of space, a table may be smaller than the form that it was
-                // granted.
+                // If `MAGLEV` is short of space, a table may be smaller than the size that it was
+                // granted, so compare with the actual table.
                 let current =
                     if tables.cramped { tables.form_of(service) } else { Some(former[index]) };
                 if current == Some(form) {
@@ -185,9 +192,11 @@ impl Change {
         Ok(entries)
     }
 
-    /// Like [`plan`](fn@plan::plan), for this part. The last plan with these `tables` must have
-    /// been applied completely. For the maps in [`Self::MAPS`], `observed` contains only
-    /// [`Self::entries`]. `slot` reads `MAGLEV`, in place of [`Observed::maglev`].
+    /// Like [`plan`](fn@plan::plan), for only the changed part of the desired state.
+    ///
+    /// The last plan with these `tables` must have been applied completely. For the maps in
+    /// [`Self::MAPS`], `observed` contains only [`Self::entries`]. `slot` reads one slot of
+    /// `MAGLEV`, and is used in place of [`Observed::maglev`].
     #[must_use]
     pub fn plan(
         &self,
@@ -212,7 +221,7 @@ impl Change {
 }
 
 /// Whether the inputs differ only in services, endpoints, policies, attachments, published ports
-/// and withdrawn peers.
+/// and the sets of unreachable peers.
 fn differ_only_incrementally(old: &Input, new: &Input) -> bool {
     // The patterns name every field, so that a new one cannot be forgotten here.
     let Input {
@@ -269,8 +278,11 @@ fn differing_records(
     (endpoints, services)
 }
 
-/// The groups with an endpoint on a peer that was withdrawn or has returned. Scanning all endpoints
-/// is cheap compared with recomputing a peer's groups, so there is no index by peer.
+/// The groups (a service on one network) with an endpoint on a peer that has become unreachable or
+/// reachable again.
+///
+/// Scanning all endpoints is cheap compared with recomputing a peer's groups, so there is no index
+/// by peer.
 fn groups_with_changed_reachability(old: &Input, new: &Input) -> Vec<Group> {
     let peers = &(old.withdrawn ^ new.withdrawn) | &(old.withdrawn_sealed ^ new.withdrawn_sealed);
     if peers.is_empty() {
@@ -307,7 +319,8 @@ fn differing<K: Ord + Copy, V: PartialEq>(old: &BTreeMap<K, V>, new: &BTreeMap<K
     }
 }
 
-/// The possible record keys of the interfaces that were attached, detached or closed.
+/// The possible endpoint record keys of the interfaces that were attached, detached or closed to
+/// new flows. Each interface yields a key for every network.
 fn changed_interfaces(old: &Input, new: &Input) -> Vec<EndpointKey> {
     let mut keys = Vec::new();
     for (one, other) in [(old.attachments, new.attachments), (new.attachments, old.attachments)] {
@@ -320,9 +333,12 @@ fn changed_interfaces(old: &Input, new: &Input) -> Vec<EndpointKey> {
     keys
 }
 
-/// The records of these groups, and those that the node's own objects depend on: nodes, networks,
-/// local endpoints, and one endpoint with a routed address. The index of `full` is up to date
-/// except for the `changed` endpoints, which all belong to these groups.
+/// Copies the records that are needed to compute `groups`, each of which is a service on one
+/// network.
+///
+/// This includes the records that the node's own objects depend on: nodes, networks, local
+/// endpoints, and one endpoint whose IPv6 address is routed from outside the cluster. The index of
+/// `full` is up to date except for the `changed` endpoints, which all belong to `groups`.
 fn excerpt(
     input: &Input,
     groups: &BTreeSet<Group>,
@@ -383,7 +399,7 @@ fn position(service: &Service) -> (bool, Option<Group>) {
     (service.host_mode, (!service.host_mode).then_some((service.network, service.id)))
 }
 
-/// The index range of the services with this position in a sorted list. An empty range marks the
+/// The index range of the services with this sort key in a sorted list. An empty range marks the
 /// insertion point.
 fn span(services: &[Service], sort_key: (bool, Option<Group>)) -> Range<usize> {
     services.partition_point(|it| position(it) < sort_key)

@@ -44,7 +44,7 @@ pub struct Attachment {
     pub closed: bool,
 }
 
-/// The underlay, as read from the kernel in this round.
+/// The host's own network, as read from the kernel for this reconciliation.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Underlay {
     /// The uplink's kernel index.
@@ -57,35 +57,37 @@ pub struct Underlay {
     pub mac: Mac,
     /// This node's tunnel endpoint, which is one of its addresses.
     pub vtep: IpAddr,
-    /// All addresses of the node on links that are not ours, except loopback. The value says
-    /// whether published ports answer at the address.
+    /// All addresses of the node, except those on loopback and on links that we created. The value
+    /// says whether published ports answer at the address.
     pub addresses: BTreeMap<IpAddr, bool>,
-    /// Like `addresses`, for the gateways of local networks, which are on our own links.
+    /// The gateway addresses of local networks, which are on links that we created. The value says
+    /// whether published ports answer at the address.
     pub gateways: BTreeMap<IpAddr, bool>,
-    /// The links that have `addresses`, by each of their names: the kernel index, and the
-    /// addresses.
+    /// The kernel index and the addresses of each link that has an address in `addresses`. A link
+    /// is listed under each of its names.
     pub links: BTreeMap<String, (u32, BTreeSet<IpAddr>)>,
-    /// Ranges of addresses that the host may have without `addresses` listing them. The value says
-    /// whether published ports answer at the addresses that the kernel finds to be local. The
-    /// longest prefix wins.
+    /// Ranges in which the host may have local addresses that `addresses` does not list. The value
+    /// says whether published ports answer at the range's addresses that the kernel finds to be
+    /// local. The longest prefix wins.
     pub ranges: BTreeMap<IpNetwork, bool>,
-    /// Whether published ports stay closed on the uplink. This happens only on an L3 device, where
-    /// earlier releases did not answer.
+    /// Whether published ports stay closed on the uplink. Earlier releases did not answer on an
+    /// uplink that is an L3 device, so an upgraded node keeps such an uplink closed until
+    /// `publish_on` says otherwise.
     pub uplink_closed: bool,
     /// The kernel indexes of links, other than the uplink, on which clients reach published ports
     /// and peers get answers to their probes.
     pub entrances: BTreeSet<u32>,
     /// The kernel indexes of L3 devices, whose packets have no Ethernet header.
     pub bare: BTreeSet<u32>,
-    /// The kernel indexes of links that cannot have an egress program.
+    /// The kernel indexes of links to which no egress BPF program can be attached.
     pub one_way: BTreeSet<u32>,
     /// The next hop towards each known tunnel endpoint. An endpoint without an entry is on-link.
     pub next_hops: BTreeMap<IpAddr, IpAddr>,
     /// The tunnel endpoints that the host reaches through a link other than the uplink, each with
     /// that link's MTU.
     pub detours: BTreeMap<IpAddr, Mtu>,
-    /// Foreign links on which replies to tasks may arrive, but on which the host itself has not
-    /// enabled forwarding.
+    /// The host's links on which we must enable IPv4 forwarding: replies to tasks may arrive on
+    /// them, and the host has not enabled forwarding there itself.
     pub unforwarded: BTreeSet<String>,
     /// The host's IPv6 settings, or `None` if the kernel has no IPv6.
     pub ipv6: Option<HostIpv6>,
@@ -94,16 +96,17 @@ pub struct Underlay {
 /// The host's IPv6 settings.
 #[derive(Debug, Clone, PartialEq, Eq, Default)]
 pub struct HostIpv6 {
-    /// The forwarding that the host has enabled itself.
+    /// The IPv6 forwarding sysctls that the host has enabled itself.
     pub forwarding: BTreeSet<Forwarding6>,
-    /// The links from which the host forwards regardless (`force_forwarding`).
+    /// The links with `force_forwarding`, from which the host forwards even if global IPv6
+    /// forwarding is off.
     pub forced: BTreeSet<String>,
     /// The host's bridges.
     pub bridges: BTreeSet<String>,
-    /// Like [`Underlay::entrances`], for IPv6 clients. These links get programs only while the
-    /// cluster accepts such clients.
+    /// Like [`Underlay::entrances`], for IPv6 clients. These links get BPF programs only while a
+    /// published port or a task accepts IPv6 clients from outside the cluster.
     pub entrances: BTreeSet<u32>,
-    /// Whether the kernel refuses our IPv6 table, so that the host cannot masquerade.
+    /// Whether the kernel refuses our IPv6 nft table, so that the host cannot masquerade.
     pub lacks_nat: bool,
 }
 
@@ -115,21 +118,26 @@ impl Underlay {
     }
 }
 
-/// The value that we write to a link's `forwarding` sysctl to enable it. The kernel treats any
-/// nonzero number as enabled, and writes 1 when forwarding is enabled for all links. So this value
-/// marks the setting as ours, even if all our other state is lost.
+/// The value that we write to a link's `forwarding` sysctl to enable it.
+///
+/// The kernel treats any nonzero number as enabled, and itself writes only 1, when forwarding is
+/// enabled for all links. So a 2 shows that we made the setting, even if all our other state is
+/// lost.
 pub const FORWARDING: &str = "2";
 
-/// The sysctls that we enable for the host's own `lo`, below `net/ipv4/conf/lo/`. When the host
-/// connects to itself, the replies arrive on `lo` from the host's own addresses. Nobody else can
-/// send packets to that link.
+/// The sysctls that we enable for the host's own `lo`, below `net/ipv4/conf/lo/`.
+///
+/// When the host connects to itself, the replies arrive on `lo` from the host's own addresses, and
+/// the kernel must accept them. This is safe because nobody else can send packets to `lo`.
 pub const LOOPBACK_SETTINGS: [&str; 2] = ["accept_local", "route_localnet"];
-/// The value that marks those sysctls as enabled by us. Any nonzero number enables them.
+/// The value that we write to the [`LOOPBACK_SETTINGS`]. Any nonzero number enables them, and this
+/// unusual one shows that we made the setting.
 pub const LOOPBACK_ON: &str = "3";
 
-/// The link that carries the traffic of encrypted networks in both directions. A node has one. It
-/// is plain Ethernet, and the MACs encode each frame's kind. The backend behind the link encrypts
-/// and decrypts.
+/// The node's single link for the traffic of all encrypted networks, in both directions.
+///
+/// Its frames are unencrypted Ethernet, and their MACs encode each frame's kind. The packet process
+/// or the kernel's XFRM encrypts and decrypts behind the link.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct EncryptedLink {
     /// The encryption backend behind the link.
@@ -163,15 +171,18 @@ pub struct Options {
     pub vxlan_port: u16,
     /// ESP's UDP port, which is off limits to tasks.
     pub esp_port: u16,
-    /// Whether packets are encapsulated and decapsulated by the VXLAN device.
+    /// Whether the kernel's VXLAN device encapsulates and decapsulates packets, instead of the BPF
+    /// programs.
     pub via_device: bool,
-    /// Whether the programs encrypt single packets in place of the packet process.
+    /// Whether the BPF programs encrypt single packets themselves, instead of passing them to the
+    /// packet process.
     pub encrypt_in_bpf: bool,
     /// Whether the kernel needs `bpf_skb_change_type` before `redirect_peer`.
     pub change_type: bool,
     /// The families in which the kernel supports routing rules and multiple routing tables.
     pub policy_routing: BTreeSet<Family>,
-    /// The range that node-local `gw0` addresses come from.
+    /// The address range for `gw0` interfaces (a task's default route) that are not on the ingress
+    /// network. These addresses are local to the node.
     pub gateway_range: IpNetwork,
 }
 
@@ -186,8 +197,8 @@ pub struct Input<'a> {
     pub underlay: &'a Underlay,
     /// The namespaces that are attached on this node.
     pub attachments: &'a [Attachment],
-    /// Nodes that are unreachable through the clear tunnel. Their endpoints get no new flows while
-    /// the service has other endpoints.
+    /// Nodes that are unreachable through the unencrypted tunnel. Their endpoints get no new flows
+    /// while the service has other endpoints.
     pub withdrawn: &'a BTreeSet<NodeNumber>,
     /// Nodes that are unreachable through the encrypted tunnel. For endpoints on encrypted networks
     /// this set applies instead of `withdrawn`.
@@ -197,7 +208,7 @@ pub struct Input<'a> {
     /// The largest inner IP packet that reaches each node through the encrypted tunnel. Only nodes
     /// whose path MTU is below the link's MTU are listed.
     pub path_mtu: &'a BTreeMap<NodeNumber, Mtu>,
-    /// Like `path_mtu`, for the clear tunnel.
+    /// Like `path_mtu`, for the unencrypted tunnel.
     pub clear_path_mtu: &'a BTreeMap<NodeNumber, Mtu>,
     /// The owners of the published ports on this node.
     pub ports: &'a Ports,
@@ -221,10 +232,10 @@ pub struct Desired {
     pub objects: BTreeMap<Key, Value>,
     /// Services, in a fixed order. Each balancer derives its own objects from them.
     pub services: Vec<Service>,
-    /// Whether two records claim the same entry. If the winning record changes, the other may take
-    /// effect.
+    /// Whether two records claim the same map entry. If the winning record changes, the losing one
+    /// may take effect, so the state cannot be updated incrementally.
     pub contested: bool,
-    /// The index in which a change looks up endpoint records.
+    /// An index of the endpoint records, so that an incremental update need not scan them all.
     pub index: EndpointIndex,
 }
 
@@ -280,11 +291,13 @@ struct Builder<'a> {
     objects: BTreeMap<Key, Value>,
     /// Endpoints that are attached on this node.
     local: BTreeSet<EndpointId>,
-    /// The records of the attached endpoints that have arrived so far.
+    /// The records of the endpoints that are attached on this node. An endpoint is missing until
+    /// its record has arrived.
     local_records: BTreeMap<EndpointId, &'a EndpointRecord>,
-    /// Whether the host masquerades the IPv6 packets of a task that was added so far.
+    /// Whether any task added to this builder so far needs the host to masquerade its IPv6 packets.
     has_masquerade6: bool,
-    /// Whether an endpoint that was added so far has a routed address.
+    /// Whether any endpoint added to this builder so far has a routed address: an IPv6 address that
+    /// it uses outside the cluster without NAT.
     has_routed: bool,
     /// See [`Desired::contested`].
     contested: bool,
@@ -366,7 +379,8 @@ impl<'a> Builder<'a> {
         for (range, answers) in underlay.ranges.iter().filter(|(range, _)| !aliases_ipv4(**range)) {
             self.put(Key::LocalRange(*range), Value::LocalAddr { answers: *answers });
         }
-        // A cluster on loopback has no tunnels, and `HostLo` serves published ports on that link.
+        // If the uplink is `lo`, it needs no uplink programs: such a cluster has no tunnels, and
+        // the `HostLo` hook already serves published ports there.
         let on_loopback = underlay.vtep.is_loopback() && underlay.ifindex == LOOPBACK_IFINDEX;
         for index in entrances.into_iter().chain((!on_loopback).then_some(underlay.ifindex)) {
             let (from, to) = if underlay.bare.contains(&index) {
@@ -402,7 +416,8 @@ impl<'a> Builder<'a> {
         self.put(Key::Vxlan(tunnel), Value::Vxlan(device));
     }
 
-    /// Adds the VXLAN device of clear networks and returns it, if the machine is in a cluster.
+    /// Adds the VXLAN device of unencrypted networks and returns it, if the machine is in a
+    /// cluster.
     fn clear_link(&mut self) -> Option<LinkRef> {
         let (port, link) = (self.input.options.vxlan_port, LinkRef::Vxlan(Tunnel::Clear));
         if port == NO_TUNNEL {
@@ -440,7 +455,7 @@ impl<'a> Builder<'a> {
         Some((link, mtu.get()))
     }
 
-    /// The largest inner IP packet of a clear network.
+    /// The largest inner IP packet of an unencrypted network.
     fn clear_mtu(&self) -> Mtu {
         let Underlay { mtu, vtep, .. } = self.input.underlay;
         mtu.inside_vxlan(vtep.is_ipv6())
@@ -481,9 +496,10 @@ impl<'a> Builder<'a> {
             return;
         }
         let withdrawn = self.input.withdrawn_on(network).contains(&record.node);
-        // The record stays until its node reports, which a crashed node never does. Leaving the
-        // entry out ends the endpoint's flows. It is not enough that the managers consider the node
-        // lost, because they may be cut off themselves.
+        // A draining endpoint's record stays until its node reports, which a crashed node never
+        // does. So leave out the map entry, which ends the endpoint's flows. The node must also be
+        // unreachable from here: the managers may consider it lost only because they are cut off
+        // themselves.
         if node.lost && draining && withdrawn {
             return;
         }
@@ -491,7 +507,8 @@ impl<'a> Builder<'a> {
         if clear.is_none() && !network.encrypted {
             return;
         }
-        // A routed address takes precedence, because it comes first.
+        // The entry keeps only the first IPv6 address. So an address in the record takes precedence
+        // over this one, which is derived from the endpoint id.
         let derived = (network.ingress && network.publish_ipv6 && node.ipv6)
             .then(|| IpAddr::V6(ipv6::gateway_address(record.id)));
         self.put(
@@ -511,16 +528,17 @@ impl<'a> Builder<'a> {
                 filtered: false,
             }),
         );
-        // On a `gw0` the programs answer for every neighbour with the gateway's MAC, so they never
-        // look up an IPv4 address of the ingress network. Those entries would take a third of the
-        // map, and the kernel allocates a larger map's buckets even in the smallest cluster.
+        // Skip the IPv4 addresses of the ingress network. The BPF programs never look them up,
+        // because on a task's `gw0` they answer every neighbour request with the gateway's MAC. The
+        // entries would take a third of `ADDRESSES`, and a larger map costs memory even in the
+        // smallest cluster, because the kernel allocates all its buckets.
         for address in record.addresses().filter(|it| !network.ingress || it.is_ipv6()) {
             self.leased_address(record.id, network.vni.get(), network.ingress, address);
         }
     }
 
-    /// Adds an endpoint's address to `ADDRESSES`. The leased IPv6 address of a `gw0` is a routed
-    /// one. Its packets come from outside the cluster, so it has no VNI.
+    /// Adds an endpoint's address to `ADDRESSES`. The leased IPv6 address of a `gw0` is stored
+    /// under VNI 0, because packets to it are routed in from outside the cluster and have no VNI.
     fn leased_address(&mut self, id: EndpointId, vni: u32, is_gateway: bool, address: IpAddr) {
         let is_routed = is_gateway && address.is_ipv6();
         self.has_routed |= is_routed;
@@ -528,7 +546,7 @@ impl<'a> Builder<'a> {
         self.put(key, Value::MapAddress(AddressUse::Endpoint(id)));
     }
 
-    /// Adds the addresses of the ports that do not answer everywhere.
+    /// Adds the `BINDINGS` entries of the published ports that answer only at certain addresses.
     fn bindings(&mut self, services: &[Service]) {
         for key in services.iter().flat_map(|service| service.keys.keys()) {
             let SlotKey::Published(protocol, port) = *key else { continue };

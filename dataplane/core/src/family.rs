@@ -45,7 +45,7 @@ impl Family {
     #[must_use]
     pub fn everything(self) -> IpNetwork {
         let any = self.unspecified();
-        // Every family has the prefix length 0.
+        // The fallback is never used, because a prefix length of 0 is valid in both families.
         IpNetwork::new(any, 0).unwrap_or(any.into())
     }
 }

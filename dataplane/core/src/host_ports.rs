@@ -4,9 +4,9 @@
 //! node has the port in its maps.
 //!
 //! The managers do not know the ports of containers on local networks, so such a port can have
-//! several owners. Containers share it by address. While a container has the port, the cluster's
-//! service does not answer at it on this node, but keeps the port's entry for the clients that
-//! other nodes forward.
+//! several owners. Containers can share it by using different host addresses. If a cluster service
+//! publishes the same port, the container wins on this node. The service still keeps its map entry,
+//! for the clients that other nodes forward here.
 
 use std::{
     collections::{BTreeMap, BTreeSet},
@@ -57,7 +57,8 @@ pub(crate) struct Owner<'a> {
 }
 
 impl Owner<'_> {
-    /// The host's addresses that lead to the container. An unspecified one stands for its family.
+    /// The host's addresses that lead to the container. `0.0.0.0` and `::` stand for all addresses
+    /// of their family.
     pub(crate) fn addresses(&self) -> BTreeSet<IpAddr> {
         let named = self.endpoint.bindings.of(self.port).filter_map(|place| match place {
             Place::Address(address) => Some(*address),

@@ -14,13 +14,13 @@ pub(crate) type EndpointKey = (NetworkId, EndpointId);
 /// The keys of the endpoints' records that a desired state was computed from.
 #[derive(Debug, Clone, PartialEq, Eq, Default)]
 pub struct EndpointIndex {
-    /// All endpoints, by their groups.
+    /// All endpoints, ordered by network and service.
     members: BTreeSet<(Group, EndpointId)>,
     /// The endpoints on this node.
     pub(crate) local: BTreeSet<EndpointKey>,
-    /// The endpoints on other nodes that have a routed address.
+    /// The endpoints on other nodes whose IPv6 address is routed from outside the cluster.
     pub(crate) routed: BTreeSet<EndpointKey>,
-    /// The VIPs and published ports that lead to the groups.
+    /// The VIPs and published ports of the services.
     destinations: BTreeSet<SlotKey>,
 }
 
@@ -59,7 +59,7 @@ impl EndpointIndex {
         })
     }
 
-    /// The endpoints of a group.
+    /// The endpoints of one service on one network.
     pub(crate) fn members(&self, group: Group) -> impl Iterator<Item = EndpointKey> {
         let all = (group, EndpointId::MIN)..=(group, EndpointId::MAX);
         self.members.range(all).map(|&((network, _), id)| (network, id))

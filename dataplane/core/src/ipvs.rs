@@ -4,9 +4,10 @@
 //! MAC from that server's neighbour entry. That MAC identifies the endpoint, so the BPF programs
 //! can forward the packet from there.
 //!
-//! The hash tables of `mh` and `sh` depend on the order in which real servers were added. That of
-//! `mh` also depends on the last nonzero weight of a draining server. So the desired state includes
-//! both, and nodes with different histories choose the same server.
+//! The hash tables of the `mh` and `sh` schedulers depend on the order in which real servers were
+//! added. The `mh` table also depends on the last nonzero weight of a draining server. The desired
+//! state includes that order and that weight, so that nodes with different histories choose the
+//! same server.
 
 use std::{
     collections::{BTreeMap, BTreeSet},
@@ -38,9 +39,10 @@ pub const SERVERS_MAX: usize = 4093;
 const FALLBACK: u32 = 0x8;
 /// `IP_VS_SVC_F_SCHED2`: `mh` and `sh` include the client's port in the hash.
 const WITH_PORT: u32 = 0x10;
-/// `sh` assigns its 256 buckets in laps. In each lap a server gets as many buckets as its weight.
-/// Weights are scaled down to about this sum, so that the last, incomplete lap does not skew the
-/// shares much.
+/// The approximate sum to which weights are scaled down for the `sh` scheduler.
+///
+/// `sh` fills its 256 buckets by cycling through the servers, and gives each as many buckets as its
+/// weight. A small sum keeps the last, incomplete cycle from skewing the shares much.
 const SH_LAP: u32 = 64;
 
 /// Identifies a virtual service.
@@ -275,8 +277,8 @@ impl Step {
         }
     }
 
-    /// Whether the step is a repair: the desired state of the object that it changes is the same in
-    /// both tables.
+    /// Whether the step repairs damage, rather than applying a change: the object that it touches
+    /// has the same desired state in `before` and in `now`.
     #[must_use]
     pub fn repairs(&self, before: &Table, now: &Table) -> bool {
         match self {
@@ -356,8 +358,9 @@ fn service_steps(key: Virtual, wanted: &Service, held: Option<&HeldService>, out
     let held = held.map_or(&[][..], |held| &held.servers);
     let mut unmatched: BTreeMap<SocketAddr, HeldServer> =
         held.iter().map(|current| (current.at, *current)).collect();
-    // The last nonzero weight of a drained server cannot be read. Assume that it is out of date if
-    // the scheduler or the weight of any server changes.
+    // `mh` still uses the last nonzero weight of a drained server, but the kernel does not report
+    // that weight. Assume that it is out of date if the scheduler or the weight of any server
+    // changes.
     let has_new_weight = |server: &Server| {
         unmatched
             .get(&server.at)
@@ -395,8 +398,9 @@ fn service_steps(key: Virtual, wanted: &Service, held: Option<&HeldService>, out
     }
     out.append(&mut deferred);
     out.extend(unmatched.into_keys().map(|at| Step::DeleteServer(key, at)));
-    // With a single active server all nodes agree anyway, and moving it would leave no server to
-    // choose.
+    // Hashing schedulers need the same server order on all nodes. Do not reorder a single active
+    // server: all nodes choose it anyway, and deleting it to add it again would briefly leave no
+    // server.
     let active = wanted.servers.iter().filter(|server| !server.draining).count();
     if wanted.scheduler.hashes() && active > 1 {
         // IPVS can only append a server. So the longest prefix of the wanted servers that is
@@ -404,7 +408,8 @@ fn service_steps(key: Virtual, wanted: &Service, held: Option<&HeldService>, out
         let mut before = order.iter();
         let in_order = wanted.servers.iter().take_while(|server| before.any(|at| *at == server.at));
         for server in &wanted.servers[in_order.count()..] {
-            // The server keeps its flows, because the BPF programs remember each flow's backend.
+            // Deleting the server does not break its flows, because the BPF programs remember each
+            // flow's backend.
             out.push(Step::DeleteServer(key, server.at));
             out.push(Step::AddServer(key, server.at, server.weight));
             out.extend(drain(server));

@@ -36,9 +36,9 @@ pub fn table(backends: &[(EndpointId, Weight)], seed: u64) -> Vec<EndpointId> {
     fill(backends, seed, 0)
 }
 
-/// Like [`table`], but with a single size for up to 80 backends. Otherwise clients that should stay
-/// with their backend would move whenever a small service changes tier, as it does in every rolling
-/// update of 3 replicas.
+/// Like [`table`], but with a single table size for up to 80 backends. Otherwise clients that
+/// should stay with their backend would move whenever a small service's table changes size, as it
+/// does in every rolling update of 3 replicas.
 #[must_use]
 pub fn steady_table(backends: &[(EndpointId, Weight)], seed: u64) -> Vec<EndpointId> {
     fill(backends, seed, STEADY_BACKENDS)
@@ -65,7 +65,8 @@ fn fill(backends: &[(EndpointId, Weight)], seed: u64, min_backends: usize) -> Ve
             *credit += *weight;
             let Some(rest) = credit.checked_sub(heaviest) else { continue };
             *credit = rest;
-            // A walk visits every slot once in `size` steps and `left > 0`, so it finds a free one.
+            // The backend's permutation visits every slot once in `size` steps, and `left > 0`, so
+            // this loop finds a free slot.
             let slot = loop {
                 let slot = &mut slots[walk.step(size)];
                 if slot.is_none() {
@@ -169,8 +170,8 @@ mod tests {
         all
     }
 
-    /// The bound does not hold for every service. In about 3 of 1,000, two walks keep colliding and
-    /// more slots move.
+    /// The test allows outliers: in about 3 of 1,000 services, the slot permutations of two
+    /// backends keep colliding, and more slots move.
     #[test]
     fn removing_one_of_20_backends_moves_at_most_one_and_a_half_shares() {
         let moved = shares_moved(20, super::table);

@@ -1,18 +1,19 @@
 //! Our nft tables, as text for `nft -f`.
 //!
-//! Both families have the same rules:
+//! A `gw0` is a task's interface for its default route. Both families have the same rules:
 //!
-//! - Traffic from a `gw0` to the outside is masqueraded as the node.
-//! - `gw0`s cannot reach each other through the host's routing. A routed IPv6 address is public,
-//!   so a task reaches it like any address outside.
-//! - Packets from a `gw0` to the ingress network's additional subnets are dropped. The programs
+//! - Traffic from a `gw0` that leaves the cluster is masqueraded as the node.
+//! - `gw0`s cannot reach each other through the host's routing. The exception is an IPv6 address
+//!   that is routed from outside the cluster: it is public, so tasks reach it like any external
+//!   address.
+//! - Packets from a `gw0` to the ingress network's additional subnets are dropped. The BPF programs
 //!   drop such packets for the first subnet only.
-//! - From outside, only replies are forwarded to a `gw0`. Published ports take the BPF path, and no
-//!   other traffic should come in.
-//! - Where only we have enabled forwarding, only those replies are forwarded, so the host does not
-//!   become a router between its links.
+//! - From outside the cluster, only replies are forwarded to a `gw0`. The BPF programs deliver the
+//!   traffic of published ports, and no other traffic should come in.
+//! - On links where we enabled forwarding and the host did not, only those replies are forwarded,
+//!   so the host does not become a router between its links.
 //!
-//! An interface on a local network counts as a `gw0`. The rules know it by its link's name and not
+//! An interface on a local network counts as a `gw0`. The rules match it by its link's name and not
 //! by its subnet, so that starting an ordinary container does not run `nft`.
 
 use std::collections::BTreeSet;
@@ -34,12 +35,15 @@ pub const fn table_of(family: Family) -> (&'static str, &'static str) {
     }
 }
 
-/// Matches the host sides of interfaces on local networks, by the first digit of their endpoint
-/// ids.
+/// Matches the host sides of interfaces on local networks. A veth is named after its endpoint id,
+/// and the ids on local networks begin with the digit 8.
 const LOCAL_LINKS: &str = "\"mv8*\"";
 
-/// Builds the body of the IPv4 table for the ranges that `gw0` addresses come from. We have enabled
-/// forwarding on the `unforwarded` links. The ranges are in the order of `desired::gateway_ranges`.
+/// Builds the body of the IPv4 table.
+///
+/// `gateway_ranges` are the ranges that `gw0` addresses come from, in the order of
+/// `desired::gateway_ranges`. `unforwarded` are the links on which we enabled forwarding and the
+/// host did not.
 #[must_use]
 pub fn table(gateway_ranges: &[IpNetwork], unforwarded: &BTreeSet<String>) -> String {
     Exceptions::default().table(gateway_ranges, unforwarded)
@@ -91,8 +95,10 @@ impl Exceptions {
         )
     }
 
-    /// [`table6`] with these exceptions. One setting enables forwarding from all links, including
-    /// those that appear later, so the rule names the exempt links.
+    /// [`table6`] with these exceptions.
+    ///
+    /// One sysctl enables IPv6 forwarding from all links, including those that appear later. So the
+    /// rule that drops transit traffic matches every link except a list of exempt ones.
     pub(crate) fn table6(&self, host: &HostIpv6) -> String {
         let mut from = "iifname != \"mv*\"".to_owned();
         if !host.forced.is_empty() {
@@ -105,9 +111,12 @@ impl Exceptions {
     }
 }
 
-/// The rule for the ranges that the programs do not know: all but the node-local range and the
-/// first subnet of the ingress network. It names the sources too, because a client of a published
-/// port may have an address in such a subnet, and its replies come from the node's address.
+/// The rule that drops tasks' packets to the ingress network's additional subnets. The BPF programs
+/// do that only for its first subnet and for the node-local `gw0` range.
+///
+/// The rule matches only `gw0` source addresses. An external client of a published port may have an
+/// address in an additional subnet, and the replies to it, which come from the node's address, must
+/// pass.
 fn drop_to_added_subnets(gateway_ranges: &[IpNetwork]) -> String {
     let added = format_ranges(Family::V4, gateway_ranges.get(2..).unwrap_or_default());
     if added.is_empty() {
@@ -122,9 +131,9 @@ fn set_of(links: &BTreeSet<String>) -> String {
     format!("{{ {} }}", links.join(", "))
 }
 
-/// The rules that drop the packets that match `from`, unless they are for a task. With
-/// br_netfilter, bridged packets also pass the chain, with the bridge as both the input and the
-/// output interface.
+/// The rules that drop the packets that match `from`, unless they are for a task or stay on one of
+/// the `bridges`. The second exception is needed because br_netfilter passes bridged packets
+/// through this chain too, with the bridge as both the input and the output interface.
 fn drop_unless_bridged(from: &str, bridges: &BTreeSet<String>) -> String {
     let accept = |link: &String| format!("\t\tiifname \"{link}\" oifname \"{link}\" accept\n");
     bridges.iter().map(accept).chain([format!("\t\t{from} oifname != \"mv*\" drop\n")]).collect()
@@ -142,8 +151,8 @@ fn format_ranges(family: Family, gateway_ranges: &[IpNetwork]) -> String {
     ranges.join(", ")
 }
 
-/// The rules for connections to a routed task on this node, whose `gw0` has an address outside
-/// `ranges`.
+/// The rules that let this node's tasks connect to a local task whose IPv6 address is routed from
+/// outside the cluster. Such an address is recognised by lying outside `ranges`.
 fn accept_routed(ranges: &str) -> String {
     let between = "\t\tiifname \"mv*\" oifname \"mv*\"";
     format!(

@@ -90,7 +90,8 @@ pub fn endpoint_of(name: &str) -> Option<EndpointId> {
 /// The purpose of one of our VXLAN devices.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash)]
 pub enum Tunnel {
-    /// Carries clear networks, together with the BPF programs.
+    /// Carries the traffic of unencrypted networks, where the BPF programs do not encapsulate or
+    /// decapsulate it themselves.
     Clear,
     /// Carries encrypted networks when the kernel does the encryption. All its traffic is inside
     /// ESP.
@@ -111,7 +112,7 @@ impl Tunnel {
     }
 }
 
-/// The name of the VXLAN device of clear networks.
+/// The name of the VXLAN device of unencrypted networks.
 pub const VXLAN_NAME: &str = "mesh-vxlan";
 /// The name of the VXLAN device of encrypted networks.
 pub const ENCRYPTED_LINK_NAME: &str = "mesh-esp";
@@ -120,12 +121,13 @@ pub const ENCRYPTED_VXLAN_PORT: u16 = 4790;
 /// The alias that marks our links.
 pub const LINK_ALIAS: &str = "mesh";
 
-/// Where a program is attached.
+/// Where a BPF program is attached.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash)]
 pub enum Hook {
     /// Ingress of a veth's host side.
     FromTask(EndpointId),
-    /// Egress of the host side of a `gw0` with rules.
+    /// Egress of a veth's host side, if the interface leads to the host (as a `gw0` does) and has
+    /// network policy rules.
     ToTask(EndpointId),
     /// Ingress of the underlay link, unless that is an L3 device.
     FromUplink,
@@ -135,10 +137,11 @@ pub enum Hook {
     /// Ingress of another link that published ports answer on, by its kernel index. It runs the
     /// same program as [`Hook::FromUplink`].
     FromLink(u32),
-    /// Egress of such a link. It runs the same program as [`Hook::ToUplink`].
+    /// Egress of a link, other than the uplink, that published ports answer on. It runs the same
+    /// program as [`Hook::ToUplink`].
     ToLink(u32),
-    /// Like [`Hook::FromLink`], for an L3 device, which has no Ethernet headers. The uplink may be
-    /// one.
+    /// Like [`Hook::FromLink`], for an L3 device, which has no Ethernet headers. An uplink that is
+    /// an L3 device uses this hook too.
     FromBare(u32),
     /// Like [`Hook::ToLink`], for an L3 device.
     ToBare(u32),
@@ -148,8 +151,8 @@ pub enum Hook {
     FromSealed,
     /// Egress of the encrypted link, if that link is our VXLAN device.
     ToSealed,
-    /// Egress of the encrypted link, by its kernel index, if that link is the TAP and the BPF path
-    /// is on.
+    /// Egress of the packet process's TAP device, by its kernel index. It is used only if
+    /// encryption in BPF is enabled.
     ToTap(u32),
     /// Ingress of the link to IPVS.
     FromIpvs,
@@ -193,7 +196,7 @@ pub enum MapId {
 }
 
 impl MapId {
-    /// All these maps.
+    /// All BPF maps that the daemon fills.
     pub const ALL: [Self; 15] = [
         Self::Addresses,
         Self::Endpoints,
@@ -235,8 +238,8 @@ impl MapId {
     }
 }
 
-/// An object that has our mark but is not one that we create, such as a copy or a renamed link. It
-/// is always removed.
+/// An object that carries our alias, route protocol or BPF program, but that we would not create,
+/// such as a copy or a renamed link. It is always removed.
 #[derive(Debug, Clone, PartialEq, Eq, PartialOrd, Ord, Hash)]
 pub enum Stray {
     /// A link of a type that we create, with our alias but with a name that we do not use.
@@ -275,7 +278,8 @@ pub enum Stray {
         /// The filter's handle.
         handle: u32,
     },
-    /// One of our programs that is attached by a tcx link other than its hook's, or without a link.
+    /// One of our BPF programs that is attached through tcx, but not by the tcx link that we keep
+    /// for its hook. It may have no tcx link at all.
     Tcx {
         /// The link's kernel index.
         index: u32,
@@ -295,8 +299,10 @@ pub enum RouteTable {
     Main,
     /// The table that [`Key::ReplyRule`] selects.
     Reply,
-    /// A table that no rule selects. A copy of a route here records that the task got that route,
-    /// and may change or delete it. The copy outlives the daemon, and is removed with the link.
+    /// A table that is used only for bookkeeping: no rule selects it.
+    ///
+    /// A copy of a route here records that the route was installed once, so we do not restore it if
+    /// the task changes or deletes it. The copy outlives the daemon, and is removed with the link.
     Receipt,
 }
 
@@ -305,7 +311,8 @@ pub enum RouteTable {
 pub enum Forwarding6 {
     /// The kernel forwards IPv6 packets only with this setting, and then from every link.
     All,
-    /// The programs look IPv6 routes up as if the packet came from `lo`.
+    /// The setting of `lo`. It is needed because the BPF programs look up IPv6 routes as if the
+    /// packet came from `lo`.
     Loopback,
 }
 
@@ -381,7 +388,8 @@ pub enum Key {
     Table(u32),
     /// `SERVICES`.
     Service(u32),
-    /// `ADDRESSES`; VNI 0 has the node-local `gw0` range and the routed addresses.
+    /// An entry of `ADDRESSES`, by VNI and address. VNI 0 holds the node-local `gw0` range, and the
+    /// IPv6 addresses that are routed from outside the cluster.
     MapAddress(u32, IpAddr),
     /// `PUBLISHED`.
     Published(Protocol, u16),
@@ -393,7 +401,7 @@ pub enum Key {
     IpvsLink,
     /// A map entry with a key that we would never write.
     Unknown(MapId, Vec<u8>),
-    /// An object that has our mark but that we would not create.
+    /// An object that looks like ours, but that we would not create. See [`Stray`].
     Stray(Ns, Stray),
     /// An attached program.
     Hook(Hook),
@@ -451,9 +459,10 @@ pub enum Value {
         service: u32,
         /// The task's port.
         target: u16,
-        /// Where the mesh answers.
+        /// Where the routing mesh answers, given that a host program may own the port.
         answers: Answers,
-        /// The port's families, and which of them are bound.
+        /// The address families in which the port answers, and whether each is restricted to the
+        /// addresses in `BINDINGS`.
         exposure: Exposure,
         /// See [`Service::idle`](crate::Service::idle).
         idle: bool,
@@ -478,7 +487,7 @@ pub struct TaskRoute {
     pub endpoint: EndpointId,
     /// The next hop, or `None` if the destination is on-link.
     pub gateway: Option<IpAddr>,
-    /// The route's MTU, or 0 if that of the interface applies.
+    /// The route's MTU, or 0 if the interface's MTU applies.
     pub mtu: u32,
     /// The MSS that TCP announces, or 0 if it follows from the MTU.
     pub advmss: u32,
@@ -592,8 +601,8 @@ impl Key {
             Self::Node(_) => 9,
             Self::Vtep(_) => 10,
             Self::LocalAddr(_) | Self::FixedMac(_) | Self::PolicyNetns(_) => 11,
-            // A range with a prefix may exclude addresses from the catch-all range, so it is
-            // created first and removed last.
+            // A narrower range may exclude addresses from the /0 range, so it is created before the
+            // /0 range and removed after it.
             Self::LocalRange(range) if range.prefix() > 0 => 11,
             Self::Config | Self::LocalRange(_) => 12,
             Self::Endpoint(_) => 13,
@@ -602,11 +611,12 @@ impl Key {
             Self::Service(_) => 16,
             Self::MapAddress(..) | Self::SharedPort(..) => 17,
             Self::Published(..) => 18,
-            // A new binding opens an address, so the port must lead to its service by then.
+            // A new binding makes a published port answer at another address, so the port's entry
+            // must already point at the right service.
             Self::Binding(..) | Self::Unknown(..) => 19,
-            // The egress program treats packets without the mesh's mark as the host's own. The
-            // other programs of an earlier release do not set that mark, so they must be replaced
-            // first.
+            // The egress program treats packets without the mesh's mark as the host's own. During
+            // an upgrade, the earlier release's programs at the other hooks do not set that mark,
+            // so they must be replaced first.
             Self::Hook(Hook::ToUplink | Hook::ToLink(_) | Hook::ToBare(_)) => 21,
             Self::Hook(_) => 20,
             // Packets may go to IPVS only after the program that receives them back is attached.
@@ -615,10 +625,11 @@ impl Key {
         }
     }
 
-    /// The position in the order of deletion. It is the reverse of creation, except for the
-    /// programs on task links. A veth without its program would pass the task's frames to the
-    /// host's stack. So the program is removed last, after the link, which is removed once no map
-    /// refers to it.
+    /// The position in the order of deletion. It is the reverse of creation, except for the BPF
+    /// programs on task links.
+    ///
+    /// A veth without its program would pass the task's frames to the host's stack. So the map
+    /// entries go first, then the link, and the program last.
     pub(crate) fn delete_rank(&self) -> u8 {
         match self {
             Self::Hook(Hook::FromTask(_) | Hook::ToTask(_) | Hook::TaskLo(_)) => u8::MAX,

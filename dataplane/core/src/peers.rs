@@ -1,5 +1,5 @@
-//! How this node reaches each other node: whether there is a clear tunnel, whether the programs or
-//! the VXLAN device encapsulate, and the path MTU.
+//! How this node reaches each other node: whether there is an unencrypted tunnel, whether the BPF
+//! programs or the VXLAN device encapsulate, and the path MTU.
 
 use std::{
     collections::{BTreeMap, BTreeSet},
@@ -16,13 +16,14 @@ use crate::{
 /// The evidence for a node's claim to a tunnel address, from the weakest to the strongest.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
 enum Claim {
-    /// The node is lost, so another node may have its address by now.
+    /// The managers consider the node lost, so another node may have its address by now.
     Stale,
-    /// A neighbour reports the address, and nothing has checked it.
+    /// A node behind NAT reports this private address as its own, and nothing has checked that.
     Reported,
-    /// The managers give this public address to one ready node only.
+    /// The address is a public one from the store. The managers allow only one ready node to have
+    /// it.
     Stored,
-    /// A neighbour has proved its identity at this private address.
+    /// A node behind NAT has proved its identity at this private address.
     Verified,
     /// The address is this node's own.
     Own,
@@ -31,7 +32,7 @@ enum Claim {
 /// The nodes of the cluster, as seen from this one.
 pub(crate) struct Peers<'a> {
     input: &'a Input<'a>,
-    /// The addresses that more than one node binds.
+    /// The private addresses that more than one node has on its own link.
     shared: BTreeSet<Ipv4Addr>,
 }
 
@@ -56,8 +57,9 @@ impl<'a> Peers<'a> {
         !self.shared.is_empty()
     }
 
-    /// The address that identifies a node as the source of clear packets. The public address of an
-    /// outbound-only node does not: every machine behind its router sends from there.
+    /// The source address that identifies a node's unencrypted tunnel packets. A node that accepts
+    /// no inbound connections has none, because every machine behind its router sends from the same
+    /// public address.
     fn source(&self, node: &NodeRecord) -> Option<IpAddr> {
         if node.number == self.input.node {
             return Some(self.input.underlay.vtep);
@@ -65,10 +67,11 @@ impl<'a> Peers<'a> {
         (!node.is_outbound_only()).then_some(node.vtep)
     }
 
-    /// The node that each source of clear packets stands for. The managers cannot make private
-    /// addresses unique, so a node could report another node's address. That node's packets would
-    /// then be dropped as forged. The strongest claim gets the address. On a tie, the newest node
-    /// wins.
+    /// Maps each source address of unencrypted tunnel packets to the node that sends from it.
+    ///
+    /// The managers cannot make private addresses unique, so a node could report another node's
+    /// address. The real owner's packets would then be dropped as forged. So the node with the
+    /// strongest [`Claim`] gets the address. On a tie, the newest node wins.
     pub(crate) fn sources(&self) -> BTreeMap<IpAddr, NodeNumber> {
         let claim = |node: &NodeRecord| match self.input.records.neighbours.get(&node.number) {
             _ if node.number == self.input.node => Claim::Own,
@@ -84,7 +87,8 @@ impl<'a> Peers<'a> {
         sources
     }
 
-    /// The clear tunnel to a node. There is none if either end is outbound-only.
+    /// The unencrypted tunnel to a node. There is none if either end accepts no inbound
+    /// connections, as behind a home router.
     pub(crate) fn clear(&self, node: &NodeRecord) -> Option<NodeEntry> {
         let (underlay, vtep) = (self.input.underlay, self.source(node)?);
         if node.number == self.input.node {
@@ -93,7 +97,8 @@ impl<'a> Peers<'a> {
         if self.own().is_some_and(NodeRecord::is_outbound_only) {
             return None;
         }
-        // The programs send only on the uplink, and only with Ethernet headers.
+        // The BPF programs send only on the uplink, and only with Ethernet headers. In any other
+        // case, `NO_ADDRESS` leaves the sending to the VXLAN device.
         let next_hop = if underlay.is_l3_device() || underlay.detours.contains_key(&vtep) {
             NO_ADDRESS
         } else {
@@ -102,7 +107,8 @@ impl<'a> Peers<'a> {
         Some(NodeEntry { vtep, next_hop, mtu: 0, shared: None })
     }
 
-    /// A node's value in `NODES`. Every node has one, since replies to its clients need it.
+    /// A node's value in `NODES`. Even a node without an unencrypted tunnel gets an entry, because
+    /// replies to the clients that it forwards here must return through it.
     pub(crate) fn entry(&self, node: &NodeRecord) -> NodeEntry {
         let encrypted = self.input.records.ingress().is_some_and(|network| network.encrypted);
         let none = NodeEntry { vtep: NO_ADDRESS, next_hop: NO_ADDRESS, mtu: 0, shared: None };
@@ -113,8 +119,9 @@ impl<'a> Peers<'a> {
         }
     }
 
-    /// The largest inner IP packet that reaches a node, or 0 if the uplink is the limit. A lower
-    /// MTU on one of this host's links applies at once, before any probe has found it.
+    /// The largest inner IP packet that reaches a node, or 0 if the uplink is the limit. If the
+    /// host reaches the node through another link with a lower MTU, that MTU applies at once,
+    /// without waiting for probes.
     pub(crate) fn path_mtu(&self, node: &NodeRecord, encrypted: bool) -> u32 {
         let Input { underlay, path_mtu, clear_path_mtu, .. } = self.input;
         let probed = if encrypted { path_mtu } else { clear_path_mtu }.get(&node.number).copied();
@@ -124,15 +131,15 @@ impl<'a> Peers<'a> {
         probed.into_iter().chain(link.map(inside)).min().map_or(0, Mtu::get)
     }
 
-    /// Whether the clear tunnel to some node has a path MTU below IPv6's minimum.
+    /// Whether the unencrypted tunnel to some node has a path MTU below IPv6's minimum.
     pub(crate) fn has_low_path_mtu(&self) -> bool {
         let mut nodes = self.input.records.nodes.values();
         nodes.any(|node| (1..Mtu::MIN.get()).contains(&self.path_mtu(node, false)))
     }
 }
 
-/// The IPv4 address that a node has on its own link. It is the same whether or not the node is a
-/// neighbour.
+/// The IPv4 address that a node has on its own link. For a node behind NAT this is its private
+/// address, whether or not this node can reach it there.
 fn bound_address(node: &NodeRecord) -> Option<Ipv4Addr> {
     let bound = node.nat.map_or([node.vtep, node.address], |nat| [nat.vtep, nat.address]);
     bound.into_iter().find_map(|address| match address {

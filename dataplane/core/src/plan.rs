@@ -78,8 +78,9 @@ impl fmt::Display for Op {
 /// A part of the desired state that cannot be achieved, whatever the kernel does.
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
 pub enum Refusal {
-    /// `MAGLEV` has no room even for the list of a service's backends. A service that has a slice
-    /// keeps it, with a part of the list.
+    /// `MAGLEV` has no room even for a service's smallest table, which lists each backend once. If
+    /// the service already has a slice of the map, it keeps that slice, filled with some of its
+    /// backends.
     #[error(
         "service {service}: MAGLEV has no free slice of {needed} of its {capacity} entries, \
          which is a fixed limit: run fewer services, or give large ones fewer replicas"
@@ -106,12 +107,12 @@ pub struct Plan {
 /// Plans the operations that turn `observed` into `desired`. The plan is safe under traffic, and
 /// has three phases:
 ///
-/// 1. Remove strays, which may occupy a name or a port that is needed. Remove entries that refer to
-///    a deleted link, before a new link can get its index. Remove veth pairs that must be
-///    recreated, or whose name in the task is needed, with the entries that refer to them. Close
-///    published ports wherever they are to stop answering.
-/// 2. Create and update objects, each after the objects that it refers to: endpoints, then tables,
-///    services and addresses, and programs last.
+/// 1. Remove stray copies of our objects, which may occupy a name or a port that is needed. Remove
+///    entries that refer to a deleted link, before a new link can get its index. Remove veth pairs
+///    that must be recreated, or whose name in the task another interface needs, with the entries
+///    that refer to them. Close published ports wherever they are to stop answering.
+/// 2. Create and update objects, each after the objects that it refers to: endpoints, then backend
+///    tables, services and addresses, and BPF programs last.
 /// 3. Remove the objects that are no longer desired, in reverse order.
 #[must_use]
 pub fn plan(desired: &Desired, tables: &mut Tables, observed: &Observed) -> Plan {
@@ -139,8 +140,9 @@ pub(crate) fn ops(
         .iter()
         .filter(|(key, value)| is_dangling(key) || is_doomed(key, value, &doomed))
         .map(|(key, _)| *key)
-        // An entry that only refers to the link is rewritten if it is still desired. Otherwise it
-        // is removed in phase 3.
+        // Entries of `ENDPOINTS` and `CONFIG` that refer to a removed link are not deleted early.
+        // They are rewritten if they are still desired, and otherwise deleted at the end of the
+        // plan.
         .filter(|key| !matches!(key, Key::Endpoint(_) | Key::Config) || want.contains_key(*key))
         .collect();
     early.sort_by_key(|key| (key.delete_rank(), (*key).clone()));
@@ -179,8 +181,8 @@ pub(crate) fn ops(
     ops
 }
 
-/// Whether the operation would restore a route that its task owns and has removed. That would send
-/// a VPN client's traffic past its tunnel.
+/// Whether the operation would restore a route that the task was allowed to remove, and has
+/// removed. If the task is a VPN client, its traffic would then bypass the VPN.
 fn overrules_task(op: &Op, seen: &BTreeMap<&Key, &Value>) -> bool {
     let Op::Put { key, value: Value::Route(route), old: None } = op else { return false };
     let Key::Route(netns, RouteTable::Main, to) = *key else { return false };
@@ -188,8 +190,10 @@ fn overrules_task(op: &Op, seen: &BTreeMap<&Key, &Value>) -> bool {
     matches!(receipt, Some(Value::Route(recorded)) if recorded.endpoint == route.endpoint)
 }
 
-/// Like [`Key::rank`], but a filtered veth gets its first programs directly after the link, because
-/// a process may already run in its namespace. They drop all packets until `PORTS` has the link.
+/// Like [`Key::rank`], except for a veth that has network policy rules and no BPF programs yet.
+///
+/// Its programs are attached directly after the link is created, because a process may already run
+/// in its namespace. The programs drop all packets until `PORTS` has an entry for the link.
 fn creation_rank(key: &Key, want: &BTreeMap<&Key, &Value>, seen: &BTreeMap<&Key, &Value>) -> u8 {
     let Key::Hook(Hook::FromTask(id) | Hook::ToTask(id)) = *key else { return key.rank() };
     let (veth, port) = (Key::Veth(id), Key::Port(LinkRef::Veth(id)));
@@ -217,8 +221,8 @@ fn restrict_port<'a>(
         Key::Binding(_, _, address) => Family::of(*address),
         _ => Family::V4,
     };
-    // If the port will answer at all addresses of a family, its bindings stay until then, so that
-    // their addresses keep answering.
+    // If the port is about to answer at all addresses of a family, do not delete its bindings in
+    // that family yet. Their addresses would stop answering until the port's entry is updated.
     let is_lost =
         |binding: &Key| !want.contains_key(binding) && wanted.is_bound(family_of(binding));
     let present = seen.range::<Key, _>(bindings.clone()).map(|(binding, _)| *binding);
@@ -260,7 +264,8 @@ fn put(key: &Key, value: &Value, seen: &BTreeMap<&Key, &Value>, maglev: &[u64]) 
     })
 }
 
-/// Whether the key is a stray, or an entry for a link that is not one of our veths.
+/// Whether the key is a stray copy of one of our objects, or a map entry for a link that is not one
+/// of our veths.
 fn is_dangling(key: &Key) -> bool {
     match key {
         Key::Port(link) | Key::PolicyNetns(link) => !matches!(link, LinkRef::Veth(_)),

@@ -7,8 +7,9 @@
 //! on other nodes. If the program listened only on loopback, it keeps only loopback. If it listened
 //! only on IPv6, it keeps IPv6.
 //!
-//! A program conflicts only where the port would answer. So a port is checked again before it
-//! answers at more addresses, and its owner is decided again when the service names other places.
+//! A host program conflicts only at the addresses where the published port would answer. So a port
+//! is checked again before it answers at more addresses, and its owner is decided again when the
+//! service binds it to other addresses or links.
 //!
 //! This module is pure. The caller looks up which programs hold sockets, and only for the ports in
 //! [`Ports::pending`].
@@ -60,13 +61,14 @@ pub struct PublishedPort {
     pub service: ServiceId,
     /// Where the mesh answers.
     pub answers: Answers,
-    /// The name of the host program that had the port first, wherever the mesh does not answer.
+    /// The name of the host program that had the port first. It keeps the port at the addresses
+    /// that `answers` excludes.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub program: Option<String>,
     /// The name of the host program that had the port first on IPv6, and keeps it there.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub program6: Option<String>,
-    /// The places that the service names for the port.
+    /// The host addresses and links to which the service binds the port.
     #[serde(default, skip_serializing_if = "BTreeSet::is_empty")]
     pub places: BTreeSet<Place>,
     /// The addresses that were checked for host programs. The port answers at no others.
@@ -85,14 +87,14 @@ pub struct Claim {
     places: BTreeSet<Place>,
     /// Where the port is to answer.
     pub reach: Reach,
-    /// The families in which a host program may still take the port.
+    /// The address families that must still be checked for a host program that has the port.
     unchecked: BTreeSet<Family>,
 }
 
 /// The published ports of a node, with their owners.
 #[derive(Debug, Clone, PartialEq, Eq, Default)]
 pub struct Ports {
-    /// Copies share this map until a port changes.
+    /// The ports whose owner has been decided. Clones share this map until a port changes.
     known: Arc<BTreeMap<PortKey, PublishedPort>>,
     /// See [`Claims::contested`].
     contested: BTreeSet<PortKey>,
@@ -100,8 +102,8 @@ pub struct Ports {
     /// Ports to check for host programs: new ports, ports that are to answer at more addresses, and
     /// ports that the mesh has taken but that are not yet protected against `bind`.
     pending: BTreeMap<PortKey, Claim>,
-    /// Ports at which the mesh answers according to the kernel's maps. This applies to ports that
-    /// are missing from `known`.
+    /// The ports at which the mesh already answered when the daemon started, according to the
+    /// kernel's maps. This set is consulted only for ports that are missing from `known`.
     answered: BTreeSet<PortKey>,
     /// Whether the ports that the mesh owns must be checked again.
     recheck: bool,
@@ -127,8 +129,10 @@ impl Ports {
     }
 
     /// Forgets ports that are no longer published or that another service now publishes, and marks
-    /// new ports to be checked. A port stops answering at an address at once, and starts only after
-    /// a check.
+    /// new ports to be checked.
+    ///
+    /// A port stops answering at a removed address at once, but answers at a new address only after
+    /// the check for host programs.
     pub fn follow(&mut self, node: NodeNumber, records: &RecordSet, underlay: &Underlay) {
         let ingress = records.ingress();
         let mut claims = Claims::new(ingress, underlay);
@@ -155,8 +159,9 @@ impl Ports {
         }
     }
 
-    /// Like [`Self::adopt`], but preserves the owners of the services' ports. The cluster's records
-    /// may not have arrived yet, so such a port may still be published.
+    /// Like [`Self::adopt`], but remembers the owners of services' ports that are missing from
+    /// `claims`. The cluster's records may not have arrived yet, so such a port may still be
+    /// published.
     fn adopt_local(&mut self, claims: BTreeMap<PortKey, Claim>) {
         let mut service_ports = BTreeMap::clone(&self.known);
         service_ports
@@ -170,8 +175,11 @@ impl Ports {
         Arc::make_mut(&mut self.known).extend(service_ports);
     }
 
-    /// Like [`Self::follow`] after an earlier call with `old`, but reads only the `changed`
-    /// records. Changes nothing and returns false if other records may claim the same ports.
+    /// An incremental [`Self::follow`] that reads only the `changed` records. The previous call
+    /// must have been for `old`.
+    ///
+    /// If other records may claim the same ports, this changes nothing and returns false, and the
+    /// caller must use [`Self::follow`].
     pub fn follow_changes(
         &mut self,
         node: NodeNumber,
@@ -221,7 +229,7 @@ impl Ports {
         true
     }
 
-    /// Replaces all claims with these.
+    /// Replaces all requests for published ports on this node with `claims`.
     fn adopt(&mut self, claims: BTreeMap<PortKey, Claim>) {
         let all = Arc::make_mut(&mut self.known);
         all.retain(|port, known| claims.get(port).is_some_and(|it| it.service == known.service));
@@ -343,8 +351,10 @@ impl PublishedPort {
         }
     }
 
-    /// Gives a program its part of the port. A program that has the port on IPv4 outside loopback
-    /// gets IPv6 too, so that a node's name does not lead to two different servers.
+    /// Gives the port to a host program in `family`, except where `remaining` lets the mesh answer.
+    ///
+    /// A program that has the port on IPv4 outside loopback gets IPv6 too, so that a node's DNS
+    /// name does not lead to two different servers.
     fn yield_to(&mut self, program: String, family: Family, remaining: Answers) {
         if family == Family::V6 {
             self.program6.get_or_insert(program);
@@ -354,8 +364,8 @@ impl PublishedPort {
         }
     }
 
-    /// Where the port answers, without the parts that host programs have. A port that has no
-    /// address on this node answers nowhere, so host programs may bind it.
+    /// Where the port answers, excluding the addresses and families that host programs keep. A port
+    /// that has no address on this node answers nowhere, so host programs may bind it.
     #[must_use]
     pub fn opening(&self) -> (Answers, Reach) {
         let mut reach = self.reach.clone();
@@ -376,8 +386,9 @@ impl PublishedPort {
 #[must_use]
 pub fn left_by(bound: IpAddr, reach: &Reach, addresses: &BTreeMap<IpAddr, bool>) -> Answers {
     match bound.to_canonical() {
-        // This holds even if the port does not answer on IPv6. The guard at `bind` cannot tell such
-        // a socket from a dual-stack one, and would refuse the program when it restarts.
+        // A program on `::` is recorded as the IPv6 owner even if the published port does not
+        // answer on IPv6. Our `bind` hook cannot tell its socket from a dual-stack one, and would
+        // otherwise refuse the program when it restarts.
         IpAddr::V6(v6) if v6.is_unspecified() => Answers::Nowhere,
         any if any.is_unspecified() && reach.has(Family::V4) => Answers::Nowhere,
         IpAddr::V4(v4) if v4.is_broadcast() => Answers::Everywhere,

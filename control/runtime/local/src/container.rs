@@ -17,7 +17,8 @@ use crate::{
     networks::{Leased, NetworkRequest},
 };
 
-/// Stands for no limit. Unlike [`Duration::MAX`], it can be added to a point in time.
+/// The stop grace period that stands for no limit. Unlike [`Duration::MAX`], it can be added to a
+/// point in time.
 const GRACE_MAX: Duration = Duration::from_secs(u32::MAX as u64);
 
 /// A container that belongs to no service.
@@ -57,25 +58,26 @@ pub struct Spec {
     pub restart: RestartPolicy,
     /// The container and its anonymous volumes are removed when it ends.
     pub auto_remove: bool,
-    /// The program's input ends with the input of the first client that attaches.
+    /// Whether the program's stdin is closed when the first attached client closes its input.
     pub stdin_once: bool,
     /// The columns and rows with which the program's terminal begins.
     pub console_size: Option<(u16, u16)>,
-    /// The API's own description, which clients expect back. The store never looks inside.
+    /// The container's settings in the API's JSON form, kept because clients expect to read them
+    /// back. The store never looks inside.
     pub request: serde_json::Value,
 }
 
-/// The part of a container that its runs change.
+/// The part of a container's record that changes as the container starts and stops.
 #[derive(Debug, Clone, PartialEq, Eq, Default, Serialize, Deserialize)]
 #[serde(default)]
 pub struct State {
     /// The number of the latest run. Zero before the first start.
     pub run: u64,
-    /// The phase of that run.
+    /// The phase of the latest run.
     pub phase: Phase,
     /// When the program last started. `None` if it never did.
     pub started_ms: Option<u64>,
-    /// The end of the latest run that has ended.
+    /// How the most recent finished run ended.
     pub exit: Option<Exit>,
     /// How often the policy has restarted the container since a user started it.
     pub restart_count: u32,
@@ -100,7 +102,7 @@ pub enum Phase {
     Running,
     /// The program is frozen.
     Paused,
-    /// The run has ended, and the policy asks for another.
+    /// The run has ended, and the restart policy asks for another.
     Restarting,
     /// The agent removes the container's files.
     Removing,
@@ -138,7 +140,8 @@ pub struct Stop {
     pub signal: Option<i32>,
     /// The time until SIGKILL. `None` means no limit.
     pub grace: Option<Duration>,
-    /// A start follows, so the end of this run does not remove the container.
+    /// Whether the stop is part of a restart. If so, `auto_remove` does not remove the container
+    /// when this run ends.
     pub restarts: bool,
 }
 
@@ -156,7 +159,7 @@ pub enum Status {
     Running,
     /// The program is frozen.
     Paused,
-    /// The policy is about to start the program again.
+    /// The restart policy is about to start the program again.
     Restarting,
     /// The program has ended.
     Exited,
@@ -194,7 +197,8 @@ impl Container {
         Self::new(id, format!("damaged_{}", id.hostname()), Spec::default(), 0)
     }
 
-    /// The state that users see. A start shows only once it has succeeded.
+    /// The state that users see. A container that is starting keeps its previous status until its
+    /// program runs.
     #[must_use]
     pub fn status(&self) -> Status {
         match self.state.phase {
@@ -226,7 +230,8 @@ impl Container {
             service_name: String::new(),
             service_labels: Labels::new(),
             slot: None,
-            // The container outlives any membership, and so any id of its node.
+            // A placeholder: a node's id lasts only while it is in a cluster, and the container
+            // survives joining and leaving.
             node: NodeId::from_bits(0),
             spec,
             leases: self.leased.leases.clone(),

@@ -21,14 +21,15 @@ use thiserror::Error;
 
 use crate::{Container, Exit, Phase, RestartPolicy, Stop, networks::Leased, restart};
 
-/// Docker's exit status for a start that failed for another reason than the program.
+/// Docker's exit status for a failed start for which the container's program is not to blame.
 const NOT_STARTED: i32 = 128;
 /// Docker's exit status for a program whose exit was not observed.
 const LOST: i32 = 255;
 /// SIGINT, SIGQUIT, SIGKILL and SIGTERM.
 const TERMINATING_SIGNALS: [i32; 4] = [2, 3, 9, 15];
 
-/// Why a container's state does not allow a request. The text follows the container's name.
+/// Why a container's state does not allow a request. Each message is written to be appended to the
+/// container's name.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Error)]
 pub enum Refusal {
     /// The request needs a running program.
@@ -76,7 +77,7 @@ pub enum Event {
 /// The next step that a container needs without a user's request.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum Due {
-    /// The agent's reports go to [`Container::observe`].
+    /// Wait for the agent's next status report, and pass it to [`Container::observe`].
     Report,
     /// The next run begins after this delay.
     Restart(Duration),
@@ -87,7 +88,7 @@ pub enum Due {
 /// A container's actual state, as the daemon finds it at its start.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Default)]
 pub struct Found {
-    /// The run that the agent remembers.
+    /// The number of the container's latest run, according to the agent.
     pub run: u64,
     /// Whether the container's shim is alive.
     pub is_alive: bool,
@@ -107,7 +108,8 @@ impl Container {
         }
     }
 
-    /// Whether a user's start has anything to do.
+    /// Whether a user's start request must begin a run. It need not if the container is already
+    /// starting, running or restarting.
     ///
     /// # Errors
     /// The container is paused, damaged or being removed.
@@ -121,7 +123,8 @@ impl Container {
         }
     }
 
-    /// Begins the next run: for a user if the container is idle, and else for the restart policy.
+    /// Begins the next run. If the container is idle, this is a user's start, which resets the
+    /// restart count and delay. Otherwise it is a restart by the restart policy.
     pub fn begin_run(&mut self, leased: Leased) {
         let state = &mut self.state;
         if state.phase == Phase::Idle {
@@ -139,8 +142,10 @@ impl Container {
         self.end_run(Exit { run, code: NOT_STARTED, oom: false, error: Some(error), at_ms }, 0);
     }
 
-    /// As [`Self::fail_run`], but uses up none of the policy's retries. After a boot they would all
-    /// be spent before the node has reached its managers.
+    /// Like [`Self::fail_run`], but uses up none of the restart policy's retries.
+    ///
+    /// This is for a run that needs an overlay while no manager answers. After a boot, such
+    /// failures would otherwise spend all retries before the node has reached its managers.
     pub fn postpone_run(&mut self, error: String, at_ms: u64) {
         self.state.restart_count = self.state.restart_count.saturating_sub(1);
         self.fail_run(error, at_ms);
@@ -154,7 +159,8 @@ impl Container {
         run == self.state.run && (has_started || (phase.is_active() && status.state.is_final()))
     }
 
-    /// Takes the agent's status of a run. Reports may repeat, and a short run shows only its end.
+    /// Applies the agent's status report for a run, and returns the resulting events. Reports may
+    /// repeat, and for a short run the agent may report only the end.
     pub fn observe(&mut self, run: u64, status: &TaskStatus) -> Vec<Event> {
         let mut events = Vec::new();
         if !self.is_changed_by(run, status) {
@@ -171,7 +177,8 @@ impl Container {
             events.push(Event::Start);
         }
         if status.state.is_final() {
-            // The agent may learn of a start only after the shim has seen the exit.
+            // The agent may learn of a start only after the shim has seen the exit, so clamp the
+            // start time to the exit time.
             let started_ms = self.state.started_ms.unwrap_or(at_ms).min(at_ms);
             self.state.started_ms = Some(started_ms);
             let code = status.exit_code.unwrap_or(LOST);
@@ -186,7 +193,8 @@ impl Container {
     fn end_run(&mut self, exit: Exit, ran_ms: u64) {
         let state = &mut self.state;
         let start_follows = state.stop.take().is_some_and(|stop| stop.restarts);
-        // A user gets the error of a failed start. The policy tries again, because after a boot the
+        // If a user's start fails (`delay_ms` is 0), the user gets the error and nothing is
+        // retried. If an automatic restart fails, the restart policy tries again: after a boot, the
         // container's overlay or the container whose network it joins may not be there yet.
         let skips_policy = state.stopped_by_user || (exit.error.is_some() && state.delay_ms == 0);
         state.phase = if !skips_policy && self.spec.restart.restarts(exit.code, state.restart_count)
@@ -285,18 +293,20 @@ impl Container {
         let state = &mut self.state;
         // Never reuse a run number: the agent would not start a run that it has seen end.
         state.run = state.run.max(found.run);
-        // The request that would have started the container again has died with its daemon.
+        // The daemon died during a restart request, so the start that was to follow this stop will
+        // never come. Let the restart policy decide instead.
         if let Some(stop) = state.stop.as_mut().filter(|stop| stop.restarts) {
             (stop.restarts, state.stopped_by_user) = (false, false);
         }
         let is_always = self.spec.restart == RestartPolicy::Always && state.started_ms.is_some();
         match state.phase {
-            // An agent that has lost its record would start this run a second time.
+            // The run is stored as active, but its shim is gone. Ask for a stop, because an agent
+            // that has lost its record of the run would start it a second time.
             phase if phase.is_active() && !found.is_alive => {
                 state.stop = Some(Stop::KILL);
                 state.stopped_by_user &= !is_always;
-                // No user waits for this run any more, so the restart policy also covers a failed
-                // start.
+                // No user waits for this run's result any more. A nonzero delay marks the run as
+                // automatic, so that the restart policy also retries a failed start.
                 state.delay_ms = restart::DELAY_MIN_MS;
             }
             Phase::Running | Phase::Paused => {

@@ -23,7 +23,8 @@ const BIRDS: [&str; 32] = [
     "thrush", "wren",
 ];
 
-/// Why a container cannot have a name. Clients match Docker's wording of the first two.
+/// Why a container cannot have a name. `Invalid` and `Taken` use Docker's messages, because clients
+/// match on them.
 #[derive(Debug, Clone, PartialEq, Eq, Error)]
 pub enum NameError {
     /// The name is too short, or has a forbidden character.

@@ -4,7 +4,7 @@ use serde::{Deserialize, Serialize};
 
 pub(crate) const DELAY_MIN_MS: u64 = 100;
 const DELAY_MAX_MS: u64 = 60_000;
-/// A run that lasts this long resets the delay.
+/// A run that lasts this long resets the restart backoff.
 const STABLE_MS: u64 = 10_000;
 
 /// The value of `docker run --restart`.
@@ -14,9 +14,11 @@ pub enum RestartPolicy {
     /// Only a user starts the container.
     #[default]
     No,
-    /// Restarts after every exit. A user's stop holds until the daemon starts again.
+    /// Restarts after every exit. A container that a user stopped stays stopped until the daemon
+    /// starts again.
     Always,
-    /// Restarts after every exit. A user's stop holds until a user's start.
+    /// Restarts after every exit. A container that a user stopped stays stopped until a user starts
+    /// it.
     UnlessStopped,
     /// Restarts after a non-zero exit status.
     OnFailure {

@@ -46,7 +46,8 @@ pub(crate) fn fill(volume: &Path, layers: &[PathBuf], path: &Path) -> Result<(),
     let data = volume.join("_data");
     let mounted = is_mounted(&data);
     let (partial, complete) = if mounted {
-        // The name is random because other nodes may be copying to the same server right now.
+        // The name is random because other nodes may be copying into the same file server share
+        // right now.
         let partial = format!("_data/{TEMP_PREFIX}{:016x}.part", rand::random::<u64>());
         (partial, format!("_data/{TEMP_PREFIX}copy"))
     } else {
@@ -61,8 +62,9 @@ pub(crate) fn fill(volume: &Path, layers: &[PathBuf], path: &Path) -> Result<(),
     }
     let jailed = thread::scope(|scope| {
         let work = || {
-            // In a mounted volume, a container that already uses the volume can reach the copy. The
-            // jail then holds only `_data`, so that no link leads to the volume's other files.
+            // In a mounted volume the temporary copy is inside `_data`, where a running container
+            // could plant symlinks in it. So this thread's new root gets only `_data`, and no link
+            // can lead to the volume's other files, such as its record.
             let (source, target) =
                 if mounted { (&*data, "volume/_data") } else { (volume, "volume") };
             let image =
@@ -162,16 +164,16 @@ fn copy_in(partial: &Path, complete: &Path, image: bool) -> io::Result<()> {
         let copied = copy_tree(Path::new("/image"), partial)
             .and_then(|()| Ok(syncfs(File::open(partial)?)?))
             .and_then(|()| if is_empty(data)? { fs::rename(partial, complete) } else { Ok(()) });
-        // Remove any leftover copy, because others may need its space.
+        // Remove the partial copy if it was not renamed, so that it does not waste disk space.
         let removed = remove_tree(partial);
         match copied {
-            // Another node finished the same copy first.
+            // Another node that mounts the same file server finished its copy first.
             Err(error) if error.kind() == io::ErrorKind::DirectoryNotEmpty => removed?,
             copied => copied.and(removed)?,
         }
     }
     match move_in(complete, data) {
-        // Another node has moved the remaining entries.
+        // Another node that mounts the same file server has moved the remaining entries.
         Err(error) if error.kind() == io::ErrorKind::NotFound => Ok(()),
         moved => moved,
     }
@@ -184,7 +186,7 @@ fn move_in(complete: &Path, data: &Path) -> io::Result<()> {
         // A container that already uses the volume may have created this name first.
         if fs::symlink_metadata(&to).is_err() {
             match fs::rename(entry.path(), to) {
-                // Another node has moved this entry.
+                // Another node that mounts the same file server has moved this entry.
                 Err(error) if error.kind() == io::ErrorKind::NotFound => {}
                 renamed => renamed?,
             }

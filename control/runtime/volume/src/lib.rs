@@ -60,7 +60,8 @@ pub enum VolumeError {
         /// The device that does not respond, with its mount options.
         device: String,
     },
-    /// The volume's record cannot be read. It might describe a file server, or have users.
+    /// The volume's record cannot be read. Using or removing the volume is unsafe, because it might
+    /// be on a file server or still be in use.
     #[error(
         "volume {name} cannot be used: {path} is damaged ({reason}), so its mount options are \
          unknown. Restore that file, or delete it: the volume is then a local directory, which you \

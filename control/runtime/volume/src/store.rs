@@ -50,8 +50,8 @@ struct Inner {
 #[derive(Debug, Clone, Default)]
 struct Entry {
     record: Record,
-    /// Users that have ended. They still prevent the volume's removal, but no longer need its
-    /// mount.
+    /// The volume's users, such as containers, that have stopped. They still prevent the volume's
+    /// removal, but no longer need its mount.
     ended: BTreeSet<String>,
     /// When the volume's [`lock`] was taken, if it is held.
     locked_since: Option<Instant>,
@@ -73,8 +73,8 @@ impl Entry {
         Err(VolumeError::InUse { name: name.to_owned(), users: users.join(", ") })
     }
 
-    /// Whether the volume's options describe a mount. Mounts that others make on a volume are left
-    /// alone.
+    /// Whether the volume's options describe a mount. The store unmounts only such volumes, so a
+    /// mount that someone else makes on a plain volume is left alone.
     fn is_device(&self) -> bool {
         Device::parse(&self.record.options).is_some()
     }
@@ -120,7 +120,7 @@ pub struct Volume {
     pub labels: Labels,
     /// Its mount options, in the format of Docker's local driver.
     pub options: Labels,
-    /// The names of its users.
+    /// The names of the tasks and containers that use it.
     pub users: BTreeSet<String>,
 }
 
@@ -264,7 +264,7 @@ impl Volumes {
         Ok(())
     }
 
-    /// Lets the anonymous volumes of `user` stay when they are released.
+    /// Keeps the anonymous volumes of `user` from being removed when `user` releases them.
     ///
     /// # Errors
     /// An I/O error. The caller should retry.
@@ -433,7 +433,8 @@ impl Inner {
         entries.get(name).map_or(Ok(()), |entry| entry.check_unused(name))?;
         let data = dir.join("_data");
         if is_mounted(&data) {
-            // Someone else made this mount, and deleting the volume would delete its files too.
+            // Someone else made this mount. Refuse, because deleting the volume would delete the
+            // mounted files too.
             let users = format!("what is mounted at {}", data.display());
             return Err(VolumeError::InUse { name: name.to_owned(), users });
         }
@@ -474,7 +475,8 @@ fn read_record(directory: &Path, name: &str) -> Result<Record, VolumeError> {
     };
     let json: serde_json::Value = match fs::read(&path) {
         Ok(bytes) => serde_json::from_slice(&bytes).map_err(|error| damaged(error.to_string()))?,
-        // The content was put there by hand, for example from a backup.
+        // A volume without a record was put there by hand, for example from a backup, so it gets
+        // the default record.
         Err(error) if error.kind() == io::ErrorKind::NotFound => return Ok(Record::default()),
         Err(error) => return Err(damaged(error.to_string())),
     };
@@ -485,7 +487,8 @@ fn read_record(directory: &Path, name: &str) -> Result<Record, VolumeError> {
             path.display(),
         )));
     }
-    // Every release writes the options, even if there are none.
+    // Every release writes the `options` key, even if it is empty. So a record without it is
+    // damaged.
     if json.get("options").is_none() {
         return Err(damaged("it has no `options`".to_owned()));
     }
@@ -540,7 +543,7 @@ mod tests {
         volumes.release("web.1").unwrap();
         assert!(volumes.get(&anonymous.name).is_err() && !anonymous.path.exists());
         assert!(volumes.remove("data").is_err());
-        // As after a restart at which web.2 no longer exists.
+        // Simulate a restart of the daemon after which the last user, web.2, no longer exists.
         volumes.retain_users(|_| false).unwrap();
         volumes.remove("data").unwrap();
         assert!(matches!(volumes.remove("data"), Err(VolumeError::NotFound(_))));

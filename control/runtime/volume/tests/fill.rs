@@ -96,15 +96,15 @@ fn only_an_empty_volume_is_filled() {
 fn an_interrupted_copy_is_redone_or_completed() {
     let Some(image) = Image::new() else { return };
     let volumes = image.volumes();
-    // The process was killed during the copy.
+    // Simulate a process that was killed while it copied the image's files.
     let data = volumes.create(named("half")).unwrap().path;
     let volume_dir = data.parent().unwrap();
     fs::create_dir(volume_dir.join("copy.part")).unwrap();
     fs::write(volume_dir.join("copy.part/old"), "up").unwrap();
     image.fill(&volumes, "half");
     assert_eq!(fs::read_to_string(data.join("old")).unwrap(), "upper");
-    // The process was killed during the move. One file was moved and has changed since, and another
-    // one was not moved yet.
+    // Simulate a process that was killed while it moved the finished copy into the volume. One file
+    // was moved and has changed since, and another one was not moved yet.
     let data = volumes.create(named("whole")).unwrap().path;
     let volume_dir = data.parent().unwrap();
     fs::create_dir(volume_dir.join("copy")).unwrap();
@@ -204,7 +204,8 @@ fn a_dead_server_blocks_only_its_own_volume() {
         });
     };
     let next_error = || errors.recv_timeout(Duration::from_secs(20)).expect("every attempt hangs");
-    // One of the two takes the lock and hangs in the mount.
+    // One of the two users takes the volume's lock and hangs in the mount. The other must time out
+    // waiting for the lock.
     ["a", "b"].into_iter().for_each(take);
     let waited = next_error();
     assert!(waited.contains("still waiting for") && waited.contains("dead/srv"), "{waited}");

@@ -1,4 +1,5 @@
-//! The identities of local interfaces, and the objects of those whose identity has rules.
+//! Assigns network policy identities to this node's task interfaces, and adds the objects that
+//! enforce the policy where an identity has rules.
 
 use mesh_types::{
     record::{EndpointRecord, NO_SERVICE},
@@ -13,7 +14,8 @@ use crate::{
 };
 
 impl Builder<'_> {
-    /// Completes the entries of a namespace's interfaces, after all endpoints have been added.
+    /// Sets `identity` and `filtered` in the map entries of a namespace's interfaces, and adds the
+    /// objects that filtering needs. All endpoints must have been added before.
     pub(super) fn identify(&mut self, attachment: &Attachment) {
         let own =
             attachment.interfaces.iter().filter_map(|it| self.local_records.get(&it.endpoint));
@@ -39,16 +41,20 @@ impl Builder<'_> {
         }
     }
 
-    /// Records take precedence over the lease: other nodes use the records, an attachment can
-    /// change its service, and the leases of releases 1 and 2 have no identity.
+    /// The identity by which network policy knows an interface.
+    ///
+    /// Endpoint records take precedence over the identity in the lease, for three reasons: other
+    /// nodes use the records, an attached container can change its service, and the leases of
+    /// releases 1 and 2 have no identity.
     fn identity(&self, attachment: &Attachment, spec: &InterfaceSpec) -> Identity {
         let record =
             |interface: &InterfaceSpec| self.local_records.get(&interface.endpoint).copied();
         let all = || attachment.interfaces.iter();
         let has_service = |record: &&EndpointRecord| record.service != NO_SERVICE;
         let found = if spec.default_route {
-            // An attachment's `gw0` has no record, or one without a service. It must still obey the
-            // rules of the service of which the attachment is a backend.
+            // For an attached container that is not a task, `gw0` has no record, or a record
+            // without a service. If another of the container's interfaces is a service's backend,
+            // `gw0` must still obey that service's rules.
             let backend = std::iter::once(spec).chain(all()).filter_map(record).find(has_service);
             let has_all_records = all().all(|it| it.vni.is_none() || record(it).is_some());
             backend.or_else(|| all().find_map(record).filter(|_| has_all_records))

@@ -1,4 +1,4 @@
-//! The routes, the gateway addresses and the rings of interfaces on local networks.
+//! The routes, gateway addresses and broadcast flooding of interfaces on local networks.
 
 use std::{collections::BTreeMap, net::IpAddr};
 
@@ -25,8 +25,8 @@ impl Builder<'_> {
         };
         let Some(gateway) = gateway else { return };
         if interface.reaches_host(family) {
-            // There is no bridge to hold the address, so each link has it. That also makes it the
-            // source of the host's own connections to the container.
+            // There is no bridge to hold the gateway address, so the host side of each veth has it.
+            // That also makes it the source address of the host's own connections to the container.
             self.put(Key::HostAddress(id, gateway), Value::Present);
         }
         if self.default_interface(attachment, family).is_some_and(|default| default.endpoint == id)
@@ -38,14 +38,14 @@ impl Builder<'_> {
         }
     }
 
-    /// Whether the host forwards an interface's packets to the outside.
+    /// Whether the host forwards an interface's packets to destinations outside the cluster.
     pub(super) fn has_egress(&self, spec: &InterfaceSpec) -> bool {
         spec.default_route
             || (spec.is_local() && self.network(spec).is_some_and(|network| !network.internal))
     }
 
-    /// The interface with a family's default route. If the interface named in the lease lacks the
-    /// family, an interface on another local network is used.
+    /// The interface that carries a family's default route. If the interface marked `default_route`
+    /// has no address of the family, an interface on another local network is used.
     fn default_interface<'s>(
         &self,
         attachment: &'s Attachment,
@@ -59,7 +59,7 @@ impl Builder<'_> {
         candidates.min_by_key(|spec| !spec.default_route)
     }
 
-    /// Links the interfaces of each local subnet into a ring, along which the programs flood
+    /// Links the interfaces of each local subnet into a ring, along which the BPF programs flood
     /// broadcast and multicast packets.
     pub(super) fn rings(&mut self) {
         let mut rings: BTreeMap<_, BTreeMap<_, _>> = BTreeMap::new();

@@ -24,7 +24,8 @@ pub(super) struct Interface<'a> {
     pub(super) network: Option<&'a NetworkRecord>,
     /// Whether the interface is a `gw0` on the ingress network.
     ingress: bool,
-    /// The leased addresses, and the derived address of a `gw0`.
+    /// The leased addresses. A `gw0` may also have an IPv6 address that is derived from its
+    /// endpoint id.
     addresses: Vec<IpNetwork>,
     egress6: Egress6,
     /// The largest IP packet that fits the tunnel.
@@ -54,13 +55,14 @@ impl Interface<'_> {
         self.network.is_some_and(|network| network.encrypted)
     }
 
-    /// The MTU of the veth pair. IPv6 needs 1,280 bytes, whatever the tunnel carries.
+    /// The MTU of the veth pair. With IPv6 it is at least 1,280 bytes, even if the tunnel's MTU is
+    /// lower.
     fn mtu(&self) -> Mtu {
         if self.has_ipv6() { self.tunnel_mtu.max(Mtu::MIN) } else { self.tunnel_mtu }
     }
 
     /// The default route of a `gw0`. Its metrics keep TCP segments within the tunnel's MTU. An IPv6
-    /// route cannot have an MTU below 1,280, so it only asks the peer for smaller segments.
+    /// route cannot have an MTU below 1,280, so for IPv6 only the advertised MSS is lowered.
     fn default_route(&self, family: Family) -> TaskRoute {
         let route_mtu = if self.tunnel_mtu < self.mtu() { self.tunnel_mtu.get() } else { 0 };
         let (gateway, mtu, advmss) = match family {
@@ -76,7 +78,8 @@ impl<'a> Builder<'a> {
     pub(super) fn namespace(&mut self, attachment: &'a Attachment) {
         let netns = attachment.netns;
         self.put(Key::Loopback(netns), Value::Present);
-        // The kernel uses the larger of `all` and the interface's own value.
+        // Clear `rp_filter` for `all` too, because the kernel uses the larger of that value and the
+        // interface's own.
         self.sysctl(Ns::Task(netns), None, "net/ipv4/conf/all/rp_filter".to_owned(), "0");
         // The index of `lo` is 1 in every namespace (net/core/dev.c, `dev_new_index`).
         self.hook(Hook::TaskLo(netns), LinkRef::Index(LOOPBACK_IFINDEX));
@@ -101,8 +104,8 @@ impl<'a> Builder<'a> {
         let has_nat = underlay.ipv6.as_ref().is_some_and(|host| !host.lacks_nat);
         if spec.is_local() {
             addresses.retain(|address| address.is_ipv4() || !spec.ipv6_disabled);
-            // Without its record the network may be internal, and the nft table would not restrict
-            // it.
+            // Allow IPv6 egress only once the network's record has arrived. The network may turn
+            // out to be internal, and until then the nft table has no rule that blocks it.
             if has_nat && network.is_some() && addresses.iter().any(IpNetwork::is_ipv6) {
                 egress6 = Egress6::Masqueraded;
             }
@@ -116,9 +119,9 @@ impl<'a> Builder<'a> {
             if has_egress || (ingress && self.publishes_ipv6()) {
                 addresses.push(IpNetwork::V6(ipv6::gateway_address(spec.endpoint).into()));
             }
-            // A host without an IPv6 address can neither masquerade nor send the error that makes
-            // the task fall back to IPv4. The programs send that error instead, as they do on a
-            // host without NAT.
+            // A host without an IPv6 address can neither masquerade nor send the ICMPv6 error that
+            // makes the task fall back to IPv4. So egress stays `Refused`, as on a host without
+            // IPv6 NAT, and the BPF programs send that error.
             if has_egress && has_nat && underlay.addresses.keys().any(|address| address.is_ipv6()) {
                 egress6 = Egress6::Masqueraded;
             }
@@ -150,7 +153,8 @@ impl<'a> Builder<'a> {
     fn veth(&mut self, interface: &Interface) {
         let Interface { attachment, spec, tunnel_mtu, .. } = *interface;
         let (mtu, encrypted) = (interface.mtu(), interface.is_encrypted());
-        // Over an IPv6 underlay the programs fragment the tunnel's packets, but not GSO packets.
+        // Over an IPv6 underlay, the BPF programs fragment tunnel packets that exceed the path MTU.
+        // They cannot fragment GSO packets, so GSO is turned off where fragments may be needed.
         let is_fragmented = interface.has_ipv6()
             && !encrypted
             && !spec.is_local()
@@ -177,8 +181,9 @@ impl<'a> Builder<'a> {
         }
     }
 
-    /// Adds the sysctls of both ends. A link's sysctls are written in the order of their names, so
-    /// `disable_ipv6` enables IPv6 only after the others have taken effect.
+    /// Adds the sysctls of both ends of the veth. A link's sysctls are written in alphabetical
+    /// order, so `disable_ipv6 = 0` enables IPv6 only after `accept_*` and `addr_gen_mode` have
+    /// taken effect.
     fn settings(&mut self, interface: &Interface) {
         let Interface { attachment, spec, egress6, .. } = *interface;
         let host_name = host_name(spec.endpoint);
@@ -196,9 +201,9 @@ impl<'a> Builder<'a> {
         if spec.leads_to_host() {
             set(host, 4, "forwarding", if has_egress { "1" } else { "0" });
         } else {
-            // The programs have checked each packet's source. The kernel would check it again, and
-            // with our reply rules in place that takes a second route look-up
-            // (`fib_validate_source`).
+            // `accept_local` skips the kernel's check of each packet's source, which the BPF
+            // programs have already done. With our routing rules in the namespace, the kernel's
+            // check would cost a second route look-up (`fib_validate_source`).
             set(task, 4, "accept_local", "1");
         }
         if !has_ipv6_settings {
@@ -216,7 +221,8 @@ impl<'a> Builder<'a> {
             set(host, 6, "disable_ipv6", "1");
         } else {
             set(host, 6, "accept_ra", "0");
-            // The host's end gets no link-local address. Its neighbour entry is permanent.
+            // The host's end gets no link-local address. It needs no neighbour discovery, because
+            // its neighbour entry for the task is permanent.
             set(host, 6, "addr_gen_mode", "1");
             set(host, 6, "disable_ipv6", "0");
         }
@@ -244,7 +250,7 @@ impl<'a> Builder<'a> {
         }
     }
 
-    /// The subnets of an interface's network that none of its addresses is in.
+    /// The subnets of an interface's network in which the interface has no address.
     fn other_subnets(&self, spec: &InterfaceSpec) -> Vec<IpNetwork> {
         let is_other = |range: &IpNetwork| {
             spec.addresses()
@@ -259,7 +265,9 @@ impl<'a> Builder<'a> {
         let Interface { attachment, ingress, egress6, .. } = *interface;
         let (netns, family) = (attachment.netns, Family::of(own));
         let route = interface.default_route(family);
-        // A routed address is also on another interface, whose peers must get their replies there.
+        // An IPv6 address that is routed from outside the cluster is also on another interface of
+        // the task. Replies to that interface's peers must leave there, so add no rules that send
+        // them through `gw0`.
         let is_routed = family == Family::V6 && egress6 == Egress6::Routed;
         if ingress && !is_routed {
             self.reply_rules(netns, own, route, attachment.interfaces.iter());
@@ -267,7 +275,8 @@ impl<'a> Builder<'a> {
         self.default_route(interface, family, route);
     }
 
-    /// Adds a default route. If the task owns the route, also records it in the receipt table.
+    /// Adds a default route. If the task may change or delete the route, a copy in
+    /// [`RouteTable::Receipt`] records that it was installed, so that it is not restored later.
     pub(super) fn default_route(
         &mut self,
         interface: &Interface,
@@ -281,11 +290,12 @@ impl<'a> Builder<'a> {
         }
     }
 
-    /// Sends the packets from `own` to the subnets of these interfaces by `route`.
+    /// Adds routing rules so that packets from the address `own` to the subnets of `interfaces`
+    /// take `route`.
     ///
-    /// A client of a published port may have an address in one of those subnets, where the main
-    /// table would look for it. Other destinations are left to the main table, which may have the
-    /// task's own routes to a VPN or to nested containers.
+    /// An external client of a published port may have an address in one of those subnets, and the
+    /// main table would send its replies out of the wrong interface. Other destinations are left to
+    /// the main table, which may have the task's own routes to a VPN or to nested containers.
     pub(super) fn reply_rules<'s>(
         &mut self,
         netns: NetnsId,
@@ -331,8 +341,8 @@ impl<'a> Builder<'a> {
                 filtered: false,
             }),
         );
-        // A network whose record has not arrived yet may be encrypted, so it does not count as
-        // clear.
+        // A network whose record has not arrived yet may be encrypted, so it must not use the
+        // unencrypted tunnel.
         let is_clear = spec.vni.is_none()
             || spec.is_local()
             || network.is_some_and(|network| !network.encrypted);

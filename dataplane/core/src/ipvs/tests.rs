@@ -64,7 +64,8 @@ impl Model {
             .is_some_and(|actual| actual.servers.iter().any(|actual| actual.weight != 0))
     }
 
-    /// Applies the steps to `wanted`, and checks the guarantees of `steps` after each one.
+    /// Applies the steps that lead to `wanted`, and checks the guarantees of `steps` after each
+    /// one.
     fn converge(&mut self, wanted: &Table) {
         let chooses = |service: &Service| service.servers.iter().any(|server| !server.draining);
         let must_serve =
@@ -172,7 +173,8 @@ proptest! {
         prop_assert_eq!(model.held, Held::default());
     }
 
-    /// A node that went through the whole history chooses like a node that starts now.
+    /// A node that applied a series of IPVS tables must choose the same servers as a new node that
+    /// applied only the last table.
     #[test]
     fn histories_do_not_matter(history in prop::collection::vec(any_table(Just(3)), 2..6)) {
         let (mut old, mut new) = (Model::default(), Model::default());

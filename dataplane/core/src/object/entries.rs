@@ -15,10 +15,10 @@ use crate::family::Addresses;
 /// A value of `NODES`.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct NodeEntry {
-    /// The node's tunnel endpoint, or [`NO_ADDRESS`] if there is no clear tunnel to the node.
+    /// The node's tunnel endpoint, or [`NO_ADDRESS`] if there is no unencrypted tunnel to the node.
     pub vtep: IpAddr,
-    /// The next hop towards the tunnel endpoint on the uplink, or [`NO_ADDRESS`] if the VXLAN
-    /// device sends by the host's routes.
+    /// The next hop towards the tunnel endpoint on the uplink. [`NO_ADDRESS`] means that packets go
+    /// through the VXLAN device, which uses the host's routes.
     pub next_hop: IpAddr,
     /// The path MTU to the node on the ingress network. 0 means that the link's MTU applies.
     pub mtu: u32,
@@ -26,7 +26,7 @@ pub struct NodeEntry {
     pub shared: Option<Ipv4Addr>,
 }
 
-/// The address that is all zeros in a map.
+/// Stands for a missing address. It is stored as all zeros in a BPF map.
 pub const NO_ADDRESS: IpAddr = IpAddr::V6(Ipv6Addr::UNSPECIFIED);
 
 /// A value of `ENDPOINTS`.
@@ -36,7 +36,8 @@ pub struct EndpointEntry {
     pub addresses: Addresses,
     /// The endpoint's node.
     pub node: NodeNumber,
-    /// That node's clear tunnel endpoint. `None` if the network is encrypted, or is not known yet.
+    /// The unencrypted tunnel to the endpoint's node. `None` if the network is encrypted, or if its
+    /// record has not arrived yet.
     pub clear: Option<NodeEntry>,
     /// The endpoint's VNI, or 0 on a node-local `gw0`.
     pub vni: u32,
@@ -54,13 +55,13 @@ pub struct EndpointEntry {
     pub closed: bool,
     /// The path MTU to the endpoint's node on its network. 0 means that the link's MTU applies.
     pub mtu: u32,
-    /// The identity of the endpoint's owner.
+    /// The number by which the BPF programs know the endpoint's service or container.
     pub identity: Identity,
-    /// Whether the endpoint is on this node, and its owner has rules.
+    /// Whether the endpoint is on this node, and its service or container has network policy rules.
     pub filtered: bool,
 }
 
-/// A value of `PORTS`.
+/// A value of `PORTS`, the map that describes each task interface on this node.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct PortEntry {
     /// The only source addresses that the task may use.
@@ -79,9 +80,9 @@ pub struct PortEntry {
     pub ingress: bool,
     /// How IPv6 packets leave the cluster through this interface.
     pub egress6: Egress6,
-    /// The identity of the endpoint's owner.
+    /// The number by which the BPF programs know the endpoint's service or container.
     pub identity: Identity,
-    /// Whether the endpoint is on this node, and its owner has rules.
+    /// Whether the endpoint's service or container has network policy rules.
     pub filtered: bool,
 }
 
@@ -90,9 +91,9 @@ pub struct PortEntry {
 pub enum Egress6 {
     /// The packets cannot leave the cluster.
     Refused,
-    /// The host routes and masquerades them.
+    /// The host routes and masquerades the packets.
     Masqueraded,
-    /// The programs send them with the task's own address.
+    /// The BPF programs send the packets with the task's own address, without NAT.
     Routed,
 }
 
@@ -101,7 +102,7 @@ pub enum Egress6 {
 pub struct ServiceEntry {
     /// The start of the service's slice of `MAGLEV`.
     pub offset: u32,
-    /// The slice's length. 0 means that no backend is active.
+    /// The length of the service's slice of `MAGLEV`. 0 means that no backend is active.
     pub len: u32,
     /// The service's first VIP, if it has one.
     pub vip: Option<IpAddr>,
@@ -109,7 +110,7 @@ pub struct ServiceEntry {
     pub vni: u32,
     /// See [`Service::idle`](crate::Service::idle).
     pub idle: bool,
-    /// The slice is empty, but draining backends may still hold connections.
+    /// Whether the service has no active backend, but draining backends may still hold connections.
     pub draining: bool,
     /// How the slot for a new flow is chosen.
     pub choice: Choice,
@@ -121,7 +122,7 @@ pub struct ServiceEntry {
     pub identity: Identity,
 }
 
-/// How the programs choose a slot of a service's table.
+/// How the BPF programs choose a slot of a service's backend table for a new flow.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum Choice {
     /// By the flow's hash.
@@ -170,15 +171,16 @@ pub struct Config {
     pub esp_port: u16,
     /// The uplink's MAC.
     pub uplink_mac: Mac,
-    /// Whether packets are encapsulated by the VXLAN device.
+    /// Whether the kernel's VXLAN device encapsulates packets, instead of the BPF programs.
     pub via_device: bool,
     /// Whether to call `bpf_skb_change_type` before `redirect_peer` (kernels before 6.15).
     pub change_type: bool,
     /// The ranges of `gw0` addresses: the node-local range, then the ingress network's first
-    /// subnet. The nft table guards the later subnets.
+    /// subnet. Tasks' packets to any further ingress subnets are dropped by the nft table instead
+    /// of the BPF programs.
     pub gateway_ranges: [Option<IpNetwork>; 2],
-    /// The address that replaces 127.0.0.1 when this host connects to a published port there.
-    /// `None` if published ports do not answer at any suitable address.
+    /// The client address that backends see when this host connects to a published port at
+    /// 127.0.0.1. `None` if published ports do not answer at any suitable address.
     pub own: Option<Ipv4Addr>,
     /// See [`Underlay::uplink_closed`](crate::Underlay::uplink_closed).
     pub uplink_closed: bool,
@@ -186,6 +188,6 @@ pub struct Config {
     pub behind_nat: bool,
     /// Whether any node has a [`NodeEntry::shared`] address.
     pub shared_addresses: bool,
-    /// Whether any task has a routed address.
+    /// Whether any task has an IPv6 address that is routed from outside the cluster.
     pub routed: bool,
 }

@@ -10,16 +10,16 @@ use mesh_types::{
 
 use crate::maglev::mix;
 
-/// The maximum number of entries in a rule set. During an update, the map must hold both the old
-/// set and the new one.
+/// The maximum number of entries in a rule set. It is half of `POLICY_RULES`, because during an
+/// update the map must hold both the old set and the new one.
 pub(super) const ENTRIES_MAX: usize = abi::RULES_CAPACITY as usize / 2;
-/// The maximum number of port ranges that the peers of one rule set inherit. It bounds the
-/// compiler's time.
+/// The maximum number of port ranges that are copied from wider peer prefixes to the narrower
+/// prefixes that they cover, in one rule set. It bounds the compiler's time.
 const INHERITED_MAX: usize = 4 * ENTRIES_MAX;
 /// The bits of a protocol number and a port.
 const PORT_BITS: u32 = 8 + 16;
 
-/// An inclusive port range. Each number has its protocol above the port's 16 bits.
+/// An inclusive port range. Each bound is `protocol << 16 | port`.
 type Span = (u32, u32);
 
 /// An order-independent hash of entries. It shows whether a map holds a complete rule set.
@@ -43,7 +43,7 @@ impl Digest {
     }
 }
 
-/// The entries of both directions of a workload.
+/// The `POLICY_RULES` entries for a workload's inbound and outbound rules.
 #[derive(Debug)]
 pub(super) struct RuleSet {
     pub(super) digest: Digest,
@@ -70,7 +70,8 @@ pub(super) fn compile(record: &PolicyRecord) -> Option<RuleSet> {
     Some(RuleSet { digest, entries })
 }
 
-/// A prefix of peers. It sorts directly before the prefixes that it covers.
+/// A set of peers, as a prefix in the longest-prefix trie `POLICY_RULES`. It sorts directly before
+/// the prefixes that it covers.
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
 struct Peers {
     kind: u64,
@@ -137,9 +138,10 @@ impl PortSet {
 #[derive(Default)]
 struct Compiler {
     entries: Vec<(RuleKey, u64)>,
-    /// The number of each distinct port set.
+    /// The number that identifies each distinct port set.
     numbers: BTreeMap<Rc<[Span]>, u64>,
-    /// The results of [`Self::union`]. Most peers add the same few ports to the same set.
+    /// Caches the results of [`Self::union`], because most peers add the same few ports to the same
+    /// set.
     unions: BTreeMap<(u64, Vec<Span>), PortSet>,
     inherited: usize,
 }
@@ -152,7 +154,8 @@ impl Compiler {
                 named.entry(peers).or_default().push(span_of(rule.rule.ports));
             }
         }
-        // The programs find only the longest prefix, so it needs the ports of the shorter ones too.
+        // A look-up in the trie finds only the longest matching prefix. So each prefix must also
+        // allow the ports of the shorter prefixes that cover it.
         let mut enclosing: Vec<(Peers, PortSet)> = Vec::new();
         for (peers, mut own) in named {
             enclosing.truncate(enclosing.partition_point(|(wider, _)| wider.covers(peers)));

@@ -1,4 +1,4 @@
-//! Reconciles `POLICIES` and `POLICY_RULES`, so that the programs only ever read complete rule
+//! Reconciles `POLICIES` and `POLICY_RULES`, so that the BPF programs only ever read complete rule
 //! sets.
 //!
 //! `POLICY_RULES` holds rule sets, each under an id that is a hash of its entries. `POLICIES` maps
@@ -44,7 +44,7 @@ pub trait PolicyMaps {
     fn wait_for_programs(&mut self);
 }
 
-/// The changes and failures of one round.
+/// The changes and failures of one reconciliation of the policy maps.
 #[derive(Debug, Default)]
 pub struct Outcome {
     /// The changes, in order. Writing a rule set counts as one change.
@@ -81,16 +81,16 @@ struct Compiled {
     digest: Option<Digest>,
 }
 
-/// Reconciles the two maps with the records. A round calls [`Self::install`] before it applies its
-/// plan, and [`Self::retire`] afterwards.
+/// Reconciles `POLICIES` and `POLICY_RULES` with the records. Each reconciliation of the data plane
+/// calls [`Self::install`] before it applies its plan, and [`Self::retire`] afterwards.
 #[derive(Debug, Default)]
 pub struct Installer {
     compiled: BTreeMap<Identity, Compiled>,
     /// The digest of the entries in `POLICY_RULES`, by rule set id, or `None` if the map must be
     /// read.
     installed: Option<BTreeMap<u64, Digest>>,
-    /// The entries of `POLICIES` as the last round left them. They distinguish a repair from a
-    /// change.
+    /// The entries of `POLICIES` as the last reconciliation left them. They show whether a write
+    /// repairs damage or applies changed rules.
     written: BTreeMap<Identity, Policy>,
     /// When each obsolete entry of `POLICIES` became unused.
     unused_policies: BTreeMap<Identity, Duration>,
@@ -99,12 +99,12 @@ pub struct Installer {
 }
 
 impl Installer {
-    /// Makes the next round read `POLICY_RULES` again.
+    /// Makes the next reconciliation read `POLICY_RULES` again.
     pub fn forget_rules(&mut self) {
         self.installed = None;
     }
 
-    /// Whether unused entries wait for a later round to remove them.
+    /// Whether unused entries wait for a later reconciliation to remove them.
     #[must_use]
     pub fn has_unused(&self) -> bool {
         !self.unused_policies.is_empty() || !self.unused_sets.is_empty()
@@ -144,7 +144,8 @@ impl Installer {
                 Err(error) => {
                     let installed = self.installed(maps)?;
                     let is_complete = |id: &u64| installed.get(id).is_some_and(|it| it.id() == *id);
-                    // An entry without flags is a leftover of rules that were removed.
+                    // A `POLICIES` entry without flags is a leftover of rules that were removed, so
+                    // do not fall back to its rule set.
                     let in_force = old.filter(|old| old.flags != 0);
                     let previous = in_force.map(|old| old.rules).filter(is_complete);
                     let state = match previous {
@@ -185,8 +186,9 @@ impl Installer {
                 outcome.applied.push(format!("delete {POLICIES}[{:x}]", workload.bits()));
             } else {
                 lingering.insert(policy.rules);
-                // Unlike an interface, a published port has no `filtered` flag. It stays filtered
-                // until the flags of this entry are cleared.
+                // The entry stays for the grace period, but clear its flags now. Unlike an
+                // interface, a published port has no `filtered` flag of its own, so it would go on
+                // enforcing the removed rules.
                 if policy.flags != 0 {
                     maps.set_policy(workload, Some(Policy { flags: 0, ..policy }))?;
                     outcome.applied.push(format!("change {POLICIES}[{:x}]", workload.bits()));
@@ -282,7 +284,7 @@ impl Installer {
     }
 
     /// Removes the rule sets that no entry of `POLICIES` refers to, without waiting for a later
-    /// round.
+    /// reconciliation.
     fn reclaim_unused_sets(
         &mut self,
         maps: &mut impl PolicyMaps,

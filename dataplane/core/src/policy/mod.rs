@@ -2,7 +2,8 @@
 //! become, and the order in which the maps change.
 //!
 //! Rule sets are not [objects](crate::object) of the plan. They can be far larger than all other
-//! state, they must take effect atomically, and a set that does not fit must not fail the round.
+//! state, they must take effect atomically, and a set that does not fit must not fail the whole
+//! reconciliation.
 
 mod compile;
 mod install;
@@ -19,7 +20,8 @@ use mesh_types::{
 pub use self::install::{Installer, Outcome, PolicyMaps};
 use crate::{Desired, Key, LinkRef, SlotKey, Value};
 
-/// The rules that a node needs for each identity. An attachment may have its service's record.
+/// The rules that a node needs for each identity. An attached container that is a service's backend
+/// may map to that service's rules.
 pub type Wanted<'a> = BTreeMap<Identity, &'a Arc<PolicyRecord>>;
 
 /// Finds the workloads with rules that have an interface or a published port on this node.
@@ -43,9 +45,12 @@ pub fn wanted<'a>(desired: &Desired, records: &'a RecordSet) -> Wanted<'a> {
     all.filter_map(|identity| Some((identity, rules(identity)?))).collect()
 }
 
-/// Finds the rules that an attachment's interfaces inherit. An interface that is not a backend
-/// keeps the attachment's identity, by which all nodes know it. But if any interface of the
-/// attachment is a service's backend, the other interfaces must not bypass that service's rules.
+/// Finds the rules that the interfaces of an attached container (one that is not a task) inherit
+/// from a service.
+///
+/// An interface that is not a backend keeps the container's own identity, by which all nodes know
+/// it. But if any interface of the container is a service's backend, the other interfaces must not
+/// bypass that service's rules.
 pub(crate) fn inherited<'a>(
     records: &'a RecordSet,
     endpoints: impl Iterator<Item = &'a EndpointRecord>,

@@ -1,4 +1,5 @@
-//! Compares compiled rules with the model, and runs the installer on maps that check every write.
+//! Checks that compiled rules decide like the reference implementation in `mesh_types::policy`, and
+//! runs the installer on mock maps that check every write.
 
 use std::{cell::Cell, io, net::IpAddr, time::Duration};
 
@@ -50,7 +51,7 @@ fn look_up(set: &RuleSet, direction: u32, kind: u64, value: [u64; 2]) -> Option<
 
 const NAMES: [&str; 2] = ["a.example.com", "*.example.com"];
 
-/// The kinds and values by which the programs look a peer up.
+/// The kinds and values of the keys by which the BPF programs look up a peer.
 fn peer_keys(remote: &Remote) -> Vec<(u64, [u64; 2])> {
     let mut keys = Vec::from_iter(remote.workload.map(|it| (peer::WORKLOAD, [it.bits(), 0])));
     keys.extend(remote.is_own_node.then_some((peer::NODE, [0, 0])));
@@ -128,12 +129,12 @@ fn peers_share_port_sets_and_a_product_of_peers_and_ports_is_refused() {
     assert!(compile(&product).is_none());
 }
 
-/// Maps that panic if a program could read a part of a rule set.
+/// Mock maps that panic if a BPF program could read an incomplete rule set.
 #[derive(Default)]
 struct Maps {
     policies: BTreeMap<Identity, Policy>,
     rules: BTreeMap<RuleKey, u64>,
-    /// The rule sets that a running program may still read.
+    /// The replaced rule sets, which a running BPF program may still read.
     replaced: Vec<u64>,
     is_damaged: bool,
     /// How many more writes succeed.
@@ -231,7 +232,8 @@ fn unchanged_rules_are_neither_read_nor_written() {
 #[test]
 fn removed_rules_are_disabled_at_once_and_deleted_later() {
     let (mut maps, mut installer) = (Maps::default(), Installer::default());
-    // The grace period restarts for a set that was used again in between.
+    // The set of 5 entries is replaced and then used again. When it next becomes unused, its grace
+    // period must start anew.
     for entries in [5, 4, 5] {
         maps.round(&mut installer, &[sized(1, entries)]);
     }
@@ -252,7 +254,8 @@ fn a_set_that_does_not_fit_affects_only_its_workload() {
     assert_eq!((maps.in_force(), failures.len()), (vec![8, 0, 3], 2));
     assert!(failures[0].starts_with("s1 keeps") && failures[1].starts_with("s2 has"));
     assert!(maps.policies.values().all(|policy| policy.flags == u64::from(OUTBOUND)));
-    // The space of a replaced set is reused in the same round.
+    // Workload 1 shrinks. The space of its old set must go to workload 2 in the same
+    // reconciliation.
     let failures = maps.round(&mut installer, &[sized(1, 2), sized(2, 14), sized(3, 3)]).failures;
     assert_eq!((maps.in_force(), failures.len()), (vec![2, 14, 3], 0));
 }

@@ -15,8 +15,8 @@ use crate::{Digest, registry::Manifest};
 
 /// The precision with which last-use times are persisted. Each update rewrites the state file.
 const LAST_USE_PRECISION: Duration = Duration::from_secs(3600);
-/// A pull that finds the disk full tries to get at least this share of it free, whatever
-/// [`Retention`] says.
+/// When a pull finds the disk full, it collects garbage until at least this percentage of the disk
+/// is free, even if [`Retention`] asks for less.
 const FREE_PERCENT_MIN: u8 = 10;
 
 /// The retention rules for images. Images that are in use, or that a user pulled, loaded or tagged
@@ -57,8 +57,10 @@ impl Store {
         .await
     }
 
-    /// Frees space after the disk was found full. With `all`, which is for when the first attempt
-    /// was not enough, this removes everything collectable. Returns whether anything was removed.
+    /// Frees space after the disk was found full. Returns whether anything was removed.
+    ///
+    /// With `all`, this removes everything collectable. The caller sets it if a first call did not
+    /// free enough.
     pub(super) async fn free_space(&self, all: bool) -> Result<bool, StoreError> {
         let work = move |inner: &Inner| {
             let percent = inner.retention.free_percent.max(FREE_PERCENT_MIN);
@@ -157,8 +159,8 @@ impl Inner {
         free
     }
 
-    /// Removes an image with all its names, unless it has been held or pinned in the
-    /// meantime.
+    /// Removes an image with all its names, unless it has come into use or been pinned since it was
+    /// chosen for collection.
     fn remove_if_unused(&self, id: Digest) -> Result<bool, StoreError> {
         self.remove_from(|state, holds| {
             let is_exempt = state.images.get(&id).is_none_or(|record| record.is_pinned);
@@ -166,7 +168,7 @@ impl Inner {
         })
     }
 
-    /// The compressed layers that may be removed, those of the least recently used images first.
+    /// The compressed layers that may be removed, ordered by their images' last use, oldest first.
     /// Layers that no registry has are excluded, because they could not be downloaded again.
     fn compressed(&self) -> Vec<Digest> {
         let snapshot = self.snapshot();
@@ -194,7 +196,8 @@ impl Inner {
         Manifest::parse(&json).ok()
     }
 
-    /// Removes a blob unless it is claimed. Returns the bytes freed.
+    /// Removes a blob unless a running operation, such as a pull or a push, has claimed it. Returns
+    /// the bytes freed.
     fn drop_blob(&self, digest: Digest) -> Result<u64, StoreError> {
         let holds = self.holds();
         let path = self.files.blob(digest);
@@ -275,7 +278,7 @@ mod tests {
         store.pin(id("mine")).await.unwrap();
         assert_eq!(store.collect().await.unwrap().images, 1);
         assert_eq!(names(&store), ["held", "mine", "new"]);
-        // The image was in use a moment ago, so it stays.
+        // Dropping the hold counts as a use of the image, so the next collection must keep it.
         drop(hold);
         assert_eq!(store.collect().await.unwrap(), Collected::default());
     }
@@ -297,7 +300,8 @@ mod tests {
         assert!(
             blobs() == 7 && directory.path().join("blobs").join(Digest::of(b"a").hex()).exists()
         );
-        // Free space is checked again for each of the three blobs, although two are already gone.
+        // Space is low for five checks. Each of the three compressed layers takes one check,
+        // although two are already gone. The other two checks each remove an image.
         assert_eq!(collect(5), Collected { images: 2, compressed: 1 });
         assert_eq!(names(&store), ["a"]);
     }

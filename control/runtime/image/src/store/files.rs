@@ -119,8 +119,8 @@ impl Files {
         self.root.join("blobs").join(digest.hex())
     }
 
-    /// The path of a layer's partial download. It is named by the layer's diff id, on which only
-    /// one pull works at a time.
+    /// The path of a layer's partial download. The file is named by the layer's diff id, which is
+    /// safe because only one pull at a time works on a diff id.
     pub(super) fn part(&self, diff_id: Digest) -> PathBuf {
         self.tmp(&format!("{}.part", diff_id.hex()))
     }
@@ -156,7 +156,8 @@ impl Files {
         self.root.join("tmp").join(name)
     }
 
-    /// Moves trees to `tmp`, which is fast. [`Self::clear`] deletes them later.
+    /// Moves the directories of these unpacked layers to `tmp`, which is fast. [`Self::clear`]
+    /// deletes them later.
     pub(super) fn discard_trees<'a>(
         &self,
         numbers: impl IntoIterator<Item = &'a u64>,
@@ -168,7 +169,7 @@ impl Files {
         Ok(())
     }
 
-    /// Removes the trees that were discarded.
+    /// Deletes the unpacked layers that [`Self::discard_trees`] moved to `tmp`.
     pub(super) fn clear(&self) -> Result<(), StoreError> {
         for (name, path) in entries(&self.root.join("tmp"))? {
             if name.ends_with(".old") {
@@ -211,7 +212,7 @@ impl Files {
         Ok(())
     }
 
-    /// Lists the numbers of the trees on disk.
+    /// Lists the directory numbers of the unpacked layers on disk.
     pub(super) fn trees(&self) -> Result<Vec<u64>, StoreError> {
         let entries = entries(&self.root.join("l"))?;
         Ok(entries.into_iter().filter_map(|(name, _)| name.parse().ok()).collect())

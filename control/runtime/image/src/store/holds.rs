@@ -24,7 +24,7 @@ pub(super) struct Holds {
     next: u64,
     /// The holders of each image, by image id and hold number.
     images: BTreeMap<(Digest, u64), Holder>,
-    /// When each image was last released, for releases since the previous `take_uses`.
+    /// When a hold on each image was last dropped. `take_uses` empties this map.
     released: BTreeMap<Digest, Timestamp>,
     /// The content that pulls need or create, with the number of claims on it. Layers are keyed by
     /// diff id, and blobs by digest.
@@ -33,7 +33,7 @@ pub(super) struct Holds {
     retained: BTreeMap<Digest, Instant>,
 }
 
-/// A user of an image.
+/// A container, task or operation that uses an image.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub(super) struct Holder {
     pub(super) name: String,
@@ -102,7 +102,8 @@ impl Holds {
         self.is_claimed(content) || self.retained.contains_key(&content)
     }
 
-    /// Keeps content beyond its claims, until it belongs to an image or expires.
+    /// Keeps the layers and blobs of a failed pull for a retry, until they belong to an image or
+    /// expire.
     pub(super) fn retain(&mut self, content: impl Iterator<Item = Digest>) {
         self.retained.extend(content.map(|digest| (digest, Instant::now())));
     }
@@ -111,7 +112,8 @@ impl Holds {
         !self.retained.is_empty()
     }
 
-    /// Stops keeping what was retained at least `age` ago. Returns whether there was any.
+    /// Stops keeping the content of pulls that failed at least `age` ago. Returns whether there was
+    /// any.
     pub(super) fn expire(&mut self, age: Duration) -> bool {
         let before = self.retained.len();
         self.retained.retain(|_, since| since.elapsed() < age);
@@ -132,7 +134,8 @@ impl Hold {
         self.store.image(&self.store.snapshot(), self.key.0)
     }
 
-    /// Marks the holder as ended, so that a user can remove the image by force.
+    /// Records that the container or task that uses the image has stopped, so that a user can
+    /// remove the image by force.
     pub fn ended(&self) {
         if let Some(holder) = self.store.holds().images.get_mut(&self.key) {
             holder.ended = true;

@@ -56,7 +56,7 @@ pub(super) struct Job {
 }
 
 impl Job {
-    /// Receives, verifies and unpacks the layer. Leaves no tree behind if that fails.
+    /// Receives, verifies and unpacks the layer. Leaves no unpacked files behind if that fails.
     pub(super) fn run(mut self) -> Result<(), LayerError> {
         let store = self.claim.store.clone();
         let number = store.next_tree();

@@ -2,8 +2,8 @@
 //!
 //! [`state`] describes the store's content as a value, and [`files`] manages its directory. A
 //! change is persisted before it becomes visible. Removals are the exception: an image first leaves
-//! the state in memory, so that it can no longer be held, and then its files are deleted. So after
-//! a crash, the next process at worst finds unreferenced files, and removes them.
+//! the state in memory, so that nothing can start using it, and then its files are deleted. So
+//! after a crash, the next process at worst finds unreferenced files, and removes them.
 
 mod add;
 mod archive;
@@ -195,12 +195,14 @@ impl Store {
         snapshot.state.images.keys().filter_map(|id| self.0.image(&snapshot, *id)).collect()
     }
 
-    /// The number of holds on each held image.
+    /// For each image in use, the number of [`Hold`]s that keep it on the node.
     pub fn uses(&self) -> BTreeMap<Digest, usize> {
         self.0.holds().uses()
     }
 
-    /// Keeps the image and its layers for `holder` (`container web.1`) until the hold is dropped.
+    /// Keeps the image and its layers until the returned hold is dropped. `holder` says who uses
+    /// the image, such as `container web.1`.
+    ///
     /// Holds are not persisted: after a restart, take them again before anything is removed.
     ///
     /// # Errors
@@ -375,8 +377,8 @@ impl Inner {
         written.or_else(|_| self.change(|_| Ok(())))
     }
 
-    /// Removes unreferenced blobs, and moves the trees aside. The slow deletion of the trees is
-    /// left to [`Files::clear`], so that it need not block other writers.
+    /// Removes unreferenced blobs, and moves the unpacked layers in `trees` aside. Deleting those
+    /// layers is slow, so it is left to [`Files::clear`], which need not block other writers.
     fn discard(&self, state: &State, trees: &[u64]) -> Result<(), StoreError> {
         self.files.discard_trees(trees)?;
         let wanted = state.blobs();

@@ -27,7 +27,7 @@ use crate::{
 const CONCURRENT_LAYERS: usize = 2;
 /// How many downloaded chunks may wait to be unpacked.
 const CHUNKS_MAX: usize = 16;
-/// No registry accepts a larger layer.
+/// The size limit for a compressed layer. No registry accepts a larger one.
 const LAYER_BYTES_MAX: u64 = 100 << 30;
 
 /// Why an image cannot be pulled. The messages are written for users.
@@ -105,7 +105,8 @@ impl Store {
         let repository = repository.with_progress(&slot.progress);
         let pull = Pull { store: self, claim, slot, repository, reference, platform, progress };
         let present = pull.present(digest).await?;
-        // Pulling a present image by digest does not contact the registry, and emits no event.
+        // A pull by digest of an image that the store already has does not contact the registry,
+        // and emits no event.
         let emits_event = present.is_none() || reference.digest().is_none();
         let image = match present {
             Some(image) => image,
@@ -153,7 +154,8 @@ impl Pull<'_> {
     async fn pull_under_lock(&self, digest: Digest) -> Result<Image, PullError> {
         let report = |other: &Progress| drop(self.progress.send_replace(other.clone()));
         let _lock = self.slot.lock(report).await;
-        // A second pull finds the image, unless the first one failed or was for another platform.
+        // If we waited for a concurrent pull, the image is now in the store, unless that pull
+        // failed or was for another platform.
         if let Some(image) = self.present(digest).await? {
             return Ok(image);
         }
@@ -222,7 +224,8 @@ impl Pull<'_> {
     /// Makes sure that the layer gets unpacked, by this pull or a concurrent one.
     async fn layer(&self, index: usize, blob: &Blob, diff_id: Digest) -> Result<(), Failure> {
         let store = &self.claim.store;
-        // Claim the blob first, so that a pull that finds the unpacked layer also keeps its blob.
+        // Claim the compressed blob before the early return below, so that the blob is also
+        // protected from removal if the layer is already unpacked.
         self.claim.add(blob.digest);
         let slot = self.claim.add(diff_id);
         if store.has_tree(diff_id) {
@@ -246,7 +249,8 @@ impl Pull<'_> {
                 self.report(index, state);
             };
             match self.fetch(blob, diff_id, lock, report).await {
-                // The damaged partial file has been removed, so this retries only once.
+                // A resumed download had the wrong digest, so download the whole layer again. The
+                // partial file has been removed, so this happens only once.
                 Err(Failure::Layer(LayerError::Part)) => {}
                 fetched => return fetched,
             }
@@ -262,7 +266,8 @@ impl Pull<'_> {
     ) -> Result<(), Failure> {
         let part = self.claim.store.files.part(diff_id);
         let on_disk = fs::metadata(part).map_or(0, |part| part.len());
-        // A longer partial file is from the same layer with another compression.
+        // A partial file that is longer than the blob holds the same layer with another
+        // compression, so start from the beginning.
         let on_disk = if on_disk > blob.size { 0 } else { on_disk };
         let (sender, chunks) = mpsc::channel(CHUNKS_MAX);
         let (claim, blob) = (self.claim.clone(), blob.clone());
@@ -276,7 +281,7 @@ impl Pull<'_> {
                 Ok(Some(chunk)) => {
                     done += chunk.len() as u64;
                     if sender.send(chunk).await.is_err() {
-                        // The job ended early, and will report the reason.
+                        // The unpacking job ended early. Awaiting it below yields its error.
                         break Ok(());
                     }
                 }

@@ -13,7 +13,7 @@ use crate::{Digest, Platform, Reference};
 /// Everything that is persisted across restarts.
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub(super) struct State {
-    /// The number for the next tree. Numbers are never reused.
+    /// The directory number for the next unpacked layer. Numbers are never reused.
     pub(super) next_tree: u64,
     /// Unpacked layers, by the digest of their tar archive.
     pub(super) trees: BTreeMap<Digest, Tree>,
@@ -27,8 +27,8 @@ pub(super) struct Tree {
     pub(super) number: u64,
     /// The total size of its files.
     pub(super) bytes: u64,
-    /// The directories that have no entry in the layer. They inherit their metadata from the layers
-    /// below, which differ from image to image.
+    /// The directories that contain files of the layer, but have no entry in its tar archive. They
+    /// inherit their metadata from the layers below, which differ from image to image.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
     pub(super) implied: Vec<String>,
 }
@@ -38,8 +38,8 @@ pub(super) struct Record {
     pub(super) platform: Platform,
     /// The digests of the layers' uncompressed archives, lowest first.
     pub(super) diff_ids: Vec<Digest>,
-    /// An extra top layer that holds only directories, with the metadata that they have in this
-    /// image.
+    /// An extra top layer that holds only directories. It restores their owners and modes where a
+    /// layer added files to a directory without a tar entry for that directory.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub(super) top: Option<Digest>,
     /// The manifests, the configuration and the compressed layers, as received.
@@ -49,7 +49,7 @@ pub(super) struct Record {
     pub(super) manifest: Option<Digest>,
     pub(super) repo_tags: BTreeSet<Reference>,
     pub(super) repo_digests: BTreeSet<Reference>,
-    /// When the image was last held, or else when it was added.
+    /// When the image was last used, or when it was added if it was never used.
     pub(super) used: Timestamp,
     /// Whether a user explicitly wanted the image, which exempts it from garbage collection.
     #[serde(default, rename = "by_hand")]
@@ -84,7 +84,8 @@ pub enum RemoveError {
          repositories", .0.short()
     )]
     Named(Digest),
-    /// The image is in use, but a forced removal would not affect its holder.
+    /// The image is in use, but the removal may be forced: whatever uses the image has stopped, or
+    /// only a name would be removed.
     #[error(
         "conflict: unable to delete {} (must be forced) - image is being used by {holder}",
         .id.short()
@@ -92,7 +93,7 @@ pub enum RemoveError {
     Used {
         /// The image.
         id: Digest,
-        /// The holder.
+        /// Who uses the image, such as `container web.1`.
         holder: String,
     },
     /// A running container or an operation uses the image.
@@ -103,7 +104,7 @@ pub enum RemoveError {
     Held {
         /// The image.
         id: Digest,
-        /// The holder.
+        /// Who uses the image, such as `container web.1`.
         holder: String,
     },
 }
@@ -155,8 +156,10 @@ impl State {
     }
 
     /// Removes a name from an image, and removes the image with its last name. `holder` returns a
-    /// user of an image, if there is one. As in Docker, `force` removes the last name of a running
-    /// image, but not the image itself. If all holders have ended, `force` removes the image too.
+    /// container or operation that uses an image, if there is one.
+    ///
+    /// As in Docker, `force` removes the last name of an image that a running container uses, but
+    /// not the image itself. If all holders have stopped, `force` removes the image too.
     pub(super) fn remove(
         &mut self,
         name: &str,
@@ -208,7 +211,8 @@ impl State {
         Ok(removed)
     }
 
-    /// Removes the trees that belong to no image and are not held. Returns their numbers.
+    /// Removes the unpacked layers that belong to no image, except those for which `held` is true.
+    /// Returns their directory numbers.
     pub(super) fn sweep(&mut self, held: impl Fn(Digest) -> bool) -> Vec<u64> {
         let used: BTreeSet<_> = self.images.values().flat_map(Record::trees).collect();
         let unused = |diff_id: &Digest| !used.contains(diff_id) && !held(*diff_id);
@@ -336,7 +340,7 @@ mod tests {
             assert_eq!(state.find("n:2"), Some(id));
             let forced = state.remove(name, true, user(ended));
             assert_eq!(forced.is_err(), expected.starts_with("(cannot"), "{name}, {ended}");
-            // A running image may lose its name, but is not deleted.
+            // An image that a running container uses may lose its name, but is not deleted.
             assert_eq!(state.images.contains_key(&id), !ended, "{name}");
         }
     }

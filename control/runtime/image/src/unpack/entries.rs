@@ -86,7 +86,8 @@ impl<R: Read> Entries<R> {
             let Some(header) = read_header(&mut self.archive)? else { return Ok(None) };
             let kind = header.entry_type();
             let size = match extensions.size.filter(|_| !is_extension(kind)) {
-                // Some archives give a link the size of its target.
+                // Ignore the size field: some archives give a link the size of its target, although
+                // no content follows.
                 _ if is_header_only(kind) => 0,
                 Some(size) => size,
                 None => unsigned(&header, SIZE)?,
@@ -201,8 +202,8 @@ fn entry(header: &Header, kind: EntryType, size: u64, extensions: Extensions) ->
     let path = extensions.path.unwrap_or_else(|| header.path_bytes().into_owned());
     // Archives from before 1988 mark a directory only by a trailing slash.
     let is_old_directory = matches!(kind, EntryType::Regular) && path.ends_with(b"/");
-    // Read the device numbers only for devices: in those fields, the oldest formats have nothing
-    // and others have the rest of the name.
+    // Read the device numbers only for devices. For other entries these fields need not be numbers:
+    // the oldest tar formats leave them empty, and some formats store the rest of the name there.
     let is_device = matches!(kind, EntryType::Char | EntryType::Block);
     let device = |field| if is_device { unsigned(header, field) } else { Ok(0) };
     Ok(Entry {
@@ -232,7 +233,8 @@ impl Extensions {
             let (key, value) = (&record[..equals], &record[equals + 1..]);
             text = &text[length..];
             match key {
-                // An empty value cancels a value from a global header, and those are ignored.
+                // An empty value only cancels a value from a global PAX header. We ignore global
+                // headers, so there is nothing to cancel.
                 _ if value.is_empty() && !key.starts_with(XATTR) => {}
                 b"path" => self.path = Some(value.to_owned()),
                 b"linkpath" => self.link = Some(value.to_owned()),

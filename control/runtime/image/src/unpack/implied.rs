@@ -1,5 +1,7 @@
-//! Restores the metadata of implied directories: those for which a layer has files but no entry.
-//! Such a directory should keep its metadata from the layers below, and those differ from image to
+//! Restores the metadata of implied directories: directories that contain files of a layer, but
+//! have no entry in its tar archive.
+//!
+//! Such a directory should keep its metadata from the layers below, which differ from image to
 //! image. Overlayfs shows the metadata of the topmost layer, so each affected image gets an extra
 //! top layer that holds only these directories. Without that layer, `/tmp` would stop being
 //! writable for users as soon as a layer added a file there.
@@ -26,13 +28,14 @@ const OPAQUE: &str = "trusted.overlay.opaque";
 /// The kernel's size limit for a list of attribute names, and for one value.
 const XATTR_BYTES_MAX: usize = 64 << 10;
 
-/// An unpacked layer and its implied directories.
+/// An unpacked layer, and the directories in it that had no entry in its tar archive.
 pub(crate) struct Layer<'a> {
     pub(crate) path: PathBuf,
     pub(crate) implied: &'a [String],
 }
 
-/// The location and metadata of the copy of a directory whose metadata the image should show.
+/// The metadata that the image should show for a directory, and the directory's path in the layer
+/// that supplies this metadata.
 struct DirInfo {
     source: PathBuf,
     metadata: Metadata,
@@ -40,13 +43,15 @@ struct DirInfo {
     inherited: bool,
 }
 
-/// Builds the extra layer in the empty directory `to`, from the directories that inherit their
-/// metadata. `layers` are ordered lowest first. Returns `false` if there is no such directory.
+/// Builds, in the empty directory `to`, an extra top layer with the directories that must inherit
+/// their metadata from a lower layer. `layers` are ordered lowest first. Returns `false` if no
+/// directory needs that.
 pub(crate) fn build_top_layer(to: &Path, layers: &[Layer<'_>]) -> io::Result<bool> {
     let mut wanted = BTreeSet::new();
     for path in layers.iter().flat_map(|layer| layer.implied) {
         if find_directory(path, layers)?.is_some_and(|info| info.inherited) {
-            // The extra layer also covers each ancestor, so those need their metadata too.
+            // The extra layer must contain the directory's ancestors, which would hide their
+            // metadata in the layers below. So copy their metadata too.
             let ends = path.match_indices('/').map(|(end, _)| end).chain([path.len()]);
             wanted.extend(ends.map(|end| &path[..end]));
         }
@@ -63,7 +68,7 @@ pub(crate) fn build_top_layer(to: &Path, layers: &[Layer<'_>]) -> io::Result<boo
         chmodat(CWD, &new, mode, AtFlags::empty())?;
         created.push((new, info.metadata));
     }
-    // Timestamps are set last, because creating an entry changes those of its directory.
+    // Timestamps are set last, because creating a directory changes its parent's timestamps.
     for (new, metadata) in created.iter().rev() {
         let time = Timespec { tv_sec: metadata.mtime(), tv_nsec: metadata.mtime_nsec() };
         let times = Timestamps { last_access: time, last_modification: time };
@@ -72,8 +77,9 @@ pub(crate) fn build_top_layer(to: &Path, layers: &[Layer<'_>]) -> io::Result<boo
     Ok(!created.is_empty())
 }
 
-/// Finds the topmost layer that has an entry for the directory `path`, or else the topmost one that
-/// implies it. Symlinks are not followed, because their targets have other paths.
+/// Finds the topmost layer whose tar archive has an entry for the directory `path`, or else the
+/// topmost layer that has the directory at all. Symlinks are not followed, because their targets
+/// have other paths.
 fn find_directory(path: &str, layers: &[Layer<'_>]) -> io::Result<Option<DirInfo>> {
     let mut highest = None;
     for layer in layers.iter().rev() {

@@ -39,7 +39,8 @@ pub(crate) const SPACE_CHECK_BYTES: u64 = 8 << 20;
 const CHUNK_BYTES: usize = 128 << 10;
 const CHUNKS_AHEAD: usize = 8;
 
-/// Limits on the unpacked size of a layer, which no trustworthy source declares in advance.
+/// Limits on the unpacked size of a layer. They are needed because no trustworthy source declares
+/// that size in advance.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct Limits {
     /// Every layer may unpack to this many bytes.

@@ -256,7 +256,7 @@ fn deletions_are_stored_in_overlayfs_format() {
         .file("e/directory/file", "4")
         .file("f/directory/file", "5")
         .file("f/.wh.directory", "")
-        // This is aufs metadata.
+        // This is aufs metadata, which must not be unpacked.
         .file(".wh..wh.plnk", "")
         .unpack()
         .ok();
@@ -304,7 +304,7 @@ fn the_last_of_several_entries_counts() {
     assert!(layer.path("again/b").exists() && !layer.path("again/a").exists());
 }
 
-/// `lib` may point to `usr/lib` before that directory exists.
+/// An archive may have the symlink `lib -> usr/lib` before the directory `usr/lib` exists.
 #[test]
 fn symlinks_lead_to_directories_that_come_later() {
     let layer = Archive::default()
@@ -418,7 +418,7 @@ fn nothing_grows_without_a_limit() {
     attributes(2).unpack().ok();
     attributes(3).unpack().assert_refused("more than 1 MiB");
 
-    // Symlinks let short names create deeply nested directories.
+    // Symlinks let short names create deeply nested directories. The depth limit must still apply.
     let deep = "d/".repeat(45);
     let mut archive = Archive::default().symlink("s0", &deep);
     for n in 1..5 {

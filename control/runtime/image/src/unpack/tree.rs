@@ -44,21 +44,23 @@ const BUFFER: usize = 128 << 10;
 const DIRECTORY: OFlags = OFlags::PATH.union(OFlags::DIRECTORY).union(OFlags::CLOEXEC);
 /// The mode of directories that have no entry in the archive.
 const MODE: Mode = Mode::from_raw_mode(0o755);
-/// `openat2` fails with `EAGAIN` if a rename happens anywhere while it resolves `..`.
+/// How often to try `openat2`, which fails with `EAGAIN` if a rename happens anywhere on the host
+/// while it resolves `..`.
 const RESOLVE_ATTEMPTS: usize = 128;
-/// The same limit as the kernel's.
+/// The most symlinks that are followed for one path. The kernel has the same limit.
 pub(crate) const SYMLINKS_MAX: usize = 40;
-/// Removing a tree takes one file descriptor per level, and symlinks would allow any depth.
+/// The deepest nesting of directories. Removing a tree takes one file descriptor per level, and
+/// without a limit an archive could reach any depth through symlinks.
 pub(crate) const DEPTH_MAX: usize = 256;
 /// The memory limit for directory paths, which are kept until the layer is finished.
 const NAMES_BYTES_MAX: usize = 64 << 20;
 
-/// What a tree is written into.
+/// Whether an archive is unpacked into an image layer or into a container's root.
 #[derive(Clone, Copy, PartialEq, Eq)]
 enum Purpose {
     Layer,
-    /// Whiteouts are ordinary files here. With `keep_kinds`, a directory and a file of another kind
-    /// do not replace each other.
+    /// A container's root, where whiteouts are ordinary files. With `keep_kinds`, replacing a
+    /// directory with a non-directory is an error, and so is the reverse.
     Container {
         keep_kinds: bool,
     },
@@ -92,7 +94,8 @@ impl Tree {
         Self::with_root(root, Purpose::Layer)
     }
 
-    /// Continues the tree of a container, which may change its files at the same time.
+    /// Prepares to unpack into a container's existing root. The container may change its files at
+    /// the same time.
     pub(crate) fn for_container(root: OwnedFd, keep_kinds: bool) -> io::Result<Self> {
         Self::with_root(root, Purpose::Container { keep_kinds })
     }
@@ -336,8 +339,9 @@ impl Tree {
     }
 }
 
-/// The kernel protects only the mount points of the caller's own namespace. Removing a container's
-/// mount point would succeed, and detach the mount there.
+/// Whether `name` is a mount point, which must not be removed. The kernel protects only the mount
+/// points of the caller's own namespace, so removing a container's mount point would succeed and
+/// detach its mount.
 fn is_mount_point(parent: &OwnedFd, name: &[u8]) -> bool {
     let flags = OFlags::PATH | OFlags::NOFOLLOW | OFlags::CLOEXEC;
     matches!(openat2(parent, name, flags, Mode::empty(), ResolveFlags::NO_XDEV), Err(Errno::XDEV))
@@ -361,15 +365,16 @@ pub(crate) fn open_in_root(
     Err(Errno::AGAIN)
 }
 
-/// Changes a mode through a handle. By name, the call would follow a symlink that a container has
-/// just put there, and change a file of the host.
+/// Changes a file's mode through a file descriptor. A `chmod` by name would follow a symlink that a
+/// container has just put there, and change a file of the host.
 fn set_mode(parent: &OwnedFd, name: &[u8], mode: Mode) -> io::Result<()> {
     let flags = OFlags::PATH | OFlags::NOFOLLOW | OFlags::CLOEXEC;
     let handle = openat(parent, name, flags, Mode::empty())?;
     Ok(chmodat(CWD, format!("/proc/self/fd/{}", handle.as_raw_fd()), mode, AtFlags::empty())?)
 }
 
-/// Hides `name` in the lower layers. Files of this layer stay, whichever entry came first.
+/// Hides `name` in the lower layers. A file of that name in this layer stays, whether it comes
+/// before or after the whiteout in the archive.
 fn create_whiteout(parent: &OwnedFd, name: &[u8]) -> io::Result<()> {
     match mknodat(parent, name, FileType::CharacterDevice, Mode::empty(), makedev(0, 0)) {
         Err(Errno::EXIST) => {}
@@ -434,8 +439,8 @@ fn set_xattrs(
             continue;
         }
         match set(name, value) {
-            // A program would not work without its capabilities. Other attributes are not worth
-            // failing the pull.
+            // The file system does not support this attribute. That fails the pull only for file
+            // capabilities, because a program would not work without them.
             Err(Errno::NOTSUP) if name != b"security.capability" => {}
             result => result?,
         }

@@ -66,7 +66,8 @@ async fn a_removal_leaves_what_a_pull_needs() {
     let released = std::sync::Mutex::new(released);
     server.set_hook(move |request, normal| {
         if request.path.ends_with(&layer) {
-            // By now the pull has found the shared layer, or is about to.
+            // Delay the second layer until the old image is removed. By now the pull has found the
+            // shared layer in the store, or is about to.
             released.lock().unwrap().recv_timeout(DEADLINE).unwrap();
         }
         Some(normal)

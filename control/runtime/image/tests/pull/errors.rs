@@ -30,7 +30,8 @@ async fn an_unreachable_registry_is_reported() {
     node.assert_pull_fails(&server, "a", "Connection refused").await;
 }
 
-/// A client that creates many services must not wait for the timeout each time.
+/// After a registry has timed out, the next attempt must fail at once. Otherwise a client that
+/// creates many services would wait for the timeout each time.
 #[tokio::test]
 async fn resolving_fails_at_once_after_a_timeout() {
     let (server, node) = (Server::start(), Node::new());

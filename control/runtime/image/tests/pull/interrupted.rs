@@ -180,7 +180,8 @@ async fn a_full_disk_evicts_only_unused_images() {
     assert!(second.layers.iter().all(|layer| layer.is_dir()));
 }
 
-/// The layer that `save` downloads again would fit, but the remaining space is reserved.
+/// `save` must download a garbage-collected layer again. The layer would fit on the disk, but only
+/// into the space that is reserved for other programs, so `save` must fail.
 #[tokio::test]
 async fn a_collected_layer_is_downloaded_again_only_if_there_is_space() {
     let (server, disk) = (Server::start(), Disk::new("6m"));

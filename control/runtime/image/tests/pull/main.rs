@@ -132,8 +132,8 @@ async fn an_image_is_pulled_once() {
     assert_eq!((node.count("l"), node.count("blobs"), node.count("tmp")), (2, 4, 0));
 }
 
-/// As in Docker, a pull by tag emits an event even if the image is up to date. A pull of a present
-/// image by digest does not.
+/// As in Docker, a pull by tag emits an event even if the image is up to date. A pull by digest
+/// emits none if the store already has the image.
 #[tokio::test]
 async fn a_pull_emits_an_event() {
     let (server, node) = (Server::start(), Node::new());

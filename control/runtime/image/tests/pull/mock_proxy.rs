@@ -93,8 +93,8 @@ impl Proxy {
     }
 }
 
-/// Passes on the rest of a request, and the response. Like tinyproxy, it then drops the next
-/// request, although the response does not announce the end of the connection.
+/// Forwards the rest of a request, and the response. Like tinyproxy, it then closes the connection
+/// when the next request arrives, although the response had no `Connection: close`.
 async fn forward_once(mut client: TcpStream, mut registry: TcpStream) -> std::io::Result<()> {
     const CLOSE: &[u8] = b"connection: close\r\n";
     let mut response = Vec::new();

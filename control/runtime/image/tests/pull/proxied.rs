@@ -152,7 +152,8 @@ async fn a_self_signed_certificate_must_match_and_be_valid() {
     let (_server, other) = behind_a_proxy(&self_signed()).await;
     let url = format!("{LOGIN}@{}", proxy.address);
     let with_another = Node::with_proxy(&url, &other.certificate);
-    // The second certificate has the right name, but lies in another registry's directory.
+    // Both pulls must fail. The first node trusts the wrong certificate. The second has a
+    // certificate with the right name, but in the directory of another registry.
     for (node, host) in [(with_another, "registry"), (Node::behind(&proxy), "other")] {
         let error = node.pull_from(&format!("{host}.corp.test")).await.unwrap_err();
         assert!(error.contains("put that certificate into"), "{error}");

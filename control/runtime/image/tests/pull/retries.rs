@@ -73,7 +73,8 @@ async fn fail_half_way(server: &Server, node: &Node) -> fixtures::TestImage {
     });
     let error = node.pull(server, "a:v1").await.unwrap_err().to_string();
     assert!(error.starts_with("toomanyrequests"), "{error}");
-    // The manifest and the configuration are removed.
+    // Wait until the failed pull's manifest and configuration are removed, and only the first layer
+    // is left.
     until(|| (node.count("l"), node.count("blobs"), node.count("tmp")) == (1, 1, 0)).await;
     pushed
 }

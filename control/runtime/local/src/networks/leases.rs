@@ -18,12 +18,13 @@ use super::{
     Surroundings, display_id, network::is_predefined, pools::pools_exhausted, ports,
 };
 
-/// A container's leases, before the managers have added theirs.
+/// A container's local leases, before the managers have added the leases on overlays.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Plan {
     /// The local leases, the ports, and all networks with the names of their interfaces.
     pub leased: Leased,
-    /// Whether the default route and the ports need a `gw0` from the managers.
+    /// Whether the managers must lease a `gw0` interface to carry the container's default route and
+    /// published ports.
     pub needs_gateway: bool,
 }
 
@@ -55,7 +56,7 @@ impl Networks {
         }
     }
 
-    /// Fills in the name and the id of a join's network.
+    /// Looks up the network that `join` refers to, and writes its name and id into `join`.
     fn resolve(&self, join: &mut Join, cluster: &RecordSet) -> Result<NetworkId, NetworkError> {
         let exists =
             |id: &NetworkId| self.networks.contains_key(id) || cluster.networks.contains_key(id);
@@ -63,7 +64,8 @@ impl Networks {
             return Ok(id);
         }
         let (id, name) = self.find(&join.network, cluster)?;
-        // The name of a removed network, such as `db`, may begin another network's id.
+        // The network that was joined has been removed, and only a network of the same name may
+        // replace it. `find` also matches id prefixes, and a name such as `db` can be one.
         if join.id.is_some() && name != join.network {
             return Err(NetworkError::NotFound(join.network.clone()));
         }
@@ -75,8 +77,10 @@ impl Networks {
         self.networks.get(&id).map_or_else(|| cluster.networks.get(&id).cloned(), Network::record)
     }
 
-    /// Checks a request, and fills in the names and ids of its networks. As in Docker, an unknown
-    /// network fails only the start: clients take a 404 of `create` for a missing image.
+    /// Checks a request, and fills in the names and ids of its networks.
+    ///
+    /// As in Docker, an unknown network is an error only when the container starts, because clients
+    /// read a 404 from `create` as a missing image.
     ///
     /// # Errors
     /// The request cannot work, whatever other containers hold.
@@ -148,7 +152,7 @@ impl Networks {
         Ok(Plan { leased, needs_gateway: egress.is_some_and(|network| !network.is_local()) })
     }
 
-    /// Makes a plan's leases the container's, and returns those that it had before.
+    /// Assigns the planned leases to the container, and returns its previous leases.
     pub fn commit(&mut self, task: TaskId, leased: Leased) -> Leased {
         self.abandon(task);
         self.held.insert(task, leased).unwrap_or_default()
@@ -159,7 +163,7 @@ impl Networks {
         self.reserved.remove(&task);
     }
 
-    /// Frees and returns all that a container holds.
+    /// Frees and returns all of a container's leases and ports.
     pub fn release(&mut self, task: TaskId) -> Leased {
         self.abandon(task);
         self.held.remove(&task).unwrap_or_default()
@@ -204,7 +208,7 @@ impl Networks {
     }
 }
 
-/// The fixed address in a subnet, or else the lowest free address, as in Docker.
+/// The address that the user requested in a subnet, or else the lowest free address, as in Docker.
 fn address(
     network: &Network,
     &Subnet { range, .. }: &Subnet,
@@ -230,8 +234,10 @@ fn address(
     })
 }
 
-/// The network that carries the default route. Among equals a local network wins, because it
-/// outlasts the membership, and then the one that was joined first.
+/// The network that carries the default route: the non-internal one with the highest priority.
+///
+/// Ties go first to a network with IPv4, then to a local network, which survives leaving the
+/// cluster, and then to the network that was joined first.
 fn egress(networks: &[(i64, NetworkRecord)]) -> Option<&NetworkRecord> {
     let open = networks.iter().filter(|(_, network)| !network.internal);
     open.min_by_key(|(priority, network)| {
@@ -240,7 +246,8 @@ fn egress(networks: &[(i64, NetworkRecord)]) -> Option<&NetworkRecord> {
     .map(|(_, network)| network)
 }
 
-/// Gives the existing interfaces their names, and returns all names that are taken.
+/// Copies the names of the container's existing interfaces into `joins`, and returns all interface
+/// names that are taken.
 fn restore_ifnames(joins: &mut [Join], held: &Leased) -> Result<BTreeSet<String>, NetworkError> {
     let mut taken = BTreeSet::from(["lo", "gw0"].map(str::to_owned));
     for join in joins {
@@ -255,8 +262,8 @@ fn restore_ifnames(joins: &mut [Join], held: &Leased) -> Result<BTreeSet<String>
     Ok(taken)
 }
 
-/// A container's names on a network, in Docker's order. Overlays take no names with dots, so a
-/// qualified host name counts there by its first label.
+/// A container's DNS names on a network, in Docker's order. Overlays allow no names with dots, so
+/// on an overlay only the first label of the host name is used.
 fn dns_names(holder: Holder<'_>, join: &Join) -> Vec<String> {
     let hostname = match join.is_overlay() {
         true => holder.hostname.and_then(|name| name.split('.').next()),
@@ -290,7 +297,8 @@ fn check_addresses(
     Err(NetworkError::Invalid(format!("invalid config for network {}: {message}", join.network)))
 }
 
-/// The managers do not know local networks, so an overlay's subnet may overlap a local subnet.
+/// Refuses a network whose subnets overlap another network of the container. This can happen
+/// because the managers choose an overlay's subnet without knowing the local networks.
 fn check_no_overlap<'a>(
     network: &NetworkRecord,
     mut others: impl Iterator<Item = &'a NetworkRecord>,

@@ -1,7 +1,8 @@
 //! The networks of one node, and the addresses and ports that its running containers hold.
 //!
-//! Only the networks that users create need to be stored. Each container stores its own [`Leased`],
-//! and the predefined networks follow from those and from the host's routes.
+//! Only the networks that users create need to be stored. Each container stores its own [`Leased`].
+//! The predefined networks (`bridge`, `host` and `none`) are derived from these leases and from the
+//! host's routes.
 
 mod error;
 mod leases;
@@ -40,7 +41,7 @@ pub trait Surroundings {
     fn cluster(&self) -> &RecordSet;
     /// This node's id in its cluster.
     fn node(&self) -> Option<NodeId>;
-    /// The host's own routes and addresses. Only the choice of a subnet asks for them.
+    /// The host's own routes and addresses. This is called only when a subnet is chosen.
     fn routes(&self) -> Vec<IpNetwork>;
     /// Whether a program of the host has bound this port at this address.
     fn is_bound(&self, protocol: Protocol, address: SocketAddr) -> bool;
@@ -52,7 +53,8 @@ pub struct Networks {
     pools: Pools,
     networks: BTreeMap<NetworkId, Network>,
     held: BTreeMap<TaskId, Leased>,
-    /// The leases of plans that wait for the managers. No other container gets them meanwhile.
+    /// The local leases of containers that still wait for the managers' overlay leases. No other
+    /// container gets them meanwhile.
     reserved: BTreeMap<TaskId, Leased>,
     last_endpoint: EndpointId,
     last_port: u16,
@@ -86,7 +88,7 @@ impl Networks {
         self.networks.values()
     }
 
-    /// What each running container holds.
+    /// The leases and ports of each running container.
     #[must_use]
     pub fn held(&self) -> &BTreeMap<TaskId, Leased> {
         &self.held
@@ -142,7 +144,7 @@ impl Networks {
         self.networks.insert(network.id, network);
     }
 
-    /// Removes a network. As in Docker, stopped containers do not hold it.
+    /// Removes a network. As in Docker, stopped containers on the network do not prevent that.
     ///
     /// # Errors
     /// The network is unknown, predefined or in use.
@@ -164,7 +166,8 @@ impl Networks {
         self.networks.remove(&id).ok_or_else(missing)
     }
 
-    /// The records of the local networks and their endpoints. The engine fills in the node.
+    /// The records of the local networks and their endpoints. The endpoints' node number is a
+    /// placeholder, which the engine replaces.
     #[must_use]
     pub fn records(&self) -> RecordSet {
         let mut records = RecordSet::default();
@@ -172,7 +175,8 @@ impl Networks {
             .networks
             .extend(self.all().filter_map(|network| Some((network.id, network.record()?))));
         for (task, leased) in &self.held {
-            // The ports go where the default route is: on `gw0`, or else on the first lease.
+            // Published ports belong to the interface with the default route: `gw0` if the
+            // container has one, or else the interface of its first lease.
             let has_gateway = leased.leases.iter().any(|lease| lease.kind.is_gateway());
             let mut ports = (!has_gateway).then(|| leased.host_ports());
             for lease in &leased.leases {

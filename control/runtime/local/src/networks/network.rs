@@ -48,7 +48,7 @@ pub struct Spec {
     pub common: NetworkSpec,
     /// The settings for the data plane.
     pub local: LocalOptions,
-    /// The host's address for published ports that name none.
+    /// The host address for ports that are published without an address.
     pub host_ip: Option<IpAddr>,
 }
 
@@ -107,7 +107,7 @@ impl Network {
         &self.spec.common.name
     }
 
-    /// Whether every node has this network.
+    /// Whether this is `bridge`, `host` or `none`, which every node has.
     #[must_use]
     pub fn is_predefined(&self) -> bool {
         is_predefined(self.id)

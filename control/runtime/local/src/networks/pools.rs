@@ -23,7 +23,8 @@ const POOLS: [(&str, u8); 5] = [
     ("172.24.0.0/13", 16),
     ("192.168.0.0/16", 20),
 ];
-/// A wider route, such as a VPN's `128.0.0.0/1`, says nothing about where hosts are.
+/// Host routes with a shorter prefix than this are ignored when a subnet is chosen. Such a route,
+/// like a VPN's `128.0.0.0/1`, says nothing about which addresses are in use.
 const WIDEST_ROUTE: u8 = 8;
 
 /// The ranges that IPv4 subnets are chosen from, written as `RANGE[:BITS],...`. `BITS` is the
@@ -31,7 +32,8 @@ const WIDEST_ROUTE: u8 = 8;
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Pools {
     ranges: Vec<(IpNetwork, u8)>,
-    /// An operator's pool may lie within a wider route, as a `--subnet` may.
+    /// Whether the operator configured the pools. If so, a host route that is wider than a pool
+    /// does not block that pool, just as it does not block a `--subnet`.
     is_configured: bool,
 }
 
@@ -97,8 +99,9 @@ impl Networks {
         UsedRanges { subnets, routes, pools: self.pools.clone() }
     }
 
-    /// Gives `bridge` the subnet that its containers are in. Without containers it takes the first
-    /// free subnet, and so moves away from a `docker0` or a VPN that has appeared.
+    /// Gives `bridge` the subnet that its containers are in. If `bridge` has no containers, it gets
+    /// the first free subnet, which avoids any `docker0` or VPN that has appeared on the host
+    /// meanwhile.
     pub(super) fn assign_bridge_subnet(&mut self, node_state: &impl Surroundings) {
         let in_use = self.taken().find_map(|(_, leased)| Some(leased.on(BRIDGE)?.address));
         let range = match in_use {
@@ -206,7 +209,8 @@ impl UsedRanges {
         self.pools.ranges.iter().find_map(|(pool, prefix)| self.first_free(*pool, *prefix))
     }
 
-    /// RFC 4193 asks for 40 random bits after `fd`, and the high bits of the id are random.
+    /// Chooses a free unique local /64. RFC 4193 asks for 40 random bits after `fd`. They are taken
+    /// from the high bits of the network's id, which are random.
     fn free_ipv6(&self, id: NetworkId) -> Option<IpNetwork> {
         let prefix = Ipv6Addr::from_bits((0xfd << 120) | (id.bits() >> 88 << 80));
         self.first_free(IpNetwork::new(prefix.into(), 48).ok()?, 64)

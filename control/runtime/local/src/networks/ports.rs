@@ -1,5 +1,6 @@
-//! Chooses the host's ports for `--publish`. Containers on local networks may have the same port at
-//! different addresses of the host. Any other owner has a port at all addresses.
+//! Chooses the host's ports for `--publish`. Containers on local networks may publish the same port
+//! at different addresses of the host. Any other owner, such as a service, occupies its port at all
+//! addresses.
 
 use std::{
     collections::BTreeMap,
@@ -11,8 +12,8 @@ use mesh_types::{NetworkId, Protocol, TaskId, binding::Place, record::NodeRecord
 
 use super::{Network, NetworkError, Networks, PortRequest, Published, Surroundings};
 
-/// The ports for requests that name none. They lie above the ports that a cluster chooses for its
-/// services, and above those that Linux gives to the host's own connections.
+/// The host ports to choose from if a request names no host port. They lie above the ports that a
+/// cluster chooses for its services, and above Linux's ephemeral ports.
 const DYNAMIC: RangeInclusive<u16> = 61_000..=u16::MAX;
 /// The maximum number of published ports of a container.
 const PORTS_MAX: usize = 1024;
@@ -107,15 +108,17 @@ impl Networks {
             let address = claimed.unwrap_or(Ipv4Addr::UNSPECIFIED.into());
             let is_free = |port: &u16| {
                 let key = (protocol, *port);
-                // The data plane later reports a host program that holds a fixed port. But it
-                // leaves the port to that program at all addresses, so check now if other
-                // containers use it too.
+                // For a fixed port, the data plane later reports if a host program has bound it, so
+                // the check can usually wait. But the data plane then gives up the port at all
+                // addresses. So check now if other containers publish the same port, or they would
+                // lose it too.
                 let is_checked_later = range.len() == 1 && owners.conflict(key, None).is_none();
                 targets.get(&key).is_none_or(|other| *other == target)
                     && owners.conflict(key, claimed).is_none()
                     && (is_checked_later || !node_state.is_bound(protocol, (address, *port).into()))
             };
-            // A dynamic port is reused late, because clients may still call its last owner.
+            // Continue after the last dynamic port that was chosen. This delays the reuse of a
+            // freed port, at which clients may still call the previous owner.
             let after = if range == DYNAMIC { last } else { 0 };
             let (later, earlier) = (range.clone().filter(|port| *port > after), range.clone());
             let free = later.chain(earlier.filter(|port| *port <= after)).find(is_free);
@@ -171,14 +174,14 @@ fn has_family_of(network: &Network, address: IpAddr) -> bool {
 }
 
 /// The host address for ports that are published without an address. If the network has no IPv4,
-/// IPv4 is left to the host, which refuses clients at once.
+/// the default is `::`. IPv4 clients then reach the host's own stack, which refuses them at once.
 fn default_host_ip(network: &Network) -> Option<IpAddr> {
     let lacks_ipv4 = !has_family_of(network, Ipv4Addr::UNSPECIFIED.into());
     network.spec.host_ip.or(lacks_ipv4.then_some(Ipv6Addr::UNSPECIFIED.into()))
 }
 
-/// Refuses a port that would answer nowhere. Many Compose files publish a port once for each
-/// family, so one address that works is enough.
+/// Refuses a port that is published only at addresses of a family that the network lacks. Many
+/// Compose files publish a port once for each family, so one address that works is enough.
 fn check_families(network: &Network, ports: &[Published]) -> Result<(), NetworkError> {
     let (working, others): (Vec<&Published>, _) = ports
         .iter()

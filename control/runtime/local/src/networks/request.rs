@@ -27,8 +27,8 @@ const ALIAS_MAX: usize = 253;
 #[derive(Debug, Clone, PartialEq, Eq, Default, Serialize, Deserialize)]
 #[serde(default)]
 pub struct NetworkRequest {
-    /// The networks, in the order in which they were joined. `host` and `none` stand alone, and a
-    /// container in another container's namespace has no networks.
+    /// The networks, in the order in which they were joined. `host` and `none` cannot be combined
+    /// with other networks. A container in another container's namespace has no networks.
     pub joins: Vec<Join>,
     /// The ports to publish.
     pub ports: Vec<PortRequest>,
@@ -87,7 +87,8 @@ impl NetworkRequest {
         })
     }
 
-    /// Clients may name a network by its id in `NetworkMode`, and by its name beside its settings.
+    /// Merges the entries for the same network, keeping the one with settings. A client may list a
+    /// network twice: by id in `NetworkMode`, and by name with its endpoint settings.
     pub(super) fn merge_duplicates(&mut self) {
         for join in std::mem::take(&mut self.joins) {
             let plain = Join { id: join.id, ..Join::to(&join.network) };
@@ -116,7 +117,8 @@ impl NetworkRequest {
 pub struct Join {
     /// The network's name. A request may also give its id, or a prefix of the id.
     pub network: String,
-    /// The network's id when it was joined. A later network of the same name takes its place.
+    /// The network's id when it was joined. If that network is removed, a later network of the same
+    /// name is used instead.
     pub id: Option<NetworkId>,
     /// More names of the container on this network.
     pub aliases: Vec<String>,
@@ -146,7 +148,8 @@ impl Join {
         self.id.is_some_and(|id| !is_local(id))
     }
 
-    /// Whether both joins name the same network. Clients list a container's networks by name.
+    /// Whether both values refer to the same network. Names are compared rather than ids, because
+    /// clients list a container's networks by name.
     #[must_use]
     pub fn is_same(&self, other: &Self) -> bool {
         self.network == other.network
@@ -186,11 +189,12 @@ pub struct Published {
     pub host_ip: Option<IpAddr>,
 }
 
-/// What a running container holds. Its records follow from this value alone.
+/// The addresses, ports and names that a running container holds. Its endpoint records are derived
+/// from this value alone.
 #[derive(Debug, Clone, PartialEq, Eq, Default, Serialize, Deserialize)]
 #[serde(default)]
 pub struct Leased {
-    /// The leases of its assignment, on local networks and on overlays.
+    /// The container's leases on local networks and on overlays, as the agent receives them.
     pub leases: Vec<EndpointLease>,
     /// Its published ports.
     pub ports: Vec<Published>,
@@ -213,13 +217,14 @@ impl Leased {
         self.leases.iter().find(|lease| lease.kind.network() == Some(network))
     }
 
-    /// All links, each with its network.
+    /// The container's own names for other containers (`--link`), each with its network.
     pub fn links(&self) -> impl Iterator<Item = (NetworkId, Link)> {
         let joins = self.joins.iter();
         joins.flat_map(|join| join.links.iter().filter_map(|link| Some((join.id?, link.clone()))))
     }
 
-    /// The published ports as records have them: each port once, and where the ports answer.
+    /// The published ports in the form of an endpoint record: the distinct ports, and the bindings
+    /// that limit ports to certain host addresses.
     #[must_use]
     pub fn host_ports(&self) -> (Vec<PortSpec>, Bindings) {
         let mut ports: Vec<PortSpec> = self.ports.iter().map(|entry| entry.port).collect();

@@ -1,4 +1,4 @@
-//! Local networks and their leases, on a node whose surroundings the test sets.
+//! Tests local networks and their leases, with a mock of the host and of the cluster's records.
 
 use mesh_types::{Vni, ipv6::Ipv6Spec, record::NetworkRecord};
 use proptest::prelude::*;
@@ -78,7 +78,8 @@ fn subnet(text: &str) -> impl FnOnce(&mut Spec) {
     |spec| spec.common.subnet = Some(text.parse().unwrap())
 }
 
-/// Each port leads to another port of the container, and 0 asks for any port.
+/// Builds a request that publishes the container's ports 80, 81 and so on at the host's `ports`. A
+/// host port of 0 asks for any free port.
 fn request_for(networks: &[&str], ports: &[u16]) -> NetworkRequest {
     let request = |(target, &port): (u16, &u16)| PortRequest {
         protocol: Protocol::Tcp,
@@ -246,7 +247,8 @@ fn only_running_containers_hold_a_network() {
     assert_refused(node.store.remove(HOST), "pre-defined");
     node.store.release(TaskId::from_bits(1));
     node.store.remove(id).unwrap();
-    // The id of `bridge` begins with this name.
+    // The id of `bridge` begins with `b4`, but the removed network's name must not match it as an
+    // id prefix.
     assert_refused(node.run(1, &request), "network b4 not found");
     let again = node.create("b4", |_| ()).unwrap().id;
     assert!(node.run(1, &request).unwrap().is_on(again));

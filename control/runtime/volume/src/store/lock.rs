@@ -11,8 +11,8 @@ use std::{
 use super::Inner;
 use crate::{VolumeError, device::Device, io_context, remove_tree};
 
-/// Once the lock of a device volume has been held for this long, waiters give up and later callers
-/// fail at once. Otherwise each of them would tie up a thread.
+/// How long the lock of a volume with a mount, such as NFS, may be held before waiters give up and
+/// later callers fail at once. Otherwise a hung file server would tie up a thread for each caller.
 const LOCK_TIMEOUT: Duration = Duration::from_secs(10);
 
 /// Exclusive access to a volume's files. Releasing the lock unmounts an unused device, and removes
@@ -35,7 +35,8 @@ impl Inner {
                 return Ok(VolumeLock { store: self, name, released: false });
             };
             if !entry.is_device() {
-                // A copy on the local disk always finishes, so no timeout is needed.
+                // The volume is on the local disk, where the lock holder's work always finishes. So
+                // wait without a timeout.
                 entries = self.unlocked.wait(entries).unwrap_or_else(PoisonError::into_inner);
                 continue;
             }
@@ -50,8 +51,8 @@ impl Inner {
         }
     }
 
-    /// Cleans up after users that have gone. If the volume is locked, the lock's holder does this
-    /// on release.
+    /// Unmounts the volume if no user needs it any more, and removes it if it is anonymous and
+    /// unused. If the volume is locked, the lock's holder does this on release.
     pub(super) fn clean_up(&self, name: &str) {
         let is_free = self.entries().get_mut(name).is_some_and(|entry| {
             let is_free = entry.locked_since.is_none();
