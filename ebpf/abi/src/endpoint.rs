@@ -38,16 +38,19 @@ pub const ADDR_GATEWAY: u32 = 3;
 pub struct Endpoint {
     /// The endpoint's IPv4 address, or zero.
     pub addr: Addr,
-    /// The VTEP of the endpoint's node, copied from [`Node::vtep`] (this node's own for a local
-    /// endpoint) to save a look-up when sending and in the source check. It is zero on an encrypted
-    /// network ([`EP_ENCRYPTED`]), so that the endpoint can neither send nor receive in the clear.
+    /// The VTEP of the endpoint's node, also if that is this node.
+    ///
+    /// It is copied from [`Node::vtep`] to save a look-up when a packet is sent, and when the
+    /// source of a tunnel packet is checked. It is zero on an encrypted network ([`EP_ENCRYPTED`]),
+    /// so that the endpoint can neither send nor receive in the clear.
     pub vtep: Addr,
     /// The next hop towards `vtep` ([`Node::next_hop`]; unused for a local endpoint). Zero on an
     /// encrypted network.
     pub next_hop: Addr,
     /// The number of the endpoint's node.
     pub node: u64,
-    /// The endpoint's network, or 0 on a node-local `gw0`.
+    /// The endpoint's network, or 0 for a task's gateway interface (`gw0`) that only this node
+    /// knows.
     pub vni: u32,
     /// The ifindex of the veth's host side, or 0 if the endpoint is not on this node.
     pub ifindex: u32,
@@ -60,18 +63,23 @@ pub struct Endpoint {
     /// The cluster-wide identity of the endpoint's service, or 0 if that is unknown.
     pub identity: u64,
 }
-/// The endpoint is a `gw0` on the ingress network.
+/// The endpoint is a task's gateway interface (`gw0`) on the ingress network, which carries the
+/// traffic of published ports.
 pub const EP_INGRESS: u32 = 1;
-/// The endpoint gets no new flows, because its task is draining or its record is a tombstone.
+/// The endpoint gets no new flows, because its task is draining or its record is marked as removed
+/// (a tombstone).
 pub const EP_DRAINING: u32 = 2;
-/// The endpoint's node is unreachable through the tunnel, so unanswered flows are balanced again.
+/// The endpoint's node is unreachable through the tunnel, so flows to the endpoint that have seen
+/// no reply get a new backend.
 pub const EP_WITHDRAWN: u32 = 4;
-/// The endpoint's task is about to stop. It keeps its existing flows, but new flows go to other
-/// backends even if another node chose this one. Only local endpoints have this flag.
+/// The endpoint's task is about to stop. It keeps its existing flows, but a new flow goes to
+/// another backend even if the node that forwarded the flow chose this endpoint. Only local
+/// endpoints have this flag.
 pub const EP_CLOSED: u32 = 8;
-/// The endpoint is on an encrypted network. Between nodes its packets use only the encrypted link.
+/// The endpoint is on an encrypted network. Its packets to and from other nodes must pass the
+/// encrypting device (the encrypted link), never the clear tunnel.
 pub const EP_ENCRYPTED: u32 = 16;
-/// The endpoint is local, and has [`PORT_FILTERED`].
+/// The endpoint is on this node and has network policy rules. Its [`Port`] has [`PORT_FILTERED`].
 pub const EP_FILTERED: u32 = 32;
 
 /// Value of [`map::PORTS`], keyed by the ifindex (u32) of a task veth's host side: the endpoint
@@ -81,9 +89,10 @@ pub const EP_FILTERED: u32 = 32;
 pub struct Port {
     /// The only IPv4 source address that may be used, or zero.
     pub addr: Addr,
-    /// The endpoint, and so the only source MAC that may be used.
+    /// The endpoint's id. The only source MAC that may be used is derived from it.
     pub endpoint: u64,
-    /// The endpoint's network, or 0 on a node-local `gw0`.
+    /// The endpoint's network, or 0 for a task's gateway interface (`gw0`) that only this node
+    /// knows.
     pub vni: u32,
     /// The largest IP packet that fits this network's tunnel, in bytes. An interface with IPv6 has
     /// an MTU of at least 1,280 even if this is lower.
@@ -97,20 +106,25 @@ pub struct Port {
     /// The endpoint's [identity](Endpoint::identity).
     pub identity: u64,
 }
-/// The port is a `gw0`. Traffic other than that of published ports is routed and masqueraded by the
-/// host.
+/// The veth is a task's gateway interface (`gw0`). The host routes and masquerades its packets,
+/// unless they belong to a published port.
 pub const PORT_GATEWAY: u32 = 1;
-/// Published ports may lead here: to a `gw0` on the ingress network, or to a local network's port.
+/// The veth may receive the traffic of published ports. It is either a task's gateway interface
+/// (`gw0`) on the ingress network, or an interface on a local network.
 pub const PORT_INGRESS: u32 = 2;
-/// The host routes and masquerades this `gw0`'s IPv6 packets too. Without this flag or
-/// [`PORT_ROUTED`], only published ports use IPv6, and other packets get an ICMPv6 error.
+/// The host also routes and masquerades the IPv6 packets of this gateway interface (`gw0`). If
+/// neither this flag nor [`PORT_ROUTED`] is set, IPv6 works only for published ports, and other
+/// IPv6 packets get a TCP reset or an ICMPv6 error.
 pub const PORT_MASQUERADED6: u32 = 4;
-/// This `gw0`'s IPv6 address is used outside the cluster. [`map::ADDRESSES`] has it under VNI 0.
+/// The IPv6 address of this gateway interface (`gw0`) is routed to and from outside the cluster
+/// without NAT. [`map::ADDRESSES`] lists the address under VNI 0.
 pub const PORT_ROUTED: u32 = 8;
-/// The endpoint has rules. Its packets are dropped while [`policy::POLICIES`] lacks its identity.
+/// The endpoint has network policy rules. Its packets are dropped while [`policy::POLICIES`] has no
+/// entry for its identity.
 pub const PORT_FILTERED: u32 = 16;
-/// The port is on a local network. It is a `gw0` only for frames to the gateway's MAC. Other frames
-/// go to the peer that has their destination address.
+/// The veth is on a local network. Frames to the gateway's MAC are handled as on a gateway
+/// interface ([`PORT_GATEWAY`]). Any other frame goes to the endpoint that has the frame's
+/// destination IP address.
 pub const PORT_LOCAL: u32 = 32;
 
 /// Value of [`map::NODES`], keyed by node number (u64).
@@ -124,15 +138,18 @@ pub struct Node {
     pub next_hop: Addr,
     /// The path MTU to the node on the ingress network, or 0 to use the link's MTU.
     pub mtu: u32,
-    /// The node's private IPv4 address in network order if another node shares it, otherwise 0.
+    /// The node's private IPv4 address in network order if another node, behind a different NAT,
+    /// has the same address. Otherwise 0.
     pub shared_be: u32,
 }
 
-/// With this bit, a local network's VNI selects the network's *ring* in [`map::ADDRESSES`], which
-/// is used to flood broadcasts. In the ring, each member's address leads to the next member, and
-/// the broadcast addresses are gateways.
+/// Set in a local network's VNI to look up the network's *ring* in [`map::ADDRESSES`].
+///
+/// The ring is a circular list of the network's endpoints, along which broadcasts are copied. Each
+/// endpoint's address maps to the next endpoint. The broadcast addresses have entries of the kind
+/// [`ADDR_GATEWAY`].
 pub const RING_VNI: u32 = 1 << 26;
-/// The maximum number of members of a ring.
+/// The maximum number of endpoints in a local network's broadcast list (see [`RING_VNI`]).
 pub const RING_MAX: usize = 128;
 
 /// The capacity of [`map::ENDPOINTS`] and [`map::ADDRESSES`].

@@ -22,15 +22,16 @@ use core::mem::size_of;
 pub const ENABLED: &str = "ESP_ENABLED";
 /// mmapable array of [`PEERS_CAPACITY`] [`Peer`] entries, searched by node number.
 pub const PEERS: &str = "ESP_PEERS";
-/// mmapable array of [`INBOUND_CAPACITY`] [`Inbound`] entries, searched by the SPI's slot.
+/// mmapable array of [`INBOUND_CAPACITY`] [`Inbound`] entries, searched by SPI (see
+/// [`inbound_index`]).
 pub const INBOUND: &str = "ESP_INBOUND";
 
 /// The number of entries in [`PEERS`].
 pub const PEERS_CAPACITY: u32 = 2048;
 /// The number of entries in [`INBOUND`].
 pub const INBOUND_CAPACITY: u32 = 4096;
-/// How many consecutive entries may hold a key. A peer or an SA that finds them all taken stays
-/// with the packet process.
+/// How many consecutive array entries are searched for a peer or an inbound SA. If all of them are
+/// taken, the peer or SA is not stored, and the packet process handles its packets.
 pub const PLACES: u32 = 4;
 
 /// The index of the `nth` entry of [`PEERS`] that may hold this node.
@@ -45,12 +46,13 @@ pub const fn inbound_index(spi: u32, nth: u32) -> u32 {
     ((spi >> 4) + nth) % INBOUND_CAPACITY
 }
 
-/// The highest sequence number of a BPF SA. The high half of the extended number is always 0.
+/// The highest sequence number of an SA with which the BPF programs encrypt. So the high half of
+/// the 64-bit extended sequence number is always 0.
 pub const SEQUENCE_MAX: u64 = u32::MAX as u64;
 
-/// The packet mark (`SO_MARK`) of a probe that tests the BPF path. The programs encrypt such a
-/// probe even without [`Peer::verified`], and drop it if they cannot. All other probes go to the
-/// packet process.
+/// The packet mark (`SO_MARK`) of a probe that tests encryption in the BPF programs. They encrypt
+/// such a probe even while [`Peer::verified`] is 0, and drop it if they cannot. Probes without the
+/// mark go to the packet process.
 pub const PROBE_MARK: u32 = 0x6d00_0000;
 
 /// The secret part of an SA, as bytes in the order in which they were derived.
@@ -79,7 +81,7 @@ pub struct Outbound {
     pub pad: u32,
 }
 
-/// A node to which this node has keys.
+/// A node with which this node shares keys.
 #[repr(C)]
 pub struct Peer {
     /// The node's number, or 0 if the entry is not published.
@@ -88,24 +90,25 @@ pub struct Peer {
     pub destination: u64,
     /// The SA in use: 1 or 2 for an entry of [`Peer::outbound`], or 0 for none.
     pub active: u32,
-    /// Not 0 while probes show that the peer receives what the programs send. Until then they send
-    /// only those probes.
+    /// Non-zero while probes show that the peer receives what the BPF programs encrypt. While it is
+    /// 0, they encrypt only those probes and leave other packets to the packet process.
     pub verified: u32,
-    /// Packets that the programs encrypted. They add to all counters atomically.
+    /// Packets that the BPF programs encrypted. All counters of a peer are updated atomically.
     pub tx_packets: u64,
-    /// Bytes in the inner frames of those packets.
+    /// Bytes in the inner frames of the packets counted in `tx_packets`.
     pub tx_bytes: u64,
     /// Must be zero.
     pub pad: [u64; 3],
     /// Packets that the programs decrypted and accepted.
     pub rx_packets: u64,
-    /// Bytes in the inner frames of those packets.
+    /// Bytes in the inner frames of the packets counted in `rx_packets`.
     pub rx_bytes: u64,
     /// Packets that the replay window refused.
     pub replayed: u64,
     /// Packets that failed authentication.
     pub forged: u64,
-    /// Authentic packets that held no valid frame, or one that the peer may not send.
+    /// Authentic packets that were dropped because the inner frame was invalid, or the peer was not
+    /// allowed to send it.
     pub refused: u64,
     /// Must be zero.
     pub more_pad: [u64; 3],
@@ -114,7 +117,7 @@ pub struct Peer {
 }
 
 /// Where a peer's ESP packets go, and from where they are expected. It fits in one word, so that
-/// the packet process can change it atomically when it follows a NAT.
+/// the packet process can update it atomically when a NAT gives the peer a new address or port.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct Destination {
     /// The peer's IPv4 address.
@@ -148,14 +151,16 @@ impl Destination {
 pub struct Inbound {
     /// The SPI, or 0 if the entry is not published.
     pub spi_be: u32,
-    /// The sender's index in [`PEERS`]. That entry stays published for as long as this one.
+    /// The sender's index in [`PEERS`]. The sender's entry stays valid for as long as this SA is
+    /// published.
     pub peer: u32,
     /// The id of the keys, or 0 if the entry is erased. Only the packet process reads it.
     pub id: u64,
     /// The keys.
     pub secret: Secret,
-    /// The time (`CLOCK_MONOTONIC`, in nanoseconds) until which the programs leave this SA's
-    /// packets to the packet process, so that they do not overtake a packet that waits there.
+    /// The time (`CLOCK_MONOTONIC`, in nanoseconds) until which the BPF programs leave this SA's
+    /// packets to the packet process. A packet decrypted in BPF could otherwise overtake an earlier
+    /// packet that is still queued for that process.
     pub held_until_ns: u64,
     /// The replay [`window`], which the programs and the packet process share.
     pub window: [u64; window::WORDS],
@@ -168,7 +173,8 @@ pub struct Inbound {
 /// with one compare-and-swap. So no number is accepted twice, even if a process is killed during an
 /// update. Zeroed memory is an empty window.
 pub mod window {
-    /// The number of words. A packet may lag behind the newest one by 63 blocks at least.
+    /// The number of words in the window. Each covers a block of 32 sequence numbers, so a packet
+    /// that is up to 63 blocks behind the newest packet is never too old.
     pub const WORDS: usize = 64;
 
     /// The index of the word that records this sequence number.
@@ -224,7 +230,7 @@ pub mod cipher_test {
     pub const NONCE: usize = 48;
     /// The offset of the additional data's length.
     pub const AAD_LEN: usize = 60;
-    /// The offset of the text's length.
+    /// The offset of the length of the plaintext or ciphertext.
     pub const TEXT_LEN: usize = 62;
     /// The offset of the tag.
     pub const TAG: usize = 64;
@@ -233,7 +239,7 @@ pub mod cipher_test {
 
     /// The maximum length of the additional data.
     pub const AAD_MAX: usize = 528;
-    /// The maximum length of the text.
+    /// The maximum length of the plaintext or ciphertext.
     pub const TEXT_MAX: usize = 1536;
 
     /// Direction: encrypt the text and write the tag.

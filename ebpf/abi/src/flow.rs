@@ -26,23 +26,28 @@ pub struct FlowKey {
     /// Must be zero.
     pub pad: u16,
 }
-/// Task to VIP, as the task sends it. A hairpin's replies are of this kind too.
+/// Task to VIP, as the task sends it. If the task is its own backend (a hairpin flow), its replies
+/// also go to the VIP, and so have this kind too.
 pub const FLOW_VIP: u8 = 1;
 /// Backend to task: the replies of [`FLOW_VIP`], as they arrive at the client's node.
 pub const FLOW_VIP_REPLY: u8 = 2;
-/// Client to a published port of a node: at the ingress node, and at the backend's.
+/// Client to a published port. Both the node that the client connected to and the backend's node
+/// use this kind.
 pub const FLOW_MESH: u8 = 3;
-/// `gw0` to client: the replies of [`FLOW_MESH`], as the backend sends them.
+/// Backend to client: the replies of [`FLOW_MESH`], as the backend sends them on its gateway
+/// interface (`gw0`).
 pub const FLOW_MESH_REPLY: u8 = 4;
-/// From a task's `gw0`, or from the host, to a published port on the same node.
+/// From a task's gateway interface (`gw0`), or from the host, to a published port on the same node.
 pub const FLOW_SELF: u8 = 5;
-/// Published port of this node to this node: the replies of [`FLOW_SELF`].
+/// The replies of [`FLOW_SELF`]. Both addresses in the key are this node's, because the node's
+/// address has replaced the client's.
 pub const FLOW_SELF_REPLY: u8 = 6;
 
-/// Replies to a flow that a host process or a masqueraded task opened from a published port's
-/// number. They belong to the host's stack, not to the routing mesh. The flow has one entry, keyed
-/// by the reply tuple and without a translation. For a broadcast or multicast request the key has
-/// ports but no addresses, because any host may reply.
+/// Replies to a flow that a host process or a masqueraded task opened from a source port that is
+/// also published. They belong to the host's stack, not to the routing mesh.
+///
+/// The flow has one entry, keyed by the reply tuple and without a translation. For a broadcast or
+/// multicast request the key has ports but no addresses, because any host may reply.
 pub const FLOW_HOST: u8 = 7;
 
 /// Value of the connection-tracking maps.
@@ -73,21 +78,24 @@ pub struct FlowValue {
     /// In a forward entry, the backend's endpoint. In a [`FLOW_SELF_REPLY`] entry, the client's
     /// endpoint, or 0 if the client is this host.
     pub endpoint: u64,
-    /// [`FLOW_MESH_REPLY`]: the number of the ingress node. [`FLOW_SELF`], [`FLOW_SELF_REPLY`]: the
-    /// IPv4 address that the client called, in network order, or 1 if the client called `::1`.
+    /// For [`FLOW_MESH_REPLY`], the number of the node that the client connected to. For
+    /// [`FLOW_SELF`] and [`FLOW_SELF_REPLY`], the IPv4 address that the client connected to, in
+    /// network order, or 1 for `::1`.
     pub node: u64,
     /// When the last packet passed, to the second: CLOCK_MONOTONIC, nanoseconds.
     pub last_ns: u64,
     /// The port that replaces the destination (forward) or source (reply) port, in network order.
     pub port_be: u16,
-    /// The client's port on the other side of the translation; network order.
+    /// The client's port in network order: in a forward entry as the backend sees it, and in a
+    /// reply entry as the client sent it.
     pub client_port_be: u16,
     /// A combination of the `FLOW_STATE_*` flags.
     pub state: u16,
     /// Must be zero.
     pub pad: u16,
 }
-/// A reply was seen. This is set on the reply entry, or on the forward entry if it has no partner.
+/// A reply was seen. This is set on the reply entry, or on the forward entry if that is the flow's
+/// only entry.
 pub const FLOW_STATE_REPLIED: u16 = 1;
 /// The client sent FIN.
 pub const FLOW_STATE_FIN: u16 = 2;
@@ -104,7 +112,8 @@ pub const FLOW_STATE_HAIRPIN_REPLY: u16 = 32;
 pub const FLOW_STATE_RESET: u16 = 64;
 /// This node gave the flow its backend, and counts it in [`map::LOADS`].
 pub const FLOW_STATE_COUNTED: u16 = 128;
-/// A flow with the same tuple arrived through another ingress node. To tell them apart, the key of
+/// Another flow with the same tuple arrived through a different ingress node, which can happen if
+/// nodes behind different NATs have the same private address. To tell the flows apart, the key of
 /// this flow's [`FLOW_MESH`] entry holds its ingress node in place of a VNI.
 pub const FLOW_STATE_SCOPED: u16 = 256;
 

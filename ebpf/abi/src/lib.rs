@@ -34,8 +34,9 @@ pub use self::{
     config::*, counter::*, deprecated::*, endpoint::*, flow::*, published::*, service::*,
 };
 
-/// The first [version](map::version) of every map, and the directory of the pinned links
-/// (`v2/links`). It never changes: every release must find the links of every other.
+/// The first [version](map::version) of every map. It also names the directory of the pinned BPF
+/// links (`v2/links`), so it never changes: every release must find the links that any other
+/// release has pinned.
 pub const SCHEMA: u32 = 2;
 
 /// VXLAN's UDP port (RFC 7348).
@@ -49,10 +50,11 @@ pub const NODE_PORTS: [u16; 2] = [2377, 7946];
 pub const RESOLVER_PORT: u16 = 10_053;
 /// Bytes that the clear overlay adds: outer IPv4, UDP, VXLAN, inner Ethernet.
 pub const ENCAP_LEN_V4: u32 = 20 + 8 + 8 + 14;
-/// The same over IPv6, whose header has 40 bytes.
+/// Bytes that the clear overlay adds on an IPv6 underlay, whose IP header has 40 bytes.
 pub const ENCAP_LEN_V6: u32 = ENCAP_LEN_V4 + 20;
 
-/// The first 64 bits of the IPv6 addresses of all `gw0`s, except those of routed networks.
+/// The /64 prefix of the IPv6 addresses of tasks' gateway interfaces (`gw0`). A task on a routed
+/// network uses its own, externally routed address there instead.
 pub const GATEWAY_PREFIX: u64 = 0xfd7c_91e3_5b26_0000;
 /// Each node has an address in [`GATEWAY_PREFIX`], whose last 64 bits are the node's number with
 /// this bit set. That address replaces `::1` when the host connects to a published port on

@@ -24,7 +24,7 @@ pub const ENDPOINTS: &str = "ENDPOINTS";
 pub const PORTS: &str = "PORTS";
 /// hash: node number `u64` -> `Node`.
 pub const NODES: &str = "NODES";
-/// hash: VTEP `Addr` -> node number `u64`; the tunnel's source check.
+/// hash: VTEP `Addr` -> node number `u64`; used to check that a tunnel packet comes from a node.
 pub const VTEPS: &str = "VTEPS";
 /// hash: index `u32` -> `Service`.
 pub const SERVICES: &str = "SERVICES";
@@ -38,14 +38,17 @@ pub const BINDINGS: &str = "BINDINGS";
 pub const SHARED_PORTS: &str = "SHARED_PORTS";
 /// LRU hash: `AffinityKey` -> `Affinity`. The programs write it.
 pub const AFFINITY: &str = "AFFINITY";
-/// array, mmapable: the tables of all algorithms, in slices of `u64` that `SERVICES` names.
+/// array, mmapable: the services' backend tables, for every balancing algorithm. Each table is a
+/// slice of `u64`, whose offset and length are in `SERVICES`.
 pub const MAGLEV: &str = "MAGLEV";
-/// hash: the node's own addresses `Addr` -> `u32` ([`super::ADDR_ANSWERS`] or not).
+/// hash: the node's own addresses `Addr` -> `u32`, which is [`super::ADDR_ANSWERS`] if published
+/// ports answer at the address.
 pub const LOCAL_ADDRS: &str = "LOCAL_ADDRS";
-/// LPM trie: `RangeKey` -> `u32`. With [`super::ADDR_ANSWERS`], published ports answer at the
-/// addresses in the range that the host's routes do not forward.
+/// LPM trie: `RangeKey` -> `u32`. If the value is [`super::ADDR_ANSWERS`], published ports answer
+/// at every address in the range, unless a host route forwards that address elsewhere.
 pub const LOCAL_RANGES: &str = "LOCAL_RANGES";
-/// hash: endpoint id `u64` -> the fixed MAC (6 bytes) that replaces the derived MAC.
+/// hash: endpoint id `u64` -> the user-specified MAC (6 bytes) that the interface has instead of
+/// the MAC derived from the id.
 pub const FIXED_MACS: &str = "FIXED_MACS";
 /// array of one `Config`.
 pub const CONFIG: &str = "CONFIG";

@@ -10,7 +10,8 @@ pub const OLD_FLOWS_NEW: &str = "OLD_FLOWS_NEW";
 /// array of one `u64`: which tables get new entries, [`INSERT_OLD`] or [`INSERT_NEW`].
 pub const TARGET: &str = "MIGRATION";
 
-/// Programs that know only the old tables may still be attached, and must see every flow.
+/// New flows go into the old tables, because BPF programs that know only those tables may still be
+/// attached, and must see every flow.
 pub const INSERT_OLD: u64 = 0;
-/// All attached programs know the new tables.
+/// New flows go into the new tables, which all attached BPF programs know.
 pub const INSERT_NEW: u64 = 1;

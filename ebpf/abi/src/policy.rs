@@ -8,25 +8,26 @@ use core::mem::size_of;
 
 use crate::traffic::Words;
 
-/// hash: identity `u64` -> [`Policy`]. It has the workloads with rules that have an endpoint or a
-/// published port on this node.
+/// hash: identity `u64` -> [`Policy`]. A workload is listed if it has rules, and also has an
+/// endpoint or a published port on this node.
 pub const POLICIES: &str = "POLICIES";
 /// LPM trie: [`RuleKey`] -> `u64`.
 pub const RULES: &str = "POLICY_RULES";
-/// hash: ifindex `u32` of a filtered veth -> the id `i32` of its task's network namespace.
+/// hash: ifindex `u32` of a veth with policy rules -> the id `i32` of its task's network namespace.
 pub const NAMESPACES: &str = "POLICY_NETNS";
 /// LRU hash: [`ResolvedKey`] -> [`Resolved`]. The resolver writes it.
 pub const RESOLVED: &str = "POLICY_RESOLVED";
 /// LRU hash: [`ConnectionKey`] -> [`Connection`], for TCP. The programs write it.
 pub const STREAMS: &str = "POLICY_STREAMS";
-/// The same for all other protocols, whose entries short TCP connections must not evict.
+/// LRU hash: [`ConnectionKey`] -> [`Connection`], for all protocols but TCP. It is separate from
+/// [`STREAMS`] so that many short TCP connections cannot evict its entries.
 pub const DATAGRAMS: &str = "POLICY_DGRAMS";
-/// All of these maps.
+/// The names of all pinned maps of network policy.
 pub const MAPS: [&str; 6] = [POLICIES, RULES, NAMESPACES, RESOLVED, STREAMS, DATAGRAMS];
 
 /// The capacity of [`POLICIES`] and [`NAMESPACES`].
 pub const POLICIES_CAPACITY: u32 = 1 << 15;
-/// The capacity of [`RULES`]. They are allocated as they are needed.
+/// The capacity of [`RULES`]. Its entries are allocated on demand.
 pub const RULES_CAPACITY: u32 = 1 << 20;
 /// The capacity of [`RESOLVED`].
 pub const RESOLVED_CAPACITY: u32 = 1 << 14;
@@ -48,25 +49,30 @@ pub const AUDIT: u8 = 4;
 pub struct Policy {
     /// The id of the rule set, which is never 0.
     pub rules: u64,
-    /// The closed directions ([`INBOUND`], [`OUTBOUND`]), and [`AUDIT`].
+    /// The directions ([`INBOUND`], [`OUTBOUND`]) in which connections are denied unless a rule
+    /// allows them, and optionally [`AUDIT`].
     pub flags: u64,
 }
 
-/// Key of [`RULES`]. A verdict takes two look-ups. The longest match of the peer gives the number
-/// of a *port set*, and any match of the port in that set allows the connection. So a peer's port
-/// set includes those of all shorter prefixes that cover the peer.
+/// Key of [`RULES`], for either a peer or a port.
+///
+/// A verdict takes two look-ups. The first finds the longest prefix that matches the peer, which
+/// gives the number of a *port set*. The second looks for the port in that set, and any match
+/// allows the connection. Only one set is searched, so it must include the ports of all shorter
+/// prefixes that also match the peer.
 #[repr(C)]
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash)]
 pub struct RuleKey {
     /// How many bits of the other fields must match.
     pub bits: u32,
-    /// [`INBOUND`] or [`OUTBOUND`] for a peer, and 0 for a port.
+    /// [`INBOUND`] or [`OUTBOUND`] in a peer's key, and 0 in a port's key.
     pub direction: u32,
     /// The id of the rule set.
     pub rules: u64,
-    /// A constant of [`peer`], or the number of the port set.
+    /// In a peer's key, a constant of [`peer`]. In a port's key, the number of the port set.
     pub kind: u64,
-    /// The peer, or the result of [`port_words`].
+    /// In a peer's key, the value that [`peer`] describes. In a port's key, the result of
+    /// [`port_words`].
     pub value: Words,
 }
 
@@ -75,7 +81,8 @@ impl RuleKey {
     pub const ANY_BITS: u32 = 32 + 64;
     /// The length of the prefix that matches every peer of a kind, or all protocols of a port set.
     pub const KIND_BITS: u32 = Self::ANY_BITS + 64;
-    /// The length of the prefix that matches all ports of a protocol. One port has 16 bits more.
+    /// The length of the prefix that matches all ports of a protocol. The prefix for a single port
+    /// is 16 bits longer.
     pub const PROTOCOL_BITS: u32 = Self::KIND_BITS + 8;
     /// The length of a whole key.
     pub const BITS: u32 = Self::KIND_BITS + 128;
@@ -83,7 +90,7 @@ impl RuleKey {
 
 /// The kinds of peers, and what [`RuleKey::value`] holds for each.
 pub mod peer {
-    /// An identity, and a zero.
+    /// A service or an attached container. The value is `[identity, 0]`.
     pub const WORKLOAD: u64 = 1;
     /// This node's host. The value is zero.
     pub const NODE: u64 = 2;
@@ -91,7 +98,8 @@ pub mod peer {
     pub const IPV4: u64 = 3;
     /// An IPv6 address.
     pub const IPV6: u64 = 4;
-    /// A [`Name::id`](super::Name::id), and a zero.
+    /// A DNS name. The value's first word is its [`Name::id`](super::Name::id), and the second is
+    /// 0.
     pub const NAME: u64 = 5;
 }
 
@@ -116,7 +124,7 @@ pub struct ResolvedKey {
 /// Unused slots come last, and are zero.
 pub type Resolved = [Name; 8];
 
-/// A name, or a wildcard, of a rule.
+/// A DNS name or wildcard from a policy rule that has resolved to an address.
 #[repr(C)]
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Default)]
 pub struct Name {
@@ -130,8 +138,8 @@ pub struct Name {
 #[repr(C)]
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct ConnectionKey {
-    /// The peer's address. IPv4 is mapped. An interface has one address of each family, so the
-    /// task's own is implied.
+    /// The peer's address, with IPv4 in mapped form. The key omits the task's own address, because
+    /// the interface has only one of each family.
     pub peer: Words,
     /// The ifindex of the veth's host side.
     pub link: u32,
@@ -152,8 +160,8 @@ pub struct Connection {
     pub last_ns: u64,
     /// The direction of the first packet.
     pub direction: u32,
-    /// The [`Name::id`] that allowed the connection, or 0. It stays valid after the DNS answer has
-    /// expired.
+    /// The [`Name::id`] of the DNS name whose rule allowed the connection, or 0. The connection
+    /// keeps matching that name after the DNS answer has expired.
     pub name: u32,
 }
 

@@ -2,12 +2,13 @@
 
 /// Ingress of a task veth's host side: handles the packets that the task sends.
 pub const FROM_TASK: &str = "from_task";
-/// Egress of the host side of a `gw0` with rules: filters the packets that the host sends or
-/// routes to the task.
+/// Egress of the host side of a task's gateway interface (`gw0`), if the task has policy rules:
+/// filters the packets that the host sends or routes to the task.
 pub const TO_TASK: &str = "to_task";
 /// Ingress of the underlay link: tunnels and the routing mesh.
 pub const FROM_UPLINK: &str = "from_uplink";
-/// Ingress of the VXLAN device: fallback and mesh returns.
+/// Ingress of the VXLAN device: handles the tunnel packets that [`FROM_UPLINK`] did not decapsulate
+/// itself, such as fragments and the routing mesh's GSO replies.
 pub const FROM_VXLAN: &str = "from_vxlan";
 /// Ingress of the encrypted link: handles decrypted frames.
 pub const FROM_SEALED: &str = "from_sealed";
@@ -23,17 +24,18 @@ pub const CIPHER_TEST: &str = "cipher_test";
 pub const TO_UPLINK: &str = "to_uplink";
 /// Ingress of a link without Ethernet headers: probes and the routing mesh.
 pub const FROM_BARE: &str = "from_bare";
-/// Egress of such a link: as [`TO_UPLINK`].
+/// Egress of a link without Ethernet headers: does the same as [`TO_UPLINK`].
 pub const TO_BARE: &str = "to_bare";
-/// Ingress of the link to IPVS: packets whose backend it has chosen.
+/// Ingress of the link to IPVS: handles packets for which IPVS has chosen a backend.
 pub const FROM_IPVS: &str = "from_ipvs";
-/// Egress of a task's `lo`: port 53 to the resolver and back.
+/// Egress of a task's `lo`: translates port 53 to the resolver's port, and back in replies.
 pub const TASK_LO: &str = "task_lo";
-/// Ingress of a task's interface that has a fixed MAC.
+/// Ingress of a task's interface that has a user-specified MAC: sets each frame's destination to
+/// that MAC.
 pub const TO_FIXED_MAC: &str = "to_fixed_mac";
 /// Egress of the host's `lo`: handles the host's connections to its own published ports.
 pub const HOST_LO: &str = "host_lo";
 /// `bind(2)` of IPv4 sockets: refuses published ports with `EADDRINUSE`.
 pub const BIND4: &str = "bind4";
-/// The same for IPv6 sockets.
+/// `bind(2)` of IPv6 sockets: refuses published ports with `EADDRINUSE`.
 pub const BIND6: &str = "bind6";

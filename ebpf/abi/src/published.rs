@@ -45,9 +45,11 @@ pub struct Published {
 /// A host process bound the port first and keeps it on this node. Packets that other nodes forward
 /// to local backends are still delivered.
 pub const PUBLISHED_HELD: u16 = 1;
-/// A host process bound the port first, but only on loopback, and keeps it there.
+/// A host process bound the port on loopback before it was published. The process keeps the port on
+/// loopback, and the service answers at the node's other addresses.
 pub const PUBLISHED_OUTSIDE: u16 = 2;
-/// The service is [`SERVICE_IDLE`], so the host's stack refuses clients as on any closed port.
+/// The service is scaled to zero ([`SERVICE_IDLE`]). Packets are left to the host's stack, which
+/// refuses clients as on any closed port.
 pub const PUBLISHED_IDLE: u16 = 4;
 /// IPVS chooses the backend for external IPv4 clients, provided that [`map::IPVS`] names a link.
 pub const PUBLISHED_IPVS: u16 = 8;
@@ -72,7 +74,8 @@ pub struct BindingKey {
 /// The capacity of [`map::SHARED_PORTS`].
 pub const SHARED_PORTS_CAPACITY: u32 = 8192;
 
-/// The MAC of IPVS's end of its link.
+/// The MAC of the IPVS end of the link between the host and the network namespace in which IPVS
+/// runs.
 pub const IPVS_MAC: [u8; 6] = [0x0a, 0, 0, 0, 0, 0];
 
 /// The global variable that holds the cookie of the node's network namespace (`SO_NETNS_COOKIE`).

@@ -18,8 +18,8 @@ pub struct Service {
     pub vni: u32,
     /// A combination of the `SERVICE_*` flags.
     pub flags: u32,
-    /// Identifies the service on this network in [`map::AFFINITY`], because its index is reused.
-    /// Zero without affinity.
+    /// Identifies the service on this network in [`map::AFFINITY`]. The service's index cannot
+    /// serve as the key, because a later service may reuse it. Zero without affinity.
     pub affinity_id: u64,
     /// How long a client keeps its backend after its last new flow, in seconds. Zero: no affinity.
     pub affinity_secs: u32,
@@ -30,13 +30,15 @@ pub struct Service {
 }
 /// The service is scaled to zero, so clients are refused.
 pub const SERVICE_IDLE: u32 = 1;
-/// The service's table is empty, but it has draining backends, which may still hold connections.
+/// The service has no backend for new flows, but it has draining backends, which may still have
+/// open connections.
 pub const SERVICE_DRAINING: u32 = 2;
-/// The mask of the bits that select the algorithm. With none set, the flow's hash picks the slot.
+/// The mask of the bits that select the balancing algorithm. With none set, the flow's hash picks
+/// the slot in the service's backend table.
 pub const SERVICE_ALGORITHM: u32 = 3 << 8;
-/// Source hashing: the hash of the client's address picks the slot.
+/// Source hashing: the hash of the client's address picks the slot in the backend table.
 pub const SERVICE_BY_SOURCE: u32 = 1 << 8;
-/// Round-robin over the slots.
+/// Round-robin over the slots of the backend table.
 pub const SERVICE_IN_TURN: u32 = 2 << 8;
 /// Least connections: picks the slot whose backend has the fewest flows per unit of weight.
 pub const SERVICE_LEAST_LOADED: u32 = 3 << 8;
@@ -65,7 +67,8 @@ pub struct Affinity {
     pub endpoint: u64,
     /// When the client's last flow began: CLOCK_MONOTONIC, nanoseconds.
     pub last_ns: u64,
-    /// The service's timeout at that time. A longer timeout must not revive an expired entry.
+    /// The service's affinity timeout as of `last_ns`. It is stored so that raising the service's
+    /// timeout does not revive an entry that has already expired.
     pub timeout_ns: u64,
 }
 
@@ -74,7 +77,8 @@ pub struct Affinity {
 #[repr(C)]
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Default)]
 pub struct Load {
-    /// Established flows that have not closed, including those counted in [`map::EXPIRED`].
+    /// Established flows that have not closed. This includes idle flows that user space has
+    /// removed, so subtract the count in [`map::EXPIRED`] to get the load.
     pub open: u64,
     /// All flows assigned so far.
     pub total: u64,

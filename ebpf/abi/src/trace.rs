@@ -1,5 +1,6 @@
-//! The interface between the daemon and the traced copy of the programs. These maps are not pinned
-//! and last only for one trace, so they have no version and may change freely.
+//! The interface between the daemon and the copy of the BPF programs that it loads for `meshctl
+//! trace`. These maps are not pinned and last only for one trace, so they have no version and may
+//! change freely.
 //!
 //! All fields are in host order.
 
@@ -168,7 +169,7 @@ pub struct Headers {
     pub length: u16,
     /// An `IS_*` constant, or 0 for a packet that cannot be traced.
     pub kind: u8,
-    /// The IP protocol number. For an ICMP error, that of the quoted packet.
+    /// The IP protocol number. For an ICMP error, the quoted packet's protocol.
     pub protocol: u8,
     /// TCP's flags, the type of SCTP's first chunk, or ICMP's type.
     pub flags: u8,

@@ -4,19 +4,20 @@ use core::mem::size_of;
 
 /// hash: [`Key`] -> [`Counts`]. The programs write it, and user space removes idle entries.
 pub const COUNTS: &str = "TRAFFIC";
-/// The same for the keys that have a [`Key::violation`]. They have their own table, quotas and
-/// pools, so that allowed connections never crowd them out.
+/// hash: [`Key`] -> [`Counts`], for connections that network policy forbids ([`Key::violation`]).
+/// They have their own table and limits, so that allowed connections never crowd them out.
 pub const VIOLATIONS: &str = "TRAFFIC_DENIED";
 /// hash: [`Key::quota`] -> `u64`; how many entries of [`COUNTS`] and [`VIOLATIONS`] are charged to
 /// that quota. The programs add to it, and user space recomputes it.
 pub const QUOTAS: &str = "TRAFFIC_QUOTAS";
-/// array of sets of four `u64`: the local tasks' recent connections. Only the programs use it.
+/// array: a 4-way set-associative cache of the local tasks' recent connections, with one `u64` for
+/// each. Only the BPF programs use it.
 pub const RECENT: &str = "TRAFFIC_RECENT";
 /// array, mmapable: [`state`] -> `u64`.
 pub const STATE: &str = "TRAFFIC_STATE";
 /// queue of [`Event`].
 pub const EVENTS: &str = "TRAFFIC_EVENTS";
-/// All of these maps.
+/// The names of all pinned maps that are used to count connections.
 pub const MAPS: [&str; 6] = [COUNTS, VIOLATIONS, QUOTAS, RECENT, STATE, EVENTS];
 
 /// The capacity of [`COUNTS`] and of [`VIOLATIONS`]. [`QUOTAS`] is twice as large.
@@ -26,39 +27,43 @@ pub const RECENT_SETS: u32 = 1 << 14;
 /// The capacity of [`EVENTS`].
 pub const EVENTS_CAPACITY: u32 = 1024;
 
-/// The maximum number of ports for one pair of peers. It also limits the entries with an outside
-/// address that one workload has in each direction.
+/// The maximum number of ports that are counted separately for one pair of peers. It is also the
+/// maximum number of entries for addresses outside the cluster, per workload and direction.
 pub const QUOTA: u64 = 64;
-/// The ports that a pair of peers gets without drawing on [`state::EXTRA_PORTS`].
+/// How many ports of each pair of peers get an entry without being charged to the shared budget
+/// [`state::EXTRA_PORTS`].
 pub const RESERVED_PORTS: u64 = 4;
-/// The limit of [`state::ADDRESSES`] and of [`state::EXTRA_PORTS`]. So scans and floods leave half
-/// of the table to the first ports of each pair.
+/// The limit of both [`state::ADDRESSES`] and [`state::EXTRA_PORTS`]. Each is a quarter of the
+/// table, so even during scans and floods, half remains for the first [`RESERVED_PORTS`] ports of
+/// each pair of peers.
 pub const POOL: u64 = CAPACITY as u64 / 4;
 
-/// The TOS byte of the connections that `doctor` and `trace` open: DSCP 3, from the pool for local
-/// use (RFC 2474). They are not counted while [`state::PROBES_UNTIL_NS`] lasts.
+/// The TOS byte of the test connections that `doctor` and `trace` open: DSCP 3, from the pool for
+/// local use (RFC 2474). Until the time in [`state::PROBES_UNTIL_NS`], connections with this TOS
+/// are not counted.
 pub const PROBE_TOS: u8 = 3 << 2;
 
 /// The indexes of [`STATE`].
 pub mod state {
     /// When counting began: CLOCK_MONOTONIC, nanoseconds.
     pub const SINCE_NS: u32 = 0;
-    /// Until when the programs queue events, on the same clock.
+    /// Until when the BPF programs queue events: CLOCK_MONOTONIC, nanoseconds.
     pub const LISTEN_UNTIL_NS: u32 = 1;
-    /// The entries that have an outside address.
+    /// The number of entries whose peer is an address outside the cluster.
     pub const ADDRESSES: u32 = 2;
-    /// The entries beyond the reserved ports of their pairs.
+    /// The number of entries that pairs of peers have beyond their first `RESERVED_PORTS` ports.
     pub const EXTRA_PORTS: u32 = 3;
-    /// Like [`ADDRESSES`], for violations.
+    /// Like [`ADDRESSES`], but for the table of connections that network policy forbids.
     pub const VIOLATION_ADDRESSES: u32 = 4;
-    /// Like [`EXTRA_PORTS`], for violations.
+    /// Like [`EXTRA_PORTS`], but for the table of connections that network policy forbids.
     pub const VIOLATION_PORTS: u32 = 5;
-    /// Until when the daemon expects probes. At other times the TOS of probes has no effect.
+    /// Until when connections with `PROBE_TOS` are left out of the counts, because the daemon
+    /// expects test connections. Afterwards that TOS has no effect.
     pub const PROBES_UNTIL_NS: u32 = 6;
-    /// Connections that were counted without their address or port. The counts from here on change
-    /// often, so they have a cache line of their own.
+    /// Connections that were counted without their address or port, because a quota was used up.
+    /// The counters from this index on change often, so they have a cache line of their own.
     pub const FOLDED: u32 = 8;
-    /// Connections that found no entry at all.
+    /// Connections for which no entry could be created, because the table was full.
     pub const OVERFLOW: u32 = 9;
     /// Events that found the queue full.
     pub const LOST_EVENTS: u32 = 10;
@@ -69,44 +74,49 @@ pub mod state {
 /// An [address](crate::Addr) as two words in memory order, which programs copy without a loop.
 pub type Words = [u64; 2];
 
-/// Key of [`COUNTS`]. At least one end of a connection is a workload: a service or an attachment.
+/// Key of [`COUNTS`]. At least one end of a connection is a workload: a service or an attached
+/// container.
 #[repr(C)]
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
 pub struct Key {
-    /// The identity of that end. If both ends are workloads, it is the server's.
+    /// The identity of the end that is a workload. If both ends are workloads, the server's
+    /// identity.
     pub workload: u64,
-    /// The other end: its address, or its identity and a zero, or zeros.
+    /// The other end of the connection: its address for [`PEER_ADDRESS`], `[identity, 0]` for
+    /// [`PEER_WORKLOAD`], and otherwise zeros.
     pub peer: Words,
     /// One of the `PEER_*` constants.
     pub peer_kind: u16,
     /// 1 if `workload` is the client, and otherwise 0.
     pub outbound: u8,
-    /// The [direction](crate::policy::INBOUND) whose rules forbid the connection, perhaps with
-    /// [`AUDIT`](crate::policy::AUDIT), or 0. An audited connection is counted under 0 as well.
+    /// The [direction](crate::policy::INBOUND) whose policy rules forbid the connection, or 0 if it
+    /// is allowed. In audit mode, [`AUDIT`](crate::policy::AUDIT) is set too. The connection then
+    /// passes, so it is also counted under the key that has 0 here.
     pub violation: u8,
     /// IP protocol number.
     pub protocol: u16,
-    /// The server's port in network order, or 0 for all ports that have no entry.
+    /// The server's port in network order. 0 stands for all ports that have no entry of their own.
     pub port_be: u16,
 }
 /// The peer is a workload.
 pub const PEER_WORKLOAD: u16 = 1;
 /// The peer is this node's host.
 pub const PEER_NODE: u16 = 2;
-/// The peer is an outside address.
+/// The peer is an address outside the cluster.
 pub const PEER_ADDRESS: u16 = 3;
-/// The peer stands for all outside addresses that have no entry.
+/// The peer stands for all addresses outside the cluster that have no entry of their own.
 pub const PEER_OTHER: u16 = 4;
 
 impl Key {
-    /// Whether an entry with this key is charged to a quota. A fully folded key is not.
+    /// Whether an entry with this key is charged to a quota, which it is if the key names an
+    /// address or a port.
     #[inline(always)]
     #[must_use]
     pub const fn has_quota(&self) -> bool {
         self.peer_kind == PEER_ADDRESS || self.port_be != 0
     }
 
-    /// The key of that quota in [`QUOTAS`].
+    /// The key in [`QUOTAS`] of the quota to which this entry is charged.
     #[inline(always)]
     #[must_use]
     pub const fn quota(&self) -> Self {
@@ -133,7 +143,7 @@ pub struct Counts {
 #[repr(C)]
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct Event {
-    /// The connection's key, before any folding.
+    /// The connection's full key, even if a quota made it count without its address or port.
     pub key: Key,
     /// CLOCK_MONOTONIC, nanoseconds.
     pub at_ns: u64,

@@ -44,7 +44,7 @@ pub const fn is_mapped(addr: &Addr) -> bool {
     a | b == 0 && c == MAPPED
 }
 
-/// The IPv4 address in `addr`; 0 if it is IPv6, or none.
+/// The IPv4 address in `addr`, or 0 if `addr` is IPv6 or unset.
 #[inline(always)]
 #[must_use]
 pub const fn v4(addr: &Addr) -> u32 {

@@ -1,4 +1,4 @@
-//! ARP, answered in place.
+//! Answers ARP requests by rewriting each into its reply.
 
 use crate::{
     mac::Mac,

@@ -11,14 +11,14 @@ use crate::{
 /// compares a window of this size, which starts at a different slot each time.
 pub const COMPARED_MAX: u32 = 32;
 
-/// The endpoint in a slot.
+/// The endpoint id in a slot of a service's backend table.
 #[inline(always)]
 #[must_use]
 pub const fn endpoint(slot: u64) -> u64 {
     slot & !(u64::MAX << SLOT_WEIGHT_SHIFT)
 }
 
-/// The weight in a slot. A slot without a weight counts as 1.
+/// The weight in a slot of a service's backend table. A slot without a weight counts as 1.
 #[inline(always)]
 #[must_use]
 pub const fn weight(slot: u64) -> u64 {
@@ -26,8 +26,9 @@ pub const fn weight(slot: u64) -> u64 {
     if weight == 0 { 1 } else { weight }
 }
 
-/// Returns flows per unit of weight, in fixed point, for least-connections. The shift preserves the
-/// order of the exact fractions, which differ by at least 1 / 1000².
+/// Returns flows per unit of weight, in fixed point, for least-connections. Weights are at most
+/// 1,000, so two unequal ratios differ by at least 1 / 1000², and 20 fractional bits are enough to
+/// keep their order.
 #[inline(always)]
 #[must_use]
 pub const fn pressure(flows: u64, slot: u64) -> u64 {
@@ -37,7 +38,8 @@ pub const fn pressure(flows: u64, slot: u64) -> u64 {
     }
 }
 
-/// Hashes a client's address. Like [`hash::flow`], this function must never change.
+/// Hashes a client's address. Like [`hash::flow`], this function must never change, because nodes
+/// of different releases must choose the same backend.
 #[inline(always)]
 #[must_use]
 pub const fn source_hash(src: u32) -> u32 {

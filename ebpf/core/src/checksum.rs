@@ -62,7 +62,7 @@ pub const fn update16(checksum: u16, from: u16, to: u16) -> u16 {
     !fold(sum.wrapping_add((!from) as u32).wrapping_add(to as u32))
 }
 
-/// The checksum of an IPv4 header without options; its own field does not count.
+/// The checksum of an IPv4 header without options. The header's checksum field is ignored.
 #[inline(always)]
 #[must_use]
 pub const fn ipv4(header: &Ipv4Header) -> u16 {
@@ -76,7 +76,8 @@ pub const fn ipv4(header: &Ipv4Header) -> u16 {
     !fold(sum)
 }
 
-/// The checksum of an ICMP message whose body has the given sum; its own field does not count.
+/// The checksum of an ICMP message whose body has the given sum. The header's checksum field is
+/// ignored.
 #[inline(always)]
 #[must_use]
 pub const fn icmp(header: &IcmpHeader, body_sum: u32) -> u16 {
@@ -87,7 +88,7 @@ pub const fn icmp(header: &IcmpHeader, body_sum: u32) -> u16 {
     !fold(sum)
 }
 
-/// The sum of an array of 32-bit words; `N` of at most 32,768 cannot overflow.
+/// The sum of an array of 32-bit words. It cannot overflow if `N` is at most 32,768.
 #[inline(always)]
 #[must_use]
 pub const fn sum_words<const N: usize>(words: &[u32; N]) -> u32 {
@@ -136,7 +137,8 @@ mod tests {
             let from = u32::from_ne_bytes(bytes[at..at + 4].try_into().unwrap());
             bytes[at..at + 4].copy_from_slice(&to.to_ne_bytes());
             let updated = update32(before, from, to);
-            // The checksum over data with its complement verifies to zero, whichever zero it is.
+            // The incremental update must match a full recomputation, except that 0 and 0xffff
+            // count as equal.
             prop_assert!(same(updated, model(&bytes)), "{updated:04x} {:04x}", model(&bytes));
 
             let from = u16::from_ne_bytes([bytes[0], bytes[1]]);

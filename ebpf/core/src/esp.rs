@@ -23,7 +23,7 @@ use crate::{
 /// The bytes from the outer IP header to the encrypted part, called the *text*: IPv4, UDP, SPI,
 /// sequence number and IV.
 pub const HEADERS: usize = Ipv4Header::LEN + UdpHeader::LEN + 16;
-/// The bytes of the text before the frame.
+/// The length of the UDP and VXLAN headers that precede the frame in the encrypted payload.
 pub const TUNNEL: usize = UdpHeader::LEN + VxlanHeader::LEN;
 /// The length of the tag.
 pub const TAG: usize = 16;
@@ -34,14 +34,14 @@ const PADDING_MAX: usize = 3;
 /// Linux's default, which the packet process's sockets have too.
 const TTL: u8 = 64;
 
-/// The length of the text that carries a frame.
+/// The length of the encrypted payload (the *text*) that carries a frame.
 #[inline(always)]
 #[must_use]
 pub const fn text_len(frame_len: usize) -> usize {
     frame_len.wrapping_add(TUNNEL + TRAILER + PADDING_MAX) & !PADDING_MAX
 }
 
-/// The length of the IP packet that carries a text.
+/// The length of the IP packet that carries an encrypted payload of `text_len` bytes.
 #[inline(always)]
 #[must_use]
 pub const fn packet_len(text_len: usize) -> usize {
@@ -71,9 +71,11 @@ pub const fn outer(src: u32, to: Destination, text_len: usize) -> (Ipv4Header, U
     (ip, UdpHeader { sport_be: to.local_port_be, dport_be: to.port_be, len_be, checksum: 0 })
 }
 
-/// The length of a received packet's text, if the programs can decrypt it: the packet comes from
-/// where the peer is known to be, its headers are valid, and its frame is not too long. `present`
-/// is the number of bytes from the IP header on, with any padding of the link.
+/// The length of a received packet's ciphertext, if the BPF programs can decrypt it.
+///
+/// They can if the packet comes from the peer's known address and port, its headers are valid, and
+/// its frame is not too long. `present` is the number of bytes from the IP header on, including
+/// link-layer padding.
 ///
 /// The UDP checksum is not checked, because the tag covers every part of the payload that is used.
 #[inline(always)]
@@ -97,14 +99,14 @@ pub const fn received(
     if is_valid && is_from(ip, udp, peer) { Some(text) } else { None }
 }
 
-/// Whether a packet comes from where the peer is known to be.
+/// Whether a packet comes from the peer's known address and port.
 #[inline(always)]
 #[must_use]
 pub const fn is_from(ip: &Ipv4Header, udp: &UdpHeader, peer: Destination) -> bool {
     peer.address_be != 0 && ip.src == peer.address_be && udp.sport_be == peer.port_be
 }
 
-/// The headers at the start of the text.
+/// The headers at the start of ESP's encrypted payload.
 #[repr(C)]
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct Tunnel {
@@ -126,7 +128,8 @@ impl Tunnel {
     }
 }
 
-/// The bytes that follow a frame in its text, as a little-endian word that is filled with zeros.
+/// The ESP trailer that follows a frame (padding, pad length and next header), as a little-endian
+/// word whose unused bytes are zero.
 #[inline(always)]
 #[must_use]
 pub const fn trailer(frame_len: usize) -> u64 {
@@ -141,24 +144,25 @@ const fn padding(frame_len: usize) -> usize {
     TRAILER.wrapping_sub(frame_len) & PADDING_MAX
 }
 
-/// What an authentic text holds.
+/// What an ESP payload holds, after it has been authenticated and decrypted.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum Content {
-    /// An Ethernet frame, which starts [`TUNNEL`] bytes into the text.
+    /// An Ethernet frame, which starts [`TUNNEL`] bytes into the plaintext.
     Frame {
         /// The frame's network.
         vni: u32,
         /// The frame's length.
         len: usize,
     },
-    /// More padding than any node sends. RFC 4303 allows it, and the packet process checks it.
+    /// The plaintext has more padding than any node sends. RFC 4303 allows that, so the packet is
+    /// left to the packet process, which checks the padding.
     Padded,
-    /// The text holds no valid frame.
+    /// The plaintext holds no valid frame.
     Invalid,
 }
 
-/// Parses a text whose length [`received`] gave. `last` is its last eight bytes, as a little-endian
-/// word.
+/// Parses a decrypted payload. `text_len` comes from [`received`], and `last` is the payload's last
+/// eight bytes, as a little-endian word.
 #[inline(always)]
 #[must_use]
 pub const fn content(head: &Tunnel, last: u64, text_len: usize) -> Content {
@@ -205,16 +209,17 @@ pub fn route<'a>(
         mac::MESH_RETURN if config.sealed_ingress_vni != 0 => (config.sealed_ingress_vni, dst.id()),
         _ => return None,
     };
-    // An unused entry of the peers' map has the number 0.
+    // Refuse node 0, because it would match an unused entry of `ESP_PEERS`.
     if node == 0 || node == config.node { None } else { Some((vni, node)) }
 }
 
 /// Checks that the node `sender` may send a decrypted frame. A peer may send:
 /// - a frame from one of its endpoints to a local endpoint on the same network;
 /// - a routing mesh frame on the ingress network;
-/// - a probe in its own name.
+/// - a probe whose source MAC names that peer.
 ///
-/// A forward frame that does not come from its ingress node is marked as relayed.
+/// A routing mesh frame for a backend is marked as relayed if `sender` is not the node that the
+/// client connected to. The mark keeps it from being passed on again.
 #[inline(always)]
 pub fn admit<'a>(
     config: &Config,
@@ -247,7 +252,8 @@ pub fn admit<'a>(
         }
         mac::MESH_RETURN => {
             check_source(ingress && src.kind() == mac::MESH_FORWARD)?;
-            // The backend may be newer than our records. If it is known, it must be on the sender.
+            // Accept an unknown backend, because it may be newer than this node's records. A known
+            // backend must be on the sending node.
             check_source(
                 location(endpoint(src.id())).is_none_or(|location| location == (vni, sender)),
             )?;

@@ -7,10 +7,10 @@ use proptest::prelude::*;
 use super::*;
 
 const PEER: Destination = Destination { address_be: 7, port_be: 8, local_port_be: 9 };
-/// The same path, as its other end sees it.
+/// The node that sends to `PEER`, as `PEER` sees it: the ports are swapped.
 const SENDER: Destination = Destination { address_be: 6, port_be: 9, local_port_be: 8 };
 
-/// A text as RFC 4303 lays it out.
+/// Builds an ESP plaintext as RFC 4303 lays it out.
 fn text(vni: u32, frame_len: usize, padding: u8) -> Vec<u8> {
     let mut text = Vec::from([0x12, 0xb6, 0x12, 0xb6]);
     text.extend((frame_len as u16 + 16).to_be_bytes());
@@ -49,7 +49,8 @@ fn every_length_matches_the_rfc_and_round_trips() {
 #[test]
 fn a_wrong_text_is_refused_and_long_padding_is_left_to_the_process() {
     let good = text(4096, 63, 3);
-    // The port, the length, VXLAN's flag, the padding, its length, and the next header.
+    // Corrupt each checked field in turn: the UDP port and length, VXLAN's flag, the padding, the
+    // pad length and the next header.
     for at in [2, 3, 4, 5, 8, 79, 80, 81, 82, 83] {
         let mut bad = good.clone();
         bad[at] ^= 8;
@@ -149,7 +150,8 @@ fn frames_are_routed_by_their_destination_mac() {
     assert_eq!(to((6, 5)), Some((INGRESS, THIRD)));
     assert_eq!(to((0x0a, REMOTE)), Some((INGRESS, REMOTE)));
     assert_eq!(route(&config(), &probe_frame(REMOTE, LOCAL), endpoint), Some((0, REMOTE)));
-    // Local, clear, unknown, no node, and a group.
+    // These have no route: a local endpoint, an endpoint on an unencrypted network, an unknown
+    // endpoint, node 0, and a multicast MAC.
     for dst in [(2, 0), (2, 6), (2, 99), (0x0a, 0), (0x33, 1)] {
         assert_eq!(to(dst), None, "{dst:?}");
     }

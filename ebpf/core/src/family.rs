@@ -35,10 +35,11 @@ pub trait Address: Copy + PartialEq {
     /// The endpoint's address of this family, or [`Self::NONE`].
     fn of_endpoint(endpoint: &Endpoint) -> Self;
 
-    /// The port's address of this family, or [`Self::NONE`].
+    /// The source address of this family that a task may use on the veth, or [`Self::NONE`].
     fn of_port(port: &Port) -> Self;
 
-    /// The 32 bits that stand for the address in hashes. This function must never change.
+    /// The 32 bits that stand for the address in hashes. This function must never change, because
+    /// nodes of different releases must choose the same backend.
     fn digest(self) -> u32;
 
     /// The sum of the address's 16-bit words, for checksums.
@@ -141,7 +142,8 @@ impl V6 {
         Self { prefix_be: GATEWAY_PREFIX.to_be(), interface_be: (GATEWAY_NODE | node).to_be() }
     }
 
-    /// Whether the address is in the range of the derived addresses of `gw0`s.
+    /// Whether the address is in `GATEWAY_PREFIX`, from which tasks' gateway interfaces (`gw0`) get
+    /// their IPv6 addresses.
     #[inline(always)]
     #[must_use]
     pub const fn is_gateway(self) -> bool {

@@ -1,16 +1,16 @@
 //! Connection tracking: keys, partner entries, state transitions and timeouts.
 //!
 //! A flow has one entry per direction. Both hold the flow's *decision* (its backend and
-//! translation), and each yields the other's key ([`partner`]). A flow starts in the LRU table. It
-//! moves to the established table when the client sends again after a reply, and moves back when
-//! both sides have closed or one has reset. Eviction is therefore harmless: established flows do
-//! not depend on the LRU, and the next packet restores an evicted half of a new flow
-//! ([`Step::CheckPartner`]).
+//! translation), and each yields the other's key ([`partner`]). A flow starts in the LRU table
+//! `FLOWS_NEW`. It moves to the established table `FLOWS` when the client sends again after a
+//! reply, and moves back when both sides have closed or one has reset. Eviction is therefore
+//! harmless: established flows do not depend on `FLOWS_NEW`, and if one entry of a new flow is
+//! evicted, the next packet restores it ([`Step::CheckPartner`]).
 //!
-//! A promoted flow leaves a copy in the LRU, shadowed by the established table. A short flow reuses
-//! that copy when it ends, as does the next flow from the same port, because an update in place is
-//! much cheaper than an insertion. The copy's timestamp is older than the flow's, so the copy has
-//! timed out by the time the flow expires.
+//! A flow that moves to `FLOWS` leaves a copy in `FLOWS_NEW`, which is ignored because `FLOWS` is
+//! searched first. A short flow reuses that copy when it ends, as does the next flow from the same
+//! port, because an update in place is much cheaper than an insertion. The copy cannot revive an
+//! expired flow: its timestamp is older than the flow's, so it has timed out too.
 //!
 //! A RST may be forged, or rejected by its receiver (RFC 5961 section 3). So it only starts a
 //! timeout (RFC 7857 section 2.1), and the flow resumes unchanged if either side keeps sending.
@@ -38,7 +38,7 @@ pub const UDP_ESTABLISHED_NS: u64 = 180 * SECOND;
 pub const NEW_NS: u64 = 60 * SECOND;
 /// The idle timeout after a reset: the 4 minutes of RFC 7857 section 2.1.
 pub const RESET_NS: u64 = 240 * SECOND;
-/// The idle timeout of an established entry whose partner is missing.
+/// The idle timeout of an established entry if the entry for the other direction is missing.
 pub const ORPHAN_NS: u64 = 10 * SECOND;
 /// Timestamps are refreshed no more often than this.
 const REFRESH_NS: u64 = SECOND;
@@ -129,7 +129,7 @@ pub const fn write_partner(key: &FlowKey, value: &FlowValue, out: &mut FlowKey) 
     write_partner_of(key.kind, key, value, out)
 }
 
-/// [`write_partner`] of a key whose kind is known.
+/// Like [`write_partner`], for a caller that already knows `key.kind`.
 #[inline(always)]
 #[must_use]
 pub const fn write_partner_of(
@@ -190,8 +190,10 @@ pub const fn write_partner_of(
     true
 }
 
-/// Returns [`FlowValue::node`] for a [`FLOW_SELF`] entry whose client connected to this address.
-/// An IPv6 address does not fit, but it is either `::1` or the address that replaces it.
+/// Encodes the address that a [`FLOW_SELF`] client connected to, for [`FlowValue::node`].
+///
+/// An IPv6 address does not fit, so only a flag for `::1` is stored. Any other IPv6 address can be
+/// read from the source in the reply entry's key.
 #[inline(always)]
 #[must_use]
 pub fn remember_called<A: Address>(called: A) -> u64 {
@@ -216,12 +218,14 @@ pub const fn called_address(key: &FlowKey, value: &FlowValue) -> Addr {
 #[inline(always)]
 #[must_use]
 pub const fn called(key: &FlowKey, value: &FlowValue) -> u32 {
-    // Entries from earlier releases do not store it. There it equals the reply's source.
+    // An entry written by an older release has 0 in `node`. Its client connected to the reply's
+    // source address.
     if value.node != 0 { value.node as u32 } else { low(&key.src) }
 }
 
 /// Derives the value of the other direction's entry. Together with [`partner`], this creates the
-/// second entry of a new flow and restores an entry that the LRU evicted.
+/// second entry of a new flow, and restores an entry that was evicted from the LRU table
+/// `FLOWS_NEW`.
 #[inline(always)]
 #[must_use]
 pub const fn partner_value(key: &FlowKey, value: &FlowValue) -> FlowValue {
@@ -230,13 +234,13 @@ pub const fn partner_value(key: &FlowKey, value: &FlowValue) -> FlowValue {
     out
 }
 
-/// [`partner_value`] in place.
+/// Writes the [`partner_value`] into `out`.
 #[inline(always)]
 pub const fn write_partner_value(key: &FlowKey, value: &FlowValue, out: &mut FlowValue) {
     write_partner_value_of(key.kind, key, value, out);
 }
 
-/// [`write_partner_value`] of a key whose kind is known.
+/// Like [`write_partner_value`], for a caller that already knows `key.kind`.
 #[inline(always)]
 pub const fn write_partner_value_of(
     kind: u8,
@@ -316,10 +320,10 @@ pub const fn is_reply(kind: u8) -> bool {
 pub enum Step {
     /// Change nothing.
     Keep,
-    /// Discard the decision and treat the packet as the start of a new flow.
+    /// Discard the flow's backend and translation, and treat the packet as the start of a new flow.
     Restart,
-    /// Restore the partner if it is missing. If the flow is new, has seen a reply, and the packet
-    /// is not a SYN, promote both entries to the established table.
+    /// Restore the other direction's entry if it is missing. If the flow is new and has seen a
+    /// reply, and the packet is not a SYN, promote both entries to the established table.
     CheckPartner,
     /// Set this state on this entry.
     Mark(u16),
@@ -327,7 +331,8 @@ pub enum Step {
     MarkBoth(u16),
     /// Promote a single-entry flow to the established table.
     Promote,
-    /// Set this state and move both to the LRU: the flow ends.
+    /// The flow ends: set this state, and move both entries to the table of unestablished flows
+    /// (`FLOWS_NEW`).
     Close(u16),
 }
 
@@ -365,8 +370,9 @@ pub const fn established(state: u16, reply: bool, flags: u8) -> Step {
         } else if state & ENDING != 0 {
             Step::Restart
         } else {
-            // The client lost its state, or the SYN is delayed. The backend will respond from its
-            // own state (RFC 9293 section 3.10.7.4), so the reply entry must exist.
+            // A SYN on an open connection: the client lost its state, or the SYN was delayed. The
+            // backend will answer it as part of the existing connection (RFC 9293 section
+            // 3.10.7.4), so the reply entry must exist.
             Step::CheckPartner
         };
     }
@@ -380,7 +386,7 @@ pub const fn established(state: u16, reply: bool, flags: u8) -> Step {
     }
 }
 
-/// Returns the transition for a flow in the *LRU*.
+/// Returns the transition for a flow in the table of new and closing flows (`FLOWS_NEW`).
 #[inline(always)]
 #[must_use]
 pub const fn unestablished(state: u16, reply: bool, flags: u8) -> Step {
@@ -427,12 +433,14 @@ pub const fn unestablished(state: u16, reply: bool, flags: u8) -> Step {
     Step::CheckPartner
 }
 
-/// Returns an entry's next state after a client's packet, on a node that rebalanced the flow to a
-/// third node and so sees no replies. `None` means the same as [`Step::Restart`].
+/// Returns an entry's next state after a client's packet, on a node that relays the flow. `None`
+/// means the same as [`Step::Restart`].
 ///
-/// A client that keeps sending must have received a reply. The backend's FIN is not visible here,
-/// so the client's FIN counts for both sides, and the entry then lasts as long as packets arrive.
-/// The entry stays in the LRU, so it needs no garbage collection.
+/// A node relays a flow if the ingress node chose a backend here that is gone or stopping, and the
+/// replacement is on a third node. Replies bypass the relaying node, so it infers them: a client
+/// that keeps sending must have received a reply, and the client's FIN counts for both sides. After
+/// the FIN, the entry lasts as long as packets arrive. It stays in the LRU table `FLOWS_NEW`, so it
+/// needs no garbage collection.
 #[inline(always)]
 #[must_use]
 pub const fn relayed(state: u16, flags: u8) -> Option<u16> {
@@ -449,7 +457,8 @@ pub const fn relayed(state: u16, flags: u8) -> Option<u16> {
     }
 }
 
-/// Whether a client's packet begins a new flow where an old one ended.
+/// Whether a client's packet is a SYN that reuses the tuple of a closing or reset flow, and so
+/// begins a new flow.
 #[inline(always)]
 #[must_use]
 pub const fn restarts(state: u16, flags: u8) -> bool {
@@ -472,8 +481,9 @@ pub const fn is_stale(now_ns: u64, value: &FlowValue) -> bool {
     now_ns.saturating_sub(value.last_ns) >= REFRESH_NS
 }
 
-/// Whether an LRU entry has timed out. A flow that both sides use gets the established timeout,
-/// because it is in the LRU only for lack of room in the established table.
+/// Whether an entry in the table of unestablished flows (`FLOWS_NEW`) has timed out. A flow that
+/// both sides use gets the established timeout, because it stays in this table only if the
+/// established table is full.
 #[inline(always)]
 #[must_use]
 pub const fn is_forgotten(now_ns: u64, protocol: u8, value: &FlowValue) -> bool {

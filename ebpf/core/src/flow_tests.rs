@@ -1,4 +1,5 @@
-//! Connection tracking against a plain model: partners, states, ages.
+//! Tests connection tracking against a simple model: partner entries, state transitions and
+//! timeouts.
 
 use mesh_ebpf_abi::{FLOW_HOST, FLOW_STATE_HAIRPIN, FLOW_STATE_HAIRPIN_REPLY};
 use proptest::prelude::*;
@@ -67,8 +68,9 @@ proptest! {
         prop_assert!(value.state & FLOW_STATE_HAIRPIN_REPLY == 0);
     }
 
-    /// The backend's packets do not identify the ingress node, so their key has no scope. Flows
-    /// that differ only in their scope are different flows.
+    /// A scoped flow has its ingress node in the forward key. The reply key must not have it,
+    /// because the backend's packets do not identify that node. Two scoped flows with different
+    /// ingress nodes are different flows.
     #[test]
     fn a_scoped_flow_has_partners_too((key, plain) in forward(), other: u64) {
         let plain = FlowValue { state: 0, ..plain };
@@ -83,8 +85,8 @@ proptest! {
         prop_assert_eq!(is_same(&value, &FlowValue { node: other, ..value }), other == value.node);
     }
 
-    /// A reply's key is the tuple that the backend answers with, and its translation gives the
-    /// client the tuple that it called.
+    /// The reply entry's key is the tuple of the backend's replies. Its translation restores the
+    /// address and port that the client connected to.
     #[test]
     fn replies_are_those_of_the_translated_packet((key, value) in forward()) {
         prop_assume!(key.kind != FLOW_SELF && value.state == 0);
@@ -92,7 +94,7 @@ proptest! {
         let reply = partner(&key, &value).unwrap();
         prop_assert_eq!((reply.src, reply.sport_be), (value.addr, value.port_be));
         prop_assert_eq!((reply.dst, reply.dport_be), (key.src, value.client_port_be));
-        // What the client sees.
+        // The client must see its original addresses and ports in the reply.
         let back = partner_value(&key, &value);
         prop_assert_eq!((back.addr, back.port_be), (key.dst, key.dport_be));
         prop_assert_eq!(back.client_port_be, key.sport_be);
@@ -130,7 +132,8 @@ proptest! {
         }
     }
 
-    /// No single side can make a flow established: a SYN flood, answered or not, stays in the LRU.
+    /// Packets from one side alone never make a flow established, so a SYN flood stays in the table
+    /// of unestablished flows (`FLOWS_NEW`).
     #[test]
     fn one_side_alone_establishes_nothing(
         packets in proptest::collection::vec(any::<u8>(), 0..32),
@@ -236,7 +239,7 @@ fn a_connection_from_syn_to_the_last_ack() {
     flow.packet(false, FIN);
     assert!(!flow.established && !flow.restarted);
     assert!(flow.state.into_iter().all(is_answered), "the flow would count as half-open");
-    // The last packets still match the flow, and change nothing.
+    // The ACKs that follow both FINs still match the flow, and change nothing.
     assert_eq!(flow.packet(true, ACK), Step::Keep);
     assert_eq!(flow.packet(false, ACK), Step::Keep);
     assert!(!flow.established);
@@ -319,7 +322,8 @@ fn a_relayed_flow_lasts_while_its_client_sends() {
         let ended = relayed(used, end).unwrap();
         assert!(!is_forgotten(timeout - 1, PROTOCOL_TCP, &entry(ended)));
         assert!(is_forgotten(timeout, PROTOCOL_TCP, &entry(ended)));
-        // The last packets still match the entry, but a new flow with the same ports does not.
+        // After a FIN or RST, an ACK still uses the entry, but a SYN with the same ports starts a
+        // new flow.
         assert_eq!(relayed(ended, TCP_ACK), Some(used | after));
         assert_eq!(relayed(ended, TCP_SYN), None);
     }
@@ -368,7 +372,8 @@ proptest! {
         prop_assert_eq!((answer.sport_be, answer.dport_be), (sport_be, dport_be));
     }
 
-    /// A client's first TCP packet is never an answer: a published port serves it.
+    /// A plain SYN never counts as a reply to a flow that the host opened, so it goes to the
+    /// published port.
     #[test]
     fn a_syn_is_never_a_reply(flags: u8) {
         let begins = flags & (SYN | ACK | RST) == SYN;

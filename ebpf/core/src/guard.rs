@@ -77,8 +77,8 @@ pub fn destination_any<A: Address>(endpoint: &Endpoint, vni: u32, dst: A) -> Res
     require(has(endpoint, vni, dst), Counter::DropNoEndpoint)
 }
 
-/// The tunnel's outer source must be the node of the inner source, which must be an endpoint of
-/// this network with this address.
+/// Checks a tunnel packet's sender. The inner source endpoint must be on the network `vni` and have
+/// the address `src`, and its node's VTEP must be the `outer` source address.
 #[inline(always)]
 pub const fn owner(source: &Endpoint, vni: u32, src: u32, outer: u32) -> Result<(), Counter> {
     require(has_v4(source, vni, src) && is_behind(source, outer), Counter::DropTunnelOwner)
@@ -162,7 +162,7 @@ pub const fn path_mtu(network: u32, path: u32) -> u32 {
     if path != 0 && path < network { path } else { network }
 }
 
-/// Whether an address is one that only `gw0` links have.
+/// Whether an address is in one of the subnets of tasks' gateway interfaces (`gw0`).
 #[inline(always)]
 #[must_use]
 pub const fn is_gateway_peer(config: &Config, dst: u32) -> bool {
@@ -181,10 +181,10 @@ pub fn is_gateway_peer_any<A: Address>(config: &Config, dst: A) -> bool {
     }
 }
 
-/// Whether a packet of this size fits: by its own length, or by that of its segments.
+/// Whether a packet fits the MTU. A GSO packet fits if each of its segments does.
 ///
-/// `len` is the whole IP packet; `segment` the payload of one segment (`gso_size`; 0: no GSO),
-/// `headers` the bytes of IP and transport headers before it.
+/// `len` is the length of the whole IP packet. `segment` is the payload length of one segment
+/// (`gso_size`), or 0 without GSO. `headers` is the length of the IP and transport headers.
 #[inline(always)]
 #[must_use]
 pub const fn fits(len: u32, segment: u32, headers: u32, mtu: u32) -> bool {
@@ -296,7 +296,8 @@ mod tests {
             prop_assert_eq!(owner(&ep, vni, b, v).is_ok(), a == b);
         }
 
-        /// Over IPv6 the node is compared, and nothing clear comes from an encrypted network.
+        /// On an IPv6 underlay, the sender is checked by node number instead of by VTEP. An
+        /// unencrypted packet from an endpoint of an encrypted network is refused.
         #[test]
         fn owners_are_checked_by_node(
             vni: u32,
@@ -371,7 +372,7 @@ mod tests {
         }
     }
 
-    /// Releases 1 and 2 export these checks as `const`.
+    /// These checks must stay `const fn`, because releases 1 and 2 export them as such.
     const _: () = {
         let (clear, encrypted) =
             (endpoint(1, 5, 7), Endpoint { flags: EP_ENCRYPTED, ..endpoint(1, 5, 7) });

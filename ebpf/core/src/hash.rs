@@ -28,7 +28,8 @@ impl<A: Address> Tuple<A> {
     }
 }
 
-// 2^64 / golden ratio for the first round; then the finaliser of MurmurHash3 (fmix64).
+// `K0` is 2^64 divided by the golden ratio, for the first mixing step. The other constants are from
+// MurmurHash3's finaliser (fmix64).
 const K0: u64 = 0x9e37_79b9_7f4a_7c15;
 const K1: u64 = 0xff51_afd7_ed55_8ccd;
 const K2: u64 = 0xc4ce_b9fe_1a85_ec53;

@@ -1,4 +1,5 @@
-//! ICMP: echo replies and "fragmentation needed" in place, errors about translated flows.
+//! ICMP: rewrites packets into echo replies or "fragmentation needed" errors, and parses errors
+//! about translated flows.
 
 use crate::{
     checksum,
@@ -101,7 +102,7 @@ mod tests {
 
     use super::*;
 
-    /// RFC 1071 over the bytes of a message that includes its checksum.
+    /// Whether the checksum in a message is correct (RFC 1071).
     fn verifies(bytes: &[u8]) -> bool {
         let sum: u32 = bytes.chunks(2).map(|w| u32::from(u16::from_be_bytes([w[0], w[1]]))).sum();
         let sum = (sum & 0xffff) + (sum >> 16);

@@ -1,4 +1,5 @@
-//! ICMPv6 (RFC 4443), and the part of neighbour discovery (RFC 4861) that is answered in place.
+//! ICMPv6 (RFC 4443), and the part of neighbour discovery (RFC 4861) that the BPF programs answer
+//! themselves.
 
 use crate::{
     checksum::{self, sum32},
@@ -88,7 +89,7 @@ mod tests {
 
     use super::*;
 
-    /// RFC 8200 section 8.1, over a message that includes its checksum.
+    /// Whether the checksum in an ICMPv6 message is correct (RFC 8200 section 8.1).
     fn verifies(src: [u8; 16], dst: [u8; 16], message: &[u8]) -> bool {
         let all = [&src[..], &dst, &[0, message.len() as u8, 0, 58], message].concat();
         let words = all.chunks(2).map(|word| u32::from(u16::from_be_bytes([word[0], word[1]])));

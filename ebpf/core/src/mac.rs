@@ -1,5 +1,5 @@
-//! MAC addresses as wire format: the first byte is the kind, the other 40 bits name an endpoint or
-//! a node (`mesh-types`, module `mac`, is the same for user space).
+//! The MACs of the overlay: the first byte gives the kind of frame, and the other 40 bits name an
+//! endpoint or a node. The module `mac` of `mesh-types` has the same encoding for user space.
 
 /// The 48 bits of an address, most significant byte first.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -10,20 +10,24 @@ const ID_MASK: u64 = (1 << ID_BITS) - 1;
 
 /// The kind of an endpoint's MAC. With id 0 it is the gateway's MAC.
 pub const ENDPOINT: u8 = 0x02;
-/// The kind of a routing mesh frame from the ingress node to the backend's `gw0` endpoint.
+/// The kind of a routing mesh frame from the node that the client connected to (the ingress node)
+/// to a backend's gateway interface (`gw0`).
 pub const MESH_FORWARD: u8 = 0x06;
 /// The kind of a routing mesh frame from the backend's node back to the ingress node.
 pub const MESH_RETURN: u8 = 0x0a;
-/// The kind of a forward frame whose sender is not the ingress node. The packet process sets it on
-/// its TAP, and it never appears on the wire.
+/// Replaces [`MESH_FORWARD`] in a decrypted frame whose sender is not the ingress node, so that the
+/// frame is not passed on again. It appears only on the packet process's TAP, never on the wire.
 pub const MESH_RELAYED: u8 = 0x0e;
-/// The kind of a frame that a program sends to its own node, to be replaced by the held fragment
-/// that the other bits name. It never appears on the wire.
+/// The kind of a placeholder frame that a BPF program sends to its own node, to release a stored
+/// fragment that arrived before its datagram's first fragment. The other bits give the stored
+/// fragment's position. It never appears on the wire.
 pub const REPLAY: u8 = 0x12;
-/// Like [`REPLAY`], but for a tunnel packet whose first fragment has been sent.
+/// The kind of a frame that a BPF program sends to its own node while it fragments a tunnel packet,
+/// so that the next fragment gets sent. It never appears on the wire.
 pub const REMAINDER: u8 = 0x16;
-/// Like [`REPLAY`], but for a packet from the host that is too large for a task's link. The other
-/// bits hold that link's index. The frame's source is the task's MAC.
+/// The kind of a frame that a BPF program sends to its own node, to deliver a packet from the host
+/// that exceeds the MTU of a task's link. The other bits hold that link's index, and the frame's
+/// source is the task's MAC. It never appears on the wire.
 pub const DETOUR: u8 = 0x1a;
 
 impl Mac {

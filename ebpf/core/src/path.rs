@@ -1,9 +1,10 @@
-//! Chooses between the BPF path and the packet process for each packet of an encrypted network.
+//! Chooses who encrypts each packet: the BPF programs (the *BPF path*) or the packet process.
 //!
 //! The BPF path is quicker for a single packet, and the process is cheaper for many. A packet on
-//! the BPF path would overtake those that wait in the process, so a flow that uses the process is
-//! *held* there for a bounded time. That time suits a process that keeps up. A busy machine can
-//! delay it for much longer, so a TCP flow also stays until its data has arrived.
+//! the BPF path would overtake those that are queued for the process. So once a flow uses the
+//! process, it is *held* there: its packets keep going to the process for a bounded time. That time
+//! is enough if the process keeps up. A busy machine can stall the process for much longer, so a
+//! TCP flow also stays until its earlier data has arrived.
 //!
 //! CPUs share this state without a lock. A lost update can at worst send a packet by the other
 //! path.
@@ -12,42 +13,52 @@ use mesh_ebpf_abi::esp::FRAME_MAX;
 
 use crate::wire::{Ipv4Header, TCP_FIN, TCP_RST, TCP_SYN, TcpHeader};
 
-/// The number of [`Bucket`]s. Flows whose hashes collide share one, so a bulk flow takes about one
-/// in a thousand other flows to the process. That costs them time. It never shortens a timed
-/// hold, but can end the wait for an acknowledgement.
+/// The number of [`Bucket`]s.
+///
+/// Flows whose hashes collide share a bucket, so a bulk transfer also diverts about one in a
+/// thousand other flows to the packet process, which adds latency. A collision never shortens the
+/// fixed time for which a flow stays with the process. It can, however, let a TCP flow leave before
+/// its earlier data is acknowledged.
 pub const BUCKETS: u32 = 1024;
 
-/// How long a bulk frame holds its flow. The processes at both ends need about 100 µs for the
-/// largest frame, so this covers a queue of some twenty frames, or a thread that wakes late.
+/// How long a flow keeps using the packet process after a frame that is too large for BPF. The
+/// processes at both ends need about 100 µs for the largest frame, so this covers a queue of some
+/// twenty frames, or a thread that wakes late.
 pub const BULK_HOLD_NS: u64 = 2_000_000;
-/// How long a small packet that joins a hold extends it. This keeps a burst together. It is less
-/// than a round trip through the processes, so a flow of requests and responses leaves the hold.
+/// The minimum time for which a flow keeps using the packet process after a small packet went
+/// there. This keeps a burst in order. It is less than a round trip through both nodes' packet
+/// processes, so a flow of requests and responses returns to the BPF path.
 pub const SMALL_HOLD_NS: u64 = 50_000;
-/// A packet is dense if it comes this soon after its predecessor was encrypted. A sender's loop is
-/// quicker than this, even if a virtual link delivers each packet on the sender's CPU. A round trip
-/// through the processes is slower.
+/// A packet counts as *dense* (sent back to back) if it comes this soon after its predecessor was
+/// encrypted. A program that sends in a loop is quicker than this, even if a virtual link delivers
+/// each packet on the sender's CPU. A round trip through both nodes' packet processes is slower.
 pub const DENSE_GAP_NS: u64 = 50_000;
-/// This many dense packets in a row make a burst, for which the process's batches are cheaper.
-/// TCP's initial window of ten segments stays below it.
+/// This many back-to-back packets make a burst, which is cheaper to encrypt in batches in the
+/// packet process. TCP's initial window of ten segments stays below this number.
 pub const BURST_RUN: u32 = 16;
-/// How long a burst holds its flow. This covers the wake-up of both processes.
+/// How long a flow keeps using the packet process after a burst. This gives the processes at both
+/// ends time to wake up.
 pub const BURST_HOLD_NS: u64 = 250_000;
-/// A burst that stays dense in the process up to this length is a stream. Requests that wait for
-/// their responses never get this far.
+/// This many back-to-back packets make a stream. A flow of requests that wait for their responses
+/// never gets this far: it moves to the packet process at [`BURST_RUN`], and the slower round trip
+/// there ends the run.
 pub const STREAM_RUN: u32 = 24;
-/// How long a stream holds its flow. Senders serve their flows in turns, or are preempted, and a
-/// flow that returned to the BPF path at each pause would lose most of its batches.
+/// How long a flow keeps using the packet process once it counts as a stream. A sender pauses when
+/// it serves other flows or is preempted. If the flow returned to the BPF path at each pause, few
+/// of its packets would be encrypted in batches.
 pub const STREAM_HOLD_NS: u64 = 10_000_000;
-/// How long a hold lasts beyond its end for a flow whose earlier segments may still be on their
-/// way. This is TCP's shortest retransmission timeout, after which their order no longer matters.
+/// The extra time for which a TCP flow keeps using the packet process if its earlier segments may
+/// still be in flight. This is TCP's shortest retransmission timeout, after which their order no
+/// longer matters.
 pub const IN_FLIGHT_HOLD_NS: u64 = 200_000_000;
-/// The cipher's running time per byte. The estimate saves a second reading of the clock.
+/// The cipher's estimated running time per byte. It predicts when an encryption will end, which
+/// saves reading the clock again afterwards.
 pub const CIPHER_NS_PER_BYTE: u64 = 5;
 
 /// Where a packet is encrypted or decrypted.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum Path {
-    /// The programs.
+    /// The BPF programs.
     Bpf,
     /// The packet process.
     Process,
@@ -56,26 +67,28 @@ pub enum Path {
 /// What is known of the frames that a flow has sent before.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum Earlier {
-    /// The sender's TCP socket has an acknowledgement for all of them.
+    /// The sender's TCP socket has an acknowledgement for all earlier data.
     Acknowledged,
     /// The sender's TCP socket still waits for an acknowledgement.
     InFlight,
     /// The flow is TCP, but its socket is on another host. A segment that acknowledges new data is
     /// assumed to be a response, so the peer has received the earlier frames.
     Forwarded,
-    /// The flow is not TCP, so only the hold's timeout applies.
+    /// The flow is not TCP, so time alone decides when it returns to the BPF path.
     Unknown,
 }
 
-/// Whether only the process can take a frame: it is a GSO frame, or too long for the programs.
+/// Whether only the packet process can encrypt a frame: it is a GSO frame, or too long for the BPF
+/// programs.
 #[inline(always)]
 #[must_use]
 pub const fn is_bulk(frame_len: u32, gso_size: u32) -> bool {
     gso_size != 0 || frame_len as usize > FRAME_MAX
 }
 
-/// Whether a segment only acknowledges. It takes no sequence number, so it may overtake its flow's
-/// data, and it takes the BPF path without reading the clock or its [`Bucket`].
+/// Whether a TCP segment is a pure ACK. Such a segment uses no sequence number, so it may safely
+/// overtake its flow's data. It is therefore encrypted in BPF without a look at the clock or the
+/// flow's [`Bucket`].
 #[inline(always)]
 #[must_use]
 pub const fn is_pure_ack(ip: &Ipv4Header, tcp: &TcpHeader) -> bool {
@@ -90,7 +103,8 @@ pub const fn is_empty_ack(len: u16, tcp: &TcpHeader) -> bool {
     tcp.flags & (TCP_SYN | TCP_FIN | TCP_RST) == 0 && len == header
 }
 
-/// Returns the later of `held_until` and `now + hold`: the end of a hold after another packet.
+/// Returns the later of `held_until` and `now + hold`, which is the new time until which packets
+/// must go to the packet process.
 #[inline(always)]
 #[must_use]
 pub const fn extended(held_until: u64, now: u64, hold: u64) -> u64 {
@@ -102,12 +116,12 @@ pub const fn extended(held_until: u64, now: u64, hold: u64) -> u64 {
 #[repr(C)]
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Default)]
 pub struct Bucket {
-    /// Until then the flow's packets go to the process. It is 0 once a packet has taken the BPF
-    /// path.
+    /// The flow's packets go to the packet process until this time. It is reset to 0 when a packet
+    /// takes the BPF path.
     held_until_ns: u64,
-    /// A packet before this time is dense.
+    /// A packet that comes before this time counts as back to back with the previous one.
     dense_until_ns: u64,
-    /// The number of dense packets in a row.
+    /// The number of back-to-back packets in a row.
     run: u32,
     /// The acknowledgement number of the last packet.
     ack: u32,
@@ -121,16 +135,17 @@ impl Bucket {
         self.hold(now);
     }
 
-    /// Holds the flow as a bulk frame does.
+    /// Sends the flow's packets to the packet process for at least the next [`BULK_HOLD_NS`].
     #[inline(always)]
     pub const fn hold(&mut self, now: u64) {
         self.held_until_ns = extended(self.held_until_ns, now, BULK_HOLD_NS);
     }
 
-    /// Chooses the path of any other frame, except a pure ACK. `ack` is TCP's acknowledgement
-    /// number, or 0. A segment that acknowledges new data is part of an exchange and not of a
-    /// stream, however short the round trip is. `earlier` is called only for a flow whose last
-    /// frame went to the process.
+    /// Chooses the path of a frame that is neither bulk ([`is_bulk`]) nor a pure ACK.
+    ///
+    /// `ack` is TCP's acknowledgement number, or 0. A segment that acknowledges new data is part of
+    /// a request-response exchange, so it never counts towards a burst, however short the round
+    /// trip is. `earlier` is called only for a flow whose last frame went to the packet process.
     #[inline(always)]
     pub fn small(
         &mut self,
@@ -179,7 +194,7 @@ mod tests {
     const US: u64 = 1_000;
     const START: u64 = 1_000_000 * US;
 
-    /// The path of a frame for which only the time decides.
+    /// The path of a frame when nothing is known about its flow's unacknowledged data.
     fn small(bucket: &mut Bucket, now: u64, frame_len: u32, ack: u32) -> Path {
         bucket.small(now, frame_len, ack, || Earlier::Unknown)
     }
@@ -208,7 +223,8 @@ mod tests {
         bucket.bulk(START, 0);
         let mut send = |ms: u64, earlier| bucket.small(START + ms * 1000 * US, 100, 0, || earlier);
         assert_eq!([send(150, InFlight), send(300, InFlight)], [Process; 2]);
-        // After that, the segments in flight have all taken the BPF path.
+        // Once all data is acknowledged, the flow returns to the BPF path. It stays there even with
+        // data in flight, because none of that data went through the packet process.
         assert_eq!([send(301, Acknowledged), send(302, InFlight)], [Bpf; 2]);
     }
 
@@ -284,8 +300,8 @@ mod tests {
     }
 
     proptest! {
-        /// No packet takes the BPF path soon after one that went to the process, and every flow
-        /// that pauses comes back.
+        /// No packet takes the BPF path soon after one that went to the packet process, and every
+        /// flow that pauses returns to the BPF path.
         #[test]
         fn holds_preserve_order_and_expire(
             packets in proptest::collection::vec(

@@ -1,5 +1,6 @@
-//! Finds out which end has opened the connection that a packet belongs to. That end's direction
-//! selects the rules for all packets of the connection, so replies need no rule of their own.
+//! Finds out whether the task or its peer opened the connection that a packet belongs to. That
+//! decides whether the outbound or the inbound policy rules apply to all packets of the connection,
+//! so replies need no rule of their own.
 
 use mesh_ebpf_abi::policy::{INBOUND, OUTBOUND};
 
@@ -24,8 +25,8 @@ pub mod relation {
     pub const CONTINUES: u32 = 1;
     /// An ICMP error. It belongs to the connection that it quotes, and never opens or prolongs one.
     pub const ERROR: u32 = 2;
-    /// The packet belongs to no connection. Tracking a packet with hidden ports would admit its
-    /// "replies" to every port.
+    /// The packet belongs to no connection, for example because IP options hide its ports. If it
+    /// were tracked without ports, packets to any port would pass as its replies.
     pub const UNTRACKED: u32 = 3;
 }
 
@@ -57,8 +58,9 @@ pub const fn has_expired(protocol: u8, last_ns: u64, now_ns: u64) -> bool {
     protocol != PROTOCOL_TCP && now_ns > last_ns.wrapping_add(DATAGRAM_TIMEOUT_NS)
 }
 
-/// The direction of a task's connected TCP socket. A server may have closed its listener, as it
-/// does while it shuts down, and then only the ports show its role.
+/// Guesses whether a task accepted (`INBOUND`) or opened (`OUTBOUND`) a connected TCP socket. A
+/// listener on the same port shows that the task is the server. But a server closes its listener
+/// when it shuts down, so the port numbers are checked too.
 #[inline(always)]
 #[must_use]
 pub const fn direction_of_socket(has_listener: bool, own_port: u16, peer_port: u16) -> u8 {

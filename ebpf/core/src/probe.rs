@@ -21,12 +21,12 @@ const MAGIC: [u16; 2] = [0x6d73_u16.to_be(), 0x6850_u16.to_be()];
 pub const VERSION: u8 = 1;
 /// UDP header and payload: VXLAN, Ethernet, and 32 bytes. Padding may follow.
 const UDP_LEN: u16 = 8 + 8 + 14 + 32;
-/// The TTL of a reply, which starts afresh.
+/// The TTL of a reply, whatever TTL the request arrived with.
 pub const TTL: u8 = 64;
 
 /// The length of a probe's headers, from the outer Ethernet header through the probe header.
 pub const HEADERS: usize = 14 + 20 + 8 + 8 + 14 + 8;
-/// The same over IPv6.
+/// The length of a probe's headers on an IPv6 underlay.
 pub const HEADERS_V6: usize = HEADERS + 20;
 
 /// Checks that this node should answer a probe. `own` is this node's number, and `sender` is the
@@ -82,7 +82,8 @@ const fn is_request(head: &ProbeHeader) -> bool {
     m0 == g0 && m1 == g1 && head.version == VERSION && head.kind == REQUEST
 }
 
-/// Returns the TTL and header checksum of the reply, whose TTL starts afresh.
+/// Returns the reply's TTL, which is reset to [`TTL`], and the IP header checksum that goes with
+/// it.
 #[inline(always)]
 #[must_use]
 pub const fn fresh(ip: &Ipv4Header) -> (u8, u16) {
@@ -177,7 +178,7 @@ mod tests {
             ip.checksum = checksum::ipv4(&ip);
             (ip.ttl, ip.checksum) = fresh(&ip);
             prop_assert_eq!(ip.ttl, 64);
-            // Equal up to the two zeros of one's complement.
+            // Compare modulo 0xffff, because 0 and 0xffff are equal in one's complement.
             prop_assert_eq!(ip.checksum % 0xffff, checksum::ipv4(&ip) % 0xffff);
         }
     }

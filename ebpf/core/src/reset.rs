@@ -9,8 +9,9 @@ use crate::{
 /// The length of a reset's IP packet.
 pub const LEN: u16 = 20 + 20;
 
-/// Whether a segment with these flags belongs to an open connection. A SYN may be served when it is
-/// sent again, and a reset is never answered (RFC 9293 section 3.5.2).
+/// Whether a segment with these flags belongs to an open connection, and so should be reset if its
+/// backend is gone. A SYN is excluded because its retransmission may find a backend. A RST is
+/// excluded because it must never be answered (RFC 9293 section 3.5.2).
 #[inline(always)]
 #[must_use]
 pub const fn is_midstream(flags: u8) -> bool {
@@ -92,7 +93,7 @@ mod tests {
     use super::*;
     use crate::wire::TCP_FIN;
 
-    /// RFC 1071 over bytes that include their checksum.
+    /// Whether the checksum contained in these bytes is correct (RFC 1071).
     fn verifies(bytes: &[u8]) -> bool {
         let words = bytes.chunks(2).map(|word| u32::from(u16::from_be_bytes([word[0], word[1]])));
         words.sum::<u32>().is_multiple_of(0xffff)

@@ -26,7 +26,7 @@ pub const SCTP_ABORT: u8 = 6;
 const ETHERNET: u32 = 14;
 /// VXLAN's first word: a VNI follows (RFC 7348 section 5).
 const VXLAN_FLAGS: u32 = 0x0800_0000;
-/// The lengths of addresses, and "request" (RFC 826).
+/// The second word of an ARP request: the address lengths 6 and 4, and the operation 1 (RFC 826).
 const ARP_REQUEST: u32 = 0x0604_0001;
 
 #[inline(always)]
@@ -204,9 +204,9 @@ fn transport(frame: &impl Frame, Payload { at, protocol, .. }: Payload, headers:
     headers.kind = IS_FLOW;
 }
 
-/// Whether a packet is reported. Of TCP and SCTP, only packets that open, accept or refuse a
-/// connection are. The others are numerous, and GRO and GSO merge and split them, so two nodes
-/// would not see the same ones.
+/// Whether a packet is reported. TCP and SCTP packets are reported only if they open, accept or
+/// refuse a connection. Their other packets are numerous, and GRO and GSO merge and split them, so
+/// two nodes would not see the same packets.
 #[inline(always)]
 #[must_use]
 pub fn is_wanted(filter: &Filter, packet: &Headers) -> bool {
@@ -235,7 +235,7 @@ fn fits(Pattern { client, server }: &Pattern, packet: &Headers) -> bool {
         || mismatch(client, dst) | mismatch(server, src) == 0
 }
 
-/// Returns 0 if an address and a port match the end of a pattern.
+/// Returns 0 if an address and a port match `end`, the client or server side of a pattern.
 #[inline(always)]
 fn mismatch(end: &End, (address, port): (Address, u16)) -> u64 {
     (differs(end.address, address) & end.address_mask)
@@ -263,7 +263,7 @@ mod tests {
         }
     }
 
-    /// An IP version, with the numbers that differ between the two.
+    /// An IP version, with the numbers that differ between IPv4 and IPv6.
     #[derive(Clone, Copy)]
     struct Version {
         number: u16,

@@ -28,13 +28,13 @@ pub mod packet {
     pub const TCP: u32 = 16;
     /// The other end is outside the overlay networks.
     pub const EXTERNAL: u32 = 32;
-    /// A connection that this packet opens is a probe, and is not counted.
+    /// The packet is from a test by `doctor` or `trace`. A connection that it opens is not counted.
     pub const PROBE: u32 = 64;
 }
 
-/// The bits that select the counters to increment. They are combined with the direction of the
-/// connection's first packet, or with both directions if that is unknown. A direction alone asks to
-/// update the time last seen.
+/// The bits that say which counters to increment. They are combined with the direction of the
+/// connection's first packet, or with both directions if that is unknown. A report with only
+/// direction bits just updates the time at which the connection was last seen.
 pub mod report {
     /// The connection is new.
     pub const OPENED: u32 = 4;
@@ -44,24 +44,25 @@ pub mod report {
 
 use packet::{DIRECTIONS, EXTERNAL, OPENS, REFUSES, TCP};
 
-// A slot has the tag in its high half. The low half has the time, these flags, and the direction of
-// the first packet. An empty slot is zero.
+// A cache slot has part of the connection's hash (the tag) in its high half. The low half has a
+// timestamp, the flags below, and the direction of the first packet. An empty slot is zero.
 /// The server has sent a TCP segment other than a reset.
 const ANSWERED: u32 = 4;
 /// The connection is established or was refused. Another SYN begins another connection.
 const SETTLED: u32 = 8;
-/// A probe has opened the connection.
+/// The connection is a test by `doctor` or `trace`, so it is not counted.
 const UNCOUNTED: u32 = 16;
 const FLAGS: u32 = 63;
 
-/// About a second, in the unit of a slot's time. That time wraps after 13 days.
+/// About a second, in the unit of a cache slot's timestamp, which wraps after 13 days.
 const SECOND: u32 = 1 << 12;
-/// This is added to every age, so that a later time from another CPU does not make the age wrap.
+/// Added to the age of every cache slot. Another CPU may have stored a timestamp slightly later
+/// than this CPU's `now`, and the age would otherwise underflow.
 const SKEW: u32 = SECOND;
-/// The age at which the time last seen is updated.
+/// The age of a cache slot at which a packet updates the connection's last-seen time.
 const REFRESH: u32 = SKEW + SECOND;
-/// The age at which a packet other than a SYN may evict a slot. Without this limit, five active
-/// connections in one set would evict each other with every packet.
+/// How old a cache slot must be before a packet other than a SYN may evict it. Without this limit,
+/// five active connections in one four-slot set would evict each other with every packet.
 const REPLACEABLE: u32 = SKEW + 2 * SECOND;
 /// After 180 s of silence, a datagram or a SYN begins another connection.
 const EXPIRED: u32 = SKEW + 168 * SECOND;
@@ -99,8 +100,9 @@ pub fn fingerprint<A: Address>(tuple: &Tuple<A>, link: u32) -> u64 {
     mix(mix(mix(addresses) ^ place ^ ports))
 }
 
-/// The index of a connection's set. TCP and the outside have their own quarters of the cache, so
-/// that neither short connections nor a flood evict the datagram flows between tasks.
+/// The index of a connection's set. The cache is split into quarters, by whether a connection is
+/// TCP and whether its peer is outside the overlays. So neither short TCP connections nor a flood
+/// from outside can evict the datagram flows between tasks.
 #[inline(always)]
 #[must_use]
 pub const fn set_of(fingerprint: u64, packet: u32) -> u32 {
@@ -123,7 +125,8 @@ pub fn track(set: &mut Set, fingerprint: u64, packet: u32, now_ns: u64) -> u32 {
         }
         return unless_probe(flags, report);
     }
-    // The low bits of an age are free to carry the slot's index through the comparison.
+    // The low bits of an age are always zero. Put the slot's index there, so that the maximum also
+    // tells which slot is the oldest.
     let rank = |slot: u64, index: u32| if slot == 0 { !FLAGS | index } else { age(slot) | index };
     let [a, b, c, d] = *set;
     let oldest = rank(a, 0).max(rank(b, 1)).max(rank(c, 2)).max(rank(d, 3));
@@ -173,14 +176,16 @@ const fn advance(flags: u32, age: u32, packet: u32) -> (u32, u32) {
     if age < REFRESH {
         return (flags, 0);
     }
-    // A task that seems to be the client of a datagram flow may be its server, if the cache forgot
-    // the flow and then saw a reply. Its entry must stay fresh all the same.
+    // If the cache forgot a datagram flow and then saw a reply first, it mistakes the server for
+    // the client. Flows between tasks are counted at the server, so always report `INBOUND` too, to
+    // keep the flow's last-seen time up to date.
     let may_serve = if packet & (TCP | EXTERNAL) == 0 { packet::INBOUND } else { 0 };
     (flags, direction | may_serve)
 }
 
-/// The pool that an entry draws on, as an index of [`state`], if its quota already has `used`
-/// entries.
+/// The table-wide budget to which a new entry is charged, as an index of [`state`]. `used` is the
+/// number of entries that the key's quota already has. Returns `None` for the first few ports of a
+/// pair of peers, which are free.
 #[inline(always)]
 #[must_use]
 pub const fn pool(key: &Key, used: u64) -> Option<u32> {

@@ -8,7 +8,7 @@ use crate::{
 
 /// The I flag: the VNI is valid. All other bits are reserved: sent as zero, ignored on receipt.
 const FLAG_VNI: u32 = 0x0800_0000;
-/// The outer time to live: that of a fresh packet, as the kernel's VXLAN device sets it.
+/// The outer time to live: the default for a new packet, which the kernel's VXLAN device uses too.
 pub const TTL: u8 = 64;
 /// The bytes that the UDP, VXLAN and inner Ethernet headers add to an inner IP packet.
 const INNER: u16 = 8 + 8 + 14;
@@ -174,7 +174,7 @@ mod tests {
             }
             let marked = outer_tos & 3 == 3 && before & 3 != 0;
             prop_assert_eq!(inner.tos, if marked { before | 3 } else { before });
-            // Equal up to the two zeros of one's complement.
+            // Compare modulo 0xffff, because 0 and 0xffff are equal in one's complement.
             prop_assert_eq!(inner.checksum % 0xffff, checksum::ipv4(&inner) % 0xffff);
         }
     }

@@ -208,7 +208,7 @@ headers! {
     ArpPacket, 28 {
         /// Hardware: 1.
         hardware_be: u16,
-        /// Protocol: that of IPv4.
+        /// The protocol type: IPv4's EtherType.
         protocol_be: u16,
         /// Length of a hardware address: 6.
         hardware_len: u8,

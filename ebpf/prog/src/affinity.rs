@@ -22,7 +22,8 @@ fn timeout_of(service: &Service) -> u64 {
     u64::from(service.affinity_secs) * SECOND
 }
 
-/// The client's backend, or 0 if it has none that takes new flows.
+/// The backend recorded for the client, or 0 if there is none, the record has expired, or the
+/// backend takes no new flows.
 #[inline(always)]
 pub fn lookup(service: &Service, flow: &FlowKey) -> u64 {
     let Some(entry) = AFFINITY.get_ptr_mut(key_of(service, flow)) else { return 0 };
@@ -35,7 +36,7 @@ pub fn lookup(service: &Service, flow: &FlowKey) -> u64 {
     if !serves || now.saturating_sub(last_ns) >= timeout_ns.min(timeout_of(service)) {
         return 0;
     }
-    // SAFETY: as above.
+    // SAFETY: RCU keeps the entry alive for the program's run, and it holds only integers.
     unsafe { ((*entry).last_ns, (*entry).timeout_ns) = (now, timeout_of(service)) };
     endpoint
 }

@@ -39,8 +39,8 @@ pub fn pick<A: Address>(index: u32, hash: u32, key: &FlowKey) -> Option<u64> {
     Some(id)
 }
 
-/// Whether a service has no backend, not even a draining one. A missing entry does not count: it is
-/// damage, which the daemon repairs.
+/// Whether a service has no backend, not even a draining one. Returns `false` if `SERVICES` has no
+/// entry for it, because the map is then damaged and the daemon will repair it.
 #[inline(always)]
 pub fn is_empty(index: u32) -> bool {
     get!(SERVICES, &index).is_some_and(|it| it.maglev_len == 0 && it.flags & SERVICE_DRAINING == 0)
@@ -59,9 +59,13 @@ fn turn(index: u32, len: u32) -> u32 {
     turns.checked_rem(len.into()).unwrap_or(0) as u32
 }
 
-/// Returns the slot with the fewest flows per unit of weight. Ties go to the first slot from
-/// `start`, so that flows that are not yet established are spread too. This is inlined because
-/// another frame would overflow the stack on older kernels, which round each frame up to 32 bytes.
+/// Returns the slot of the backend table whose backend has the fewest flows per unit of weight.
+///
+/// Ties go to the first slot from `start`, which rotates. That spreads a burst of new flows, which
+/// do not count as load until they are established.
+///
+/// This is inlined because another frame would overflow the stack on older kernels, which round
+/// each frame up to 32 bytes.
 #[inline(always)]
 fn least_loaded(service: &Service, start: u32) -> u32 {
     let (mut best, mut least) = (start, u64::MAX);
@@ -86,7 +90,8 @@ fn least_loaded(service: &Service, start: u32) -> u32 {
 #[inline(always)]
 pub fn began(endpoint: &u64, none: &Load) {
     let load = LOADS.get_ptr_mut(endpoint).or_else(|| {
-        // Another CPU may win the race. If the map is full, the backend's flows are not counted.
+        // Ignore a failure. Either another CPU has just created the entry, or the map is full and
+        // the backend's flows are not counted.
         let _ = LOADS.insert(endpoint, none, NO_EXIST);
         LOADS.get_ptr_mut(endpoint)
     });
@@ -100,7 +105,7 @@ pub fn began(endpoint: &u64, none: &Load) {
 #[inline(always)]
 pub fn opened(endpoint: &u64) {
     if let Some(load) = LOADS.get_ptr_mut(endpoint) {
-        // SAFETY: as above.
+        // SAFETY: RCU keeps the entry alive for the program's run.
         add(unsafe { &raw mut (*load).open }, 1);
     }
 }
@@ -109,7 +114,8 @@ pub fn opened(endpoint: &u64) {
 #[inline(always)]
 pub fn closed(endpoint: &u64) {
     let Some(load) = LOADS.get_ptr_mut(endpoint) else { return };
-    // SAFETY: as above. The flow may be older than the entry, so the count may be 0 already.
+    // The flow may be older than the entry, so the count may be 0 already.
+    // SAFETY: RCU keeps the entry alive for the program's run.
     unsafe {
         if (*load).open != 0 {
             add(&raw mut (*load).open, 1u64.wrapping_neg());

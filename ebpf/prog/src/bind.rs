@@ -32,14 +32,14 @@ const ALLOWED: i32 = 1;
 
 #[inline(always)]
 pub fn v4(ctx: &SockAddrContext) -> i32 {
-    // SAFETY: the context is valid for the program's run. The reads here and below are volatile,
-    // because the verifier requires whole fields and LLVM would load only the bytes in use.
+    // SAFETY: the context is valid for the program's run. The read is volatile, because the
+    // verifier requires whole fields and LLVM would load only the bytes in use.
     check_bind(ctx, unsafe { (&raw const (*ctx.sock_addr).user_ip4).read_volatile() })
 }
 
 #[inline(always)]
 pub fn v6(ctx: &SockAddrContext) -> i32 {
-    // SAFETY: as above.
+    // SAFETY: the context is valid for the program's run.
     let [a, b, c, d] = unsafe { (*ctx.sock_addr).user_ip6 };
     // The IPv6 wildcard also covers IPv4, and a mapped address is an IPv4 address.
     let any = a | b | c | d == 0;
@@ -93,14 +93,15 @@ fn is_set(ctx: &SockAddrContext, option: i32) -> bool {
 /// The protocol and the port that a socket asks for.
 #[inline(always)]
 fn port_of(ctx: &SockAddrContext) -> (u8, u16) {
-    // SAFETY: as in `v4`.
+    // SAFETY: the context is valid for the program's run. The reads are volatile, because the
+    // verifier requires whole fields and LLVM would load only the bytes in use.
     let (port, protocol) = unsafe {
         (
             (&raw const (*ctx.sock_addr).user_port).read_volatile(),
             (&raw const (*ctx.sock_addr).protocol).read_volatile(),
         )
     };
-    // The low byte of MPTCP's protocol number is that of TCP.
+    // Truncation maps MPTCP's protocol number (262) to TCP's (6), so both are treated alike.
     (protocol as u8, port as u16)
 }
 

@@ -15,7 +15,8 @@ use crate::{
 const BPF_F_DONT_FRAGMENT: u64 = 4;
 /// `BPF_F_TUNINFO_IPV6`.
 const TUNNEL_V6: u64 = 1;
-/// `-EINVAL`, the error for a packet without a key. A key of the other family gives `-EPROTO`.
+/// `-EINVAL`, the error for a packet without a tunnel key. A key of the wrong address family gives
+/// `-EPROTO` instead.
 const NO_KEY: i64 = -22;
 
 /// Tells a device to send the packet to this VTEP. Over IPv4 an `oversized` packet is fragmented.
@@ -49,16 +50,17 @@ pub fn flags(oversized: bool) -> u64 {
 #[derive(PartialEq, Eq)]
 #[repr(u32)]
 pub enum Source {
-    /// The sender has been recorded in the frame.
+    /// The sender has been recorded in the [`Frame`].
     Known,
     /// The sender is not a node of the cluster, or used the other address family.
     Stranger,
-    /// A program of this node: the packet has no key, so it did not come from a tunnel.
+    /// A BPF program of this node redirected the packet here. It has no tunnel key, so it did not
+    /// come from a tunnel.
     Program,
 }
 
-/// Fills in a frame's network and sender. Over IPv6, or if `resolve` is not 0, the sender is a node
-/// number, and otherwise a VTEP.
+/// Fills in `frame`'s VNI and sender from the tunnel key. The sender is stored as a node number if
+/// the underlay is IPv6 or `resolve` is not 0, and otherwise as a VTEP address.
 #[inline(never)]
 pub fn source(ctx: &TcContext, config: &Config, frame: &mut Frame, resolve: u32) -> Source {
     let over_v6 = guard::is_over_v6(config);
@@ -127,7 +129,8 @@ fn set_tunnel_key_v6(ctx: &TcContext, vni: u32, vtep: &Addr, local: &Addr) -> u3
     // each byte would take a word of the stack.
     let [[a, b, c, d], [e, f, g, h]] =
         [vtep, local].map(|addr| unsafe { *addr.as_ptr().cast::<[u32; 4]>() });
-    // SAFETY: as in `set_tunnel_key`; addresses are in network order here.
+    // SAFETY: the writes fill the key's eleven words. The key lives across the call, and its size
+    // is given. Unlike IPv4 addresses, IPv6 addresses go into the key in network order.
     let result = unsafe {
         at.write_volatile(vni);
         at.add(1).write_volatile(a);

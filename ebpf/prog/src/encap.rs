@@ -38,10 +38,10 @@ use crate::{
 
 /// The distance from the outer IP header to the inner IP header, over IPv4.
 pub const ENCAP: usize = ENCAP_LEN_V4 as usize;
-/// The same over IPv6.
+/// The distance from the outer IP header to the inner IP header, over IPv6.
 pub const ENCAP_V6: usize = ENCAP_LEN_V6 as usize;
-/// `tc_index` of a frame that is larger than its tunnel, so that only the packet process can send
-/// it.
+/// The `tc_index` of a frame that exceeds the tunnel's MTU. It tells `to_tap` to leave the frame to
+/// the packet process, which can fragment the outer packet.
 pub const OVERSIZED: u32 = 0x6d66;
 
 /// The largest frame that fits one outer packet, with the headers of ESP and of a relay.
@@ -75,7 +75,7 @@ pub struct Way {
     pub hash: u32,
     /// The largest inner packet that needs no fragmenting.
     pub mtu: u32,
-    /// [`Ip::headers`].
+    /// The length of the inner IP and transport headers, from [`Ip::headers`].
     pub headers: u16,
     /// The EtherType of the inner packet.
     pub ethertype_be: u16,
@@ -118,7 +118,8 @@ impl Way {
         self.lead(vni, dst, src, endpoint, ip, mesh_mtu(config, endpoint))
     }
 
-    /// Directs a reply from the `gw0` with this id back to the ingress node `number`.
+    /// Directs a reply from the backend endpoint `id` back to the node `number`, which the client
+    /// connected to.
     #[inline(always)]
     pub fn back<A: Family>(
         &mut self,
@@ -155,7 +156,8 @@ impl Way {
         (self.vni, self.dst, self.src, self.mtu) = (vni, dst, src, mtu);
         (self.hash, self.headers, self.tos) = (ip.tuple.hash(), ip.headers, ip.tos);
         self.ethertype_be = A::ETHERTYPE.to_be();
-        // The kernel segments an SCTP packet and finishes its CRC before the device gets it.
+        // SCTP must use the VXLAN device, because the kernel then segments the packet and finishes
+        // its CRC before encapsulation.
         self.by_device = u8::from(ip.tuple.protocol == PROTOCOL_SCTP);
         Ok(TUNNEL)
     }
@@ -177,7 +179,7 @@ impl Way {
     }
 }
 
-/// The IPv4 address in a map's field; 0 if it is IPv6, or none.
+/// The IPv4 address in a map's field, or 0 if the field is IPv6 or unset.
 #[inline(always)]
 fn v4(field: Addr) -> u32 {
     let bits = V6::narrow(field);
@@ -349,13 +351,14 @@ fn seal(ctx: &TcContext, config: &Config, way: &Way, oversized: bool) -> Verdict
         return Err(Counter::DropNoEndpoint);
     }
     write(ctx, 0, way.ethernet())?;
-    // The link chooses the queue or the outer port by the hash, which not every sender sets.
+    // The encrypted link picks its queue or its outer source port by the packet's hash. Not every
+    // sender sets a hash, so set it here.
     // SAFETY: the context is this program's own.
     unsafe { bpf::bpf_set_hash(ctx.skb.skb, way.hash) };
     if config.flags & CONFIG_ENCRYPTED_DEVICE != 0 {
         to_node(ctx, config, way.vni, way.encrypted, oversized)?;
     } else if oversized {
-        // SAFETY: as above.
+        // SAFETY: the context is valid for the program's run.
         unsafe { (*ctx.skb.skb).tc_index = OVERSIZED };
     }
     count(Counter::ToSealed);
@@ -375,9 +378,11 @@ pub fn to_node(
     device::send_to(ctx, config, vni, &node.vtep, oversized)
 }
 
-/// Removes the outer headers, and passes on their congestion mark. Returns `false`, with the packet
-/// unchanged, if the kernel is too old to change its family, or if it is a merged SCTP packet,
-/// which no kernel lets a program shrink. The packet must then go through the VXLAN device.
+/// Removes the outer headers, and copies their congestion mark to the inner header.
+///
+/// Returns `false`, with the packet unchanged, if it must go through the VXLAN device instead. That
+/// happens if the inner and outer IP versions differ and the kernel is too old to handle that. It
+/// also happens for an SCTP GSO packet, which no kernel lets a BPF program shrink.
 #[inline(always)]
 pub fn strip<A: Family>(ctx: &TcContext, frame: &Frame) -> Result<bool, Counter> {
     let over_v6 = frame.is_over_v6();

@@ -66,7 +66,8 @@ pub fn to_backend<A: Family>(
         return Err(Counter::DropMesh);
     }
     translate::ethernet(ctx, Mac::new(mac::ENDPOINT, id), Mac::GATEWAY)?;
-    // The flow of a client exists even if the rules deny that client.
+    // A flow entry exists even for a client that network policy denies, so the error must still be
+    // checked against the rules.
     ip.parse(ctx, L3)?;
     interface::received(ctx, ip, endpoint, peer::CLIENT, 0)?;
     count(Counter::IcmpRelayed);
@@ -74,7 +75,8 @@ pub fn to_backend<A: Family>(
 }
 
 global! {
-    /// Translates an error for a backend, and writes that backend's `id`.
+    /// Translates an ICMP error that goes to a backend, and stores the backend's endpoint id in
+    /// `id`.
     fn translate_in(ctx, id: &mut u64; node: u64)
     = try_translate_in as error_to_backend4, error_to_backend6
 }
@@ -96,7 +98,8 @@ fn try_translate_in<A: Family>(ctx: &TcContext, id: &mut u64, node: u64) -> u32 
 }
 
 global! {
-    /// Translates a task's error about a client's packet, and writes the ingress `node`.
+    /// Translates a task's ICMP error about a client's packet, and stores the number of the flow's
+    /// ingress node in `node`.
     pub fn from_backend(ctx, node: &mut u64)
     = try_from_backend as error_from_backend4, error_from_backend6
 }

@@ -111,11 +111,12 @@ impl Parameters {
     }
 }
 
-/// Looks up a packet as if it came in by the link `from`. A `len` of 0 fits every route. Call it
-/// from a function that is not inlined, to save stack.
+/// Looks up a packet's route as if it came in by the link `from`. A `len` of 0 skips the MTU check.
+/// Call it from a function that is not inlined, to save stack.
 ///
-/// The kernel answers only for a link that forwards. An IPv6 link that forwards ignores router
-/// advertisements, so IPv6 packets are looked up as if they came from `lo`.
+/// The kernel answers only if that link has forwarding enabled. Enabling IPv6 forwarding on a real
+/// link would make it ignore router advertisements, so IPv6 packets are looked up as if they came
+/// from `lo`.
 #[inline(always)]
 pub fn lookup<A: Family>(skb: *mut __sk_buff, from: u32, src: A, dst: A, len: u16) -> Route {
     let mut room = MaybeUninit::uninit();

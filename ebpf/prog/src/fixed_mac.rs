@@ -14,7 +14,8 @@ use crate::{
     packet::{L3, PACKET_HOST, PASS, header, pull, read},
 };
 
-/// Replaces the port's fixed source MAC with the endpoint's MAC. Returns 0 for any other source.
+/// Replaces the interface's user-specified source MAC with the MAC derived from its endpoint id.
+/// Returns 0 if the frame has any other source.
 #[inline(never)]
 pub fn outward(ctx: &TcContext, port: &Port) -> u32 {
     let Some(fixed) = get!(FIXED_MACS, &port.endpoint) else { return 0 };
@@ -39,7 +40,8 @@ pub fn inward(ctx: &TcContext) -> i32 {
     let Some(eth) = header::<EthHeader>(ctx, 0) else { return PASS };
     // SAFETY: within the packet, as just checked.
     unsafe { (*eth).dst = Mac::from_words(*fixed).words() };
-    // The kernel marks a frame as another host's if it crossed the veth without `redirect_peer`.
+    // A frame that crossed the veth without `redirect_peer` was classified by its old MAC as being
+    // for another host, and the stack would drop it.
     let _ = ctx.change_type(PACKET_HOST);
     PASS
 }

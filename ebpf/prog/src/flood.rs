@@ -1,7 +1,8 @@
-//! Broadcast and multicast on local networks: each other member of the network's ring gets a copy.
+//! Broadcast and multicast on local networks: every other endpoint of the network gets a copy. The
+//! endpoints form a circular list in `ADDRESSES`, called the ring.
 //!
 //! Only UDP is carried, so a container cannot pose as a router. Copies are not checked against
-//! rules, so a container with rules takes no part.
+//! network policy, so a container with policy rules can neither send nor receive them.
 
 use aya_ebpf::{bindings::TC_ACT_SHOT, helpers::generated as bpf, programs::TcContext};
 use mesh_ebpf_abi::{
@@ -16,7 +17,7 @@ use crate::{
     packet::{Verdict, ifindex, skb},
 };
 
-/// Handles a packet to a group's MAC.
+/// Handles a packet to a broadcast or multicast MAC.
 #[inline(always)]
 pub fn run<A: Family>(ctx: &TcContext, port: &Port, ip: &mut Ip<A>) -> Verdict {
     let is_sent = ip.tuple.protocol == PROTOCOL_UDP
@@ -27,14 +28,16 @@ pub fn run<A: Family>(ctx: &TcContext, port: &Port, ip: &mut Ip<A>) -> Verdict {
 }
 
 global! {
-    /// Walks the ring from the sender on. Returns 0 if the walk does not get back to the sender.
+    /// Sends a copy to each endpoint in the network's circular list, starting after the sender.
+    /// Returns 0 if the walk does not get back to the sender.
     fn copy(ctx, ip: &mut Ip<A>; vni: u32) = try_copy as flood4, flood6
 }
 
 #[inline(always)]
 fn try_copy<A: Family>(ctx: &TcContext, ip: &Ip<A>, vni: u32) -> u32 {
     let mut key = AddrKey { vni: vni | RING_VNI, addr: ip.tuple.dst.wide() };
-    // A peer would also accept a packet for its address on another network.
+    // Require a multicast or broadcast destination address. Otherwise a sender could use a
+    // broadcast MAC to reach a peer at the address that the peer has on another network.
     if !ip.tuple.dst.is_group() && get!(ADDRESSES, &key).is_none_or(|it| it.kind == ADDR_ENDPOINT) {
         return 0;
     }

@@ -66,7 +66,8 @@ impl Entry {
     pub fn advance(&self, key: &FlowKey, reply: bool, flags: u8, now_ns: u64) -> bool {
         let value = self.value();
         if flow::is_stale(now_ns, value) {
-            // SAFETY: as above. Concurrent writers store nearly the same time, so any may win.
+            // SAFETY: RCU keeps the entry alive for the program's run. Concurrent writers store
+            // nearly the same time, so any may win.
             unsafe { (*self.at).last_ns = now_ns };
         }
         // Nearly every packet ends here.
@@ -81,7 +82,7 @@ impl Entry {
     pub fn relay(&self, flags: u8, now_ns: u64) -> bool {
         let value = self.value();
         if flow::is_stale(now_ns, value) {
-            // SAFETY: as above.
+            // SAFETY: RCU keeps the entry alive for the program's run, and it holds only integers.
             unsafe { (*self.at).last_ns = now_ns };
         }
         let Some(state) = flow::relayed(value.state, flags) else { return false };
@@ -94,7 +95,8 @@ impl Entry {
     /// Whether the flow has had no reply yet. Call this after [`Entry::advance`].
     #[inline(always)]
     pub fn is_half_open(&self, key: &FlowKey) -> bool {
-        // If the flow has just been promoted, this entry is the stale copy in the LRU.
+        // If `advance` has just made the flow established, `self` is the stale copy in `FLOWS_NEW`.
+        // So check the established table too.
         !self.established
             && established::get(key).is_none()
             && !flow::is_answered(self.value().state)
@@ -116,7 +118,7 @@ impl Entry {
 
     #[inline(always)]
     fn transition(&self, key: &FlowKey, event: u32) -> u32 {
-        // SAFETY: as in `value`.
+        // SAFETY: RCU keeps the entry alive for the program's run, and it holds only integers.
         let started_ns = whole(self.at).map_or(0, |at| unsafe { (*at).started_ns });
         let event = event | if self.established { ESTABLISHED } else { 0 };
         flow_transition(core::ptr::from_ref(key).cast_mut(), self.at, event, started_ns)
@@ -124,7 +126,7 @@ impl Entry {
 
     #[inline(always)]
     fn set(&self, state: u16) {
-        // SAFETY: as in `value`.
+        // SAFETY: RCU keeps the entry alive for the program's run, and it holds only integers.
         unsafe { (*self.at).state = state };
     }
 }
@@ -133,7 +135,7 @@ impl Entry {
 #[inline(never)]
 #[unsafe(no_mangle)]
 extern "C" fn flow_reroute(key: *mut FlowKey, value: *mut FlowValue, node: u64) -> u32 {
-    // SAFETY: the key is only read, and the value is as in `Entry::value`.
+    // SAFETY: the key is only read. The value is a map entry of integers, which RCU keeps alive.
     let (Some(key), Some(value)) = (unsafe { (argument(key), argument(value)) }) else { return 0 };
     value.node = node;
     let Some(mut claim) = scratch::claim(&SCRATCH) else { return 0 };
@@ -141,7 +143,7 @@ extern "C" fn flow_reroute(key: *mut FlowKey, value: *mut FlowValue, node: u64) 
     if flow::write_partner_of(FLOW_MESH, key, value, partner)
         && let Some(at) = established::get(partner).or_else(|| lru::get(partner))
     {
-        // SAFETY: as in `Entry::value`.
+        // SAFETY: RCU keeps the entry alive for the program's run, and it holds only integers.
         unsafe { (*at).node = node };
     }
     1
@@ -155,7 +157,7 @@ const REPLY: u32 = 1 << 9;
 const ESTABLISHED: u32 = 1 << 10;
 
 /// The slow path of [`Entry::advance`], as a [global](crate::global) function. Returns 0 if the
-/// flow's decision no longer applies.
+/// flow has ended, so that its backend and translation no longer apply.
 #[inline(never)]
 #[unsafe(no_mangle)]
 extern "C" fn flow_transition(
@@ -164,7 +166,7 @@ extern "C" fn flow_transition(
     event: u32,
     started_ns: u64,
 ) -> u32 {
-    // SAFETY: the key is only read, and the value is as in `Entry::value`.
+    // SAFETY: the key is only read. The value is a map entry of integers, which RCU keeps alive.
     let (Some(key), Some(at)) = (unsafe { (argument(key), argument(at)) }) else { return 1 };
     let entry = &Entry { at, established: event & ESTABLISHED != 0 };
     let (flags, reply) = (event & !(REPLY | ESTABLISHED), event & REPLY);
@@ -217,13 +219,15 @@ extern "C" fn flow_transition(
             }
             retire(key, &scratch.own.base);
         }
-        // The flow that this SYN opens can reuse the entries. A SYN-ACK might not open a flow.
+        // Keep the old entries for a plain SYN, because the flow that it opens can reuse them. A
+        // SYN-ACK might not open a flow, so the next arm removes them.
         Step::Restart if !entry.established && flags & (FORGET | u32::from(TCP_ACK)) == 0 => {
             return 0;
         }
         Step::Restart => {
             copy(value, &mut scratch.own.base);
-            // Remove the copy in the LRU first, or it would briefly become visible.
+            // Remove the stale copy in `FLOWS_NEW` before the established entry, or a look-up in
+            // between would find that copy.
             lru::remove(key);
             if paired {
                 lru::remove(&scratch.partner);
@@ -246,7 +250,7 @@ fn mark(established: bool, key: &FlowKey, state: u16) {
     let at = if established { established::get(key) } else { lru::get(key) };
     if let Some(at) = at {
         let shared = state & (FLOW_STATE_FIN | FLOW_STATE_FIN_REPLY | FLOW_STATE_RESET);
-        // SAFETY: as in `Entry::value`.
+        // SAFETY: RCU keeps the entry alive for the program's run, and it holds only integers.
         unsafe { (*at).state = (*at).state & !FLOW_STATE_RESET | shared };
     }
 }
@@ -270,7 +274,8 @@ fn retire(key: &FlowKey, value: &FlowValue) {
     }
 }
 
-/// Restores the partner if it is missing, and promotes both entries once a reply has been seen.
+/// Restores the other direction's entry if it is missing, and moves both entries to the established
+/// table once a reply has been seen.
 #[inline(always)]
 fn check_partner(key: &FlowKey, entry: &Entry, syn: bool, scratch: &mut Scratch) {
     let value = entry.value();
@@ -285,7 +290,7 @@ fn check_partner(key: &FlowKey, entry: &Entry, syn: bool, scratch: &mut Scratch)
         insert(&scratch.partner, &scratch.value);
         return;
     };
-    // SAFETY: as in `Entry::value`.
+    // SAFETY: RCU keeps the entry alive for the program's run, and it holds only integers.
     let replied = unsafe { (*other).state } & FLOW_STATE_REPLIED != 0;
     if !replied || syn {
         return;
@@ -293,7 +298,8 @@ fn check_partner(key: &FlowKey, entry: &Entry, syn: bool, scratch: &mut Scratch)
     // Insert the reply entry first, so that an established forward entry always has its partner.
     scratch.value.base.state |= FLOW_STATE_REPLIED;
     if established::insert(&scratch.partner, &scratch.value, ANY).is_err() {
-        // The flow stays in the LRU, with the established timeout unless it is evicted.
+        // The established table is full, so the flow stays in `FLOWS_NEW`, where it may be evicted.
+        // The flag gives it the timeout of an established flow.
         entry.set(value.state | FLOW_STATE_REPLIED);
         count(Counter::FlowTableFull);
         return;
@@ -306,26 +312,29 @@ fn check_partner(key: &FlowKey, entry: &Entry, syn: bool, scratch: &mut Scratch)
     }
 }
 
-/// Writes an entry into the LRU. Returns `false` on failure.
+/// Writes an entry into the table of unestablished flows (`FLOWS_NEW`). Returns `false` on failure.
 #[inline(always)]
 fn put(key: &FlowKey, value: &Flow) -> bool {
     lru::get(key).is_some_and(|at| renew(at, value)) || insert(key, value)
 }
 
-/// Inserts an entry into the LRU, and looks it up to mark it as referenced. The kernel evicts
-/// unreferenced entries first, so a full table would otherwise evict a new flow before its reply.
+/// Inserts an entry into the LRU table `FLOWS_NEW`, and looks it up to mark it as referenced. The
+/// kernel evicts unreferenced entries first, so a full table would otherwise evict a new flow
+/// before its reply arrives.
 #[inline(always)]
 fn insert(key: &FlowKey, value: &Flow) -> bool {
     lru::insert(key, value, ANY).is_ok() && lru::get(key).is_some()
 }
 
-/// Updates an LRU entry in place if it has the same decision as `value`. Unlike an insertion, this
-/// takes no lock and evicts nothing. The decision itself is never overwritten, because the LRU may
-/// reuse the entry for another flow at any time.
+/// Updates the state and times of an entry in `FLOWS_NEW`, if it has the same backend and
+/// translation as `value`.
+///
+/// Unlike an insertion, this takes no lock and evicts nothing. It never writes the backend or
+/// translation, because the kernel may give the entry's memory to another flow at any time.
 #[inline(always)]
 fn renew(at: *mut FlowValue, Flow { base: value, started_ns, .. }: &Flow) -> bool {
     let Some(whole) = whole(at) else { return false };
-    // SAFETY: as in `Entry::value`.
+    // SAFETY: RCU keeps the entry alive for the program's run, and it holds only integers.
     unsafe {
         let same = flow::is_same(&*at, value) && (*at).node == value.node;
         if same {
@@ -337,8 +346,8 @@ fn renew(at: *mut FlowValue, Flow { base: value, started_ns, .. }: &Flow) -> boo
 }
 
 /// Creates both entries of a new flow, and returns the client's port after translation. `fill`
-/// writes the decision. Set `distinct` if different flows can have the same tuple after
-/// translation: the client's port is then remapped on a collision.
+/// writes the backend and translation. Set `distinct` if different flows can have the same tuple
+/// after translation: the client's port is then remapped on a collision.
 #[inline(always)]
 pub fn create<const KIND: u8>(
     key: &FlowKey,
@@ -352,13 +361,13 @@ pub fn create<const KIND: u8>(
     (own.started_ns, value.started_ns) = (own.base.last_ns, own.base.last_ns);
     // Not an `Option`: LLVM would save the undefined half of a `None`, which the verifier refuses.
     let before = lru::get(key).unwrap_or(core::ptr::null_mut());
-    // SAFETY: as in `Entry::value`.
+    // SAFETY: RCU keeps the entry alive for the program's run, and it holds only integers.
     if let Some(before) = unsafe { before.as_ref() } {
         // Late packets from the previous backend do not belong to the new flow. Remove that
         // backend's reply entry, unless another flow now uses its key.
         if !flow::is_same(before, &own.base) && flow::write_partner_of(KIND, key, before, partner) {
             flow::write_partner_value_of(KIND, key, before, &mut value.base);
-            // SAFETY: as above.
+            // SAFETY: RCU keeps the entry alive for the program's run, and it holds only integers.
             if lru::get(partner).is_some_and(|at| flow::is_same(unsafe { &*at }, &value.base)) {
                 lru::remove(partner);
             }
@@ -375,7 +384,7 @@ pub fn create<const KIND: u8>(
                 break;
             }
             attempt += 1;
-            // An SCTP port cannot be translated, so a flow with another port could not work.
+            // SCTP's ports cannot be translated, so do not try another port after a collision.
             if attempt == PORT_ATTEMPTS || key.protocol == PROTOCOL_SCTP {
                 return Err(Counter::DropFlowTable);
             }
@@ -399,7 +408,7 @@ pub fn create<const KIND: u8>(
 pub fn note(key: &FlowKey, now_ns: u64) {
     let Some(mut claim) = scratch::claim(&SCRATCH) else { return };
     let own = &mut claim.own;
-    // This is zero. With a constant, LLVM would call `memset`.
+    // `key.pad` is always zero. With a literal 0, LLVM would call `memset` to clear the fields.
     let none = u64::from(key.pad);
     own.started_ns = now_ns;
     own.base = FlowValue {
@@ -412,12 +421,16 @@ pub fn note(key: &FlowKey, now_ns: u64) {
         state: FLOW_STATE_ALONE,
         pad: 0,
     };
-    // The LRU evicts as needed. If the insertion still fails, the flow's next packet retries.
+    // A full `FLOWS_NEW` evicts an old entry. If the insertion still fails, the flow's next packet
+    // retries.
     insert(key, own);
 }
 
-/// Whether no other live flow uses this key. A reset flow may resume, so its entry lasts for
-/// minutes. Later attempts take such an entry over, or a busy client would run out of ports.
+/// Whether no other live flow uses this key.
+///
+/// A flow that was reset may resume, so its entry lasts for minutes. In the second half of the
+/// attempts to find a port, such an entry counts as free. Otherwise a busy client would run out of
+/// ports.
 #[inline(always)]
 fn is_free(key: &FlowKey, value: &FlowValue, now_ns: u64, attempt: u32) -> bool {
     find(key, now_ns).is_none_or(|entry| {

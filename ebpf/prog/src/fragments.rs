@@ -1,15 +1,17 @@
 //! Forwards a datagram's later fragments like its first fragment, which has the ports.
 //!
-//! The first fragment passes a program like any packet. `FRAGMENTS` records its translated
-//! addresses and where it went, and later fragments get the same treatment without flow look-ups or
-//! guards. Nothing is reassembled.
+//! The first fragment is handled like any packet. `FRAGMENTS` records its translated addresses and
+//! where it went, and later fragments get the same treatment without flow look-ups or further
+//! checks. Nothing is reassembled.
 //!
-//! A fragment that arrives before the first is copied to the ring `HELD_FRAGMENTS`, where a
-//! datagram's fragments form a list. The first fragment then sends a copy of itself to its own
-//! node, and the program on the VXLAN device replaces that copy with a held fragment. Each replayed
-//! fragment does the same for the next.
+//! A fragment that arrives before the first is *held*: it is copied to the ring buffer
+//! `HELD_FRAGMENTS`, where a datagram's fragments form a list. A BPF program can redirect only one
+//! packet. So when the first fragment arrives, a clone of it is sent to this node's VXLAN device,
+//! whose program overwrites the clone with a held fragment (*replays* it). Each replay sends
+//! another clone for the next fragment in the list.
 //!
-//! Both maps have a fixed size and overwrite their oldest entries, and neither holds flows.
+//! Both maps have a fixed size and overwrite their oldest entries. Neither holds flows, so
+//! fragments cannot evict any.
 
 use core::intrinsics::{AtomicOrdering::SeqCst, atomic_cxchg, atomic_xadd, atomic_xchg};
 
@@ -41,9 +43,11 @@ use crate::{
 const TIMEOUT_NS: u64 = 10_000_000_000;
 /// The maximum number of fragmented datagrams that are tracked at once.
 const DATAGRAMS: u32 = 4096;
-/// The size of the ring. It holds 15 datagrams of the largest size.
+/// The size of the ring buffer for fragments that arrive before their first fragment. It has room
+/// for 15 datagrams of the largest size.
 const RING: usize = 1 << 20;
-/// The largest fragment that can be held. The kernel lets no program make a much larger packet.
+/// The largest fragment that can be stored for later. To send it, a packet must grow to its size,
+/// and the kernel does not let BPF grow a packet much beyond this.
 const HELD_MAX: usize = 1 << 14;
 /// Positions in the ring count units of this many bytes.
 const UNIT: usize = 8;
@@ -53,8 +57,9 @@ static FRAGMENTS: LruHashMap<Key, Entry> = LruHashMap::with_max_entries(DATAGRAM
 #[map]
 static HELD_FRAGMENTS: Array<Ring> = Array::with_max_entries(1, 0);
 
-/// Identifies a datagram as it arrives. A later fragment passes no guard, so the key also holds
-/// all that the guards know of a sender.
+/// Identifies a datagram as it arrives. Later fragments skip checks that the first fragment has
+/// passed, so the key includes the sending node and MAC. Another sender's fragments then cannot
+/// match it.
 #[derive(Clone, Copy)]
 #[repr(C)]
 struct Key {
@@ -72,7 +77,8 @@ impl Key {
     #[inline(always)]
     fn write_to(&self, entry: *mut Entry) {
         for word in 0..Self::WORDS {
-            // SAFETY: as in `record`. A key is whole words, and is the start of an entry.
+            // SAFETY: RCU keeps the entry alive, and it starts with a key, which consists of whole
+            // words.
             unsafe { entry.cast::<u64>().add(word).write_volatile(self.word(word)) };
         }
     }
@@ -80,7 +86,8 @@ impl Key {
     /// Whether an entry still belongs to this key.
     #[inline(always)]
     fn owns(&self, entry: *mut Entry) -> bool {
-        // SAFETY: as above.
+        // SAFETY: RCU keeps the entry alive, and it starts with a key, which consists of whole
+        // words.
         let differs =
             |word| unsafe { entry.cast::<u64>().add(word).read_volatile() } ^ self.word(word);
         (0..Self::WORDS).fold(0, |bits, word| bits | differs(word)) == 0
@@ -106,12 +113,14 @@ pub struct Origin {
 /// The state of a fragmented datagram.
 #[repr(C)]
 struct Entry {
-    /// The entry's key. The LRU may reuse an entry's memory while a program is still reading it, so
-    /// readers check this field.
+    /// The entry's key. `FRAGMENTS` is an LRU map, and may give this memory to another datagram
+    /// while a BPF program still reads it. Readers check this field to detect that.
     owner: Key,
-    /// When the first fragment passed. Until then, when the earliest other fragment arrived.
+    /// When the fragment at offset 0 passed. While it is missing, when the earliest of the other
+    /// fragments arrived.
     since_ns: u64,
-    /// The position of the fragment that was held last, or 0.
+    /// The head of the list of fragments that wait for the first fragment, as a position in
+    /// `HELD_FRAGMENTS`. 0 if none waits.
     held: u64,
     /// The number of payload bytes that have passed.
     passed: u64,
@@ -138,17 +147,18 @@ mod exit {
 
 #[repr(C)]
 struct Ring {
-    /// The number of units allocated so far.
+    /// The space allocated so far, in multiples of [`UNIT`].
     used: u64,
-    /// A record that begins near the end extends into the extra bytes instead of wrapping.
+    /// The ring, plus spare room for one record. A record that begins near the ring's end extends
+    /// into that room instead of wrapping.
     bytes: [u8; RING + size_of::<Held>() + HELD_MAX],
 }
 
-/// The header before the IP packet of a held fragment.
+/// The header that precedes each fragment's IP packet in `HELD_FRAGMENTS`.
 #[repr(C)]
 struct Held {
     origin: Origin,
-    /// The position of the fragment that was held before, or 0.
+    /// The position in the ring of the datagram's previously stored fragment, or 0.
     next: u32,
     len: u32,
 }
@@ -165,9 +175,9 @@ pub struct Datagram {
     at: u32,
     /// A constant of [`role`].
     pub role: u32,
-    /// The [`exit`] of a first fragment.
+    /// For a first fragment, where it went: a constant of [`exit`].
     exit: u32,
-    /// The value of a new entry. Only its time is ever written.
+    /// The template for a new entry. Only `since_ns` is ever written, so the rest stays zero.
     blank: Entry,
 }
 
@@ -176,16 +186,18 @@ pub mod role {
     /// The packet is not a fragment, or is not tracked.
     pub const NONE: u32 = 0;
     pub const FIRST: u32 = 1;
-    /// A later fragment that certainly belongs to mesh.
+    /// A fragment other than the first, which must wait for the first fragment's verdict.
     pub const LATER: u32 = 2;
-    /// A later fragment that may be for the host. It goes on to the stack even if a copy is held,
-    /// so the host's own traffic never depends on the ring.
+    /// A fragment other than the first, which may be for the host. If it arrives before the first,
+    /// a copy is stored and it also goes to the stack. So the host's own traffic never depends on
+    /// `HELD_FRAGMENTS`.
     pub const LATER_OR_HOSTS: u32 = 3;
     pub const REPLAYED: u32 = 4;
 }
 
-/// Begins to track the parsed fragment whose IP header is at `at`. Returns the verdict on a later
-/// fragment, which gets the role `later`.
+/// Begins to track the parsed fragment whose IP header is at `at`. Returns `None` for a first
+/// fragment, which the caller handles like any packet. Any other fragment gets `later` as its
+/// [`role`], and its verdict is returned.
 #[inline(always)]
 pub fn arrive<A: Family>(
     ctx: &TcContext,
@@ -222,7 +234,8 @@ fn entry(datagram: &mut Datagram) -> Option<*mut Entry> {
     FRAGMENTS.get_ptr_mut(&datagram.key)
 }
 
-/// Records what a program has decided about a first fragment, and starts to replay held fragments.
+/// Records the verdict on a first fragment, and starts to send the fragments that arrived before
+/// it.
 #[inline(always)]
 pub fn decided<A: Family>(skb: *mut __sk_buff, work: &mut Work<A>, code: i32) {
     work.datagram.exit = match code {
@@ -243,11 +256,11 @@ fn record<A: Family>(skb: *mut __sk_buff, Work { way, datagram, ip, .. }: &mut W
     let exit = if ip.is_fragment() { datagram.exit } else { exit::DROP };
     let eth = read(ctx, 0).unwrap_or_default();
     datagram.key.write_to(entry);
-    // SAFETY: as below.
+    // SAFETY: RCU keeps the entry alive for the program's run, and it holds only integers.
     settle(unsafe { &mut *entry });
     // SAFETY: RCU keeps the entry's memory alive for the program's run, and all its fields are
-    // integers. The exchanges are barriers: whoever sees the exit sees the fields before it, and
-    // whoever holds a fragment after the list was taken sees the exit.
+    // integers. The exchanges are barriers. So a CPU that sees `exit` also sees the fields written
+    // before it, and a CPU that adds a fragment to `held` after it is emptied here sees `exit`.
     let held = unsafe {
         ((*entry).src, (*entry).dst) = (ip.tuple.src.wide(), ip.tuple.dst.wide());
         (*entry).way.copy_from(way);
@@ -264,7 +277,8 @@ fn record<A: Family>(skb: *mut __sk_buff, Work { way, datagram, ip, .. }: &mut W
     }
 }
 
-/// Sends a later fragment after the first one, or holds it. Returns an encoded verdict.
+/// Sends a later fragment where the first fragment went, or stores it if the first has not arrived.
+/// Returns an encoded verdict.
 #[inline(never)]
 pub fn follow<A: Family>(skb: *mut __sk_buff, work: &mut Work<A>) -> i32 {
     encode(try_follow(&TcContext::new(skb), work))
@@ -279,15 +293,16 @@ fn try_follow<A: Family>(ctx: &TcContext, Work { way, datagram, ip, .. }: &mut W
         if datagram.role == role::REPLAYED || hold(ctx.skb.skb, datagram, entry) == 0 {
             return lost;
         }
-        // If the first fragment has just passed on another CPU, it may have missed this one.
+        // Check again. The first fragment may have just passed on another CPU, too early to see the
+        // stored copy. This fragment must then be sent now.
         if load!((*entry).exit) == exit::UNKNOWN {
             count(Counter::FragmentHeld);
             return Ok(if may_be_hosts { PASS } else { TC_ACT_SHOT as i32 });
         }
-        // The copy may be replayed too, and the fragment must not count twice.
+        // The other CPU may send the stored copy too, so do not count these bytes twice.
         datagram.len = 0;
     }
-    // SAFETY: as in `record`.
+    // SAFETY: RCU keeps the entry alive for the program's run, and it holds only integers.
     let (exit, eth, complete) = unsafe {
         (ip.tuple.src, ip.tuple.dst) = (A::narrow((*entry).src), A::narrow((*entry).dst));
         way.copy_from(&(*entry).way);
@@ -302,7 +317,8 @@ fn try_follow<A: Family>(ctx: &TcContext, Work { way, datagram, ip, .. }: &mut W
     if !datagram.key.owns(entry) {
         return lost;
     }
-    // The sender may use the identifier again, for a datagram with other ports.
+    // Forget a complete datagram at once, because the sender may reuse its IP identification for a
+    // datagram with other ports.
     if complete {
         let _ = FRAGMENTS.remove(&datagram.key);
     }
@@ -359,8 +375,8 @@ fn hold(skb: *mut __sk_buff, datagram: &Datagram, entry: *mut Entry) -> u32 {
         return 0;
     }
     let units = (size_of::<Held>() + len as usize).div_ceil(UNIT) as u64;
-    // SAFETY: the ring lives as long as the map, and the entry as in `record`. The record has room
-    // for any length that `bounded` gives, and the addition reserves it for this program.
+    // SAFETY: the ring lives as long as the map, and RCU keeps the entry alive. The record has room
+    // for any length that `bounded` gives, and the atomic addition reserves it for this program.
     unsafe {
         let position = (atomic_xadd::<u64, u64, { SeqCst }>(&raw mut (*ring).used, units) as u32)
             .wrapping_add(1);
@@ -387,8 +403,8 @@ fn hold(skb: *mut __sk_buff, datagram: &Datagram, entry: *mut Entry) -> u32 {
     0
 }
 
-/// Replaces the packet with the held fragment that its destination MAC names. Returns an encoded
-/// verdict.
+/// Replaces the packet with a fragment from `HELD_FRAGMENTS`, whose position is in the packet's
+/// destination MAC. Returns an encoded verdict.
 #[inline(never)]
 pub fn replay<A: Family>(skb: *mut __sk_buff, work: &mut Work<A>) -> i32 {
     encode(try_replay(&TcContext::new(skb), work).ok_or(Counter::DropFragment))

@@ -52,7 +52,8 @@ pub fn run<A: Family>(ctx: &TcContext, Work { ip, way, datagram, .. }: &mut Work
         return Err(Counter::DropMulticast);
     }
     if dst.kind() == mac::DETOUR && port.flags & PORT_LOCAL != 0 {
-        // The frame is from `to_peer`. A container that forges one reaches only itself.
+        // `to_peer` sent this frame here, to deliver a packet from the host that exceeds the link's
+        // MTU. A container that forges such a frame reaches only itself.
         translate::ethernet(ctx, Mac::new(mac::ENDPOINT, port.endpoint), Mac::GATEWAY)?;
         return to_peer(ctx, config()?, ifindex(ctx));
     }
@@ -69,7 +70,8 @@ pub fn run<A: Family>(ctx: &TcContext, Work { ip, way, datagram, .. }: &mut Work
     guard::source_addr_any(port, ip.tuple.src)?;
     if ip.is_fragment() {
         let origin = Origin { node: 0, mac: Mac::new(mac::ENDPOINT, port.endpoint).0 };
-        // The host must not get a fragment that was not checked against the rules.
+        // A fragment that arrives before the first cannot be checked against network policy. So it
+        // may go on to the host's stack only if the task has no rules.
         let is_open_gateway = port.flags & (PORT_GATEWAY | PORT_FILTERED) == PORT_GATEWAY;
         let later = if is_open_gateway { role::LATER_OR_HOSTS } else { role::LATER };
         if let Some(verdict) = fragments::arrive(ctx, L3, ip, datagram, origin, later) {

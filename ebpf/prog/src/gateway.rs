@@ -1,5 +1,5 @@
-//! Packets that tasks send through their `gw0`, and connections to a published port of the same
-//! node.
+//! Packets that tasks send through their gateway interface (`gw0`), and connections to a published
+//! port of the client's own node.
 
 use aya_ebpf::programs::TcContext;
 use mesh_ebpf_abi::{
@@ -31,8 +31,8 @@ use crate::{
     translate::{self, End},
 };
 
-/// Handles a packet from a task's `gw0`: a reply from a published port, a request to a published
-/// port, or outbound traffic.
+/// Handles a packet from a task's gateway interface (`gw0`): a reply from a published port, a
+/// request to a published port, or outbound traffic.
 #[inline(always)]
 pub fn from_gateway<A: Family>(
     ctx: &TcContext,
@@ -52,7 +52,8 @@ pub fn from_gateway<A: Family>(
                     addr: A::narrow(value.addr),
                     port_be: value.port_be,
                     client_port_be: value.client_port_be,
-                    // A container's flows outlive a join, which changes the node's number.
+                    // On a local network the ingress node is always this node. Ignore the stored
+                    // number, which is stale if the node has since joined a cluster.
                     node: if port.flags & PORT_LOCAL == 0 { value.node } else { config.node },
                 };
                 entry.advance(key, true, flags, now);
@@ -68,8 +69,8 @@ pub fn from_gateway<A: Family>(
             return from_here(ctx, config, ip, way, found, port.endpoint, node);
         }
     } else if port.flags & PORT_INGRESS != 0 && ip.is_error() {
-        // The rules must see the error before translation, but their verdict applies only if the
-        // error turns out to be about a client's flow.
+        // Network policy must check the ICMP error before it is translated, but the verdict applies
+        // only if the error turns out to be about a published port's flow.
         let allowed = interface::sent(ctx, ip, port, peer::CLIENT, 0);
         let mut node = 0;
         if errors::from_backend::<A>(ctx, &mut node) != 0 {
@@ -107,12 +108,13 @@ pub fn from_gateway<A: Family>(
 /// would appear to come from this node, so a task could forge frames from any other local task.
 #[inline(always)]
 fn is_node_port<A: Family>(config: &Config, ip: &Ip<A>) -> bool {
-    // Outside a cluster these ports are ordinary ones.
+    // A node that is not in a cluster has no VXLAN port, and reserves no ports.
     if config.vxlan_port_be == 0 {
         return false;
     }
     let (port, hidden) = (ip.tuple.dport_be, !ip.is(shape::TRANSPORT));
-    // Behind NAT the tunnel reaches a node at addresses that the maps do not have.
+    // Behind NAT, a node's tunnel is also reachable at addresses that the maps do not list. So
+    // block the VXLAN port at every address.
     let tunnel = ip.tuple.protocol == PROTOCOL_UDP && (hidden || port == config.vxlan_port_be);
     if tunnel && config.flags & CONFIG_BEHIND_NAT != 0 {
         return true;
@@ -145,7 +147,8 @@ fn reply_out<A: Family>(
     way: &mut Way,
     reply: &Reply<A>,
 ) -> Verdict {
-    // A client on the ingress node has that node's address, and is filtered and counted there.
+    // If the two addresses are equal, the client runs on the ingress node itself. That node applies
+    // network policy and counts the connection, so skip both here.
     if reply.addr != ip.tuple.dst {
         interface::sent(ctx, ip, port, peer::CLIENT, 0)?;
     }
@@ -228,8 +231,8 @@ pub fn from_here<A: Family>(
         client_port_be = if entry.advance(key, false, flags, now) { port_be } else { 0 };
     }
     if client_port_be == 0 {
-        // For the host, `endpoint` is a constant 0. LLVM would merge it with the zeros of a mapped
-        // address into a `memset` call.
+        // `zero()` hides the value from LLVM. For the host, `endpoint` is a constant 0, which LLVM
+        // would merge with the zeros of a mapped address into a `memset` call.
         let mut caller = Caller { endpoint: endpoint | zero(), node: V6::narrow(node.wide()) };
         client_port_be = call_self::<A>(ctx, key, &mut caller, hash) as u16;
     }
@@ -248,16 +251,16 @@ pub fn from_here<A: Family>(
 /// A client that connects to a published port of its own node.
 #[repr(C)]
 struct Caller {
-    /// The caller's `gw0`, or 0 for the host.
+    /// The endpoint id of the client's gateway interface (`gw0`), or 0 if the client is the host.
     endpoint: u64,
     /// The node's address, in the form that maps hold.
     node: V6,
 }
 
 global! {
-    /// Creates a flow that translates the caller to the node's address and a free port, so that
-    /// replies come back here, even if the backend is the caller itself. Returns that port in
-    /// network order, or 0.
+    /// Creates a flow that translates the client's source to the node's address and a free port, so
+    /// that replies come back here even if the client is its own backend. Returns that port in
+    /// network order, or 0 on failure.
     fn call_self(ctx, key: &mut FlowKey, caller: &mut Caller; hash: u32)
     = try_call_self as call_self4, call_self6
 }

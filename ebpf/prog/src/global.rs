@@ -19,7 +19,7 @@ use crate::packet::opaque;
 /// `at` must be null, or valid and not used otherwise during the call.
 #[inline(always)]
 pub unsafe fn argument<'a, T>(at: *mut T) -> Option<&'a mut T> {
-    // The compiler sees every caller, and would remove a plain test.
+    // Without `opaque`, the compiler would see that no caller passes null, and remove the check.
     // SAFETY: guaranteed by the caller.
     unsafe { (opaque(at as usize) as *mut T).as_mut() }
 }
@@ -79,7 +79,8 @@ macro_rules! global {
                 $(let Some($reference) = (unsafe { $crate::global::argument($reference) }) else {
                     return 0;
                 };)*
-                // The compiler would pass garbage for an argument that is not used.
+                // Make `skb` look used even if the body ignores it. Otherwise callers would pass
+                // garbage, where the verifier requires the context.
                 let skb = $crate::packet::opaque(skb as usize) as *mut __sk_buff;
                 $body::<A>(&TcContext::new(skb), $($reference,)* $($number),*)
             }

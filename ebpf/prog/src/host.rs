@@ -22,31 +22,32 @@ use crate::{
     published,
 };
 
-/// The `tc_index` of the packets that the programs send. It stays on the packet at egress, because
-/// a VLAN and the link below it may both have our program.
+/// The `tc_index` that marks packets sent by mesh's BPF programs. The egress program does not clear
+/// it, because the packet may pass that program twice: on a VLAN, and on the link below it.
 const MESH_INDEX: u32 = 0x6d65;
 
-/// Marks a packet as sent by the programs, so that it skips [`leaves`].
+/// Marks a packet as sent by mesh's BPF programs, so that [`leaves`] does not record it as one of
+/// the host's flows.
 #[inline(always)]
 pub fn mark(ctx: &TcContext) {
     // SAFETY: the context is valid for the program's run.
     unsafe { (*ctx.skb.skb).tc_index = MESH_INDEX };
 }
 
-/// Removes the mark from a packet that comes in. `tc_index` survives a veth, so the packet may have
-/// the mark of another node on this machine, or one that a task's own filter has set.
+/// Removes the [`mark`] from an incoming packet. `tc_index` survives a veth, so the mark may have
+/// been set by another node on this machine, or by a task's own tc filter.
 #[inline(always)]
 pub fn unmark(ctx: &TcContext) {
     if is_marked(ctx) {
-        // SAFETY: as above.
+        // SAFETY: the context is valid for the program's run.
         unsafe { (*ctx.skb.skb).tc_index = 0 };
     }
 }
 
-/// Whether the programs sent this outgoing packet.
+/// Whether mesh's BPF programs sent this outgoing packet.
 #[inline(always)]
 pub fn is_marked(ctx: &TcContext) -> bool {
-    // SAFETY: as above.
+    // SAFETY: the context is valid for the program's run.
     unsafe { (*ctx.skb.skb).tc_index == MESH_INDEX }
 }
 
@@ -62,7 +63,8 @@ pub fn leaves<A: Family, const AT: usize>(
     if published::reserved::<A>(tuple.protocol, tuple.sport_be).is_none() {
         return;
     }
-    // A DHCP client has no address yet (RFC 2131).
+    // The unspecified source counts as the host's too, because a DHCP client sends before it has an
+    // address (RFC 2131).
     let own = tuple.src == A::NONE || local::answers(ctx, tuple.src);
     let tunnel = tuple.protocol == PROTOCOL_UDP && tuple.dport_be == config.vxlan_port_be;
     if !own || tunnel {

@@ -53,8 +53,8 @@ pub fn own<A: Address>(config: &Config) -> A {
     A::narrow(if A::IS_V6 { V6::of_node(config.node).wide() } else { config.own.wide() })
 }
 
-/// Returns the node address to use for a connection to `called`, or the unspecified address if the
-/// published port does not answer there.
+/// Returns the node address that stands for `called`, the destination that the host connected to.
+/// Returns the unspecified address if the published port does not answer at `called`.
 #[inline(always)]
 fn address<A: Family>(ctx: &TcContext, config: &Config, published: &Published, called: A) -> A {
     if called.is_loopback() {

@@ -25,42 +25,45 @@ pub mod peer {
     const COUNTS_IN: u32 = INBOUND << COUNTED_SHIFT;
     const COUNTS_OUT: u32 = OUTBOUND << COUNTED_SHIFT;
     const COUNTS_BOTH: u32 = DIRECTIONS << COUNTED_SHIFT;
-    /// The task's packets are known to be replies.
+    /// The peer is always the client, so the task's packets are replies and never open a
+    /// connection.
     pub const IS_CLIENT: u32 = 1 << 10;
-    /// The peer's packets reach the task through the host's stack, and pass no program unless
-    /// the task has rules.
+    /// The peer's packets reach the task through the host's stack. No BPF program sees them unless
+    /// the task has network policy rules.
     pub const IS_UNSEEN: u32 = 1 << 11;
-    /// The destination port is published, and names the server.
+    /// The destination is a published port, so the server is the service that publishes it.
     pub const IS_PUBLISHED: u32 = 1 << 12;
-    /// The task has rules.
+    /// The task has network policy rules.
     pub const IS_FILTERED: u32 = 1 << 13;
     /// The host forwarded the packet, and is not its source.
     pub const IS_FORWARDED: u32 = 1 << 14;
-    /// The bits that only the filter reads.
+    /// The bits that only `policy::filter` reads.
     pub const FILTER_BITS: u32 = IS_FILTERED | IS_FORWARDED;
     /// The position of [`VIOLATION`].
     pub const VIOLATION_SHIFT: u32 = 28;
-    /// The `violation` of the key under which the connection is counted.
+    /// The bits that say which direction's policy rules forbid the connection. They become
+    /// `Key::violation` when it is counted.
     pub const VIOLATION: u32 = 7 << VIOLATION_SHIFT;
-    /// The programs refuse the connection. No link's index has this bit.
+    /// The BPF programs refuse the connection. No ifindex has this bit, so the two can share a
+    /// word.
     pub const IS_REFUSED: u32 = 1 << 31;
 
     /// An endpoint of an overlay network.
     pub const TASK: u32 = COUNTS_IN;
     /// A client of a published port.
     pub const CLIENT: u32 = EXTERNAL | COUNTS_IN | IS_CLIENT;
-    /// A peer of a routed address.
+    /// A peer that talks to the task's externally routed IPv6 address, without NAT.
     pub const ROUTED: u32 = EXTERNAL | COUNTS_BOTH;
-    /// The host, or an address to which the host masquerades.
+    /// The host, or an address that the task reaches through the host's masquerading.
     pub const HOST: u32 = EXTERNAL | COUNTS_BOTH | IS_UNSEEN;
-    /// A published port of this node. The backend sees only the node's address, so the client's end
-    /// counts.
+    /// A published port of this node. The backend sees the node's address instead of the client's,
+    /// so the connection is counted at the client's interface.
     pub const OWN_PORT: u32 = EXTERNAL | COUNTS_OUT | IS_PUBLISHED;
     /// An address to which the task has no route.
     pub const NO_ROUTE: u32 = EXTERNAL | COUNTS_OUT | IS_REFUSED;
     /// A VIP without a backend.
     pub const EMPTY_VIP: u32 = COUNTS_OUT | IS_REFUSED;
-    /// A published port without a backend. The client is outside.
+    /// A published port without a backend, for a client outside the cluster.
     pub const EMPTY_PORT: u32 = OWN_PORT | IS_REFUSED;
 
     /// The directions in which connections with this peer are counted here.
@@ -70,11 +73,12 @@ pub mod peer {
     }
 }
 
-/// The link of an end that is not a task.
+/// Stands in for the ifindex if the packet is not at a task's interface, because the client is the
+/// host or is outside the cluster.
 pub const NO_LINK: u32 = 0;
 
-/// Filters and counts a packet that a task sends. `identity` is that of a [`peer::TASK`], and
-/// otherwise 0.
+/// Filters and counts a packet that a task sends. `identity` is the peer's identity if `peer` is
+/// [`peer::TASK`], and otherwise 0.
 #[inline(always)]
 pub fn sent<A: Family>(
     ctx: &TcContext,
@@ -87,8 +91,9 @@ pub fn sent<A: Family>(
     pass(ctx, ip, port.flags & PORT_FILTERED != 0, place, port.identity, identity)
 }
 
-/// Filters and counts a packet that a local endpoint is about to receive. Its MACs must be final
-/// too, because a reset is addressed with them.
+/// Filters and counts a packet that a local endpoint is about to receive. Call it after both the
+/// addresses and the MACs have been rewritten, because a denied segment may become a TCP reset that
+/// uses those MACs.
 #[inline(always)]
 pub fn received<A: Family>(
     ctx: &TcContext,
@@ -101,7 +106,7 @@ pub fn received<A: Family>(
     pass(ctx, ip, endpoint.flags & EP_FILTERED != 0, place, endpoint.identity, identity)
 }
 
-/// Filters and counts a packet that leaves the host's stack for a `gw0`.
+/// Filters and counts a packet that the host's stack sends to a task's gateway interface (`gw0`).
 #[inline(always)]
 pub fn routed_by_host<A: Family>(
     ctx: &TcContext,
@@ -121,7 +126,7 @@ pub fn sent_by_host<A: Family>(ctx: &TcContext, ip: &mut Ip<A>) -> Result<(), Co
     pass(ctx, ip, false, place(NO_LINK, OUTBOUND | peer::OWN_PORT), 0, 0)
 }
 
-/// Filters and counts the reply to such a packet.
+/// Filters and counts a reply that the host gets from one of its own published ports.
 #[inline(always)]
 pub fn received_by_host<A: Family>(ctx: &TcContext, ip: &mut Ip<A>) -> Result<(), Counter> {
     pass(ctx, ip, false, place(NO_LINK, INBOUND | peer::OWN_PORT), 0, 0)
@@ -136,7 +141,8 @@ fn pass<A: Family>(
     own: u64,
     other: u64,
 ) -> Result<(), Counter> {
-    // At a published port of the client's own node, the server's rules apply as well.
+    // A client without rules skips the filter, unless it connects to a published port of its own
+    // node. In that case the server's rules are applied here too.
     if !is_filtered && place as u32 & peer::IS_PUBLISHED == 0 {
         observe(ctx, ip, place, own, other);
         return Ok(());

@@ -23,7 +23,8 @@ use crate::{
     tunnel::Frame,
 };
 
-/// A program's per-packet state. It lives in [scratch](crate::scratch), and may grow freely.
+/// A program's per-packet state. It lives in [scratch](crate::scratch) space, so adding fields
+/// costs no BPF stack.
 #[repr(C)]
 pub struct Work<A> {
     /// Valid for a packet that arrived through a tunnel.
@@ -37,7 +38,7 @@ pub struct Work<A> {
 }
 
 impl Work<V6> {
-    /// The same memory, for a packet of this family.
+    /// Reinterprets this memory as the state for a packet of the family `A`.
     #[inline(always)]
     pub fn of<A: Family>(&mut self) -> &mut Work<A> {
         const { assert!(size_of::<Work<A>>() <= size_of::<Self>()) };
@@ -46,8 +47,8 @@ impl Work<V6> {
     }
 }
 
-/// The parsed headers of an IP packet. Its flags are integers, because the memory is shared with
-/// the other family and may hold anything.
+/// The parsed headers of an IP packet. Its flags are integers instead of `bool`s, because IPv4 and
+/// IPv6 packets reuse the same memory, which may therefore hold any bytes.
 #[repr(C)]
 pub struct Ip<A> {
     pub tuple: Tuple<A>,
@@ -167,7 +168,7 @@ impl<A: Family> Ip<A> {
     }
 }
 
-/// The addresses and ports of a packet that may not concern mesh.
+/// Only the addresses and ports of a packet, which suffice to decide whether mesh must handle it.
 pub struct Head<A> {
     /// The ports are the first four bytes after the IP header, whatever the protocol.
     pub tuple: Tuple<A>,

@@ -87,7 +87,8 @@ impl Family for u32 {
         Some(())
     }
 
-    /// Both IP headers keep their sums, so the ICMP checksum changes by the ports alone.
+    /// The quoted IP header's checksum is updated along with its address, so that header's sum
+    /// stays the same. The ICMP checksum therefore needs an update only for the ports.
     #[inline(always)]
     fn translate_error(ctx: &TcContext, change: &Change<Self>) -> Option<()> {
         #[repr(C)]
@@ -97,7 +98,7 @@ impl Family for u32 {
             quoted: Ipv4Header,
             ports: Ports,
         }
-        // SAFETY: as in `ip_header`.
+        // SAFETY: `header` checks the packet bounds; see `packet::read` about alignment.
         let Error { ip, icmp, quoted, ports } = unsafe { &mut *header::<Error>(ctx, L3)? };
         let replace = |checksum: &mut u16, addr: &mut u32| {
             *checksum = checksum::update32(*checksum, *addr, change.addr);
@@ -164,7 +165,7 @@ extern "C" fn translate4(skb: *mut __sk_buff, source: u32, addr: u32, port_be: u
     #[repr(C)]
     struct Headers(Ipv4Header, Ports);
     let Some(at) = header::<Headers>(ctx, L3) else { return 0 };
-    // SAFETY: as in `ip_header`.
+    // SAFETY: `header` checks the packet bounds; see `packet::read` about alignment.
     let Headers(ip, ports) = unsafe { &mut *at };
     let port_be = port_be as u16;
     let (from, from_port);

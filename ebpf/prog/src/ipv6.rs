@@ -73,15 +73,16 @@ pub fn ip_header(ctx: &TcContext, offset: usize) -> Option<&'static mut Header> 
     header(ctx, offset).map(|at| unsafe { &mut *at })
 }
 
-/// An atomic fragment, which has neither bit, is a whole packet (RFC 6946).
+/// The fragment's `MORE` and `LATER` bits. An atomic fragment (RFC 6946) gets neither, and so
+/// counts as a whole packet.
 #[inline(always)]
 fn fragment_shape(fragment: &FragmentHeader) -> u16 {
     let more = if fragment.offset_be & IPV6_MORE.to_be() != 0 { shape::MORE } else { 0 };
     more | if fragment.offset() != 0 { shape::LATER } else { 0 }
 }
 
-/// The offset of the transport header of the packet at `offset`, and its protocol. The verifier
-/// walks the caller once for each of the two offsets, and so sees only constants.
+/// The offset and protocol of the transport header of the packet at `offset`. The verifier walks
+/// the caller twice, with and without a fragment header, and so sees a constant offset each time.
 #[inline(always)]
 fn transport(ctx: &TcContext, offset: usize) -> Option<(usize, u8)> {
     let next_header = ip_header(ctx, offset)?.next_header;
@@ -92,8 +93,9 @@ fn transport(ctx: &TcContext, offset: usize) -> Option<(usize, u8)> {
     Some((offset + LEN + FragmentHeader::LEN, fragment.next_header))
 }
 
-/// Tells the kernel that the sum of the packet's bytes has changed. It keeps that sum for a packet
-/// from some NICs (`CHECKSUM_COMPLETE`), and IPv6 has no header checksum that would make up for it.
+/// Tells the kernel that the sum of the packet's bytes has changed. The kernel keeps that sum for
+/// packets from some NICs (`CHECKSUM_COMPLETE`). In IPv4 the header checksum cancels out a change
+/// to the header, but IPv6 has none.
 #[inline(always)]
 pub fn add_to_sum(ctx: &TcContext, difference: u16) {
     // SAFETY: takes the context and a plain number.
@@ -163,7 +165,8 @@ impl Family for V6 {
         Some(())
     }
 
-    /// ICMPv6's checksum covers both addresses, the outer one through the pseudo-header.
+    /// The ICMPv6 checksum must be updated for both rewritten addresses: the quoted address is in
+    /// the message, and the outer address is in the pseudo-header.
     #[inline(always)]
     fn translate_error(ctx: &TcContext, change: &Change<Self>) -> Option<()> {
         #[repr(C)]
@@ -173,7 +176,8 @@ impl Family for V6 {
             quoted: Header,
         }
         let (at, _) = transport(ctx, L4_V6 + IcmpHeader::LEN)?;
-        // SAFETY: as in `ip_header`. The ports lie behind the other headers.
+        // SAFETY: `header` checks that both are within the packet. The ports come after the other
+        // headers, so the references do not overlap.
         let (Error { ip, icmp, quoted }, ports) =
             unsafe { (&mut *header::<Error>(ctx, L3)?, &mut *header::<Ports>(ctx, at)?) };
         let mut replace = |addr: &mut Self| {
@@ -196,8 +200,8 @@ impl Family for V6 {
     fn write_error(ctx: &TcContext, refusal: Refusal, mtu: u16) -> Option<()> {
         const BODY: usize = L4_V6 + IcmpHeader::LEN;
         const END: usize = BODY + icmp6::QUOTE;
-        // The quote is copied to where it will lie once the first bytes have been removed. Removing
-        // them cancels an offloaded checksum, as in IPv4.
+        // The first `PAST` bytes are removed below, to cancel an offloaded checksum. So the quoted
+        // packet is first copied to `PAST` bytes beyond its final position.
         const PAST: usize = V6::PAST_CHECKSUM as usize;
         resize(ctx, (END + PAST) as u32).ok()?;
         let words = header::<[u64; (END + PAST - L3) / 8]>(ctx, L3)?.cast::<u64>();
@@ -231,7 +235,7 @@ impl Family for V6 {
     #[inline(always)]
     fn write_echo_reply(ctx: &TcContext) -> Option<()> {
         let (at, _) = transport(ctx, L3)?;
-        // SAFETY: as in `ip_header`.
+        // SAFETY: `header` checks the packet bounds; see `packet::read` about alignment.
         let message = unsafe { &mut *header::<IcmpHeader>(ctx, at)? };
         let word = |kind| u16::from_ne_bytes([kind, 0]);
         message.checksum =
@@ -269,7 +273,7 @@ extern "C" fn translate6(
     let difference = checksum::difference(from, addr);
     let Some((at, protocol)) = transport(ctx, L3) else { return 0 };
     let Some(ports) = header::<Ports>(ctx, at) else { return 0 };
-    // SAFETY: as in `ip_header`.
+    // SAFETY: `header` checks the packet bounds; see `packet::read` about alignment.
     let Ports { sport_be, dport_be } = unsafe { &mut *ports };
     let from_port = core::mem::replace(if source != 0 { sport_be } else { dport_be }, port_be);
     add_to_sum(ctx, difference);

@@ -1,7 +1,8 @@
 //! The detour through IPVS, on nodes where it balances published ports.
 //!
-//! IPVS is at the other end of a veth pair. It returns each packet unchanged, addressed to the `06`
-//! MAC of the backend that it chose. `from_ipvs` continues as if the programs had made that choice.
+//! IPVS is at the other end of a veth pair. It returns each packet unchanged, except that the
+//! destination MAC (of the kind `MESH_FORWARD`) names the backend that it chose. `from_ipvs`
+//! continues as if the BPF programs had made that choice.
 
 use aya_ebpf::programs::TcContext;
 use mesh_ebpf_abi::{Config, Counter, IPVS_MAC, PUBLISHED_IPVS, Published};
@@ -19,8 +20,9 @@ use crate::{
     published, translate,
 };
 
-/// Returns the link to IPVS if IPVS should balance this packet. IPVS knows only the IPv4 addresses
-/// that the daemon has listed, and it would wait for the other fragments of a datagram.
+/// Returns the link to IPVS if IPVS should balance this packet. The destination must be an IPv4
+/// address in `LOCAL_ADDRS`, because IPVS knows no others. Fragments are excluded, because IPVS
+/// would wait to reassemble them.
 #[inline(always)]
 pub fn link<A: Family>(published: &Published, ip: &Ip<A>) -> Option<u32> {
     if A::IS_V6

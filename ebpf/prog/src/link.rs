@@ -34,7 +34,7 @@ use crate::{
 
 /// A result of [`sort`]: the packet is for [`from_client`].
 pub const CLIENT: i32 = 0x110;
-/// A result of [`sort`]: the packet belongs to a clear tunnel, and the frame describes it.
+/// A result of [`sort`]: the packet is unencrypted VXLAN, and the [`Frame`] has been filled in.
 pub const UNDERLAY: i32 = 0x111;
 
 /// Whether the packet is of this family.
@@ -65,7 +65,8 @@ fn sort_as<A: Family, const AT: usize>(ctx: &TcContext, frame: &mut Frame) -> Ve
     pull_for_head::<A>(ctx, AT);
     let head = A::head(ctx, AT).filter(|_| is_of::<A, AT>(ctx));
     let Some(Head { tuple, shape }) = head else { return Ok(PASS) };
-    // An atomic fragment has no bit in its shape, but its UDP header lies further in.
+    // An IPv6 atomic fragment looks unfragmented in `shape`, but its fragment header shifts the UDP
+    // header. Exclude it, because the offsets below are fixed.
     let is_plain =
         !A::IS_V6 || ipv6::ip_header(ctx, AT).is_some_and(|ip| ip.next_header == PROTOCOL_UDP);
     let is_tunnel = tuple.protocol == PROTOCOL_UDP
@@ -110,7 +111,7 @@ fn sort_as<A: Family, const AT: usize>(ctx: &TcContext, frame: &mut Frame) -> Ve
 }
 
 /// Handles a packet that is not tunnelled. It goes to the host's stack unless it is for a published
-/// port or a routed address.
+/// port, or for a task's externally routed IPv6 address.
 #[inline(always)]
 pub fn from_client<A: Family, const AT: usize>(
     ctx: &TcContext,
@@ -149,7 +150,8 @@ pub fn from_client<A: Family, const AT: usize>(
             .flatten()
             .unwrap_or(Ok(PASS));
     }
-    // A task could not answer a link-local client through its `gw0`.
+    // Leave link-local clients to the host's stack, because a task is on another link and could not
+    // reply to them.
     let is_stranded = A::IS_V6 && V6::narrow(ip.tuple.src.wide()).is_link_local();
     if parsed.is_err()
         || is_stranded
@@ -169,7 +171,8 @@ pub fn from_client<A: Family, const AT: usize>(
         && ip.tuple.sport_be == config.vxlan_port_be
         && is_node(ip.tuple.src)
     {
-        // A node's answer to a probe, which the daemon may have sent from any port.
+        // This is another node's answer to a probe. The probe's source port happens to be
+        // published, but the answer must reach the daemon.
         return Ok(PASS);
     }
     if AT != L3_DEVICE {
@@ -196,16 +199,19 @@ fn check_tunnel_ports<A: Family>(
     config: &Config,
     Head { tuple, shape }: &Head<A>,
 ) -> Result<(), Counter> {
-    // IPsec's authentication header hides a port too, but no masqueraded task can make one.
+    // IPsec's authentication header also hides the port. It is allowed, because a task whose
+    // packets are masqueraded cannot produce a valid one.
     let is_extended = A::IS_V6 && is_extension(tuple.protocol) && tuple.protocol != PROTOCOL_AH;
     if tuple.protocol != PROTOCOL_UDP && !is_extended || shape & shape::LATER != 0 {
         return Ok(());
     }
     let reason = if is_extended || shape & shape::TRANSPORT == 0 {
-        // Options or extension headers hide the port.
+        // Options or extension headers hide the port, so this could be VXLAN. Drop it if it has a
+        // node's source address.
         is_node(tuple.src).then_some(Counter::DropMalformed)
     } else if tuple.dport_be == ENCRYPTED_VXLAN_PORT.to_be() {
         // Only VXLAN inside ESP uses this port, and decrypted packets do not pass this hook again.
+        // So this packet arrived unencrypted.
         Some(Counter::DropClearPort)
     } else {
         let is_stray = tuple.dport_be == config.vxlan_port_be

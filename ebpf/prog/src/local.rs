@@ -1,9 +1,9 @@
 //! The addresses at which published ports answer.
 //!
 //! The daemon lists the addresses that it has seen (`LOCAL_ADDRS`). But addresses can change while
-//! the daemon is stopped, so the kernel decides: an address is local if no route forwards it.
-//! Broadcast and unroutable addresses give the same result, so an unlisted address is looked up
-//! only in ranges that contain neither (`LOCAL_RANGES`).
+//! the daemon is stopped, so a route look-up decides: an address is local if no route forwards it.
+//! Broadcast and unroutable addresses would pass that test too. So an unlisted address is tested
+//! only if it lies in a range that is free of such addresses (`LOCAL_RANGES`).
 
 use aya_ebpf::{maps::lpm_trie::Key, programs::TcContext};
 use mesh_ebpf_abi::{ADDR_ANSWERS, Addr, Config};
@@ -30,7 +30,9 @@ pub fn is_listed<A: Address>(address: A) -> bool {
 }
 
 /// Whether published ports answer at this address, for a packet from the cluster or from this host.
-/// An address that was just removed still counts, because it leads to the same service on any node.
+///
+/// An address in `LOCAL_ADDRS` is trusted even if the host has just lost it. That is harmless,
+/// because the port leads to the same service on whichever node has the address now.
 #[inline(always)]
 pub fn answers<A: Family>(ctx: &TcContext, address: A) -> bool {
     ask::<A>(ctx, &mut [address; 2], 0) != 0
@@ -46,8 +48,9 @@ pub fn answers_client<A: Family>(ctx: &TcContext, config: &Config, src: A, dst: 
 }
 
 global! {
-    /// Returns 0 if published ports do not answer at a packet's destination, which is the second of
-    /// its `ends`. With a `link` of 0 the daemon's list is trusted without a route look-up.
+    /// Returns 0 if published ports do not answer at a packet's destination. `ends` is `[source,
+    /// destination]`. If `link` is 0, an address in `LOCAL_ADDRS` is trusted without a route
+    /// look-up.
     fn ask(ctx, ends: &mut [A; 2]; link: u32) = try_ask as is_answering4, is_answering6
 }
 
@@ -69,7 +72,8 @@ fn try_ask<A: Family>(ctx: &TcContext, &mut [src, dst]: &mut [A; 2], link: u32) 
     if result == FORWARDING_OFF
         && let Ok(config) = config()
     {
-        // Forwarding is always enabled on the uplink, because replies to tasks arrive there.
+        // The look-up needs a link with forwarding enabled. The uplink always has it, because
+        // replies to tasks arrive there.
         result = fib::lookup(skb, config.uplink_ifindex, src, dst, 0).result;
     }
     u32::from(result == NOT_FORWARDED || (listed && result == FORWARDING_OFF))

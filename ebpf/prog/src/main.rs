@@ -88,7 +88,8 @@ macro_rules! step {
     };
 }
 
-/// The action of a program that decides in one step.
+/// The body of a program whose decision is made by the single function `$decide`. Evaluates to the
+/// tc action.
 macro_rules! decided_by {
     ($ctx:expr, $decide:expr) => {{
         step!(decide = $decide);
@@ -108,7 +109,8 @@ macro_rules! decided_by {
     }};
 }
 
-/// The action of the ingress program of a link whose packets have their IP header at `$at`.
+/// The body of a host link's ingress program, with the IP header at offset `$at`. Evaluates to the
+/// tc action.
 macro_rules! from_link {
     ($ctx:expr, $at:ident) => {{
         #[inline(never)]
@@ -147,8 +149,8 @@ macro_rules! from_link {
 step!(underlay = tunnel::from_underlay);
 step!(deny = policy::deny::run);
 
-/// Runs a program's first steps in scratch space, and then those that are the same for both
-/// families. The steps follow each other, so their frames do not add up on the stack.
+/// Claims scratch space, runs `steps` with it, and then tunnels the packet if their verdict asks
+/// for that. The steps are called one after another, so their stack frames do not add up.
 #[inline(always)]
 fn with_work(ctx: &TcContext, steps: impl FnOnce(*mut __sk_buff, &mut Work<V6>) -> i32) -> i32 {
     host::unmark(ctx);
@@ -165,7 +167,8 @@ fn with_work(ctx: &TcContext, steps: impl FnOnce(*mut __sk_buff, &mut Work<V6>) 
     }
 }
 
-/// The steps after a decision that depend on the family.
+/// Runs the follow-up steps that the verdict `code` asks for and that depend on the address family,
+/// such as fragment handling and routing.
 #[inline(always)]
 fn proceed<A: Family>(skb: *mut __sk_buff, work: &mut Work<A>, mut code: i32) -> i32 {
     if code == REPLAY {
@@ -221,7 +224,7 @@ pub fn from_task(ctx: TcContext) -> i32 {
     traced!(ctx, AT_FROM_TASK, decided_by!(ctx, from_task::run))
 }
 
-/// Egress of the host side of a `gw0` with rules.
+/// Egress of the host side of a task's gateway interface (`gw0`), if the task has policy rules.
 #[classifier]
 pub fn to_task(ctx: TcContext) -> i32 {
     if to_task::is_from_program(&ctx) {
@@ -296,7 +299,7 @@ pub fn task_lo(ctx: TcContext) -> i32 {
     act(encode(task_lo::run(&ctx)))
 }
 
-/// Ingress of a task's own end of a veth, if it has a fixed MAC.
+/// Ingress of a task's own end of a veth, if it has a user-specified MAC.
 #[classifier]
 pub fn to_fixed_mac(ctx: TcContext) -> i32 {
     fixed_mac::inward(&ctx)

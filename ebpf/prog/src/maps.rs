@@ -24,7 +24,7 @@ use crate::{flows::Scratch, ip::Work, scratch::Slots};
 const RECORDS: u32 = 1 << 16;
 /// The maximum number of backends whose flows a node counts.
 const BACKENDS: u32 = 1 << 17;
-/// The maximum number of interfaces that other runtimes can attach on a node.
+/// The maximum number of interfaces that other container runtimes can attach on a node.
 const ATTACHED: u32 = 1 << 14;
 /// The total number of slots in all balancing tables.
 const MAGLEV_SLOTS: u32 = 1 << 20;
@@ -89,9 +89,9 @@ pub const NO_EXIST: u64 = 1;
 /// A look-up whose result is only read.
 macro_rules! get {
     ($map:expr, $key:expr) => {
-        // SAFETY: the entry is read through a pointer that RCU keeps alive for the program's run. A
-        // reader may see a partial update in a preallocated map. But the maps that user space
-        // updates are not preallocated, and each field of a flow is evaluated on its own.
+        // SAFETY: RCU keeps the entry alive for the program's run. A reader can see a half-updated
+        // entry only in a preallocated map. The maps that user space updates are not preallocated,
+        // and a half-updated flow is harmless because each of its fields is used on its own.
         unsafe { $map.get($key) }
     };
 }
@@ -138,8 +138,8 @@ pub fn config() -> Result<&'static Config, Counter> {
     CONFIG.get(0).ok_or(Counter::DropHelper)
 }
 
-/// Atomically adds to a number in a shared map, and returns the previous value. With relaxed
-/// ordering, LLVM would choose the instruction that returns nothing.
+/// Atomically adds to a number in a shared map, and returns the previous value. It uses `SeqCst`,
+/// because with relaxed ordering LLVM would emit the instruction that returns no value.
 #[inline(always)]
 pub fn add(at: *mut u64, amount: u64) -> u64 {
     // SAFETY: callers pass a field of a map's entry, which is aligned and alive. `core` offers no

@@ -18,8 +18,9 @@ use crate::packet::opaque;
 
 const CHACHA_BLOCK: usize = 64;
 const POLY_BLOCK: usize = 16;
-/// Bounds an offset or a length for the verifier. Older verifiers lose track of a comparison when
-/// the compiler copies the register, but never of a mask. No valid value is changed by it.
+/// A mask that bounds an offset or a length for the verifier, and changes no valid value. A
+/// comparison would not do: older verifiers forget its result when the compiler copies the
+/// register.
 const MASK: usize = 2047;
 const _: () = assert!(TEXT_MAX + 128 < MASK && TEXT_MAX.is_multiple_of(CHACHA_BLOCK));
 
@@ -29,7 +30,8 @@ pub fn helper_len(len: usize) -> u32 {
     opaque(opaque(opaque(len.wrapping_sub(1)) & MASK) + 1) as u32
 }
 
-/// A buffer for a text and its tag. It is large enough for any access at an offset within [`MASK`].
+/// A buffer for a plaintext or ciphertext and its tag. It is large enough for any access at an
+/// offset within [`MASK`].
 #[repr(C)]
 pub struct Text([u64; (MASK + 1 + CHACHA_BLOCK) / 8]);
 
@@ -60,7 +62,8 @@ impl Text {
     pub fn write<const N: usize>(&mut self, offset: usize, words: [u64; N]) {
         let at = self.at(offset).cast::<u64>();
         for (index, word) in words.into_iter().enumerate() {
-            // SAFETY: as above.
+            // SAFETY: within the buffer for up to eight words. See `packet::read` about alignment.
+            // Volatile, or LLVM would copy byte by byte.
             unsafe { at.add(index).write_volatile(word) };
         }
     }
@@ -168,8 +171,8 @@ fn aead_chacha_block(state: &mut State) {
 
 /// Takes Poly1305's key from the key stream.
 ///
-/// The crate gets a key whose second half, `s`, is zero. LLVM compiles the first carry of the
-/// crate's `h + s` to a jump, and with zero that jump never depends on a secret.
+/// LLVM compiles the first carry of the `poly1305` crate's final addition `h + s` to a jump, which
+/// would depend on a secret. So the crate gets a key whose second half, `s`, is zero, and
 /// [`aead_poly_finish`] adds the real `s`.
 #[inline(never)]
 fn aead_poly_init(state: &mut State) {
@@ -253,7 +256,8 @@ fn aead_absorb(state: &mut State, text: &mut Text) {
     });
 }
 
-/// Erases the keys, and the tag, which would authenticate a forged text.
+/// Erases the keys and the computed tag. After a failed check, that tag is the valid one for the
+/// forged message, so it must not leak.
 #[inline(never)]
 fn aead_erase(state: &mut State) {
     let keys = (&raw mut state.keys).cast::<u64>();

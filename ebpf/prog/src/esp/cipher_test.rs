@@ -10,7 +10,7 @@ use mesh_ebpf_abi::esp::cipher_test::{
 use super::{Buffer, ESP_SCRATCH, cipher::helper_len, load};
 use crate::scratch;
 
-/// Returns one of the format's return values.
+/// Runs the test vector in the packet. Returns `DONE`, `FORGED` or `MALFORMED`.
 #[inline(always)]
 pub fn run(skb: *mut __sk_buff) -> u32 {
     let Some(mut buffer) = scratch::claim_atomically(&ESP_SCRATCH) else { return MALFORMED };
@@ -20,14 +20,14 @@ pub fn run(skb: *mut __sk_buff) -> u32 {
     }
     fetch(skb, buffer, AAD);
     buffer.cipher.absorb(&mut buffer.text);
-    // `frame_len` holds the length of the text at first, and that of the additional data from here.
+    // After the swap, `cipher.len` is the text's length and `frame_len` is the additional data's.
     core::mem::swap(&mut buffer.cipher.len, &mut buffer.frame_len);
     fetch(skb, buffer, AAD + load!(buffer.frame_len));
     let aad_len = load!(buffer.frame_len);
     if load!(buffer.sa) == u32::from(ENCRYPT) {
         buffer.cipher.encrypt(aad_len, &mut buffer.text);
         let tag = buffer.text.at(load!(buffer.cipher.len));
-        // SAFETY: 16 bytes follow any offset of the text.
+        // SAFETY: the buffer has at least 16 bytes after any address that `Text::at` returns.
         unsafe { bpf::bpf_skb_store_bytes(skb, TAG as u32, tag.cast(), 16, 0) };
     } else if !buffer.cipher.decrypt(aad_len, &mut buffer.text) {
         return FORGED;
@@ -40,7 +40,8 @@ pub fn run(skb: *mut __sk_buff) -> u32 {
 #[inline(never)]
 fn begin(skb: *mut __sk_buff, buffer: &mut Buffer) -> u32 {
     let start = buffer.text.start();
-    // SAFETY: the text is longer than the fixed fields, whose offsets suit their types.
+    // SAFETY: `buffer.text` is longer than the packet's fixed fields, and each field's offset is
+    // aligned for its type.
     let (direction, aad_len, text_len) = unsafe {
         if bpf::bpf_skb_load_bytes(skb.cast(), 0, start.cast(), AAD as u32) != 0 {
             return 0;
@@ -68,8 +69,8 @@ fn begin(skb: *mut __sk_buff, buffer: &mut Buffer) -> u32 {
 #[inline(never)]
 fn fetch(skb: *mut __sk_buff, buffer: &mut Buffer, offset: usize) {
     let len = load!(buffer.cipher.len);
-    // SAFETY: the text holds any length that `helper_len` gives, and 16 bytes after any offset.
-    // `begin` has checked that the packet has these bytes.
+    // SAFETY: `buffer.text` has room for any length that `helper_len` gives, and for 16 bytes after
+    // any offset. `begin` has checked that the packet has these bytes.
     unsafe {
         if len != 0 {
             let to = buffer.text.start().cast();
@@ -85,7 +86,7 @@ fn store(skb: *mut __sk_buff, buffer: &mut Buffer) {
     let (offset, len) = (AAD + load!(buffer.frame_len), load!(buffer.cipher.len));
     if len != 0 {
         let from = buffer.text.start().cast();
-        // SAFETY: as in `fetch`.
+        // SAFETY: `buffer.text` has room for any length that `helper_len` gives.
         unsafe { bpf::bpf_skb_store_bytes(skb, offset as u32, from, helper_len(len), 0) };
     }
 }

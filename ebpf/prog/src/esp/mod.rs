@@ -38,7 +38,8 @@ static ESP_ENABLED: Global<u64> = Global::new(0);
 static ESP_PEERS: Array<Peer> = Array::with_max_entries(PEERS_CAPACITY, BPF_F_MMAPABLE);
 #[map]
 static ESP_INBOUND: Array<Inbound> = Array::with_max_entries(INBOUND_CAPACITY, BPF_F_MMAPABLE);
-/// Not per CPU, because a flow's packets leave from several.
+/// The per-flow state that chooses between BPF and the packet process. It is not per CPU, because a
+/// flow's packets may be sent from several CPUs.
 #[map]
 static ESP_BUCKETS: Array<Bucket> = Array::with_max_entries(BUCKETS, 0);
 #[map]
@@ -64,7 +65,7 @@ struct Buffer {
     vni: u32,
     /// Sending: the offset in the frame of a checksum that is still to be finished, or 0.
     checksum_at: u32,
-    /// Sending: the offset in the frame at which that checksum's sum begins.
+    /// Sending: the offset in the frame of the first byte that the unfinished checksum covers.
     transport_at: u32,
     /// Keeps the headers aligned to eight.
     unused: u32,
@@ -77,7 +78,7 @@ struct Buffer {
     text: Text,
 }
 
-/// The headers that precede the text.
+/// The unencrypted headers that precede the ciphertext.
 #[repr(C)]
 struct Headers {
     /// Aligns the fields from `ip` on.
@@ -113,7 +114,8 @@ const AAD_LEN: usize = 12;
 /// Adds to a counter of a [`Peer`].
 macro_rules! add {
     ($place:expr, $amount:expr) => {
-        // SAFETY: as in `load`.
+        // SAFETY: the counter is an aligned integer in a map's entry, which outlives the program's
+        // run.
         unsafe { $crate::esp::add_relaxed(&raw mut $place, $amount) }
     };
 }

@@ -1,8 +1,9 @@
 //! Checksums that the kernel has left for a device to finish (`CHECKSUM_PARTIAL`).
 //!
-//! No device can finish a checksum that is encrypted, and it would write its result into the
-//! ciphertext. No helper reads or clears that state, so both are done by side effects of other
-//! helpers. The kernel tests check these side effects on each kernel.
+//! Once the frame is encrypted, a device would write such a checksum into the ciphertext and
+//! corrupt it. So that state must be detected and cleared. No BPF helper does either, so this
+//! module uses side effects of other helpers. The kernel tests check these side effects on each
+//! kernel.
 
 use aya_ebpf::{
     bindings::{__sk_buff, bpf_adj_room_mode::BPF_ADJ_ROOM_MAC},
@@ -19,11 +20,12 @@ const ETHERTYPE: usize = L3 - 2;
 /// The maximum number of bytes that `bpf_csum_diff` takes in Linux 6.1.
 const CHUNK: usize = 512;
 
-/// Returns 0 if no checksum of the frame is left to finish. A failure counts as an unfinished one.
+/// Returns 0 if the frame has no checksum left for a device to finish. Returns 1 if it has one, or
+/// if the test fails.
 ///
-/// `bpf_l4_csum_replace` leaves a field alone if the packet's checksum is unfinished, and does not
-/// care which field it is given. The EtherType is a suitable field, since it is neither of the two
-/// zeros of one's complement, and so the inverse change restores it.
+/// The test asks `bpf_l4_csum_replace` to change a field, which it leaves alone if the packet's
+/// checksum is unfinished. The helper accepts any field. The EtherType is used because it is never
+/// 0 or 0xffff, so the inverse change restores it exactly.
 #[inline(never)]
 pub fn is_pending(skb: *mut __sk_buff) -> u32 {
     let ctx = TcContext::new(skb);
@@ -35,11 +37,12 @@ pub fn is_pending(skb: *mut __sk_buff) -> u32 {
     u32::from(before == after || ctx.l4_csum_replace(ETHERTYPE, 1, 0, 2).is_err())
 }
 
-/// Withdraws the request to finish a checksum, and overwrites `past` bytes from the IP header on.
-/// Returns 0 if the request remains, as it does if the checksum starts further into the frame.
+/// Cancels the packet's checksum offload, which destroys `past` bytes from the IP header on.
+/// Returns 0 if the offload remains, as it does if the checksummed data starts beyond those bytes.
 ///
-/// The kernel forgets the request when the bytes at which the checksum starts are removed. Putting
-/// as many back leaves the offset of the transport header where drivers and helpers expect it.
+/// The kernel cancels the offload when the bytes at which that data starts are removed. The same
+/// number of bytes is then inserted again, so that the transport header's offset stays where
+/// drivers and helpers expect it.
 #[inline(never)]
 pub fn cancel(skb: *mut __sk_buff, past: u32) -> u32 {
     let ctx = TcContext::new(skb);
@@ -48,9 +51,10 @@ pub fn cancel(skb: *mut __sk_buff, past: u32) -> u32 {
     u32::from(resize(-past) && resize(past) && is_pending(skb) == 0)
 }
 
-/// The checksum of the `len` bytes of the text at `start`, which is below 128, as a device would
-/// finish it: the checksum's field holds the sum of the pseudo-header. Overwrites the eight bytes
-/// after them.
+/// Finishes an offloaded checksum as a device would, over `len` bytes of `text` from `start`.
+///
+/// `start` must be below 128, and the checksum field must already hold the sum of the
+/// pseudo-header. The eight bytes after the range are overwritten.
 #[inline(always)]
 pub fn finished(text: &mut Text, start: usize, len: usize) -> u16 {
     text.write(start + len, [0]);
@@ -60,7 +64,7 @@ pub fn finished(text: &mut Text, start: usize, len: usize) -> u16 {
         let size = rest.min(CHUNK);
         let from = text.start().wrapping_add(start + chunk * CHUNK).cast();
         let bounded = opaque(opaque(size) & (2 * CHUNK - 4)) as u32;
-        // SAFETY: the text is longer than any of these chunks can reach.
+        // SAFETY: every chunk ends within the `text` buffer.
         sum = unsafe { bpf::bpf_csum_diff(core::ptr::null_mut(), 0, from, bounded, sum) } as u32;
         rest -= size;
         if rest == 0 {

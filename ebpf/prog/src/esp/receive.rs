@@ -1,7 +1,7 @@
-//! The step of `from_uplink` and `from_bare` that decrypts single packets of BPF SAs.
+//! The step of `from_uplink` and `from_bare` that decrypts ESP packets whose SA is in the BPF maps.
 //!
-//! It passes a packet to the stack unchanged, and so to the packet process, or drops it, or hands
-//! its frame to the TAP's ingress as the process would.
+//! A decrypted frame goes to the TAP's ingress, as if the packet process had written it. Any other
+//! packet is either dropped, or passed unchanged to the stack and so to the packet process.
 
 use core::intrinsics::{AtomicOrdering::SeqCst, atomic_cxchg, atomic_xadd};
 
@@ -39,10 +39,11 @@ use crate::{
 const NEXT: i32 = 0;
 /// An invalid index of [`ESP_INBOUND`], which means that no SA was found.
 const NO_SA: u32 = u32::MAX;
-/// How often a packet tries to enter the replay window while others change the same word.
+/// The maximum number of compare-and-swap attempts to record a packet in the replay window.
 const ATTEMPTS: usize = 4;
 
-/// The verdict on a packet that is not for a published port.
+/// The verdict on a packet that is not for a published port: `DECRYPT` if it may be ESP that BPF
+/// can decrypt, and otherwise `PASS`.
 #[inline(always)]
 pub fn or_pass<A: Family>(config: &Config, Head { tuple, shape }: &Head<A>) -> Verdict {
     let esp = !A::IS_V6
@@ -74,14 +75,15 @@ pub fn run(skb: *mut __sk_buff, at: usize) -> i32 {
     if code == NEXT { deliver(skb, at, buffer) } else { code }
 }
 
-/// Returns the index of the packet's SA, or [`NO_SA`]. Packets of bulk SAs get no further.
+/// Returns the index of the packet's SA. Returns [`NO_SA`] if the SA is not in the map, as for the
+/// bulk SAs that only the packet process uses.
 #[inline(never)]
 fn find(skb: *mut __sk_buff, at: usize) -> u32 {
     let mut spi_be = 0_u32;
     let offset = (at + size_of::<Outer>()) as u32;
     // SAFETY: the helper fills the four bytes, or clears them and fails.
     unsafe { bpf::bpf_skb_load_bytes(skb.cast(), offset, (&raw mut spi_be).cast(), 4) };
-    // An unused entry has the SPI 0.
+    // SPI 0 would match an unused entry.
     if spi_be == 0 {
         return NO_SA;
     }
@@ -131,21 +133,23 @@ fn try_copy(ctx: &TcContext, at: usize, buffer: &mut Buffer) -> Verdict {
         return Ok(PASS);
     }
     let (word, sequence) = window_of(sa, buffer);
-    // SAFETY: the word is aligned and alive. Adding 0 reads it behind a full barrier, so the rest
-    // of the entry is what was written before its SPI.
+    // SAFETY: the word is aligned and alive. Adding 0 reads it with a full barrier, so later reads
+    // see all that the packet process wrote to the entry before it published the SPI.
     let seen = unsafe { atomic_xadd::<u64, u64, { SeqCst }>(word, opaque(0) as u64) };
     let replayed = window::record(seen, sequence) == 0;
     buffer.peer = load!((*sa).peer);
     let peer = sender(buffer)?;
     let from = Destination::decode(load!((*peer).destination));
-    // The packet process handles a peer whose address has changed. Such a packet starts no hold, or
-    // anyone who has seen the SPI could keep the SA off the BPF path.
+    // Leave a packet from an unexpected address to the packet process, which follows peers that
+    // move. Do not divert the SA's later packets too (`hold`): anyone who has seen the SPI could
+    // then stop BPF from decrypting for this SA.
     if !esp::is_from(&buffer.headers.ip, &buffer.headers.udp, from) {
         return Ok(PASS);
     }
     let present = (ctx.len() as usize).wrapping_sub(at);
     let len = esp::received(&buffer.headers.ip, &buffer.headers.udp, present, from);
-    // `from_sealed` takes no frame with a VLAN tag, even if that gives only a priority.
+    // Leave malformed, merged and VLAN-tagged packets to the packet process. `from_sealed` would
+    // refuse a frame with a tag, even a priority-only tag.
     let Some(len) = len.filter(|_| segment(ctx) == 0 && vlan(ctx).is_none()) else {
         hold(sa, BULK_HOLD_NS);
         return Ok(PASS);
@@ -160,8 +164,9 @@ fn try_copy(ctx: &TcContext, at: usize, buffer: &mut Buffer) -> Verdict {
         return Ok(PASS);
     }
     let (offset, len) = ((at + esp::HEADERS) as u32, helper_len(load!(buffer.cipher.len) + TAG));
-    // SAFETY: the text has room for any length that `helper_len` gives. Keeping the packet's length
-    // changes no byte, and shows whether the kernel will let this packet be resized.
+    // Resizing the packet to its current length changes nothing, but tests whether the kernel will
+    // allow the resize after decryption.
+    // SAFETY: `buffer.text` has room for any length that `helper_len` gives.
     let copied = unsafe {
         bpf::bpf_skb_change_tail(skb, ctx.len(), 0) == 0
             && bpf::bpf_skb_load_bytes(skb.cast(), offset, buffer.text.start().cast(), len) == 0
@@ -169,7 +174,8 @@ fn try_copy(ctx: &TcContext, at: usize, buffer: &mut Buffer) -> Verdict {
     Ok(if copied { NEXT } else { PASS })
 }
 
-/// Leaves the SA's next packets to the process too, so that they do not overtake this one.
+/// Leaves the SA's packets to the packet process for this long, so that they do not overtake the
+/// packet that is being passed to it now.
 #[inline(always)]
 fn hold(sa: *mut Inbound, nanoseconds: u64) {
     let held_until = load!((*sa).held_until_ns);
@@ -180,11 +186,12 @@ fn hold(sa: *mut Inbound, nanoseconds: u64) {
     }
 }
 
-/// Whether the SA is held. A hold that has ended is cleared, so that later packets need no clock.
+/// Whether the SA's packets must still go to the packet process. An expired deadline is cleared, so
+/// that later packets need not read the clock.
 #[inline(always)]
 fn is_held(sa: *mut Inbound) -> bool {
     let held_until = load!((*sa).held_until_ns);
-    // SAFETY: as above.
+    // SAFETY: the clock helper takes no arguments, and the field is aligned and alive.
     unsafe {
         if held_until == 0 {
             return false;
@@ -201,7 +208,8 @@ fn is_held(sa: *mut Inbound) -> bool {
 #[inline(never)]
 fn decrypt(buffer: &mut Buffer) -> i32 {
     encode(inbound(buffer).and_then(|sa| {
-        // SAFETY: the packet process erases an SA only when no program can have found it.
+        // SAFETY: the packet process erases an SA only after every BPF program that may have found
+        // it has finished.
         buffer.begin(unsafe { &(*sa).secret });
         if buffer.cipher.decrypt(AAD_LEN, &mut buffer.text) {
             return Ok(NEXT);
@@ -223,7 +231,7 @@ fn try_accept(buffer: &mut Buffer) -> Verdict {
     let len = load!(buffer.cipher.len);
     let [last] = buffer.text.read(len.wrapping_sub(8));
     let text = buffer.text.start();
-    // SAFETY: the text is aligned, and longer than these two headers.
+    // SAFETY: `buffer.text` is aligned, and longer than these two headers.
     let (head, eth) =
         unsafe { (&*text.cast::<Tunnel>(), &mut *text.add(TUNNEL).cast::<EthHeader>()) };
     (buffer.vni, buffer.frame_len) = match esp::content(head, u64::from_le(last), len) {
@@ -286,7 +294,8 @@ fn try_deliver(ctx: &TcContext, at: usize, buffer: &mut Buffer) -> Verdict {
     if at == L3_DEVICE {
         add_ethernet::<u32>(ctx)?;
     }
-    // A virtual link may bring a packet whose outer checksum was never finished.
+    // A packet from a virtual link may still have its outer checksum marked for offload. Cancel
+    // that, or the mark would apply to the decrypted frame.
     if offload::is_pending(skb) != 0 && offload::cancel(skb, u32::PAST_CHECKSUM) == 0 {
         return Err(Counter::DropHelper);
     }

@@ -1,7 +1,8 @@
 //! `to_tap`: encrypts single frames on their way to the packet process's TAP.
 //!
-//! A frame that cannot be encrypted here goes to the packet process unchanged. Once its copy has
-//! been changed, every failure is a drop, because the packet may still hold clear text.
+//! A frame that cannot be encrypted here goes to the packet process unchanged. Encryption works on
+//! a copy of the frame. Once that copy has been modified, the original cannot be restored, so every
+//! failure drops the packet, which may still hold clear text.
 
 use core::intrinsics::{AtomicOrdering::SeqCst, atomic_xadd};
 
@@ -58,7 +59,8 @@ pub fn to_tap(ctx: &TcContext) -> Verdict {
     if fib_route(skb, buffer) == 0 || copy(skb, buffer) == 0 {
         return Ok(divert(skb));
     }
-    // This changes nothing if it fails, as it does for a packet of a task's own tunnel.
+    // The kernel refuses to resize a packet that a task has encapsulated in a tunnel of its own. A
+    // failure leaves the packet unchanged, so the packet process can still take it.
     // SAFETY: takes the context and plain numbers.
     if unsafe { bpf::bpf_skb_change_tail(skb, wire_len(buffer) as u32, 0) } != 0 {
         return Ok(divert(skb));
@@ -75,15 +77,17 @@ pub fn to_tap(ctx: &TcContext) -> Verdict {
     // SAFETY: the context is this program's own. The parameters live across the call, and their
     // size is given.
     Ok(unsafe {
-        // The packet process's packets have no mark either.
+        // Clear the firewall mark, to match the ESP packets that the packet process sends.
         (*skb).mark = 0;
         let next_hop = (&raw mut buffer.next_hop).cast();
         bpf::bpf_redirect_neigh(buffer.link, next_hop, size_of::<NextHop>() as i32, 0)
     } as i32)
 }
 
-/// The action for a frame that is not encrypted here. A probe of the BPF path is discarded, so that
-/// it gets no answer. Its sender notices the loss, so it is not counted as a drop.
+/// Passes a frame that is not encrypted here to the packet process.
+///
+/// A probe that tests encryption in BPF is discarded instead, because an answer would wrongly show
+/// that it works. The probe's sender notices the loss, so it is not counted as a drop.
 #[inline(never)]
 fn decline(skb: *mut __sk_buff) -> i32 {
     if tests_path(&TcContext::new(skb)) {
@@ -93,18 +97,20 @@ fn decline(skb: *mut __sk_buff) -> i32 {
     PASS
 }
 
-/// Declines a frame whose successors may well be encrypted here, such as one that exceeds the
-/// route's MTU. The flow is held as for a bulk frame, so that later frames do not overtake it.
+/// Passes a frame to the packet process, and sends the rest of its flow there for a while too. Use
+/// this if later frames could be encrypted here and overtake it, as when only this frame exceeds
+/// the route's MTU.
 #[inline(never)]
 fn divert(skb: *mut __sk_buff) -> i32 {
     if let Some(bucket) = bucket(skb) {
-        // SAFETY: as in `suits`.
+        // SAFETY: the entry lives as long as the map, and stays valid whatever other CPUs write to
+        // it. The clock helper takes no arguments.
         unsafe { (*bucket).hold(bpf::bpf_ktime_get_ns()) };
     }
     decline(skb)
 }
 
-/// The bucket of the frame's flow.
+/// The state that chooses between BPF and the packet process for the frame's flow.
 #[inline(always)]
 fn bucket(skb: *mut __sk_buff) -> Option<*mut Bucket> {
     // SAFETY: the context is valid for the program's run. `encap::seal` has set the hash.
@@ -119,7 +125,8 @@ fn tests_path(ctx: &TcContext) -> bool {
     marked && read::<u16>(ctx, L3 - 2) == Some(probe::ETHERTYPE.to_be())
 }
 
-/// Returns 0 if the frame's size, or its flow's order or density, calls for the process.
+/// Returns 0 if the packet process should encrypt the frame: it is too large, is part of a burst,
+/// or could overtake earlier frames of its flow.
 #[inline(never)]
 fn suits(skb: *mut __sk_buff) -> u32 {
     let ctx = &TcContext::new(skb);
@@ -159,8 +166,8 @@ fn suits(skb: *mut __sk_buff) -> u32 {
     u32::from(bucket.small(now, ctx.len(), ack, earlier) == Path::Bpf)
 }
 
-/// Asks a segment's socket about the data before it. A packet keeps its socket when it leaves a
-/// task's namespace.
+/// Asks the sender's TCP socket whether all data before this segment has been acknowledged. This
+/// works because a packet keeps its socket when it leaves a task's namespace.
 #[inline(always)]
 fn earlier_segments(skb: *mut __sk_buff, seq_be: u32) -> Earlier {
     // SAFETY: the context is valid for the program's run, and the packet keeps its socket alive.
@@ -170,13 +177,16 @@ fn earlier_segments(skb: *mut __sk_buff, seq_be: u32) -> Earlier {
         if socket.is_null() {
             return Earlier::Forwarded;
         }
-        // Many kernels' `bpf_tcp_sock` also accepts a raw socket, which lacks TCP's fields.
+        // Check the socket's type first. On many kernels `bpf_tcp_sock` also accepts a raw socket,
+        // which lacks TCP's fields.
         let socket = bpf::bpf_sk_fullsock(socket);
         if socket.is_null() || (*socket).type_ != SOCK_STREAM {
             return Earlier::Forwarded;
         }
         let Some(tcp) = bpf::bpf_tcp_sock(socket).as_ref() else { return Earlier::Forwarded };
-        // A retransmission also starts at `snd_una`, but has more data behind it than it holds.
+        // If the segment starts at `snd_una`, all earlier data is acknowledged. But a
+        // retransmission starts there too, so also require that no more data is in flight than this
+        // packet holds.
         let in_flight = tcp.snd_nxt.wrapping_sub(tcp.snd_una);
         if tcp.snd_una == u32::from_be(seq_be) && in_flight <= (*skb).len {
             Earlier::Acknowledged
@@ -198,7 +208,7 @@ fn tcp_over_v4(ctx: &TcContext) -> Option<(&'static TcpHeader, u16)> {
 #[inline(always)]
 fn tcp_over_v6(ctx: &TcContext) -> Option<(&'static TcpHeader, u16)> {
     let ip = ipv6::ip_header(ctx, L3).filter(|ip| ip.next_header == PROTOCOL_TCP)?;
-    // SAFETY: as above.
+    // SAFETY: `header` checks the packet bounds; see `packet::read` about alignment.
     Some((unsafe { &*header(ctx, L4_V6)? }, u16::from_be(ip.payload_len_be)))
 }
 
@@ -254,12 +264,13 @@ fn fib_route(skb: *mut __sk_buff, buffer: &mut Buffer) -> u32 {
     u32::from(buffer.link != 0)
 }
 
-/// Copies the frame into the text. Returns 0 if it has a checksum that only the process can finish.
+/// Copies the frame into `buffer.text`. Returns 0 if the frame has an offloaded checksum that only
+/// the packet process can finish.
 #[inline(never)]
 fn copy(skb: *mut __sk_buff, buffer: &mut Buffer) -> u32 {
     let frame = buffer.text.start().wrapping_add(TUNNEL);
     let len = helper_len(load!(buffer.frame_len));
-    // SAFETY: the text has room for any length that `helper_len` gives.
+    // SAFETY: `buffer.text` has room for any length that `helper_len` gives.
     if unsafe { bpf::bpf_skb_load_bytes(skb.cast(), 0, frame.cast(), len) } != 0 {
         return 0;
     }
@@ -267,8 +278,8 @@ fn copy(skb: *mut __sk_buff, buffer: &mut Buffer) -> u32 {
     if offload::is_pending(skb) == 0 {
         return 1;
     }
-    // SAFETY: within the text; see `packet::read` about alignment. If the frame is too short to
-    // hold these headers, the last test below fails.
+    // SAFETY: within `buffer.text`; see `packet::read` about alignment. If the frame is too short
+    // to hold these headers, the length check at the end of this function fails.
     let (eth, v4, v6) = unsafe {
         let ip = frame.add(L3);
         (&*frame.cast::<EthHeader>(), &*ip.cast::<Ipv4Header>(), &*ip.cast::<ipv6::Header>())
@@ -295,9 +306,9 @@ fn wire_len(buffer: &Buffer) -> usize {
     L3 + esp::packet_len(load!(buffer.cipher.len))
 }
 
-/// Keeps the kernel from finishing the frame's checksum. Returns 0 if that checksum starts beyond
-/// the transport header, as it does in a tunnel's packet that a virtual machine has sent. Only the
-/// packet process learns that offset.
+/// Cancels the frame's checksum offload. Returns 0 if the checksummed data starts beyond the first
+/// transport header, as in a tunnel packet from a virtual machine. Such a frame must go to the
+/// packet process, because BPF cannot read that offset.
 #[inline(never)]
 fn cancel_checksum(skb: *mut __sk_buff, buffer: &Buffer) -> u32 {
     let past = if load!(buffer.transport_at) == L4 as u32 {
@@ -313,14 +324,15 @@ fn cancel_checksum(skb: *mut __sk_buff, buffer: &Buffer) -> u32 {
 fn restore(skb: *mut __sk_buff, buffer: &mut Buffer) -> u32 {
     let frame = buffer.text.start().wrapping_add(TUNNEL);
     let len = helper_len(load!(buffer.frame_len));
-    // SAFETY: the text has room for any length that `helper_len` gives.
+    // SAFETY: `buffer.text` has room for any length that `helper_len` gives.
     u32::from(unsafe {
         bpf::bpf_skb_change_tail(skb, len, 0) == 0
             && bpf::bpf_skb_store_bytes(skb, 0, frame.cast_const().cast(), len, 0) == 0
     })
 }
 
-/// Completes the text, and makes the kernel treat the packet as plain IPv4. Returns 0 on failure.
+/// Completes the plaintext (checksum, tunnel headers and ESP trailer), and makes the kernel treat
+/// the packet as plain IPv4. Returns 0 on failure.
 #[inline(never)]
 fn prepare(skb: *mut __sk_buff, buffer: &mut Buffer) -> u32 {
     let ipv4 = u32::from(ETHERTYPE_IPV4.to_be());
@@ -333,11 +345,11 @@ fn prepare(skb: *mut __sk_buff, buffer: &mut Buffer) -> u32 {
         let len = load!(buffer.frame_len).wrapping_sub(start);
         let checksum = offload::finished(&mut buffer.text, TUNNEL + start, len);
         let field = buffer.text.at(TUNNEL + load!(buffer.checksum_at) as usize);
-        // SAFETY: within the text, at an even offset.
+        // SAFETY: within `buffer.text`, at an even offset.
         unsafe { field.cast::<u16>().write(checksum) };
     }
     let len = load!(buffer.frame_len);
-    // SAFETY: the text is aligned, and longer than these headers.
+    // SAFETY: `buffer.text` is aligned, and longer than these headers.
     unsafe { buffer.text.start().cast::<Tunnel>().write(Tunnel::new(buffer.vni, len)) };
     buffer.text.write(TUNNEL + len, [esp::trailer(len).to_le()]);
     1
@@ -348,8 +360,8 @@ fn prepare(skb: *mut __sk_buff, buffer: &mut Buffer) -> u32 {
 fn encrypt(buffer: &mut Buffer) -> u32 {
     let Some(peer) = ESP_PEERS.get_ptr_mut(load!(buffer.peer)) else { return 0 };
     let sa = outbound(peer, buffer);
-    // SAFETY: the field is aligned and alive. The addition is a full barrier, so the keys that are
-    // read after it are those that were written before `active` named them.
+    // SAFETY: the field is aligned and alive. The addition is a full barrier, so later reads see
+    // the keys that the packet process wrote before it set `Peer::active` to this SA.
     let taken = unsafe { atomic_xadd::<u64, u64, { SeqCst }>(&raw mut (*sa).sequence, 1) };
     if taken >= SEQUENCE_MAX {
         return 0;
@@ -358,7 +370,8 @@ fn encrypt(buffer: &mut Buffer) -> u32 {
     let headers = &mut buffer.headers;
     (headers.spi_be, headers.sequence_be) = (load!((*sa).spi_be), sequence_be);
     headers.iv = [0, sequence_be];
-    // SAFETY: the packet process changes an SA only when no program can have chosen it.
+    // SAFETY: the packet process changes an SA only after every BPF program that may have chosen it
+    // has finished.
     buffer.begin(unsafe { &(*sa).secret });
     buffer.cipher.encrypt(AAD_LEN, &mut buffer.text);
     1
@@ -370,7 +383,8 @@ fn store(skb: *mut __sk_buff, buffer: &mut Buffer) -> u32 {
     let len = helper_len(wire_len(buffer));
     let from = (&raw const *buffer).cast::<u8>();
     let from = from.wrapping_add(core::mem::offset_of!(Buffer, headers.eth));
-    // SAFETY: the text follows the headers, and has room for any length that `helper_len` gives.
+    // SAFETY: `buffer.text` directly follows the headers, and has room for any length that
+    // `helper_len` gives.
     if unsafe { bpf::bpf_skb_store_bytes(skb, 0, from.cast(), len, 0) } != 0 {
         return 0;
     }
