@@ -60,8 +60,8 @@ fn lower_priority() -> Result<()> {
     Ok(())
 }
 
-/// A TCP connection that sends the marker repeatedly, as fast as idle CPU time allows. The receiver
-/// verifies every byte.
+/// A TCP connection that sends the text `MARKER` repeatedly, as fast as idle CPU time allows. The
+/// receiver verifies every byte.
 #[derive(Debug)]
 pub struct Stream {
     sender: Background<u64>,

@@ -1,8 +1,9 @@
-//! The routing mesh: published ports, late DNAT, and the return path.
+//! The routing mesh: published ports, DNAT on the backend's node, and the return path.
 //!
 //! Forwarding between nodes does not decrement the TTL, because to the client the published port is
-//! on the node that it connected to. Neither direction can loop: a forward (`06`) frame is
-//! delivered, dropped or rebalanced once, and a return (`0a`) frame leaves the overlay.
+//! on the node that it connected to. Neither direction can loop: a forward frame (MAC prefix `06`)
+//! is delivered, dropped or rebalanced once, and a return frame (MAC prefix `0a`) leaves the
+//! overlay.
 
 use aya_ebpf::programs::TcContext;
 use mesh_ebpf_abi::{
@@ -66,12 +67,14 @@ struct Arrival {
     state: u64,
 }
 
-/// The client's packet came from an Ethernet link, where replies to the host arrive too.
+/// The packet came from an Ethernet link, so it may also be a reply to one of the host's own
+/// connections.
 pub const FROM_LINK: u8 = 0;
-/// The packet came from an L3 device, whose program has already ruled out replies to the host.
+/// The packet came from an L3 device, whose BPF program has already checked that it is not a reply
+/// to one of the host's own connections.
 pub const FROM_L3_DEVICE: u8 = 1;
-/// The packet came from this host or one of its tasks. IPVS accepts no packets from the node's own
-/// addresses.
+/// The packet came from this host or one of its tasks. It bypasses IPVS, which accepts no packets
+/// from the node's own addresses.
 pub const FROM_HERE: u8 = 2;
 /// The packet came back from IPVS, which has chosen a backend.
 pub const FROM_IPVS: u8 = 3;
@@ -112,7 +115,8 @@ pub fn ingress<A: Family, const FROM: u8>(
     {
         return verdict;
     }
-    // Such a packet would be mistaken for that of a local client, which has already been filtered.
+    // Equal source and destination addresses mark a client on this node, whose packets have already
+    // passed network policy. An external packet that looks the same would bypass the policy.
     if FROM != FROM_HERE && ip.tuple.src == ip.tuple.dst {
         return Err(Counter::DropSourceAddr);
     }
@@ -140,7 +144,8 @@ pub fn ingress<A: Family, const FROM: u8>(
                 interface::refused_at_port(ctx, ip);
             }
             if A::IS_V6 && target.error == Counter::DropIpv6 {
-                // The client may have an IPv4 address to fall back to.
+                // The backend has no IPv6 address. Refuse at once, so that the client can fall back
+                // to IPv4.
                 refuse::at_once(ctx, ip, Refusal::Closed, Counter::DropIpv6)?;
             } else if is_midstream(ip.tcp_flags) && is_empty(arrival.published.service) {
                 refuse::reset(ctx, ip, Counter::DropBackendGone)?;
@@ -162,12 +167,14 @@ pub fn ingress<A: Family, const FROM: u8>(
         return Err(Counter::DropNoSeal);
     }
     if FROM == FROM_HERE {
-        // The caller's address has been replaced by now, so an error could not reach it.
+        // The client's source address has been replaced by now, so an ICMP "too big" error could
+        // not reach it. Allow fragmentation instead.
         ip.shape &= !shape::DONT_FRAGMENT;
     }
     if let Some(verdict) = oversize(ctx, config, ip, mtu, sealed) {
         if FROM == FROM_IPVS && verdict.is_ok() {
-            // The error is for the client, who is not behind this link.
+            // The packet is now an ICMP error for the client. It arrived on the link from IPVS,
+            // which does not lead to the client, so send it by the host's routes.
             return Ok(ROUTE);
         }
         return verdict;
@@ -208,9 +215,12 @@ impl PortRequest {
     }
 }
 
-/// Returns the backend of a known flow, unless the flow must be balanced again: its backend is
-/// unknown, is the endpoint `gone`, or is withdrawn and has never replied. With `RELAYED`, replies
-/// from remote backends bypass this node. `node` is the packet's ingress node.
+/// Returns the backend of a known flow, unless the flow must be balanced again.
+///
+/// That is needed if the backend is unknown, is the endpoint `gone`, or is unreachable
+/// (`EP_WITHDRAWN`) and has never replied. `RELAYED` means that this node has rebalanced the flow
+/// for another node, so replies from remote backends bypass this node. `node` is the packet's
+/// ingress node.
 #[inline(always)]
 fn follow<const RELAYED: bool>(
     request: &PortRequest,
@@ -317,7 +327,7 @@ fn try_admit<A: Family>(
     1
 }
 
-/// Applies late DNAT, and delivers the packet to the local backend.
+/// Rewrites the packet's destination to a backend on this node (DNAT), and delivers it.
 #[inline(always)]
 fn deliver<A: Family>(
     ctx: &TcContext,
@@ -326,7 +336,8 @@ fn deliver<A: Family>(
     target: &Target,
     endpoint: &Endpoint,
 ) -> Verdict {
-    // A client on the ingress node has that node's address by now, and was filtered there.
+    // A client on the ingress node has that node's address as its source by now, so source and
+    // destination are equal. That node has already applied network policy to its packets.
     let is_outside = ip.tuple.src != ip.tuple.dst;
     translate::end(ctx, ip, End::Destination, A::of_endpoint(endpoint), target.port_be)?;
     translate::port(ctx, ip, End::Source, target.client_port_be)?;
@@ -344,7 +355,7 @@ const fn is_ingress<const VIA: u8>(config: &Config, vni: u32) -> bool {
     vni == ingress && vni != 0
 }
 
-/// Handles a forward (`06`) frame, from an ingress node to a local backend.
+/// Handles a forward frame (MAC prefix `06`), from an ingress node to a local backend.
 #[inline(always)]
 pub fn forwarded<A: Family, const VIA: u8>(
     ctx: &TcContext,
@@ -356,7 +367,8 @@ pub fn forwarded<A: Family, const VIA: u8>(
 ) -> Verdict {
     let sender = sender::<VIA>(frame)?;
     let src = Mac::from_words(frame.eth.src);
-    // The source MAC names the ingress node. The sender differs if it has rebalanced the packet.
+    // The source MAC names the ingress node. `sender` is a different node if that node has
+    // rebalanced the packet to this backend.
     let node = src.id();
     let first = if sender == 0 { dst.kind() == mac::MESH_FORWARD } else { node == sender };
     if src.kind() != mac::MESH_RETURN || (!first && get!(NODES, &node).is_none()) {
@@ -391,7 +403,8 @@ pub fn forwarded<A: Family, const VIA: u8>(
         _ if VIA == DIRECT => return Ok(PASS),
         here => match relay(ctx, config, ip, way, src, id) {
             Some(verdict) => return verdict,
-            // There is no other backend, and the closed one may still serve the client.
+            // There is no other backend. If the chosen backend is only about to stop (`EP_CLOSED`),
+            // it may still serve the client.
             None => here.ok_or(Counter::DropMesh)?,
         },
     };
@@ -433,8 +446,9 @@ pub fn forwarded<A: Family, const VIA: u8>(
     deliver(ctx, config, ip, &target, endpoint)
 }
 
-/// Whether a closed backend still gets this packet: it belongs to one of the backend's flows, or it
-/// has no ports and so may be an ICMP error about such a flow.
+/// Whether a backend that takes no new flows (`EP_CLOSED`) still gets this packet. It does if the
+/// packet belongs to one of its flows, or has no ports and so may be an ICMP error about such a
+/// flow.
 #[inline(always)]
 fn keeps<A: Family>(config: &Config, ip: &mut Ip<A>, node: u64, id: u64) -> bool {
     if !ip.has_ports() {
@@ -449,9 +463,9 @@ fn keeps<A: Family>(config: &Config, ip: &mut Ip<A>, node: u64, id: u64) -> bool
     )
 }
 
-/// Rebalances a packet whose backend is gone or closed. This node's table picks another backend,
-/// and the choice is stored as a flow, because the table may change during the flow's life. Returns
-/// `None` if there is no other backend.
+/// Rebalances a packet whose backend is gone or about to stop. This node's balancing table picks
+/// another backend, and the choice is stored as a flow, because the table may change during the
+/// flow's life. Returns `None` if there is no other backend.
 #[inline(always)]
 fn relay<A: Family>(
     ctx: &TcContext,
@@ -467,8 +481,9 @@ fn relay<A: Family>(
     let (request, key) = PortRequest::of(config, ip, ingress.id());
     let mut target = follow::<true>(&request, key, ingress.id(), gone);
     if target.endpoint == 0 {
-        // The packet may be for the routed address of a task that is gone, and then nobody has
-        // checked where the port answers.
+        // An IPv6 packet may have been sent to a removed task's own address on a routed network.
+        // The ingress node has then not checked the port's bindings, so accept only a port that is
+        // published on all IPv6 addresses.
         let published = get!(PUBLISHED, &request.port).filter(|it| {
             !A::IS_V6 || it.flags & (PUBLISHED_IPV6 | PUBLISHED_BOUND6) == PUBLISHED_IPV6
         })?;
@@ -482,9 +497,9 @@ fn relay<A: Family>(
     Some(way.forward(config, target.endpoint, ingress.id(), endpoint, ip))
 }
 
-/// Handles a return (`0a`) frame, from a backend's node to this ingress node. GSO packets come
-/// through the VXLAN device, which clears their encapsulation flags so that they can be forwarded.
-/// So do ICMP errors, which are rare.
+/// Handles a return frame (MAC prefix `0a`), from a backend's node to this ingress node. GSO
+/// packets come through the VXLAN device, which clears their encapsulation flags so that they can
+/// be forwarded. ICMP errors are rare, and also come through the device.
 #[inline(always)]
 pub fn returned<A: Family, const VIA: u8>(
     ctx: &TcContext,
@@ -501,9 +516,9 @@ pub fn returned<A: Family, const VIA: u8>(
     if src.kind() != mac::MESH_FORWARD {
         return Err(Counter::DropTunnelOwner);
     }
-    // An unknown source may be newer than this node's records, which are not updated while no
-    // manager is available. It is accepted because a cluster node sent the frame, and it can only
-    // send from published ports.
+    // Accept an unknown source endpoint: it may be newer than this node's records, which are not
+    // updated while no manager is available. This is safe because a cluster node sent the frame,
+    // and `check_source` allows only published ports as the source.
     if let Some(source) = get!(ENDPOINTS, &src.id())
         && (source.flags & EP_INGRESS == 0 || (node != 0 && source.node != node))
     {
@@ -538,7 +553,8 @@ pub fn returned<A: Family, const VIA: u8>(
     leave(ctx, config, ip)
 }
 
-/// A backend's node may send only from this node's published ports.
+/// Checks that a reply from a backend's node has one of this node's addresses and published ports
+/// as its source.
 #[inline(always)]
 fn check_source<A: Family>(
     ctx: &TcContext,

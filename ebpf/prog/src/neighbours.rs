@@ -23,7 +23,7 @@ use crate::{
 #[inline(always)]
 fn resolve<A: Address>(port: &Port, wanted: A) -> Option<Mac> {
     if port.flags & (PORT_GATEWAY | PORT_LOCAL) == PORT_GATEWAY {
-        // Everything that this link leads to is behind the gateway.
+        // This is the task's default-route interface, whose only neighbour is the gateway.
         return Some(Mac::GATEWAY);
     }
     let found = get!(ADDRESSES, &AddrKey { vni: port.vni, addr: wanted.wide() })?;
@@ -34,8 +34,9 @@ fn resolve<A: Address>(port: &Port, wanted: A) -> Option<Mac> {
     })
 }
 
-/// Gives a frame the MAC of the peer that has its destination address, and returns that MAC, or 0.
-/// A local network reuses an address at once, so the sender may remember the former owner's MAC.
+/// Sets a frame's destination MAC from its destination IP address. Returns that MAC, or 0 on
+/// failure. A local network reuses a freed address at once, so the sender may have cached the
+/// former owner's MAC.
 #[inline(never)]
 pub fn readdress<A: Family>(ctx: &TcContext, port: &Port, ip: &Ip<A>) -> u64 {
     let Some(mac) = resolve(port, ip.tuple.dst) else { return 0 };
@@ -49,7 +50,8 @@ pub fn answer_arp(ctx: &TcContext, port: &Port) -> Verdict {
     if !arp::is_valid(&request) {
         return Err(Counter::DropMalformed);
     }
-    // A probe (RFC 5227) has no sender address yet; it claims nothing.
+    // An ARP probe (RFC 5227) has no sender address yet, so there is no address to check for
+    // spoofing.
     let sender = arp::addr(request.sender_addr);
     if sender != 0 {
         guard::source_addr_any(port, sender)?;
@@ -62,13 +64,13 @@ pub fn answer_arp(ctx: &TcContext, port: &Port) -> Verdict {
     to_link(ifindex(ctx))
 }
 
-/// The ICMPv6 types that an interface sends to a group by itself (RFC 4861). Any other type, such
-/// as a router advertisement, comes from a program and is counted as dropped multicast.
+/// The ICMPv6 types that a task's kernel multicasts on its own (RFC 4861). Any other type, such as
+/// a router advertisement, comes from an application and is counted as dropped multicast.
 const ROUTER_SOLICITATION: u8 = 133;
 const NEIGHBOUR_ADVERTISEMENT: u8 = 136;
 
-/// Whether an IPv6 packet is a neighbour solicitation, or a message that an interface sends to a
-/// group by itself, from no address or from its link-local one.
+/// Whether an IPv6 packet is a neighbour solicitation, or a message that the task's kernel
+/// multicasts on its own from the unspecified or a link-local address.
 #[inline(always)]
 pub fn is_discovery(ctx: &TcContext) -> bool {
     let Some(ip) = ip_header(ctx, L3) else { return false };
@@ -100,7 +102,8 @@ struct Message {
 fn try_answer(ctx: &TcContext, port: &Port) -> Verdict {
     let ip = ip_header(ctx, L3).ok_or(Counter::DropMalformed)?;
     let asker = ip.src;
-    // Without a source, a solicitation looks for a duplicate address, and there is none.
+    // A solicitation without a source address is duplicate address detection. Addresses are unique
+    // here, so it needs no answer.
     if ip.next_header != PROTOCOL_ICMPV6
         || read(ctx, L4_V6) != Some(icmp6::SOLICITATION)
         || asker == V6::NONE
@@ -113,7 +116,8 @@ fn try_answer(ctx: &TcContext, port: &Port) -> Verdict {
     if own == V6::NONE {
         return Err(Counter::DropIpv6);
     }
-    // Linux sends its reachability probes from the link-local address.
+    // Linux sends its reachability probes from the link-local address, so that address is exempt
+    // from the spoofing check.
     if !asker.is_link_local() {
         guard::source_addr_any(port, asker)?;
     }

@@ -24,25 +24,26 @@ pub type Verdict = Result<i32, Counter>;
 /// Passes the packet to the link's other programs and filters, and then to the stack. `TCX_NEXT`
 /// has the same value. `TC_ACT_OK` would skip the filters after ours, such as an operator's.
 pub const PASS: i32 = TC_ACT_UNSPEC;
-/// A redirecting helper was called. Those helpers fail only for flags that no program uses, so
-/// their results are ignored. Otherwise the verifier would assume that a result could select any of
-/// the steps below.
+/// A redirecting helper was called. Those helpers fail only for flags that we never pass, so this
+/// constant is returned instead of their result. Otherwise the verifier would assume that the
+/// result could equal any next-step verdict, such as [`TUNNEL`].
 pub const REDIRECT: i32 = TC_ACT_REDIRECT as i32;
-/// The next step sends the packet into the tunnel, by the [`Way`](crate::encap::Way) that was
-/// filled in. Each step is called from one place, so its stack and the verifier's work are spent
-/// once.
+/// The next step sends the packet into the tunnel that [`Way`](crate::encap::Way) describes.
+/// Returning a step as a verdict gives it a single call site, so it costs stack and verifier work
+/// only once.
 pub const TUNNEL: i32 = 0x100;
 /// The next step sends the packet out of the cluster by the host's routes.
 pub const ROUTE: i32 = 0x101;
-/// The packet may be ESP for the [BPF path](crate::esp), which is the last step of a program.
+/// The packet may be ESP, so the program's last step tries to [decrypt it in BPF](crate::esp).
 pub const DECRYPT: i32 = 0x102;
 /// The packet is a fragment that must [follow](crate::fragments) the first one of its datagram.
 pub const FOLLOW: i32 = 0x103;
-/// The packet stands for a held fragment, which the next step puts in its place.
+/// The packet is a placeholder. The next step overwrites it with a fragment that was stored to wait
+/// for its datagram's first fragment.
 pub const REPLAY: i32 = 0x104;
-/// The next step [fragments](crate::split) a packet of a clear tunnel over IPv6.
+/// The next step [fragments](crate::split) a packet of an unencrypted tunnel over IPv6.
 pub const SPLIT: i32 = 0x105;
-/// The next step sends the next fragment of such a packet.
+/// The next step sends the next fragment of a packet that [`SPLIT`] has begun to fragment.
 pub const REMAINDER: i32 = 0x106;
 
 /// The offset of the IP header on a link without Ethernet headers.
@@ -78,7 +79,8 @@ pub fn zero() -> u64 {
 /// into one state.
 #[inline(always)]
 pub fn settle<T>(value: &mut T) {
-    // SAFETY: as in `opaque`. The compiler must assume that the statement reads and writes `value`.
+    // SAFETY: only moves a register to itself. The compiler must assume that the statement reads
+    // and writes `value`.
     unsafe { asm!("{0} = {0}", inout(reg) &raw mut *value => _, options(nostack)) };
 }
 
@@ -117,8 +119,8 @@ pub const BY_FRAGMENTS: u32 = 0xffff;
 
 /// Makes the first `len` bytes linear, or as many as there are.
 ///
-/// A merged SCTP packet is left alone. Its headers are linear already, and its receiver aborts the
-/// association if bytes of the first chunk have moved to them.
+/// An SCTP GSO packet is left alone. Its headers are linear already, and its receiver aborts the
+/// association if bytes of the first chunk have moved into the linear part.
 #[inline(always)]
 pub fn pull(ctx: &TcContext, len: usize) {
     if ctx.data() + len > ctx.data_end() && segment(ctx) != BY_FRAGMENTS {
@@ -148,8 +150,9 @@ pub fn skb(ctx: &TcContext) -> *mut __sk_buff {
 #[inline(always)]
 pub fn ifindex(ctx: &TcContext) -> u32 {
     let index: usize;
-    // SAFETY: reads a field of the context, which is valid for the program's run. LLVM would keep
-    // the field's address in a register, and the verifier refuses a read through that.
+    // SAFETY: reads a field of the context, which is valid for the program's run. Without assembly,
+    // LLVM would keep the field's address in a register, and the verifier refuses a read through
+    // such a pointer.
     unsafe {
         asm!(
             "{index} = *(u32 *)({skb} + {at})",
@@ -166,7 +169,7 @@ pub fn ifindex(ctx: &TcContext) -> u32 {
 /// sees it (`skb_vlan_untag`) and puts back on wherever the packet leaves.
 #[inline(always)]
 pub fn vlan(ctx: &TcContext) -> Option<u32> {
-    // SAFETY: as above.
+    // SAFETY: the context is valid for the program's run.
     let (present, tci) = unsafe { ((*skb(ctx)).vlan_present, (*skb(ctx)).vlan_tci) };
     if present != 0 { Some(tci & 0xfff) } else { None }
 }
@@ -174,21 +177,21 @@ pub fn vlan(ctx: &TcContext) -> Option<u32> {
 /// Whether the packet was sent to this host's MAC.
 #[inline(always)]
 pub fn is_to_host(ctx: &TcContext) -> bool {
-    // SAFETY: as above.
+    // SAFETY: the context is valid for the program's run.
     unsafe { (*skb(ctx)).pkt_type == PACKET_HOST }
 }
 
 /// The payload size of each segment, or 0 without GSO.
 #[inline(always)]
 pub fn segment(ctx: &TcContext) -> u32 {
-    // SAFETY: as above.
+    // SAFETY: the context is valid for the program's run.
     unsafe { (*skb(ctx)).gso_size }
 }
 
 /// Whether the kernel treats the packet as IPv6.
 #[inline(always)]
 pub fn is_ipv6(ctx: &TcContext) -> bool {
-    // SAFETY: as above.
+    // SAFETY: the context is valid for the program's run.
     unsafe { (*skb(ctx)).protocol == u32::from(ETHERTYPE_IPV6.to_be()) }
 }
 
@@ -206,11 +209,12 @@ pub fn resize(ctx: &TcContext, len: u32) -> Result<(), Counter> {
     if result == 0 { Ok(()) } else { Err(Counter::DropHelper) }
 }
 
-/// Makes the kernel treat the packet as one of this EtherType, since `bpf_redirect_neigh` and
-/// `bpf_skb_adjust_room` depend on `skb->protocol`. Returns 0 on failure.
+/// Sets `skb->protocol` to this EtherType, since `bpf_redirect_neigh` and `bpf_skb_adjust_room`
+/// depend on it. Returns 0 on failure.
 ///
-/// Programs cannot write that field. But the kernel reads it from the frame when it removes a VLAN
-/// tag from there, and the first of two tags goes into the frame when the second is added.
+/// BPF programs cannot write that field, but the kernel reloads it from the frame when it pops a
+/// VLAN tag out of the frame. So this pushes two tags and pops them again. One would not do: a tag
+/// moves from the metadata into the frame only when a second tag is pushed.
 #[inline(never)]
 pub fn retype(skb: *mut __sk_buff, ethertype_be: u32) -> u32 {
     const VLAN_BE: u16 = 0x8100_u16.to_be();
@@ -234,12 +238,13 @@ pub fn to_peer(ctx: &TcContext, config: &Config, to: u32) -> Verdict {
     if ifindex(ctx) == LOOPBACK {
         // The host's packets are at an egress hook, where `bpf_redirect_peer` is not available.
         if exceeds_mtu(skb(ctx), to) == 0 {
-            // The mark tells `to_task` that the rules have been applied.
+            // The mark tells `to_task` that network policy has already been applied.
             crate::host::mark(ctx);
             return to_link(to);
         }
-        // The link would drop the packet. A redirect to its peer would not, but that needs a
-        // program at an ingress: that of the VXLAN device, or outside a cluster the link's own.
+        // The packet exceeds the veth's MTU, so the veth would drop it. `bpf_redirect_peer` would
+        // deliver it, but works only at an ingress hook. So detour through the ingress of the VXLAN
+        // device, or of the veth itself if the node is not in a cluster.
         let eth: EthHeader = read(ctx, 0).ok_or(Counter::DropHelper)?;
         let dst = Mac::new(mac::DETOUR, to.into()).words();
         write(ctx, 0, EthHeader { dst, src: eth.dst, ..eth })?;

@@ -31,14 +31,14 @@ use crate::{
 const AUDIT: u32 = policy::AUDIT as u32;
 const _: () = assert!(INBOUND == policy::INBOUND as u32 && OUTBOUND == policy::OUTBOUND as u32);
 
-/// The per-packet state that the filter's steps share. The verifier does not track these fields, so
-/// it walks each step once.
+/// The per-packet state that the filter's steps share. It lives in a map, whose contents the
+/// verifier does not track, so the verifier walks each step only once.
 #[repr(C)]
 pub struct Check {
     query: Query,
     /// The identity of the interface's task.
     own: u64,
-    /// The identity of a [`peer::TASK`].
+    /// The peer's identity, if the peer is a [`peer::TASK`].
     other: u64,
     /// The packet's direction, and the bits of [`peer`].
     bits: u32,
@@ -47,7 +47,8 @@ pub struct Check {
     relation: u32,
     /// A constant of [`connections::source`].
     source: u32,
-    /// The direction whose rules forbid the connection, perhaps with [`AUDIT`], or 0.
+    /// The direction whose rules forbid the connection, or 0 if it is allowed. [`AUDIT`] is set too
+    /// if the violation is only counted.
     violation: u32,
 }
 
@@ -112,7 +113,8 @@ fn read_connection<A: Family>(skb: *mut aya_ebpf::bindings::__sk_buff, ip: &mut 
     ip.check.relation = relation::<A>(protocol, is_parsed, ip.tcp_flags, ip.icmp[0]);
     ip.observed = Tuple { ..ip.tuple };
     settle(ip);
-    // An error for anybody but the quoted packet's sender could carry data past the rules.
+    // An ICMP error belongs to the quoted connection only if it goes to the quoted packet's sender.
+    // Otherwise forged errors could carry data past the rules.
     if ip.is(shape::TRANSPORT)
         && ip.is_error()
         && let Some(quoted) = quote::read_any::<A>(&TcContext::new(skb), L3)
@@ -144,7 +146,8 @@ fn decide<A: Family>(ip: &mut Ip<A>) {
     if check.bits & EXTERNAL == 0 {
         query.address_kind = 0;
     }
-    // A masqueraded task has the node's address, but is not the node.
+    // A masqueraded packet from a task has the node's address, but must not match the rules that
+    // allow the node.
     let is_forwarded = is_inbound && check.bits & peer::IS_FORWARDED != 0;
     if check.bits & peer::IS_UNSEEN != 0 && !is_forwarded {
         query.also |= also::NODE_IF_LOCAL;
@@ -152,8 +155,9 @@ fn decide<A: Family>(ip: &mut Ip<A>) {
     check.violation = rules::violation(query);
 }
 
-/// Applies the rules of both ends to a connection to a published port of the client's own node. The
-/// backend's node cannot do its part, because it sees only this node's address.
+/// Applies both the client's and the backend's rules when a client connects to a published port of
+/// its own node. The backend's node cannot apply the backend's rules, because it sees this node's
+/// address instead of the client's.
 #[inline(always)]
 fn decide_at_own_port<A: Family>(ctx: &TcContext, ip: &mut Ip<A>) {
     let Ip { check, observed, .. } = ip;
@@ -178,7 +182,8 @@ fn decide_at_own_port<A: Family>(ctx: &TcContext, ip: &mut Ip<A>) {
         return;
     }
 
-    // In audit mode the rules of both ends can be violated.
+    // In audit mode the rules of both ends can be violated, so count the backend's violation before
+    // the client's overwrites it.
     count_violation(ctx, ip);
     let Ip { check, observed, .. } = ip;
     check.violation = 0;

@@ -126,7 +126,8 @@ fn turn_v6<const AT: usize>(ctx: &TcContext, own: u64, reason: &mut Counter) -> 
 fn answer_v6<const AT: usize>(ctx: &TcContext, own: u64) -> Result<(), Counter> {
     let start =
         header::<[u8; probe::HEADERS_V6 - L3]>(ctx, AT).ok_or(Counter::DropProbe)?.cast::<u8>();
-    // SAFETY: as in `answer`.
+    // SAFETY: all four headers end within the bytes that were just checked, and none overlaps
+    // another; see `packet::read` about alignment.
     let (outer, vxlan, inner, head) = unsafe {
         (
             &mut *start.cast::<OuterV6>(),

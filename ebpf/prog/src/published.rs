@@ -24,15 +24,16 @@ pub fn reserved<A: Address>(protocol: u8, port_be: u16) -> Option<&'static Publi
     if found.flags & PUBLISHED_HELD == 0 && in_family { Some(found) } else { None }
 }
 
-/// Like [`reserved`], but excludes the ports of idle services, which are left to the host's stack.
+/// Like [`reserved`], but excludes the ports of services that are scaled to zero. Their packets are
+/// left to the host's stack.
 #[inline(always)]
 pub fn port<A: Address>(protocol: u8, port_be: u16) -> Option<&'static Published> {
     reserved::<A>(protocol, port_be).filter(|found| found.flags & PUBLISHED_IDLE == 0)
 }
 
-/// Returns the entry of a packet's destination port, unless the port is bound to other places.
-/// `link` is the link that a client came in by, or 0 for this host and its tasks. The caller must
-/// still check that the address is local.
+/// Returns the entry of a packet's destination port, unless the port is restricted to other
+/// addresses or links. `link` is the link that a client came in by, or 0 for this host and its
+/// tasks. The caller must still check that the address is local.
 #[inline(always)]
 pub fn called<A: Address>(tuple: &Tuple<A>, link: u32) -> Option<&'static Published> {
     let found = port::<A>(tuple.protocol, tuple.dport_be)?;
@@ -40,7 +41,7 @@ pub fn called<A: Address>(tuple: &Tuple<A>, link: u32) -> Option<&'static Publis
     (!is_bound::<A>(found) || is_bound_to(key, tuple.dst, link)).then_some(found)
 }
 
-/// Whether a port answers only at its bindings in this family.
+/// Whether a port is restricted to specific addresses or links in this family.
 #[inline(always)]
 pub fn is_bound<A: Address>(published: &Published) -> bool {
     published.flags & if A::IS_V6 { PUBLISHED_BOUND6 } else { PUBLISHED_BOUND4 } != 0
@@ -53,8 +54,8 @@ pub fn is_bound_to<A: Address>(port: PublishedKey, address: A, link: u32) -> boo
         .is_some_and(|only| *only == 0 || link == 0 || *only == link)
 }
 
-/// The service and the target that a port leads to at one of this node's addresses. The result has
-/// no flags.
+/// The service and the target port behind a published port at one of this node's addresses. The
+/// result has no flags.
 #[inline(always)]
 pub fn owner<A: Address>(protocol: u8, port_be: u16, address: A) -> Option<Published> {
     let V6 { prefix_be, interface_be } = V6::narrow(address.wide());

@@ -43,7 +43,8 @@ fn quoted<A: Family>(ctx: &TcContext, offset: usize) -> Option<Tuple<A>> {
 /// The changes that translate an ICMP error. A checksum in the quoted transport header is left as
 /// it is, because hosts do not check it.
 pub struct Change<A> {
-    /// The end of the error that belongs to the service. In the quoted packet it is the other end.
+    /// Whether the service is the error's source or its destination. In the quoted packet it is the
+    /// opposite end.
     pub end: End,
     /// The service's new address.
     pub addr: A,

@@ -28,8 +28,8 @@ pub enum Refusal {
     NoRoute = 2,
 }
 
-/// The verdict on a packet that a tunnel with this MTU must not carry. `None` if the packet fits,
-/// or if the tunnel is to fragment its own packet.
+/// The verdict on a packet that is too big for a tunnel with this MTU. `None` if the packet fits,
+/// or if it is to be sent anyway in a fragmented outer packet.
 #[inline(always)]
 pub fn oversize<A: Family>(
     ctx: &TcContext,
@@ -41,8 +41,9 @@ pub fn oversize<A: Family>(
     if encap::fits(ctx, ip.headers, mtu) {
         return None;
     }
-    // An IPv6 sender never goes below the minimum MTU, so an error would not help. And the host
-    // would apply an error on `lo` to all of its traffic to itself.
+    // A "too big" error must not be sent in two cases. An IPv6 sender never goes below the minimum
+    // MTU, so an error would not help. And an error on `lo` would lower the MTU for all of the
+    // host's traffic to itself.
     let must_carry =
         ifindex(ctx) == LOOPBACK || A::IS_V6 && encap::fits(ctx, ip.headers, icmp6::MTU_MIN);
     // Linux does not fragment a VXLAN device's packets over IPv6.
@@ -160,8 +161,9 @@ fn write_reset<A: Family>(ctx: &TcContext, ip: &Ip<A>) -> Option<()> {
     *tcp = if tcp.flags & TCP_ACK != 0 { reset::tcp_header(tcp) } else { reset::refusal(tcp) };
     let (pseudo, own) = reset::sums_between(ip.tuple.src, ip.tuple.dst, tcp);
     turn_ethernet(ctx)?;
-    // If the segment's checksum is offloaded, so is the reset's. Only the kernel knows that, and it
-    // adds the second sum only to a checksum that is not offloaded.
+    // The reset inherits checksum offload from the segment, and only the kernel knows whether it is
+    // on. So add the sums separately: the kernel always adds `pseudo`, but adds `own` only to a
+    // checksum that is not offloaded.
     let at = at + TCP_CHECKSUM;
     ctx.l4_csum_replace(at, 0, pseudo.into(), u64::from(BPF_F_PSEUDO_HDR) | 2).ok()?;
     ctx.l4_csum_replace(at, 0, own.into(), 2).ok()

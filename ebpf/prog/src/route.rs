@@ -16,12 +16,15 @@ use crate::{
 /// Marks a result of [`link_to`] as an MTU. No link index has this bit, since an index is a
 /// positive `int`.
 const LOW_MTU: u32 = 1 << 31;
-/// What [`link_to`] returns for a routed task's packet that has no route.
+/// What [`link_to`] returns if there is no route for a packet that a task on a routed network sends
+/// from its own IPv6 address.
 const UNROUTABLE: u32 = LOW_MTU;
 
-/// Sends a packet to its client. If it is too big for the route, as for one through a VPN, it
-/// becomes the error that names the MTU, and goes back to its task. That task then fragments its
-/// next packets, which a program cannot do.
+/// Sends a packet to its client.
+///
+/// A packet that is too big for the route, such as a route through a VPN, is turned into an ICMP
+/// error with the MTU and sent back to its task. That task then fragments its next packets, which a
+/// BPF program cannot do.
 #[inline(always)]
 pub fn to_client<A: Family>(
     ctx: &TcContext,
@@ -31,12 +34,13 @@ pub fn to_client<A: Family>(
 ) -> Verdict {
     let len = match segment(ctx) {
         0 => ctx.len().saturating_sub(L3 as u32),
-        // SCTP's parts have sizes of their own.
+        // The segments of an SCTP GSO packet have no common size, so skip the MTU check.
         BY_FRAGMENTS => 0,
         payload => payload.saturating_add(ip.headers.into()),
     };
-    // The look-up assumes that the packet came from the uplink. The kernel requires a link with
-    // forwarding enabled, which the uplink has because replies to tasks arrive there.
+    // The route look-up pretends that the packet came from the uplink, because the kernel requires
+    // an input link with forwarding enabled. The uplink has it enabled, since replies to tasks
+    // arrive there.
     let link = link_to(skb(ctx), config, ip, len);
     if link & LOW_MTU == 0 {
         host::mark(ctx);
@@ -45,7 +49,7 @@ pub fn to_client<A: Family>(
         return Ok(REDIRECT);
     }
     if A::IS_V6 && link == UNROUTABLE {
-        // The task may have an IPv4 address to fall back to.
+        // There is no IPv6 route. Refuse at once, so that the task can fall back to IPv4.
         refuse::at_once(ctx, ip, Refusal::NoRoute, Counter::DropIpv6)?;
     } else {
         refuse::too_big(ctx, ip, link & !LOW_MTU)?;
@@ -55,7 +59,7 @@ pub fn to_client<A: Family>(
     }
     let verdict = errors::from_client::<A, L3>(ctx, config, ip, way);
     // A packet that came out of a tunnel may still have its encapsulation flags, which only the
-    // device clears.
+    // VXLAN device clears.
     way.by_device = 1;
     verdict.unwrap_or(Err(Counter::DropTooBig))
 }

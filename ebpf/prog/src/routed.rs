@@ -1,7 +1,8 @@
 //! Routed networks, whose tasks use their own IPv6 addresses outside the cluster.
 //!
-//! Such an address also belongs to its task's `gw0`, which is on the ingress network. So any node
-//! can deliver a packet for it as the routing mesh would, but without flows or translation.
+//! Such an address also belongs to the task's default-route interface `gw0`, which is on the
+//! ingress network. So any node can deliver a packet for the address as the routing mesh would, but
+//! without flows or translation.
 
 use aya_ebpf::programs::TcContext;
 use mesh_ebpf_abi::{
@@ -24,7 +25,7 @@ use crate::{
     translate,
 };
 
-/// The `gw0` that has this routed address.
+/// The endpoint id of the task interface (`gw0`) that has this address of a routed network.
 #[inline(always)]
 pub fn owner<A: Family>(config: &Config, address: A) -> Option<u64> {
     if !A::IS_V6 || config.flags & CONFIG_ROUTED == 0 {
@@ -34,7 +35,7 @@ pub fn owner<A: Family>(config: &Config, address: A) -> Option<u64> {
     (found.kind == ADDR_ENDPOINT).then_some(found.endpoint)
 }
 
-/// Whether this is the routed address of a `gw0`.
+/// Whether `address` is the externally routed IPv6 address of `endpoint`, a task's `gw0` interface.
 #[inline(always)]
 pub fn is_of<A: Family>(config: &Config, endpoint: &Endpoint, address: A) -> bool {
     A::IS_V6 && A::of_endpoint(endpoint) == address && !guard::is_gateway_peer_any(config, address)
@@ -50,7 +51,9 @@ pub fn pass_hop(ctx: &TcContext) -> Result<(), Counter> {
     if is_local(ip.src) || is_local(ip.dst) {
         return Err(Counter::DropIpv6);
     }
-    // A packet for a task that has just gone may reach a published port: see `mesh::ingress`.
+    // A packet for a task that has just gone may be rebalanced to a backend of a published port.
+    // There, equal addresses mark a local client and would bypass network policy: see
+    // `mesh::ingress`.
     if { ip.src } == { ip.dst } {
         return Err(Counter::DropSourceAddr);
     }
@@ -63,7 +66,7 @@ pub fn pass_hop(ctx: &TcContext) -> Result<(), Counter> {
     Ok(())
 }
 
-/// Sends a packet to the `gw0` with this id, on any node.
+/// Sends a packet to the task interface (`gw0`) with this endpoint id, on any node.
 #[inline(always)]
 pub fn deliver<A: Family>(
     ctx: &TcContext,
@@ -84,7 +87,7 @@ pub fn deliver<A: Family>(
     way.forward(config, id, config.node, endpoint, ip)
 }
 
-/// Sends a packet to a `gw0` on this node.
+/// Sends a packet to a task's `gw0` interface on this node.
 #[inline(always)]
 pub fn to_local<A: Family>(
     ctx: &TcContext,

@@ -39,7 +39,7 @@ pub fn claim<T>(map: &PerCpuArray<Slots<T>>) -> Option<Claim<T>> {
 }
 
 /// Like [`claim`], but two programs never share a slot, however they are preempted. The cipher
-/// needs that, because one program would send the other's clear text.
+/// needs that, because with a shared slot one program could send the other's clear text.
 #[inline(always)]
 pub fn claim_atomically<T>(map: &PerCpuArray<Slots<T>>) -> Option<Claim<T>> {
     const { assert!(align_of::<T>() >= align_of::<u32>()) };
@@ -50,9 +50,10 @@ pub fn claim_atomically<T>(map: &PerCpuArray<Slots<T>>) -> Option<Claim<T>> {
 fn take<T, const ATOMIC: bool>(map: &PerCpuArray<Slots<T>>) -> Option<Claim<T>> {
     let slots = map.get_ptr_mut(0)?;
     // SAFETY: the entry lives as long as the map, no other CPU uses it, and the index is below 4.
-    // The marks are aligned as `T` is. Unless `ATOMIC`, reading them and setting one is not atomic,
-    // which would cost every packet. A program that interrupts this one frees its slot before this
-    // one resumes, unless it is preempted too.
+    // The `taken` flags are aligned as `T` is. Without `ATOMIC`, testing and setting a flag are
+    // separate steps, because an atomic operation would slow every packet. A program that
+    // interrupts between them frees its slot before this program resumes, unless it is preempted
+    // too.
     unsafe {
         let marks = (&raw mut (*slots).taken).cast::<u8>();
         let is_taken = |index| usize::from(marks.add(index).read_volatile());
@@ -90,7 +91,7 @@ impl<T> Deref for Claim<T> {
 impl<T> DerefMut for Claim<T> {
     #[inline(always)]
     fn deref_mut(&mut self) -> &mut T {
-        // SAFETY: as above.
+        // SAFETY: the slot is taken, so nobody else uses it.
         unsafe { &mut *self.value }
     }
 }
@@ -98,7 +99,7 @@ impl<T> DerefMut for Claim<T> {
 impl<T> Drop for Claim<T> {
     #[inline(always)]
     fn drop(&mut self) {
-        // SAFETY: as above.
+        // SAFETY: this claim still owns the slot and its flag.
         unsafe { self.taken.write_volatile(0) };
     }
 }

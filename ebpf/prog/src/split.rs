@@ -1,7 +1,9 @@
-//! Fragmenting the packets of a clear tunnel over IPv6, which the kernel's VXLAN device refuses.
+//! Fragments the packets of an unencrypted tunnel over IPv6, which the kernel's VXLAN device
+//! refuses to do.
 //!
-//! A program sends the first fragment itself, and a copy of the whole packet to its own node. The
-//! program on the VXLAN device removes what has been sent from that copy, and does the same.
+//! A BPF program sends the first fragment itself, and a copy of the whole packet to its own node.
+//! The program on the VXLAN device removes the bytes already sent from that copy, and repeats both
+//! steps.
 
 use aya_ebpf::{
     bindings::{
@@ -37,11 +39,12 @@ use crate::{
 
 /// The offset of a fragment's payload.
 const PAYLOAD: usize = L4_V6 + FragmentHeader::LEN;
-/// The length of that payload. Fragments of the minimum MTU fit every path.
+/// The length of a fragment's payload. Fragments have IPv6's minimum MTU, so they fit every path.
 const CHUNK: usize = icmp6::MTU_MIN as usize - V6::HEADER - FragmentHeader::LEN;
 /// How many bytes are summed at a time.
 const BLOCK: usize = 256;
-/// How many blocks a packet with an unfinished checksum may have. They hold a jumbo frame.
+/// The most blocks that are summed to finish an offloaded checksum. This is enough for a jumbo
+/// frame.
 const BLOCKS: usize = 36;
 
 /// Sends the first fragment of the tunnel packet for an inner frame. Returns an encoded verdict.
@@ -62,8 +65,8 @@ pub fn resume(skb: *mut __sk_buff) -> i32 {
     if advance(skb) == 0 { encode(Err(Counter::DropHelper)) } else { send(skb) }
 }
 
-/// Finishes a checksum that was left to a device, which could not do so for fragments. Returns 0 on
-/// failure.
+/// Computes an offloaded checksum now, because a device cannot do so once the packet is fragmented.
+/// Returns 0 on failure.
 #[inline(never)]
 fn finish_checksum(skb: *mut __sk_buff) -> u32 {
     let ctx = &TcContext::new(skb);
@@ -102,7 +105,7 @@ fn cancel(skb: *mut __sk_buff, past: u32) -> u32 {
 fn finished(skb: *mut __sk_buff, start: u32) -> u32 {
     let mut block = core::mem::MaybeUninit::<[u64; BLOCK / 8]>::uninit();
     let (block, mut sum, mut at) = (block.as_mut_ptr().cast::<u64>(), 0, start);
-    // The round after the last block finds the end.
+    // One extra iteration is needed to notice the end of the packet after the last block.
     for _ in 0..BLOCKS + 1 {
         let rest = opaque(TcContext::new(skb).len().saturating_sub(at) as usize);
         if rest == 0 {
@@ -135,7 +138,8 @@ fn wrap(skb: *mut __sk_buff, way: &Way) -> i32 {
     let wrap = || {
         let config = config()?;
         let (_, vtep, _) = encap::receiver_v6(config, way)?;
-        // Without the flags of a tunnel, because the kernel does not resize a tunnel's packet.
+        // Pass no encapsulation flags, because the kernel would then refuse to resize the packet
+        // into fragments.
         let room = (ENCAP_V6 + FragmentHeader::LEN) as i32;
         ctx.adjust_room(room, BPF_ADJ_ROOM_MAC, 0).map_err(|_| Counter::DropTooBig)?;
         if retype(skb, V6::ETHERTYPE.to_be().into()) == 0 {

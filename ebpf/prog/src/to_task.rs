@@ -1,4 +1,5 @@
-//! `to_task`: filters what the host's stack sends or routes to a `gw0` with rules.
+//! `to_task`: applies network policy to the packets that the host's stack sends or routes to a
+//! task's default-route interface (`gw0`). It runs only for tasks that have rules.
 
 use aya_ebpf::programs::TcContext;
 use mesh_ebpf_abi::Counter;
@@ -19,8 +20,8 @@ fn arrived_by(ctx: &TcContext) -> u32 {
     unsafe { (*skb(ctx)).ingress_ifindex }
 }
 
-/// Whether another program has sent the packet: `from_task` as its answer to the task, or `host_lo`
-/// after it has applied the rules.
+/// Whether another of our BPF programs has sent the packet: `from_task` as its answer to the task,
+/// or `host_lo` after it has applied network policy.
 #[inline(always)]
 pub fn is_from_program(ctx: &TcContext) -> bool {
     arrived_by(ctx) == ifindex(ctx) || arrived_by(ctx) == 0 && host::is_marked(ctx)
@@ -35,7 +36,8 @@ pub fn run<A: Family>(ctx: &TcContext, Work { ip, .. }: &mut Work<A>) -> Verdict
         return Ok(PASS);
     }
     ip.parse(ctx, L3)?;
-    // The host created these fragments itself, and the task cannot use them without the first.
+    // Fragments after the first pass unchecked. The host created them itself, and the task cannot
+    // use them without the first fragment, which is checked.
     if !ip.is(shape::LATER) {
         let forwarded = if arrived_by(ctx) == 0 { 0 } else { peer::IS_FORWARDED };
         interface::routed_by_host(ctx, ip, port, peer::HOST | forwarded)?;

@@ -22,13 +22,14 @@ use mesh_ebpf_core::trace::{self, Frame};
 
 use crate::maps::{COUNTERS, config};
 
-/// Not 0 in the traced copy; set by the loader.
+/// Nonzero in the copy of the BPF programs that is loaded for a trace. The loader sets it.
 #[unsafe(no_mangle)]
 pub static TRACING: Global<u64> = Global::new(0);
 
 #[map]
 static TRACE_FILTER: Array<Filter> = Array::with_max_entries(1, 0);
-/// The loader of the traced copy raises the capacity.
+/// The capacity of 1 is a placeholder, which the loader raises when it loads the BPF programs for a
+/// trace.
 #[map]
 static TRACE_EVENTS: Queue<Event> = Queue::with_max_entries(1, 0);
 /// This CPU's current event for each hook (`AT_*`). Hooks can nest: a program that sends a copy of
@@ -75,7 +76,7 @@ pub fn before(skb: *mut __sk_buff, place: u32) {
     // SAFETY: the context is valid for the program's run.
     (event.ifindex, event.frame) = unsafe { ((*skb).ifindex, (*skb).len) };
     count(event, 0);
-    // SAFETY: as above.
+    // SAFETY: the context is valid for the program's run.
     if place == AT_FROM_SEALED && unsafe { (*skb).tc_index } == DECRYPTED {
         let counted = &mut event.counted[Counter::BpfDecrypted as usize];
         *counted = counted.wrapping_sub(1);
@@ -105,7 +106,7 @@ pub fn after(skb: *mut __sk_buff, place: u32, action: i32) {
     let lacks_ethernet = is_l3_device(event.place) && matches!(Skb(skb).word(0) >> 28, 4 | 6);
     read(skb, u32::from(!lacks_ethernet), &mut event.after);
     count(event, u32::MAX);
-    // The reader detects an overflow by finding the queue full.
+    // A failed push needs no counter: the reader detects an overflow by finding the queue full.
     let _ = TRACE_EVENTS.push(&*event, 0);
 }
 
@@ -120,7 +121,8 @@ const fn is_l3_device(place: u32) -> bool {
     matches!(place, AT_FROM_BARE | AT_TO_BARE)
 }
 
-/// Stores this CPU's counters if `since` is 0. If it is all ones, stores their increase instead.
+/// Stores this CPU's counters in the event. `since` is a mask: 0 stores their current values, and
+/// all ones stores their increase over the values stored before.
 #[inline(never)]
 fn count(event: &mut Event, since: u32) {
     for (index, counted) in (0..Counter::CAPACITY).zip(&mut event.counted) {

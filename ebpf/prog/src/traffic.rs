@@ -1,6 +1,7 @@
 //! Counts connections by their peers and port.
 //!
-//! Most packets cost one look-up in an array. Only the others reach [`table`].
+//! Most packets belong to a recently seen connection, and cost only one look-up in an array. Only
+//! packets with something new to count reach [`table`].
 
 mod table;
 
@@ -38,16 +39,17 @@ use crate::{
     scratch::{self, Slots},
 };
 
-/// The flag aligns the array to a page, so that no set straddles two cache lines.
+/// A set-associative cache of recently seen connections. `BPF_F_MMAPABLE` aligns the array to a
+/// page, so that no set straddles two cache lines.
 #[map]
 static TRAFFIC_RECENT: Array<Set> = Array::with_max_entries(RECENT_SETS, BPF_F_MMAPABLE);
 #[map]
 static TRAFFIC_SCRATCH: PerCpuArray<Slots<Sighting>> = PerCpuArray::with_max_entries(1, 0);
 
-/// A packet that has something to count.
+/// The details of a packet that changes the connection counts.
 #[repr(C)]
 struct Sighting {
-    /// The identity of the observed end.
+    /// The identity of the workload at whose interface the packet was seen.
     own: u64,
     /// The identity of a [`peer::TASK`], or the VNI of a [`peer::EMPTY_VIP`].
     other: u64,
@@ -58,13 +60,15 @@ struct Sighting {
     report: u32,
     /// The directions in which this end counts the connection.
     counted: u32,
-    /// The connection, with the observed end as its source. IPv4 addresses are mapped.
+    /// The connection, with the end at this interface as its source. IPv4 addresses are in their
+    /// IPv4-mapped form.
     tuple: Tuple<V6>,
     update: table::Update,
 }
 
 global! {
-    /// Counts the connection of a packet at a [`place`](crate::interface::place).
+    /// Counts a packet's connection. [`place`](crate::interface::place) packs the link, the
+    /// direction and the kind of peer.
     pub fn observe(ctx, ip: &mut Ip<A>; place: u64, own: u64, other: u64)
     = try_observe as traffic_observe4, traffic_observe6
 }
@@ -80,13 +84,15 @@ fn try_observe<A: Family>(
     let Some(packet) = classify(ctx, ip, place as u32) else { return 0 };
     settle(ip);
     let (link, bits) = ((place >> 32) as u32, place as u32);
-    // A refused or forbidden attempt has a slot of its own, because its next packet may pass.
+    // A refused or forbidden attempt gets a separate cache slot, because the same connection's next
+    // packet may pass and must then be counted too.
     let slot = link | bits & (peer::IS_REFUSED | peer::VIOLATION);
     let fingerprint = traffic::fingerprint(&ip.observed, slot);
     let violation = (bits & peer::VIOLATION) >> peer::VIOLATION_SHIFT;
     let (mut packet, mut counted) = (packet, peer::counted(bits));
     if violation != 0 {
-        // Each packet counts as the connection's SYN, which always gets a slot and counts once.
+        // Treat every packet that violates the policy as a SYN. A SYN always gets a cache slot, and
+        // repeated SYNs count only once.
         counted = if bits & peer::IS_PUBLISHED != 0 { OUTBOUND } else { violation & DIRECTIONS };
         packet = bits & EXTERNAL | counted | TCP | OPENS;
     }
@@ -113,7 +119,8 @@ fn try_observe<A: Family>(
     1
 }
 
-/// Fills in [`Ip::observed`] and returns the packet's bits, if it belongs to a connection.
+/// Fills in [`Ip::observed`] and returns the packet's `traffic::packet` flags, or `None` if it
+/// belongs to no connection.
 #[inline(always)]
 fn classify<A: Family>(ctx: &TcContext, ip: &mut Ip<A>, bits: u32) -> Option<u32> {
     const SYN_ACK: u8 = TCP_SYN | TCP_ACK;
@@ -136,7 +143,8 @@ fn classify<A: Family>(ctx: &TcContext, ip: &mut Ip<A>, bits: u32) -> Option<u32
     if bits & peer::IS_CLIENT != 0 {
         packet &= !OPENS;
     } else if bits & peer::IS_UNSEEN != 0 && ip.tcp_flags & SYN_ACK == SYN_ACK {
-        // The task's SYN-ACK stands for the SYN that no program saw.
+        // The SYN reached the task through the host's stack, where our BPF programs may not have
+        // seen it. So count the task's SYN-ACK as that SYN.
         packet = (packet ^ DIRECTIONS) | OPENS;
     }
     Some(packet)

@@ -43,7 +43,7 @@ pub fn end<A: Family>(
     if A::translate(ctx, end, addr, port_be) == 0 { Err(Counter::DropHelper) } else { Ok(()) }
 }
 
-/// Rewrites one port of such a packet, if it differs.
+/// Rewrites one port of a packet that [has ports](Ip::has_ports), unless it has that value already.
 #[inline(always)]
 pub fn port<A: Family>(
     ctx: &TcContext,

@@ -36,14 +36,17 @@ pub const ENCRYPTED: u8 = 2;
 #[repr(C)]
 pub struct Frame {
     pub eth: EthHeader,
-    /// The frame's VNI. A TAP supplies none, so there this is the ingress network's VNI, or 0 if
-    /// that network is not encrypted. Decryption has checked `06` and `0a` frames against it, and
-    /// other frames use their endpoint's VNI.
+    /// The frame's VNI.
+    ///
+    /// Frames from the packet process's TAP carry none. For them this is the ingress network's VNI,
+    /// or 0 if that network is not encrypted. Decryption has already checked that routing mesh
+    /// frames had that VNI, and other frames use their endpoint's VNI instead.
     pub vni: u32,
-    /// The outer source address of a clear frame over IPv4.
+    /// The outer source address of an unencrypted frame over IPv4.
     pub vtep: u32,
-    /// The sending node, identified by its keys or by its outer IPv6 source. This is 0 for a clear
-    /// frame over IPv4, and for a frame from a TAP, whose sender was checked during decryption.
+    /// The sending node, identified by its keys or by its outer IPv6 source. This is 0 for an
+    /// unencrypted frame over IPv4, and for a frame from the packet process's TAP, whose sender was
+    /// checked during decryption.
     pub node: u64,
     /// The outer header's DSCP and ECN, or 0 if a device has already handled them.
     pub tos: u8,
@@ -101,7 +104,7 @@ pub fn from_sealed<A: Family>(ctx: &TcContext, work: &mut Work<A>) -> Verdict {
     receive::<A, ENCRYPTED>(ctx, config, work)
 }
 
-/// Handles a packet that [`crate::link::sort`] has identified as clear VXLAN.
+/// Handles a packet that [`crate::link::sort`] has identified as unencrypted VXLAN.
 #[inline(always)]
 pub fn from_underlay<A: Family>(ctx: &TcContext, work: &mut Work<A>) -> Verdict {
     receive::<A, DIRECT>(ctx, config()?, work)
@@ -138,12 +141,13 @@ fn receive<A: Family, const VIA: u8>(
         _ => ip.parse(ctx, L3)?,
     }
     if ip.is_fragment() {
-        // A fragment may have to be held, which is done without its outer headers.
+        // A fragment may have to be stored until its datagram's first fragment arrives. It is
+        // stored without outer headers, so let the VXLAN device remove them first.
         if VIA == DIRECT {
             return Ok(PASS);
         }
-        // Only one of `node` and `vtep` is set. The last term keeps clear frames apart from all
-        // others, whose MAC has been verified.
+        // Identify the sender. Only one of `node` and `vtep` is set. The top bit marks unencrypted
+        // frames, so that their fragments never match fragments whose source MAC has been verified.
         let node = frame.node | u64::from(frame.vtep) | u64::from(VIA == DEVICE) << 63;
         let origin = Origin { node, mac: Mac::from_words(frame.eth.src).0 };
         if let Some(verdict) = fragments::arrive(ctx, L3, ip, datagram, origin, role::LATER) {
@@ -154,7 +158,8 @@ fn receive<A: Family, const VIA: u8>(
         mac::ENDPOINT => unicast::<A, VIA>(ctx, config, frame, ip, dst),
         mac::MESH_FORWARD => mesh::forwarded::<A, VIA>(ctx, config, frame, ip, way, dst),
         mac::MESH_RETURN => mesh::returned::<A, VIA>(ctx, config, frame, ip, dst),
-        // Only local decryption sets this kind, so it is valid only on the TAP.
+        // Only this node's decryption writes this kind of MAC, so it is valid only on the packet
+        // process's TAP.
         mac::MESH_RELAYED if VIA == ENCRYPTED && frame.node == 0 => {
             mesh::forwarded::<A, VIA>(ctx, config, frame, ip, way, dst)
         }

@@ -49,7 +49,8 @@ pub fn from_client<A: Family>(
         let (id, hairpin) = (value.endpoint, value.state & FLOW_STATE_HAIRPIN != 0);
         let reply = flow::is_hairpin_reply(value.state);
         match get!(ENDPOINTS, &id) {
-            // The backend is gone. Its replacement accepts a datagram, or resets a connection.
+            // The backend is gone, so balance the packet again. The new backend will accept a
+            // datagram, or reset a TCP connection.
             None => entry.forget(key),
             Some(endpoint) => {
                 if !entry.advance(key, reply, flags, now) {
@@ -182,7 +183,8 @@ fn forward<A: Family>(
     }
     translate::end(ctx, ip, End::Destination, A::of_endpoint(endpoint), dport)?;
     if hairpin {
-        // The task must not see itself as the client: the answer would not come back here.
+        // The task is its own backend, so use the VIP as the source. A reply to the task's own
+        // address would stay inside its namespace, and would not be translated back.
         translate::end(ctx, ip, End::Source, vip, sport)?;
         translate::ethernet(ctx, backend, Mac::GATEWAY)?;
         count(Counter::ToLocal);

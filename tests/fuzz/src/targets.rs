@@ -259,7 +259,8 @@ fn text(data: &[u8]) {
 fn bindings(text: &str) {
     let Ok(bindings) = text.parse::<Bindings>() else { return };
     let written = bindings.to_string();
-    // A link with a name like `a` is written `a::80` for a target port, which reads as an address.
+    // Only bindings to addresses must round-trip. A binding to a link named `a` with target port 80
+    // is printed as `a::80`, which parses as an IPv6 address.
     if bindings.0.iter().all(|binding| matches!(binding.place, Place::Address(_))) {
         assert_eq!(written.parse(), Ok(bindings), "{written}");
     }

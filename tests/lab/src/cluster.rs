@@ -23,8 +23,8 @@ pub(crate) const MANAGER_PORT: u16 = 2377;
 /// How long nodes may take to be Ready. We promise 10 s, but allow more for a loaded machine.
 const READY_TIMEOUT: Duration = Duration::from_secs(60);
 
-/// The address that a manager advertises. A manager in a home serves only the nodes of its own LAN,
-/// so it advertises its private address.
+/// The address that a manager advertises. A manager behind a home router serves only the nodes of
+/// its own LAN, so it advertises its private address.
 fn advertised_address(record: &Record, node: &Member) -> IpAddr {
     match record.layout.shape(&node.name) {
         Shape::Home(_) => record.layout.local_address(node).into(),

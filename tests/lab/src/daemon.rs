@@ -123,7 +123,8 @@ fn overrides(own: &str, lab_wide: &str) -> bool {
 /// Waits until a node's daemon answers on its socket.
 pub(crate) fn wait_until_up(places: &Places, node: &str) -> Result<()> {
     let socket = places.socket(node);
-    // Until it has joined its cgroup the process does not count as the daemon.
+    // `pid` finds the daemon only once it has joined its cgroup. So a missing pid proves an exit
+    // only after the pid has been seen.
     let mut seen = false;
     let waited = wait_for(&format!("a response from {node}'s daemon"), START_TIMEOUT, || {
         let ping = http::send(&socket, "GET", "/_ping", b"", Duration::from_secs(5));

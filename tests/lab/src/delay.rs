@@ -36,8 +36,8 @@ pub(crate) fn remove(link: &str) {
     let _ = tools::ip(&format!("link del dev {}", device(link)));
 }
 
-/// Delays a node's link as the lab's record specifies, until its devices are removed. Prints
-/// `ready` once packets are being delayed, or else the error in one line.
+/// Delays the packets of a node's link as the lab's record specifies, until the TAP devices are
+/// removed. Prints `ready` once packets are being delayed, or else the error in one line.
 ///
 /// # Errors
 /// When the devices or the filters cannot be created.
@@ -93,8 +93,9 @@ pub(crate) fn divert(link: &str, kind: libc::c_int) -> Result<End> {
     Ok(End { device, link: open_behind_hooks(link).context("open a packet socket")? })
 }
 
-/// Opens a socket whose packets skip the link's filter and its egress programs. The programs have
-/// already seen each packet, and would mistake a task's re-sent reply for the host's own packet.
+/// Opens a socket whose packets skip the link's tc filter and its egress BPF programs. Those
+/// programs have already seen each packet before its delay, and would mistake a task's re-sent
+/// reply for the host's own packet.
 #[expect(unsafe_code, reason = "nix does not wrap PACKET_QDISC_BYPASS")]
 fn open_behind_hooks(link: &str) -> Result<PacketSocket> {
     /// See packet(7).

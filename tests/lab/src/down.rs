@@ -36,8 +36,8 @@ pub fn down(name: &LabName) -> Result<bool> {
         };
         attempt(machine::kill_cgroup(&places.cgroup));
         let members = existing_members(name, &places)?;
-        // Remove the router last. Deleting its links also deletes their other ends, in machines of
-        // which nothing else is left.
+        // Remove the router last. Deleting its veths also deletes their peers, even in machines
+        // that can no longer be found by their namespace or cgroup.
         for member in members.iter().filter(|m| *m != "router").chain([&"router".to_owned()]) {
             attempt(remove_machine(name, &places, member));
         }

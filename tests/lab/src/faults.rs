@@ -9,8 +9,8 @@
 //! the link, and are set again when it returns. Without netem, a process delays the packets (see
 //! [`delay`]).
 //!
-//! A node that is not flat has no port on the switch. Its packets are dropped at the far end of its
-//! own link, by rules that match the other machine's address.
+//! A node behind the router, a VPN or NAT has no port on the switch. Its packets are dropped at the
+//! far end of its own link, by rules that match the other machine's address.
 
 use std::{collections::BTreeMap, fs::File, str::FromStr, time::Duration};
 
@@ -43,7 +43,7 @@ const GSO_SEGMENTS_IMPAIRED: &str = "1";
 pub struct Share(u32);
 
 impl Share {
-    /// 100 %, in the unit of the rules for nft.
+    /// 100 % in parts per million, the unit that the nftables rules use.
     const ALL: u32 = 1_000_000;
 }
 
@@ -278,8 +278,8 @@ impl Faults {
         };
         for (from, to) in partition.iter().flat_map(Partition::cuts) {
             let (source, target) = (layout.place(from), layout.place(to));
-            // The nodes of a home share one public address, so only its own link identifies such a
-            // node.
+            // Nodes behind the same home router share one public address. So packets for one of
+            // them must be matched on its own link, not by their destination address.
             if target != Place::Flat && (source == Place::Flat || layout.home_of(to).is_some()) {
                 let from = addresses(layout, from, target);
                 add(target, "postrouting", format!("oifname {to:?} ip saddr {from} drop"));
@@ -390,7 +390,7 @@ fn table_of(place: Place) -> (String, &'static str) {
     (place.far_end(), if switched { "bridge" } else { "inet" })
 }
 
-/// The addresses that packets of `machine` have on a link that leads to `place`, as an nft set.
+/// The addresses by which a node that is attached at `place` sees `machine`, as an nft set.
 fn addresses(layout: &Layout, machine: &str, place: Place) -> String {
     let client = [CLIENT, vpn::CLIENT];
     let mut all = match machine {

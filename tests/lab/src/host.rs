@@ -60,7 +60,7 @@ impl Places {
         })
     }
 
-    /// The lab's record.
+    /// The file that holds the lab's persisted description.
     #[must_use]
     pub fn record(&self) -> PathBuf {
         self.run.join("lab.json")

@@ -43,7 +43,8 @@ pub struct UpOptions {
     pub registry: bool,
 }
 
-/// The persisted description of a lab. Everything else is found by name.
+/// The persisted description of a lab. Its namespaces, cgroups and files are not listed, because
+/// they are found by the lab's name.
 #[derive(Debug, Clone, Serialize, Deserialize)]
 pub(crate) struct Record {
     pub(crate) topology: Topology,
@@ -106,7 +107,8 @@ impl Lab {
         Self::up_shaped(name, options, &Shapes::default(), progress)
     }
 
-    /// Like [`Self::up`], but nodes may have shapes other than flat.
+    /// Like [`Self::up`], but `shapes` may put nodes behind the router, a VPN or NAT instead of on
+    /// the common switch.
     ///
     /// # Errors
     /// Also when the shapes name an unknown node, or put a manager where a node cannot call it.
@@ -297,7 +299,7 @@ impl Lab {
         Ok(member)
     }
 
-    /// A node's shape.
+    /// How a node is attached to the underlay.
     ///
     /// # Errors
     /// When there is no such node.

@@ -6,8 +6,8 @@
 //! lives in the host's own namespaces: links are created in the router's namespace and moved from
 //! there, so a lab that dies half-way leaves no link behind.
 //!
-//! A node whose [`Shape`] is not flat is not on that switch itself: it is behind the
-//! router, or behind the gateway of its site.
+//! A node's [`Shape`] says how it is attached. A *flat* node is directly on the switch. Any other
+//! node is behind the router, or behind the NAT gateway of a private network (a *site*).
 //!
 //! Every resource of a lab is named after the lab. `down` finds resources by name and not through
 //! the lab's record, so it also removes a lab whose `up` was killed.

@@ -175,7 +175,8 @@ pub(crate) fn set_port(far_end: &File, node: &str, up: bool) -> Result<()> {
     inside(far_end, async |handle| set_link(&handle, node, up).await)
 }
 
-/// Removes a node's links, with both their ends. Only a flat node has a second one.
+/// Removes a node's links, with both their ends. Only a `flat` node, which is directly on the
+/// underlay switch, has a second link.
 pub(crate) fn remove_port(far_end: &File, node: &str, flat: bool) -> Result<()> {
     let second = flat.then(|| second_port(node));
     inside(far_end, async |handle| {

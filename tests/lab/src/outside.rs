@@ -243,7 +243,8 @@ pub fn answer(query: &[u8], size_max: usize) -> Option<Vec<u8>> {
     let (rcode, question_end, records) = match parsed {
         _ if opcode != 0 => (code::NOT_IMPLEMENTED, 12, Vec::new()),
         None => (code::FORMAT, 12, Vec::new()),
-        // `meshctl doctor` asks for the root, which any resolver knows.
+        // `meshctl doctor` queries the root zone, which any real resolver answers, so do not refuse
+        // it.
         Some(q) if q.name.is_empty() => (code::NO_ERROR, q.end, Vec::new()),
         Some(q) if q.name != ZONE && !q.name.ends_with(&format!(".{ZONE}")) => {
             (code::REFUSED, q.end, Vec::new())

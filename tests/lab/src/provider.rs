@@ -1,7 +1,8 @@
-//! Connects the nodes that are not flat, as their providers would.
+//! Connects the nodes that are behind the router, a VPN or NAT, as their network providers would.
 //!
-//! The underlay switch stands for the internet. The sites' gateways are attached to it, beside the
-//! flat nodes. Routed nodes and the VPN are attached to the router, which is the default gateway.
+//! The underlay switch stands for the internet. The NAT gateways are attached to it, beside the
+//! ordinary nodes. Nodes with a routed /32 address and the VPN are attached to the router, which is
+//! the default gateway.
 
 use std::net::Ipv4Addr;
 
@@ -159,8 +160,9 @@ impl Provider<'_> {
         if links::on_thread_in(&client, || Ok(nix::net::if_::if_nametoindex(link).is_ok()))? {
             return Ok(());
         }
-        // The client keeps the source address that tasks know it by. Answers to that address come
-        // over its other link, which a strict reverse-path filter would not accept.
+        // Over the VPN, the client keeps its usual source address, by which tasks know it. Replies
+        // to that address arrive on its Ethernet link instead, so reverse-path filtering must be
+        // loose.
         let (loose, own) = ([("ipv4/conf/all/rp_filter", "2")], vpn::CLIENT);
         self.tunnel("client", own)?;
         self.configure("router", &loose, "")?;
@@ -171,11 +173,13 @@ impl Provider<'_> {
         )
     }
 
-    /// Starts a machine's forwarder, and brings both its devices up.
+    /// Starts the process that forwards a machine's VPN packets, and brings the devices at both
+    /// ends up.
     fn tunnel(&self, name: &str, address: Ipv4Addr) -> Result<()> {
         machine::start_helper(&self.record.meshctl, self.lab, self.places, "vpn", name)?;
         let (link, port, mtu, router) = (vpn::LINK, vpn::port(name), vpn::MTU, vpn::ROUTER);
-        // The queue is long because packets wait in it while the forwarder waits for a processor.
+        // The queue is long because packets wait in it while the VPN's forwarding process waits for
+        // a CPU.
         let up = format!("mtu {mtu} txqueuelen 4096 up");
         let far =
             format!("address add {router} peer {address}/32 dev {port}\nlink set {port} {up}");

@@ -21,7 +21,8 @@ use crate::{
 
 /// The last octet of a node that has a private network to itself.
 const SOLE_HOST_OCTET: u8 = 5;
-/// The offset from a home's first public address to its second. No node has so high a last octet.
+/// The offset from a home router's first public address to its second. No node has so high a last
+/// octet, so the second address is always free.
 const RENUMBER_OFFSET: u8 = 100;
 /// The longest name of a group.
 const GROUP_MAX: usize = 16;
@@ -156,7 +157,7 @@ pub(crate) enum Place {
     Flat,
     /// To the router.
     Routed,
-    /// To the router, through a forwarder.
+    /// To the router, through the process that simulates a VPN.
     Vpn,
     /// To a site's switch, where the node has this address.
     Site(SiteId, Ipv4Addr),
@@ -168,7 +169,8 @@ impl Place {
         if self == Self::Vpn { vpn::LINK } else { links::UPLINK }
     }
 
-    /// The namespace that the other end is in, without the lab's name.
+    /// The name of the namespace that holds the far end of the node's link, without the lab's
+    /// prefix.
     pub(crate) fn far_end(self) -> String {
         self.site().map_or_else(|| "router".to_owned(), SiteId::name)
     }
@@ -178,7 +180,8 @@ impl Place {
     }
 }
 
-/// Where the nodes of a lab are attached. Nodes that are not listed are flat.
+/// Where the nodes of a lab are attached. Nodes that are not listed are directly on the underlay
+/// switch.
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub(crate) struct Layout {
     places: BTreeMap<String, Place>,
@@ -201,7 +204,8 @@ impl Layout {
         Ok(layout)
     }
 
-    /// Adds a node to the layout. `node` has the addresses that it would have as a flat node.
+    /// Adds a node to the layout. `node` has the addresses that it would have directly on the
+    /// underlay switch.
     pub(crate) fn add(&mut self, node: &Member, shape: &Shape, underlay: Family) -> Result<()> {
         let number = last_octet(node.address);
         let place = match shape {
@@ -235,8 +239,8 @@ impl Layout {
         self.sites.retain(|id, _| places.values().any(|place| place.site() == Some(*id)));
     }
 
-    /// Whether a site still uses this node's last octet as its id. A site can outlive its first
-    /// node, and no new node may take that octet meanwhile.
+    /// Whether a site (a private network) still uses this node's last address octet as its id. A
+    /// site can outlive its first node, and no new node may take that octet meanwhile.
     pub(crate) fn holds_number_of(&self, node: &Member) -> bool {
         self.sites.contains_key(&SiteId(last_octet(node.address)))
     }
@@ -272,7 +276,7 @@ impl Layout {
         }
     }
 
-    /// The nodes that are not flat.
+    /// The nodes that are not directly on the underlay switch.
     pub(crate) fn shaped(&self) -> impl Iterator<Item = (&str, Place)> {
         self.places.iter().map(|(name, place)| (name.as_str(), *place))
     }
@@ -281,13 +285,14 @@ impl Layout {
         self.sites.get(&site).map(|site| site.gateway)
     }
 
-    /// The home that a node is in.
+    /// The node's private network, if the node is behind a home router.
     pub(crate) fn home_of(&self, node: &str) -> Option<SiteId> {
         let site = self.place(node).site()?;
         matches!(self.gateway(site)?, Gateway::Home(_)).then_some(site)
     }
 
-    /// Gives a home the other of its two public addresses, and returns the old and the new one.
+    /// Switches a home router to the other of its two public addresses, and returns the old and the
+    /// new one.
     pub(crate) fn renumber(&mut self, id: SiteId) -> Result<(Ipv4Addr, Ipv4Addr)> {
         let site = self.sites.get_mut(&id).context("there is no such site")?;
         let Gateway::Home(old) = site.gateway else { bail!("a cloud's addresses cannot change") };
@@ -297,7 +302,8 @@ impl Layout {
         Ok((old, new))
     }
 
-    /// Returns the named node, with the address at which others see it. Only flat nodes have IPv6.
+    /// Returns the named node, with the address at which others see it. Only nodes directly on the
+    /// underlay switch have IPv6.
     pub(crate) fn node(&self, name: &str) -> Option<Member> {
         let flat = Member::named(name)?;
         let address = match self.place(name) {

@@ -1,8 +1,8 @@
-//! The gateway of a site: a cloud's 1:1 NAT, or a home's router.
+//! The gateway of a site (a private network): a cloud's 1:1 NAT, or a home router.
 //!
 //! It is a network namespace without a process. Its link `wan` is on the underlay switch, and its
 //! bridge `lan` has a port for each node. So every site has routes and connection tracking of its
-//! own, and all homes can use the same subnet.
+//! own, and all home networks can use the same subnet.
 
 use std::{net::Ipv4Addr, os::fd::AsRawFd};
 
@@ -80,7 +80,7 @@ pub(crate) fn translate(lab: &LabName, layout: &Layout, site: SiteId) -> Result<
     let nodes: Vec<_> = nodes.collect();
     inside(lab, site, || {
         tools::nft(&rules(gateway, &nodes))?;
-        // These exist only once a rule has loaded connection tracking.
+        // The conntrack sysctls exist only once a rule has loaded connection tracking.
         tools::sysctls(&[("netfilter/nf_conntrack_tcp_be_liberal", "1")])?;
         if let Gateway::Home(_) = gateway {
             tools::sysctls(&[
@@ -119,8 +119,8 @@ fn rules(gateway: Gateway, nodes: &[(Ipv4Addr, Ipv4Addr)]) -> String {
             outward += &format!("oifname wan snat to {public} fully-random\n");
         }
     }
-    // The input chain keeps a home from answering unsolicited packets and from hairpinning. Invalid
-    // packets are dropped, because they would otherwise pass untranslated.
+    // The input chain keeps the home router from answering unsolicited packets and from
+    // hairpinning. Invalid packets are dropped, because they would otherwise pass untranslated.
     format!(
         "table ip gateway
         delete table ip gateway

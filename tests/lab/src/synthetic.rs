@@ -69,13 +69,14 @@ impl Drop for SyntheticNode {
 }
 
 impl SyntheticNode {
-    /// The VIP of the service that answers.
+    /// The VIP of the only service that has a real backend.
     pub const VIP: Ipv4Addr = address_at(VIPS + 1);
-    /// The number of backends of each other service.
+    /// The number of backends of each service other than the one at [`Self::VIP`].
     pub const BACKENDS: u32 = 10;
     /// The number of other nodes.
     pub const PEERS: u8 = 100;
-    /// One in this many of the other services publishes a port, beginning with the first.
+    /// Of the services with only synthetic backends, one in this many publishes a port, beginning
+    /// with the first.
     pub const PUBLISHED_EVERY: u32 = 5;
 
     /// Builds a node with this many services. `name` is the prefix of its namespaces' names.

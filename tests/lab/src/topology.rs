@@ -171,7 +171,7 @@ pub struct Member {
     pub role: Role,
     /// The IPv4 address at which others see it: the public one, if it is behind NAT.
     pub address: Ipv4Addr,
-    /// Its IPv6 address; `::` for a node that is not flat, which has none.
+    /// Its IPv6 address; `::` for a node behind the router, a VPN or NAT, which has none.
     pub address6: Ipv6Addr,
 }
 
@@ -241,7 +241,8 @@ impl Member {
         }
     }
 
-    /// Like [`Self::host_of_mac`], but for the address at which others see a node of any shape.
+    /// Like [`Self::host_of_mac`], but takes the IP address at which others see a node, however it
+    /// is attached.
     pub(crate) fn host_of_address(address: &[u8]) -> Option<u8> {
         match *address {
             [192, 0, 2, host] | [100, 64, 0, host] if host > 10 => Some(host),
@@ -301,7 +302,8 @@ impl FromStr for Family {
 pub enum Families {
     /// No machine has an IPv6 address or an IPv6 route.
     Ipv4,
-    /// The client, the router and the flat nodes have addresses of both families.
+    /// The client, the router and the nodes directly on the underlay switch have addresses of both
+    /// families.
     #[default]
     DualStack,
     /// No machine has an IPv4 address or an IPv4 route.

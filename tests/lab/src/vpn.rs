@@ -40,8 +40,8 @@ pub(crate) fn port(machine: &str) -> &str {
     if machine == "client" { "client-vpn" } else { machine }
 }
 
-/// Runs as the forwarder of a machine until one of its devices is removed. Prints `ready` once the
-/// devices exist, or else the error in one line.
+/// Copies packets between the two TUN devices of a machine's VPN link, until one of them is
+/// removed. Prints `ready` once the devices exist, or else the error in one line.
 ///
 /// # Errors
 /// When the devices cannot be created.

@@ -20,7 +20,8 @@ use crate::{
 
 group!("affinity": a_client_keeps_its_backend, near_backends_come_first);
 
-/// Changes the service's labels with the stock CLI. A virtual machine has only `meshctl`.
+/// Changes the service's labels with Docker's CLI, or with `meshctl` in a virtual machine, which
+/// lacks Docker's CLI.
 fn relabel(c: &Cluster, flag: &str, label: &str) -> Result<()> {
     let program = if in_vm() { "meshctl" } else { "docker" };
     c.client(program, "m1", &["service", "update", "--detach", flag, label, "web"])?.ok().map(drop)

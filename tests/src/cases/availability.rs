@@ -26,7 +26,8 @@ const WEB: &str = "--publish 8080:80 --stop-grace-period 5s";
 /// The timeout for rolling out a few tasks, including their drain, on a busy machine.
 const ROLLOUT_TIMEOUT: Duration = Duration::from_secs(60);
 
-/// Five nodes are Ready in under 10 s. The case is in this group because its lab starts alone.
+/// Five nodes are Ready in under 10 s. The case is in this group because no other lab runs while
+/// this group's lab starts, so the timing is reliable.
 fn ready_in_time(c: &Cluster) -> Result<()> {
     ensure!(c.startup_time < Duration::from_secs(10), "the lab took {:?}", c.startup_time);
     let nodes = c.api("GET", "/nodes")?;
@@ -181,7 +182,8 @@ fn a_late_node_fails_no_request(c: &Cluster) -> Result<()> {
     c.lab.end_daemon("w2", DaemonSignal::Stop)?;
     c.lab.restart_daemon_with("w2", &["--fault-apply-late", "3000"])?;
     let report = c.web(&format!("--replicas 3 {WEB}")).and_then(|()| {
-        // The node also applies the new service three seconds late.
+        // w2 applies every change three seconds late, including this new service. Wait for it
+        // before starting the load.
         eventually("the port on w2", SOON, || c.fetch("client", "http://192.0.2.22:8080/"))?;
         under_load(c, || {
             scale(c, 5)?;

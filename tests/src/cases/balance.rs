@@ -65,12 +65,12 @@ pub(super) fn web(c: &Cluster, options: &str) -> Result<()> {
     Ok(())
 }
 
-/// Returns the path from the client to a node's published echo port.
+/// Returns a dialer from the client to a node's published echo port.
 pub(super) fn dialer(c: &Cluster, node: &str) -> Result<Dialer> {
     Ok(Dialer::outside(c, c.lab.node(node)?.address, ECHO))
 }
 
-/// Returns the path from `web.1` to the echo port at its own service's VIP.
+/// Returns a dialer from `web.1` to the echo port at its own service's VIP.
 fn vip_dialer(c: &Cluster) -> Result<Dialer> {
     let to = SocketAddr::new(c.vips("web", "app")?[0], 7);
     Ok(Dialer { from: netns(c, &c.wait_running("web", 3)?[0])?, to })
@@ -107,7 +107,8 @@ pub(super) fn balance_by(c: &Cluster, algorithm: &str, weights: Weights) -> Resu
     Ok(())
 }
 
-/// One path to the service, with the connections that stay open on it throughout the case.
+/// One way of reaching the service (its published port or its VIP), with the connections that stay
+/// open through it for the whole case.
 struct Trial {
     dialer: Dialer,
     held: Vec<Connection>,
@@ -121,7 +122,8 @@ type Model = fn(&Trial, Weights) -> Result<()>;
 
 fn algorithms_follow_their_models_and_change_live(c: &Cluster) -> Result<()> {
     const STEPS: [(&str, Weights, Model); 7] = [
-        // Least-connections comes first, while IPVS still tracks few closed connections.
+        // Test least-connections first, because IPVS counts closed connections as load too, and it
+        // tracks only few of them at the start.
         ("least-connections", EQUAL, check_least_loaded),
         ("least-connections", [1, 2, 3], check_least_loaded),
         ("round-robin", [1, 2, 3], |trial, _| check_round_robin(trial, EQUAL)),
@@ -156,7 +158,8 @@ fn algorithms_follow_their_models_and_change_live(c: &Cluster) -> Result<()> {
     Ok(())
 }
 
-/// Checks that in every round each task gets as many connections as its weight.
+/// Checks that in every full cycle through the tasks, each task gets as many connections as its
+/// weight.
 fn check_round_robin(trial: &Trial, weights: Weights) -> Result<()> {
     let answers = trial.dialer.answers(24)?;
     let mut rounds = answers.windows(weights.iter().sum());

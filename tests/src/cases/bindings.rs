@@ -33,7 +33,8 @@ networks:
 ";
 
 /// Waits until a port answers at those addresses of `m1` and `w1` for which `is_open` holds, and
-/// refuses clients at the others. A node calls its loopback addresses, and the client all others.
+/// refuses connections at the others. Loopback addresses are tested from the node itself, and all
+/// other addresses from the external client.
 fn wait_answers(c: &Cluster, port: u16, is_open: impl Fn(IpAddr) -> bool) -> Result<()> {
     let mut dialers = Vec::new();
     for node in ["m1", "w1"] {
@@ -41,7 +42,8 @@ fn wait_answers(c: &Cluster, port: u16, is_open: impl Fn(IpAddr) -> bool) -> Res
         let addresses = link_addresses(c, &c.lab.node(node)?)?;
         dialers.extend(addresses.into_iter().map(|address| Dialer::outside(c, address, port)));
     }
-    // A refusal proves something only after the nodes have published the port.
+    // Test the open addresses first. A refusal proves nothing until the nodes have published the
+    // port.
     let (open, closed): (Vec<_>, Vec<_>) =
         dialers.iter().partition(|dialer| is_open(dialer.to.ip()));
     for dialer in open {

@@ -65,7 +65,8 @@ fn ping(netns: &std::path::Path, address: &str) -> Result<()> {
     Ok(())
 }
 
-/// Returns how many packets the programs of a task's node encrypt and decrypt during its pings.
+/// Returns how many packets the BPF programs of a task's node encrypt and decrypt during the task's
+/// pings.
 fn pings_in_bpf(c: &Cluster, from: &Task, to: &str, address: &str) -> Result<[u64; 2]> {
     let (netns, fields) = (netns(c, from)?, ["BPFSentPackets", "BPFReceivedPackets"]);
     growth(c, (&from.node, to), fields, || ping(&netns, address))
@@ -84,7 +85,7 @@ pub(super) fn is_taken(c: &Cluster, from: &Task, to: &str, address: &str) -> Res
 
 fn is_not_taken(c: &Cluster, from: &Task, address: &str) -> Result<()> {
     let counted = pings_in_bpf(c, from, "w1", address)?;
-    // Probes may still try the path.
+    // The counts need not be zero, because the node's probes may still try the BPF path.
     ensure!(counted.iter().all(|count| *count < PINGS), "{counted:?} packets took the BPF path");
     Ok(())
 }
@@ -131,7 +132,8 @@ fn requests_take_the_bpf_path_and_bulk_does_not(c: &Cluster) -> Result<()> {
     Ok(())
 }
 
-/// The daemons are suspended meanwhile, or they would replace the processes at once.
+/// Pings must pass while the packet processes are stopped or dead. The daemons are suspended
+/// meanwhile, or they would replace those processes at once.
 fn single_packets_need_no_process(c: &Cluster) -> Result<()> {
     let (from, address) = pair(c)?;
     let netns = netns(c, &from)?;
@@ -197,7 +199,8 @@ fn an_explicit_aes_cipher_turns_the_bpf_path_off(c: &Cluster) -> Result<()> {
     Ok(())
 }
 
-/// The programs send without a UDP checksum, and the packet process sends with one.
+/// The router drops the packets that m1 encrypts in BPF, so m1 must fall back to the packet
+/// process. The rule tells them apart by the UDP checksum, which only the packet process sets.
 fn dropped_bpf_packets_cause_a_fallback(c: &Cluster) -> Result<()> {
     let (from, address) = pair(c)?;
     let table = "table bridge unsummed { chain forward { type filter hook forward priority 1; \

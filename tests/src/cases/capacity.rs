@@ -63,7 +63,7 @@ fn networks_grow_under_running_tasks(c: &Cluster) -> Result<()> {
     }
     held.echo()?;
     ensure!(ids(c, "web")?.is_superset(&before), "tasks were replaced");
-    // An open connection would keep its task draining.
+    // Close the connection, or its task would wait for it before stopping.
     drop(held);
     leave_all(c)
 }
@@ -86,7 +86,8 @@ fn two_thousand_services_are_published(c: &Cluster) -> Result<()> {
     }
     println!("    created in {:.1?}", begin.elapsed());
     for node in c.lab.nodes() {
-        // The last service is tried first: a node that serves it knows all others.
+        // Try the newest service first. Once a node serves it, the node knows all earlier services
+        // too.
         for port in PORTS.rev() {
             let dialer = Dialer::outside(c, node.address, port);
             if runs(port) {

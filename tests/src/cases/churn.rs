@@ -280,7 +280,8 @@ fn converged(c: &Cluster) -> Result<()> {
         let missing: Vec<_> = wanted.difference(&present).collect();
         ensure!(missing.is_empty(), "{} lacks {missing:?}", node.name);
         for extra in present.difference(&wanted) {
-            // An extra task may belong to a service whose tasks keep exiting.
+            // An extra task is allowed if the managers know it, because it may belong to a service
+            // whose tasks keep exiting.
             let known = list(&tasks).iter().any(|task| task["ID"] == extra.as_str());
             ensure!(known, "{} runs the unknown task {extra}", node.name);
         }

@@ -79,7 +79,8 @@ fn both_clients_create_the_same_spec(c: &Cluster) -> Result<()> {
         ensure!(networks[0][key] == networks[1][key], "{key}: {networks:?}");
     }
     ensure!(networks[0]["Internal"] == true && networks[0]["Labels"]["a"] == "b", "{networks:?}");
-    // Names and ports differ on purpose, by the client's index. Normalize them and the network id.
+    // Each client's names and ports contain its index, so they differ on purpose. Normalize them
+    // and the network id.
     let normalize = |value: &Value, network: &Value| {
         let id = network["Id"].as_str().unwrap_or_default();
         value.to_string().replace(id, "NETWORK")
@@ -506,8 +507,8 @@ const VALUES: &[(&str, &str)] = &[
     ("--user", "1"),
 ];
 
-/// If `surface.txt` lists a flag as due or refused, the daemon must refuse it from the stock CLI
-/// too, and not silently ignore it.
+/// If `surface.txt` lists a flag as `due` (not implemented yet) or `refused`, the daemon must
+/// refuse it from Docker's CLI too, and not silently ignore it.
 fn unsupported_flags_are_refused_from_docker_too(c: &Cluster) -> Result<()> {
     let table = include_str!("../../surface.txt");
     let verb = table.split("\n\n").flat_map(str::lines);

@@ -411,8 +411,8 @@ fn a_fixed_mac_stays_in_its_namespace(c: &Cluster) -> Result<()> {
         fixed.reaches("far", &peer_address)?;
         far.reaches("web", &vip)?;
         fixed.reaches("web", &vip)?;
-        // The echo reply arrives through the veth pair, where the kernel checks its destination
-        // MAC.
+        // Ping the VIP too. Its echo reply crosses the veth pair, where the kernel drops it unless
+        // it is addressed to the fixed MAC.
         let ping = format!("ping -c1 -W1 {vip}");
         eventually("the VIP's echo", SOON, || fixed.run(&ping)?.ok()).map(drop)
     };
@@ -478,7 +478,8 @@ fn attach_a_hundred(c: &Cluster, node: &str) -> Result<()> {
     let began = Instant::now();
     c.meshctl(node, "swarm leave")?.ok()?;
     println!("    the node left in {:.1?}", began.elapsed());
-    // The node itself reported that its attachments are gone: it has not been removed yet.
+    // The node is still listed in the cluster, so its attachments disappear only if it reported
+    // them gone when it left.
     wait_attached(c, &["peer"])?;
     ensure!(!all[0].has("eth0")? && !all[99].has("gw0")?);
     drop(peer);

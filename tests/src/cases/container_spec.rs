@@ -56,7 +56,8 @@ fn a_container_is_confined_as_its_spec_requires(c: &Cluster) -> Result<()> {
     c.in_task("held.1", &["touch", "/here"])?.refused(&["Read-only file system"])
 }
 
-/// An update that no node allows must not stop the running task.
+/// A task with a device runs only on a node that allows the device. A later update to
+/// `--privileged`, which no node allows, must be refused and leave the task running.
 fn a_device_needs_a_node_that_allows_it(c: &Cluster) -> Result<()> {
     let restart = |options: &[&str]| {
         c.lab.replace_daemon("w1", &c.lab.meshctl().with_file_name("meshd"), options)?;
@@ -85,7 +86,8 @@ fn a_device_needs_a_node_that_allows_it(c: &Cluster) -> Result<()> {
     result
 }
 
-/// Without these options a process may gain privileges, and the service's command runs as PID 1.
+/// With `--init` the service's command must not run as PID 1, and with `no-new-privileges` it must
+/// be unable to gain privileges.
 fn an_init_and_no_new_privileges(c: &Cluster) -> Result<()> {
     push(c, "busybox")?;
     c.meshctl(

@@ -28,12 +28,13 @@ group!("daemon_crash": a_daemon_may_die_at_any_step_of_a_container,
 
 const NODE: &str = "w1";
 const REPLICAS: usize = 2;
-/// New rounds start for this long. Each round kills the daemon twice: once while containers start,
-/// and once while they are removed.
+/// For how long the case starts new rounds. Each round kills the daemon twice: once while
+/// containers start, and once while they are removed.
 const ROUNDS: Duration = Duration::from_secs(20);
 /// Like [`ROUNDS`], for the case that kills the daemon once per round, during the image pull.
 const PULLS: Duration = Duration::from_secs(8);
-/// The number of downloaded bytes that count as one step.
+/// The number of downloaded bytes that count as one step of a pull. The daemon is killed after a
+/// chosen number of steps.
 const PIECE: u64 = 128 << 10;
 /// The fractional part of the golden ratio, in thousandths. Its multiples modulo 1000 are spread
 /// evenly, however many rounds there are.
@@ -73,13 +74,13 @@ fn list_below(directory: &Path, levels: u32, found: &mut Artifacts) {
         if levels > 1 && !written && entry.file_type().is_ok_and(|kind| kind.is_dir()) {
             list_below(&path, levels - 1, found);
         }
-        // A cgroup's control files appear together with its directory.
         found.insert(path.display().to_string());
     }
 }
 
 /// Runs `work`, and kills and restarts the daemon after `steps` steps, or when `work` returns if
-/// that is earlier. Returns the number of steps observed.
+/// that is earlier. A step is a file, cgroup or link that appears or disappears. Returns the number
+/// of steps observed.
 pub(super) fn kill_daemon_after(
     c: &Cluster,
     steps: u64,
@@ -194,7 +195,8 @@ fn a_daemon_may_die_at_any_step_of_a_container(c: &Cluster) -> Result<()> {
     let starts = kill_daemon_after(c, u64::MAX, || start(c))?;
     let ends = kill_daemon_after(c, u64::MAX, || baseline.end())?;
     println!("    {starts} steps to start, {ends} to end");
-    // The restarted daemon may not have learned yet that it no longer needs the network.
+    // Wait for the network's map entries to go: the restarted daemon may not have learned yet that
+    // it no longer needs the network.
     let all = eventually("the maps to be as before", SOON, || {
         let all = resources(c)?;
         let mut entries = all[NODE].lines().filter(|line| line.starts_with("{\"key\""));

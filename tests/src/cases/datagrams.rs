@@ -56,8 +56,8 @@ fn exchange(dialer: &Dialer, server_netns: &Path, size: usize) -> Result<()> {
 
 fn the_largest_datagrams_pass_on_every_path(c: &Cluster) -> Result<()> {
     c.network_via("meshctl", "--ipv6 app")?;
-    // A task whose published port is closed takes five seconds to count as running. So this one
-    // listens at first, and then leaves the port to the case.
+    // A task that does not listen on its published port takes five seconds to count as running. So
+    // this task listens for a second, and then frees the port for the test's own socket.
     let script = format!("timeout 1 meshctl whoami --udp {PORT}; exec sleep 86400");
     let options = format!(
         "--name far --network app --constraint node.hostname==w1 -p {PUBLISHED}:{PORT}/udp"
@@ -76,7 +76,8 @@ fn the_largest_datagrams_pass_on_every_path(c: &Cluster) -> Result<()> {
     let (link_addresses, outside) = (c.lab.addresses(&c.lab.node("m1")?), c.lab.member("client")?);
     let client = netns_path(&c.lab.name().netns("client"));
     for (node_address, outside) in link_addresses.into_iter().zip(c.lab.addresses(&outside)) {
-        // The client forbids fragmenting such a packet, until an ICMP error tells it the path MTU.
+        // This datagram fits the client's link but not the tunnel. The client sends it as
+        // unfragmentable, so it passes only after an ICMP error has told the client the path MTU.
         exchange(&Dialer::outside(c, node_address, PUBLISHED), &server_netns, ABOVE_TUNNEL_MTU)?;
         exchange(&from_task(c, &near, outside, PORT)?, &client, LARGEST)?;
     }

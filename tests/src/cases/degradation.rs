@@ -1,5 +1,5 @@
 //! Faults that make a service slow without breaking it. Their warnings need up to a minute of
-//! evidence, so these cases are in a long plan.
+//! evidence, so these cases run with the long tests.
 
 use anyhow::{Context, Result, ensure};
 use serde_json::Value;

@@ -37,7 +37,8 @@ impl<'a> Logs<'a> {
         Ok(Self(c, lengths.collect::<Result<_>>()?))
     }
 
-    /// Returns the lines that a node has logged since that moment and that contain one of `words`.
+    /// Returns the lines that contain one of `words` and that a node has logged since this `Logs`
+    /// was created.
     fn lines(&self, node: &str, words: &[&str]) -> Result<Vec<String>> {
         let log = fs::read(self.0.lab.places().log(node))?;
         let new = String::from_utf8_lossy(log.get(self.1[node]..).unwrap_or_default());
@@ -52,7 +53,7 @@ impl<'a> Logs<'a> {
 }
 
 fn far_nodes_are_steady_and_a_crash_is_noticed(c: &Cluster) -> Result<()> {
-    // A packet crosses the links of two nodes.
+    // A packet crosses the links of two nodes, so each link gets half of the delay and the loss.
     let half = Impairment {
         delay: Some(Duration::from_millis(75)),
         jitter: Some(Duration::from_millis(15)),
@@ -95,7 +96,8 @@ fn stays_steady(c: &Cluster) -> Result<()> {
     Ok(())
 }
 
-/// A daemon that has just started has not measured the round-trip time to its peers yet.
+/// A daemon that has just started has not measured the round-trip time to its distant peers yet. It
+/// must still not suspect that any of them has failed.
 fn a_started_daemon_suspects_no_peer(c: &Cluster) -> Result<()> {
     c.lab.end_daemon("w1", DaemonSignal::Kill)?;
     let logs = Logs::from_now(c)?;

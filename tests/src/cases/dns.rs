@@ -265,7 +265,8 @@ fn stacks_host_names_and_the_nodes_search_list(c: &Cluster) -> Result<()> {
         ensure!(host == *address, "db-2 is {host:?}, not {address}");
         let found = c.task_sh("shell.1", "getent ahostsv4 www")?;
         ensure!(found.starts_with("198.51.100.7"), "{found}");
-        // Like musl, dig sends the name without applying the search list.
+        // Like musl, dig sends the name without applying the search list, so our resolver must
+        // apply it.
         let found = dig(c, "+short www")?;
         ensure!(found.contains("198.51.100.7"), "www is {found:?}");
         Ok(())

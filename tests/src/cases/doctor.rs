@@ -49,7 +49,8 @@ fn wait_failures(c: &Cluster, args: &str, wanted: &[(&str, &str)]) -> Result<Vec
         let is_wrong = |row: &&String| row.contains(" failed ") || row.contains(" warning ");
         let others =
             rows.iter().filter(is_wrong).filter(|row| !wanted.iter().any(|w| row_matches(row, w)));
-        // The loss that an injected fault has caused is remembered for a while.
+        // Ignore rows about packet loss, which is still reported for a while after an injected
+        // fault has ended.
         let others: Vec<_> = others.filter(|row| !row.starts_with("loss ")).collect();
         ensure!(others.is_empty(), "{others:#?}");
         ensure!(status == i32::from(!wanted.is_empty()), "exit status {status}");

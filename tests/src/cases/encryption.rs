@@ -59,7 +59,8 @@ pub(super) fn connected(
     Ok((from, to, address))
 }
 
-/// Sends twenty HTTP requests, each containing the marker.
+/// Sends twenty HTTP requests. Each contains `MARKER`, the text that the underlay capture searches
+/// for.
 pub(super) fn send_marker(c: &Cluster, from: &Task, address: &str) -> Result<()> {
     for _ in 0..20 {
         c.fetch_in_task(&from.id, &format!("http://{address}/"))?;
@@ -67,8 +68,8 @@ pub(super) fn send_marker(c: &Cluster, from: &Task, address: &str) -> Result<()>
     Ok(())
 }
 
-/// The next case finds the marker on a clear network, which proves that the capture would detect it
-/// here.
+/// The text `MARKER` must not appear on the underlay. `networks_may_be_clear` finds it on an
+/// unencrypted network, which proves that the capture would detect it here.
 fn traffic_is_unreadable_on_the_wire(c: &Cluster) -> Result<()> {
     let (from, to, address) = pair(c, "")?;
     let wire = c.wire()?;
@@ -232,7 +233,7 @@ fn replayed_packets_are_dropped(c: &Cluster) -> Result<()> {
 
 /// Captures an encrypted packet between two tasks from the underlay, and returns its UDP payload.
 fn capture_esp(c: &Cluster, from: &Task, to: &Task, address: &str) -> Result<Vec<u8>> {
-    // Only a socket for all EtherTypes sees a packet before the programs decrypt it.
+    // Only a socket for all EtherTypes sees a packet before the BPF programs decrypt it.
     const ALL: u16 = 3;
     // The length of the Ethernet, IPv4 and UDP headers.
     const HEADERS: usize = 42;
@@ -400,7 +401,8 @@ fn a_node_that_cannot_encrypt_gets_no_task(c: &Cluster) -> Result<()> {
     let output = c.meshctl("m1", "service ps --no-trunc web")?.ok()?;
     // Match whole words, because an id may contain the node's name too.
     let on = |line: &&str| line.split_whitespace().any(|word| word == NODE);
-    // There may be no rejected task: once its peers find it unreachable, the node gets none.
+    // There may be no rejected task to check, because the node is given no tasks once its peers
+    // find it unreachable.
     if let Some(refused) = output.lines().find(on) {
         for word in ["Rejected", "network app is encrypted", "4500"] {
             ensure!(refused.contains(word), "{refused:?} lacks {word:?}");

@@ -235,7 +235,8 @@ fn a_healthy_cluster_gives_no_false_alarm(c: &Cluster) -> Result<()> {
 fn answers_name_their_object(c: &Cluster) -> Result<()> {
     c.network("app")?;
     c.network("back")?;
-    // No task on `back` runs on the querying task's node, so that node has no record of `db`.
+    // `w1` runs no task on the network `back`, so it has no record of `db`. Its DNS error must
+    // still say that `db` exists.
     let db = "--name db --network back --replicas 2 --constraint node.hostname==w2";
     c.service(db, "sleep infinity")?;
     let front = "--name front --network app --dns 192.0.2.1 --constraint node.hostname==w1";

@@ -53,14 +53,15 @@ fn each_connection_is_counted_once(c: &Cluster) -> Result<()> {
         let addresses = c.lab.addresses(&c.lab.node(node)?);
         dialers.extend(addresses.into_iter().map(|address| Dialer::outside(c, address, 8007)));
     }
-    // These first connections may need retries. The query makes every node take a reading, so the
-    // window that follows excludes them exactly.
+    // These first connections may need retries, so their number is unknown. The `flows` query makes
+    // every node read its counters now, so that the later `--since` excludes exactly these
+    // connections.
     dialers.iter().try_for_each(|dialer| answered(dialer)?.close().map(drop))?;
     flows(c, "")?;
     let since = format!("--since {:.6}", UNIX_EPOCH.elapsed()?.as_secs_f64());
     let before = scrape(c, "w1")?;
 
-    // The probes must add to none of the counts below.
+    // The probes of `doctor` and `trace` must not be counted as connections.
     for probe in ["doctor service called --from caller --port 7", "trace caller.1 called:7/udp"] {
         c.meshctl("m1", probe)?.ok()?;
     }
@@ -120,7 +121,7 @@ struct Follower {
 }
 
 impl Follower {
-    /// Returns once all nodes report their connections.
+    /// Starts the command, and returns once it is subscribed to all nodes.
     fn start(c: &Cluster, node: &str) -> Result<Self> {
         let mut command = c.host_command(c.lab.meshctl().to_owned(), node);
         command.args(["flows", "--follow", "--format", "json", "called"]);

@@ -1,4 +1,5 @@
-//! Outbound traffic: `gw0`, masquerading, and internal networks, which have no gateway.
+//! Outbound traffic: the tasks' default-route interface `gw0`, masquerading, and internal networks,
+//! which have no gateway.
 
 use anyhow::{Context, Result, ensure};
 
@@ -84,7 +85,7 @@ fn replies_without_a_network(c: &Cluster) -> Result<()> {
 }
 
 /// The external client uses a source address from the task's overlay subnet, and then one from the
-/// subnet of `ingress`.
+/// subnet of `ingress`. The task's replies must still reach the client.
 fn clients_in_the_tasks_subnets(c: &Cluster) -> Result<()> {
     c.network("--subnet 10.79.0.0/24 app")?;
     let ports = "--publish 8080:80 --publish mode=host,published=8081,target=80";

@@ -60,8 +60,9 @@ fn sh(c: &Cluster, script: &str) -> Result<String> {
 
 /// Faults that are injected together.
 struct Wave {
-    /// Whether the repair recreates links or moves services to other slots. Map entries that refer
-    /// to these by number then change, so only the number of entries is compared.
+    /// Whether the repair recreates links or gives services other indexes in the BPF maps. Map
+    /// entries that hold a link's or a service's index then change, so only the number of entries
+    /// is compared.
     recreates: bool,
     /// One shell command per fault. [`FaultInjector::prelude`] defines the variables and functions.
     faults: &'static [&'static str],
@@ -102,7 +103,8 @@ const WAVES: &[Wave] = &[
     recreates(&[
         "n ip link set eth0 down; n ip link set eth0 name lost0",
         "n ip link set gw0 netns $HOST",
-        // The daemon may repair the deletion before the second command runs.
+        // Try twice, because `ip link add` fails if the daemon has already recreated the deleted
+        // link.
         "swap() { ip link del mesh-vxlan; ip link add mesh-vxlan type vxlan id 9 dstport 4789; }; \
          swap || swap",
     ]),
@@ -185,7 +187,8 @@ const WAVES: &[Wave] = &[
         "clobber BINDINGS",
         "clobber CONFIG",
         "clobber LOCAL_RANGES",
-        // The last map is compared in full, so the wait cannot end before its repair.
+        // Keep this map last. Its entries are compared in full and not just counted, so the test
+        // cannot stop waiting before the last fault is repaired.
         "clobber LOCAL_ADDRS",
     ]),
     in_place(&[
@@ -247,7 +250,8 @@ const WAVES: &[Wave] = &[
         "rm $ANY/maps/ADDRESSES",
         "rm $ANY/maps/ENDPOINTS",
         "rm $ANY/maps/PORTS",
-        // The daemon may pin the right map again between the two commands.
+        // Try twice, because pinning fails if the daemon has restored the right pin between the two
+        // commands.
         "swap() { rm $PINS/maps/NODES; bpftool map pin id $1 $PINS/maps/NODES; }; \
          other=$(map_id VTEPS); swap $other || swap $other",
         "rm $ANY/maps/SERVICES",
@@ -488,16 +492,19 @@ fn every_object_heals(c: &Cluster) -> Result<()> {
         ensure!(is_covered("/maps/"), "no fault removes the pin of {map}");
         let contents =
             ["erase ", "clobber ", "invent "].iter().filter(|verb| is_covered(verb)).count();
-        // These are arrays, whose entries cannot be deleted or added.
+        // The number of kinds of fault (erase, clobber, invent) that each map needs. `CONFIG` and
+        // `MAGLEV` are arrays, whose entries cannot be deleted or added.
         let least = match map {
             "CONFIG" | "MAGLEV" => 0,
             // The daemon cannot restore these keys, because an old counter would repeat nonces.
             "ESP_PEERS" | "ESP_INBOUND" => 0,
             // These maps are empty on this node, so there is no entry to delete or corrupt.
             "IPVS" | "FIXED_MACS" | "POLICY_NETNS" | "SHARED_PORTS" => 1,
-            // No service has rules here. The tests of `mesh_dataplane::policy` damage rule sets.
+            // These maps are unused here, because no service has network policy rules. The tests of
+            // `mesh_dataplane::policy` cover damaged rule sets.
             "POLICIES" | "POLICY_RULES" | "POLICY_RESOLVED" => 0,
-            // The kernel refuses a key whose prefix is longer than its address.
+            // `invent` cannot add an entry here: the kernel refuses a key whose prefix is longer
+            // than its address.
             "LOCAL_RANGES" => 2,
             _ => 3,
         };

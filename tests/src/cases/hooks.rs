@@ -24,8 +24,8 @@ esac
 "#;
 
 pub(super) fn install_hook(path: &Path, script: &str) -> Result<()> {
-    // Let a child process write the file. If this process held it open while another plan forks,
-    // executing it could fail with ETXTBSY.
+    // Let a child process write the file. If this process held it open while another test thread
+    // forks, executing it could fail with ETXTBSY.
     let mut install = Command::new("install");
     install.args(["-D", "/dev/stdin"]).arg(path);
     run(install, format!("#!/bin/sh\n{script}\n").as_bytes())?.ok().map(drop)

@@ -75,7 +75,8 @@ fn the_stock_cli_handles_images(c: &Cluster) -> Result<()> {
     c.docker("w1", "system df --verbose")?.ok()?;
     c.docker("w1", "rmi busybox")?.ok()?;
     for (node, action) in [("w1", "pull busybox:latest"), ("w2", &*format!("push {own}"))] {
-        // The stock CLI rounds `--until` down to whole seconds.
+        // Retry, because Docker's CLI rounds `--until` down to whole seconds and so may miss the
+        // newest event.
         eventually("the event", SOON, || {
             let output =
                 c.docker(node, "events --since 1h --until 0s --filter type=image")?.ok()?;
@@ -104,8 +105,8 @@ fn unused_images_are_collected(c: &Cluster) -> Result<()> {
     push(c, "nginx")?;
     c.docker("w1", "pull nginx")?.ok()?;
 
-    // The restarted daemon can never have enough free space, so it collects all images that it may.
-    // It must also protect the image of a task that it did not start itself.
+    // With a target of 100 % free space, the restarted daemon removes every image that it may. It
+    // must still keep the image of a task that was started before the restart.
     c.lab.restart_daemon_with("w1", &["--image-free-percent", "100"])?;
     eventually("the unused image to be collected", SOON, || {
         let left = ids(c, "w1", "redis")?;

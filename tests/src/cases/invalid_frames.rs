@@ -109,8 +109,8 @@ fn listen(c: &Cluster, task: &Task) -> Result<PacketSocket> {
     Lab::inside_netns(&netns(c, task)?, || {
         // Protocol 3 is ETH_P_ALL, which matches any EtherType.
         let socket = PacketSocket::open(if_nametoindex("eth0")?, 3)?;
-        // Nothing listens on the valid frame's port, so the task quotes it in an outgoing ICMP
-        // error.
+        // Ignore outgoing packets. Nothing listens on the valid frame's port, so the task sends an
+        // ICMP error that quotes the frame, marker included.
         socket.ignore_outgoing()?;
         Ok(socket)
     })

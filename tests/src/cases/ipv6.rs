@@ -1,5 +1,5 @@
-//! IPv6 between tasks, at published ports and to the outside. The cases use whichever families the
-//! lab's machines have. Their labs have the nodes `m1` and `w1`.
+//! IPv6 between tasks, at published ports and to external hosts. The cases use whichever families
+//! the lab's machines have. Their labs have the nodes `m1` and `w1`.
 
 use std::{
     collections::BTreeSet,
@@ -33,7 +33,7 @@ pub(super) fn link_addresses(c: &Cluster, node: &Member) -> Result<Vec<IpAddr>> 
     Ok(all)
 }
 
-/// Returns the path from a task to an address and port.
+/// Returns a dialer from a task to an address and port.
 pub(super) fn from_task(c: &Cluster, task: &Task, address: IpAddr, port: u16) -> Result<Dialer> {
     Ok(Dialer { from: netns(c, task)?, to: SocketAddr::new(address, port) })
 }
@@ -117,7 +117,8 @@ fn tasks_reach_each_other(c: &Cluster, from: &Task, tasks: &[Task]) -> Result<()
         let (dialer, mut nodes) = (from_task(c, from, vip, 7)?, BTreeSet::new());
         eventually(&format!("all tasks to answer {dialer}"), SOON, || {
             for connection in dialer.connect_many(tasks.len())? {
-                // A task that gets its own connection sees it come from the VIP.
+                // The source address is preserved, except when the caller is balanced to itself: it
+                // then sees the VIP as the source.
                 ensure!(
                     connection.preserves_source || connection.node == from.node,
                     "{connection:?}"
@@ -178,7 +179,8 @@ fn ports_answer(c: &Cluster) -> Result<()> {
     Ok(())
 }
 
-/// The outside sees a task at its node's address, in each family that the node has.
+/// Checks that external hosts see a task's connections come from its node's address, in each family
+/// that the node has.
 fn is_masqueraded(c: &Cluster, task: &Task) -> Result<()> {
     let outside = c.lab.addresses(&c.lab.member("client")?);
     for (own, outside) in c.lab.addresses(&c.lab.node(&task.node)?).into_iter().zip(outside) {
@@ -212,10 +214,12 @@ fn a_network_may_lack_ipv4(c: &Cluster) -> Result<()> {
     is_masqueraded(c, &front)
 }
 
-/// A client that gets no answer would wait for a timeout before it tries IPv4.
+/// An IPv6 client that cannot be served must be refused. If it got no answer, it would wait for a
+/// timeout before it tries IPv4.
 fn ipv6_clients_are_served_or_refused_at_once(c: &Cluster) -> Result<()> {
     needs_ipv6_outside(c)?;
-    // The stock CLI does not know the setting, and its updates must leave it on.
+    // Docker's CLI does not know `--publish-ipv6`, and its `swarm update` must leave that setting
+    // on.
     c.docker("m1", "swarm update --task-history-limit 5")?.ok()?;
     let web = start(c, ("web", "w1"), &format!("-p {ECHO}:7"), WHOAMI)?;
     start(c, ("old", "w1"), "-p 8008:7", "meshctl whoami --tcp 7 --ipv4-only")?;
@@ -237,7 +241,8 @@ fn ipv6_clients_are_served_or_refused_at_once(c: &Cluster) -> Result<()> {
     let (rows, _) = doctor(c, "m1", "service old")?;
     let explains = |row: &String| row.contains("IPv4") && row.contains("IPv6");
     ensure!(rows.iter().any(explains), "{rows:#?}");
-    // The task is on no network with IPv6, so its IPv6 address serves published ports alone.
+    // The task is on no network with IPv6, so it can answer IPv6 clients of published ports but
+    // cannot open IPv6 connections.
     from_task(c, &web, CLIENT6.into(), 7)?.is_closed()?;
 
     let before = ids(c, "web")?;
@@ -249,7 +254,8 @@ fn ipv6_clients_are_served_or_refused_at_once(c: &Cluster) -> Result<()> {
     Ok(())
 }
 
-/// One static route to any node is enough, and no port needs to be published.
+/// External hosts reach a task on a routed network at its own IPv6 address. One static route to any
+/// node is enough, and no port needs to be published.
 fn routed_tasks_keep_their_addresses(c: &Cluster) -> Result<()> {
     const SUBNET: &str = "2001:db8:71::/64";
     needs_ipv6_outside(c)?;

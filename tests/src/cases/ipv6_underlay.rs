@@ -209,7 +209,7 @@ fn keys_are_replaced(c: &Cluster) -> Result<()> {
     Ok(())
 }
 
-/// On a clear network the tasks' data is visible on the wire, and the MTU is larger.
+/// On an unencrypted network the tasks' data is visible on the wire, and the MTU is larger.
 fn a_clear_network_works(c: &Cluster) -> Result<()> {
     let tasks = tasks(c, "--opt encrypted=false")?;
     let [from, to, ..] = &tasks[..] else { anyhow::bail!("not two tasks") };

@@ -77,7 +77,8 @@ fn a_failed_job_is_reported(c: &Cluster) -> Result<()> {
     Ok(())
 }
 
-/// While the manager is down, slot 0 succeeds at its first start and slot 1 at its third.
+/// While the manager is down, the task of slot 0 succeeds at once, and the task of slot 1 fails
+/// twice first. The node must start them exactly once and three times.
 fn a_node_without_a_manager_restarts_only_failed_tasks(c: &Cluster) -> Result<()> {
     let dir = c.lab.places().state_dir("w1").with_file_name("job-marks");
     fs::create_dir_all(&dir)?;

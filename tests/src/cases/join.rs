@@ -168,7 +168,8 @@ fn a_new_cluster_has_the_configured_pools(c: &Cluster) -> Result<()> {
     leave_all(c)?;
     c.lab.replace_daemon("m1", &meshd, &[])?;
     let ingress = created?;
-    // The gateway range takes the pool's first four subnets.
+    // The range for the tasks' gateway interfaces takes the pool's first four subnets, so `ingress`
+    // gets the fifth.
     ensure!(ingress["IPAM"]["Config"][0]["Subnet"] == "10.77.1.0/26", "{ingress}");
     Ok(())
 }
@@ -208,7 +209,7 @@ fn nodes_join_over_ipv6(c: &Cluster) -> Result<()> {
     nodes.iter().try_for_each(|node| c.lab.restart_daemon_with(&node.name, &[]))
 }
 
-/// This plan's daemons receive encrypted traffic on port 4600.
+/// The daemons of this case's lab receive encrypted traffic on port 4600 instead of 4500.
 fn custom_ports_and_cipher_are_used(c: &Cluster) -> Result<()> {
     leave_all(c)?;
     let init = |port: u16| {
@@ -221,7 +222,7 @@ fn custom_ports_and_cipher_are_used(c: &Cluster) -> Result<()> {
         init(taken)?.refused(&[&taken.to_string(), "--data-path-port"])?;
     }
     init(5789)?.ok()?;
-    // The managers use that port among themselves too.
+    // The custom listen port, 2399, must also be used between managers.
     let output = c.meshctl("m1", "swarm join-token manager")?.ok()?;
     ensure!(output.contains(" 192.0.2.11:2399"), "{output}");
     let join_args = format!("--token {} 192.0.2.11:2399", token(c, "m1", "manager")?);
@@ -292,7 +293,8 @@ pub(super) fn names(c: &Cluster, manager: &str) -> Result<Vec<String>> {
     Ok(listed.lines().map(str::to_owned).collect())
 }
 
-/// Runs `case` with a node `w2` of this shape. No node is in a cluster before or after it.
+/// Runs `case` with a node `w2` that is attached to the underlay as `shape` says. No node is in a
+/// cluster before or after the case.
 pub(super) fn with_a_node(
     c: &Cluster,
     shape: &Shape,

@@ -1,8 +1,9 @@
 //! The two flow tables, and their previous versions while an upgrade migrates flows.
 //!
-//! The daemon then loads a copy of the programs with [`MIGRATING`] set. It finds an entry in either
-//! version and updates it where it is, which works because values grow only at their end. In the
-//! usual copy the verifier knows that the variable is 0, and removes all use of the old tables.
+//! During a migration the daemon loads a copy of the BPF programs with [`MIGRATING`] set. That copy
+//! looks for an entry in both versions of a table and updates it in place, which works because a
+//! new version only appends fields to the value. In the usual copy the verifier knows that the
+//! variable is 0, and removes all use of the old tables.
 
 use aya_ebpf::{
     Global,
@@ -17,7 +18,8 @@ const FLOW_ENTRIES: u32 = 1 << 20;
 /// The capacity for new and closing flows.
 const NEW_FLOW_ENTRIES: u32 = 1 << 18;
 
-/// Not 0 in the copy that uses both versions; set by the loader.
+/// Nonzero while an upgrade migrates flows, so that both the old and the new flow tables are used.
+/// The loader sets it.
 #[unsafe(no_mangle)]
 static MIGRATING: Global<u64> = Global::new(0);
 
@@ -25,7 +27,7 @@ static MIGRATING: Global<u64> = Global::new(0);
 static FLOWS: HashMap<FlowKey, Flow> = HashMap::with_max_entries(FLOW_ENTRIES, 0);
 #[map]
 static FLOWS_NEW: LruHashMap<FlowKey, Flow> = LruHashMap::with_max_entries(NEW_FLOW_ENTRIES, 0);
-/// The loader of the migrating copy replaces these two maps with the pinned old tables.
+/// Placeholders. During a migration, the loader replaces these two maps with the pinned old tables.
 #[map]
 static OLD_FLOWS: HashMap<FlowKey, FlowValue> = HashMap::with_max_entries(1, 0);
 #[map]
@@ -73,8 +75,9 @@ macro_rules! table {
             /// Removes an entry. Returns `false` if there was none.
             #[inline(always)]
             pub fn remove(key: &FlowKey) -> bool {
-                // Remove the old entry first. The daemon checks it again after it has made a copy,
-                // so either it sees that the entry is gone, or its copy is removed here.
+                // Remove the entry from the old table first. After the daemon has copied an entry
+                // to the new table, it checks the old table again. So either the daemon sees that
+                // the entry is gone, or its copy is removed here.
                 if is_migrating() && $old.remove(key).is_ok() {
                     let _ = $new.remove(key);
                     return true;

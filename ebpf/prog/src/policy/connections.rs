@@ -1,4 +1,4 @@
-//! Tracks the direction of each connection at a filtered interface.
+//! Tracks which end opened each connection, at the interfaces of tasks with network policy.
 //!
 //! A TCP connection without an entry is older than the task's first rule, or was evicted. Its
 //! direction is then read from the task's sockets, so neither case cuts an allowed connection.
@@ -39,7 +39,8 @@ static POLICY_DGRAMS: Table = Table::with_max_entries(DATAGRAMS_CAPACITY, 0);
 static POLICY_NETNS: HashMap<u32, i32> =
     HashMap::with_max_entries(POLICIES_CAPACITY, BPF_F_NO_PREALLOC);
 
-/// How the direction of a connection is known. An entry is written for the first three.
+/// How the direction of a connection is known. A table entry is written for `PACKET`, `SOCKET` and
+/// `OLD_ENTRY`.
 pub mod source {
     /// The packet opens the connection.
     pub const PACKET: u32 = 0;
@@ -49,11 +50,13 @@ pub mod source {
     pub const OLD_ENTRY: u32 = 2;
     /// The connection has an entry.
     pub const ENTRY: u32 = 3;
-    /// The connection is to a published port. It needs no entry, so outside clients evict none.
+    /// The connection is to a published port, so it is always inbound and needs no entry. External
+    /// clients therefore cannot evict other connections' entries.
     pub const PLACE: u32 = 4;
 }
 
-/// Fills in the query's direction and name, and their source.
+/// Finds the direction in which the connection was opened, and the DNS name that allowed it, if
+/// any. Stores both in the query, and records in `check.source` how they are known.
 #[inline(always)]
 pub fn find<A: Family>(skb: *mut __sk_buff, ip: &mut Ip<A>) {
     let check = &mut ip.check;
@@ -124,12 +127,14 @@ pub fn remember<A: Family>(ip: &Ip<A>) {
 
 #[inline(always)]
 fn tracks_violation<A: Family>(ip: &Ip<A>) -> bool {
-    // The reset for a denied segment closes the socket, and the peer still needs its own reset.
+    // Remember the direction even though the segment is denied. Our reset closes the socket that
+    // revealed the direction, and the peer's next segment must still get a reset too.
     if ip.check.source == source::SOCKET {
         return true;
     }
-    // An audited datagram may be the reply of an allowed flow that is older than the rules. An
-    // entry with the wrong direction would cut that flow once the rules are enforced.
+    // In audit mode, a datagram that violates the rules may really be a reply in an allowed flow
+    // that is older than the rules. An entry with the wrong direction would cut that flow once the
+    // rules are enforced.
     let may_be_reply = ip.check.source == source::PACKET
         && ip.check.relation == relation::CONTINUES
         && looks_like_server(u16::from_be(ip.tuple.sport_be), u16::from_be(ip.tuple.dport_be));
@@ -141,14 +146,16 @@ fn write_entry<A: Family>(ip: &Ip<A>) {
     let (key, query) = (key(ip), &ip.check.query);
     let value = Connection { last_ns: flows::now(), direction: query.direction, name: query.name };
     if let Some(entry) = lookup(&key) {
-        // SAFETY: as in `read_entry`. Replacing the entry would free it under other readers.
+        // SAFETY: RCU keeps the entry alive for the program's run, and it holds only integers. It
+        // is updated in place, because replacing it would free it under other readers.
         unsafe { *entry = Connection { ..value } };
         return;
     }
     let table = if key.protocol == PROTOCOL_TCP.into() { &POLICY_STREAMS } else { &POLICY_DGRAMS };
     // The connection's next packet tries again after a failure.
     let _ = table.insert(&key, &value, 0);
-    // A full table first evicts the entries that were never looked up.
+    // Look the new entry up once, because a full LRU map first evicts the entries that were never
+    // looked up.
     lookup(&key);
 }
 
@@ -157,7 +164,8 @@ fn lookup(key: &ConnectionKey) -> Option<*mut Connection> {
     if key.protocol == PROTOCOL_TCP.into() {
         POLICY_STREAMS.get_ptr_mut(key)
     } else {
-        // The kernel inlines a look-up only if the compiler has not merged it with the other one.
+        // `settle` keeps the compiler from merging this look-up with the one in `POLICY_STREAMS`.
+        // The kernel would not inline a merged look-up.
         let mut found = POLICY_DGRAMS.get_ptr_mut(key);
         settle(&mut found);
         found

@@ -1,7 +1,8 @@
 //! Drops or resets denied packets.
 //!
-//! A new connection's packet is dropped, so a retransmission can match a rule that has not arrived
-//! yet. A segment of an open TCP connection becomes a reset, so that its sender does not hang.
+//! A new connection's packet is dropped silently, so that a retransmission succeeds if the rule
+//! that allows it arrives a moment later. A segment of an open TCP connection becomes a reset, so
+//! that its sender does not hang.
 
 use aya_ebpf::{macros::map, maps::Array, programs::TcContext};
 use mesh_ebpf_abi::{Counter, EP_FILTERED, Endpoint};
@@ -23,15 +24,17 @@ use crate::{
 /// The placeholder drop reason for any denial. The step [`run`] replaces it with the exact reason.
 pub const DENIED: Counter = Counter::DropPolicyInbound;
 
-/// The mark of a reset that the programs send in a task's name. A task cannot forge it, because the
-/// kernel clears the mark of a packet that leaves its network namespace.
+/// The mark of a reset that the BPF programs send on a task's behalf. A task cannot forge it,
+/// because the kernel clears the mark of a packet that leaves its network namespace.
 const RESET_MARK: u32 = 0x6d72_7374;
 
 const DETOURS: u32 = 1024;
-/// How long a detour lasts, in units of about a second. It must outlast a retransmission timeout.
+/// How long an entry of `POLICY_DETOURS` lasts, in units of about a second. It must outlast a
+/// retransmission timeout.
 const DETOUR_TIMEOUT: u32 = 8;
 
-/// The connections whose next segments must take the VXLAN device: a [`tag`], and a deadline.
+/// Denied connections whose next segments must detour through the VXLAN device before they can be
+/// turned into resets: see [`needs_device`]. An entry is a [`tag`] and a deadline.
 #[map]
 static POLICY_DETOURS: Array<[u32; 2]> = Array::with_max_entries(DETOURS, 0);
 
@@ -58,13 +61,14 @@ pub fn run<A: Family>(ctx: &TcContext, Work { ip, .. }: &mut Work<A>) -> Verdict
     if bits & OUTBOUND != 0 {
         return if link == NO_LINK { to_ingress(LOOPBACK) } else { to_link(link) };
     }
-    // `from_task` knows the way back to every kind of peer.
+    // Inject the reset as if the task had sent it, because `from_task` can route to every kind of
+    // peer.
     ctx.set_mark(RESET_MARK);
     to_ingress(link)
 }
 
-/// Whether [`run`] has made this packet in its task's name. Clears the mark, which the host's
-/// routing rules must not see.
+/// Whether this packet is a reset that [`run`] has made on the task's behalf. Clears the mark,
+/// which the host's routing rules must not see.
 #[inline(always)]
 pub fn is_own_reset<A: Family>(ctx: &TcContext, ip: &Ip<A>) -> bool {
     // SAFETY: the context is valid for the program's run.
@@ -75,9 +79,9 @@ pub fn is_own_reset<A: Family>(ctx: &TcContext, ip: &Ip<A>) -> bool {
     is_own
 }
 
-/// Whether a clear tunnel's packet must take the VXLAN device, to be reset afterwards. The kernel
-/// refuses to shorten a packet that still has its encapsulation flags, and only the device clears
-/// them.
+/// Whether a packet from the unencrypted tunnel must pass through the VXLAN device, so that it can
+/// be turned into a reset. The kernel refuses to shorten a packet that still has its encapsulation
+/// flags, and only the device clears them.
 #[inline(always)]
 pub fn needs_device<A: Family>(endpoint: &Endpoint, ip: &Ip<A>) -> bool {
     endpoint.flags & EP_FILTERED != 0 && policy_has_detour(tag(endpoint.ifindex, ip)) != 0

@@ -24,7 +24,7 @@ use crate::{
     packet::{opaque, settle, zero},
 };
 
-/// The bits of an index of the cache, which has 32 KiB for each CPU.
+/// The width of an index into `POLICY_CACHE`. It gives the cache 32 KiB for each CPU.
 const CACHE_BITS: u32 = 10;
 
 /// The fields of a [`RuleKey`] after its length.
@@ -50,13 +50,14 @@ pub struct Query {
     pub workload: u64,
     /// The peer's identity, or 0.
     pub peer: u64,
-    /// The peer's address. IPv4 is mapped.
+    /// The peer's address. An IPv4 address is stored in its IPv4-mapped form.
     address: V6,
-    /// [`peer::IPV4`] or [`peer::IPV6`], or 0 if ranges and names do not apply.
+    /// [`peer::IPV4`] or [`peer::IPV6`], or 0 if rules for address ranges and DNS names do not
+    /// apply to this peer.
     pub address_kind: u64,
-    /// The first of the server's [`port_words`].
+    /// The protocol and the server's port, encoded as the first word of [`port_words`].
     port: u64,
-    /// The workload's entry, which [`violation`] fills in.
+    /// The workload's entry in `POLICIES`, which [`violation`] fills in.
     policy: Policy,
     /// The direction in which the connection was opened.
     pub direction: u32,
@@ -66,16 +67,17 @@ pub struct Query {
     pub name: u32,
 }
 
-/// What else may allow a connection.
+/// Flags for additional ways in which a connection may be allowed.
 pub mod also {
-    /// A rule for the node's host.
+    /// The peer is this node's host, so rules that allow the node match.
     pub const NODE: u32 = 1;
-    /// The same, if the peer's address is one of the host's.
+    /// Rules that allow the node match if the peer's address is one of the host's.
     pub const NODE_IF_LOCAL: u32 = 2;
-    /// An expired DNS answer, because the connection is open already.
+    /// Rules for DNS names match even if the DNS answer has expired, because the connection is open
+    /// already.
     pub const EXPIRED_NAMES: u32 = 4;
-    /// The absence of a policy for the workload. Without this bit a missing entry closes the
-    /// workload.
+    /// Allows the connection if the workload has no entry in `POLICIES`. Without this bit, a
+    /// missing entry denies all the workload's connections.
     pub const NO_POLICY: u32 = 8;
 }
 
@@ -99,8 +101,8 @@ impl Query {
     }
 }
 
-/// The query's direction if no rule allows the connection, with [`AUDIT`] if it passes all the
-/// same. Otherwise 0.
+/// Returns 0 if the connection is allowed, and otherwise the query's direction. [`AUDIT`] is added
+/// if the policy only counts violations and lets the packet pass.
 #[inline(always)]
 pub fn violation(query: &mut Query) -> u32 {
     policy_violation(query)
@@ -164,7 +166,8 @@ extern "C" fn policy_allows(rules: u64, first: u64, second: u64, rest: u64) -> u
     let mix = |hash: u64, word: u64| (hash.rotate_left(32) ^ word).wrapping_mul(ODD);
     let index = mix(mix(mix(rules, first), second), rest) >> (64 - CACHE_BITS);
     let Some(cached) = POLICY_CACHE.get_ptr_mut(index as u32) else { return 0 };
-    // An entry lasts about a second, so it does not outlive the repair of a damaged rule set.
+    // Mixing in the time expires a cache entry after about a second. So a wrong result from a
+    // damaged rule set does not persist once the set is repaired.
     let rules_now = rules ^ flows::now() >> 30;
     // SAFETY: the entry lives as long as the map, and is this CPU's own.
     let [a, b, c, d] = unsafe { &mut *cached };

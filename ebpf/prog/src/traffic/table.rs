@@ -1,7 +1,8 @@
-//! The table of counts, its quotas, and the queue of events.
+//! The table of connection counts, its quotas, and the queue of events.
 //!
-//! The programs never evict an entry. A connection whose key does not fit is *folded*: it is
-//! counted without its outside address, and if that fails too, without its port.
+//! The BPF programs never evict an entry. If there is no room for a connection's key, the
+//! connection is *folded*: it is counted without its external peer's address, and if that fails
+//! too, without its port.
 
 use aya_ebpf::{
     bindings::{BPF_F_MMAPABLE, BPF_F_NO_PREALLOC},
@@ -39,8 +40,8 @@ static TRAFFIC_EVENTS: Queue<Event> = Queue::with_max_entries(EVENTS_CAPACITY, 0
 pub struct Update {
     /// If the connection is neither new nor refused, only the time last seen changes.
     pub event: Event,
-    /// 1 if it is unknown which end is the server. The entry for all other ports would match a
-    /// wrong guess too, so it is left alone.
+    /// 1 if it is unknown which end is the server. The update then does not fall back to the
+    /// catch-all entry with port 0, because that entry would match even a wrong guess.
     pub is_guess: u32,
 }
 
@@ -108,8 +109,8 @@ fn table(event: &Event) -> &'static HashMap<Key, Counts> {
     if event.key.violation == 0 { &TRAFFIC } else { &TRAFFIC_DENIED }
 }
 
-/// Whether the key's quota and pool allow another entry. CPUs that ask at the same moment may
-/// exceed a limit by one entry each.
+/// Whether both the key's own quota and the shared pool of entries have room for another entry.
+/// CPUs that ask at the same moment may exceed a limit by one entry each.
 #[inline(always)]
 fn has_room(Event { key, .. }: &Event) -> bool {
     if !key.has_quota() {
@@ -119,7 +120,8 @@ fn has_room(Event { key, .. }: &Event) -> bool {
     used < QUOTA && traffic::pool(key, used).is_none_or(|pool| read(pool) < POOL)
 }
 
-/// Creates an empty entry and charges it, unless the table is full or another CPU was first.
+/// Creates an empty entry and counts it against its quota, unless the table is full or another CPU
+/// has just created it.
 #[inline(always)]
 fn create(event: &mut Event) {
     settle(event);

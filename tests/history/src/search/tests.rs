@@ -144,7 +144,8 @@ fn random_histories_pass_and_stale_reads_fail() {
         let stale = last.unwrap_or_default();
         history.push(op(100_000, 100_001, Write(1_000)));
         history.push(op(100_002, 100_003, Read(stale)));
-        // The exception is an unanswered write of that value, which may take effect last.
+        // The stale read is legal if an unanswered operation wrote that value, because such a write
+        // may take effect last.
         let writes_stale = |o: &Operation<u32>| match o.action {
             Write(written) | Swap { to: written, .. } => written == stale,
             Read(_) => false,

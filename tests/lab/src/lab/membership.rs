@@ -23,7 +23,7 @@ impl Lab {
         self.add_shaped_node(role, &Shape::Flat, meshd_args)
     }
 
-    /// As [`Self::add_node`], with a node of any shape.
+    /// Like [`Self::add_node`], but `shape` says how the node is attached to the underlay.
     ///
     /// # Errors
     /// Also when this machine or the lab's underlay cannot give a node that shape.

@@ -37,7 +37,7 @@ impl NodeState {
     }
 }
 
-/// One machine in `lab ps`; the field names are a contract.
+/// One machine in `lab ps`. The field names appear in its output, so they must not change.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Row {
     /// Its name and hostname.
@@ -46,7 +46,8 @@ pub struct Row {
     pub role: Role,
     /// The IPv4 address at which others see it; `0.0.0.0` in a lab without IPv4.
     pub address: Ipv4Addr,
-    /// IPv6 address; `::` for a node that is not flat, and in a lab without IPv6.
+    /// Its IPv6 address; `::` for a node that is not directly on the underlay switch, and in a lab
+    /// without IPv6.
     pub address6: Ipv6Addr,
     /// Its network namespace.
     pub netns: String,

@@ -1,5 +1,5 @@
 //! Changes a running lab's underlay: cuts, impairs and captures links, partitions the network, and
-//! resets the routers of homes.
+//! resets the simulated home routers.
 
 use std::{io::Write, net::Ipv4Addr};
 
@@ -33,8 +33,8 @@ impl Lab {
         self.current_record().layout.place(&node.name)
     }
 
-    /// Makes the router of a node's home forget its flows, as a restart would. The next packet of
-    /// each flow leaves from another port.
+    /// Makes the home router in front of a node forget its NAT mappings, as a restart would. The
+    /// next packet of each flow leaves from another port.
     ///
     /// # Errors
     /// When there is no such node, or it is in no home.
@@ -43,8 +43,8 @@ impl Lab {
         site::flush_conntrack(&self.name, self.home_of(node)?)
     }
 
-    /// Gives the router of a node's home another public address, and returns it. Nothing answers
-    /// at the old one. A second change goes back to the first address, with other ports.
+    /// Gives the home router in front of a node another public address, and returns it. Nothing
+    /// answers at the old one. A second change goes back to the first address, with other ports.
     ///
     /// # Errors
     /// As [`Self::forget_ports`].
