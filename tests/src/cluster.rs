@@ -97,7 +97,7 @@ pub fn run(mut command: Command, stdin: &[u8]) -> Result<CommandResult> {
     command.stdin(Stdio::piped()).stdout(Stdio::piped()).stderr(Stdio::piped());
     let mut child = command.spawn().with_context(|| format!("start {command_line}"))?;
     if let Some(mut pipe) = child.stdin.take() {
-        // A command that does not read its input has not failed.
+        // Ignore a write error: a command may exit successfully without reading its input.
         let _ = pipe.write_all(stdin);
     }
     let pid = Pid::from_raw(child.id().try_into()?);
@@ -210,7 +210,7 @@ impl Cluster {
         Self { ipv6, ..self }
     }
 
-    /// The flags that select each family of its networks, for `curl` and `ping`.
+    /// The `curl` and `ping` flags (`-4`, `-6`) for the address families of the cluster's networks.
     pub(crate) fn family_flags(&self) -> &'static [&'static str] {
         if self.ipv6 { &["-4", "-6"] } else { &["-4"] }
     }
@@ -317,8 +317,9 @@ impl Cluster {
     /// # Errors
     /// Fails if there is no answer or the answer is not JSON.
     pub fn fetch(&self, machine: &str, url: &str) -> Result<Value> {
-        // Only the client sends the marker. A node's request would cross the underlay unencrypted,
-        // like that of any outside host, and the capture would report a leak.
+        // The underlay capture reports a leak if it sees `MARKER` unencrypted between nodes. A
+        // request from a node's host crosses the underlay unencrypted, as any outside host's does,
+        // so only the `client` machine sends the marker.
         let word = if machine == "client" { MARKER } else { "nothing" };
         let header = format!("X-Marker: {word}");
         let curl = ["curl", "-sS", "-H", &header, "--max-time", "5", url];
@@ -326,7 +327,8 @@ impl Cluster {
         serde_json::from_str(&body).with_context(|| format!("{url} answered {body:?}"))
     }
 
-    /// Like [`Self::fetch`], but from within a task. A name stands for its IPv4 address.
+    /// Like [`Self::fetch`], but from within a task. A host name in the URL is resolved to IPv4
+    /// only.
     ///
     /// # Errors
     /// As [`Self::fetch`].
@@ -482,7 +484,8 @@ impl Cluster {
         Ok(vips)
     }
 
-    /// Creates an overlay network with meshctl, in the families of the plan.
+    /// Creates an overlay network with meshctl. It is dual-stack if [`Self::with_ipv6`] asked for
+    /// that.
     ///
     /// # Errors
     /// When it is refused.
@@ -491,15 +494,17 @@ impl Cluster {
         self.network_via("meshctl", &format!("{ipv6} {options_and_name}"))
     }
 
-    /// Creates an overlay network with `meshctl` or `docker`. Only the options name its families.
+    /// Creates an overlay network with `meshctl` or `docker`. Unlike [`Self::network`], it never
+    /// adds `--ipv6` by itself.
     pub(crate) fn network_via(&self, program: &str, options_and_name: &str) -> Result<String> {
         let clear = if self.clear { "--opt encrypted=false" } else { "" };
         let line = format!("network create --driver overlay {clear} {options_and_name}");
         self.client(program, "m1", &Vec::from_iter(line.split_whitespace()))?.ok()
     }
 
-    /// Creates a process service with meshctl and waits until all its tasks run. It polls the API,
-    /// because `service create` would spend five more seconds verifying that the tasks stay up.
+    /// Creates a service with `--runtime process` and waits until all its tasks run. It polls the
+    /// API, because `service create` would spend five more seconds verifying that the tasks stay
+    /// up.
     ///
     /// # Errors
     /// When it is refused or its tasks do not run.

@@ -1,6 +1,6 @@
-//! Opens single connections to whoami's echo port from a chosen source, to see which task answers
-//! and whether the connection stays open. [`crate::load`] counts many requests, whereas these
-//! connections follow a balancer's decisions one by one.
+//! Opens single connections to the echo port of `meshctl whoami` from a chosen source, to see which
+//! task answers and whether the connection stays open. [`crate::load`] counts many requests,
+//! whereas these connections show a balancer's decisions one by one.
 
 use std::{
     fmt,
@@ -31,7 +31,7 @@ use crate::{
 /// How long to wait for a datagram. The caller retries, as a client of UDP does.
 pub(crate) const DATAGRAM_TIMEOUT: Duration = Duration::from_millis(500);
 
-/// A path to a service: the address to connect to, and the network namespace to connect from.
+/// Opens connections to one address and port from one network namespace.
 #[derive(Debug, Clone)]
 pub(crate) struct Dialer {
     pub(crate) from: PathBuf,
@@ -45,12 +45,12 @@ impl fmt::Display for Dialer {
 }
 
 impl Dialer {
-    /// Returns the path from the lab's client to an address and port.
+    /// Returns a dialer from the lab's external `client` machine to an address and port.
     pub(crate) fn outside(c: &Cluster, address: impl Into<IpAddr>, port: u16) -> Self {
         Self::on(c, "client", address, port)
     }
 
-    /// Returns the path from a machine of the lab to an address and port.
+    /// Returns a dialer from a machine of the lab to an address and port.
     pub(crate) fn on(c: &Cluster, machine: &str, address: impl Into<IpAddr>, port: u16) -> Self {
         let from = netns_path(&c.lab.name().netns(machine));
         Self { from, to: SocketAddr::new(address.into(), port) }
@@ -66,12 +66,14 @@ impl Dialer {
         (0..count).map(|_| self.connect()).collect()
     }
 
-    /// Opens a connection from `source`. The kernel chooses an address or port that is zero.
+    /// Opens a connection from `source`. If its address or port is zero, the kernel chooses that
+    /// part.
     pub(crate) fn connect_from(&self, source: SocketAddr) -> Result<Connection> {
         let family = if self.to.is_ipv4() { AddressFamily::Inet } else { AddressFamily::Inet6 };
         let stream = Lab::inside_netns(&self.from, || {
             let fd = socket(family, SockType::Stream, SockFlag::SOCK_CLOEXEC, None)?;
-            // Dropping the socket without `close` sends a reset, which frees its port at once.
+            // With a linger time of zero, dropping the socket without `Connection::close` sends a
+            // reset, which frees its port at once.
             setsockopt(&fd, sockopt::Linger, &nix::libc::linger { l_onoff: 1, l_linger: 0 })?;
             bind(fd.as_raw_fd(), &SockaddrStorage::from(source))?;
             let stream = TcpStream::from(fd);
@@ -97,10 +99,10 @@ impl Dialer {
         Ok(Connection { stream, task, node, seen: seen.ip(), preserves_source })
     }
 
-    /// Checks that a connection is refused, so that the caller need not wait for a timeout.
+    /// Checks that a connection is refused at once, rather than left to time out.
     pub(crate) fn is_closed(&self) -> Result<()> {
-        /// The errors caused by a TCP reset and by the ICMP errors for a closed port, a missing
-        /// route and a policy.
+        /// The errors of a refused connection: from a TCP reset, or from an ICMP error that reports
+        /// a closed port, a missing route or an administrative prohibition.
         const REFUSALS: [Errno; 3] = [Errno::ECONNREFUSED, Errno::ENETUNREACH, Errno::EACCES];
         match self.connect() {
             Ok(connection) => bail!("{connection:?} is answered {self}"),
@@ -140,9 +142,9 @@ pub(crate) struct Connection {
     stream: TcpStream,
     /// The task that answered, such as `web.1`.
     pub(crate) task: String,
-    /// That task's node.
+    /// The node of the task that answered.
     pub(crate) node: String,
-    /// The address that the task sees.
+    /// The connection's source address, as the task sees it.
     pub(crate) seen: IpAddr,
     /// Whether the task sees the caller's own address and port.
     pub(crate) preserves_source: bool,
@@ -162,8 +164,8 @@ impl Connection {
     /// Checks that data sent on the connection is answered with a reset.
     pub(crate) fn gets_reset(&self) -> Result<()> {
         let mut stream = &self.stream;
-        // The first segments may be sent before the nodes have learned of the change, and TCP
-        // retransmits them with growing delays.
+        // Use a long timeout. The first segments may be sent before the nodes know that they must
+        // reset the connection, and TCP retransmits with growing delays.
         stream.set_read_timeout(Some(SOON))?;
         let read = stream.write_all(MARKER.as_bytes()).and_then(|()| stream.read(&mut [0]));
         let reset = read.as_ref().is_err_and(|error| error.kind() == ErrorKind::ConnectionReset);

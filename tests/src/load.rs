@@ -85,7 +85,7 @@ impl fmt::Display for Request {
     }
 }
 
-/// The results of a load.
+/// The results of a run of the load generator.
 #[derive(Debug, Clone)]
 pub struct Report {
     /// All requests, ordered by start time.
@@ -108,7 +108,8 @@ impl Report {
         let mut latencies: Vec<_> = good.iter().map(|request| request.latency).collect();
         latencies.sort();
         let percentile = |percent: usize| {
-            // Nearest rank: the smallest latency that `percent` percent of them do not exceed.
+            // The nearest-rank percentile: the smallest latency that `percent` percent of all
+            // latencies do not exceed.
             let rank = (latencies.len() * percent).div_ceil(100).saturating_sub(1);
             latencies.get(rank).copied().unwrap_or_default()
         };
@@ -163,7 +164,7 @@ impl fmt::Display for Report {
     }
 }
 
-/// A load that goes on until it is stopped, or dropped.
+/// A load generator that runs until it is stopped or dropped.
 #[derive(Debug)]
 pub struct Load {
     stop: Arc<AtomicBool>,
@@ -200,7 +201,8 @@ impl Load {
         let (started, starts) = mpsc::channel();
         let thread = thread::Builder::new().name("load".to_owned()).spawn(move || {
             lab.inside("client", || {
-                // Only this thread is in the client's namespace, so the runtime must use no other.
+                // Only this thread is in the client's network namespace, so the runtime must be
+                // single-threaded.
                 let runtime = tokio::runtime::Builder::new_current_thread().enable_all().build()?;
                 let begin = Instant::now();
                 // The send cannot fail, because the caller is waiting for it.

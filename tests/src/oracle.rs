@@ -68,7 +68,7 @@ const CALLS: &[(&str, &str, &str, &str)] = &[
     ("volume filter", "GET", "/volumes?filters={\"bogus\":[\"x\"]}", ""),
 ];
 
-/// The name and filters of each query for events. They run after service `web` is removed.
+/// The name and filters of each query for events. The queries run after service `web` is removed.
 const EVENTS: &[(&str, &str)] = &[
     ("events", "\"type\":[\"service\"],\"service\":[\"web\"]"),
     (
@@ -292,7 +292,7 @@ fn mask_word(word: &str) -> String {
     out
 }
 
-/// Whether a value is the zero value, which clients also read for an absent field.
+/// Whether a value is its type's zero value. Clients cannot tell such a value from an absent field.
 fn is_zero(value: &Value) -> bool {
     match value {
         Value::Null => true,
@@ -304,8 +304,8 @@ fn is_zero(value: &Value) -> bool {
     }
 }
 
-/// Lists where our answers differ from the engine's, as `CALL PATH` with both values. A field that
-/// only mesh has is accepted, and so is one that mesh omits and the engine leaves empty.
+/// Lists where mesh's answers differ from Docker's, as `CALL PATH` with both values. A field that
+/// only mesh has is accepted, and so is a field that mesh omits and Docker leaves empty.
 #[must_use]
 pub fn differences(engine: &Value, ours: &Value) -> BTreeMap<String, String> {
     let mut found = BTreeMap::new();
@@ -339,8 +339,10 @@ fn compare(path: &str, engine: &Value, ours: &Value, found: &mut BTreeMap<String
     }
 }
 
-/// Checks the differences against the intended ones. `intended` has lines of `PLACE  REASON`,
-/// separated by two spaces. A place also covers everything below it.
+/// Checks that the differences from Docker are exactly the intended ones.
+///
+/// `intended` has lines of `PLACE  REASON`, separated by two spaces. `PLACE` is a key of
+/// `differences`, and also covers all fields nested below that key.
 ///
 /// # Errors
 /// Fails if a difference is not listed, or if a listed one no longer exists.

@@ -26,7 +26,8 @@ const ECHO_ID: u16 = 0x6d65;
 /// The kind of request to send.
 #[derive(Debug, Clone)]
 pub enum Probe {
-    /// An ICMP echo request whose payload is the marker.
+    /// An ICMP echo request whose payload is `MARKER`, the string that the underlay capture
+    /// searches for.
     Ping(Ipv4Addr),
     /// A DNS query for a name's IPv4 address.
     Lookup(String),
@@ -38,7 +39,8 @@ impl Probe {
             Self::Ping(to) => {
                 let flags = SockFlag::SOCK_CLOEXEC;
                 let raw = socket(AddressFamily::Inet, SockType::Raw, flags, SockProtocol::Icmp);
-                // Only `send` and `recv` are needed, which work as they do on a UDP socket.
+                // Wrap the raw socket in a `UdpSocket`: only `send` and `recv` are needed, and they
+                // work the same on both.
                 let socket = UdpSocket::from(raw.context("open a raw socket")?);
                 socket.connect((*to, 0)).with_context(|| format!("connect to {to}"))?;
                 Ok(socket)
@@ -56,7 +58,7 @@ impl Probe {
     fn answer_timeout(&self) -> Duration {
         Duration::from_secs(match self {
             Self::Ping(_) => 1,
-            // A libc resolver retries after the same time.
+            // Five seconds is also how long libc's resolver waits before it retries.
             Self::Lookup(_) => 5,
         })
     }
@@ -166,8 +168,8 @@ fn send_probes(socket: &UdpSocket, probe: &Probe, stop: &AtomicBool) -> Result<P
         }
         let wait = due.saturating_duration_since(now).clamp(Duration::from_millis(1), interval);
         socket.set_read_timeout(Some(wait)).context("set the timeout")?;
-        // An error means that the read timed out or that a request was lost. A lost request simply
-        // stays unanswered.
+        // Ignore errors. Either the read timed out, or the kernel reports an undelivered request,
+        // which stays in `pending` and so counts as lost.
         let Ok(length) = socket.recv(&mut buffer) else { continue };
         let number = probe.answered_sequence(buffer.get(..length).unwrap_or_default());
         let sent_at = number.and_then(|number| pending.get_mut(usize::from(number)));
@@ -249,7 +251,8 @@ mod tests {
         assert_eq!(valid_answer_id(&answer), None, "SERVFAIL");
     }
 
-    /// The server fails every fifth query: it ignores three and answers one without an address.
+    /// The server fails every fifth query, four in all: it ignores three of them and answers one
+    /// without an address.
     #[test]
     fn unanswered_queries_count_as_lost() {
         let server = UdpSocket::bind("127.0.0.1:0").unwrap();

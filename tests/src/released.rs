@@ -33,11 +33,12 @@ pub fn program(release: Release, name: &str) -> Result<PathBuf> {
         return Err(Skipped(format!("no {name} of release {commit} here; {remedy}")).into());
     }
     fs::create_dir_all(&dir).with_context(|| format!("create {}", dir.display()))?;
-    // Another run or plan may unpack the program at the same time, and must never execute a partly
-    // written file.
+    // Unpack to a unique temporary name. Another process or thread may unpack the program at the
+    // same time, and must never execute a partly written file.
     let part = dir.join(format!("{name}.{}.{:?}", std::process::id(), std::thread::current().id()));
-    // xz writes the file itself. A descriptor of ours could be inherited by a process that another
-    // thread is starting, and the program could then not be executed (ETXTBSY).
+    // Let the child process open the output file. If this process opened it, a child that another
+    // thread is starting could inherit the descriptor, and executing the program would then fail
+    // with `ETXTBSY`.
     let mut xz = Command::new("sh");
     xz.args(["-c", r#"xz -dc "$0" > "$1""#]).arg(&archive).arg(&part);
     let unpacked = xz.output().context("run xz")?;

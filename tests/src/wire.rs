@@ -14,14 +14,14 @@ use crate::cluster::{SOON, any_socket, eventually};
 
 /// The text that tasks and clients send, and that must not be readable on the underlay.
 pub const MARKER: &str = "attack-at-dawn";
-/// The text that nodes send unencrypted to prove that the tap captures their traffic.
+/// The text that nodes send unencrypted to prove that the packet capture sees their traffic.
 const CONTROL: &str = "can-you-read-me";
-/// The indices of `MARKER` and `CONTROL` among the tap's search strings.
+/// The indices of `MARKER` and `CONTROL` among the strings that the packet capture searches for.
 const MARKER_INDEX: usize = 0;
 const CONTROL_INDEX: usize = 1;
 /// The discard port (RFC 863), on which nothing listens.
 const DISCARD: u16 = 9;
-/// On a busy machine the tap may miss one in this many frames.
+/// On a busy machine the packet capture may miss one in this many frames.
 const SEARCHED_MIN: u64 = 50;
 
 /// A packet capture on a lab's underlay.

@@ -1,7 +1,9 @@
-//! The plans of the lab tests. `cargo test --workspace --test lab -- NAME` runs the cases whose
-//! name contains NAME. Plans run in parallel and start in the order listed, the slowest first.
-//! Failed cases are retried once at the end, alone. With `MESH_TESTS_KEEP=1` they are not retried,
-//! and the lab is left up for inspection.
+//! The plans of the lab tests. A plan is a lab's configuration and the cases that run in it.
+//!
+//! `cargo test --workspace --test lab -- NAME` runs the cases whose name contains NAME. Plans run
+//! in parallel and start in the order listed, the slowest first. Failed cases are retried once at
+//! the end, alone. With `MESH_TESTS_KEEP=1` they are not retried, and the lab is left up for
+//! inspection.
 
 use std::{process::ExitCode, time::Duration};
 
@@ -29,14 +31,14 @@ const DEFAULT: Plan = Plan {
     groups: &[],
 };
 
-/// The plans that need a kernel with IPVS, which `cargo xtask test vm` runs. A lab takes two
-/// minutes to come up there, so all cases share one.
+/// The plans that need a kernel with IPVS. `cargo xtask test vm` runs them in a virtual machine,
+/// where a lab takes two minutes to come up, so all cases share one lab.
 const IN_VMS: &[Plan] = &[Plan {
     name: "ipvs",
     topology: Topology { managers: 1, workers: 2, ..FIVE },
     meshd_args: &["--balancer=ipvs"],
     alone: true,
-    // `mixed` is last: it leaves one node with eBPF.
+    // `mixed_balancers` is last, because it leaves one node on the eBPF balancer.
     groups: &[
         cases::ipvs::GROUP,
         cases::balance::GROUP,
@@ -228,7 +230,8 @@ fn main() -> ExitCode {
             name: "upgrade",
             topology: Topology { workers: 1, ..FIVE },
             cluster: false,
-            // The cases start the registry themselves, since the first release refuses its flags.
+            // The cases start the registry themselves, since the first release's `meshd` refuses
+            // the registry flags that the lab would pass.
             groups: &[cases::upgrade::GROUP],
             ..DEFAULT
         },

@@ -114,7 +114,8 @@ fn a_rotation_outlives_its_leader(c: &Cluster) -> Result<()> {
     let other = ALL.into_iter().find(|node| *node != leader).context("no other manager")?;
     c.meshctl(&leader, "swarm ca --rotate --detach")?.ok()?;
     c.lab.end_daemon(&leader, DaemonSignal::Kill)?;
-    // The rotation waits for the killed daemon, which takes part once it is back.
+    // The rotation cannot finish without the killed leader's node, so restart its daemon once
+    // another manager leads.
     let led = eventually("another leader", SOON, || {
         let now = c.leader(other)?;
         ensure!(now != leader, "the leader is still {now}");
@@ -161,7 +162,7 @@ fn shut_out(c: &Cluster, before: &[String]) -> Result<()> {
         ensure!(swarm["RootRotationInProgress"] == true, "the rotation does not wait for {ABSENT}");
         Ok(())
     })?;
-    // An operator can end the wait by removing the missing node.
+    // The rotation waits for the missing node. An operator can end the wait by removing that node.
     c.meshctl("m1", &format!("node rm --force {ABSENT}"))?.ok()?;
     wait_rotated(c, "m1")?;
     wait_all_trust(c, "m1", &ALL[..4])?;

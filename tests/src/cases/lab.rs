@@ -109,12 +109,13 @@ fn env_points_at_the_node(c: &Cluster) -> Result<()> {
     let line = |name: &str| format!("export {name}=unix://{}", socket.display());
     let hosts = format!("{}\n{}", line("MESH_HOST"), line("DOCKER_HOST"));
     ensure!(output == format!("{hosts}\nexport MESH_LAB={}", c.lab.name()), "{output:?}");
-    // After the `eval`, later commands in the same shell use this lab too.
+    // After `eval "$(meshctl lab env ...)"`, later commands in the same shell use this lab without
+    // `--name`.
     let mut chosen = Command::new("sh");
     chosen.args(["-c", r#"eval "$("$0" lab env w1 --name "$1")" && "$0" lab env w1"#]);
     chosen.arg(c.lab.meshctl()).arg(c.lab.name().as_str());
     ensure!(run(chosen, b"")?.ok()? == output, "another lab is chosen");
-    // An empty variable selects no lab, so the default lab is used.
+    // An empty `MESH_LAB` counts as unset, so the default lab is used.
     let mut none = Command::new(c.lab.meshctl());
     none.args(["lab", "env", "nosuch"]).env("MESH_LAB", "");
     run(none, b"")?.refused(&["lab lab"])?;
@@ -301,7 +302,8 @@ fn down_cleans_up_after_a_killed_up(c: &Cluster) -> Result<()> {
         up.kill()?;
         up.wait()?;
         mesh_lab::down(&name)?;
-        // A machine's init process that had not joined its cgroup yet exits by itself.
+        // `down` misses a lab machine's init process that had not joined its cgroup yet. Such a
+        // process exits by itself, so wait for it.
         eventually("nothing to be left", SOON, || {
             let left = leftovers(name.as_str())?;
             ensure!(left.is_empty(), "killed after {milliseconds} ms it left {left:?}");
@@ -426,7 +428,8 @@ fn links_can_be_impaired(c: &Cluster) -> Result<()> {
     ensure!(impaired.contains("gso_max_segs 1 "), "GSO is still on: {impaired}");
     for (from, to) in [("m1", "w1"), ("w1", "m1")] {
         let received = count_delivered(c, from, to, SENT)?;
-        // The mean is 1600 and the standard deviation 18. The range allows ten standard deviations.
+        // At 20 % loss, 1600 datagrams arrive on average, with a standard deviation of 18. The
+        // range allows ten standard deviations.
         ensure!(
             (1420..=1780).contains(&received),
             "{received} of {SENT} at 20 % loss, {from} to {to}"
@@ -441,7 +444,8 @@ fn links_can_be_impaired(c: &Cluster) -> Result<()> {
     if reorder.status != 0 && !netem {
         reorder.refused(&["netem", "nothing was changed"])?;
     }
-    // A delay works without netem too. A handshake and a slow start take several round trips.
+    // `--delay` works even if the kernel has no netem. The transfer must take several times the
+    // delay, because TCP's handshake and slow start need several round trips.
     lab_command(c, "link w1 impair --delay 20ms")?.ok()?;
     let took = time_megabyte(c, "w1", "m1")?;
     ensure!(took >= Duration::from_millis(120), "1 MB at a delay of 20 ms took {took:?}");
@@ -531,7 +535,8 @@ fn nodes_come_and_go(c: &Cluster) -> Result<()> {
     Ok(())
 }
 
-/// In a lab without a cluster, the only servers to send requests to are the client's own.
+/// This lab has no cluster and so no services. The load therefore goes to the `client` machine
+/// itself: to its HTTP server on port 80, and to the closed port 81.
 fn the_load_generator_reports_failures(c: &Cluster) -> Result<()> {
     let for_a_second = |port| -> Result<_> {
         let load = Load::through(c, &[mesh_lab::topology::CLIENT], port, RATE)?;

@@ -131,7 +131,8 @@ fn both_clients_show_the_output_of_all_nodes(c: &Cluster) -> Result<()> {
         ensure!(!logs("--since 10m")?.ok()?.is_empty(), "{client} --since 10m");
         let details = logs("--details")?.ok()?;
         let has_node_id = details.contains("com.docker.swarm.node.id=");
-        // The stock CLI strips the attributes that it interprets itself.
+        // The stock CLI strips the attributes that it interprets itself, so only `meshctl` prints
+        // the node id.
         ensure!(has_node_id == (client == "meshctl"), "{client} --details: {details}");
         logs("--tail some")?.refused(&["tail"])?;
     }

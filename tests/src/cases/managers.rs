@@ -88,8 +88,8 @@ fn one_manager_forces_a_new_cluster_and_the_others_follow(c: &Cluster) -> Result
     c.docker("m1", &format!("{FORCE} --autolock"))?.refused(&["does not turn autolock on"])?;
     c.docker("m1", FORCE)?.ok()?;
     c.network("after")?;
-    // The other managers restart while m1 is down, so they do not learn of the new cluster and form
-    // a quorum of the old one.
+    // Restart the other managers while m1 is down. They then cannot learn that m1 has forced a new
+    // cluster, so they form a quorum of the old cluster.
     c.lab.end_daemon("m1", DaemonSignal::Kill)?;
     others.iter().try_for_each(|node| c.lab.start(node))?;
     eventually("the old quorum", SOON, || c.meshctl("m2", "node ls")?.ok())?;

@@ -18,8 +18,9 @@ use crate::{
 
 group!("manual": the_commands_of_the_pages_work);
 
-/// The programs that a page may start. A lab's machines share the host's files and kernel, so a
-/// command with any other (`apt`, `systemctl`, `install`, `sysctl`) is only parsed.
+/// The programs that this test runs when a page of the manual calls them. A lab's machines share
+/// the host's files and kernel, so a command that calls any other program (`apt`, `systemctl`,
+/// `install`, `sysctl`) is parsed but not run.
 const HARMLESS: &str =
     "meshctl docker meshd curl dig ping skopeo jq printf echo cat grep head tail sort wc source";
 
@@ -27,7 +28,8 @@ const HARMLESS: &str =
 /// lab.
 const OUTSIDE_LAB: &[&str] = &["cni install", "cni check", "lab up", "lab down", "lab env", "-H"];
 
-/// Arguments that could break the cluster for the next page. Only pages with a script may use them.
+/// Arguments that could break the cluster for the next page of the manual. Commands with these
+/// arguments run only on pages that are listed in `tests/manual.txt`.
 const DISRUPTIVE: &[&str] = &[
     "swarm",
     "node rm",
@@ -39,8 +41,8 @@ const DISRUPTIVE: &[&str] = &[
     "lab rm-node",
 ];
 
-/// Timeouts in seconds: for a command that follows a stream, for a command on a page without a
-/// script, and for any other command.
+/// Timeouts in seconds: for a command that follows a stream, for a command on a page that
+/// `tests/manual.txt` does not list, and for any other command.
 const FOLLOW_TIMEOUT: u32 = 1;
 const UNSCRIPTED_TIMEOUT: u32 = 10;
 const COMMAND_TIMEOUT: u32 = 90;
@@ -83,7 +85,7 @@ fn the_commands_of_the_pages_work(c: &Cluster) -> Result<()> {
     Ok(())
 }
 
-/// Simulates a reader who types the commands on the pages.
+/// Simulates a reader who types the commands that the manual shows.
 struct Reader<'a> {
     c: &'a Cluster,
     script: &'a Script,
@@ -91,8 +93,8 @@ struct Reader<'a> {
 }
 
 impl Reader<'_> {
-    /// Runs a page from top to bottom, and returns how many commands succeeded. `cues` is the
-    /// page's script, if it has one.
+    /// Runs the commands of a manual page from top to bottom, and returns how many succeeded.
+    /// `cues` holds the page's instructions from `tests/manual.txt`, if the page is listed there.
     fn follow(&self, page: &Page, cues: Option<&[Cue]>) -> Result<usize> {
         let (mut succeeded, mut named, plain) = (0, BTreeSet::new(), Cue::default());
         for line in &page.commands {
@@ -112,8 +114,9 @@ impl Reader<'_> {
                 succeeded += 1;
                 continue;
             }
-            // The examples on a page without a script may need a fault or objects that do not exist
-            // here. So a refusal is acceptable, but a usage error or a crash is not.
+            // This page is not listed in `tests/manual.txt`, so its examples may need a fault or
+            // objects that nothing has set up. A refusal is therefore acceptable, but a usage error
+            // or a crash is not.
             let CommandResult { status, stdout, .. } =
                 self.shell(Some("m1"), &text, UNSCRIPTED_TIMEOUT)?;
             ensure!(
@@ -129,13 +132,14 @@ impl Reader<'_> {
         Ok(succeeded)
     }
 
-    /// Creates each object that this command is the first to mention, unless the command creates
-    /// it.
+    /// Creates the objects that the manual's examples assume, such as the service `web`, when a
+    /// page first mentions them. Skips an object that the command creates itself.
     fn provide(&self, parsed: &Parsed, named: &mut BTreeSet<String>) -> Result<()> {
         for words in &parsed.calls {
             let line = words.join(" ") + " ";
             for (name, create) in &self.script.objects {
-                // Match `web`, `web.1`, `web:80`, `web=5` and `tasks.web`, but not a lab machine.
+                // For the object `web`, match `web`, `web.1`, `web:80`, `web=5` and `tasks.web`. In
+                // `lab exec NAME` the name means a lab machine, so it does not count.
                 let names = |word: &String| {
                     let host = word.trim_start_matches("http://").trim_start_matches("tasks.");
                     host.split(['.', ':', '=', '/']).next() == Some(name)
@@ -185,7 +189,7 @@ impl Reader<'_> {
         }
     }
 
-    /// Runs a command of the script.
+    /// Runs a helper command, such as one from `tests/manual.txt`, which must succeed.
     fn prepare(&self, command: &str) -> Result<()> {
         let CommandResult { status, stdout, .. } = self.shell(None, command, COMMAND_TIMEOUT)?;
         ensure!(status == 0, "{command}: exit {status}: {stdout}");
@@ -194,8 +198,8 @@ impl Reader<'_> {
 
     /// Runs a command on a node, or outside the lab against `m1`.
     fn shell(&self, node: Option<&str>, text: &str, seconds: u32) -> Result<CommandResult> {
-        // `-it` needs a terminal, which `script` provides. Its input makes the container's shell
-        // exit.
+        // `-it` needs a terminal, which script(1) provides. The input `exit` ends the container's
+        // shell.
         let (text, typed) = match text.contains(" -it ") {
             true => ("script -qec \"$COMMAND\" /dev/null <<< exit", text),
             false => (text, ""),

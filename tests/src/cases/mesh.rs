@@ -60,8 +60,8 @@ fn requests_are_spread_over_tasks(c: &Cluster) -> Result<()> {
     })
 }
 
-/// Because DNAT happens late, the task sees its own address and target port as the destination,
-/// whichever node the client called.
+/// Whichever node the client called, DNAT makes the task see its own address and target port as the
+/// destination.
 fn the_task_sees_its_own_address_as_destination(c: &Cluster) -> Result<()> {
     c.web("--replicas 1 --publish 8080:80")?;
     let answer = eventually("an answer", SOON, || c.fetch("client", "http://192.0.2.12:8080/"))?;
@@ -129,8 +129,9 @@ fn nodes_reach_published_ports(c: &Cluster) -> Result<()> {
     Ok(())
 }
 
-/// The client's packets fill its link's MTU, but the tunnel behind the port has a smaller one. The
-/// client must learn the path MTU from an ICMP "fragmentation needed" error, and not before.
+/// The client sends a packet that fills its link's MTU to a published port, but the tunnel to the
+/// task's node has a smaller MTU. The client must not know the path MTU at first, and must learn it
+/// from an ICMP "fragmentation needed" error.
 fn an_oversized_packet_gets_an_icmp_error(c: &Cluster) -> Result<()> {
     c.web("--replicas 1 --publish 8080:80 --publish 8007:7/udp")?;
     let tasks = c.wait_running("web", 1)?;
@@ -201,7 +202,8 @@ fn a_wide_port_range_spares_outbound_connections(c: &Cluster) -> Result<()> {
 }
 
 fn connect_from_published_ports(c: &Cluster, node: &str) -> Result<()> {
-    // Restart the daemon, so that it reopens all its connections from published ports.
+    // Restart the daemon, so that it reopens all its connections. Their source ports now come from
+    // the published range.
     c.lab.end_daemon(node, mesh_lab::DaemonSignal::Stop)?;
     c.wait_disconnected("m1", node)?;
     c.lab.start(node)?;
@@ -216,7 +218,8 @@ fn connect_from_published_ports(c: &Cluster, node: &str) -> Result<()> {
     };
     let url = format!("http://{CLIENT}/");
     let curl = ["curl", "-s", "--max-time", "5", &url];
-    // Use a port that is not reserved: mesh leaves some of the range to the host.
+    // mesh adds published ports to `ip_local_reserved_ports`, but leaves part of the ephemeral
+    // range unreserved for the host. Use a port from that part, so that the kernel can choose it.
     choose("34902")?;
     let own = c.on(node, &curl)?;
     let from = [&curl[..4], &["--local-port", "34903", &url]].concat();

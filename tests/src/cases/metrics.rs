@@ -127,7 +127,7 @@ fn all_names_are_documented(c: &Cluster) -> Result<()> {
     Ok(())
 }
 
-/// This plan's daemons also serve metrics on a TCP port, which must expose no other API route.
+/// In this lab the daemons also serve metrics on a TCP port, which must expose no other API route.
 fn scrapers_have_an_address_of_their_own(c: &Cluster) -> Result<()> {
     let fetch = |extra: &[&str], path: &str| {
         let url = format!("http://192.0.2.21:9323{path}");

@@ -1,4 +1,5 @@
-//! A cluster with both balancers: in a lab of IPVS nodes, m1 switches to eBPF and keeps it.
+//! A cluster with both load balancers: in a lab of IPVS nodes, m1 switches to eBPF and stays on
+//! eBPF for the later cases.
 
 use anyhow::{Result, ensure};
 

@@ -88,9 +88,11 @@ pub mod upgrade;
 pub mod vip;
 pub mod wireguard;
 
-/// Declares a group of cases from a module's functions. Each case is named after its function. The
-/// cases after `tunnel:` depend on how packets travel between nodes, so the plans with other kinds
-/// of tunnel repeat them. The cases after `long:` are slow, so only the long plans run them.
+/// Declares a group of cases from a module's functions. Each case is named after its function.
+///
+/// A test plan runs groups in one kind of lab. The cases after `tunnel:` depend on how packets
+/// travel between nodes, so the plans whose labs use other kinds of tunnel repeat them. The cases
+/// after `long:` are slow, so only the `long` plans run them.
 macro_rules! group {
     ($name:literal: $($case:ident),*; long: $($slow:ident),* $(,)?) => {
         crate::cases::group!($name: $($case),*);

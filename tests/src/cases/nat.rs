@@ -76,8 +76,8 @@ fn follow(
             ensure!(to(last) > 0 && to(before) == 0, "{} and {}", to(last), to(before));
             Ok(())
         })?;
-        // Each change loses pings until the node's next packet arrives. With a probe every 100 ms,
-        // that is about 10 pings.
+        // After each change of the NAT port, pings are lost until the peer learns the new port from
+        // the node's next packet. The node sends a probe every 100 ms, so that is about 10 pings.
         ensure!(lost <= 100 * PORTS.len(), "{lost} of 800 pings were lost");
         let fetched = fetched.join().map_err(|_| anyhow::anyhow!("the request panicked"))??;
         ensure!(fetched.parse::<u64>().is_ok_and(|n| n >= 6_000_000), "received {fetched} bytes");

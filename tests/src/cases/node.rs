@@ -61,7 +61,8 @@ fn constraints_choose_nodes(c: &Cluster) -> Result<()> {
             ensure!(actual == nodes, "{service} ({constraint}) runs on {actual:?}");
         }
     }
-    // A task moves when its constraint stops holding. An unsatisfiable constraint is explained.
+    // A task moves when its node no longer meets its constraint. If no node meets a constraint, the
+    // task must report that as its reason for waiting.
     c.service(
         "--name picky --replicas 1 --constraint node.labels.zone==b --stop-grace-period 1s",
         WHOAMI,

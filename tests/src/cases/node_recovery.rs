@@ -93,14 +93,16 @@ fn fill_and_free(
     wait_voter(c, node)
 }
 
-/// The node's own firewall drops tunnel traffic, while its daemon stays reachable. Unencrypted
-/// tunnels are handled before the firewall, so only the encrypted port stops answering.
+/// The node's own firewall drops both tunnel ports, while its daemon stays reachable. The BPF
+/// programs take unencrypted tunnel packets before the firewall sees them, so only the encrypted
+/// port (4500) stops answering.
 fn tasks_leave_a_node_that_most_peers_cannot_reach(c: &Cluster) -> Result<()> {
     let chains = "chain in { type filter hook input priority 0; udp dport { 4500, 4789 } drop; }";
     check_tasks_move(c, ["w1", "inet", chains], "", "UDP port 4500 of")
 }
 
-/// Encrypted packets still pass, but no task uses an encrypted network.
+/// Only the unencrypted tunnel's port is blocked. Encrypted packets still pass, but no task uses an
+/// encrypted network, so the node's task must move anyway.
 fn tasks_leave_a_node_whose_clear_tunnel_is_blocked(c: &Cluster) -> Result<()> {
     c.meshctl("m1", "network create --driver overlay --opt encrypted=false clear")?.ok()?;
     let chains = "chain both { type filter hook forward priority 1; \
@@ -173,7 +175,8 @@ fn a_worker_survives_an_address_change(c: &Cluster) -> Result<()> {
     c.wait_replaced("before", 1, &before, SOON)
 }
 
-/// Another program holds the gossip port when the daemon starts, so it starts only partially.
+/// Another program holds the gossip port when the daemon starts. The daemon must report the
+/// conflict, and run tasks once the port is free.
 fn a_worker_waits_for_its_port(c: &Cluster) -> Result<()> {
     const NODE: &str = "w2";
     c.lab.end_daemon(NODE, DaemonSignal::Stop)?;

@@ -29,12 +29,13 @@ const TO: &str = "w1";
 const WITHDRAW_TIMEOUT: Duration = Duration::from_secs(1);
 /// Extra time for observing the change, which requires starting a command.
 const SLACK: Duration = Duration::from_secs(1);
-/// The time allowed from the first lost packet until there are new keys. One attempt may fail.
+/// The time allowed from the first lost packet until the two nodes have new keys. It leaves room
+/// for one failed key exchange.
 const REKEY_TIMEOUT: Duration = Duration::from_secs(4);
 /// How long the load runs to show which nodes serve it.
 const SAMPLE_TIME: Duration = Duration::from_secs(1);
-/// A longer timeout, because a peer that was recently silent several times must answer for longer
-/// before it is trusted again.
+/// Longer than the usual `SOON`: a peer that has recently stopped answering probes several times
+/// must answer for longer before it gets traffic again.
 const SOON: Duration = Duration::from_secs(20);
 
 /// Drops ESP packets from [`FROM`] to [`TO`]: those with one of `spis`, or all if `spis` is empty.
@@ -63,7 +64,8 @@ fn unblock(c: &Cluster) -> Result<u64> {
     counters.next().with_context(|| format!("no counter in {listed}"))
 }
 
-/// One load through [`FROM`], and one through the nodes that the drop rule does not affect.
+/// Two load generators: one sends requests through [`FROM`], the other through the nodes whose
+/// tunnel packets are not dropped.
 struct Loads {
     from: Load,
     others: Load,
@@ -120,8 +122,9 @@ fn wait_path_state(c: &Cluster, state: &str) -> Result<(Duration, Value)> {
     Ok((begin.elapsed(), path))
 }
 
-/// Waits until [`FROM`] has reported its path to [`TO`] as up for a while. If the peer repaired the
-/// path, earlier losses can still make [`FROM`] mark it silent once more.
+/// Waits until [`FROM`] has reported its path to [`TO`] as up for a while. One report is not
+/// enough: if [`TO`] repaired the path, probes lost earlier can still make [`FROM`] mark it
+/// `silent` once more.
 fn stays_up(c: &Cluster) -> Result<()> {
     eventually("the path to stay up", SOON, || {
         wait_path_state(c, "up")?;
@@ -178,12 +181,13 @@ fn a_blocked_path_is_avoided_until_it_recovers(c: &Cluster) -> Result<()> {
 /// Returns the epoch and the SPIs of the keys with which [`FROM`] sends to [`TO`].
 fn keys_in_use(c: &Cluster) -> Result<(u64, Vec<u32>)> {
     let wire = c.wire()?;
-    // Retry, because earlier losses may still trigger a key replacement.
+    // Retry, because probes that were lost earlier may still make the nodes replace their keys.
     eventually("stable keys", SOON, || {
         wire.settle(&c.lab)?;
         wire.take_spis(&c.lab, FROM, TO)?;
         let before = epoch_via(c, FROM, FROM, TO)?;
-        // Each queue has keys of its own, and the load uses all of them.
+        // Each queue of the packet process has its own keys. Wait until the load has used every
+        // queue, so that the capture shows all SPIs.
         thread::sleep(SAMPLE_TIME);
         wire.settle(&c.lab)?;
         let spis = wire.take_spis(&c.lab, FROM, TO)?;

@@ -1,5 +1,6 @@
-//! Small packets on the BPF path must not overtake their flow's GSO frames in the packet process.
-//! TCP's own counters show whether they do.
+//! Packets of one flow must stay in order, although the BPF programs encrypt its small packets and
+//! the packet process encrypts its GSO frames. TCP's own counters show whether small packets
+//! overtake the frames.
 
 use std::{
     collections::BTreeMap,
@@ -29,17 +30,20 @@ group!("packet_order": a_small_write_waits_for_a_stalled_process,
     a_mixed_load_is_no_more_disordered_than_without_the_bpf_path);
 
 const CONNECTIONS: u16 = 4;
-/// The exchanges of each connection.
+/// How many times each connection exchanges a message and its answer.
 const ROUNDS: usize = 1500;
-/// The sizes of the writes of a message. The rounds take these in turn.
+/// The messages, each given as the sizes of its writes. A connection cycles through them.
 const MESSAGES: [&[usize]; 5] =
     [&[100], &[60_000, 100], &[100, 8000, 100, 100], &[100, 100], &[200_000, 1000]];
-/// Each counter, and by how much it may exceed its value without the BPF path. A busy machine
-/// causes some retransmissions by itself. Overtaking would show in most rounds.
+/// TCP counters that indicate reordering, each with a margin: how far it may exceed its value in a
+/// run where the packet process encrypts all packets. A busy machine causes some retransmissions by
+/// itself. Real reordering would affect most exchanges, and so exceed the margins.
 const COUNTERS: [(&str, u64); 4] =
     [("TCPOFOQueue", 12), ("TCPSACKReorder", 12), ("TCPTSReorder", 12), ("RetransSegs", 120)];
 
-/// Longer than a GSO frame keeps its flow off the BPF path, but too short for the probes to fail.
+/// After a GSO frame, its flow's small packets also go through the packet process for a fixed time.
+/// This pause is longer than that time, but too short for probes to fail while the process is
+/// stopped.
 const PAUSE: Duration = Duration::from_millis(20);
 
 fn a_small_write_waits_for_a_stalled_process(c: &Cluster) -> Result<()> {
@@ -64,7 +68,8 @@ fn a_small_write_waits_for_a_stalled_process(c: &Cluster) -> Result<()> {
     server.read_exact(&mut [0; 5100])?;
     ensure!(out_of_order()? == before, "the small write overtook the large one");
 
-    // All data is acknowledged now, so the flow no longer needs the packet process.
+    // All data is acknowledged now, so the flow's small packets must bypass the packet process
+    // again, and arrive although it is stopped.
     thread::sleep(PAUSE);
     server.set_read_timeout(Some(10 * PAUSE))?;
     while_stalled(&mut || {
@@ -74,7 +79,7 @@ fn a_small_write_waits_for_a_stalled_process(c: &Cluster) -> Result<()> {
     .context("the flow did not return to the BPF path")
 }
 
-/// Opens a connection from the first namespace to the second, on which each write leaves at once.
+/// Opens a connection from the first namespace to the second, with `TCP_NODELAY` at both ends.
 fn connect(ends: &[PathBuf; 2], address: &str, port: u16) -> Result<(TcpStream, TcpStream)> {
     let to = SocketAddrV4::new(address.parse()?, port);
     let listener = Lab::inside_netns(&ends[1], || Ok(TcpListener::bind(to)?))?;
@@ -133,7 +138,8 @@ fn measure(ends: &[PathBuf; 2], address: &str, first_port: u16) -> Result<[u64; 
     Ok(grown)
 }
 
-/// In each round, the client sends a message and the server answers with one of the same shape.
+/// Exchanges `ROUNDS` messages. The client sends each one, and the server answers with writes of
+/// the same sizes.
 fn exchange(mut stream: TcpStream, is_client: bool) -> Result<()> {
     let text: Vec<u8> = MARKER.bytes().cycle().take(1 << 18).collect();
     let mut buffer = vec![0; text.len()];

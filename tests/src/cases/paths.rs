@@ -27,7 +27,7 @@ const WITHDRAW_TIMEOUT: Duration = Duration::from_secs(1);
 /// lost ARP request, which is repeated after a second (`retrans_time_ms` in arp(7)).
 const RECOVERY_TIMEOUT: Duration = Duration::from_millis(1500);
 
-/// Starts a task of `web` on each node, and a load through all nodes except `cut`.
+/// Starts a task of `web` on each node, and a load generator that calls all nodes except `cut`.
 fn load_avoiding(c: &Cluster, cut: &str) -> Result<Load> {
     c.network("app")?;
     c.service("--name web --mode global --network app --publish 8080:80", WHOAMI)?;
@@ -97,8 +97,8 @@ fn a_cut_node_gets_no_requests_until_it_is_back(c: &Cluster) -> Result<()> {
     cut_and_back(c, "w2", false)
 }
 
-/// Whether the requests or the replies are lost, the node can serve nobody and must get no
-/// requests.
+/// Whether the partition drops the packets to the node or those from it, the node can serve nobody,
+/// so the balancers must send it no requests.
 fn a_node_cut_one_way_gets_no_requests(c: &Cluster) -> Result<()> {
     cut_and_back(c, "m3", true)
 }
@@ -111,8 +111,8 @@ fn a_started_daemon_does_not_balance_to_a_dead_peer(c: &Cluster) -> Result<()> {
     let m2 = c.lab.node("m2")?.address;
     c.lab.crash("w2")?;
     let load = crate::cluster::eventually("m2 to leave w2 out", WITHDRAW_TIMEOUT * 5, || {
-        // Ten requests could miss w2 by chance, so first wait until its daemon is reported missing,
-        // which happens after its data path is.
+        // Ten requests could avoid w2 by chance while m2 still balances to it. So first wait until
+        // w2 is reported as disconnected: by then the probes have already found its data path dead.
         c.wait_disconnected("m2", "w2")?;
         for _ in 0..10 {
             let begin = Instant::now();
@@ -167,7 +167,7 @@ fn a_flapping_link_does_not_flap_services(c: &Cluster) -> Result<()> {
         ensure!(failure < end / 2, "a request failed at {failure:?} of {end:?}");
     }
     ensure!(ids(c)? == before, "tasks moved");
-    // The node is trusted again once it has answered probes without a gap for long enough.
+    // The balancers use the node again once it has answered probes without a gap for long enough.
     let begin = Instant::now();
     crate::cluster::eventually("w1 to serve again", Duration::from_secs(20), || {
         let answer = c.fetch("client", "http://192.0.2.22:8080/")?;

@@ -21,8 +21,9 @@ group!("ports": a_program_keeps_its_port, a_service_keeps_its_port_across_a_rebo
 const NODE: &str = "w1";
 const PORT: &str = "2222";
 
-/// Runs a server directly on the node until the case ends. It retries until it can bind its port,
-/// because the kernel detaches eBPF programs only a moment after their pins are removed.
+/// Runs a server directly on the node until the case ends. The server retries until it can bind its
+/// port: mesh's eBPF programs may refuse the bind, and they stay attached for a moment after their
+/// pins are removed.
 fn serve(c: &Cluster) -> Result<()> {
     let tries = format!("until meshctl whoami --http {PORT}; do sleep 0.1; done");
     let script = format!("setsid sh -c '{tries}' </dev/null >/dev/null 2>&1 &");
@@ -44,8 +45,8 @@ fn stop_server(c: &Cluster) -> Result<()> {
     })
 }
 
-/// Waits until the node has persisted the port's owner for its next daemon or, if `published` is
-/// false, has removed that record.
+/// Waits until the node has recorded the port's owner in `ports.json`, which the daemon reads after
+/// a restart. If `published` is false, waits until that record is gone.
 fn wait_persisted(c: &Cluster, published: bool) -> Result<()> {
     let path = c.lab.places().state_dir(NODE).join("ports.json");
     eventually("the port's owner to be persisted", SOON, || {
@@ -59,7 +60,8 @@ fn url(host: &str) -> String {
     format!("http://{host}:{PORT}/")
 }
 
-/// Returns the service that answers at a node. An empty name means the host program.
+/// Returns the name of the service that answers at a node's port. The name is empty if the server
+/// that runs directly on the host answers.
 fn answers(c: &Cluster, node: &str) -> Result<String> {
     field(&c.fetch("client", &url(&c.lab.node(node)?.address.to_string()))?, "service")
 }
@@ -164,7 +166,9 @@ fn nodes_reach_their_own_published_ports(c: &Cluster) -> Result<()> {
     c.web("--replicas 1 --publish 8007:7 --publish 8007:7/udp")?;
     for node in c.lab.nodes() {
         let (own, own6) = (IpAddr::V4(node.address), IpAddr::V6(node.address6));
-        // The client of `::1` is seen at an address that the node has only inside the cluster.
+        // Each loopback address, with the source address that the task must see. For `::1` that is
+        // a cluster-internal address of the node, so `None` accepts any IPv6 address except
+        // loopback.
         let loopbacks =
             [(Ipv4Addr::LOCALHOST.into(), Some(own)), (Ipv6Addr::LOCALHOST.into(), None)];
         for (called, source) in [(own, Some(own)), (own6, Some(own6))].into_iter().chain(loopbacks)

@@ -24,7 +24,7 @@ group!("raft": a_leader_is_cut_off, a_leader_can_send_but_not_receive, two_of_fi
 const MANAGERS: [&str; 5] = ["m1", "m2", "m3", "m4", "m5"];
 /// The promised time within which writes succeed again after a partition.
 const FAILOVER_TIMEOUT: Duration = Duration::from_secs(3);
-/// Several election timeouts.
+/// Long enough for several raft election timeouts to pass.
 const ELECTIONS: Duration = Duration::from_secs(4);
 
 fn managers_except(node: &str) -> Vec<String> {
@@ -38,7 +38,7 @@ fn time_write(c: &Cluster, nodes: &[String], name: &str) -> Result<Duration> {
     eventually("a write", SOON, || {
         let node = turn.next().context("no node to write through")?;
         let created = c.meshctl(node, &format!("network create --driver overlay {name}"))?;
-        // An earlier attempt succeeded, but its response was lost.
+        // "already exists" means that an earlier attempt succeeded, but its response was lost.
         if created.stderr.contains("already exists") { Ok(()) } else { created.ok().map(drop) }
     })?;
     Ok(begin.elapsed())
@@ -169,7 +169,8 @@ impl Register {
         Some(seen)
     }
 
-    /// Replaces the value in `seen` with `to`, through a manager that may differ from the one read.
+    /// Compare-and-swaps the register from the value in `seen` to `to`. `manager` need not be the
+    /// manager that `seen` was read from.
     fn swap(&self, c: &Cluster, manager: &str, seen: (u64, u64, Value), to: u64) {
         let (from, version, mut spec) = seen;
         spec["Labels"] = json!({ "value": to.to_string() });
@@ -316,7 +317,8 @@ fn a_manager_without_its_store_does_not_vote(c: &Cluster) -> Result<()> {
         Ok(())
     })?;
     all_reachable(c)?;
-    // Prove that it votes: with two managers dead, the quorum needs it and the two others.
+    // Prove that the rejoined manager votes: with two of the five managers dead, the quorum needs
+    // all three others.
     let mut dead = managers_except(lost);
     dead.truncate(2);
     let rest: Vec<_> =
@@ -335,8 +337,9 @@ fn a_manager_without_its_store_does_not_vote(c: &Cluster) -> Result<()> {
     c.meshctl(lost, "network inspect with-its-vote")?.ok().map(drop)
 }
 
-/// A removed manager must stop its tasks, because their addresses may have been reassigned. Its own
-/// store never receives the removal.
+/// A manager is removed while it is partitioned, so its own store never receives the removal. After
+/// the partition heals it must still stop its tasks, because their addresses may have been
+/// reassigned.
 fn a_manager_removed_while_cut_off_ends_its_tasks(c: &Cluster) -> Result<()> {
     all_reachable(c)?;
     let isolated = if c.leader("m1")? == "m5" { "m4" } else { "m5" };
@@ -393,7 +396,8 @@ fn a_manager_removed_while_cut_off_ends_its_tasks(c: &Cluster) -> Result<()> {
     let removal_logs = logged("this node was removed")?;
     let listed = c.meshctl(isolated, "node ls")?.refused(&["was removed"]);
     let back = (|| {
-        // Restart it in a partition, so that it must remember its removal by itself.
+        // Restart the removed manager in a partition, where no other manager can tell it of its
+        // removal. It must remember the removal by itself.
         c.lab.partition(&[vec![isolated.to_owned()], managers_except(isolated)], false)?;
         c.lab.end_daemon(isolated, DaemonSignal::Kill)?;
         let before = vote_requests()?;

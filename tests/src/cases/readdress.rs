@@ -85,7 +85,8 @@ fn two_nodes_with_one_address(c: &Cluster) -> Result<()> {
     })
 }
 
-/// The clone has the state directory and the address of its original.
+/// A second machine starts with a copy of a node's identity and the same address. `status` and
+/// `doctor` must report the clone.
 fn a_clone_of_a_node(c: &Cluster) -> Result<()> {
     with_a_node(c, &Shape::Flat, || {
         init(c, "m1")?;
@@ -98,11 +99,12 @@ fn a_clone_of_a_node(c: &Cluster) -> Result<()> {
         run(copy, b"")?.ok()?;
         readdress(c, "w2", ("192.0.2.22", "192.0.2.21"), "192.0.2.1")?;
         c.lab.start("w2")?;
-        // The lab gives the clone another host name, which shows when it has taken over.
+        // The clone has the host name `w2`, so the manager lists that name once the clone has
+        // replaced the original's session.
         c.wait_node("m1", "w2", "Ready")?;
         eventually("the clone to be named", SOON * 2, || {
-            // The original node reaches the manager again when its ARP entry for the manager
-            // expires.
+            // The original node reaches the manager again only when its ARP entry for the manager
+            // expires. Flush the entry rather than wait.
             c.on("w1", &["ip", "neigh", "flush", "dev", "eth0"])?.ok()?;
             is_named(c, "two machines run as node")
         })?;
@@ -135,8 +137,8 @@ fn a_manager_behind_nat_recovers_and_moves(c: &Cluster) -> Result<()> {
     })
 }
 
-/// Makes the cloud of `w2` map this public address, and no other, to this private one. The rules
-/// keep no state, so existing flows follow at once.
+/// Replaces the 1:1 NAT in front of `w2` with a single mapping from `public` to `private`. The
+/// rules are stateless, so the change also applies to existing flows at once.
 fn map(c: &Cluster, public: &str, private: &str) -> Result<()> {
     let rules = format!(
         "delete table ip gateway

@@ -77,8 +77,8 @@ fn cpu_time_is_limited(c: &Cluster) -> Result<()> {
         Ok(())
     })?;
     let took = begin.elapsed();
-    // A fifth of a CPU should take five times as long. Require only four, because the quota is
-    // granted in whole periods.
+    // With a limit of 0.2 CPUs, the elapsed time should be five times the CPU time. Require only
+    // four times, because the kernel grants the quota in whole periods.
     ensure!(took > 4 * MEASURED, "{MEASURED:?} of CPU time in {took:?}");
     let stats = c.meshctl("m1", "task stats --format {{.CPULimit}}|{{.ThrottledTime}} spin.1")?;
     ensure!(stats.stdout.starts_with("0.2|") && stats.stdout.trim().ends_with('s'), "{stats:?}");
@@ -169,7 +169,8 @@ fn reservations_are_honoured_and_a_task_waits(c: &Cluster) -> Result<()> {
     Ok(())
 }
 
-/// A node's operator declares generic resources. Each task gets its own, named in its environment.
+/// A node's operator declares generic resources. Each task gets resources that no other task has,
+/// and finds their names in its environment.
 fn each_task_gets_its_own_generic_resources(c: &Cluster) -> Result<()> {
     let restart = |options: &[&str]| {
         c.lab.replace_daemon("w2", &c.lab.meshctl().with_file_name("meshd"), options)?;

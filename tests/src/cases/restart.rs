@@ -54,7 +54,7 @@ fn lookups(netns: PathBuf) -> Background<Tally> {
                 socket.send(&query).with_context(|| format!("lookup {}", tally.done))?;
                 let mut answer = [0; 512];
                 // If a resolver is killed just after answering, its successor may repeat the
-                // answer.
+                // answer. So skip answers with the previous query's id.
                 let earlier = u16::try_from((tally.done + 59_999) % 60_000)?.to_be_bytes();
                 let length = loop {
                     let length = socket.recv(&mut answer).with_context(|| {

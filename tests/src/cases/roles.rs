@@ -110,7 +110,8 @@ fn changes_that_would_lose_quorum_are_refused(c: &Cluster) -> Result<()> {
         (others.next().context("no other manager")?, others.next().context("no third")?);
     c.lab.end_daemon(down, mesh_lab::DaemonSignal::Kill)?;
     let refused = (|| {
-        // Try immediately, while heartbeats still count the dead manager as reachable.
+        // Try immediately: removing or demoting a live manager must be refused even while
+        // heartbeats still count the dead manager as reachable.
         let words = [up, "loss of quorum", &format!("Unreachable managers: {down}.")];
         for manager in [up, leader.as_str()] {
             c.meshctl(manager, &format!("node rm --force {up}"))?.refused(&words)?;

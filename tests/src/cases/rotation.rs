@@ -47,8 +47,8 @@ fn pings(c: &Cluster, from: &Task, address: &str) -> Result<Prober> {
     Prober::ping(&netns(c, from)?, address)
 }
 
-/// Encryption must fail closed. The plan's packet capture checks throughout that no task traffic is
-/// sent unencrypted.
+/// Encryption must fail closed. A packet capture runs throughout all of this lab's cases, and
+/// checks that no task traffic is sent unencrypted.
 fn a_partitioned_node_recovers_by_itself(c: &Cluster) -> Result<()> {
     let tasks = tasks_on_each_node(c, "")?;
     let [one, other] = CONNECTED;

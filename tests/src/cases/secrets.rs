@@ -131,7 +131,8 @@ fn a_secret_is_where_it_should_be_and_nowhere_else(c: &Cluster) -> Result<()> {
     Ok(())
 }
 
-/// The test driver returns the secret, followed by the request that it received.
+/// The secret's value comes from a secret driver. This one returns the secret followed by the
+/// request that it received, so the case can check both.
 fn a_driver_gives_the_value(c: &Cluster) -> Result<()> {
     push(c, "busybox")?;
     let answer = format!(r#"printf '{{"Value":"%s"}}' $( (echo {SECRET}; cat) | base64 -w0)"#);
@@ -376,8 +377,9 @@ fn a_deployment_resumes_after_a_failure(c: &Cluster, dir: &Path) -> Result<()> {
     an_empty_name_switches_no_volume(c)
 }
 
-/// The first deployment mounts the volume that earlier releases chose for an empty name. A later
-/// deployment must not silently switch to another volume.
+/// For an external volume with an empty `name`, earlier releases mounted `<stack>_<key>`, while
+/// this release mounts `<key>`. If the stack already uses the former, a deployment with an empty
+/// name must be refused rather than silently switch volumes.
 fn an_empty_name_switches_no_volume(c: &Cluster) -> Result<()> {
     let with_name = |verb: &str, name: &str| {
         let text = format!(
@@ -495,7 +497,8 @@ fn a_large_config_crosses_a_slow_link(c: &Cluster) -> Result<()> {
     Ok(())
 }
 
-/// A machine reboots while no manager answers. Only the tasks that need secrets wait for one.
+/// A machine reboots while no manager answers. Only the tasks that need secrets wait for a manager
+/// before they start.
 fn only_tasks_with_secrets_wait_for_a_manager(c: &Cluster) -> Result<()> {
     push(c, "busybox")?;
     with_stdin(c, "docker", "secret create key -", SECRET)?.ok()?;

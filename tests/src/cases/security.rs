@@ -107,7 +107,7 @@ fn vxlan_from_outside_the_cluster_is_dropped(c: &Cluster) -> Result<()> {
     dropped_as(c, &to.node, "tunnel_source", &to, || inject(c, "client", node, &payload))
 }
 
-/// A node may only send for its own endpoints.
+/// A node may only send tunnel packets whose inner source is one of its own endpoints.
 fn vxlan_from_the_wrong_node_is_dropped(c: &Cluster) -> Result<()> {
     let (from, to) = pair(c)?;
     let payload = capture_vxlan(c, &from, &to)?;
@@ -258,9 +258,9 @@ fn dhcp_offers_and_router_advertisements_are_dropped(c: &Cluster) -> Result<()> 
     })
 }
 
-/// A task's packets to another node are masqueraded with its own node's address. Unless they are
-/// dropped, forged tunnel frames would appear to come from other tasks on that node, and the task
-/// could reach the ports reserved for traffic between nodes.
+/// A task's packets to another node are masqueraded with the address of the task's node. If mesh
+/// did not filter them, a task could forge tunnel frames that appear to come from other tasks on
+/// its node, and could reach the ports reserved for traffic between nodes.
 fn a_task_cannot_impersonate_its_node(c: &Cluster) -> Result<()> {
     let (from, to) = pair(c)?;
     let payload = capture_vxlan(c, &from, &to)?;

@@ -1,5 +1,6 @@
 //! A machine shuts down: its tasks stop as in a drain, move to other nodes, or return after the
-//! boot. The systemd VM shows that `poweroff` runs the same command.
+//! boot. These cases run the shutdown command directly. The test in a systemd VM
+//! (`tests/xtask/src/vm/systemd.rs`) checks that `poweroff` runs it too.
 
 use std::{
     fs,
@@ -43,7 +44,7 @@ fn expect(log: &Path, lines: &str) -> Result<()> {
     Ok(())
 }
 
-/// Runs what the unit `mesh-shutdown` runs, with the flags of the node's daemon.
+/// Runs the command of the systemd unit `mesh-shutdown`, with the flags of the node's daemon.
 pub(super) fn shut_down(c: &Cluster, node: &str) -> Result<()> {
     let daemon = c.lab.daemon_command(node, &[])?;
     let mut args: Vec<_> = daemon.get_args().map(|word| word.to_string_lossy()).collect();

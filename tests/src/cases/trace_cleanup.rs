@@ -41,8 +41,8 @@ fn a_trace_ends_with_its_client_or_daemon(c: &Cluster) -> Result<()> {
     c.fetch_in_task("front.1", "http://web/")?;
     drop(watch);
     is_over("the trace to end with meshctl")?;
-    // The plans of `trace` lack this one path, on which the eBPF programs decapsulate a clear
-    // tunnel themselves.
+    // Also check a trace through an unencrypted tunnel, which the eBPF programs decapsulate
+    // themselves. The labs that run the cases in `trace.rs` do not cover that path.
     let next = eventually("m1 to be free", SOON, || trace(c, "m1", "front.1 web:80"))?;
     check_trace(&next, "answered", "m1 w1 < w1 m1", &["leaves in VXLAN", "from the tunnel"])?;
 
@@ -80,7 +80,8 @@ fn the_next_daemon_replaces_the_traced_programs(c: &Cluster, usual: &str) -> Res
         Ok(())
     })?;
     c.lab.start("w1")?;
-    // The normal programs may be reloaded with new ids, so check that the traced ids are gone.
+    // The new daemon may load the normal eBPF programs with new ids, so their old ids prove
+    // nothing. Check instead that the ids of the tracing programs are gone.
     eventually("the next meshd to replace the traced programs", SOON, || {
         let now = programs(c, "w1")?;
         ensure!(ids(&now).is_disjoint(&ids(&traced)), "w1 still has some: {now}");

@@ -18,8 +18,8 @@ group!("vip": echo_is_answered, scaling_is_followed, a_task_reaches_itself_throu
     dnsrr_has_no_vip;
     tunnel: tcp_is_spread, udp_is_answered, a_large_answer_arrives, a_flow_survives_scaling);
 
-/// Sends `count` requests from a task, and returns how many each backend answered, by task name.
-/// The network's families take turns.
+/// Sends `count` requests from a task, and returns how many each backend answered, by task name. On
+/// a dual-stack network the requests alternate between IPv4 and IPv6.
 fn answers(c: &Cluster, task: &str, url: &str, count: usize) -> Result<BTreeMap<String, usize>> {
     let flags = Vec::from_iter(c.family_flags().iter().copied().cycle().take(count)).join(" ");
     let script =
@@ -132,7 +132,8 @@ fn dnsrr_has_no_vip(c: &Cluster) -> Result<()> {
 fn a_large_answer_arrives(c: &Cluster) -> Result<()> {
     c.web("--replicas 5")?;
     c.shell()?;
-    // Repeat to reach both local and remote tasks. Segments are merged and split again on the way.
+    // Repeat to reach both local and remote tasks. The answer is large, so its TCP segments are
+    // coalesced and split again on the way.
     for flag in c.family_flags().iter().cycle().take(10) {
         let script = format!("curl {flag} -s --max-time 10 'http://web/?size=20MB' | wc -c");
         let length = eventually("20 MB to arrive", SOON, || c.task_sh("shell.1", &script))?;

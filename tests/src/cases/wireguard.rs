@@ -1,5 +1,5 @@
-//! WireGuard runs in a task behind a published port. With its usual MTU, its packets fit the
-//! client's link and not the tunnel.
+//! WireGuard runs in a task behind a published port. With WireGuard's usual MTU, its packets fit
+//! the client's link but are too large for the tunnel between nodes.
 
 use std::{
     net::SocketAddr,
@@ -23,7 +23,7 @@ const PROGRAM: &str =
 const PORT: u16 = 51820;
 /// The MTU that wg-quick sets on an Ethernet.
 const MTU: u32 = 1420;
-/// The addresses of the task and of the client inside the tunnel.
+/// The addresses of the task and of the client inside the WireGuard tunnel.
 const SERVER: &str = "172.29.0.1";
 const CLIENT: &str = "172.29.0.2";
 
@@ -52,8 +52,8 @@ impl Drop for Client {
     }
 }
 
-/// Returns a script that becomes wireguard-go, and runs `then` once the link is set up. It needs a
-/// mount namespace of its own, so that the control socket stays out of the host's `/run`.
+/// Returns a script that execs wireguard-go, and runs `then` once the link is set up. The script
+/// needs a mount namespace of its own, so that the control socket stays out of the host's `/run`.
 fn script(address: &str, keys: &Keys, settings: &str, then: &str) -> String {
     let private = &keys.0;
     format!(

@@ -59,12 +59,12 @@ pub struct Page {
     pub anchors: Vec<String>,
 }
 
-/// A piece of a page.
+/// A command, an inline code span or a link target, with its position in the page.
 #[derive(Debug, PartialEq, Eq)]
 pub struct Line {
     /// The number of the line on which it begins, counted from 1.
     pub number: usize,
-    /// The piece, as it is written.
+    /// The text, as it is written in the page.
     pub text: String,
 }
 
@@ -88,7 +88,8 @@ impl Page {
             } else if line.starts_with('#') {
                 page.parse_heading(line);
             } else if !line.is_empty() {
-                // A span may go on in the paragraph's next line, but not in a table's next row.
+                // An inline code span may continue on a paragraph's next line, but not in a table's
+                // next row.
                 let continues = |(_, next): &(usize, &str)| {
                     !next.is_empty() && !next.starts_with(['|', '#']) && fence(next).is_none()
                 };

@@ -39,7 +39,7 @@ struct Parser<'a> {
 }
 
 impl Parser<'_> {
-    /// Reads calls up to `end`, or to the end of the text.
+    /// Parses a sequence of commands, up to the character `end` or to the end of the text.
     fn list(&mut self, end: Option<char>) -> Option<()> {
         let (mut words, mut piped, mut heredoc) = (Vec::new(), false, None);
         while let Some(&c) = self.rest.peek() {

@@ -31,7 +31,8 @@ pub fn ask(socket: &Path) -> Result<Value> {
     Ok(Value::Object(answers))
 }
 
-/// The text of an error is kept only for a missing object. Other errors have mesh's own wording.
+/// Makes one step's API call. The result includes an error's text only if it reports a missing
+/// object, because mesh words its other errors differently from Docker.
 fn call(socket: &Path, step: &str) -> Result<Value> {
     let (method, rest) = step.split_once(' ').context("the step has no path")?;
     let (path, body) = rest.split_once(' ').unwrap_or((rest, ""));

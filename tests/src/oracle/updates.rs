@@ -9,7 +9,7 @@ use super::{docker, send};
 use crate::cluster::{eventually, list};
 
 const REPLICAS: usize = 3;
-/// The timeout is long because the engine is slow when it runs all these services at once.
+/// The timeout is long because Docker is slow when it runs the services of all cases at once.
 const TIMEOUT: Duration = Duration::from_secs(90);
 
 /// The tasks' programs: two keep running, one cannot start, and one exits after the `monitor`
@@ -19,8 +19,8 @@ const SECOND: &str = "sleep 2d";
 const MISSING: &str = "nosuch";
 const BRIEF: &str = "sleep 6";
 
-/// The name, policy and new program of each case. In the engine, the next update step races with
-/// the report of a failure, so the failing cases have a delay.
+/// The name, update flags and new program of each case. In Docker, the next update step races with
+/// the report of a task's failure, so cases that depend on that report set `--update-delay`.
 const UPDATES: &[(&str, &str, &str)] = &[
     ("two-at-once", "--update-parallelism 2 --update-delay 4s", SECOND),
     ("all-at-once", "--update-parallelism 0 --update-delay 4s --update-order start-first", SECOND),
@@ -92,7 +92,8 @@ impl Service<'_> {
         let message = service["UpdateStatus"]["Message"].as_str().unwrap_or_default();
         let ended = json!({
             "state": service["UpdateStatus"]["State"],
-            // mesh appends the task's own error after a colon.
+            // Compare only the text before the colon, because mesh, unlike Docker, appends the
+            // task's own error.
             "message": message.split(':').next(),
             "program": service["Spec"]["TaskTemplate"]["ContainerSpec"]["Args"],
             "can roll back": !service["PreviousSpec"].is_null(),
@@ -103,8 +104,8 @@ impl Service<'_> {
         Ok(ended)
     }
 
-    /// Waits until the update has completed or paused in a state that starts with `state`, and
-    /// returns the service.
+    /// Waits until the update has completed or paused, and returns the service.
+    /// `UpdateStatus.State` must also start with `state`, such as `rollback`.
     fn ended(&self, state: &str) -> Result<Value> {
         eventually("the update's end", TIMEOUT, || {
             let service = self.get(&format!("/services/{}", self.name))?;
@@ -115,7 +116,8 @@ impl Service<'_> {
         })
     }
 
-    /// Counts the batches, seconds apart, in which the change under test created tasks.
+    /// Counts the batches in which the update or rollback created tasks. A gap of two seconds or
+    /// more starts a new batch.
     fn steps(&self, before: &[Value]) -> Result<usize> {
         let mut created = Vec::new();
         for task in self.tasks()? {

@@ -43,7 +43,7 @@ const VOLATILE_SYSCTLS: [&str; 2] = ["conntrack", "rp_filter"];
 /// Maps each property that the script reports to its value.
 type View = BTreeMap<String, String>;
 
-/// The views of the services' programs, and that of an `exec`, by name.
+/// What each service's program sees of its container, and what an `exec` sees, by name.
 pub type Views = BTreeMap<String, View>;
 
 /// Runs the services on the node of `socket`, which must be able to get `busybox`, and removes
@@ -54,7 +54,8 @@ pub type Views = BTreeMap<String, View>;
 pub fn ask(socket: &Path) -> Result<Views> {
     let info = send(socket, "GET", "/info", "")?.json()?;
     let node = info["Swarm"]["NodeID"].as_str().context("the node is in no cluster")?;
-    // Start a second early, because file timestamps come from a coarser clock.
+    // Set `since` back by a second, because file timestamps come from a coarser clock and may lag
+    // behind this one.
     let since = (SystemTime::now().duration_since(UNIX_EPOCH)?.as_secs() - 1).to_string();
     docker(socket, ["network", "create", "--driver", "overlay", "view"])?;
     for kind in ["secrets", "configs"] {
@@ -139,7 +140,8 @@ impl Machine {
             let value = match place.split_once('.') {
                 Some(("sysctls", name)) => {
                     let steady = !VOLATILE_SYSCTLS.iter().any(|part| name.contains(part));
-                    // A new namespace has only `lo`, so it has no baseline for other links.
+                    // The default values come from a new namespace, whose only link is `lo`. The
+                    // sysctls of other links have no default to compare with, so `?` drops them.
                     (steady && *self.sysctls.get(name)? != value).then_some(value)?
                 }
                 Some(("limits", name)) => changed_limit(name, &value, self.limits.get(name)?)?,
@@ -151,8 +153,9 @@ impl Machine {
     }
 }
 
-/// Returns a limit as `SOFT HARD`, or `None` if both values are inherited. The limit on open files
-/// is always returned, since runtimes raise their own soft limit.
+/// Returns a resource limit as `SOFT HARD`, or `None` if the container inherited both values. The
+/// limit on open files is always returned: container runtimes raise their own soft limit for it, so
+/// the inherited value is no reliable baseline.
 fn changed_limit(name: &str, seen: &str, inherited: &str) -> Option<String> {
     if seen == inherited && name != "open files" {
         return None;
@@ -162,8 +165,8 @@ fn changed_limit(name: &str, seen: &str, inherited: &str) -> Option<String> {
     Some(seen.split(' ').take(2).map(describe).collect::<Vec<_>>().join(" "))
 }
 
-/// Lists where the views differ, as `PLACE[VIEW]` with both values. A property that only one view
-/// has counts as a difference.
+/// Lists where a container sees different things under Docker and mesh, as `PROPERTY[VIEW]` with
+/// both values. A property that only one side has counts as a difference.
 #[must_use]
 pub fn differences(engine: &Views, ours: &Views) -> BTreeMap<String, String> {
     let (mut found, nothing) = (BTreeMap::new(), View::new());

@@ -1,10 +1,12 @@
-//! Parses the command line of the lab tests, which is that of any cargo test.
+//! Parses the command line of the lab tests, which take the same arguments as any cargo test.
 
 use anyhow::{Context, Result};
 
-/// The arguments that `cargo test` passes on: name filters, of which a case must match one,
-/// `--skip`, whose names it must not match, `--list`, and `--test-threads`, which sets how many
-/// plans run in parallel. Other options of the standard harness are accepted and ignored.
+/// The arguments that `cargo test` passes on.
+///
+/// A case runs if it matches one of the name filters and no `--skip`. `--list` only lists the
+/// cases, and `--test-threads` sets how many labs run in parallel. Other options of the standard
+/// harness are accepted and ignored.
 pub(super) struct Arguments {
     pub(super) list: bool,
     filters: Vec<String>,
@@ -13,7 +15,8 @@ pub(super) struct Arguments {
     pub(super) parallel_plans: usize,
 }
 
-/// Plans mostly wait, but a two-core machine cannot run three clusters at once.
+/// How many labs run at once by default. Their cases mostly wait, but a two-core machine cannot run
+/// three clusters at once.
 const PARALLEL_PLANS: usize = 2;
 
 impl Arguments {
@@ -44,7 +47,8 @@ impl Arguments {
         Ok(parsed)
     }
 
-    /// Whether a case is to run. The cases of long plans run only if a filter names them.
+    /// Whether a case is to run. The slow cases, in the plans named `long-*`, run only if a filter
+    /// names them.
     pub(super) fn wants(&self, name: &str) -> bool {
         let is_match =
             |filter: &String| if self.exact { name == filter } else { name.contains(filter) };

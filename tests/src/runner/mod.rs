@@ -55,8 +55,8 @@ pub struct Group {
 /// A lab's configuration and the cases that run in it.
 #[derive(Debug)]
 pub struct Plan {
-    /// The prefix of its cases' names, which also names the lab. `cases::shapes` uses this name to
-    /// list the plans whose nodes are not on a flat network.
+    /// The prefix of its cases' names, which also names the lab. `cases::shapes` looks this name up
+    /// to decide whether the lab's nodes are behind routers, NAT or a VPN.
     pub name: &'static str,
     /// How big the lab is.
     pub topology: Topology,
@@ -64,9 +64,9 @@ pub struct Plan {
     pub cluster: bool,
     /// Arguments added to every daemon's own.
     pub meshd_args: &'static [&'static str],
-    /// Whether its networks are clear, `ingress` too.
+    /// Whether its networks, including `ingress`, are unencrypted.
     pub clear: bool,
-    /// Whether the networks of its cases are dual-stack, unless a case names the families.
+    /// Whether `Cluster::network` creates dual-stack networks for its cases.
     pub ipv6: bool,
     /// Whether it must run while no other plan does, because its cases measure time.
     pub alone: bool,
@@ -94,8 +94,8 @@ pub fn in_vm() -> bool {
     env::var_os(xtask::IN_VM).is_some()
 }
 
-/// Runs the cases that the command line selects, and returns a failure code if any fails. The plans
-/// `in_vms` need a virtual machine's kernel, so they run only there, and no others run there.
+/// Runs the cases that the command line selects, and returns a failure code if any fails. Inside a
+/// virtual machine only `in_vms` run, which need that machine's kernel. Elsewhere only `plans` run.
 #[must_use]
 pub fn run(in_vms: &[Plan], plans: &[Plan]) -> ExitCode {
     let (plans, elsewhere) = if in_vm() { (in_vms, &[][..]) } else { (plans, in_vms) };

@@ -23,8 +23,8 @@ use crate::{cases::shapes, cluster::Cluster, wire::Wire};
 /// The environment variable that leaves labs up for inspection.
 pub(super) const KEEP_LABS: &str = "MESH_TESTS_KEEP";
 
-/// The most labs that a plan gets. With that many failures the run has failed anyway, and further
-/// labs would only make it longer.
+/// The most labs that one plan may use. Each failed case costs a new lab. After this many failures
+/// the run has failed anyway, and further labs would only make it longer.
 const LABS_MAX: usize = 4;
 
 /// A plan's cases that are to run.
@@ -104,7 +104,8 @@ impl<'a> Job<'a> {
         let wire = OnceCell::new();
         let progress = |step: &str| {
             println!("  {}: {step}", plan.name);
-            // Start capturing at the first step, when the machines exist but no daemon runs yet.
+            // Start the packet capture at the first progress report, when the machines exist but no
+            // daemon runs yet.
             if !plan.clear {
                 wire.get_or_init(|| Wire::tap(&name));
             }
@@ -127,7 +128,8 @@ impl<'a> Job<'a> {
                 break;
             }
         }
-        // The capture must be complete even if cases left the lab in a bad state.
+        // Wait until the packet capture has searched all frames, even after a failed case. Skip
+        // that only if a timeout has removed the lab.
         let capture = cluster.wire().ok().filter(|_| !removed);
         let flushed = capture.map_or(Ok(()), |wire| wire.settle(&cluster.lab));
         let logs = cluster.logs();
@@ -188,8 +190,8 @@ impl Drop for LabGuard {
     }
 }
 
-/// Keeps a lab's containers from starving on a busy machine with cgroup v1. All containers of all
-/// labs are below one `cpu` cgroup there, which by default weighs as much as a single daemon.
+/// Keeps a lab's containers from starving on a busy machine with cgroup v1. There, the containers
+/// of all labs share one `cpu` cgroup, which by default gets no more CPU time than a single daemon.
 fn raise_cpu_weight(lab: &Lab) -> Result<()> {
     const HIERARCHY: &str = "/sys/fs/cgroup/cpu";
     // The containers compete with about 16 daemons, shims and builds of 1024 shares each.

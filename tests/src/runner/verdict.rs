@@ -88,7 +88,7 @@ impl Verdict {
             if failure.cases.iter().all(settled) {
                 unstable.push(failure);
             } else if failure.cases.iter().all(|case| !lost.contains(case)) {
-                // Its cases were not retried, so the failure stands.
+                // None of this failure's cases was retried, so the failure stands.
                 failed.push(failure);
             }
         }

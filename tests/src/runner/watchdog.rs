@@ -12,10 +12,10 @@ use xtask::deadline;
 
 /// The timeout for all cases of a plan, in all its labs.
 const PLAN_TIMEOUT: Duration = Duration::from_secs(25 * 60);
-/// The timeout for a step to return after its lab was removed.
+/// How long a timed-out case or lab start may take to return after its lab was removed.
 const RETURN_TIMEOUT: Duration = Duration::from_secs(2 * 60);
 
-/// The error of a step that reached its deadline. Its lab is gone.
+/// The error of a case or lab start that reached its deadline. Its lab has been removed.
 #[derive(Debug)]
 pub(super) struct TimedOut(Duration);
 
@@ -27,7 +27,7 @@ impl fmt::Display for TimedOut {
 
 impl std::error::Error for TimedOut {}
 
-/// Watches the steps of one plan.
+/// Enforces the timeouts of one plan's steps. A step is a case or the start of a lab.
 pub(super) struct Watchdog {
     plan_ends: Instant,
     step_timeout: Duration,

@@ -26,8 +26,8 @@ const SEARCHES: &[&str] = &[
     ".find(\"",
     " == \"",
 ];
-/// Exempts a function that has no alternative. It goes in the function's comment, before the
-/// reason.
+/// The marker that exempts a function which has no choice but to match on an error's text. It goes
+/// in the function's comment, followed by the reason.
 const EXCUSE: &str = "Decides by text:";
 
 fn searches_an_error(line: &str) -> bool {
@@ -51,7 +51,7 @@ fn offences(source: &str) -> Vec<usize> {
         if line.split_whitespace().any(|word| word == "fn") {
             excused = std::mem::take(&mut announced);
         }
-        // Assertions of fuzz targets check texts, as tests do.
+        // Assertions are exempt, because fuzz targets check error texts just as tests do.
         let decides = !excused && !line.trim_start().starts_with("assert");
         found.extend((decides && searches_an_error(line)).then_some(index + 1));
     }
@@ -66,7 +66,8 @@ fn nothing_decides_by_the_text_of_an_error() {
     let mut wrong = Vec::new();
     for path in files(&[".rs"]) {
         let name = relative_path(&path);
-        // Tests check texts. Modules named `legacy` classify the texts of older releases.
+        // Tests may check error texts, and modules named `legacy` must classify the error texts of
+        // older releases.
         let exempt = ["tests", "bench/", "/sim", "legacy"].iter().any(|part| name.contains(part));
         if !exempt {
             let lines = offences(&fs::read_to_string(&path).unwrap());

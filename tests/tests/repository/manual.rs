@@ -1,5 +1,5 @@
-//! Checks the manual without a cluster: its commands parse, its links resolve, the package contains
-//! their targets, and the pages that errors name exist.
+//! Checks the manual without a cluster: its commands parse, its links resolve, the Debian package
+//! contains the link targets, and every page that an error message refers to exists.
 #![expect(clippy::unwrap_used, reason = "a test")]
 
 use std::{fs, path::Path};
@@ -10,7 +10,8 @@ use clap::{
 };
 use mesh_tests::manual::{Page, files, pages, root, script::Script, shell};
 
-/// Where the package installs the manual. Errors name a page by its whole path below this.
+/// Where the package installs the manual. Error messages refer to a page by its full path in this
+/// directory.
 const INSTALLED: &str = "/usr/share/doc/mesh/";
 
 /// The subcommands of `docker` whose verbs and flags `meshctl` shares.
@@ -31,7 +32,8 @@ fn refusal(words: &[String], written: Written) -> Option<clap::Error> {
     let error = match words[0].as_str() {
         "meshd" => meshd::cli::Cli::try_parse_from(words).err()?,
         "meshctl" => meshctl::parse_only(words).err()?,
-        // Only whole commands are checked, as prose also names Docker features that mesh lacks.
+        // Check `docker` commands only in code blocks, because prose also names Docker features
+        // that mesh lacks.
         "docker" if shared && written == Written::Whole => meshctl::parse_only(words).err()?,
         _ => return None,
     };
@@ -69,7 +71,8 @@ fn mistakes(text: &str, written: Written) -> Vec<String> {
     errors.map(|error| error.to_string().lines().take(2).collect::<Vec<_>>().join(" ")).collect()
 }
 
-/// Finds a flag that `meshctl` lacks in a span without a program, like `service ps --no-trunc`.
+/// Finds a flag that `meshctl` lacks in inline code that omits the program's name, like `service ps
+/// --no-trunc`.
 fn unknown_flag(span: &str) -> Option<String> {
     let words = shell::parse(&format!("meshctl {span}"))?.calls.into_iter().next()?;
     words.get(1).filter(|noun| SHARED.contains(&noun.as_str()))?;
@@ -192,7 +195,8 @@ fn the_script_names_commands_that_exist() {
         let page = Page::read(&script.path).unwrap();
         let mut commands: Vec<_> = page.commands.iter().collect();
         for cue in &script.cues {
-            // Only the first `at` whose text a command contains applies to that command.
+            // Only the first matching `at` line of `tests/manual.txt` applies to a command. So
+            // remove the matched commands, and report an `at` line that matches none of those left.
             let before = commands.len();
             commands.retain(|command| !command.text.contains(&cue.at));
             if commands.len() == before {

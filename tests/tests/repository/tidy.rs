@@ -28,7 +28,8 @@ const ARROWS: &[(&str, &[&str])] = &[
     ("mesh-esp", &["mesh-types"]),
     ("mesh-vtep", &["mesh-types", "mesh-ebpf-abi", "mesh-esp"]),
     ("mesh-paths", &["mesh-types"]),
-    // It needs `mesh-paths` only to re-export that crate's modules under their released paths.
+    // `mesh-gossip` needs `mesh-paths` only to re-export its modules, so that import paths of
+    // earlier releases keep working.
     ("mesh-gossip", &["mesh-types", "mesh-paths"]),
     ("mesh-control", &["mesh-types"]),
     ("mesh-raft", &["mesh-control", "mesh-types"]),
@@ -94,7 +95,7 @@ const ARROWS: &[(&str, &[&str])] = &[
     ("mesh-cni", &["mesh-api", "mesh-http", "mesh-types"]),
     ("mesh-lab", &["mesh-types", "mesh-api", "mesh-http", "mesh-linux"]),
     ("mesh-history", &[]),
-    // It installs what the other crates need to compile, so it cannot depend on them.
+    // `xtask` installs what the other crates need to compile, so it cannot depend on them.
     ("xtask", &[]),
 ];
 /// Tests and benchmarks may use anything.
@@ -286,7 +287,7 @@ fn lines_and_files_are_short_enough() {
 #[test]
 fn every_todo_has_an_owner() {
     let mut wrong = Vec::new();
-    // The marks are split in halves, so that this file does not match them.
+    // Each word is split in two, so that this check does not flag its own source.
     let marks = [concat!("TO", "DO"), concat!("FIX", "ME"), concat!("XX", "X")];
     for path in files(&[".rs", ".toml", ".sh"]) {
         for (number, line) in fs::read_to_string(&path).unwrap().lines().enumerate() {

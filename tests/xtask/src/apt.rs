@@ -36,8 +36,8 @@ pub(crate) fn download(packages: &[&str], to: &Path) -> Result<()> {
     visible(apt.current_dir(to)).with_context(|| format!("download {}", packages.join(" ")))
 }
 
-/// Installs packages from this Debian release. A package that apt refuses is taken from the
-/// backports instead, since it may conflict with an installed package that came from there.
+/// Installs packages from this Debian release. If apt refuses a package, its backport is installed
+/// instead: the regular version may conflict with another backport that is already installed.
 pub(crate) fn install(packages: &[&str]) -> Result<()> {
     let plain = |packages: &[&str]| visible(apt_get().args(INSTALL).args(packages));
     if plain(packages).is_ok() {
@@ -109,9 +109,11 @@ impl Suites {
         visible(apt.args(arguments))
     }
 
-    /// Downloads a package and unpacks it into a directory shared by all packages. Returns that
-    /// directory. The package's version goes to `PACKAGE.version` beside it, because some programs
-    /// report an older one.
+    /// Downloads a package, unpacks it into a directory shared by all packages, and returns that
+    /// directory.
+    ///
+    /// The package's version is written to `PACKAGE.version` next to the directory, because some
+    /// programs report an older version than their package has.
     pub(crate) fn unpack(&self, package: &str) -> Result<PathBuf> {
         self.apt_get(&["download", "--quiet=2"], &[package])?;
         let file = fs::read_dir(&self.directory)?
@@ -133,7 +135,7 @@ impl Suites {
     }
 }
 
-/// The first of these packages that this release has.
+/// The first of these packages that this Debian release has.
 pub(crate) fn available<'a>(packages: &[&'a str]) -> Option<&'a str> {
     let has_candidate = |package: &str| {
         let policy = output("apt-cache", &["policy", package]).unwrap_or_default();

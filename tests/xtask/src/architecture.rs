@@ -48,7 +48,8 @@ impl Architecture {
         }
     }
 
-    /// Rust's name of the target, unless this machine has the architecture.
+    /// Rust's target triple for cross-compiling, or `None` if this is the machine's own
+    /// architecture.
     fn cross_target(self) -> Option<String> {
         (self != Self::HOST).then(|| format!("{}-unknown-linux-gnu", self.machine()))
     }
@@ -69,7 +70,8 @@ impl Architecture {
             apt::update()?;
             apt::install(&[&gcc, &format!("libc6-dev-{}-cross", self.debian()), "qemu-user"])?;
         }
-        // A toolchain that rustup does not manage may have the library already.
+        // Look for the target's standard library before calling rustup: a toolchain that rustup
+        // does not manage may already have it.
         let library = output("rustc", &["--print", "target-libdir", "--target", &target])?;
         if Path::new(&library).is_dir() {
             return Ok(());

@@ -1,4 +1,5 @@
-//! `cargo xtask bench`: installs a benchmark's peers, builds it and runs it.
+//! `cargo xtask bench`: installs the programs that a benchmark compares mesh with, then builds and
+//! runs the benchmark.
 
 use std::process::Command;
 
@@ -15,7 +16,8 @@ pub(crate) fn run(name: &str, arguments: &[String]) -> Result<()> {
         install_peers(name)?;
     }
     build_release()?;
-    // `cargo run` would select a single package, and so rebuild some dependencies.
+    // Run the binary directly. `cargo run` would resolve features for a single package, and so
+    // rebuild some dependencies.
     visible(Command::new("target/release/mesh-bench").arg(name).args(arguments))
 }
 

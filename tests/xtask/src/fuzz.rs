@@ -166,8 +166,9 @@ impl Fuzzers {
         Ok(command)
     }
 
-    /// Appends to the committed corpus a smallest set of found inputs that reach all new code.
-    /// Nothing is removed, since a line may be the input of a bug that was fixed.
+    /// Adds to the committed corpus a minimal set of the fuzzer's inputs that covers all newly
+    /// reached code. Nothing is removed, since an existing input may reproduce a bug that was
+    /// fixed.
     fn save(&self, name: &str) -> Result<()> {
         let (found, seeds) = inputs(name)?;
         // libFuzzer copies the inputs that add coverage into the first directory, named by their
@@ -200,7 +201,7 @@ fn inputs(name: &str) -> Result<(PathBuf, PathBuf)> {
     Ok((directory(&format!("corpus/{name}"))?, directory(&seeds)?))
 }
 
-/// The test that runs frames through the programs.
+/// The command for the kernel test that sends fuzzed frames through the BPF programs.
 fn programs(plan: Plan) -> Command {
     let tests = ["test", "--workspace", "--quiet", "--test", "kernel"];
     let mut command = cargo(&tests);

@@ -1,5 +1,5 @@
 //! Code that `cargo xtask` shares with the tests that it runs, such as calling cargo from a program
-//! that cargo started, and the notes at the end of a run.
+//! that cargo started, and listing flaky and skipped tests at the end of a run.
 
 use std::{env, process::Command};
 

@@ -18,8 +18,8 @@ struct Suite {
     name: &'static str,
     /// The divisor of the requested number of seeds: 1 runs all of them, and 10 runs a tenth.
     share: u64,
-    /// The number of seeds per process. A failure loses at most this many, and progress is reported
-    /// in steps of this size.
+    /// The number of seeds per process. A failure leaves at most this many seeds untested, and
+    /// progress is reported in steps of this size.
     chunk: u64,
     /// Whether several processes may run in parallel. A simulation on the real clock must run
     /// alone.

@@ -1,4 +1,5 @@
-//! The unstable and skipped tests that a run lists at its end, collected from all its programs.
+//! The flaky ("unstable") and skipped tests that a run lists at its end, collected from all its
+//! test programs.
 
 use std::{env, fmt, fs, path::Path};
 
@@ -8,10 +9,11 @@ use anyhow::{Context, Result, ensure};
 /// indicates a real fault.
 pub const UNSTABLE_MAX: usize = 3;
 
-/// The environment variable that names the file in which a program passes its notes to its run.
+/// The environment variable that names the file in which a test program reports its flaky and
+/// skipped tests to `cargo xtask test`.
 pub const NOTES: &str = "MESH_TESTS_NOTES";
 
-/// Tests that neither failed nor simply passed. Only the first line of each entry is shown.
+/// The flaky and the skipped tests. Only the first line of each entry is shown.
 #[derive(Debug, Default, PartialEq, Eq)]
 pub struct Notes {
     /// Tests that failed at first and passed when rerun alone.

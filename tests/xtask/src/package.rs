@@ -100,7 +100,8 @@ fn commit() -> Result<String> {
 }
 
 fn debian(dir: &Path, version: &str, architecture: Architecture) -> Result<PathBuf> {
-    // Debian's C library for cross-compiling has the version of the native one.
+    // This machine's glibc version is also right for a cross-build, because Debian's
+    // cross-compiling glibc has the same version.
     let libc = output("getconf", &["GNU_LIBC_VERSION"])?;
     let root = dir.join("deb");
     fs::write(place(&root, "DEBIAN/conffiles")?, format!("/{CONFIGURATION}\n"))?;

@@ -5,7 +5,7 @@ use anyhow::{Context, Result};
 
 use crate::shell::output;
 
-/// The address that the peer's server listens on.
+/// The address of the server's task in the bridge-and-VXLAN baseline.
 pub(crate) const SERVER: &str = "10.231.77.2";
 const UNDERLAY: [&str; 2] = ["192.0.2.201", "192.0.2.202"];
 const TASKS: [&str; 2] = ["10.231.77.1", SERVER];

@@ -7,7 +7,7 @@ use std::path::{Path, PathBuf};
 pub struct Release {
     /// The short hash of the commit.
     pub commit: &'static str,
-    /// The level of its store.
+    /// The highest `Store::level` that the release understands.
     pub level: u8,
     /// The programs that the release has.
     pub programs: &'static [&'static str],

@@ -55,7 +55,8 @@ pub(crate) const ALL: &[Tool] = &[
     tool("strip", &["binutils"]),
 ];
 
-/// The tools that build and serve images. The registry is a daemon: see [`install_idle`].
+/// The tools that build and serve images. The registry's package would start a daemon, so install
+/// them with [`install_idle`].
 pub(crate) const IMAGES: &[Tool] = &[
     tool("umoci", &["umoci"]),
     tool("skopeo", &["skopeo"]),
@@ -79,7 +80,7 @@ pub(crate) const PACKAGES: &[Tool] = &[tool("mmdebstrap", &["mmdebstrap"])];
 
 /// The tools that lint and test the dashboard's page.
 pub(crate) const NODE: &[Tool] = &[tool("node", &["nodejs"]), tool("npm", &["npm"])];
-/// The browser in which that page is tested.
+/// The browser in which the dashboard's page is tested.
 pub(crate) const BROWSER: &[Tool] = &[tool("chromium", &["chromium"])];
 
 /// The emulator of the arm64 machine.
@@ -88,16 +89,18 @@ pub(crate) const ARM64: &[Tool] = &[tool("qemu-system-aarch64", &["qemu-system-a
 /// The compiler that libFuzzer needs.
 pub(crate) const FUZZ: &[Tool] = &[tool("c++", &["g++"])];
 
-/// The peers of `bench dns`. They are daemons: see [`install_peers`].
+/// The DNS servers that `bench dns` compares mesh with. [`install_peers`] keeps their daemons from
+/// starting.
 const DNS_PEERS: &[Tool] = &[
     tool("dnsperf", &["dnsperf"]),
     tool("unbound", &["unbound"]),
     tool("nsd", &["nsd"]),
     tool("dnsmasq", &["dnsmasq-base"]),
 ];
-/// The peer of `bench control`, which is also a daemon.
+/// The daemon that `bench control` compares mesh with.
 const CONTROL_PEERS: &[Tool] = &[tool("etcd", &["etcd-server"])];
-/// The peers of `bench lb`. For their daemons, see [`install_peers`].
+/// The load balancers that `bench lb` compares mesh with. [`install_peers`] keeps their daemons
+/// from starting.
 const LB_PEERS: &[Tool] = &[tool("haproxy", &["haproxy"]), tool("iptables-restore", &["iptables"])];
 /// WireGuard's configuration tool.
 const WG: Tool = tool("wg", &["wireguard-tools"]);
@@ -116,11 +119,12 @@ const TUNNELS: &str = "target/peers/tunnels";
 const CONTAINER_PEERS: &[Tool] = &[tool("runc", &["runc"])];
 /// Where Docker's engine is unpacked, with the newest Compose.
 const ENGINE: &str = "target/peers/docker";
-/// Where the Compose of the standard labs is unpacked.
+/// Where the Docker Compose plugin for the standard test run is unpacked.
 const COMPOSE: &str = "target/peers/compose";
-/// The suite that pins that Compose to 2.26.1: a released Debian keeps its upstream versions.
+/// The Debian suite from which the standard test run takes Compose. It pins version 2.26.1, because
+/// a released Debian keeps its upstream versions.
 const COMPOSE_SUITE: &str = "trixie";
-/// The Debian suite with the newest versions of the peers.
+/// The Debian suite with the newest versions of the programs that mesh is compared with.
 const UNSTABLE: &str = "sid";
 /// The script that decides whether a package may start its daemon (invoke-rc.d(8)).
 const POLICY: &str = "/usr/sbin/policy-rc.d";
@@ -155,14 +159,16 @@ pub(crate) fn install_peers(benchmark: &str) -> Result<()> {
     install_idle(peers, daemons)
 }
 
-/// Installs wireguard-go and its tool, which a long plan of labs runs in a task.
+/// Installs wireguard-go and `wg`, which one of the long lab tests runs in a task.
 pub(crate) fn install_wireguard() -> Result<()> {
     unpack_tunnels()?;
     install(&[WG])
 }
 
-/// Fetches Traefik and Prometheus, which a long plan of labs runs in tasks. Debian 12 has no
-/// Traefik. Without micromamba only those two cases fail, and say what is missing.
+/// Fetches Traefik and Prometheus, which the long lab tests run in tasks.
+///
+/// They come from conda-forge, because Debian 12 has no Traefik. Without micromamba this does
+/// nothing, and only the two cases that need the programs fail, saying what is missing.
 pub(crate) fn install_discovery() -> Result<()> {
     let prefix = env::current_dir()?.join("target/peers/discovery");
     let has = |program| prefix.join("bin").join(program).exists();
@@ -243,8 +249,9 @@ pub(crate) fn cargo_deny() -> Result<PathBuf> {
     Ok(program)
 }
 
-/// Unpacks packages of a Debian suite without installing them, unless `program` of the last one
-/// is already there. Their programs must need only a C library.
+/// Unpacks packages of a Debian suite without installing them. Does nothing if `program`, which
+/// must come from the last package, is already there. Dependencies are not fetched, so the programs
+/// must need only a C library.
 fn unpack(suite: &str, directory: &str, packages: &[&str], program: &str) -> Result<()> {
     if Path::new(directory).join("package/usr/bin").join(program).exists() {
         return Ok(());

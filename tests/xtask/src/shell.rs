@@ -46,7 +46,7 @@ pub(crate) fn build_release() -> Result<()> {
     visible(&mut cargo(&["build", "--release"]))
 }
 
-/// Builds the integration tests of a name and lists them.
+/// Builds the integration tests named `test`, and returns their executables.
 pub(crate) fn executables(test: &str) -> Result<Vec<PathBuf>> {
     let output = cargo(&["test", "--workspace", "--no-run", "--test", test])
         .output()

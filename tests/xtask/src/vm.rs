@@ -33,9 +33,9 @@ mod systemd;
 const KERNELS: [(&str, &str); 2] = [("6.1", "linux-image-6.1.0-"), ("6.12", "linux-image-6.12.")];
 /// The integration test of mesh-linux, which also runs on other kernels.
 const KERNEL_TEST: &str = "kernel";
-/// The tests that every run executes on the oldest kernel. Together they pass each program through
-/// its verifier, and a packet along each path. The list is short because, without KVM, the verifier
-/// takes seconds for each node of each test.
+/// The tests that every run executes on the oldest kernel. Together they pass each BPF program
+/// through that kernel's verifier, and send a packet along each path. The list is short because,
+/// without KVM, the verifier takes seconds for each node of each test.
 const ESSENTIAL: &[&str] = &[
     "wire::mixed",
     "wire::encrypted_kernel",
@@ -49,7 +49,7 @@ const ESSENTIAL: &[&str] = &[
     "dual::policy::table::each_kind_of_path_once",
     "dual::sctp::over_a_clear",
 ];
-/// The other tests that depend heavily on the kernel.
+/// The tests, beyond [`ESSENTIAL`], that depend heavily on the kernel.
 const THOROUGH: &[&str] = &[
     "wire::via_device",
     "wire::over_tun",
@@ -79,8 +79,8 @@ const THOROUGH: &[&str] = &[
 /// The tests of IPv6 and of fragments. Together with [`THOROUGH`] they would take a guest longer
 /// than its [`DEADLINE`], so they get a guest of their own.
 const DUAL_STACK: &[&str] = &["dual::", "model::", "verifier::the_cipher"];
-/// The cases of IPVS clusters that depend on the version of IPVS. The oldest kernel's guest runs
-/// only these, because it takes twice as long for a case as the newest.
+/// The cases of IPVS clusters that depend on the version of IPVS. Only these run on the oldest
+/// kernel, where a case takes twice as long as on the newest.
 const IPVS_ESSENTIAL: &[&str] =
     &["ipvs/ipvs/", "ipvs/balance/algorithms", "ipvs/balance/flows", "ipvs/balance/a_roll_out"];
 /// The timeout of a guest. Without KVM, it boots in 10 s and runs these tests within ten minutes.

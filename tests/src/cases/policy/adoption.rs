@@ -29,9 +29,9 @@ use crate::{
 
 /// The services of the stack `bank`, and their nodes.
 const SERVICES: [(&str, &str); 4] = [("web", "m1"), ("api", "w1"), ("db", "w2"), ("jobs", "w2")];
-/// Requests per second from outside.
+/// Requests per second from the external client to the published port.
 const RATE: u32 = 50;
-/// The pause between the rounds of calls among the services.
+/// How long the background traffic pauses before it repeats the calls between the services.
 const PAUSE: Duration = Duration::from_millis(50);
 
 pub(super) fn suggested_rules_are_audited_and_enforced(c: &Cluster) -> Result<()> {
@@ -115,7 +115,8 @@ fn deploy(c: &Cluster, rules: Option<&str>) -> Result<()> {
     c.meshctl("m1", &format!("{line} bank"))?.ok().map(drop)
 }
 
-/// Keeps one connection in use on each path, as a pool does, and opens new ones beside it.
+/// Starts background traffic. For each dialer it keeps one connection in use, as a connection pool
+/// does, and also keeps opening new connections.
 fn start_traffic(dialers: Vec<Dialer>) -> Result<Background<()>> {
     let pool = dialers.iter().map(answered).collect::<Result<Vec<_>>>()?;
     Ok(Background::start(move |stop| {
@@ -176,7 +177,8 @@ fn dashboard_view(c: &Cluster, view: &str) -> Result<Value> {
     })
 }
 
-/// `policy check`, `policy ls` and `trace` agree with what the connections did.
+/// Checks that `policy check`, `policy ls` and `trace` give the same verdicts that the real
+/// connections got.
 fn the_rules_are_named(c: &Cluster) -> Result<()> {
     for (client, status, result, rules) in
         [("bank_api", 0, "allowed", ["db:7", "api:7"]), ("bank_web", 1, "denied", ["", ""])]

@@ -32,14 +32,16 @@ group!("policy": mistakes_are_refused_or_flagged, rules_do_not_cut_the_cluster,
     tunnel: suggested_rules_are_audited_and_enforced, rules_follow_services,
     a_first_packet_is_filtered, a_network_closes_its_members);
 
-/// A connection that has no answer after this time was dropped. A broken path looks the same, so
-/// the cases also use each path while it is allowed, or find the denial in `flows`.
+/// A connection attempt with no answer after this time counts as denied by policy. A broken network
+/// would look the same, so the cases also check that the connection works while it is allowed, or
+/// find the denial in `meshctl flows`.
 const DROP_TIMEOUT: Duration = Duration::from_millis(300);
 
-/// The command of a task in whose namespace a case opens connections.
+/// The command of a task that only provides a network namespace, from which a case opens
+/// connections.
 const IDLE: &str = "sleep infinity";
 
-/// Checks that a new connection on each path is dropped silently.
+/// Checks that a new connection from each dialer is dropped silently.
 fn are_denied(dialers: &[Dialer]) -> Result<()> {
     let is_denied = |dialer: &Dialer| {
         let connect = || Ok(TcpStream::connect_timeout(&dialer.to, DROP_TIMEOUT));
@@ -59,10 +61,11 @@ fn become_denied(dialers: &[Dialer]) -> Result<()> {
     eventually("the rules to deny", SOON, || are_denied(dialers))
 }
 
-/// Waits until the echo server answers on each path.
+/// Waits until each dialer gets an answer from the echo server.
 fn become_allowed(dialers: &[Dialer]) -> Result<()> {
     for dialer in dialers {
-        // A new attempt is quicker than TCP's retransmission of a denied one.
+        // Retry with a new connection, which is quicker than waiting for TCP to retransmit a
+        // dropped SYN.
         eventually(&format!("{dialer:?} to be allowed"), SOON, || {
             Lab::inside_netns(&dialer.from, || {
                 Ok(TcpStream::connect_timeout(&dialer.to, DROP_TIMEOUT)?)
@@ -73,7 +76,8 @@ fn become_allowed(dialers: &[Dialer]) -> Result<()> {
     Ok(())
 }
 
-/// Returns the paths from a task to a port at each of a service's VIPs on `app`.
+/// Returns one dialer for each of the service's VIPs on the network `app`. Each connects from
+/// `task` to `port`.
 fn to_vips(c: &Cluster, task: &Task, service: &str, port: u16) -> Result<Vec<Dialer>> {
     c.vips(service, "app")?.into_iter().map(|vip| from_task(c, task, vip, port)).collect()
 }

@@ -17,8 +17,8 @@ use crate::{
 
 const NODE: &str = "w2";
 
-/// Resolves a name in the path's source namespace, without the daemon. The answer must have the
-/// path's destination address.
+/// Resolves `name` from the dialer's network namespace, and checks that the answer is the dialer's
+/// destination address. Uses `nsenter`, so it also works while the daemon is down.
 fn resolve(c: &Cluster, dialer: &Dialer, name: &str) -> Result<()> {
     let kind = if dialer.to.is_ipv4() { "A" } else { "AAAA" };
     let enter = format!("--net={}", dialer.from.display());
@@ -38,7 +38,8 @@ pub(super) fn a_name_is_allowed_without_the_daemon(c: &Cluster) -> Result<()> {
 
     resolve(c, &echo4, "v4only.example.test")?;
     let held = echo4.connect()?;
-    // A name that is in no rule resolves, but allows nothing.
+    // A name that no rule mentions still resolves, but the lookup must not allow connections to its
+    // address.
     resolve(c, &echo6, "www.example.test")?;
 
     c.lab.end_daemon(NODE, DaemonSignal::Kill)?;

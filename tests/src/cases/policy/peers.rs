@@ -38,7 +38,8 @@ pub(super) fn rules_follow_services(c: &Cluster) -> Result<()> {
     become_denied(&[by_label, to_vips(c, &member, "vault", 80)?].concat())?;
     held.iter().try_for_each(|connection| connection.gets_reset())?;
 
-    // Replaced rule sets may still be deleted meanwhile, but scaling up must add no entries.
+    // Scaling up must add no entries to `POLICY_RULES`. Check for a subset rather than equality,
+    // because the node may still be deleting rule sets that the earlier updates replaced.
     let before = rule_entries(c, "w1")?;
     c.scale("vault", 2)?;
     for task in c.scale("crew_one", 3)? {
@@ -62,8 +63,9 @@ fn rule_entries(c: &Cluster, node: &str) -> Result<BTreeSet<String>> {
     Ok(list(&entries).iter().map(|entry| entry["key"].to_string()).collect())
 }
 
-/// Each new task at once sends two forbidden datagrams. Then it opens an allowed connection, and
-/// reports the reply in an allowed datagram.
+/// The rules must apply from a task's first packet. Each new task immediately sends two forbidden
+/// datagrams, which must not arrive. Then it opens an allowed connection, and sends an allowed
+/// datagram to signal that it got a reply.
 pub(super) fn a_first_packet_is_filtered(c: &Cluster) -> Result<()> {
     c.network("app")?;
     let sink = start(c, ("sink", "w1"), "--network app", IDLE)?;
@@ -98,7 +100,8 @@ pub(super) fn a_first_packet_is_filtered(c: &Cluster) -> Result<()> {
     Ok(())
 }
 
-/// `hub` allows everything, so each denial comes from the network's label.
+/// A network labelled `mesh.policy=deny` denies the connections of members that have no rules of
+/// their own. Their peer `hub` allows everything, so each denial must come from that label.
 pub(super) fn a_network_closes_its_members(c: &Cluster) -> Result<()> {
     c.network("--attachable --label mesh.policy=deny app")?;
     let hub = start(c, ("hub", "w1"), "--network app --allow-from any --allow-to any", WHOAMI)?;

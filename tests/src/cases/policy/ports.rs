@@ -39,7 +39,9 @@ fn a_published_port_admits_only_its_peers(c: &Cluster) -> Result<()> {
     ];
     clients.iter().try_for_each(|(_, dialers)| become_allowed(dialers))?;
 
-    // The first rule keeps these older connections, and the second ends them.
+    // Open connections from the external IPv4 client before there is any rule. The loop's first
+    // rule allows that client, so they must survive it. The second rule does not, so they must be
+    // reset.
     let mut held = outside4.iter().map(answered).collect::<Result<Vec<_>>>()?;
     for (index, (rule, allowed)) in clients.iter().enumerate() {
         update(c, "gate", &format!("--label-add mesh.allow-from={rule}"))?;
@@ -52,7 +54,8 @@ fn a_published_port_admits_only_its_peers(c: &Cluster) -> Result<()> {
         }
     }
 
-    // The client cannot bypass its rules through a port on its own node either.
+    // `guest` must not be able to bypass its own outbound rules by calling a published port on its
+    // own node.
     update(c, "guest", "--allow-to none")?;
     become_denied(&own_task)?;
     update(c, "guest", "--allow-to gate:7")?;

@@ -1,7 +1,7 @@
 //! Nodes behind home routers, in the situations in which other systems fail.
 //!
-//! `m1` is behind 1:1 NAT and `w1` is flat, so there are two relays. `w2` and `w3` share a home,
-//! and `w4` has another with the same private subnet.
+//! `m1` is behind 1:1 NAT and `w1` has no NAT, so both can act as relays. `w2` and `w3` are behind
+//! the same home router. `w4` is behind another router, whose LAN has the same private subnet.
 
 use std::time::Duration;
 
@@ -23,7 +23,8 @@ group!("homes": a_plain_join_gives_working_networks, a_cloud_node_has_its_public
     one_restart_needs_no_other, neighbours_use_a_relay_only_when_their_lan_fails,
     a_new_home_learns_the_cluster, another_relay_takes_over);
 
-/// How long two homes may be unable to reach each other after their relay dies.
+/// How long nodes behind different home routers may be unable to reach each other after their relay
+/// dies.
 const FAILOVER_TIMEOUT: Duration = Duration::from_secs(2);
 
 /// The nodes behind home routers joined with nothing but a token and the manager's address.
@@ -41,7 +42,8 @@ fn a_cloud_node_has_its_public_address(c: &Cluster) -> Result<()> {
     Ok(())
 }
 
-/// Peers see both nodes at the same public address.
+/// `w2` and `w3` are behind the same home router, so peers see them at the same public address.
+/// Requests must still reach the tasks on both.
 fn both_nodes_of_one_home_serve(c: &Cluster) -> Result<()> {
     c.service("--name web --mode global --publish 8080:80", WHOAMI)?;
     ["m1", "w1"].into_iter().try_for_each(|node| serves(c, node, 8080, &["w2", "w3", "w4"]))
@@ -51,7 +53,8 @@ fn one_home_needs_no_hairpin_nat(c: &Cluster) -> Result<()> {
     let tasks = tasks_on_each_node(c, "")?;
     reaches(c, task_on(&tasks, "w2")?, task_on(&tasks, "w3")?, "app")?;
     is_direct(c, "w2", "w3")?;
-    // Nodes in different homes are not neighbours, even if their subnets are equal.
+    // Nodes behind different home routers must use a relay, even if their private subnets are
+    // equal.
     ensure!(relay_of(c, "w2", "w4")?.is_some(), "w2 claims a direct path to another home");
     Ok(())
 }
@@ -96,7 +99,8 @@ fn a_public_node_needs_no_relay(c: &Cluster) -> Result<()> {
     Ok(())
 }
 
-/// Waits until `w4` and all others reach each other, still with the tasks that they had.
+/// Waits until the task on `w4` and all the other `tasks` reach each other, and the cluster is
+/// healthy. Fails if one of the tasks was replaced.
 fn w4_is_back(c: &Cluster, tasks: &[Task]) -> Result<()> {
     let own = task_on(tasks, "w4")?;
     for other in tasks.iter().filter(|task| task.id != own.id) {

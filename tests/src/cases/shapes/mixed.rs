@@ -1,4 +1,5 @@
-//! One cluster of a manager behind 1:1 NAT, a worker on a VPN, and two workers in two homes.
+//! One cluster of a manager behind 1:1 NAT, a worker on a VPN, and two workers behind different
+//! home routers.
 
 use std::{collections::BTreeSet, fs, time::Duration};
 
@@ -82,7 +83,8 @@ fn a_home_is_managed_like_any_node(c: &Cluster) -> Result<()> {
     ensure!(c.task_sh(one, "echo $MESH_NODE")? == "w2");
     let stats = c.meshctl("m1", &format!("task stats --format {{{{.Node}}}} {other}"))?.ok()?;
     ensure!(stats == "w3", "{stats}");
-    // A worker cannot determine by itself that the low path MTU to `w1` is just the VPN's MTU.
+    // `doctor` on the worker `w2` must find no fault, although a worker cannot determine by itself
+    // that the low path MTU to `w1` is just the VPN's MTU.
     eventually("the home's own doctor to find nothing", SOON, || c.meshctl("w2", "doctor")?.ok())?;
     eventually("a trace from home to home", SOON, || {
         let traced = trace(c, "m1", &format!("{one} {other}"))?;

@@ -1,4 +1,5 @@
-//! Clusters whose nodes are not on one flat LAN: behind routers, NAT and a VPN, and in homes.
+//! Clusters whose nodes are not on one flat LAN: behind routers, 1:1 NAT, a VPN or home routers.
+//! How a node is connected is called its shape.
 
 pub mod homes;
 pub mod mixed;
@@ -14,7 +15,7 @@ use serde_json::Value;
 use super::{doctor::doctor, encryption::path};
 use crate::cluster::{Cluster, SOON, Task, eventually, field, host_of, list};
 
-/// The plans whose labs are not flat, each with its argument for `lab up --shape`.
+/// The test plans whose nodes are not all on one LAN, each with its argument for `lab up --shape`.
 const PLANS: &[(&str, &str)] = &[
     ("shapes", "m1=nat,w1=vpn,w2=home,w3=home"),
     ("long-routed", "routed"),
@@ -27,7 +28,8 @@ const PLANS: &[(&str, &str)] = &[
 /// Phrases that identify the advice about having fewer than three managers.
 const FEW_MANAGERS: [&str; 2] = ["no margin", "use an odd number"];
 
-/// The shapes of a plan's nodes.
+/// Returns how each node of a test plan is connected: directly to the LAN, or through a router, NAT
+/// or a VPN.
 pub(crate) fn of_plan(plan: &str) -> Result<Shapes> {
     PLANS.iter().find(|(name, _)| *name == plan).map_or("flat", |(_, shapes)| shapes).parse()
 }
@@ -60,8 +62,8 @@ fn all_reach_all(c: &Cluster, tasks: &[Task], network: &str) -> Result<()> {
     Ok(())
 }
 
-/// Waits until the client is answered at a node's port by a task on each of `nodes`. Every task
-/// must see the client's own address.
+/// Waits until the external client's requests to `port` on the node `through` have been answered by
+/// a task on each of `nodes`. Every task must see the client's own address.
 fn serves(c: &Cluster, through: &str, port: u16, nodes: &[&str]) -> Result<()> {
     let url = format!("http://{}:{port}/", c.lab.node(through)?.address);
     let mut clients = BTreeMap::new();
@@ -77,7 +79,8 @@ fn serves(c: &Cluster, through: &str, port: u16, nodes: &[&str]) -> Result<()> {
     Ok(())
 }
 
-/// Waits until `network stats` has a pair's path up, and returns its relay if it has one.
+/// Waits until `network stats` shows the path between two nodes as up, and returns its relay if it
+/// has one.
 fn relay_of(c: &Cluster, from: &str, to: &str) -> Result<Option<String>> {
     eventually(&format!("the path from {from} to {to} to be up"), SOON, || {
         let path = path(c, from, to)?;
@@ -86,7 +89,7 @@ fn relay_of(c: &Cluster, from: &str, to: &str) -> Result<Option<String>> {
     })
 }
 
-/// Waits until `network stats` shows a pair's path as direct from both ends.
+/// Waits until `network stats` shows that neither of two nodes uses a relay to reach the other.
 fn is_direct(c: &Cluster, a: &str, b: &str) -> Result<()> {
     eventually(&format!("{a} and {b} to talk directly"), SOON, || {
         let relays = [relay_of(c, a, b)?, relay_of(c, b, a)?];

@@ -1,6 +1,8 @@
-//! Tests the lab's node shapes, and fault injection for each shape, in a lab without a cluster.
+//! Tests each way in which the lab can connect a node (its shape), and fault injection for each, in
+//! a lab without a cluster.
 //!
-//! `m1` is flat, `m2` routed, `m3` behind 1:1 NAT and `w1` on the VPN. `w2` and `w3` share a home.
+//! `m1` is directly on the LAN, `m2` behind a router, `m3` behind 1:1 NAT and `w1` on the VPN. `w2`
+//! and `w3` are behind the same home router.
 
 use std::{
     net::{Ipv4Addr, SocketAddr, UdpSocket},
@@ -19,7 +21,8 @@ group!("underlay": each_is_seen_at_its_address, a_home_blocks_inbound_traffic,
     a_home_changes_its_ports, faults_work_in_every_shape, nodes_of_every_shape_come_and_go);
 
 const CALLABLE: [&str; 5] = ["m1", "m2", "m3", "w1", "client"];
-/// One node of each shape but the flat one.
+/// The nodes to test: one behind a router, one behind 1:1 NAT, one on the VPN and one behind a home
+/// router.
 const SHAPED: [&str; 4] = ["m2", "m3", "w1", "w2"];
 
 fn socket(c: &Cluster, machine: &str) -> Result<UdpSocket> {

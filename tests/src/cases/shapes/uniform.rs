@@ -1,5 +1,5 @@
-//! Clusters whose nodes all have the same shape and accept inbound connections: routed, on a VPN,
-//! or behind a cloud's 1:1 NAT.
+//! Clusters whose nodes are all connected in the same way and accept inbound connections: behind
+//! routers, on a VPN, or behind a cloud's 1:1 NAT.
 
 use anyhow::{Result, ensure};
 use mesh_lab::Shape;
@@ -24,8 +24,9 @@ fn an_encrypted_network_works(c: &Cluster) -> Result<()> {
     if !matches!(c.lab.shape("m1")?, Shape::Nat(Some(_))) {
         return Ok(());
     }
-    // `m1` and `w1` share a private subnet. Their cloud would also carry packets between their
-    // public addresses, so only the addresses on their link show which way the packets take.
+    // `m1` and `w1` share a private subnet, so they must use their private addresses. Their NAT
+    // gateway would also carry packets between their public addresses, so only a packet capture
+    // shows which addresses they use.
     let (from, to) = (task_on(&tasks, "m1")?, task_on(&tasks, "w1")?);
     let private = c.lab.local_address("w1")?.octets();
     eventually("ESP to go to the private address", SOON, || {
@@ -52,8 +53,8 @@ fn published_ports_answer(c: &Cluster) -> Result<()> {
         serves(c, node, 8080, &names)?;
         serves(c, node, 8081, &[node])?;
     }
-    // A task connects to the port at the public address of its own node, and at that of another
-    // node.
+    // The task on `m1` must reach the published port at every node's public address, including its
+    // own node's.
     let tasks = c.wait_running("web", nodes.len())?;
     for node in &nodes {
         let url = format!("http://{}:8080/", node.address);

@@ -37,7 +37,8 @@ fn client(n: &Node<'_>, command: &[&str]) -> Result<String> {
     run(client, b"")?.ok()
 }
 
-/// Returns the path of a program that only the long labs install, or skips the case.
+/// Returns the path of a program that `cargo xtask` installs only for the long test run. Skips the
+/// case if the program is missing.
 fn installed(program: &str) -> Result<String> {
     let path = format!("{TARGET}/clients/{program}");
     let remedy = "`cargo xtask test long-clients` installs it";
@@ -53,7 +54,8 @@ fn the_newest_compose_runs_a_project(n: &Node<'_>) -> Result<()> {
     compose_session(n, "docker")
 }
 
-/// Replays `session.txt` with the plugin that is unpacked in the directory of `peer`.
+/// Replays the commands in `session.txt` with the Compose plugin that `cargo xtask` has unpacked
+/// under the name `peer`.
 fn compose_session(n: &Node<'_>, peer: &str) -> Result<()> {
     let plugins = format!("{TARGET}/peers/{peer}/package/usr/libexec/docker/cli-plugins");
     let plugin = Path::new(&plugins).join("docker-compose");

@@ -62,7 +62,8 @@ fn an_overlay_is_connected_and_disconnected(n: &Node<'_>) -> Result<()> {
     n.ok("docker network connect --alias db --ip 10.29.0.99 app two")?;
     all(["10.29.0.99", "db"].map(|host| n.reaches("one", host, "two")))?;
     n.ok("docker network disconnect app two; docker rm -f one")?;
-    // The managers refuse this while they hold a lease on the network.
+    // The managers refuse to remove a network while an address on it is leased, so success shows
+    // that both containers' leases were released.
     n.soon_prints("docker -H $MANAGER network rm app", "app")
 }
 
@@ -81,7 +82,8 @@ fn the_first_owner_keeps_a_port(n: &Node<'_>) -> Result<()> {
     let _held = n.c.lab.inside(NODE, || Ok(TcpListener::bind("0.0.0.0:8081")?))?;
     n.refuses("docker run -d --network app -p 8081:80 $SERVER", &["8081", "in use"])?;
     n.serve("box", "-p 8080:80")?;
-    // The task runs on the container's node, and has a different target port.
+    // Publish the container's port 8080 for a service too, with its task on the same node but a
+    // different target port. On that node the container must keep the port.
     let create = "docker -H $MANAGER service create -d --name web --hostname web -p 8080:81 \
                   --constraint node.role==worker ${SERVER/80/81} 2>&1";
     n.prints(&format!("{create} | grep -c 'container box had port 8080/tcp first'"), "1")?;

@@ -72,7 +72,8 @@ fn resources(n: &Node<'_>) -> Result<BTreeSet<String>> {
     Ok(resources)
 }
 
-/// What the node holds with one container, which keeps the data plane running.
+/// Starts one container, which keeps the data plane running, and returns the node's `resources` for
+/// later comparison.
 fn baseline(n: &Node<'_>) -> Result<BTreeSet<String>> {
     n.serve("witness", "-p 8081:80 -v /data")?;
     n.answers("client", &n.port(8081)?, "witness")?;
@@ -99,9 +100,11 @@ fn the_daemon_may_die_at_any_step(n: &Node<'_>) -> Result<()> {
     let baseline = baseline(n)?;
     let steps = kill_daemon_after(n.c, u64::MAX, || n.ok(LIFECYCLE).map(drop))?;
     let round = |step| {
-        // The script fails at the command that loses its daemon.
+        // Ignore the script's exit status: it fails at whichever command is running when the daemon
+        // is killed.
         kill_daemon_after(n.c, step, || n.sh(LIFECYCLE).map(drop))?;
-        // The container either works, or its removal had begun and now ends.
+        // If the container still exists, either it must work, or the new daemon must finish a
+        // removal that was interrupted.
         let usable = "if docker container inspect box; then \
                       docker start box; docker exec box true; docker rm -fv box; fi";
         eventually("the container to work or be removed", SOON, || n.ok(usable))?;
@@ -129,7 +132,7 @@ fn a_full_disk_is_refused_and_recovers(n: &Node<'_>) -> Result<()> {
         n.refuses("docker run --name new busybox true", &["space"]),
         n.refuses("seq 99999 >file; docker cp file box:/", &["space"]),
         n.prints(STATES, "box:running large:exited"),
-        // Removing a container is how a user makes room.
+        // Removing a container must work on a full disk, because that is how a user makes room.
         n.prints("docker rm large; docker run --name new busybox echo room", "large room"),
     ])?;
     lab.end_daemon(NODE, DaemonSignal::Kill)?;

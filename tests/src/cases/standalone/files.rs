@@ -10,7 +10,8 @@ cases!("files": cp_before_the_first_start, cp_while_running, cp_after_the_end,
 
 const CREATE: &str = "docker create --name box --network none";
 
-/// Copies a directory to the root and to a volume and back, after the script `before`.
+/// Creates a container and runs the script `before`. Then copies a directory into the container's
+/// root file system and into its volume, and back out of both.
 fn round_trip(n: &Node<'_>, before: &str) -> Result<()> {
     n.ok(&format!("{CREATE} -v /data -u 7:8 $SERVER; {before}"))?;
     n.ok("mkdir in; echo word >in/file; seq 200000 >in/large; ln -s file in/link")?;
@@ -28,8 +29,8 @@ fn cp_before_the_first_start(n: &Node<'_>) -> Result<()> {
     round_trip(n, "")
 }
 
-/// The container has already looked up the missing file, so it would not see a write that bypassed
-/// its overlay mount.
+/// The container first looks up the target path, so overlayfs caches it as missing. The copy is
+/// then visible only if `docker cp` writes through the container's overlay mount.
 fn cp_while_running(n: &Node<'_>) -> Result<()> {
     round_trip(n, "docker start box; docker exec box test ! -e /new")
 }
@@ -38,7 +39,8 @@ fn cp_after_the_end(n: &Node<'_>) -> Result<()> {
     round_trip(n, "docker start box; docker stop box")
 }
 
-/// The links name a directory of this case, which exists both on the host and in the container.
+/// Symlinks in the container point to a path that exists both on the host and in the container.
+/// `docker cp` must resolve them inside the container.
 fn cp_stays_in_the_container(n: &Node<'_>) -> Result<()> {
     n.ok(&format!("mkdir host; echo private >host/private; echo new >new; {CREATE} $SERVER"))?;
     n.ok("docker start box; docker exec box mkdir -p $PWD/host")?;

@@ -42,7 +42,8 @@ use cases;
 
 fn isolated(c: &Cluster, case: fn(&Node<'_>) -> Result<()>) -> Result<()> {
     let node = Node { c };
-    // Scripts keep their files here. The directory remains if the case or its cleanup fails.
+    // Scripts keep their files in this directory. If it still exists, the previous case or its
+    // cleanup failed, so reinstall the nodes.
     let scratch = node.scratch();
     if scratch.exists() {
         node.reinstall()?;
@@ -54,7 +55,8 @@ fn isolated(c: &Cluster, case: fn(&Node<'_>) -> Result<()>) -> Result<()> {
         node.ok("docker pull -q busybox")?;
     }
     case(&node)?;
-    // Removal has cases of its own. A fault in it must not fail all the others.
+    // A failed cleanup does not fail this case, or one bug in removal would fail every case. Other
+    // cases test removal itself.
     match node.empty().and(join::leave_all(c)) {
         Ok(()) => fs::remove_dir_all(scratch)?,
         Err(error) => println!("  the next case gets new nodes: {error:#}"),
@@ -102,7 +104,8 @@ impl Node<'_> {
         self.sh(script)?.refused(words)
     }
 
-    /// Starts a [`SERVER`], which has its name as its host name, and waits until it listens.
+    /// Starts a [`SERVER`] container with `name` as both its name and its host name, and waits
+    /// until it listens.
     fn serve(&self, name: &str, options: &str) -> Result<()> {
         self.ok(&format!("docker run -d --name {name} -h {name} {options} $SERVER"))?;
         self.reaches(name, "127.0.0.1", name)

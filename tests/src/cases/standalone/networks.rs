@@ -46,7 +46,7 @@ fn the_bridge_reaches_peers_and_the_host(n: &Node<'_>) -> Result<()> {
     ])
 }
 
-/// The program's first packets must pass, so nothing is retried.
+/// A container's very first outbound packets must pass, so the request is not retried.
 fn the_world_sees_the_nodes_address(n: &Node<'_>) -> Result<()> {
     let answer = n.ok("docker run --rm busybox wget -qO- http://www.example.test/")?;
     let seen = field(&serde_json::from_str(&answer)?, "client")?;

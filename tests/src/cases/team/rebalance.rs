@@ -14,7 +14,8 @@ use crate::{
 group!("rebalance": the_printed_moves_fail_no_request;
     long: the_label_outlasts_the_leader);
 
-/// Starts `web` with two tasks for each node while `w1` takes none, and then lets `w1` return.
+/// Starts `web` with eight tasks while `w1` is paused, and then activates `w1`. That leaves `w1`
+/// without its fair share of two tasks.
 fn skew(c: &Cluster, options: &str) -> Result<()> {
     c.meshctl("m1", "node update --availability pause w1")?.ok()?;
     let created = c.web(&format!("--replicas 8 --publish 8080:80 {options}"));

@@ -24,8 +24,8 @@ group!("remote": a_deployer_works_on_its_own_stack_alone, streams_end_with_the_u
     a_manager_that_is_cut_off_ends_its_sessions);
 
 const PORT: u16 = 2376;
-/// The promised second to close a connection, plus a second for the client to exit on a busy
-/// machine.
+/// The daemon promises to close a connection within a second after its user loses access. Allow
+/// another second for the client to exit on a busy machine.
 const CLOSE_TIMEOUT: Duration = Duration::from_secs(2);
 const STACK: &str = "services: {web: {image: busybox, init: true, command: sleep 1000}}";
 const EVENTS: &str = "events --since 1h";
@@ -97,7 +97,8 @@ fn streams_end_with_the_users_rights(c: &Cluster) -> Result<()> {
     let events = Stream::start(&ann, "docker", EVENTS)?;
     c.meshctl("m3", "user rm ann")?.ok()?;
     events.ends_within(CLOSE_TIMEOUT)?;
-    // A new user of the same name does not revive the certificate.
+    // Creating a new user of the same name must not make the removed user's certificate valid
+    // again.
     c.meshctl("m1", "user create ann --role admin --output -")?.ok()?;
     ann.docker("service ls")?.refused(&["belongs to no user"])?;
     ann.meshctl("service ls")?.refused(&["belongs to no user"])
@@ -176,7 +177,8 @@ fn idle_connections_lock_nobody_out(c: &Cluster) -> Result<()> {
     c.meshctl("m1", "node ls")?.ok().map(drop)
 }
 
-/// A script stands in for `ssh`. As on a node without Docker's CLI, `docker` there is meshctl.
+/// A script stands in for `ssh` and runs the remote command locally. In that command's `PATH`,
+/// `docker` is a link to `meshctl`, as on a node without Docker's CLI.
 fn both_clients_work_through_ssh(c: &Cluster) -> Result<()> {
     let ann = User::unknown(c, "ann")?;
     let home = &ann.home;

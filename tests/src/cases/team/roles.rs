@@ -60,7 +60,8 @@ fn a_deployer_runs_a_stack_that_a_viewer_only_sees(c: &Cluster) -> Result<()> {
         }
     }
 
-    // By now the volume exists, and it is the owner's.
+    // By now the stack's volume exists. It belongs to `owner`, so it must not prevent that user
+    // from deploying again.
     owner.run("meshctl", deploy, STACK.as_bytes())?.ok()?;
     owner.docker("stack rm wiki")?.ok()?;
     other.run("docker", deploy, STACK.as_bytes())?.refused(&["is not this user's"])?;

@@ -18,9 +18,10 @@ group!("socket": a_task_on_a_worker_reads_and_cannot_write, bad_labels_are_refus
     long: traefik_fails_no_request_during_an_update, prometheus_finds_the_tasks,
     the_socket_outlives_each_manager);
 
-/// The real programs run with the manual's own recipes.
+/// The manual's page on discovery. The cases run real third-party programs with the configurations
+/// that it shows.
 const MANUAL: &str = include_str!("../../../../docs/discovery.md");
-/// Where `cargo xtask` puts those programs.
+/// Where `cargo xtask` puts the third-party programs that read the API in these cases.
 const PROGRAMS: &str = concat!(env!("CARGO_MANIFEST_DIR"), "/../target/peers/discovery/bin");
 const CREATE: &str = "service create --detach --no-resolve-image";
 const READER: &str = "--label mesh.api=read --constraint node.hostname==w1";
@@ -103,7 +104,8 @@ fn recipe(first_key: &str) -> Result<&'static str> {
     blocks.find(|block| block.starts_with(first_key)).context("the manual lacks the recipe")
 }
 
-/// The path of a real program. It is mounted into the image `nginx`, which has a C library.
+/// The path of a third-party program. Cases mount it into an `nginx` container, because that image
+/// has a C library.
 fn program(name: &str) -> Result<String> {
     let missing = || format!("no {name}: install micromamba, and run `cargo xtask test --all`");
     let path = Path::new(PROGRAMS).join(name).canonicalize().with_context(missing)?;

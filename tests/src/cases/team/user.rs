@@ -6,7 +6,7 @@ use anyhow::Result;
 
 use crate::cluster::{Cluster, CommandResult, run};
 
-/// The user's context. It leads to m1, unless `--addr` named another manager.
+/// The name of the user's Docker context. It points to m1, unless `--addr` named another manager.
 pub(super) const CONTEXT: &str = "lab";
 
 /// A user, who is removed on drop.
@@ -25,7 +25,8 @@ impl<'a> User<'a> {
         Ok(Self { c, name: name.to_owned(), home: home.display().to_string() })
     }
 
-    /// Creates a user with these flags, and lets the stock CLI import its bundle.
+    /// Creates a user with these flags of `user create`, and imports its credentials into the stock
+    /// CLI as a context.
     pub(super) fn create(c: &'a Cluster, name: &str, flags: &str) -> Result<Self> {
         let user = Self::unknown(c, name)?;
         let bundle = format!("{}/bundle", user.home);

@@ -1,5 +1,5 @@
-//! A node of the last release has a `local` route, at whose address its published ports were
-//! closed.
+//! The last release did not serve published ports at an address that a node has only through a
+//! `local` route. An upgrade must not open them there.
 
 use anyhow::{Result, ensure};
 

@@ -19,7 +19,7 @@ use crate::{
 pub(super) fn a_backup_of_the_last_release_is_restored(c: &Cluster) -> Result<()> {
     daemons::form_cluster(c, Release::LAST)?;
     let old = Cli::released(c, Release::LAST)?;
-    // No task is lost with the managers.
+    // Drain the managers, so that no task is lost when they are destroyed.
     for node in MANAGERS {
         old.ok("m1", &format!("node update --availability drain {node}"))?;
     }
@@ -41,7 +41,8 @@ pub(super) fn a_backup_of_the_last_release_is_restored(c: &Cluster) -> Result<()
     let restore = |key| new.run("m1", "swarm restore --advertise-addr eth0", &[&file], key);
     let wrong = format!("SWMKEY-1-{}", "A".repeat(43));
     restore(&wrong)?.refused(&["unlock key"])?;
-    // The worker reports a working manager until its session has timed out.
+    // Retry: the restore is refused while the worker reports a working manager, which it does until
+    // its session has timed out.
     eventually("the restore", SOON, || restore(&key)?.ok())?;
     daemons::wait_level_raised(c)?;
     before.is_preserved(c)?;

@@ -1,4 +1,5 @@
-//! Connections that stay open while an upgrade moves their flows to tables of another version.
+//! Connections that stay open while an upgrade migrates their flow entries to BPF maps with a new
+//! layout.
 
 use std::{
     io::{Read, Write},
@@ -18,7 +19,7 @@ use crate::cluster::{Cluster, SOON, eventually};
 
 /// The pause between the requests on a busy connection.
 const PAUSE: Duration = Duration::from_millis(20);
-/// A migration needs a few rounds, and loads the programs once more.
+/// Migrating the BPF maps takes a few reconciliation rounds and another load of the BPF programs.
 const MIGRATION_TIMEOUT: Duration = Duration::from_secs(60);
 
 /// The maps that have version 2 in the last release, and version 3 now.
@@ -33,7 +34,7 @@ pub(super) struct Connections {
     busy: JoinHandle<Result<()>>,
     /// The busy connections end when this sender is dropped.
     running: mpsc::Sender<()>,
-    /// A counter of the worker before the upgrade.
+    /// The worker's `arp_answered` counter before the upgrade, which must not reset it.
     counted: u64,
 }
 

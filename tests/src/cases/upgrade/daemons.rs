@@ -17,7 +17,8 @@ use crate::{
 
 /// Forms a new cluster of a release, whatever an earlier case left on the nodes.
 pub(super) fn form_cluster(c: &Cluster, release: Release) -> Result<()> {
-    // The case is skipped before it changes anything.
+    // Look for the release's binaries first, so that a missing one skips the case before it changes
+    // anything.
     for program in release.programs {
         released::program(release, program)?;
     }
@@ -37,7 +38,7 @@ pub(super) fn wipe(c: &Cluster, node: &str) -> Result<()> {
     fs::remove_dir_all(&state).with_context(|| format!("remove {}", state.display()))
 }
 
-/// Restarts a node's daemon as that of a release.
+/// Restarts a node's daemon with the `meshd` of `release`.
 pub(super) fn install(c: &Cluster, node: &str, release: Release) -> Result<()> {
     let meshd = released::program(release, "meshd")?;
     match release {
@@ -46,7 +47,7 @@ pub(super) fn install(c: &Cluster, node: &str, release: Release) -> Result<()> {
     }
 }
 
-/// Restarts a node's daemon as that of this build, and does not wait for the cluster.
+/// Restarts a node's daemon with this build's `meshd`, and does not wait for the cluster.
 pub(super) fn install_current(c: &Cluster, node: &str) -> Result<()> {
     replace(c, node, &current(c))
 }
@@ -55,10 +56,11 @@ fn current(c: &Cluster) -> PathBuf {
     c.lab.meshctl().with_file_name("meshd")
 }
 
-/// Passes flags that the first release does not have.
+/// Restarts a node's daemon with the binary `meshd`. Not for the first release, which does not know
+/// the flags that this passes.
 fn replace(c: &Cluster, node: &str, meshd: &Path) -> Result<()> {
     let registry = registry::meshd_args();
-    // With small subnets, the ingress network is quickly filled.
+    // Use small subnets, so that a case can quickly use up the ingress network's addresses.
     let pool = ["--default-addr-pool=10.99.0.0/16", "--default-addr-pool-mask-length=27"];
     let args = registry.iter().map(String::as_str).chain(pool).chain(["--engine-labels=disk=ssd"]);
     c.lab.replace_daemon(node, meshd, &args.collect::<Vec<_>>())
@@ -95,7 +97,9 @@ pub(super) fn upgrade_worker(c: &Cluster, from: Release) -> Result<()> {
         ensure!(found == program.canonicalize()?, "the resolver runs {}", found.display());
         Ok(pid)
     };
-    // The count is zero while the daemon is not connected, and restarts with each resolver.
+    // `dns_queries` is zero while the daemon is not connected to the resolver, and each new
+    // resolver counts from zero. So a positive value shows that the current resolver is connected
+    // and gets queries.
     let answers = || {
         eventually("the resolver to answer", SOON, || {
             ensure!(c.counter(WORKER, "dns_queries")? > 0, "it has counted no query");
@@ -140,7 +144,8 @@ pub(super) fn wait_state(c: &Cluster, node: &str, expected: &str) -> Result<()> 
     })
 }
 
-/// The level of the store. Only the header of a backup shows it.
+/// Returns `Store::level`, the feature level that all managers understand. Only the header of a
+/// backup shows it.
 pub(super) fn store_level(c: &Cluster) -> Result<u8> {
     let backup = c.raw("GET", "/mesh/swarm/backup", b"")?.body;
     match backup.strip_prefix(b"mesh-backup\n") {
@@ -149,7 +154,7 @@ pub(super) fn store_level(c: &Cluster) -> Result<u8> {
     }
 }
 
-/// Waits until the leader has raised the store's level above that of the last release.
+/// Waits until the leader has raised `Store::level` beyond what the last release understands.
 pub(super) fn wait_level_raised(c: &Cluster) -> Result<()> {
     eventually("the store's level to rise", SOON, || {
         let level = store_level(c)?;
@@ -159,10 +164,11 @@ pub(super) fn wait_level_raised(c: &Cluster) -> Result<()> {
 }
 
 /// A manager of an earlier release would drop unknown fields, so it must stay out of a cluster
-/// whose level has risen. Installing this build again brings it back.
+/// whose `Store::level` is too high for it. Installing this build again brings it back.
 pub(super) fn a_downgraded_manager_stays_out(c: &Cluster, release: Release) -> Result<()> {
     const NODE: &str = "m3";
-    // A manager that has not stored the new level yet would start, and stop only later.
+    // Wait until the manager has stored the raised `Store::level`. Otherwise its downgraded daemon
+    // would start normally, and stop only later.
     wait_level_raised(c)?;
     c.lab.call(NODE, "GET", "/nodes", None)?;
     install(c, NODE, release)?;

@@ -1,12 +1,14 @@
-//! The features that the last release lacks, each tried while a worker of that release is in the
-//! cluster. A feature must work, or be refused with a message that names it or the old node. It
-//! must never be accepted and then ignored. Where the old node only keeps its former behaviour, a
-//! warning must name it.
+//! The features that the last release lacks, each tried while a worker of that release (the "old
+//! worker") is in the cluster.
 //!
-//! **Add a row for each new feature.** The managers run this build, and the store has its level.
-//! The network `app` and the image `busybox` exist, and `ingress` has 32 addresses.
-//! The service `standing` runs on the worker and must keep running. Other services are removed
-//! after each row; the row undoes all else itself.
+//! A feature must work, or be refused with a message that names the feature or the old worker. It
+//! must never be accepted and then ignored. Where the old worker only keeps its former behaviour, a
+//! warning must name that worker.
+//!
+//! **Add a row to `FEATURES` for each new feature.** The managers run this build, and have raised
+//! `Store::level` to match. The network `app` and the image `busybox` exist, and `ingress` has 32
+//! addresses. The service `standing` runs on the worker and must keep running. Other services are
+//! removed after each row. A row must undo any other change itself.
 
 use std::{io::Read as _, net::TcpStream};
 
@@ -31,7 +33,7 @@ use crate::{
     released::Release,
 };
 
-/// A row of the table.
+/// A row of `FEATURES`: a feature to try while a worker still runs the last release.
 pub(super) struct Feature {
     pub(super) name: &'static str,
     /// Uses the feature, and checks the result or the refusal.
@@ -105,11 +107,13 @@ pub(super) const FEATURES: &[Feature] = &[
     },
 ];
 
-/// Flags of `service create` that are refused by name while a manager runs the last release.
+/// Flags of `service create` that must be refused, with an error that names the flag, while a
+/// manager runs the last release.
 pub(super) const NEED_NEW_MANAGERS: &[(&str, &str)] =
     &[("--host", "me:host-gateway"), ("--drain-timeout", "1m"), ("--autoscale", "max=2,cpu=70%")];
 
-/// A service is scaled down only if no measurement is missing.
+/// The autoscaler scales a service down only if no measurement is missing. So a scale-down proves
+/// that it gets measurements from a worker of the last release.
 fn the_old_workers_load_is_measured(c: &Cluster) -> Result<()> {
     let placement = format!("--network app --constraint node.hostname=={WORKER}");
     let scale = "--replicas 2 --autoscale max=2,cpu=70%,rate=10,calm=5s";
@@ -164,7 +168,8 @@ fn start(c: &Cluster, node: &str, name: &str, options: &str, script: &str) -> Re
 
 const HTTPD: &str = "exec busybox httpd -f -h /etc";
 
-/// The old worker measures neither figure, so both must be shown as unknown and not as zero.
+/// A worker of the last release measures neither CPU throttling nor packet loss, so both must be
+/// shown as unknown and not as zero.
 fn the_old_workers_figures_are_unknown(c: &Cluster) -> Result<()> {
     start(c, WORKER, "limited", "--limit-cpu 0.5", HTTPD)?;
     let task =
@@ -176,7 +181,9 @@ fn the_old_workers_figures_are_unknown(c: &Cluster) -> Result<()> {
     Ok(())
 }
 
-/// The old worker would omit the `host-gateway` entry, and would try to pull an image by its id.
+/// Tasks with settings that the last release lacks must wait for a newer node. For example, a
+/// worker of that release would omit the `host-gateway` entry, and would try to pull an image by
+/// its id.
 fn new_specs_avoid_the_old_worker(c: &Cluster) -> Result<()> {
     let placement = format!("--constraint node.hostname=={WORKER} --no-resolve-image");
     for (name, rest) in [
@@ -197,7 +204,8 @@ fn new_specs_avoid_the_old_worker(c: &Cluster) -> Result<()> {
     Ok(())
 }
 
-/// The old worker's tasks would send their replies to clients in that subnet into the overlay.
+/// An overlay's subnet overlaps the nodes' LAN. On a worker of the last release, tasks' replies to
+/// LAN clients in that subnet would go into the overlay, so a warning must name the worker.
 fn an_overlap_names_the_old_worker(c: &Cluster) -> Result<()> {
     let result = c.meshctl("m1", "network create -d overlay --subnet 192.0.2.128/25 lan")?;
     let expected = format!("on node {WORKER} meshd is from an earlier release");
@@ -206,7 +214,8 @@ fn an_overlap_names_the_old_worker(c: &Cluster) -> Result<()> {
     Ok(())
 }
 
-/// Only the new nodes have BPF SAs, and only with each other.
+/// Upgraded nodes encrypt in BPF among themselves, but not with a worker of the last release.
+/// Rotating the keys must not change that, and must fail no request.
 fn keys_rotate_under_load_beside_the_old_worker(c: &Cluster) -> Result<()> {
     c.service("--name each --mode global --publish 8106:80", WHOAMI)?;
     ports::answer(c, &[Port::Everywhere(8106)])?;
@@ -224,7 +233,8 @@ fn keys_rotate_under_load_beside_the_old_worker(c: &Cluster) -> Result<()> {
     load.stop()?.none_failed()
 }
 
-/// The old worker would not find a node behind NAT at its private address.
+/// A worker of the last release would not find a node behind NAT at its private address. So such a
+/// node's join must be refused until the worker is upgraded.
 fn nat_waits_for_the_old_worker(c: &Cluster) -> Result<()> {
     let added = c.lab.add_shaped_node(Role::Worker, &Shape::Nat(None), Vec::new());
     let listed = c.meshctl("m1", "node ls --format {{.Hostname}}")?.ok()?;
@@ -235,7 +245,8 @@ fn nat_waits_for_the_old_worker(c: &Cluster) -> Result<()> {
     Ok(())
 }
 
-/// The old worker would give a task no IPv6 address.
+/// A worker of the last release would give a task no IPv6 address, so tasks on an IPv6 network must
+/// not be scheduled there.
 fn ipv6_tasks_avoid_the_old_worker(c: &Cluster) -> Result<()> {
     c.network_via("meshctl", "--ipv6 six")?;
     let placement = format!("node.hostname=={WORKER}");
@@ -243,7 +254,8 @@ fn ipv6_tasks_avoid_the_old_worker(c: &Cluster) -> Result<()> {
         &["--name", "waits", "--network", "six", "--constraint", &placement],
         &["sleep", "1d"],
     )?;
-    // The service has as many tasks as there are nodes, so one would normally go to the old worker.
+    // The service has as many tasks as there are nodes, so one would normally go to the worker of
+    // the last release.
     c.service("--name six --network six --replicas 4", WHOAMI)?;
     let tasks = c.wait_running("six", 4)?;
     ensure!(tasks.iter().all(|task| task.node != WORKER), "{tasks:?}");
@@ -257,14 +269,16 @@ fn ipv6_tasks_avoid_the_old_worker(c: &Cluster) -> Result<()> {
     eventually("the network's removal", SOON, || c.meshctl("m1", "network rm six")?.ok()).map(drop)
 }
 
-/// The check of the ports after each row shows that none answers on IPv6.
+/// `--publish-ipv6` must be refused while a worker runs the last release. The port check that
+/// follows each row of `FEATURES` then confirms that no port answers on IPv6.
 fn published_ipv6_waits_for_the_old_worker(c: &Cluster) -> Result<()> {
     c.meshctl("m1", "swarm update --publish-ipv6")?.refused(&[WORKER])
 }
 
 const CREATE: &str = "service create --detach --container-label mesh.runtime=process";
 
-/// The old worker would answer at all its addresses.
+/// Publishing a port on one address must be refused, because a worker of the last release would
+/// answer at all its addresses.
 fn bindings_wait_for_the_old_worker(c: &Cluster) -> Result<()> {
     c.meshctl("m1", &format!("{CREATE} -p 127.0.0.1:8107:80 host {WHOAMI}"))?.refused(&[WORKER])?;
     let label = "mesh.publish-on=127.0.0.1";
@@ -274,7 +288,8 @@ fn bindings_wait_for_the_old_worker(c: &Cluster) -> Result<()> {
         .refused(&[WORKER])
 }
 
-/// The old worker would leave its tasks and its published ports open.
+/// Network policy must be refused, because a worker of the last release would not enforce it for
+/// its tasks or its published ports.
 fn rules_wait_for_the_old_worker(c: &Cluster) -> Result<()> {
     let words = ["network policy", WORKER];
     c.meshctl("m1", &format!("{CREATE} --allow-to none host sleep 1d"))?.refused(&words)?;
@@ -283,14 +298,16 @@ fn rules_wait_for_the_old_worker(c: &Cluster) -> Result<()> {
     c.docker("m1", "network create -d overlay --label mesh.policy=deny closed")?.refused(&words)
 }
 
-/// The old worker could not read the record of such a service.
+/// Publishing an SCTP port must be refused, because a worker of the last release could not parse
+/// the service's record.
 fn sctp_waits_for_the_old_worker(c: &Cluster) -> Result<()> {
     let create = format!("{CREATE} -p 8108:8108/sctp host sleep 1d");
     c.meshctl("m1", &create)?.refused(&["sctp", WORKER])?;
     c.docker("m1", &create)?.refused(&["sctp", WORKER])
 }
 
-/// The old worker ignores both settings, and still serves the port.
+/// A worker of the last release ignores `--lb-prefer` and `--lb-affinity`, but still serves the
+/// port. So each flag must be accepted with a warning that names the worker.
 fn the_old_worker_is_named_as_ignoring_lb_options(c: &Cluster) -> Result<()> {
     let create = format!("{CREATE} --name near -p 8109:80 --lb-prefer node host {WHOAMI}");
     let warns = |line: &str| {
@@ -299,12 +316,14 @@ fn the_old_worker_is_named_as_ignoring_lb_options(c: &Cluster) -> Result<()> {
         Ok(())
     };
     warns(&create)?;
-    // An update does not repeat a warning that already applied before the update.
+    // Clear `--lb-prefer` first, because an update does not repeat a warning that already applied
+    // before it.
     c.meshctl("m1", "service update --detach --lb-prefer none near")?.ok()?;
     warns("service update --detach --lb-affinity client-ip near")
 }
 
-/// The old worker counts nothing, but a new node counts the connections that come from it.
+/// A worker of the last release counts no flows, and `flows` must warn about that. An upgraded node
+/// must still count the connections that come from the worker.
 fn the_old_worker_is_named_as_uncounted(c: &Cluster) -> Result<()> {
     c.service("--name called --network app --constraint node.hostname==m1", WHOAMI)?;
     let placement = format!("--constraint node.hostname=={WORKER}");
@@ -323,7 +342,8 @@ fn an_old_node_cannot_become_a_manager(c: &Cluster) -> Result<()> {
     c.meshctl("m1", &format!("node promote {WORKER}"))?.refused(&[WORKER, "too old"])
 }
 
-/// Whatever this build adds to an ordinary service must not keep its tasks off an old worker.
+/// Whatever this build adds to an ordinary service must not keep its tasks off a worker of the last
+/// release.
 fn a_container_runs_on_the_old_worker(c: &Cluster) -> Result<()> {
     let cli = Cli::current(c);
     cli.run("m1", "secret create word -", &[], "sesame")?.ok()?;
@@ -351,8 +371,9 @@ fn the_doctor_includes_the_old_worker(c: &Cluster) -> Result<()> {
     })
 }
 
-/// Two tasks with an open connection are stopped. The one with the default of 10 s is stopped
-/// first, so it would also end first if the worker ignored the other one's timeout.
+/// Two tasks with an open connection are stopped: first `slow`, with the default drain timeout of
+/// 10 s, then `quick`, with 0 s. `quick` must end first. If the worker ignored `--drain-timeout`,
+/// `slow` would end first.
 fn the_old_worker_applies_the_drain_timeout(c: &Cluster) -> Result<()> {
     let worker = c.lab.node(WORKER)?.address;
     let mut connections = Vec::new();
@@ -362,13 +383,14 @@ fn the_old_worker_applies_the_drain_timeout(c: &Cluster) -> Result<()> {
         let connect = || {
             let mut stream = TcpStream::connect_timeout(&(worker, port).into(), SOON)?;
             stream.set_read_timeout(Some(SOON))?;
-            // The task greets each client.
+            // Wait for the task's greeting, which proves that the connection has reached it.
             stream.read_exact(&mut [0])?;
             Ok(stream)
         };
         connections.push(eventually("a connection", SOON, || c.lab.inside("client", connect))?);
     }
-    // The released `meshctl` sends the whole spec back, and must not drop the timeout.
+    // The last release's `meshctl` does not know the drain timeout, but sends the whole spec back
+    // when it scales a service. The timeout must survive that.
     Cli::released(c, Release::LAST)?.ok("m1", "service scale --detach slow=0 quick=0")?;
     let runs = |name| Ok::<_, anyhow::Error>(c.tasks(name)?.iter().any(|it| it.state == "running"));
     eventually("the task without a drain to end", SOON, || {
@@ -379,8 +401,9 @@ fn the_old_worker_applies_the_drain_timeout(c: &Cluster) -> Result<()> {
     Ok(())
 }
 
-/// The old worker sends errors only as text. A file path that contains `health` must not select the
-/// wrong remedy.
+/// A worker of the last release sends errors only as text, from which the managers must derive each
+/// cause. A mount error whose path contains `health` must not get the advice for a failed health
+/// check.
 fn the_old_workers_errors_get_causes(c: &Cluster) -> Result<()> {
     let failures = [
         ("mount", "--mount type=bind,src=/nosuch/healthdata,dst=/data busybox true"),
@@ -414,8 +437,9 @@ fn the_old_workers_errors_get_causes(c: &Cluster) -> Result<()> {
     Ok(())
 }
 
-/// Two stacks each have a `db` on the old worker. Its resolver keeps its old behaviour, and
-/// `status` reports that. A caller on a new node gets the new answers.
+/// Two stacks each have a service with the alias `db`. On an upgraded node, `db` must resolve only
+/// within the caller's stack, and tasks' host names must resolve too. A worker of the last release
+/// does neither, and `status` must report that.
 fn new_nodes_resolve_new_names(c: &Cluster) -> Result<()> {
     let start = |name: &str, node: &str, options: &str| {
         let (stack, _) = name.split_once('_').context("the name has no stack")?;
@@ -464,7 +488,9 @@ fn the_old_workers_volumes_are_unknown(c: &Cluster) -> Result<()> {
     Ok(())
 }
 
-/// The old worker would neither add the alternative name `gw0` nor pass that name to its hooks.
+/// A task without a network has the interface `eth0`, with the alternative name `gw0`. On a worker
+/// of the last release the interface must still be named `gw0`, because that release would neither
+/// add the alternative name nor pass it to its hooks.
 fn the_old_worker_keeps_gw0(c: &Cluster) -> Result<()> {
     for (node, name) in [(WORKER, "gw0"), ("m1", "eth0")] {
         c.service(&format!("--name {name} --constraint node.hostname=={node}"), "sleep 1d")?;
@@ -474,8 +500,9 @@ fn the_old_worker_keeps_gw0(c: &Cluster) -> Result<()> {
     Ok(())
 }
 
-/// In the last release, every service with a published port had a VIP on `ingress`, whose subnet
-/// was its only one.
+/// In the last release, every service with a published port had a VIP in the single subnet of
+/// `ingress`. A worker of that release must still serve a new service when there are more services
+/// than that subnet has addresses.
 fn a_service_beyond_the_first_subnet_is_served(c: &Cluster) -> Result<()> {
     for port in 8200..8232 {
         let idle = json!({
@@ -508,7 +535,8 @@ fn tasks_move_to_the_old_worker_at_a_shutdown(c: &Cluster) -> Result<()> {
         load.stop()?.none_failed()
     });
     c.lab.start(NODE)?;
-    // The lab has started the daemon without the flags that later rows need.
+    // `lab.start` omits the daemon flags that later rows of `FEATURES` need, so restart the daemon
+    // with them.
     daemons::upgrade(c, NODE)?;
     moved
 }

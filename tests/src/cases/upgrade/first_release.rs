@@ -1,4 +1,4 @@
-//! A cluster of the first release is upgraded node by node under load, past the last release. The
+//! A cluster of the first release is upgraded node by node under load, directly to this build. The
 //! first release has no containers, so its tasks are processes.
 
 use anyhow::{Context as _, Result, ensure};
@@ -87,13 +87,15 @@ fn diagnostics_name_the_old_nodes(c: &Cluster) -> Result<()> {
         let (rows, _) = doctor(c, "m2", "")?;
         check_rows(&rows, &skipped)?;
         check_rows(&rows, &[("node ok  -> m3", "")])?;
-        // Each node calls the next one, in an order that differs from cluster to cluster.
+        // `doctor` makes each node call the next node's published port, in an order that differs
+        // from cluster to cluster. So an upgraded node may have called either m1 or w1.
         check_rows(&rows, &[("port ok", "m1:8080/tcp")])
             .or_else(|_| check_rows(&rows, &[("port ok", "w1:8080/tcp")]))
     })?;
     c.meshctl("m1", "doctor")?.refused(&["too old for the doctor"])?;
     c.meshctl("m1", "trace m3 web")?.refused(&["too old to trace"])?;
-    // These traces are pings between two nodes, since each node in a trace has to load programs.
+    // Trace only pings between two machines, because every node that takes part in a trace has to
+    // load the tracing BPF programs.
     c.meshctl("m2", "trace m1 198.51.100.7")?.refused(&["node m1", "too old to trace"])?;
     eventually("an upgraded node to trace", SOON, || c.meshctl("m2", "trace m3 m1")?.ok()).map(drop)
 }
@@ -109,7 +111,8 @@ fn new_constraint_works(c: &Cluster) -> Result<()> {
     })
 }
 
-/// An upgrade opens no port on another link, and fills in no template.
+/// After the upgrade, published ports must stay closed on a node's second link, and a template in
+/// an existing service must stay plain text. `status` must report both.
 fn old_behaviour_stays_and_is_named(c: &Cluster) -> Result<()> {
     eventually("status to name both", SOON, || {
         let status = c.meshctl("m1", "status")?.stdout;

@@ -1,5 +1,5 @@
-//! A worker of the last release joins a cluster that this build has created, whose range for `gw0`
-//! it does not know.
+//! A worker of the last release joins a cluster that this build has created. The worker does not
+//! know the cluster's address range for tasks' `gw0` interfaces, so it keeps using its own.
 
 use anyhow::{Result, ensure};
 
@@ -9,7 +9,8 @@ use crate::{
     released::{self, Release},
 };
 
-/// The rule by which Tailscale guards its addresses.
+/// Tailscale's firewall rule, which drops packets from 100.64.0.0/10 unless they arrive on its own
+/// interface.
 const TAILSCALE: &str = "table ip vpn { chain ts-input { type filter hook input priority 0; \
                          ip saddr 100.64.0.0/10 iifname != \"tailscale0\" drop; }; }";
 

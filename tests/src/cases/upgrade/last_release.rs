@@ -18,7 +18,7 @@ use crate::{
     released::Release,
 };
 
-/// Commands of the released `meshctl` that print the same before and after the upgrade.
+/// Commands of the last release's `meshctl` that print the same before and after the upgrade.
 const SAME_OUTPUT: &[(&str, &str)] = &[
     ("m1", "node ls --format {{.ID}},{{.Hostname}},{{.Status}},{{.Availability}},{{.TLSStatus}}"),
     ("m1", "network ls --filter scope=swarm"),
@@ -36,7 +36,8 @@ const SAME_OUTPUT: &[(&str, &str)] = &[
     (WORKER, "image ls --format {{.Repository}},{{.Digest}},{{.ID}}"),
 ];
 
-/// Commands of the released `meshctl` whose output varies, and which must still succeed.
+/// Commands of the last release's `meshctl` whose output varies, and which must still succeed after
+/// the upgrade.
 const STILL_WORK: &[&str] = &[
     "version",
     "info",
@@ -121,7 +122,8 @@ pub(super) fn all_at_once(c: &Cluster) -> Result<()> {
     report.none_failed()
 }
 
-/// The tasks were attached by the last release, which turned IPv6 off on their interfaces.
+/// Running tasks must get IPv6 after the upgrade, although the last release turned IPv6 off on
+/// their interfaces when it attached them.
 fn running_tasks_get_ipv6(c: &Cluster) -> Result<()> {
     let status = c.meshctl("m1", "status")?.stdout;
     ensure!(status.contains("--publish-ipv6"), "it does not suggest IPv6: {status}");
@@ -133,8 +135,8 @@ fn running_tasks_get_ipv6(c: &Cluster) -> Result<()> {
     Ok(())
 }
 
-/// While m1 is old and m2 is new, either version of `meshctl` writes through either manager, and
-/// the other manager shows the result.
+/// While m1 runs the last release and m2 runs this build, either version of `meshctl` must be able
+/// to write through either manager, and the other manager must show the result.
 fn both_versions_write(c: &Cluster, old: &Cli<'_>) -> Result<()> {
     let new = Cli::current(c);
     for (cli, through, other) in [(old, "m2", "m1"), (&new, "m1", "m2")] {
@@ -156,7 +158,8 @@ fn the_released_cli_works(old: &Cli<'_>, before: &[String]) -> Result<()> {
     for (((_, line), before), after) in SAME_OUTPUT.iter().zip(before).zip(outputs(old)?) {
         ensure!(*before == after, "`{line}` printed\n{before}\nand now prints\n{after}");
     }
-    // `status` and `doctor` fail until every node has reported again.
+    // Retry, because `status` and `doctor` fail until every node has reported to the managers
+    // again.
     for line in STILL_WORK {
         eventually(&format!("`{line}` to succeed"), SOON, || old.ok("m1", line))?;
     }

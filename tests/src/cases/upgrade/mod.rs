@@ -1,5 +1,6 @@
-//! Clusters of earlier releases are upgraded. They keep all that they had, and new features work or
-//! are refused by name. The lab has three managers and a worker; each case forms its own cluster.
+//! Clusters of earlier releases are upgraded. They keep all that they had, and each new feature
+//! either works or is refused with an error that says why. The lab has three managers and a worker;
+//! each case forms its own cluster.
 //!
 //! A new feature adds a row to the table in [`features`].
 
@@ -34,5 +35,6 @@ group!("upgrade": node_by_node_under_load, a_backup_of_the_last_release_is_resto
 
 const MANAGERS: [&str; 3] = ["m1", "m2", "m3"];
 const WORKER: &str = "w1";
-/// New connections per second. It is low, since other plans run at the same time.
+/// New connections per second. The rate is low because other labs run on the machine at the same
+/// time.
 const RATE: u32 = 100;

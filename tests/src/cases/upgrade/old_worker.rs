@@ -19,7 +19,8 @@ use crate::{
     released::Release,
 };
 
-/// The ports of the services that are there before the upgrade, and their target.
+/// The published ports of the service `standing`, which exists before the upgrade, and their target
+/// port 80, which must stay closed on the nodes.
 const STANDING: [Port; 3] = [Port::Everywhere(8080), Port::Only(WORKER, 8081), Port::Nowhere(80)];
 
 pub(super) fn new_features_beside_an_old_worker(c: &Cluster) -> Result<()> {
@@ -38,7 +39,7 @@ pub(super) fn new_features_beside_an_old_worker(c: &Cluster) -> Result<()> {
     daemons::wait_level_raised(c)?;
     c.wait_node("m1", WORKER, "Ready")?;
 
-    // Failures are collected, so that one run shows every row that fails.
+    // Failures are collected, so that one run shows every feature that fails.
     let mut failures = Vec::new();
     for feature in FEATURES {
         let begin = Instant::now();
@@ -60,7 +61,7 @@ fn try_feature(c: &Cluster, feature: &Feature) -> Result<()> {
     ports::answer(c, &[&STANDING, feature.ports].concat())
 }
 
-/// Removes the services of a row, and waits until their ports are closed.
+/// Removes the services that a feature's check created, and waits until their ports are closed.
 fn remove_services(c: &Cluster, feature: &Feature) -> Result<()> {
     let services = c.meshctl("m1", "service ls --format {{.Name}}")?.ok()?;
     for name in services.lines().filter(|name| *name != "standing") {

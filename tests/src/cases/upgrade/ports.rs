@@ -14,7 +14,8 @@ use crate::{
     cluster::{Cluster, SOON, eventually},
 };
 
-/// A closed port refuses at once. Only a port whose service has no ready task makes callers wait.
+/// A short timeout is enough, because a closed port refuses at once. Only a port whose service has
+/// no ready task makes callers wait.
 const CONNECT_TIMEOUT: Duration = Duration::from_millis(500);
 
 /// Where a TCP port must answer.
@@ -45,8 +46,8 @@ impl Port {
 }
 
 /// Waits until the ports answer the lab's client where they must, and nowhere else. Both links of
-/// each node are tried. No port may answer on IPv6, since an upgrade must not put it on a global
-/// address.
+/// each node are tried. No port may answer on IPv6, since an upgrade must not expose a port on a
+/// global address.
 pub(super) fn answer(c: &Cluster, ports: &[Port]) -> Result<()> {
     answer_on(c, ports, false)
 }
@@ -107,7 +108,8 @@ impl Listeners {
     }
 }
 
-/// `ss` also lists the UDP sockets of clients, whose ports the kernel chooses from 32768 on.
+/// Whether a socket's port is 32768 or higher, and so was chosen by the kernel. `ss` lists the UDP
+/// sockets of clients among the listeners, and this tells them apart.
 fn is_ephemeral(address: &str) -> bool {
     let port = address.rsplit(':').next().and_then(|port| port.parse::<u16>().ok());
     port.is_some_and(|port| port >= 32768)

@@ -7,8 +7,8 @@ use serde_json::{Value, json};
 
 use crate::cluster::{Cluster, SOON, eventually, list};
 
-/// The fields that an upgrade must not change, as JSON pointers, by the path that lists the
-/// objects.
+/// For each API path that lists objects, the fields that an upgrade must not change, as JSON
+/// pointers.
 pub(super) type Fields = [(&'static str, &'static [&'static str])];
 
 /// Objects by the path that shows them, such as `/services/ID`.

@@ -29,13 +29,13 @@ use crate::{
 
 /// The published port of `shop_web`.
 pub(super) const WEB_PORT: u16 = 8080;
-/// The stack's ports. Port 80 is the target of both, and is not published itself.
+/// The stack's two published ports, and their target port 80, which must stay closed on the nodes.
 pub(super) const PORTS: &[Port] =
     &[Port::Everywhere(WEB_PORT), Port::Only(WORKER, 8081), Port::Nowhere(80)];
 
 const STACK: &str = include_str!("stack.yml");
 const PASSWORD: &str = "hunter2\n";
-/// The config of `shop_web`. Connections stay open for longer than a case takes.
+/// The nginx configuration of `shop_web`. It keeps connections alive for longer than a case takes.
 const SITE: &str = r#"server {
     listen 80; listen [::]:80;
     keepalive_timeout 1h; keepalive_requests 1000000; return 200 "from the config\n";
@@ -53,13 +53,14 @@ const FIELDS: &Fields = &[
     ("/tasks", &["/NodeID", "/Slot", "/Spec", "/DesiredState", "/Status", "/NetworksAttachments"]),
 ];
 
-/// The objects, and the container that is attached through CNI.
+/// The objects that the last release created, and `guest`, a container that is attached through
+/// CNI.
 pub(super) struct Workload<'a> {
     c: &'a Cluster,
     /// The `meshctl` of the last release.
     pub(super) old: Cli<'a>,
     guest: Container<'a>,
-    /// The result of the guest's ADD.
+    /// The result of the CNI `ADD` call that attached `guest`.
     attachment: Value,
 }
 
@@ -92,7 +93,8 @@ impl<'a> Workload<'a> {
         Ok(workload)
     }
 
-    /// Records the objects for which `include` holds, except the tasks of the frequent job.
+    /// Records the objects for which `include` holds, except the tasks of the job `often`, which
+    /// keep changing.
     pub(super) fn snapshot(&self, include: impl Fn(&str, &Value) -> bool) -> Result<Snapshot> {
         let often = field(&self.c.api("GET", "/services/often")?, "ID")?;
         Snapshot::take(self.c, FIELDS, |path, it| it["ServiceID"] != *often && include(path, it))
@@ -103,14 +105,15 @@ impl<'a> Workload<'a> {
         Prober::start(Path::new(&self.guest.netns()), Probe::Lookup("shop_web".into()))
     }
 
-    /// Connects from the guest to the VIP of `shop_web`.
+    /// Connects from the CNI-attached container to the VIP of `shop_web`.
     pub(super) fn connect_to_vip(&self) -> Result<TcpStream> {
         let vip: Ipv4Addr = self.guest.resolve("shop_web")?.parse().context("the VIP")?;
         let connect = || Ok(TcpStream::connect_timeout(&(vip, 80).into(), SOON)?);
         Lab::inside_netns(Path::new(&self.guest.netns()), connect)
     }
 
-    /// Checks that the tasks have their files, and that tasks and guest reach each other by name.
+    /// Checks that the tasks have their files, and that they and the CNI-attached container reach
+    /// each other by name.
     pub(super) fn serves(&self) -> Result<()> {
         eventually("the tasks and the guest to serve", SOON, || {
             let files = self.old.sh("shop_store.1", "cat /run/secrets/password /data/starts")?;
@@ -163,7 +166,8 @@ impl<'a> Workload<'a> {
         })
     }
 
-    /// Runtimes call the old plugin until `meshctl cni install` is run again.
+    /// After an upgrade, container runtimes still call the last release's CNI plugin until `meshctl
+    /// cni install` is run again. So both versions of the plugin must work.
     fn the_attachment_is_checked_and_renewed(&mut self) -> Result<()> {
         let earlier = json!({"prevResult": self.attachment});
         check_success(self.guest.call("CHECK", &earlier, &[])?)
@@ -178,7 +182,7 @@ impl<'a> Workload<'a> {
             check_success(container.call("DEL", &Value::Null, &[])?)?;
         }
         eventually("both attachments to end", SOON, || {
-            // The list also has the containers of tasks.
+            // The list never becomes empty, because it also has the containers of tasks.
             let left = attached(self.c, "app")?;
             ensure!(!left.contains(&self.guest.id) && !left.contains(&late.id), "{left:?}");
             Ok(())
@@ -205,7 +209,7 @@ fn deploy(cli: &Cli<'_>) -> Result<()> {
     cli.run("m1", "stack deploy --detach -c - shop", &[], STACK)?.ok().map(drop)
 }
 
-/// The ids of all tasks of a service, also of those that have ended.
+/// The ids of all tasks of a service, including tasks that have ended.
 pub(super) fn task_ids(c: &Cluster, service: &str) -> Result<BTreeSet<String>> {
     Ok(c.tasks(service)?.into_iter().map(|task| task.id).collect())
 }

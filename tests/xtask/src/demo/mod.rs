@@ -1,4 +1,5 @@
-//! The demo: five nodes on this machine, and a line of proof for each thing that they do.
+//! The demo: starts five nodes on this machine, checks a list of claims about them, and prints one
+//! line of evidence for each.
 
 mod encryption;
 mod leftovers;

@@ -11,7 +11,8 @@ use crate::{
     shell::{eventually, output},
 };
 
-/// The number of interleaved rounds, each of which lasts `ROUND_SECONDS`.
+/// How often each network path is measured. The paths take turns, and each measurement lasts
+/// `ROUND_SECONDS`.
 const ROUNDS: usize = 3;
 const ROUND_SECONDS: &str = "2";
 

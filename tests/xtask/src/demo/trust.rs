@@ -1,4 +1,4 @@
-//! Shows how failures and updates affect clients, by running events of `mesh-bench trust` once
+//! Shows how failures and updates affect clients, by running scenarios of `mesh-bench trust` once
 //! each.
 
 use std::{
@@ -11,8 +11,9 @@ use serde_json::Value;
 
 use super::{Demo, LAB};
 
-/// Each event's name in the benchmark, and its claim in the demo. The order matters: a crashed
-/// worker comes back without tasks, and the following roll-out spreads them again.
+/// Each scenario's name in `mesh-bench trust`, and the claim that the demo prints for it. The order
+/// matters: a crashed worker comes back without tasks, and the following roll-out spreads the tasks
+/// again.
 pub(super) const EVENTS: [(&str, &str); 4] = [
     ("leader killed", "leader killed under load"),
     ("meshd killed and restarted", "meshd killed and restarted"),
@@ -21,7 +22,8 @@ pub(super) const EVENTS: [(&str, &str); 4] = [
 ];
 
 impl Demo {
-    /// Runs an event and returns its figures. Fails if they miss the promised limits.
+    /// Runs a scenario of `mesh-bench trust` and returns its figures. Fails if they miss the
+    /// promised limits.
     pub(super) fn survives(&self, event: &str) -> Result<String> {
         let mut child = Command::new(&self.bench)
             .args(["event", event, "--lab", LAB])

@@ -1,7 +1,8 @@
 //! `cargo xtask test --changed`: maps changed files to the tests that they can affect.
 //!
-//! Lints and unit tests follow the dependencies between packages, so none is missed. Every lab
-//! runs the whole product, so lab cases are chosen by subject; only a whole run tries them all.
+//! Lints and unit tests are selected through the dependencies between packages, so no affected one
+//! is missed. That would select every lab case, because each runs the whole product. So lab cases
+//! are chosen by subject, and only a full run tries them all.
 
 use std::{
     collections::{BTreeMap, BTreeSet},

@@ -25,7 +25,8 @@ pub(super) fn set_up() -> Result<()> {
 }
 
 pub(super) fn lint() -> Result<()> {
-    // The environment has the linters, and the types that mypy reads.
+    // The clients' virtual environment also provides the linters, and the type information that
+    // mypy needs.
     install_python_clients()?;
     visible(&mut python(&["ruff", "format", "--check"])?)?;
     visible(&mut python(&["ruff", "check"])?)?;
@@ -41,13 +42,13 @@ fn install_python_clients() -> Result<()> {
         return Ok(());
     }
     println!("set-up: installing the Python clients");
-    // Debian's Python lacks this module until another package adds it.
+    // Debian's Python lacks `ensurepip`, which `venv` needs, until `python3-venv` is installed.
     if output("python3", &["-c", "import ensurepip"]).is_err() {
         apt::update()?;
         apt::install(&["python3-venv"])?;
     }
     output("python3", &["-m", "venv", "--clear", PYTHON])?;
-    // Ansible has thousands of modules that no test loads.
+    // `--no-compile` saves time, because Ansible has thousands of modules that no test loads.
     let install = ["pip", "install", "--quiet", "--no-compile", "-r", "requirements.txt"];
     visible(&mut python(&install)?)?;
     fs::write(&installed, wanted).with_context(|| format!("write {}", installed.display()))

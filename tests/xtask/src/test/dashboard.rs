@@ -27,7 +27,7 @@ pub(super) fn lint() -> Result<()> {
     visible(&mut npm(&["run", "--silent", "lint"]))
 }
 
-/// Drives the page of the `meshctl` in `binaries`.
+/// Tests the dashboard in a browser, served by the `meshctl` in `binaries`.
 pub(super) fn browser_test(binaries: &Path) -> Result<()> {
     visible(npm(&["test", "--silent"]).env("MESH_BIN_DIR", binaries))
 }

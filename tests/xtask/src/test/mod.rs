@@ -72,7 +72,8 @@ struct Run<'a> {
 }
 
 impl Run<'_> {
-    /// Returns `None` if a part failed that all later ones need.
+    /// Runs all parts in order. Returns `None` early if a part fails that all later parts depend
+    /// on.
     fn all_parts(&self) -> Option<()> {
         let Self { scope, report } = self;
         let ((set_up, has_page_tools), built) = side_by_side(
@@ -93,7 +94,8 @@ impl Run<'_> {
             || self.part(Part::Labs, "labs", || self.labs(labs(), &scope.labs)),
         );
         let mut browser_failed = false;
-        // A guest keeps one processor busy, and the tests that read a clock need the other.
+        // Run only two things at once: a virtual machine keeps one processor busy, and the
+        // timing-sensitive tests need a second one.
         side_by_side(
             || self.vms(Part::OldestKernel, "Linux 6.1", vm::oldest_kernel),
             || {
@@ -155,7 +157,8 @@ impl Run<'_> {
             && self.report.part("set-up for the dashboard", || dashboard::set_up(browser)).is_some()
     }
 
-    /// Fails unless some test's name contains the filter. Tests for other kernels count too.
+    /// Fails unless some test's name contains the filter. Tests that run only in virtual machines
+    /// count too.
     fn some_test(&self, labs: &Command) -> Result<()> {
         let filter = self.scope.filter.as_deref().unwrap_or_default();
         let programs = programs::build(&self.scope.packages)?;
@@ -237,7 +240,7 @@ impl Run<'_> {
         Ok(())
     }
 
-    /// Runs a part that boots virtual machines, and keeps its notes.
+    /// Runs a part that boots virtual machines, and records its flaky and skipped tests.
     fn vms(&self, part: Part, name: &str, work: impl FnOnce(&mut Notes) -> Result<()>) {
         let mut notes = Notes::default();
         self.part(part, name, || work(&mut notes));

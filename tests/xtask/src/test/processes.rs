@@ -15,7 +15,7 @@ pub(super) fn descendants(ancestor: u32) -> Vec<Process> {
     let entries = fs::read_dir("/proc").into_iter().flatten().flatten();
     let stats = entries.filter_map(|entry| fs::read_to_string(entry.path().join("stat")).ok());
     let mut all: Vec<_> = stats.filter_map(|stat| parse(&stat)).collect();
-    // `/proc/self` repeats this process.
+    // Remove duplicates, because this process also appears as `/proc/self`.
     all.sort_by_key(|process| process.id);
     all.dedup();
     let (mut found, mut parents) = (Vec::new(), vec![ancestor]);

@@ -1,5 +1,5 @@
-//! The programs of unit and integration tests: building them, and running each with a deadline.
-//! They are started directly, since cargo would wait for the builds that run beside them.
+//! Builds the executables of unit and integration tests, and runs each with a deadline. They are
+//! started without cargo, which would wait for the lock held by concurrent builds.
 
 use std::{
     fmt, fs,
@@ -87,7 +87,8 @@ impl Program {
         message["profile"]["test"].as_bool().filter(|test| *test)?;
         let manifest = PathBuf::from(message["manifest_path"].as_str()?);
         let directory = manifest.parent()?.to_owned();
-        // The id ends in `#NAME@VERSION`, or in `#VERSION` if the directory has the name.
+        // The id ends in `#NAME@VERSION`, or in `#VERSION` if the package is named like its
+        // directory.
         let (_, id) = message["package_id"].as_str()?.rsplit_once('#')?;
         let package = id.split_once('@').map(|(name, _)| name);
         let package = package.or(directory.file_name()?.to_str())?.to_owned();
@@ -107,7 +108,7 @@ impl Program {
         &self.directory
     }
 
-    /// Whether it can run at idle priority.
+    /// Whether its package reads no clock, so that its tests can run at idle priority.
     pub(super) fn is_pure(&self) -> bool {
         PURE.contains(&self.package.as_str())
     }
@@ -174,7 +175,7 @@ impl Failure {
         }
         let (passed, output) = program.execute(&mut command, TIMEOUT)?;
         println!("{output}");
-        // A test that was not found has not passed.
+        // Also count the passed tests, because the harness succeeds even if a name matches no test.
         if !passed || passed_tests(&output) < tests.len() {
             bail!("failed twice: {self}");
         }
@@ -247,7 +248,8 @@ mod tests {
         let error = program.execute(&mut command, Duration::from_secs(2)).unwrap_err().to_string();
         let (first, child) = error.trim().split_once('\n').unwrap();
         assert_eq!(first, "-p mesh-b --lib was killed after 2 s. It printed:");
-        // A zombie has no executable.
+        // The killed child may stay in `/proc` as a zombie, so check its `exe` link, which cannot
+        // be read for a zombie.
         let executable = Path::new("/proc").join(child).join("exe");
         let ended = || executable.read_link().map_or(Ok(()), |_| bail!("it still runs"));
         crate::shell::eventually(Duration::from_secs(20), ended).unwrap();

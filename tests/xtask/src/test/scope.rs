@@ -70,7 +70,8 @@ pub(crate) struct Scope {
     pub(super) packages: Packages,
     /// Name filters: a lab case runs if its name contains any of them. An empty set runs all cases.
     pub(super) labs: BTreeSet<String>,
-    /// Any other test runs if its name contains this.
+    /// The name filter for tests other than lab cases: such a test runs if its name contains this
+    /// text.
     pub(super) filter: Option<String>,
 }
 
@@ -123,7 +124,8 @@ impl Scope {
         self.has(Part::LongLabs) || self.labs.iter().any(names_it)
     }
 
-    /// Whether the run lints the programs of that plan, which are outside the workspace.
+    /// Whether the run lints the client programs in `tests/clients`, which are outside the
+    /// workspace.
     pub(super) fn lints_clients(&self) -> bool {
         self.has_clients() || self.has(Part::Lints) && matches!(self.packages, Packages::All)
     }

@@ -1,5 +1,6 @@
-//! The arm64 machine: Debian 12 with its Linux 6.1, in which the unit tests and a lab of one node
-//! run. It cannot borrow this machine's tools as the other guests do, so it has its own system.
+//! The arm64 virtual machine: Debian 12 with its Linux 6.1, in which the unit tests and a lab of
+//! one node run. The other guests use copies of the host's tools. Those do not run on arm64, so
+//! this guest has its own root file system.
 
 use std::{
     env,
@@ -28,7 +29,8 @@ pub(super) const NAME: &str = "arm64";
 /// The kernel, and the tools that tests and scripts call.
 const PACKAGES: &str = "linux-image-arm64,bash,busybox-static,coreutils,curl,dash,gzip,iproute2,\
                         iputils-ping,ipvsadm,jq,libgcc-s1,nftables,tar,tcpdump,util-linux";
-/// What a guest's image leaves out of the system. It gets only the modules that it loads.
+/// The parts of the unpacked Debian system that are left out of the guest's image. The kernel
+/// modules that the guest loads are added separately.
 const UNUSED: [&str; 6] =
     ["boot", "lib/modules", "usr/share/doc", "usr/share/locale", "usr/share/man", "var/cache"];
 /// The packages that are not part of the product, and so need not work on arm64.
@@ -45,7 +47,8 @@ const NO_ATTRIBUTES: &str = "--skip logs::tests::a_gap_is --skip logs::tests::a_
                              --skip logs::tests::output_is_read_once \
                              --skip log::tests::a_slow_reader_gets \
                              --skip unpack::tests::attributes_and";
-/// The kernel tests that send packets through the programs, as this kernel compiles them for arm64.
+/// The kernel tests that send packets through the BPF programs, and so exercise the code from the
+/// arm64 JIT.
 const KERNEL_TESTS: &str = "wire::mixed bpf_path::cipher";
 /// Runs a lab of one node.
 const LAB: &str = include_str!("arm64.sh");
@@ -60,7 +63,8 @@ pub(super) fn fetch(dir: &Path) -> Result<Kernel> {
     if !done.exists() {
         println!("vm {NAME}: downloading its system");
         let _ = fs::remove_dir_all(&root);
-        // This variant only unpacks, so no program of arm64 runs here.
+        // `--variant=extract` only unpacks the packages, so no arm64 program has to run on the
+        // host.
         let options = ["--variant=extract", "--architectures=arm64", "--include", PACKAGES];
         quiet(Command::new("mmdebstrap").args(options).arg("bookworm").arg(&root))?;
     }

@@ -18,7 +18,7 @@ use crate::{
 };
 
 const SCRIPT: &str = include_str!("bench.sh");
-/// The length of a round, by the guest's clock.
+/// The length of one measurement, by the guest's clock.
 const SECONDS: u64 = 1;
 const RESULTS: &str = "bench/results/ipvs.md";
 
@@ -34,7 +34,7 @@ struct Options {
     rounds: u64,
 }
 
-/// The measurements of one path.
+/// The measurements of one of the compared network paths.
 struct Figure {
     path: String,
     /// The connections per second of each round, in ascending order.

@@ -48,7 +48,7 @@ impl Guest<'_> {
         Ok((first.cases + failed.len(), unstable))
     }
 
-    /// Boots, and shows what the guest prints. The log's name is `name`.
+    /// Boots the guest, and shows what it prints. `name` names the log file.
     fn boot(&self, name: &str, initrd: &Path) -> Result<Console> {
         let mut console = Console::default();
         let machine = Machine { kernel: self.kernel, initrd, clock: Clock::Host };
@@ -96,14 +96,14 @@ struct Console {
     /// tests.
     passed: usize,
     ended: usize,
-    /// Tests that passed, and the names of those that did not.
+    /// The number of tests that passed. `failed` has the names of the tests that failed.
     cases: usize,
     failed: Vec<String>,
     /// Whether the guest was killed at its deadline.
     timed_out: bool,
     /// What the tests that failed printed: between `failures:` and `test result:`.
     failures: Vec<String>,
-    /// Whether the output is currently in that section.
+    /// Whether the output is currently between `failures:` and `test result:`.
     in_failures: bool,
     /// The newest lines.
     tail: VecDeque<String>,

@@ -11,7 +11,8 @@ use anyhow::{Context, Result, bail};
 
 use super::{kernel::Kernel, quiet, text};
 
-/// The kernel modules that the data plane and its tests need. One list serves both series.
+/// The kernel modules that the data plane and its tests need. One list serves both Linux 6.1 and
+/// 6.12.
 const MODULES: &[&str] = &[
     "veth",
     "vxlan",
@@ -48,7 +49,8 @@ const MODULES: &[&str] = &[
     "chacha_generic",
     "chacha20poly1305",
     "poly1305_generic",
-    // IPVS asks for its schedulers by name too.
+    // IPVS requests its scheduler modules on demand, which the guest cannot serve, so they are
+    // loaded in advance.
     "ip_vs",
     "ip_vs_rr",
     "ip_vs_wrr",
@@ -101,7 +103,8 @@ pub(super) fn initramfs(
 ) -> Result<PathBuf> {
     let root = dir.join(format!("initramfs-{}", kernel.release));
     lay_out(&root)?;
-    // Busybox's own shell would run its applets instead of these tools.
+    // Use dash as `sh`. Busybox's shell would run its own applets, such as `ip`, instead of the
+    // real `TOOLS`.
     copy_with_libraries(&which("dash")?, Path::new("usr/sbin/sh"), &root)?;
     let order = load_modules(kernel, &[], &root)?;
     for (index, test) in tests.iter().enumerate() {

@@ -55,7 +55,8 @@ impl Kernel {
                 .context("apt-get downloaded no package")?;
             quiet(Command::new("dpkg-deb").arg("-x").arg(&deb).arg(&root))?;
             fs::remove_file(deb)?;
-            // Releases with a merged /usr keep the modules there.
+            // With a merged `/usr`, the package has its modules in `usr/lib`, but `depmod` looks in
+            // `lib`.
             if !root.join("lib").exists() {
                 std::os::unix::fs::symlink("usr/lib", root.join("lib"))?;
             }

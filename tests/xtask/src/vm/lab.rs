@@ -1,6 +1,8 @@
 //! Runs whole clusters in a virtual machine whose kernel has IPVS, for lab cases or a user's
-//! script. Nodes consider a peer failed after 300 ms, a deadline that an emulator on a busy host
-//! cannot meet. The clock of these machines therefore counts instructions.
+//! script.
+//!
+//! Nodes consider a peer failed after 300 ms, a deadline that an emulator on a busy host cannot
+//! meet in real time. So the guest's clock advances with the instructions that it executes.
 
 use std::{
     fs,
@@ -28,9 +30,10 @@ use crate::{
 
 /// Tools for inspecting a lab, in addition to those that every guest has.
 const TOOLS: &[&str] = &["bash", "curl", "jq", "nsenter", "ss", "tcpdump"];
-/// The kernel modules that these tools and containers need.
+/// The kernel modules that `TOOLS` and containers need.
 const MODULES: &[&str] = &["inet_diag", "tcp_diag", "udp_diag", "overlay"];
-/// Files that the C library expects, or that a lab mounts a machine's own files over.
+/// Files that must exist in the guest: the C library reads some, and a lab uses others as mount
+/// points for each machine's own version.
 const FILES: &[(&str, &str)] = &[
     ("etc/passwd", "root:x:0:0::/:/bin/sh\ntcpdump:x:1:1::/:/bin/false\n"),
     ("etc/group", "root:x:0:\ntcpdump:x:1:\n"),
@@ -133,7 +136,8 @@ impl ScriptOutput {
         }
         let Some((rest, status)) = line.rsplit_once("VM-RESULT ") else { return Some(line) };
         self.status = status.parse().ok();
-        // The script's last line may lack a newline, and then precedes the marker.
+        // If the script's last line lacks a newline, `VM-RESULT` follows on the same line. Return
+        // the text before it.
         (!rest.is_empty()).then_some(rest)
     }
 }
@@ -146,8 +150,8 @@ pub(super) fn products(dir: &Path) -> Vec<PathBuf> {
 /// Builds `meshd` and `meshctl` without optimisation, and returns their paths.
 pub(super) fn build_products(architecture: Architecture) -> Result<Vec<PathBuf>> {
     let build = ["build", "--workspace", "--bin", "meshd", "--bin", "meshctl"];
-    // With a test among the targets, dependencies get the features that they have in all tests, and
-    // are compiled only once.
+    // Also build a test. Dependencies then get the same features as in test builds, and are not
+    // compiled a second time.
     visible(architecture.cargo(&build).args(["--test", super::KERNEL_TEST]))?;
     Ok(products(&architecture.programs("debug")))
 }

@@ -16,11 +16,12 @@ use super::{KERNELS, kernel::Kernel};
 use crate::architecture::Architecture;
 
 /// The guest's kernel command line. Without KVM on a busy host the guest's timer may be late, and
-/// without `no_timer_check` the kernel would panic. The last two options save the emulator work
-/// that changes no result.
+/// `no_timer_check` keeps the kernel from panicking over that. The last two options speed up
+/// emulation and affect no test.
 const COMMAND_LINE: &str = "panic=-1 quiet no_timer_check mitigations=off init_on_alloc=0";
 
-/// The number of processors of a guest: the host's, divided among the kernels, but one or two.
+/// The number of processors of a guest: the host's count divided by the number of kernels under
+/// test, clamped to one or two.
 fn cpus() -> String {
     let all = thread::available_parallelism().map_or(1, usize::from);
     (all / KERNELS.len()).clamp(1, 2).to_string()

@@ -32,12 +32,14 @@ const INIT: &str = "#!/bin/busybox sh\n/bin/busybox mkdir /new\n\
 const UNIT: &str = "[Unit]\nAfter=basic.target\n[Service]\nType=oneshot\n\
                     ExecStart=/bin/sh /test.sh\nStandardOutput=tty\nStandardError=tty\n\
                     TTYPath=/dev/ttyS0\n";
-/// Stands in for the network's unit. The script checks the shutdown when this unit is stopped.
+/// A stand-in for the systemd unit that brings the network up. When it is stopped at power-off, it
+/// runs the test script, which checks how the node shut down.
 const NETWORK: &str = "[Unit]\nWants=network.target\nBefore=network.target\n[Service]\n\
                        Type=oneshot\nRemainAfterExit=yes\nExecStop=/bin/sh /test.sh poweroff\n\
                        TimeoutStopSec=300\nStandardOutput=tty\nStandardError=tty\n\
                        TTYPath=/dev/ttyS0\n";
-/// Lowers systemd's default stop timeout from 90 s, so that even a short grace period exceeds it.
+/// Lowers systemd's default stop timeout from 90 s, so that even a task with a short stop grace
+/// period exceeds it.
 const SYSTEM_CONF: &str = "[Manager]\nDefaultTimeoutStopSec=3\n";
 /// Units that a machine without disks and links has no use for.
 const MASKED: &[&str] = &[
