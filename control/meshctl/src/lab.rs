@@ -63,8 +63,7 @@ enum LabCommand {
         #[arg(required = true, trailing_var_arg = true, allow_hyphen_values = true)]
         command: Vec<String>,
     },
-    /// Print the variables that point `meshctl` and `docker` at a node, and `meshctl lab` at this
-    /// lab
+    /// Print the shell variables that select this lab and connect `meshctl` and `docker` to a node
     Env {
         /// The node
         node: String,
@@ -76,7 +75,7 @@ enum LabCommand {
         /// The action to take
         action: NodeAction,
     },
-    /// Cut or restore a node's underlay link
+    /// Cut, impair or restore a node's underlay link
     Link {
         /// The node
         node: String,

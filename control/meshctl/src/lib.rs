@@ -110,7 +110,7 @@ enum Command {
     /// Manage the users of the remote API, and their certificates
     #[command(subcommand)]
     User(user::Command),
-    /// Manage overlay networks
+    /// Manage overlay and bridge networks
     #[command(subcommand)]
     Network(network::Command),
     /// Let other container runtimes on this machine use the networks

@@ -125,7 +125,7 @@ pub(crate) struct InitArgs {
     /// `default_addr_pool`, 10.0.0.0/8
     #[arg(long, value_delimiter = ',', value_name = "SUBNET")]
     default_addr_pool: Vec<String>,
-    /// The prefix length of leased subnets
+    /// The prefix length of the subnets that networks get from the address pools
     #[arg(long, default_value_t = 24, value_name = "BITS")]
     default_addr_pool_mask_length: u32,
     /// The address range of the tasks' gateway interfaces, which carry outbound traffic [default:

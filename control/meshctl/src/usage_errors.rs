@@ -112,6 +112,11 @@ pub(crate) fn explain(err: &clap::Error, argv: &[String]) -> Option<String> {
         ErrorKind::UnknownArgument => {
             let word = context(ContextKind::InvalidArg)?;
             let word = word.split(['=', ' ']).next()?;
+            if matches!(word, "-p" | "--publish") && has_verb(argv, "service update") {
+                return Some(format!(
+                    "`service update` has no {word}: use --publish-add or --publish-rm"
+                ));
+            }
             let verbs = verbs(TABLE)?;
             // Take the longest match: `docker image inspect` is not `docker inspect`.
             let matching = verbs.iter().filter(|verb| has_verb(argv, verb.name));
@@ -306,6 +311,14 @@ mod tests {
             explained.starts_with("`docker image import` is not implemented yet"),
             "{explained}"
         );
+    }
+
+    #[test]
+    fn publishing_in_an_update_points_to_publish_add() {
+        for flag in ["-p", "--publish"] {
+            let text = explained(&format!("meshctl service update web {flag} 81:80")).unwrap();
+            assert!(text.contains("--publish-add"), "{text}");
+        }
     }
 
     #[test]

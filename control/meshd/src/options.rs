@@ -203,8 +203,9 @@ pub struct Options {
         value_name = "PORT"
     )]
     pub esp_port: u16,
-    /// What encrypts overlay packets: the packet process (user), the kernel's XFRM (kernel), or the
-    /// process where it can run (auto). The two interoperate.
+    /// How to encrypt overlay traffic: in mesh's packet process (user), with the kernel's IPsec
+    /// (kernel), or in the packet process if it can run and otherwise in the kernel (auto). Nodes
+    /// with different backends interoperate.
     #[arg(
         long,
         env = "MESH_ENCRYPTION_BACKEND",
@@ -213,8 +214,8 @@ pub struct Options {
         value_name = "BACKEND"
     )]
     pub encryption_backend: BackendChoice,
-    /// Encrypt and decrypt single packets in the BPF programs, which lowers latency. If false, the
-    /// packet process handles all packets.
+    /// Lower latency by encrypting and decrypting single packets, as opposed to bulk traffic, in
+    /// BPF. If false, all encrypted traffic goes through mesh's packet process.
     #[arg(
         long,
         env = "MESH_ENCRYPT_IN_BPF",
@@ -266,8 +267,8 @@ pub struct Options {
     )]
     pub registry_mirrors: List,
     /// Registries that need no certificate and may use plain HTTP: a name, or a network
-    /// (10.0.0.0/8) for registries named by address. Loopback addresses and localhost
-    /// always may.
+    /// (10.0.0.0/8) for registries named by address. Loopback addresses and localhost are always
+    /// treated as insecure registries.
     #[arg(
         long,
         env = "MESH_INSECURE_REGISTRIES",
@@ -359,8 +360,9 @@ pub struct Options {
         value_name = "DAYS"
     )]
     pub image_unused_days: u32,
-    /// The share of the images' disk to keep free, in percent. Below it, compressed layers are
-    /// removed, then unused images; 0: only when a pull finds the disk full.
+    /// The percentage of the image store's disk to keep free. When less is free, compressed layers
+    /// are removed first, then unused images. With 0, space is freed only when a pull finds the
+    /// disk full.
     #[arg(
         long,
         env = "MESH_IMAGE_FREE_PERCENT",
@@ -372,7 +374,8 @@ pub struct Options {
     /// On a manager, also serve the API to users at this address, with mutual TLS: 0.0.0.0:2376.
     #[arg(long, env = "MESH_API_ADDR", value_parser = fixed_port, value_name = "IP:PORT")]
     pub api_addr: Option<SocketAddr>,
-    /// Further names and addresses at which users reach that API; new bundles get the first.
+    /// Additional DNS names and addresses for the certificate of the remote API (`api_addr`). New
+    /// user bundles connect to the first one.
     #[arg(
         long,
         env = "MESH_API_NAMES",

@@ -107,8 +107,8 @@ impl Measured {
         let larger: Vec<_> = answers.values().map(|it| it.mtu).filter(|it| *it > mtu).collect();
         if let Some(others) = larger.iter().min().filter(|_| larger.len() * 2 > answers.len()) {
             warnings.push(format!(
-                "the link of {own_name} carries {mtu} bytes, which is its MTU, but other nodes' \
-                 links carry {others}. {MITIGATION}. Give all nodes the same MTU"
+                "the link of {own_name} carries {mtu} bytes, because its MTU is set lower than \
+                 that of other nodes ({others}). {MITIGATION}. Give all nodes the same MTU"
             ));
         }
         let mut paths: BTreeMap<(Mtu, bool), Vec<String>> = BTreeMap::new();

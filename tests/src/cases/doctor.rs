@@ -155,7 +155,7 @@ fn a_service_is_checked_end_to_end(c: &Cluster) -> Result<()> {
         &[("name failed apart -> web", "share no network")],
     )?;
     let closed = [
-        ("listen failed", "nothing listens on 81/tcp; it listens on 7/tcp, 80/tcp"),
+        ("listen failed", "nothing listens on 81/tcp; the task listens on 7/tcp, 80/tcp"),
         ("call failed shell.1", "refused"),
     ];
     wait_failures(c, "service web --from shell --port 81", &closed)?;

@@ -264,7 +264,10 @@ fn answers_name_their_object(c: &Cluster) -> Result<()> {
     let pretty = c.meshctl("m1", "service inspect --pretty db")?.ok()?;
     ensure!(pretty.contains("Networks: back"), "{pretty}");
     let why = c.meshctl("m1", "service why db")?.ok()?;
-    ensure!(row_of(&why, "w1").ends_with("node.hostname==w2 fails: it has `w1`"), "{why}");
+    ensure!(
+        row_of(&why, "w1").ends_with("node.hostname==w2 fails: this node's value is `w1`"),
+        "{why}"
+    );
     ensure!(row_of(&why, "w2").split_whitespace().eq(["w2", "2", "yes"]), "{why}");
     c.meshctl("m1", "service why nosuch")?.refused(&["nosuch", "not found"])
 }
@@ -341,7 +344,7 @@ fn faults_of_services_are_named(c: &Cluster) -> Result<()> {
     faults.service(
         "--name deaf --publish 8081:81",
         &format!("exec {WHOAMI}"),
-        "service deaf on node|listens on port 81/tcp",
+        "service deaf on node|not listening on port 81/tcp",
     )?;
     faults.wait_reported()?;
 

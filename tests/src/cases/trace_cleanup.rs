@@ -55,7 +55,7 @@ fn a_trace_ends_with_its_client_or_daemon(c: &Cluster) -> Result<()> {
             &blind,
             "answered",
             "m1 < m1",
-            &["what m2 did was not seen", "\"Node\":\"m2\""],
+            &["the steps on m2 were not traced", "\"Node\":\"m2\""],
         )?;
         c.meshctl("m1", "trace m2 web")?.refused(&["node m2 cannot trace"])
     });

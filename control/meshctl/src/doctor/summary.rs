@@ -12,7 +12,7 @@ const ROWS_MAX: usize = 3;
 /// Once a table cell that lists names has this many bytes, further names are only counted.
 const CELL_MAX: usize = 16;
 
-/// Returns the rows to show, and a line about those that are left out.
+/// Returns the rows to show, and a line of totals if any are left out.
 pub(super) fn summarize(findings: &[Finding]) -> (Vec<Finding>, Option<String>) {
     let has_cause = findings.iter().any(|it| it.result == Verdict::Failed && !it.secondary);
     let (problems, rest): (Vec<_>, Vec<_>) = findings
@@ -27,16 +27,26 @@ pub(super) fn summarize(findings: &[Finding]) -> (Vec<Finding>, Option<String>) 
     let (unchecked, rest): (Vec<&Finding>, Vec<_>) =
         rest.into_iter().partition(|it| it.check == "node" && it.result == Verdict::Skipped);
     rows.extend(merge(&unchecked));
-    let count = |result| rest.iter().filter(|it| it.result == result && !it.secondary).count();
-    let counts = [
-        (rest.iter().filter(|it| it.secondary).count(), "explained by the above"),
-        (count(Verdict::Ok), "passed"),
-        (count(Verdict::Skipped), "skipped"),
-    ];
-    let counts = counts.iter().filter(|(count, _)| *count > 0);
-    let counts: Vec<_> = counts.map(|(count, what)| format!("{count} {what}")).collect();
-    let line = format!("Other checks: {}. --all shows them.", counts.join(", "));
-    (rows, (!counts.is_empty()).then_some(line))
+    (rows, (!rest.is_empty()).then(|| totals(findings)))
+}
+
+/// Counts all checks by result. The table's rows cannot be added up, because they are merged.
+fn totals(findings: &[Finding]) -> String {
+    let count = |(result, label): (Verdict, &str)| {
+        let matching = || findings.iter().filter(|it| it.result == result);
+        match (matching().count(), matching().filter(|it| it.secondary).count()) {
+            (0, _) => None,
+            (all, 0) => Some(format!("{all} {label}")),
+            (all, explained) => Some(format!("{all} {label} ({explained} explained by the above)")),
+        }
+    };
+    let results =
+        [(Verdict::Failed, "failed"), (Verdict::Warning, "warned"), (Verdict::Ok, "passed")];
+    let counts: Vec<_> = results.into_iter().filter_map(count).collect();
+    let ran = findings.iter().filter(|it| it.result != Verdict::Skipped).count();
+    let skipped = count((Verdict::Skipped, "more skipped"));
+    let skipped = skipped.map(|text| format!("; {text}")).unwrap_or_default();
+    format!("Of {ran} checks, {}{skipped}. --all shows them.", counts.join(", "))
 }
 
 /// Merges the problems that have the same detail, and puts failures before warnings.
@@ -127,8 +137,15 @@ mod tests {
             rows,
             [row("path", "m1, m2", "w1", Failed), findings[3].clone(), findings[1].clone()]
         );
-        assert!(omitted.unwrap().contains("1 explained by the above, 1 passed."));
+        let expected = "Of 6 checks, 4 failed (1 explained by the above), 1 warned, 1 passed.";
+        assert!(omitted.unwrap().starts_with(expected));
         assert_eq!(summarize(&findings[5..]).0, [symptom], "a failure is hidden without its cause");
+    }
+
+    #[test]
+    fn skipped_checks_are_counted_separately() {
+        let findings = [Failed, Ok, Verdict::Skipped].map(|result| row("path", "m1", "w1", result));
+        assert!(totals(&findings).starts_with("Of 2 checks, 1 failed, 1 passed; 1 more skipped."));
     }
 
     #[test]

@@ -6,7 +6,7 @@ pub(crate) mod tls;
 
 use std::{env, fmt, path::PathBuf};
 
-use anyhow::{Context as _, Result, bail};
+use anyhow::{Context as _, Result, anyhow, bail};
 use http::uri::Authority;
 use mesh_api::{DEFAULT_SOCKET, REMOTE_API_PORT};
 use tokio::{
@@ -19,6 +19,9 @@ use crate::{Usage, login};
 
 /// The environment variables that name the daemon. The first one that is set wins.
 const HOST_VARIABLES: [&str; 2] = ["MESH_HOST", "DOCKER_HOST"];
+
+/// The longest path of a unix socket: `sun_path` has 108 bytes, including the final NUL.
+const SOCKET_PATH_MAX: usize = 107;
 
 /// A connection to a daemon.
 pub(crate) trait Stream: AsyncRead + AsyncWrite + Unpin + Send {}
@@ -86,6 +89,9 @@ impl Host {
     /// Opens a connection.
     pub(crate) async fn connect(&self) -> Result<Box<dyn Stream>> {
         let stream: Result<Box<dyn Stream>> = match &self.transport {
+            Transport::Unix(path) if path.as_os_str().len() > SOCKET_PATH_MAX => {
+                Err(anyhow!("the socket's path is too long: use at most {SOCKET_PATH_MAX} bytes"))
+            }
             Transport::Unix(path) => UnixStream::connect(path)
                 .await
                 .map(|stream| Box::new(stream) as _)
@@ -140,6 +146,14 @@ mod tests {
 
     fn parse(url: &str) -> Result<Transport> {
         Host::parse(url, "DOCKER_HOST", || Ok("certs".into())).map(|host| host.transport)
+    }
+
+    #[tokio::test]
+    async fn an_overlong_socket_path_is_explained() {
+        let url = format!("unix:///{}", "a".repeat(SOCKET_PATH_MAX));
+        let host = Host::parse(&url, "--host", || Ok("certs".into())).unwrap();
+        let err = host.connect().await.map(drop).unwrap_err();
+        assert!(format!("{err:#}").ends_with("at most 107 bytes"), "{err:#}");
     }
 
     #[test]

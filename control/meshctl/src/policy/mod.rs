@@ -51,7 +51,8 @@ pub(crate) struct CheckArgs {
     /// Print `json` or a Go template instead of text
     #[arg(long, value_name = "FORMAT")]
     format: Option<ObjectFormat>,
-    /// A service, an attached container, a node, an address, or own-node
+    /// A service, an attached container, a node, an address, or `own-node` (the host that the
+    /// other end runs on)
     #[arg(value_name = "CLIENT")]
     from: String,
     /// Like CLIENT, or a DNS name, with the port that the server listens on: db:5432, dns:53/udp.

@@ -21,8 +21,8 @@ pub(super) struct BalanceArgs {
     /// mesh.lb
     #[arg(long, value_name = "ALGORITHM")]
     lb: Option<Algorithm>,
-    /// The weight, 1 to 1000, of a task (web.2=5), an attachment, the tasks of a node (w1=3) or all
-    /// others (2). Sets the label mesh.lb-weight (may be repeated)
+    /// The weight, 1 to 1000, of a task (web.2=5), an attached container or a node's tasks (w1=3).
+    /// A number alone sets the default weight. Sets the label mesh.lb-weight (may be repeated)
     #[arg(long, value_parser = weight, allow_negative_numbers = true, value_name = "[WHO=]N")]
     lb_weight: Vec<String>,
     /// With client-ip, connections from one client address go to the same task for as long as that

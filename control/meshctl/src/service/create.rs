@@ -61,7 +61,8 @@ enum Runtime {
 
 #[derive(Debug, Args)]
 pub(crate) struct CreateArgs {
-    /// The service's name, which must be a DNS label
+    /// The service's name: up to 63 letters, digits, `-` and `_`, starting and ending with a letter
+    /// or digit
     #[arg(long, default_value = "", hide_default_value = true)]
     name: String,
     /// The service mode, which decides how many tasks run

@@ -291,9 +291,8 @@ async fn create_or_update(
                 {
                     bail!(
                         "{noun} {name}: its file has changed (or its driver or template_driver), \
-                         but the stored object is immutable ({}): give it another name with \
-                         `name:`",
-                        error_chain(&err)
+                         but an existing {noun} cannot be changed: give it another name with \
+                         `name:`"
                     )
                 }
                 result => with_object_name(noun, name, result)?,

@@ -99,7 +99,8 @@ pub(super) async fn run(client: &Client, args: DiffArgs) -> Result<()> {
         ));
     }
     if lines.is_empty() {
-        note(format!("Nothing {}would change.", if hidden.is_empty() { "" } else { "else " }));
+        let caveat = if hidden.is_empty() { "" } else { " Secret contents were not compared." };
+        note(format!("Nothing would change.{caveat}"));
     }
     Ok(())
 }

@@ -137,7 +137,14 @@ pub(crate) fn spec(input: api::NodeSpec) -> Result<NodeSpec, ApiError> {
 
 #[cfg(test)]
 mod tests {
-    use mesh_control::model::{NodeState, NodeStatus};
+    use mesh_control::model::{NodeState, NodeStatus, Silent};
+
+    #[test]
+    fn the_time_is_not_claimed_for_both_daemon_and_data_path() {
+        let status =
+            NodeStatus { silent: Silent::Both, since_ms: Some(0), ..NodeStatus::default() };
+        assert!(status.describe().contains("; at least one has been silent since 1970"));
+    }
 
     #[test]
     fn the_status_reports_whether_a_nodes_tasks_are_replaced() {
@@ -146,16 +153,13 @@ mod tests {
         let describe = |state, lost| NodeStatus { state, lost, ..status.clone() }.describe();
         assert_eq!(
             describe(NodeState::Down, true),
-            "silent (lost: its tasks are replaced where another node can take them)"
+            "silent (its tasks are replaced on other nodes, if any can run them)"
         );
-        assert_eq!(
-            describe(NodeState::Down, false),
-            "silent (not lost: its tasks stay where they are)"
-        );
+        assert_eq!(describe(NodeState::Down, false), "silent (its tasks are not being replaced)");
         assert_eq!(describe(NodeState::Ready, false), "silent");
         assert_eq!(
             NodeStatus { state: NodeState::Disconnected, since_ms, ..status }.describe(),
-            "silent, since 2026-11-20T23:51:13Z (not lost: its tasks stay where they are)"
+            "silent, since 2026-11-20T23:51:13Z (its tasks are not being replaced)"
         );
     }
 }

@@ -169,7 +169,10 @@ fn check_listeners(all: &[(Protocol, SocketAddr)], declared: &Ports) -> (Verdict
         }
         (None, Some((kind, port))) => (
             verdict,
-            format!("nothing listens on {port}/{kind}; it listens on {}", format_ports(&open)),
+            format!(
+                "nothing listens on {port}/{kind}; the task listens on {}",
+                format_ports(&open)
+            ),
         ),
         (None, None) if open.is_empty() => (verdict, "it listens on no port".to_owned()),
         (None, None) => {
@@ -194,7 +197,7 @@ mod tests {
         };
         assert_eq!(check(&["[::]:80", "127.0.0.1:9"], &[80]), "Ok: it listens on 80/tcp");
         assert_eq!(check(&["0.0.0.0:80", "127.0.0.1:9"], &[]), "Ok: it listens on 80/tcp");
-        let other = "Failed: nothing listens on 80/tcp; it listens on 8080/tcp";
+        let other = "Failed: nothing listens on 80/tcp; the task listens on 8080/tcp";
         assert_eq!(check(&["0.0.0.0:8080"], &[80]), other);
         let own = "it listens on 127.0.0.1:80 alone: make it bind 0.0.0.0";
         assert_eq!(check(&["0.0.0.0:9", "127.0.0.1:80"], &[80]), format!("Failed: {own}"));

@@ -203,8 +203,17 @@ fn mtu_findings(
     }
     let wider = all.values().filter(|peer| peer.mtu > mtu).count();
     let mut findings = vec![if wider * 2 >= all.len() && !own.on_vpn {
-        let detail = format!("{}, which is its MTU: most nodes have more", link(mtu));
+        let detail = format!(
+            "the link of {name} has MTU {mtu}, lower than on {wider} of the {} nodes: give all \
+             nodes the same MTU",
+            all.len()
+        );
         finding("mtu", (name, ""), Verdict::Warning, detail)
+    } else if widest < mtu {
+        // The limit may be at the other end of each path, so do not attribute it to this link.
+        let detail =
+            format!("the link of {name} has MTU {mtu}; its paths carry up to {widest} bytes");
+        finding("mtu", (name, ""), Verdict::Ok, detail)
     } else {
         finding("mtu", (name, ""), Verdict::Ok, link(widest))
     }];
@@ -237,6 +246,29 @@ fn mtu_findings(
 #[cfg(test)]
 mod tests {
     use super::*;
+
+    #[test]
+    fn a_low_mtu_is_attributed_only_to_its_own_node() {
+        let [m1, w1] = [1, 2].map(NodeId::from_bits);
+        let facts = |mtu: u32, peer| -> NodeFacts {
+            let clear = TunnelFacts { port: 4789, heard: true, state: TunnelState::Answered };
+            let (mtu, low) = (Mtu::new(mtu).unwrap(), Mtu::new(1200).unwrap());
+            let path =
+                PathFacts { peer, name: String::new(), carries: Some(low), clear, sealed: None };
+            let facts = serde_json::json!({
+                "mtu": mtu, "paths": [path], "managers": [], "servers": [], "advice": [],
+            });
+            serde_json::from_value(facts).unwrap()
+        };
+        let (high, low) = (facts(1500, w1), facts(1200, m1));
+        let all = BTreeMap::from([(m1, &high), (w1, &low)]);
+        let detail = |id, name| mtu_findings((id, name), all[&id], &all).remove(0).detail;
+        assert_eq!(
+            detail(m1, "m1"),
+            "the link of m1 has MTU 1500; its paths carry up to 1200 bytes"
+        );
+        assert!(detail(w1, "w1").contains("has MTU 1200, lower than on 1 of the 2 nodes"));
+    }
 
     #[test]
     fn the_direction_that_fails_is_named() {

@@ -345,7 +345,7 @@ impl Evidence<'_> {
         if fate == Fate::Reflected && after.kind.is_too_big() {
             let (size, mtu) = (last.sighting.before.length, after.sequence);
             let summary =
-                format!("{subject} has {size} bytes, and the path from {node} carries {mtu}");
+                format!("{subject} has {size} bytes, but the path MTU from {node} is {mtu}");
             let advice = "its sender was notified, and should send smaller packets; `meshctl \
                  doctor network` shows what passes";
             return verdict(TraceResult::Dropped, summary, advice);
@@ -409,7 +409,10 @@ impl Evidence<'_> {
         let (responder, advice) = match last_request.fate() {
             Fate::Task(id) => (
                 format!("{} on {node}", self.directory.task_name(id)),
-                format!("have its program listen on port {port} at {bind}"),
+                format!(
+                    "check the port number; if {port} is right, have the task's program listen on \
+                     it at {bind}"
+                ),
             ),
             Fate::Host if self.is_for_host(last_request) => (
                 format!("the host of {node}"),
@@ -488,7 +491,7 @@ impl Evidence<'_> {
                 true => format!(
                     "; but only after a retransmission: the first was lost between {from} and {to}"
                 ),
-                false => format!("; what {to} did was not seen"),
+                false => format!("; the steps on {to} were not traced"),
             };
         }
         (result, summary, advice)

@@ -31,6 +31,11 @@ impl Target {
         to: &str,
         mut family: Option<Family>,
     ) -> Result<Self, ApiError> {
+        if to.contains("://") {
+            return Err(ApiError::bad_request(format!(
+                "`{to}` is a URL: write the destination as NAME:PORT, without a scheme or path"
+            )));
+        }
         let (name, port) = match to.rsplit_once(':') {
             Some((name, port)) if literal(to).is_none() => (name, Some(port)),
             _ => (to, None),

@@ -300,6 +300,7 @@ fn untraceable_requests_are_refused_with_a_reason() {
         ("n1", "web:80", "a port that web publishes: 8080/tcp"),
         ("any", "db:5432", "db publishes no port"),
         ("front.1", "127.0.0.1:80", "never leaves"),
+        ("front.1", "http://db:5432", "is a URL"),
         ("front.1", "web:0", "`0` is not a valid port"),
         ("front.1", "web:65536", "is not a valid port"),
         ("front.1", "web:80/dccp", "use tcp, udp or sctp"),
@@ -516,7 +517,7 @@ fn a_node_that_was_not_watched_is_blamed_for_nothing() {
     let own: Vec<_> = call().into_iter().filter(|event| event.node == node(1)).collect();
     let trace = traced(&own, Some(ProbeResult::Answer), &[1]);
     assert_eq!((trace.result, trace.steps.len()), (TraceResult::Answered, 3));
-    assert!(trace.summary.ends_with("what n2 did was not seen"), "{trace:?}");
+    assert!(trace.summary.ends_with("the steps on n2 were not traced"), "{trace:?}");
     let trace = traced(&own, Some(ProbeResult::Answer), &[1, 2]);
     assert!(trace.summary.ends_with("the first was lost between n1 and n2"), "{trace:?}");
 }

@@ -116,7 +116,10 @@ fn describe_value(node: &Node, key: &ConstraintKey) -> String {
         ConstraintKey::Label(name) => node.spec.labels.get(name).cloned(),
         ConstraintKey::EngineLabel(name) => description.engine_labels.get(name).cloned(),
     };
-    value.map_or_else(|| "it has no such label".to_owned(), |value| format!("it has `{value}`"))
+    value.map_or_else(
+        || "this node has no such label".to_owned(),
+        |value| format!("this node's value is `{value}`"),
+    )
 }
 
 fn insufficient_resources(free: &ResourceSet, wanted: &ResourceSet) -> Vec<String> {
@@ -184,7 +187,7 @@ mod tests {
         };
         let mut web = bench.store.services[&web].clone();
         let expected = [
-            "n1 0: node.role==worker fails: it has `manager`",
+            "n1 0: node.role==worker fails: this node's value is `manager`",
             "n2 1: --replicas-max-per-node 1 is reached",
             "n3 0: its state is down",
         ];

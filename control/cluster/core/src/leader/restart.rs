@@ -273,7 +273,10 @@ fn explain(round: &mut Round<'_>, task: &Task, before: Option<&Task>, due: bool)
     let colon = if reason.is_empty() { "" } else { ": " };
     let err = match due {
         true => String::new(),
-        false => format!("{reason}{colon}waits for {seconds} s, as the last task never ran"),
+        false => format!(
+            "{reason}{colon}waits for {seconds} s before retrying, because the previous task \
+             failed to start"
+        ),
     };
     let cause = before.and_then(|before| before.status.cause).unwrap_or(mesh_types::Cause::Other);
     round.push(TaskChange::Explain { id: task.id, err, cause: (!due).then_some(cause) });

@@ -493,13 +493,15 @@ impl NodeStatus {
     /// tasks.
     #[must_use]
     pub fn describe(&self) -> String {
-        let since = self.since_ms.map(|ms| format!(", since {}", crate::schedule::utc(ms)));
+        // `since_ms` dates the first failure. The other part may have failed much later.
+        let lead = if self.silent == Silent::Both { "; at least one has been silent" } else { "," };
+        let since = self.since_ms.map(|ms| format!("{lead} since {}", crate::schedule::utc(ms)));
         let tasks = match (self.state, self.lost) {
             (NodeState::Down | NodeState::Disconnected, true) => {
-                " (lost: its tasks are replaced where another node can take them)"
+                " (its tasks are replaced on other nodes, if any can run them)"
             }
             (NodeState::Down | NodeState::Disconnected, false) => {
-                " (not lost: its tasks stay where they are)"
+                " (its tasks are not being replaced)"
             }
             (NodeState::Ready | NodeState::Unknown, _) => "",
         };

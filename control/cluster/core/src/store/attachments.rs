@@ -105,7 +105,7 @@ impl Store {
         if !network.spec.attachable {
             return Err(Rejection::Forbidden(format!(
                 "network {name} is not manually attachable: remove it, and create it again with \
-                 {create}"
+                 {create}, or for a stack with `attachable: true` in its Compose file"
             )));
         }
         Ok(network)

@@ -1,10 +1,13 @@
 //! Describes a task's problem and its remedy. This is the only place that chooses a remedy for a
-//! task, and the choice depends only on the [`Cause`].
+//! task. The choice depends on the [`Cause`], never on the text of the task's error.
 
 use mesh_types::{Cause, task::TaskState};
 
 use super::services::{is_starting, node_of};
-use crate::{model::Task, store::Store};
+use crate::{
+    model::{Availability, Node, NodeState, Task},
+    store::Store,
+};
 
 /// A description of a problem, with its remedy.
 #[derive(Debug)]
@@ -52,13 +55,13 @@ pub(super) fn diagnose(store: &Store, task: &Task) -> Diagnosis {
             let cause = status.cause.unwrap_or(Cause::Other);
             unplaced = is_about_placement(cause);
             let problem = if cause == Cause::Unhealthy { unhealthy(err) } else { err.to_owned() };
-            format!("{problem}{location}; {}", remedy(cause, task))
+            format!("{problem}{location}; {}", remedy(store, cause, task))
         }
     };
     Diagnosis { text, cause: status.cause, unplaced }
 }
 
-fn remedy(cause: Cause, task: &Task) -> String {
+fn remedy(store: &Store, cause: Cause, task: &Task) -> String {
     let name = &task.service_name;
     let capacity_advice = |first: &str| format!("{first}, run fewer replicas, or add a node");
     let mebibytes = task.spec.resources.reserved.memory_bytes >> 20;
@@ -79,9 +82,9 @@ fn remedy(cause: Cause, task: &Task) -> String {
             capacity_advice(&format!("free or change host port{}", ports.join(",")))
         }
         Cause::MaxReplicas => capacity_advice("raise --replicas-max-per-node"),
-        Cause::Constraints => {
+        Cause::Constraints => restore_matching_node(store, task).unwrap_or_else(|| {
             "change the constraint, or label or add a node that meets it".to_owned()
-        }
+        }),
         Cause::NoNode => "bring back or add a node that can run it".to_owned(),
         Cause::ImageNotFound => {
             format!("check the image's name and tag: `meshctl service update --image IMAGE {name}`")
@@ -105,6 +108,28 @@ fn remedy(cause: Cause, task: &Task) -> String {
             format!("fix that, or change the service: `meshctl service update {name}`")
         }
     }
+}
+
+/// Advises restoring an unavailable node that meets the task's constraints, if there is one.
+/// Changing the constraints instead could start the task on a node that lacks its volumes' data.
+fn restore_matching_node(store: &Store, task: &Task) -> Option<String> {
+    let matches = |node: &&Node| node.satisfies(&task.spec.constraints) && !node.status.has_left();
+    store.nodes.values().filter(matches).find_map(|node| {
+        let problem = if node.status.state != NodeState::Ready {
+            format!("its state is {}: bring it back", node.status.state.name())
+        } else if node.spec.availability != Availability::Active {
+            format!(
+                "its availability is {}: run `meshctl node update --availability active {}`",
+                node.spec.availability.name(),
+                super::command_argument(store, node)
+            )
+        } else if node.description.is_shutting_down() {
+            "it is shutting down: bring it back".to_owned()
+        } else {
+            return None;
+        };
+        Some(format!("node {} meets the constraints, but {problem}", node.name()))
+    })
 }
 
 fn is_about_placement(cause: Cause) -> bool {

@@ -9,7 +9,7 @@ use super::*;
 use crate::{
     command::{Command, NodeReport},
     fixtures::{Bench, node_id, service},
-    model::{NodeDescription, NodeStatus},
+    model::{Availability, NodeDescription, NodeStatus},
 };
 
 fn texts(bench: &Bench) -> Vec<String> {
@@ -191,6 +191,25 @@ fn a_crash_loop_is_reported_between_crashes_too() {
 }
 
 #[test]
+fn an_unavailable_node_that_meets_the_constraints_is_named() {
+    let mut bench = Bench::with_nodes(2);
+    let Node { id, meta, mut spec, .. } = bench.store.nodes[&node_id(2)].clone();
+    spec.availability = Availability::Drain;
+    bench.apply(Command::UpdateNode { id, version: meta.version, spec }).unwrap();
+    let mut spec = service("db", 1, &[]);
+    spec.task.constraints = vec!["node.hostname==n2".parse().unwrap()];
+    bench.create_service(1, spec);
+    bench.run();
+    let drained = texts(&bench).join("|");
+    assert!(drained.contains("`meshctl node update --availability active n2`"), "{drained}");
+    silent(&mut bench, 2, NodeState::Down);
+    bench.settle();
+    let down = texts(&bench).join("|");
+    let advice = "node n2 meets the constraints, but its state is down: bring it back";
+    assert!(down.contains(advice) && !down.contains("change the constraint"), "{down}");
+}
+
+#[test]
 fn unreplaced_tasks_of_a_lost_node_are_reported() {
     let mut bench = Bench::with_nodes(2);
     let mut spec = service("web", 1, &[]);
@@ -202,7 +221,7 @@ fn unreplaced_tasks_of_a_lost_node_are_reported() {
     bench.now_ms += 10_000;
     bench.settle();
     let lines = texts(&bench);
-    assert!(lines[0].starts_with("node n2 is down: silent (lost: its tasks"), "{lines:?}");
+    assert!(lines[0].starts_with("node n2 is down: silent (its tasks are replaced"), "{lines:?}");
     let stuck = "service web: 1 task of node n2 is not replaced: no suitable node";
     assert!(lines.iter().any(|line| line.starts_with(stuck)), "{lines:?}");
 }

@@ -56,7 +56,7 @@ impl TaskApi {
             tracing::warn!(
                 path = %path.display(),
                 "this path is too long for a socket, so this node's tasks with `mesh.api=read` \
-                 cannot reach the API: shorten the option `socket` by 3 bytes"
+                 cannot reach the API: shorten the option `socket` to at most 104 bytes"
             );
             return Ok(Self { listener: None, path });
         }

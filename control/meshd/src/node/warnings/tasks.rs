@@ -157,9 +157,9 @@ async fn visit(member: &Member, records: &RecordSet, task: &TaskView) -> Vec<Fin
             let open =
                 if open.is_empty() { String::new() } else { format!(" ({})", open.join(", ")) };
             let text = format!(
-                "nothing in a task listens on port {ports}{more}, so callers of the published port \
+                "a task is not listening on port {ports}{more}, so callers of the published port \
                  are refused; publish the port that its program listens on{open}, or have it \
-                 listen on this one at 0.0.0.0, not 127.0.0.1"
+                 listen on the target port at 0.0.0.0, not 127.0.0.1"
             );
             found.push(Finding::new(Kind::PortClosed, 2, ports, &text));
         }
