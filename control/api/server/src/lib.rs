@@ -6,7 +6,6 @@
 //! API's objects and the store's.
 
 pub mod access;
-mod archive;
 pub mod attachments;
 pub mod audit;
 mod autolock;
@@ -17,7 +16,6 @@ mod convert;
 mod deprecated;
 mod distribution;
 mod doctor;
-mod drain;
 mod error;
 pub mod events;
 mod fan_out;
@@ -28,18 +26,18 @@ pub mod fuzz;
 mod held_ports;
 mod images;
 mod join_tokens;
+mod json_case;
 mod key_rotation;
-mod keys;
 mod listen;
 mod logs;
 pub mod metrics;
-mod names;
 pub mod networks;
 pub mod node_api;
 mod nodes;
 mod paths;
 mod policy;
 mod quorum;
+mod random_names;
 mod rebalance;
 mod request;
 pub mod routes;
@@ -48,10 +46,12 @@ mod services;
 mod status;
 mod swarm;
 mod system;
+mod tar_body;
 mod task_exec;
 mod task_stats;
 mod tasks;
 mod trace;
+mod unread_body;
 mod unsupported;
 pub mod usage;
 pub mod users;
@@ -195,7 +195,7 @@ async fn finish(
     // The metrics' label is the route's pattern, never a path that a client chose.
     let route = request.extensions().get::<MatchedPath>().cloned();
     let (parts, body) = request.into_parts();
-    let (body, unread) = drain::wrap(body);
+    let (body, unread) = unread_body::wrap(body);
     let request = Request::from_parts(parts, body);
     let mut response = match refusal {
         Some(refusal) => {

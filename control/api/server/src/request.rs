@@ -18,7 +18,7 @@ use serde::de::DeserializeOwned;
 use serde_json::Value;
 use tokio::time::timeout;
 
-use super::{ApiError, audit::CapturedBody, keys};
+use super::{ApiError, audit::CapturedBody, json_case};
 
 /// How long a request's body may take to arrive.
 const BODY_TIMEOUT: Duration = Duration::from_secs(30);
@@ -106,7 +106,7 @@ impl Body {
 
 /// Deserializes a JSON value into a typed request, ignoring the case of its keys.
 pub(super) fn typed<T: DeserializeOwned>(mut value: Value) -> Result<T, ApiError> {
-    keys::normalize_case::<T>(&mut value);
+    json_case::normalize_case::<T>(&mut value);
     strip_nulls(&mut value);
     serde_json::from_value(value)
         .map_err(|err| ApiError::bad_request(format!("invalid JSON: {err}")))

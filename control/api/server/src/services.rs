@@ -25,9 +25,9 @@ use super::{
     ApiError, Shared,
     access::{Access, images::share_repository, redact},
     balancing::advice,
-    convert::{self, places, spec::service_spec},
+    convert::{self, bindings, spec::service_spec},
     distribution::credentials,
-    find, held_ports, keys, names, read,
+    find, held_ports, json_case, random_names, read,
     request::{Body, Filters, Params, typed},
 };
 
@@ -178,10 +178,10 @@ pub(super) async fn create(
     let random = node_api.fresh_id();
     let spec = read(&node_api, |store| {
         let mut input = input;
-        keys::normalize_case::<api::ServiceSpec>(&mut input);
+        json_case::normalize_case::<api::ServiceSpec>(&mut input);
         if input.get("Name").is_none_or(|name| name.is_null() || name == "") {
             input["Name"] =
-                names::generate(random, |name| store.services.named(name).is_some()).into();
+                random_names::generate(random, |name| store.services.named(name).is_some()).into();
         }
         let mut spec = service_spec(store, input)?;
         authorize(&mut spec, &headers, None)?;
@@ -245,7 +245,7 @@ pub(super) async fn update(
         };
         let joined = Vec::from_iter(service.spec.networks.iter().map(|it| it.network));
         let (restricted, enforced) =
-            (places::restricted(service), enforced_directions(store, service));
+            (bindings::restricted(service), enforced_directions(store, service));
         Ok::<_, ApiError>((id, service.ports.clone(), restricted, enforced, joined, command))
     })??;
     let known = standing_warnings(&node_api, id, &joined);
@@ -255,7 +255,7 @@ pub(super) async fn update(
     let updated = read(&node_api, |store| {
         let current = store.services.get(&id)?;
         let opened = policy::of_update(store, current, &enforced);
-        Some((current.ports != before, places::widened(&restricted, current), opened))
+        Some((current.ports != before, bindings::widened(&restricted, current), opened))
     });
     let (has_other_ports, widened, opened) = updated.ok().flatten().unwrap_or_default();
     let mut extra = Vec::from_iter(widened.into_iter().chain(opened));

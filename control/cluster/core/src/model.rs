@@ -20,6 +20,7 @@ use serde::{Deserialize, Serialize};
 
 mod attachment;
 mod autoscaling;
+mod constraints;
 mod gateway_range;
 mod grant;
 mod job;

@@ -24,6 +24,7 @@ mod names;
 mod networks;
 mod nodes;
 mod policy;
+mod ports;
 mod rebalances;
 mod recovery;
 mod retired_roots;
@@ -32,6 +33,7 @@ mod services;
 mod table;
 mod tasks;
 mod users;
+mod vips;
 
 use std::{
     collections::{BTreeMap, BTreeSet},

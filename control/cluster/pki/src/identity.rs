@@ -263,17 +263,6 @@ impl Identity {
         if state_dir.exists() { sync(state_dir) } else { Ok(()) }
     }
 
-    /// Whether the certificate is due for renewal. That happens between 50 % and 80 % of its
-    /// lifetime, at a point derived from the certificate's digest.
-    #[must_use]
-    pub fn renewal_due(&self, now: SystemTime) -> bool {
-        let due = pki::parse_pem(&self.cert_pem).and_then(|cert| {
-            let [random, ..] = pki::digest(&cert);
-            pki::renew_at(&cert, f64::from(random) / 255.0)
-        });
-        due.is_ok_and(|due| now >= due)
-    }
-
     /// Returns the roots that this node trusts, and the root among them that signed its
     /// certificate.
     #[must_use]

@@ -13,6 +13,7 @@
 pub mod fixtures;
 pub mod identity;
 mod import;
+mod renewal;
 pub mod tls;
 pub mod user;
 
@@ -30,6 +31,8 @@ use rustls_pki_types::{CertificateDer, pem::PemObject};
 use thiserror::Error;
 use x509_parser::prelude::{FromDer, X509Certificate, X509Name};
 use zeroize::Zeroizing;
+
+pub use self::renewal::renew_at;
 
 /// A root is valid for 20 years, as in Swarm.
 const ROOT_LIFETIME: Duration = Duration::from_secs(20 * 365 * 24 * 3600);
@@ -390,17 +393,6 @@ pub fn validity(cert: &CertificateDer<'_>) -> Result<(SystemTime, SystemTime), P
         UNIX_EPOCH + Duration::from_secs(u64::try_from(at.timestamp()).unwrap_or(0))
     };
     Ok((time(parsed.validity().not_before), time(parsed.validity().not_after)))
-}
-
-/// Returns when to renew a certificate. As in Swarm, `random` (0..=1) picks a point at 50–80 % of
-/// the lifetime, so that the nodes of a cluster do not all renew at once.
-///
-/// # Errors
-/// [`PkiError::Parse`].
-pub fn renew_at(cert: &CertificateDer<'_>, random: f64) -> Result<SystemTime, PkiError> {
-    let (from, to) = validity(cert)?;
-    let lifetime = to.duration_since(from).unwrap_or_default();
-    Ok(from + lifetime.mul_f64(0.5 + 0.3 * random.clamp(0.0, 1.0)))
 }
 
 #[cfg(test)]

@@ -1,27 +1,22 @@
-//! Which daemon a command talks to, and how it connects: by a unix socket, [`tls`] or [`ssh`].
+//! A daemon's address, and how a command connects to it: by a unix socket, [`tls`] or [`ssh`].
 
+mod choose;
 pub(crate) mod context;
 mod ssh;
 pub(crate) mod tls;
 
-use std::{env, fmt, path::PathBuf};
+use std::{fmt, path::PathBuf};
 
 use anyhow::{Context as _, Result, anyhow, bail};
 use http::uri::Authority;
-use mesh_api::{DEFAULT_SOCKET, REMOTE_API_PORT};
+use mesh_api::REMOTE_API_PORT;
 use tokio::{
     io::{self, AsyncRead, AsyncWrite, AsyncWriteExt as _},
     net::UnixStream,
 };
 
-use self::{context::Context, ssh::Ssh};
-use crate::{Usage, login};
-
-/// The environment variables that name the daemon. The first one that is set wins.
-const HOST_VARIABLES: [&str; 2] = ["MESH_HOST", "DOCKER_HOST"];
-
-/// The longest path of a unix socket: `sun_path` has 108 bytes, including the final NUL.
-const SOCKET_PATH_MAX: usize = 107;
+use self::ssh::Ssh;
+use crate::Usage;
 
 /// A connection to a daemon.
 pub(crate) trait Stream: AsyncRead + AsyncWrite + Unpin + Send {}
@@ -49,28 +44,7 @@ pub(crate) enum Transport {
     Ssh(Ssh),
 }
 
-fn variable(name: &str) -> Option<String> {
-    env::var(name).ok().filter(|value| !value.is_empty())
-}
-
 impl Host {
-    /// Chooses the daemon from the flags `--host` and `--context`, or else from the environment.
-    pub(crate) fn choose(host: Option<&str>, context: Option<&str>) -> Result<Self> {
-        let dir =
-            || variable("DOCKER_CERT_PATH").map_or_else(login::config_dir, |it| Ok(it.into()));
-        let explicit = host.map(|url| (url.to_owned(), "--host"));
-        let explicit =
-            explicit.or(HOST_VARIABLES.into_iter().find_map(|it| Some((variable(it)?, it))));
-        let named = context.map(str::to_owned);
-        let named = named.or_else(|| variable("DOCKER_CONTEXT").filter(|_| explicit.is_none()));
-        match (named.as_deref(), explicit) {
-            (Some(name), _) if name != context::DEFAULT => Context::named(name)?.host(),
-            (_, Some((url, source))) => Self::parse(&url, source, dir),
-            (None, None) if let Some(current) = Context::current() => current.host(),
-            _ => Self::parse(&format!("unix://{DEFAULT_SOCKET}"), "the default", dir),
-        }
-    }
-
     fn parse(url: &str, source: &str, dir: impl FnOnce() -> Result<PathBuf>) -> Result<Self> {
         let transport = match url.split_once("://") {
             Some(("unix", path)) if !path.is_empty() => Transport::Unix(path.into()),

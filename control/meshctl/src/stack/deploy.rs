@@ -4,7 +4,7 @@
 use std::{collections::BTreeMap, time::Duration};
 
 use anyhow::{Context, Result, bail};
-use clap::{Args, ValueEnum};
+use clap::Args;
 use mesh_api::{
     ConfigReference, Network, NetworkCreated, Secret, SecretCreated, SecretReference, SecretSpec,
     Service, ServiceCreated, ServiceSpec,
@@ -13,11 +13,12 @@ use mesh_types::error_chain;
 use serde_json::Value;
 
 use super::{
-    FileArgs, IMAGE, access,
+    FileArgs, access,
     compare::{differences, fixed_setting},
+    depends_on::{Step, order, wait_for},
     empty_name, name,
-    order::{Dependency, Step, order},
     prune::prune,
+    resolve_image::{ImageArgs, pin},
     services_of,
     spec::{Stack, stack},
     with_stack_filter,
@@ -30,7 +31,7 @@ use crate::{
     secret::Kind,
     service::{
         progress::{self, Goal, fetch_view},
-        resolved, same_image, spec_of,
+        spec_of,
     },
     warnings::Printer,
 };
@@ -60,24 +61,6 @@ pub(crate) struct DeployArgs {
     /// The stack's name, which prefixes its objects' names
     #[arg(value_parser = name)]
     stack: String,
-}
-
-/// When an image's name is resolved to a digest.
-#[derive(Debug, Clone, Copy, PartialEq, Eq, ValueEnum)]
-enum Resolve {
-    /// At each deployment
-    Always,
-    /// When the image's name has changed since the last deployment
-    Changed,
-    /// Each node resolves the tag itself
-    Never,
-}
-
-#[derive(Debug, Clone, Copy, Args)]
-pub(super) struct ImageArgs {
-    /// When to ask the registry for an image's digest
-    #[arg(long, value_enum, default_value = "always", value_name = "WHEN")]
-    resolve_image: Resolve,
 }
 
 pub(super) async fn run(client: &Client, args: DeployArgs) -> Result<()> {
@@ -170,12 +153,7 @@ async fn apply_all(
     }
     let mut existing = services_of(client, &args.stack).await?;
     if args.prune {
-        let (defined, surplus): (Vec<Service>, Vec<Service>) =
-            existing.into_iter().partition(|service| {
-                desired.services.iter().any(|spec| service.spec["Name"] == *spec.name)
-            });
-        prune(client, &args.stack, &surplus, applied).await?;
-        existing = defined;
+        existing = prune(client, &args.stack, existing, &desired.services, applied).await?;
     }
     let networks: Vec<Network> = client.get(&with_stack_filter("/networks", &args.stack)?).await?;
     // `Printer` drops duplicates, because the daemon repeats a network's warning for each service
@@ -198,12 +176,13 @@ async fn apply_all(
     let (mut to_wait_for, mut goals) = (Vec::new(), BTreeMap::new());
     let mut specs: BTreeMap<_, _> =
         desired.services.into_iter().map(|spec| (spec.name.clone(), spec)).collect();
+    let timeout = Duration::from_nanos(args.dependency_timeout);
     for (service, dependencies) in steps {
         let name = format!("{}_{service}", args.stack);
         let mut spec = specs.remove(&name).with_context(|| format!("{name} has no spec"))?;
         for dependency in dependencies {
             let goal = goals.get(&dependency.service).copied().unwrap_or(Goal::Update);
-            wait_for(client, args, &name, dependency, goal).await?;
+            wait_for(client, &args.stack, &name, dependency, goal, timeout, args.quiet).await?;
         }
         fill_in_ids(client, &mut spec, &mut ids).await?;
         let previous = existing.iter().find(|service| service.spec["Name"] == *spec.name);
@@ -225,28 +204,6 @@ async fn apply_all(
         }
     }
     Ok(to_wait_for)
-}
-
-/// Holds a service back until one of its dependencies meets its condition.
-async fn wait_for(
-    client: &Client,
-    args: &DeployArgs,
-    dependent: &str,
-    Dependency { service, condition, required }: &Dependency,
-    goal: Goal,
-) -> Result<()> {
-    let service = format!("{}_{service}", args.stack);
-    print_line(format!("Service {dependent} waits until {service} is {condition}"))?;
-    let timeout = Duration::from_nanos(args.dependency_timeout);
-    let wait =
-        progress::wait_for_state(client, &service, goal, condition.state(), timeout, args.quiet);
-    let Err(err) = wait.await else { return Ok(()) };
-    let why = format!("{service} is not {condition}: {}", error_chain(&err));
-    if *required {
-        bail!("service {dependent} was not deployed: {why}; see `meshctl service ps {service}`");
-    }
-    warning(why);
-    Ok(())
 }
 
 /// Whether all the tasks that should run are running.
@@ -337,45 +294,6 @@ async fn id_of(client: &Client, kind: Kind, name: &str, ids: &mut Ids) -> Result
     let found = client.get::<Secret>(&format!("{}/{}", kind.path(), escape(name))).await?;
     ids.insert(key, found.id.clone());
     Ok(found.id)
-}
-
-/// Pins the image to a digest, if `--resolve-image` asks for that. The deployed image is kept if
-/// the name is unchanged and the registry was not asked or did not answer.
-pub(super) async fn pin(
-    client: &Client,
-    images: ImageArgs,
-    spec: &mut ServiceSpec,
-    previous: Option<&ServiceSpec>,
-) {
-    let same = previous.filter(|previous| {
-        let names = previous.labels.get(IMAGE).zip(spec.labels.get(IMAGE));
-        names.is_some_and(|(old, new)| same_image(old, new))
-    });
-    let should_resolve = match images.resolve_image {
-        Resolve::Always => true,
-        Resolve::Changed => same.is_none(),
-        Resolve::Never => false,
-    };
-    let Some(container) = &mut spec.task_template.container_spec else { return };
-    let mut platforms = Vec::new();
-    if should_resolve {
-        (container.image, platforms) = resolved(client, &container.image).await;
-    }
-    if let Some(previous) = same.filter(|_| !container.image.contains('@'))
-        && let Some(deployed) = &previous.task_template.container_spec
-    {
-        container.image.clone_from(&deployed.image);
-        platforms = previous.task_template.placement.clone().unwrap_or_default().platforms;
-    }
-    // Keep the deployed spelling if it names the same image. The Docker CLI shortens image names,
-    // and that difference alone must not update the service.
-    if let Some(deployed) =
-        previous.and_then(|previous| previous.task_template.container_spec.as_ref())
-        && same_image(&deployed.image, &container.image)
-    {
-        container.image.clone_from(&deployed.image);
-    }
-    spec.task_template.placement.get_or_insert_default().platforms = platforms;
 }
 
 /// Returns a client that sends the credentials for the service's image, if `--with-registry-auth`

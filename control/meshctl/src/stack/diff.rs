@@ -8,8 +8,10 @@ use serde_json::Value;
 use super::{
     FileArgs, access,
     compare::{differences, fixed_setting},
-    deploy::{ImageArgs, fill_in_ids, pin},
-    empty_name, name, services_of,
+    deploy::fill_in_ids,
+    empty_name, name,
+    resolve_image::{ImageArgs, pin},
+    services_of,
     spec::stack,
     with_stack_filter,
 };

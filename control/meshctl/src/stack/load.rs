@@ -9,10 +9,10 @@ use std::{
 use anyhow::{Context, Result, bail};
 
 use super::{
+    depends_on::order,
     extends::Reuse,
     interpolate::{Findings, Lookup, fill_in},
     normalize::normalize,
-    order::order,
     schema::{FILE, Kind},
     yaml::{Node, Position, Value, parse},
 };

@@ -3,6 +3,7 @@
 
 mod access;
 mod compare;
+mod depends_on;
 mod deploy;
 mod diff;
 mod empty_name;
@@ -11,10 +12,10 @@ mod interpolate;
 mod load;
 mod merge;
 mod normalize;
-mod order;
 mod portable;
 mod print;
 mod prune;
+mod resolve_image;
 mod scalar;
 mod schema;
 mod short_syntax;

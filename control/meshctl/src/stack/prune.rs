@@ -3,7 +3,7 @@
 use std::time::Duration;
 
 use anyhow::{Result, bail};
-use mesh_api::{Service, Task};
+use mesh_api::{Service, ServiceSpec, Task};
 use mesh_types::stop::GRACE_DEFAULT;
 
 use super::{is_ended, wait_until_ended, with_stack_filter};
@@ -12,11 +12,26 @@ use crate::{client::Client, output::print_line};
 /// How long to wait, beyond a task's stop grace period, for the report that it has ended.
 const REPORT_TIMEOUT: Duration = Duration::from_secs(30);
 
+/// Removes the `existing` services that are not `desired`, and returns the others.
+pub(super) async fn prune(
+    client: &Client,
+    stack: &str,
+    existing: Vec<Service>,
+    desired: &[ServiceSpec],
+    applied: &mut Vec<String>,
+) -> Result<Vec<Service>> {
+    let (defined, surplus): (Vec<Service>, Vec<Service>) = existing
+        .into_iter()
+        .partition(|service| desired.iter().any(|spec| service.spec["Name"] == *spec.name));
+    remove(client, stack, &surplus, applied).await?;
+    Ok(defined)
+}
+
 /// Removes `services`, and waits for their tasks with a writable volume or bind mount to end.
 ///
 /// Otherwise the old and new tasks of a renamed service could write to the same files at once. A
 /// node prevents that among its own tasks, but a new task may reach the files from another node.
-pub(super) async fn prune(
+async fn remove(
     client: &Client,
     stack: &str,
     services: &[Service],

@@ -576,7 +576,7 @@ fn services_are_deployed_after_their_dependencies() {
       init: {image: a, restart: on-failure, depends_on: {db: {condition: service_healthy}}}
       db: {image: a}
       other: {image: a, depends_on: {absent: {required: false}}}";
-    let steps = super::order::order(&load_in("/srv", &[text.as_bytes()]).0.unwrap()).unwrap();
+    let steps = super::depends_on::order(&load_in("/srv", &[text.as_bytes()]).0.unwrap()).unwrap();
     let steps: Vec<_> = (steps.iter())
         .map(|(name, needs)| (&name[..], needs.first().map(|need| need.condition.state())))
         .collect();

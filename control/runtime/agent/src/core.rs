@@ -43,7 +43,7 @@ use mesh_types::{
 pub use self::health::{Health, HealthResult, HealthStatus};
 use self::{polls::*, writers::RemovedWriters};
 pub(super) use self::{restore::PersistedTask, steps::*};
-use super::{AgentView, TaskView, restarts::Restarts, sockets::Sockets};
+use super::{AgentView, TaskView, offline_restarts::Restarts, sockets::Sockets};
 
 /// The longest delay before retrying a step that must eventually succeed.
 const RETRY_MAX: Duration = Duration::from_secs(2);

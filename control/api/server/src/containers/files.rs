@@ -19,7 +19,7 @@ use mesh_types::{spec::Runtime, task::TaskAssignment};
 use serde_json::{Value, json};
 
 use super::{Container, find, record_event};
-use crate::{ApiError, Shared, archive, request::Params};
+use crate::{ApiError, Shared, request::Params, tar_body};
 
 const STAT_HEADER: &str = "x-docker-container-path-stat";
 /// The paths that are created whenever a container starts. They are not reported as changes,
@@ -77,7 +77,7 @@ pub(crate) async fn read(
     let (stat, content) = blocking(find).await?;
     let Some(content) = content else { return Ok(stat.into_response()) };
     record_event(&node_api, &task, "archive-path", []);
-    let body = archive::download(move |archive| {
+    let body = tar_body::download(move |archive| {
         let packed = content.0.pack(archive);
         drop(content);
         packed
@@ -92,7 +92,7 @@ pub(crate) async fn write(
     params: Params,
     request: Request,
 ) -> Result<StatusCode, ApiError> {
-    let extract = |archive: archive::Upload| async move {
+    let extract = |archive: tar_body::Upload| async move {
         let (as_user, keep_kinds) =
             (params.flag("copyUIDGID"), params.flag("noOverwriteDirNonDir"));
         let (task, files) = open(&node_api, &id, true).await?;
@@ -109,7 +109,7 @@ pub(crate) async fn write(
         record_event(&node_api, &task, "extract-to-dir", []);
         Ok(StatusCode::OK)
     };
-    archive::upload(request, extract).await
+    tar_body::upload(request, extract).await
 }
 
 /// `GET /containers/{id}/export`: all files except those of mounts.
@@ -119,7 +119,7 @@ pub(crate) async fn export(
 ) -> Result<Response, ApiError> {
     let (task, files) = open(&node_api, &id, false).await?;
     record_event(&node_api, &task, "export", []);
-    Ok(archive::download(move |archive| files.root().export(archive)))
+    Ok(tar_body::download(move |archive| files.root().export(archive)))
 }
 
 /// `GET /containers/{id}/changes`.

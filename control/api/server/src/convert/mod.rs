@@ -1,6 +1,7 @@
 //! Converts between the API's objects and the store's. The conversions are written out, because the
 //! two sets of types change at different speeds.
 
+pub(super) mod bindings;
 pub(crate) mod ca;
 pub(super) mod cluster;
 pub(super) mod container;
@@ -15,7 +16,6 @@ mod mode;
 mod mounts;
 pub(super) mod network;
 pub(super) mod node;
-pub(super) mod places;
 mod resources;
 pub(super) mod run;
 pub(super) mod secrets;

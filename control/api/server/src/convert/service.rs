@@ -18,7 +18,7 @@ use mesh_types::{
 use serde_json::{Map, Value, json};
 
 use super::{
-    host, mode, places,
+    bindings, host, mode,
     task::{desired, task_template},
     time, update, version,
 };
@@ -147,7 +147,7 @@ pub(super) fn port(port: &PortSpec, bindings: &Bindings) -> api::Port {
         target_port: port.target.into(),
         published_port: port.published.into(),
         publish_mode: "ingress".into(),
-        publish_on: places::for_port(bindings, *port),
+        publish_on: bindings::for_port(bindings, *port),
     }
 }
 

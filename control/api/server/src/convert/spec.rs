@@ -23,7 +23,7 @@ use serde_json::{Value, json};
 use super::{
     container, dns, health, host, host_access, log_driver, mode, network, resources, update,
 };
-use crate::{ApiError, find, keys, request::typed};
+use crate::{ApiError, find, json_case, request::typed};
 
 /// The container label that chooses whether a task runs as a container or as a host process.
 const RUNTIME_LABEL: &str = "mesh.runtime";
@@ -46,7 +46,7 @@ const NOT_IMPLEMENTED: &[(&str, &str, &[&str])] = &[
 /// Converts a service spec to the store's form. `raw` in the result is the same JSON with the
 /// number of replicas and the networks' ids filled in, as Docker does.
 pub(crate) fn service_spec(store: &Store, mut input: Value) -> Result<ServiceSpec, ApiError> {
-    keys::normalize_case::<api::ServiceSpec>(&mut input);
+    json_case::normalize_case::<api::ServiceSpec>(&mut input);
     refuse_not_implemented(&input)?;
     let spec: api::ServiceSpec = typed(input.clone())?;
     let Some(container) = spec.task_template.container_spec.clone() else {
@@ -106,7 +106,7 @@ pub(crate) fn without_effect(spec: &ServiceSpec) -> Vec<String> {
 
 fn refuse_not_implemented(input: &Value) -> Result<(), ApiError> {
     for (path, flags, defaults) in NOT_IMPLEMENTED {
-        let Some(value) = keys::find(input, path) else { continue };
+        let Some(value) = json_case::find(input, path) else { continue };
         let is_default = defaults
             .iter()
             .any(|default| serde_json::from_str::<Value>(default).is_ok_and(|d| d == *value));
@@ -119,7 +119,7 @@ fn refuse_not_implemented(input: &Value) -> Result<(), ApiError> {
         let items = input.pointer(networks).and_then(Value::as_array).into_iter().flatten();
         if items
             .into_iter()
-            .any(|item| keys::find(item, "/DriverOpts").is_some_and(|opts| !is_empty(opts)))
+            .any(|item| json_case::find(item, "/DriverOpts").is_some_and(|opts| !is_empty(opts)))
         {
             return Err(ApiError::not_implemented("--network driver-opt (Networks.DriverOpts)"));
         }

@@ -21,7 +21,7 @@ use tokio::{
 use tokio_stream::wrappers::ReceiverStream;
 
 use super::{ApiError, Params, Shared, credentials, reference};
-use crate::archive;
+use crate::tar_body;
 
 /// The interval between progress updates. A user would not notice more frequent ones.
 const PROGRESS_INTERVAL: Duration = Duration::from_millis(100);
@@ -287,7 +287,7 @@ pub(super) async fn save(
     let source =
         Source { registry: node_api.registry(), credentials: &credentials, known_to: None };
     let saved = node_api.images().save(names, source).await?;
-    Ok(archive::download(move |archive| saved.write(archive)))
+    Ok(tar_body::download(move |archive| saved.write(archive)))
 }
 
 /// `POST /images/load`: loads an archive of any size. A failed load also returns 200, with the
@@ -298,7 +298,7 @@ pub(in super::super) async fn load(
     request: Request,
 ) -> Result<Response, ApiError> {
     refuse_platform(&params)?;
-    let loaded = archive::upload(request, |archive| node_api.images().load(archive)).await;
+    let loaded = tar_body::upload(request, |archive| node_api.images().load(archive)).await;
     let messages = match loaded {
         Ok(images) => {
             let names = images.iter().flat_map(|(image, names)| match &names[..] {

@@ -13,7 +13,7 @@ use mesh_types::{
 };
 
 use super::{
-    ApplyContext, Family, Store, leases::NO_ENDPOINT, names, services::reserved, subnets,
+    ApplyContext, Family, Store, leases::NO_ENDPOINT, names, ports::reserved, subnets,
     table::PortKey,
 };
 use crate::{

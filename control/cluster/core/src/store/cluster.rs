@@ -8,7 +8,7 @@ use mesh_types::{EndpointId, NodeNumber, Revision, Vni, spec::NetworkSpec};
 use super::{
     ApplyContext, Store,
     nodes::node_of,
-    services::{ESP_INNER_PORT, MEMBERSHIP_PORT, esp_port},
+    ports::{ESP_INNER_PORT, MEMBERSHIP_PORT, esp_port},
 };
 use crate::{
     command::{InitCluster, NewNode, Outcome, Rejection},

@@ -13,7 +13,7 @@ use mesh_types::{
     spec::{PortSpec, ServiceSpec, TaskSpec},
 };
 
-use super::{Store, services::reserved, table::PortKey};
+use super::{Store, ports::reserved, table::PortKey};
 use crate::{
     command::Rejection,
     model::{Service, Task},

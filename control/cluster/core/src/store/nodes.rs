@@ -2,7 +2,7 @@
 
 use mesh_types::{NodeId, NodeNumber, Revision, TaskId, task::TaskState};
 
-use super::{ApplyContext, Store, addresses::outbound_only_manager_error, services::esp_port};
+use super::{ApplyContext, Store, addresses::outbound_only_manager_error, ports::esp_port};
 use crate::{
     command::{NewNode, NodeReport, Outcome, Rejection},
     level::Level,

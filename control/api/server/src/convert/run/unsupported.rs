@@ -3,7 +3,7 @@
 use mesh_types::template::quoted;
 use serde_json::Value;
 
-use crate::{ApiError, convert::spec::is_empty, keys};
+use crate::{ApiError, convert::spec::is_empty, json_case};
 
 /// The unsupported fields. Each entry has the JSON pointer, the CLI flag that sets the field, and
 /// the non-zero values that are accepted anyway.
@@ -42,7 +42,9 @@ const FIELDS: &[(&str, &str, &[&str])] = &[
 /// Fails with the flag and the field of the first setting that mesh lacks.
 pub(super) fn refuse(body: &Value) -> Result<(), ApiError> {
     for (path, flag, supported) in FIELDS {
-        let Some(value) = keys::find(body, path).filter(|value| !is_empty(value)) else { continue };
+        let Some(value) = json_case::find(body, path).filter(|value| !is_empty(value)) else {
+            continue;
+        };
         let feature = match value.as_str() {
             Some(text) if supported.contains(&text) => continue,
             Some(text) => format!("{flag} {}", quoted(text)),

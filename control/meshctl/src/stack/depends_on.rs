@@ -1,11 +1,17 @@
-//! `depends_on`: the order in which a stack's services are deployed, and what each waits for.
+//! `depends_on`: sorts a stack's services for deployment, and waits for their dependencies.
 
-use std::{collections::BTreeMap, fmt, str::FromStr};
+use std::{collections::BTreeMap, fmt, str::FromStr, time::Duration};
 
 use anyhow::{Result, anyhow, bail};
+use mesh_types::error_chain;
 
 use super::yaml::Node;
-use crate::usage_errors::did_you_mean;
+use crate::{
+    client::Client,
+    output::{print_line, warning},
+    service::progress::{self, Goal},
+    usage_errors::did_you_mean,
+};
 
 /// The state that all tasks of a service must reach before its dependents are deployed.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -151,4 +157,26 @@ fn completes(service: &Node) -> bool {
     };
     mode.ends_with("-job")
         || restart.is_some_and(|when| when == "none" || when.starts_with("on-failure"))
+}
+
+/// Holds a service back until one of its dependencies meets its condition.
+pub(super) async fn wait_for(
+    client: &Client,
+    stack: &str,
+    dependent: &str,
+    Dependency { service, condition, required }: &Dependency,
+    goal: Goal,
+    timeout: Duration,
+    quiet: bool,
+) -> Result<()> {
+    let service = format!("{stack}_{service}");
+    print_line(format!("Service {dependent} waits until {service} is {condition}"))?;
+    let wait = progress::wait_for_state(client, &service, goal, condition.state(), timeout, quiet);
+    let Err(err) = wait.await else { return Ok(()) };
+    let why = format!("{service} is not {condition}: {}", error_chain(&err));
+    if *required {
+        bail!("service {dependent} was not deployed: {why}; see `meshctl service ps {service}`");
+    }
+    warning(why);
+    Ok(())
 }

@@ -1,0 +1,175 @@
+//! Ports that a service publishes on all nodes: choosing free numbers, and refusing those that
+//! another service or mesh itself uses.
+
+use std::collections::{BTreeMap, BTreeSet, VecDeque};
+
+use mesh_types::{
+    Protocol, ServiceId,
+    record::NodeRecord,
+    spec::{PortSpec, ServiceSpec},
+};
+
+use super::{LEASED_PORTS, MORE_LEASED_PORTS, Store, table::PortKey};
+use crate::{
+    command::Rejection,
+    level::Level,
+    model::{NodeDescription, Service},
+};
+
+impl Store {
+    /// The published ports, with unspecified port numbers chosen. Previously leased numbers are
+    /// kept.
+    pub(super) fn choose_ports(
+        &self,
+        id: ServiceId,
+        spec: &ServiceSpec,
+        old: &[PortSpec],
+    ) -> Result<Vec<PortSpec>, Rejection> {
+        self.check_host_ports(id, spec)?;
+        if spec.ports.is_empty() {
+            return Ok(Vec::new());
+        }
+        let before: BTreeSet<_> = old.iter().map(PortSpec::key).collect();
+        let mut ports = spec.ports.clone();
+        let mut own = BTreeSet::new();
+        let other_owner = |key: PortKey| {
+            let owner = self.services.with_port(key).find(|service| service.id != id);
+            owner.or_else(|| self.other_host_port_holder(id, key))
+        };
+        for port in ports.iter().filter(|port| port.published != 0) {
+            let key = (port.protocol, port.published);
+            // A node that joined later may use an already published port for mesh itself, for
+            // example as its ESP port. That conflict must not block updates that keep the port.
+            // While a manager may still run release 1, such an update is rejected, as that release
+            // does.
+            let is_unchanged = self.level > Level::FIRST && before.contains(&key);
+            if let Some(purpose) = reserved(self, key).filter(|_| !is_unchanged) {
+                return Err(Rejection::Invalid(format!(
+                    "port '{}/{}' is used by mesh itself for {purpose} and cannot be published",
+                    port.published, port.protocol
+                )));
+            }
+            self.check_not_on_mesh(id, key)?;
+            self.check_not_attached(key)?;
+            if let Some(owner) = other_owner(key).filter(|_| !is_unchanged) {
+                return Err(Rejection::Invalid(format!(
+                    "port '{}' is already in use by service '{}' ({}) as a host-published port",
+                    port.published, owner.spec.name, owner.id
+                )));
+            }
+            if !own.insert(key) {
+                return Err(Rejection::Invalid(format!(
+                    "EndpointSpec: duplicate published ports provided: {}/{}",
+                    port.published, port.protocol
+                )));
+            }
+        }
+        own.extend(spec.task.host_ports.iter().map(PortSpec::key));
+        let requested_before = self.services.get(&id).map_or(&[][..], |old| &old.spec.ports);
+        let mut leased_before = leased_by_target(old, requested_before);
+        let more = (self.level >= Level::from(3)).then_some(MORE_LEASED_PORTS);
+        let lowest = *more.as_ref().unwrap_or(&LEASED_PORTS).start();
+        // A service may ask for thousands of ports, so each search for a free number continues
+        // where the previous search ended. The numbers that it skipped are still taken.
+        let mut unused = BTreeMap::new();
+        for port in ports.iter_mut().filter(|port| port.published == 0) {
+            let protocol = port.protocol;
+            let is_free = |key: PortKey| {
+                let attached = self.attachments.with_port(key).next().is_some();
+                !own.contains(&key) && other_owner(key).is_none() && !attached
+            };
+            let previous = leased_before.get_mut(&(protocol, port.target)).and_then(|numbers| {
+                std::iter::from_fn(|| numbers.pop_front())
+                    .find(|number| is_free((protocol, *number)))
+            });
+            // Managers of releases before feature level 3 do not skip the ports that mesh itself
+            // uses. All managers must choose the same port, so skip those ports only once the whole
+            // cluster is at level 3.
+            let is_usable = |key: PortKey| {
+                is_free(key) && (self.level < Level::from(3) || reserved(self, key).is_none())
+            };
+            let numbers = unused.entry(protocol).or_insert_with(|| {
+                let ranges = std::iter::once(LEASED_PORTS).chain(more.clone());
+                ranges.flat_map(move |range| self.services.unused_ports(protocol, range, id))
+            });
+            let chosen = previous.or_else(|| numbers.find(|number| is_usable((protocol, *number))));
+            port.published = chosen.ok_or_else(|| {
+                Rejection::Exhausted(format!(
+                    "no free {protocol} port is left in {lowest}-{}: publish one outside of it",
+                    LEASED_PORTS.end()
+                ))
+            })?;
+            own.insert(port.key());
+        }
+        Ok(ports)
+    }
+
+    /// Rejects a port that another service publishes on all nodes.
+    pub(super) fn check_not_on_mesh(&self, id: ServiceId, key: PortKey) -> Result<(), Rejection> {
+        let Some(owner) = self.mesh_owner(key, Some(id)) else { return Ok(()) };
+        Err(Rejection::Invalid(format!(
+            "port '{}' is already in use by service '{}' ({}) as an ingress port",
+            key.1, owner.spec.name, owner.id
+        )))
+    }
+
+    /// The service that publishes a port on all nodes.
+    pub(super) fn mesh_owner(&self, key: PortKey, except: Option<ServiceId>) -> Option<&Service> {
+        let mut owners = self.services.with_port(key).filter(|owner| Some(owner.id) != except);
+        owners.find(|owner| owner.spec.task.host_ports.iter().all(|port| port.key() != key))
+    }
+}
+
+/// The published port numbers that an updated service may reuse for ports whose spec gives no
+/// number, keyed by protocol and target port. `old` holds the ports that the service published so
+/// far, and `requested` the ports as its old spec listed them.
+fn leased_by_target(old: &[PortSpec], requested: &[PortSpec]) -> BTreeMap<PortKey, VecDeque<u16>> {
+    let requested: BTreeSet<&PortSpec> = requested.iter().collect();
+    let mut leased: BTreeMap<PortKey, VecDeque<u16>> = BTreeMap::new();
+    for port in old {
+        if LEASED_PORTS.contains(&port.published) || !requested.contains(&port) {
+            leased.entry((port.protocol, port.target)).or_default().push_back(port.published);
+        }
+    }
+    leased
+}
+
+/// The gossip port.
+pub(super) const MEMBERSHIP_PORT: u16 = 7946;
+/// The destination port of the UDP packets that travel encrypted inside ESP. Unencrypted packets
+/// for this port are dropped.
+pub(super) const ESP_INNER_PORT: u16 = 4790;
+
+/// The port on which a node receives packets of encrypted networks. A node that reports no port may
+/// still use the default port.
+pub(super) fn esp_port(node: &NodeDescription) -> u16 {
+    node.esp_port.unwrap_or(NodeRecord::ESP_PORT)
+}
+
+/// Names the part of mesh that uses a port on the nodes. Publishing that port would take its
+/// traffic away, because the routing mesh sees packets before the host does.
+pub(super) fn reserved(store: &Store, key: (Protocol, u16)) -> Option<&'static str> {
+    let data = store.cluster.as_ref().map_or(4789, |cluster| cluster.spec.data_path_port);
+    match key {
+        (Protocol::Tcp, 2377) => Some("its managers"),
+        // Release 1 reserves only port 2377 for managers, so other manager ports are reserved only
+        // once all managers are newer.
+        (Protocol::Tcp, port) if store.level > Level::FIRST && is_manager_port(store, port) => {
+            Some("its managers")
+        }
+        (Protocol::Tcp | Protocol::Udp, MEMBERSHIP_PORT) => Some("membership"),
+        (Protocol::Udp, port) if port == data => Some("its tunnels"),
+        (Protocol::Udp, port) if port == ESP_INNER_PORT || is_esp_port(store, port) => {
+            Some("encrypted networks")
+        }
+        _ => None,
+    }
+}
+
+fn is_manager_port(store: &Store, port: u16) -> bool {
+    store.nodes.values().any(|node| node.address.port() == port)
+}
+
+fn is_esp_port(store: &Store, port: u16) -> bool {
+    store.nodes.values().any(|node| esp_port(&node.description) == port)
+}

@@ -1,0 +1,67 @@
+//! `--resolve-image`: decides when a deployment pins a service's image to a new digest.
+
+use clap::{Args, ValueEnum};
+use mesh_api::ServiceSpec;
+
+use super::IMAGE;
+use crate::{
+    client::Client,
+    service::{resolved, same_image},
+};
+
+/// When an image's name is resolved to a digest.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, ValueEnum)]
+enum Resolve {
+    /// At each deployment
+    Always,
+    /// When the image's name has changed since the last deployment
+    Changed,
+    /// Each node resolves the tag itself
+    Never,
+}
+
+#[derive(Debug, Clone, Copy, Args)]
+pub(super) struct ImageArgs {
+    /// When to ask the registry for an image's digest
+    #[arg(long, value_enum, default_value = "always", value_name = "WHEN")]
+    resolve_image: Resolve,
+}
+
+/// Pins the image to a digest, if `--resolve-image` asks for that. The deployed image is kept if
+/// the name is unchanged and the registry was not asked or did not answer.
+pub(super) async fn pin(
+    client: &Client,
+    images: ImageArgs,
+    spec: &mut ServiceSpec,
+    previous: Option<&ServiceSpec>,
+) {
+    let same = previous.filter(|previous| {
+        let names = previous.labels.get(IMAGE).zip(spec.labels.get(IMAGE));
+        names.is_some_and(|(old, new)| same_image(old, new))
+    });
+    let should_resolve = match images.resolve_image {
+        Resolve::Always => true,
+        Resolve::Changed => same.is_none(),
+        Resolve::Never => false,
+    };
+    let Some(container) = &mut spec.task_template.container_spec else { return };
+    let mut platforms = Vec::new();
+    if should_resolve {
+        (container.image, platforms) = resolved(client, &container.image).await;
+    }
+    if let Some(previous) = same.filter(|_| !container.image.contains('@'))
+        && let Some(deployed) = &previous.task_template.container_spec
+    {
+        container.image.clone_from(&deployed.image);
+        platforms = previous.task_template.placement.clone().unwrap_or_default().platforms;
+    }
+    // Keep the deployed spelling if it names the same image. The Docker CLI shortens image names,
+    // and that difference alone must not update the service.
+    if let Some(deployed) =
+        previous.and_then(|previous| previous.task_template.container_spec.as_ref())
+        && same_image(&deployed.image, &container.image)
+    {
+        container.image.clone_from(&deployed.image);
+    }
+    spec.task_template.placement.get_or_insert_default().platforms = platforms;
+}
