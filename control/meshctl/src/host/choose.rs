@@ -14,9 +14,6 @@ use crate::login;
 /// The environment variables that name the daemon. The first one that is set wins.
 const HOST_VARIABLES: [&str; 2] = ["MESH_HOST", "DOCKER_HOST"];
 
-/// The longest path of a unix socket: `sun_path` has 108 bytes, including the final NUL.
-const SOCKET_PATH_MAX: usize = 107;
-
 fn variable(name: &str) -> Option<String> {
     env::var(name).ok().filter(|value| !value.is_empty())
 }

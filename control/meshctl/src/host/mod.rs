@@ -18,6 +18,9 @@ use tokio::{
 use self::ssh::Ssh;
 use crate::Usage;
 
+/// The longest path of a unix socket: `sun_path` has 108 bytes, including the final NUL.
+const SOCKET_PATH_MAX: usize = 107;
+
 /// A connection to a daemon.
 pub(crate) trait Stream: AsyncRead + AsyncWrite + Unpin + Send {}
 
