@@ -1,6 +1,7 @@
-//! Parses a runtime's call from the environment and the configuration. Unsupported settings are
-//! errors, except in DEL: runtimes repeat the settings of a rejected ADD there, and DEL must
-//! succeed.
+//! Parses a container runtime's CNI call from the environment and the network configuration.
+//!
+//! Unsupported settings are errors, except in DEL. After a rejected ADD, runtimes call DEL with the
+//! same settings, and that call must succeed.
 
 use std::{collections::BTreeMap, net::IpAddr, path::PathBuf};
 
@@ -21,7 +22,8 @@ pub(crate) const VERSIONS: [&str; 4] = ["0.3.1", "0.4.0", "1.0.0", "1.1.0"];
 
 /// The configuration keys that the operator sets.
 const OPERATOR_KEYS: [&str; 4] = ["socket", "service", "dns", "capabilities"];
-/// The keys that runtimes fill in. libcni sends GC's list of valid attachments under two names.
+/// The configuration keys that container runtimes fill in. The last two hold the same list: libcni
+/// sends the valid attachments for the GC command under both names.
 const RUNTIME_KEYS: [&str; 9] = [
     "cniVersion",
     "cniVersions",
@@ -56,7 +58,8 @@ pub(crate) enum Verb {
         dns: Dns,
         prev_result: Map<String, Value>,
     },
-    /// `None` if the key is invalid, in which case no ADD can have created the attachment.
+    /// `None` if the network name, container id or interface name is invalid. ADD would have
+    /// rejected it too, so there is nothing to delete.
     Del(Option<AttachmentKey>),
     Check {
         key: AttachmentKey,
@@ -73,7 +76,7 @@ pub(crate) enum Verb {
 }
 
 /// DNS settings, from the configuration's `dns` key or from the runtime's `dns` capability. The
-/// aliases are the capability's names for the fields.
+/// capability spells the fields differently, which the serde aliases cover.
 #[derive(Debug, Default, Deserialize)]
 #[serde(default, deny_unknown_fields)]
 pub(crate) struct Dns {
@@ -173,7 +176,8 @@ fn field<T: DeserializeOwned>(object: &Value, key: &str) -> Result<Option<T>, Fa
     Option::deserialize(&object[key]).map_err(invalid)
 }
 
-/// Runtimes send keys with empty values, which count as absent.
+/// Whether a value is null or empty. Container runtimes send such values, and the plugin treats
+/// their keys as absent.
 fn is_empty(value: &Value) -> bool {
     match value {
         Value::Null => true,
@@ -198,7 +202,8 @@ fn check_keys(config: &Value) -> Result<(), Failure> {
     };
     check(config, "", &OPERATOR_KEYS, &RUNTIME_KEYS)?;
     check(&config["runtimeConfig"], "runtimeConfig.", &CAPABILITIES, &[])?;
-    // Other keys of `args`, and labels, are meant for whichever plugin understands them.
+    // Ignore `args.cni.labels` and everything in `args` outside `args.cni`, because they may be
+    // meant for other plugins.
     check(&config["args"]["cni"], "args.cni.", &["ips", "mac"], &["labels"])
 }
 
@@ -288,7 +293,8 @@ fn add(env: Env<'_>, config: &Value) -> Result<(Attach, Dns), Failure> {
     Ok((request, dns))
 }
 
-/// Sorts the requested addresses by family. The daemon parses them.
+/// Returns up to two requested addresses, IPv4 before IPv6. Fails if two are of the same family.
+/// Their syntax is left for the daemon to check.
 fn addresses(ips: &[String]) -> Result<(Option<String>, Option<String>), Failure> {
     let (ipv6, ipv4): (Vec<_>, Vec<_>) = ips.iter().cloned().partition(|ip| ip.contains(':'));
     if ipv4.len() > 1 || ipv6.len() > 1 {
@@ -314,8 +320,8 @@ fn mac(config: &Value, from_args: Option<String>) -> Result<Option<String>, Fail
     Ok(Some(mac.map_err(|why| code.error(format!("{name} is invalid: {why}")))?.to_string()))
 }
 
-/// Converts a container id to a DNS label. An id that is too long for a label is shortened to 12
-/// characters, as runtimes show it.
+/// Converts a container id to a DNS label. An id that is too long for a label is cut to 12
+/// characters, the short form that runtimes display.
 fn dns_label(container: &str) -> String {
     let length = if container.len() > 63 { 12 } else { 63 };
     let label: String = container.replace('.', "-").chars().take(length).collect();
@@ -347,8 +353,8 @@ fn place(host_ip: &str) -> Result<Place, Failure> {
     split.map(|(place, _)| place).map_err(|why| unsupported("hostIP", host_ip, &why.to_string()))
 }
 
-/// Returns the addresses to which `ports` are bound. Mappings are additive, so a port that is also
-/// mapped without a `hostIP` is published on all addresses.
+/// Returns the host addresses to which `ports` are restricted. If any mapping of a port has no
+/// `hostIP`, the port is published on all addresses and gets no entry.
 fn bindings(mappings: &[Mapping], ports: &[PortSpec]) -> Result<Bindings, Failure> {
     let (unbound, bound): (Vec<_>, Vec<_>) =
         mappings.iter().zip(ports).partition(|(mapping, _)| mapping.host_ip.is_empty());

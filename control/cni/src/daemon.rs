@@ -9,15 +9,15 @@ use serde::{Serialize, de::DeserializeOwned};
 
 use crate::failure::{Code, Failure};
 
-/// The timeout for a request. It is half of kubelet's timeout for the plugin. The daemon normally
-/// gives up first, unless the operator's hook programs are slow.
+/// The timeout for a request to the daemon. It is half the time that kubelet allows the plugin. The
+/// daemon's own timeouts normally expire first, unless the operator's hook programs are slow.
 const TIMEOUT: Duration = Duration::from_secs(60);
 /// The longest response that is read, in bytes.
 const RESPONSE_MAX: u64 = 16 << 20;
-/// The maximum number of detaches that are queued while the daemon is down. It equals a node's
-/// limit on interfaces.
+/// The maximum number of detach requests that are queued while the daemon is down. It equals the
+/// maximum number of attached interfaces on a node.
 const QUEUED_MAX: usize = 16 << 10;
-/// The path of a detach, below `/mesh`.
+/// The API path of a detach request, relative to `/mesh`.
 const DETACH: &str = "/attachments/detach";
 
 /// A daemon, identified by the path of its socket.
@@ -27,7 +27,8 @@ impl Daemon {
     pub(crate) fn attach(&self, request: &Attach) -> Result<Attached, Failure> {
         self.check_release(request)?;
         let attached: Attached = self.call("POST", "/attachments", Some(request), Code::Config)?;
-        // Report the caller's path, because a namespace may have several paths.
+        // Return the namespace path that the runtime gave. The daemon may know the same namespace
+        // under another path.
         Ok(Attached { netns: request.netns.clone(), ..attached })
     }
 
@@ -63,7 +64,8 @@ impl Daemon {
         self.call("GET", "/attachments", None::<&()>, Code::Config)
     }
 
-    /// Detaches an interface. If the daemon is unavailable, the detach is queued on disk for it.
+    /// Detaches an interface. If the daemon is unavailable, the request is saved on disk, and the
+    /// daemon carries it out later.
     pub(crate) fn detach(&self, key: &AttachmentKey) -> Result<(), Failure> {
         match self.call("POST", DETACH, Some(key), Code::UnknownContainer) {
             Err(Failure { code: Code::TryAgain, message }) => {
@@ -83,7 +85,8 @@ impl Daemon {
     fn queue_detach(&self, key: &AttachmentKey) -> io::Result<()> {
         let dir = pending_detaches(&self.0);
         match fs::DirBuilder::new().mode(0o700).create(&dir) {
-            // No daemon has run since the machine started, so nothing is attached.
+            // The socket's directory does not exist, so no daemon has run since boot and there is
+            // nothing to detach.
             Err(error) if error.kind() == io::ErrorKind::NotFound => return Ok(()),
             Err(error) if error.kind() != io::ErrorKind::AlreadyExists => return Err(error),
             _ => {}
@@ -98,7 +101,8 @@ impl Daemon {
         fs::rename(temporary, dir.join(format!("{name}.json")))
     }
 
-    /// Sends a request and decodes the response. `missing` is the error code for HTTP 404.
+    /// Sends a request and decodes the response. HTTP 404 is reported as the CNI error code
+    /// `missing`.
     fn call<T: DeserializeOwned>(
         &self,
         method: &str,

@@ -2,7 +2,7 @@
 
 use serde_json::{Value, json};
 
-/// Codes below 100 are defined by the specification (section 5, "Error").
+/// CNI error codes. The CNI specification defines those below 100 (section 5, "Error").
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(crate) enum Code {
     Version = 1,
@@ -19,7 +19,7 @@ pub(crate) enum Code {
     Failed = 100,
     /// An address, a port or a name is taken, or CHECK found a mismatch.
     Conflict = 101,
-    /// No address is left.
+    /// No free address is left to give to the container.
     Full = 102,
 }
 

@@ -8,16 +8,17 @@ use crate::{
     failure::{Code, Failure},
 };
 
-/// The address of the node's resolver in every namespace.
+/// The address at which every container reaches its node's DNS resolver.
 const RESOLVER: &str = "127.0.0.11";
 
 /// Builds the result of ADD.
 ///
-/// The result omits `gw0`, the container's extra interface for its default route. It belongs to no
-/// single network, and runtimes would mistake its addresses for the container's.
+/// The result omits `gw0`, the extra interface that carries the container's default route. That
+/// interface belongs to no single network, and runtimes would report its addresses as the
+/// container's.
 ///
 /// The result names no gateway, because a network's gateway address routes nothing. It also omits
-/// the default route, which leads through `gw0` and changes with the namespace's other networks.
+/// the default route, which can change when the container joins or leaves other networks.
 pub(crate) fn for_add(
     version: &str,
     prev_result: Map<String, Value>,

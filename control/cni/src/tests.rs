@@ -109,7 +109,7 @@ fn capabilities_and_arguments_make_the_request() {
     assert_eq!(*request, expected);
 }
 
-/// Returns the configuration keys that map host port 81 on each of `addresses`.
+/// Returns a `runtimeConfig` that publishes host port 81 on each of `addresses`.
 fn mapped_on(addresses: &[&str]) -> Value {
     let mapping = |ip: &&str| json!({"hostPort": 81, "containerPort": 80, "hostIP": ip});
     let mappings: Vec<Value> = addresses.iter().map(mapping).collect();

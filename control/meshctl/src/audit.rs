@@ -107,7 +107,7 @@ fn cells(record: &AuditRecord, format: &Format) -> Vec<Value> {
     texts.into_iter().chain([json!(status), json!(reason), json!(details)]).collect()
 }
 
-/// Reports on standard error which records are missing from the output.
+/// Reports on standard error which audit records are missing from the output.
 fn report_gaps(audit: &Audit) {
     if let Some(oldest) = audit.records.first().filter(|_| audit.more) {
         note(format!("Older records match too: add --until {}", time(oldest)));

@@ -1,4 +1,5 @@
-//! The HTTP client: requests to one [`Host`], and the daemon's refusals as errors.
+//! The HTTP client. It sends requests to one [`Host`], and turns the daemon's error responses into
+//! errors.
 
 use std::{
     path::Path,
@@ -25,7 +26,8 @@ use crate::host::{Host, Transport};
 #[derive(Clone)]
 pub(crate) struct Client {
     host: Arc<Host>,
-    /// The open connections to a remote host, where each new one costs a handshake or a login.
+    /// Connections to a remote host that are kept for reuse, because each new one costs a TLS
+    /// handshake or an SSH login.
     pool: Arc<Mutex<Vec<Pooled>>>,
     /// Registry credentials, encoded for the `X-Registry-Auth` header.
     registry_auth: Option<String>,
@@ -49,7 +51,8 @@ pub(crate) struct Refused {
 }
 
 impl Refused {
-    /// Whether the daemon has no such route, typically because it is older than the command.
+    /// Whether the daemon has no such API route, typically because its release is older than
+    /// meshctl's.
     pub(crate) fn is_unknown_route(&self) -> bool {
         self.cause == Some(ErrorCause::UnknownRoute)
     }
@@ -68,7 +71,7 @@ pub(crate) const NO_BODY: Option<&()> = None;
 
 /// The maximum number of attempts for an update that conflicts with concurrent updates.
 const UPDATE_ATTEMPTS_MAX: u32 = 5;
-/// The pause before an update that conflicted with a concurrent update is tried again.
+/// The delay before retrying an update that conflicted with another client's update.
 const RETRY_DELAY: Duration = Duration::from_millis(50);
 
 /// Whether an update was refused because the object had changed since it was read.
@@ -168,8 +171,8 @@ impl Client {
                     ));
                 }
                 Err(err) if attempts < UPDATE_ATTEMPTS_MAX && is_out_of_sequence(&err) => {
-                    // Another client has just changed the object. Give it time for further changes,
-                    // or the retry would conflict again.
+                    // Another client has just changed the object, and may make more changes. Wait
+                    // briefly, so that the retry does not conflict again.
                     tokio::time::sleep(RETRY_DELAY).await;
                 }
                 Err(err) => return Err(err),
@@ -339,7 +342,8 @@ impl Client {
         let stream = TokioIo::new(self.host.connect().await?);
         let (sender, connection) =
             http1::handshake(stream).await.with_context(|| self.connection_error())?;
-        // This task ends when the connection closes. The request reports any error.
+        // Drive the connection until it closes. Its error is ignored here, because the pending
+        // request fails too and reports it.
         tokio::spawn(async move { connection.with_upgrades().await.ok() });
         Ok(sender)
     }

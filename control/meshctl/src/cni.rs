@@ -155,8 +155,8 @@ async fn check(CheckArgs { places, format }: &CheckArgs) -> Result<()> {
         };
         table.row(vec![path.display().to_string(), state.into(), message]);
     }
-    // Missing podman settings are only warnings: the operator may use another runtime, and the
-    // setting for published ports does not matter to most containers.
+    // Missing podman settings do not fail the check. The operator may use another runtime, and one
+    // of the settings matters only to containers that publish ports.
     for advice in podman::advice() {
         table.row(vec![podman::SETTINGS.into(), "warning".into(), advice.into()]);
     }

@@ -17,7 +17,8 @@ use crate::{Usage, client::Client, lab, output::verbatim, service, stack};
 /// The environment variable that the shell's script sets when it asks for candidates.
 const VARIABLE: &str = "MESHCTL_COMPLETE";
 const BIN: &str = "meshctl";
-/// How long completion waits for the names of objects.
+/// How long shell completion waits for the daemon to list names, such as those of services or
+/// nodes.
 const NAMES_TIMEOUT: Duration = Duration::from_secs(1);
 
 #[derive(Debug, Clone, Copy, PartialEq, Eq, ValueEnum)]
@@ -90,7 +91,7 @@ pub(crate) fn man(args: &ManArgs, command: clap::Command) -> Result<()> {
 enum Kind {
     Config,
     Image,
-    /// A machine of a lab.
+    /// A simulated machine in a `meshctl lab` test cluster.
     Machine,
     Network,
     Node,
@@ -103,10 +104,11 @@ enum Kind {
 }
 
 impl Kind {
-    /// Returns the kinds that an argument accepts, given its id and the top-level command
-    /// (`group`).
+    /// Returns the kinds of object that an argument can name. `argument` is its clap id, and
+    /// `group` is its top-level command, such as `service`.
     fn for_argument(argument: &str, group: &str) -> &'static [Self] {
-        // `--x-add` and `--x-rm` name the same kinds as `--x`.
+        // Flags such as `--network-add` and `--network-rm` take the same kind of object as
+        // `--network`.
         let change = ["_add", "_rm"].into_iter().find_map(|end| argument.strip_suffix(end));
         match change.unwrap_or(argument) {
             "payloads" if group == "secret" => &[Self::Secret],

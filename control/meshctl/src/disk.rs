@@ -76,7 +76,7 @@ struct Disk {
     images: Vec<ImageSummary>,
     containers: Vec<Value>,
     volumes: Vec<Value>,
-    /// The daemon's own data.
+    /// The disk usage of the daemon's own files.
     daemon: Vec<Value>,
 }
 
@@ -105,7 +105,8 @@ struct Totals {
 
 impl Disk {
     fn totals(&self) -> [(&'static str, Totals); 4] {
-        // Only the unshared layers of images in use are subtracted from the reclaimable space.
+        // All image layers count as reclaimable, except those that belong exclusively to an image
+        // in use.
         let used = self.images.iter().filter(|image| image.containers > 0);
         let unique_size = |image: &ImageSummary| {
             image.size.saturating_sub(u64::try_from(image.shared_size).unwrap_or(0))
@@ -200,11 +201,13 @@ async fn prune(client: &Client, args: PruneArgs) -> Result<()> {
     }
     let query = filter_query(&filter)?;
     let mut reclaimed = 0;
-    // Containers go first, because they keep the other objects in use.
+    // Prune containers first, because networks, volumes and images cannot be pruned while a
+    // container uses them.
     for kind in ["containers", "networks"].into_iter().chain(volumes) {
         let response = client.post::<Value>(&format!("/{kind}/prune?{query}"), NO_BODY).await;
         let response = match response {
-            // The node has no objects of this kind, or only a manager could prune them.
+            // Skip this kind if the daemon has no such objects (404), or if only a manager can
+            // prune them (503).
             Err(error) if is_missing(&error) || is_unavailable(&error) => continue,
             response => response?,
         };

@@ -124,8 +124,8 @@ async fn network(client: &Client, args: &NetworkArgs) -> Result<()> {
     Ok(())
 }
 
-/// The link MTU of each node that reported one. They are indexed by both id and name, because a
-/// `NetworkPath` has its peer's id but its relay's name.
+/// The uplink MTU of each node that reported one, by node id and by node name. Both are needed: a
+/// `NetworkPath` identifies its peer by id, but the node that relays it by name.
 #[derive(Default)]
 struct LinkMtus<'a> {
     by_id: HashMap<&'a str, u32>,
@@ -144,12 +144,13 @@ impl<'a> LinkMtus<'a> {
         links
     }
 
-    /// Returns the packet size that should get from `node` to the peer of `path`. The node probes
-    /// with the MTU of its own link, but the peer or the relay may have a link with a lower MTU,
-    /// such as a VPN.
+    /// Returns the largest packet size that should get from `node` to the peer of `path`.
+    ///
+    /// The node sizes its probes for its own uplink. But the peer, or a node that relays the path,
+    /// may have an uplink with a lower MTU, such as a VPN.
     fn expected_mtu(&self, node: &NodePaths, path: &NetworkPath) -> u32 {
-        // The size of the extra header on a relayed path. The node's probes are smaller than its
-        // MTU by this amount.
+        // If another node relays the path, each packet has an extra header. The probes leave room
+        // for it, so its size is the difference between the node's MTU and the probe size.
         let envelope = node.mtu.saturating_sub(path.probed_mtu);
         let peer = self.by_id.get(path.node_id.as_str());
         let relay = self.by_name.get(path.relay.as_str()).filter(|_| !path.relay.is_empty());
@@ -169,7 +170,7 @@ fn cause(path: &NetworkPath, expected: u32) -> Option<String> {
         )),
         "up" => None,
         "no keys" => Some(format!("no keys: {}", path.reason)),
-        // The daemon's reason already describes the missing replies, so it needs no prefix.
+        // The peer does not answer. The daemon's `reason` already says so, and is shown unchanged.
         _ => Some(path.reason.clone()),
     }
 }

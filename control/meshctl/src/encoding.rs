@@ -15,7 +15,8 @@ pub(crate) fn decode(bytes: &[u8]) -> Result<String> {
     match bytes {
         [0xff, 0xfe, text @ ..] => utf16(text, u16::from_le_bytes),
         [0xfe, 0xff, text @ ..] => utf16(text, u16::from_be_bytes),
-        // Without a byte-order mark, the zero byte of the first character shows the byte order.
+        // Detect UTF-16 without a byte-order mark. An ASCII first character has one zero byte,
+        // whose position gives the byte order.
         [first, 0, ..] if *first != 0 => utf16(bytes, u16::from_le_bytes),
         [0, second, ..] if *second != 0 => utf16(bytes, u16::from_be_bytes),
         _ => utf8(bytes.strip_prefix(b"\xef\xbb\xbf").unwrap_or(bytes)),

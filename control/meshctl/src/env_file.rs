@@ -22,7 +22,8 @@ pub(crate) fn variables(
 ) -> Result<Vec<String>> {
     let text = decode(bytes).with_context(|| format!("cannot read {file}"))?;
     let text = text.replace("\r\n", "\n");
-    // In a file with LF line ends, a CR is part of a value, as in the stock CLI.
+    // If the file's lines end with LF, a lone CR stays part of the value, as in the Docker CLI.
+    // Otherwise CR separates the lines.
     let content = text.trim_end_matches(['\n', '\r']);
     let line_end = if content.contains('\n') { '\n' } else { '\r' };
     if line_end == '\n' && content.contains('\r') {

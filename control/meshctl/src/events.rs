@@ -41,7 +41,7 @@ pub(crate) async fn run(client: &Client, args: EventsArgs) -> Result<()> {
 }
 
 fn print(event: &Event, format: Option<&ObjectFormat>) -> Result<()> {
-    // An event of this type reports an error of the stream itself.
+    // The daemon sends an event of type `daemon` to report why it is ending the stream.
     if event.kind == "daemon" {
         let why = event.actor.attributes.get("error").map_or("no reason given", String::as_str);
         bail!("the stream of events ended: {why}");

@@ -8,7 +8,8 @@ use crate::{
     output::print_error,
 };
 
-/// Returns the objects that were found, and the last failure. Earlier failures are printed.
+/// Fetches each named object, even after a failure. Returns the objects that were found, and the
+/// last error. Earlier errors are printed.
 pub(crate) async fn inspect_all(
     client: &Client,
     names: &[String],

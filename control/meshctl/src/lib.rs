@@ -216,7 +216,7 @@ pub fn main(version: &str) -> ExitCode {
     }
 }
 
-/// Parses a command line without running it, for the test of the manual.
+/// Parses a command line without running it. A test uses this to check the commands in the manual.
 ///
 /// # Errors
 ///
@@ -225,12 +225,14 @@ pub fn parse_only(argv: &[String]) -> Result<(), clap::Error> {
     parse(argv).map(drop)
 }
 
-/// Parses the command line. As in the stock CLI, `--detach=false` is the same as omitting the flag.
+/// Parses the command line. As in the Docker CLI, boolean flags accept a value: `--detach=false` is
+/// the same as omitting the flag.
 fn parse(argv: &[String]) -> Result<Cli, clap::Error> {
     match Cli::try_parse_from(argv) {
         Err(err) if err.kind() == ErrorKind::TooManyValues => {
-            // A boolean flag may have been given a value, so parse again with such values allowed.
-            // They are not allowed from the start, because they would clutter `--help`.
+            // A boolean flag may have been given a value, as in `--detach=false`, so parse again
+            // with such values allowed. The first parse does not allow them, because clap would
+            // then show them all over `--help`.
             let matches = with_valued_switches(Cli::command()).try_get_matches_from(argv);
             matches.and_then(|matches| Cli::from_arg_matches(&matches)).map_err(|_| err)
         }
@@ -267,7 +269,7 @@ impl std::error::Error for Usage {}
 fn usage(err: &clap::Error, argv: &[String]) -> ExitCode {
     match usage_errors::explain(err, argv) {
         Some(text) => output::note(format!("error: {text}")),
-        // If the terminal is gone, there is nowhere to report that.
+        // Ignore a failure to print, because there is nowhere left to report it.
         None => drop(err.print()),
     }
     if err.use_stderr() { ExitCode::from(USAGE) } else { ExitCode::SUCCESS }

@@ -1,4 +1,4 @@
-//! `meshctl login` and `logout`. Credentials are stored as the stock CLI stores them: in its
+//! `meshctl login` and `logout`. Credentials are stored as the Docker CLI stores them: in its
 //! `config.json`, or with a credential helper.
 
 use std::{
@@ -65,7 +65,7 @@ impl Login {
     }
 }
 
-/// The stock CLI's configuration directory.
+/// Returns the Docker CLI's configuration directory.
 pub(crate) fn config_dir() -> Result<PathBuf> {
     let home = || Some(PathBuf::from(env::var_os("HOME")?).join(".docker"));
     let dir = env::var_os("DOCKER_CONFIG").filter(|dir| !dir.is_empty());
@@ -77,7 +77,7 @@ pub(crate) fn current_context() -> Option<String> {
     Config::read().ok()?.content.get("currentContext")?.as_str().map(str::to_owned)
 }
 
-/// The stock CLI's `config.json`.
+/// The Docker CLI's `config.json`.
 struct Config {
     path: PathBuf,
     content: Map<String, Value>,
@@ -162,7 +162,8 @@ fn run_helper(helper: &str, verb: &str, input: &str) -> Result<String> {
         .spawn()
         .with_context(|| format!("cannot run the credential helper {helper}"))?;
     if let Some(mut stdin) = child.stdin.take() {
-        // If the helper exits without reading its input, its output explains why.
+        // Ignore a write error. It means that the helper exited without reading its input, and the
+        // helper's own output explains why.
         let _ = stdin.write_all(input.as_bytes());
     }
     let output = child.wait_with_output().with_context(|| format!("cannot wait for {helper}"))?;

@@ -2,8 +2,8 @@
 
 use std::process::ExitCode;
 
-/// `cargo xtask package` sets the build's version. It is read here, so that a new version
-/// recompiles no library.
+/// The version of this build, which `cargo xtask package` sets. The binary reads it, rather than
+/// the library, so that a new version does not recompile the library.
 const VERSION: &str = match option_env!("MESH_BUILD_VERSION") {
     Some(version) => version,
     None => env!("CARGO_PKG_VERSION"),

@@ -224,7 +224,7 @@ pub(crate) async fn overlays(client: &Client) -> Result<Vec<Network>> {
     Ok(networks)
 }
 
-/// Returns the driver options, including the one that `--encrypt` stands for.
+/// Returns the driver options from `--opt`, plus the option `encrypted` if `--encrypt` is given.
 fn options(args: &CreateArgs) -> Result<Map> {
     let mut options: Map = key_values(&args.opt).collect();
     let Some(encrypt) = args.encrypt else { return Ok(options) };
@@ -234,7 +234,8 @@ fn options(args: &CreateArgs) -> Result<Map> {
     Ok(options)
 }
 
-/// Groups the address flags into one entry for each family. The daemon validates the values.
+/// Groups `--subnet`, `--gateway` and the other address flags into one IPAM entry for each address
+/// family. The daemon validates the values.
 fn ipam_configs(args: &CreateArgs) -> Result<Vec<IpamConfig>> {
     let mut configs = Vec::new();
     for (family, is_ipv6) in [("IPv4", false), ("IPv6", true)] {
@@ -336,7 +337,7 @@ async fn list(client: &Client, args: ListArgs) -> Result<()> {
     for network in &networks {
         let labels: Vec<_> = network.labels.iter().map(|(k, v)| format!("{k}={v}")).collect();
         let subnets: Vec<_> = network.ipam.config.iter().map(|it| it.subnet.as_str()).collect();
-        // The stock CLI gives all of these fields as strings.
+        // Every field is a string, even the booleans, to match the Docker CLI's output.
         let cells = [
             id(network),
             network.name.clone(),

@@ -109,7 +109,8 @@ const COLUMNS: &[(&str, &str)] = &[
     ("TLS STATUS", "TLSStatus"),
     ("SELF", "Self"),
 ];
-/// The table shows this many of the first [`COLUMNS`], and one more if any node is behind NAT.
+/// How many of [`COLUMNS`] the table shows by default. It also shows the next column if any node is
+/// behind NAT.
 const DEFAULT_COLUMN_COUNT: usize = 6;
 const FILTERS: &[&str] = &["id", "label", "membership", "name", "node.label", "role"];
 const COUNTERS: &[(&str, &str)] = &[("COUNTER", "Counter"), ("KIND", "Kind"), ("VALUE", "Value")];
@@ -164,8 +165,8 @@ async fn list(client: &Client, args: ListArgs) -> Result<()> {
     let mut node_warnings = warnings::read(client, None).await?.unwrap_or_default();
     node_warnings.retain(|warning| nodes.iter().any(|node| warning.node_ids.contains(&node.id)));
     let has_nat = nodes.iter().any(|node| node.nat.is_some());
-    // If no node is behind NAT, omit the extra column even from JSON, so that the fields match the
-    // Docker CLI's.
+    // If no node is behind NAT, omit the column about NAT even from JSON, so that the fields match
+    // the Docker CLI's.
     let columns = &COLUMNS[..DEFAULT_COLUMN_COUNT + usize::from(has_nat)];
     let mut table = Table::with_extra(columns, &COLUMNS[DEFAULT_COLUMN_COUNT + 1..]);
     for node in nodes {
@@ -192,7 +193,8 @@ async fn list(client: &Client, args: ListArgs) -> Result<()> {
     Ok(())
 }
 
-/// Reports whether a node's TLS information matches the cluster's, in the stock CLI's words.
+/// Returns the Docker CLI's TLS status for a node, which says whether the node's root certificate
+/// and issuer match the cluster's.
 fn tls_status(node: &TlsInfo, cluster: &TlsInfo) -> &'static str {
     let unknown = TlsInfo::default();
     match () {

@@ -31,23 +31,23 @@ const LABELS: [(&str, &str); 12] = [
     (DEVICES_LABEL, "for --device (label mesh.devices)"),
 ];
 
-/// Finds the first service label that a daemon of an earlier release would ignore, and returns its
-/// description for [`check`].
+/// Finds the first service label that a daemon of an earlier release would ignore. Returns the text
+/// that [`check`] puts in its error message.
 pub(crate) fn label<'a>(keys: impl IntoIterator<Item = &'a String>) -> Option<&'static str> {
     let find = |key: &String| LABELS.into_iter().find(|(label, _)| *label == key.as_str());
     keys.into_iter().find_map(find).map(|(_, setting)| setting)
 }
 
-/// Returns a description for [`check`] if any network has the label `mesh.policy`, which a daemon
-/// of an earlier release would ignore.
+/// A daemon of an earlier release ignores the network label `mesh.policy`. If any network has it,
+/// returns the text that [`check`] puts in its error message.
 pub(crate) fn networks<'a>(
     all: impl IntoIterator<Item = &'a NetworkCreate>,
 ) -> Option<&'static str> {
     all.into_iter().any(|network| network.labels.contains_key(POLICY)).then_some(FOR_POLICY)
 }
 
-/// Returns a description for [`check`] if `--publish-ipv6` is given, which a daemon of an earlier
-/// release would ignore.
+/// A daemon of an earlier release ignores `--publish-ipv6`. If the flag is given, returns the text
+/// that [`check`] puts in its error message.
 pub(crate) fn publish_ipv6(flag: Option<bool>) -> Option<&'static str> {
     flag.and(Some("for --publish-ipv6"))
 }

@@ -17,7 +17,7 @@ use crate::{
     output::{Format, Table, note, print_line},
 };
 
-/// The polling interval.
+/// How often `rotate-keys` checks whether the new keys are in use.
 const POLL_INTERVAL: Duration = Duration::from_millis(500);
 /// How long `rotate-keys` waits for the new keys.
 const ROTATION_TIMEOUT: Duration = Duration::from_secs(60);
@@ -126,8 +126,8 @@ pub(crate) async fn stats(client: &Client, args: StatsArgs) -> Result<()> {
                 json!(path.auth_drops),
                 json!(path.mtu),
                 json!(path.round_trip.map(micros).unwrap_or_default()),
-                // A daemon of a release without relays leaves `route` empty, and all its paths are
-                // direct.
+                // A daemon of an older release leaves `route` empty. It cannot relay packets
+                // through other nodes, so all its paths are direct.
                 json!(if path.route.is_empty() { "direct" } else { path.route.as_str() }),
                 json!(path.relay),
                 // This field is empty if the daemon's release cannot encrypt in its BPF programs.
@@ -189,7 +189,7 @@ pub(crate) async fn rotate_keys(
     }
 }
 
-/// Returns the paths whose rotation must be waited for, with their current key epochs. Paths
+/// Returns the node pairs that `rotate-keys` must wait for, each with its current key epoch. Pairs
 /// without keys or with an unreachable node are skipped, because they get new keys anyway when they
 /// recover.
 fn epochs_to_replace(
@@ -215,7 +215,7 @@ fn pending_paths<'a>(old_epochs: &'a BTreeMap<Pair, u64>, now: &NetworkPaths) ->
     old.map(|(pair, _)| pair).collect()
 }
 
-/// Formats a size in powers of 1000, as the stock CLI does for network traffic.
+/// Formats a size in powers of 1000, as the Docker CLI does for network traffic.
 pub(crate) fn size(bytes: u64) -> String {
     const UNITS: [&str; 5] = ["B", "kB", "MB", "GB", "TB"];
     let mut rest = bytes as f64;

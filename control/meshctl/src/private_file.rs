@@ -1,4 +1,4 @@
-//! Writes files that only their owner may read: backups, keys and bundles.
+//! Writes files that only their owner may read: backups, keys and users' credentials.
 
 use std::{
     fs::{self, File},

@@ -60,10 +60,11 @@ pub struct Identity {
     pub cluster: ClusterId,
     /// The role in the node's certificate.
     pub role: Role,
-    /// The cluster's root certificate, PEM. During a root rotation, the new root follows it.
+    /// The cluster's root certificate, PEM. During a root rotation, the string holds the old root
+    /// and then the new root.
     pub ca_pem: String,
-    /// The node's certificate, PEM. During a root rotation, the cross-signed certificate of its
-    /// issuer follows it, because not every node trusts the new root yet.
+    /// The node's certificate, PEM. During a root rotation, the new root's cross-signed certificate
+    /// is appended, because not every node trusts the new root yet.
     pub cert_pem: String,
     /// The node's private key, PEM (PKCS #8).
     pub key_pem: Zeroizing<String>,
@@ -94,7 +95,7 @@ struct NodeFile {
     voter: Option<NodeNumber>,
     cluster: ClusterId,
     role: Role,
-    /// `None` if the key is encrypted in `keys.encrypted`.
+    /// `None` with autolock, which stores the data key in `keys.encrypted` instead.
     data_key: Option<String>,
 }
 
@@ -143,7 +144,8 @@ impl Identity {
     /// [`IdentityError`]. An incomplete or inconsistent identity is an error, never `None`.
     pub fn load(state_dir: &Path) -> Result<Option<Self>, IdentityError> {
         let IdentityDirs { current, old, new } = identity_dirs(state_dir);
-        // Recover from a crash between the two renames in `save`.
+        // `save` moves the current directory aside and then moves the new one into place. If it
+        // crashed in between, restore the previous identity.
         if !current.exists() && old.exists() {
             fs::rename(&old, &current).map_err(io_at(&current))?;
         }
@@ -192,8 +194,8 @@ impl Identity {
         Ok(Some(identity))
     }
 
-    /// Checks that the certificate matches the node's id, role and cluster and, unless the identity
-    /// is locked, its private key.
+    /// Checks that the certificate matches the node's id, role and cluster. Also checks that it
+    /// matches the private key, unless autolock still has that key encrypted.
     fn check(&self) -> Result<(), String> {
         let text = |e: PkiError| e.to_string();
         let cert = pki::parse_pem(&self.cert_pem).map_err(text)?;

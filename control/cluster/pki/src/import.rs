@@ -9,14 +9,17 @@ use x509_parser::{der_parser::asn1_rs::Tag, prelude::X509Certificate};
 
 use super::{PkiError, Root, parse_der, parse_pems, to_pem, validity};
 
-/// The size is limited because every handshake carries up to two roots.
+/// The maximum size of an imported root certificate. It is limited because every TLS handshake
+/// carries up to two roots.
 const CERT_BYTES_MAX: usize = 8 << 10;
 /// The minimum remaining validity of an imported root, as in Swarm.
 const VALIDITY_MIN: Duration = Duration::from_secs(364 * 24 * 3600);
 
 impl Root {
-    /// Validates the contents of `--ca-cert` and `--ca-key`. Only the certificate itself is taken
-    /// from `cert`, because the result is sent to every node and the file may also hold the key.
+    /// Builds a root from the contents of `--ca-cert` and `--ca-key`, after validating them.
+    ///
+    /// The `--ca-cert` file may also hold the private key. Only the certificate is kept from it,
+    /// because that text is sent to every node.
     pub fn import(cert: &str, key: &[u8], now: SystemTime) -> anyhow::Result<Self> {
         let certs = parse_pems(cert).context("--ca-cert")?;
         let [der] = certs.as_slice() else {

@@ -58,7 +58,8 @@ pub enum PkiError {
     /// The certificate's subject does not identify a node.
     #[error("the certificate does not identify a cluster node: {0}")]
     Names(String),
-    /// The root's subject cannot be reproduced as the issuer of the certificates that it signs.
+    /// rcgen cannot reproduce the root's subject byte for byte, so new certificates would have the
+    /// wrong issuer name.
     #[error("the root's subject must have each attribute once, on its own, in ASCII or UTF-8")]
     RootName,
     /// The key is not an ECDSA P-256 key.
@@ -190,7 +191,8 @@ impl Root {
     }
 }
 
-/// `path_length` is the maximum number of intermediate CAs in a chain below this certificate.
+/// Returns the parameters of a root certificate. `path_length` is the maximum number of
+/// intermediate CAs in a chain below it.
 fn root_params(cluster: ClusterId, now: SystemTime, path_length: u8) -> CertificateParams {
     let mut params = CertificateParams::default();
     params.is_ca = IsCa::Ca(BasicConstraints::Constrained(path_length));
@@ -277,8 +279,8 @@ pub fn public_key(key_pem: &str) -> Result<PublicKey, PkiError> {
     Ok(PublicKey::of_pair(&key))
 }
 
-/// Returns a signing request (PEM) for a node's key. Its subject is empty: the manager adds the
-/// names.
+/// Returns a signing request (PEM) for a node's key. Its subject is empty, because the manager
+/// fills in the node id, role and cluster id.
 pub fn request(key_pem: &str) -> Result<String, PkiError> {
     request_for(DistinguishedName::new(), key_pem)
 }

@@ -112,8 +112,8 @@ fn provider() -> Arc<CryptoProvider> {
 
 type Chain = (Vec<CertificateDer<'static>>, PrivateKeyDer<'static>);
 
-/// Builds a chain with the leaf first. A server appends the roots, because a joining node knows
-/// only a root's digest.
+/// Builds a certificate chain, leaf first. Servers include the roots in `pems`, because a joining
+/// node has only the digest of the root and needs the certificate itself.
 fn chain(pems: &[&str], key_pem: &str) -> Result<Chain, TlsError> {
     let certs = pems.iter().map(|pem| pki::parse_pems(pem)).collect::<Result<Vec<_>, _>>()?;
     let certs = certs.into_iter().flatten().collect();
@@ -232,8 +232,8 @@ impl MemberOrJoiner {
         rest: &[CertificateDer<'_>],
         now: UnixTime,
     ) -> Result<Peer, Error> {
-        // A certificate from another root, or an expired one from our root, is not self-issued. Its
-        // holder is therefore rejected, not treated as a joiner.
+        // Only a self-issued certificate marks a joining node. A certificate that has expired, or
+        // that another CA signed, is not self-issued and is rejected below.
         if pki::is_self_issued(leaf).map_err(refused)? {
             return PublicKey::of(leaf).map(Peer::Joiner).map_err(refused);
         }

@@ -1,6 +1,7 @@
 //! Users' certificates: CN = user name, OU = `mesh-user`, O = cluster id.
 //!
-//! Nodes of every release reject that OU, and the certificate cannot authenticate a server.
+//! A user cannot pose as a node: in calls between nodes, every release rejects that OU. The
+//! certificate is also valid only for client authentication.
 
 use std::time::{Duration, SystemTime, UNIX_EPOCH};
 
@@ -20,7 +21,8 @@ use crate::{
 
 const UNIT: &str = "mesh-user";
 
-/// Returns the key of a signing request (PEM), if it is an ECDSA P-256 key that signed the request.
+/// Returns the public key in a signing request (PEM). Returns `None` unless the key is ECDSA P-256
+/// and the request's signature is valid.
 #[must_use]
 pub fn requested_key(csr: &str) -> Option<PublicKey> {
     let der = CertificateSigningRequestDer::from_pem_slice(csr.as_bytes()).ok()?;
@@ -38,7 +40,8 @@ pub(crate) fn claims_user(cert: &CertificateDer<'_>, cluster: ClusterId) -> bool
         && name.iter_organization().map(|it| it.as_str().ok()).eq([Some(cluster.as_str())])
 }
 
-/// The parameters of a certificate that serves one purpose and identifies no node.
+/// Returns the parameters of a certificate for a user or for the remote API's server. `purpose` is
+/// its only extended key usage.
 pub(crate) fn leaf_params(
     (name, unit, cluster): (&str, &str, ClusterId),
     purpose: ExtendedKeyUsagePurpose,
@@ -70,8 +73,9 @@ impl Root {
         let key = SubjectPublicKeyInfo::from_der(key.der()).map_err(&failed)?;
         let mut params = leaf_params((name, UNIT, cluster), ExtendedKeyUsagePurpose::ClientAuth);
         set_validity(&mut params, now, lifetime);
-        // Undo the backdating. It is not needed, because managers check only the expiry. And it
-        // would make clients renew early, because they compute the renewal time from both dates.
+        // Undo the backdating that `set_validity` applies. Managers check only the expiry, so it is
+        // not needed. It would also make clients renew early, because they compute the renewal time
+        // from `not_before` and `not_after`.
         params.not_before += BACKDATE;
         let cert = params.signed_by(&key, &self.issuer().map_err(&failed)?).map_err(&failed)?;
         let end = validity(cert.der())?.1.duration_since(UNIX_EPOCH).unwrap_or_default();
@@ -79,12 +83,12 @@ impl Root {
         Ok(UserCertificate { digest: digest(cert.der()), expires_ms, pem: cert.pem() })
     }
 
-    /// Returns a certificate from this root for the key of `current`, with over half its lifetime
-    /// left.
+    /// Renews a user's certificate. The result has the same key as `current`, is signed by this
+    /// root, and has over half its lifetime left.
     ///
-    /// A suitable certificate in `known` is reused. Otherwise a CI job that always starts with the
-    /// same old certificate would get a new one on each run, and push the user's other certificates
-    /// out of the store.
+    /// If a certificate in `known` meets these conditions, it is reused. Otherwise a CI job that
+    /// always starts with the same old certificate would get a new one on each run, and push the
+    /// user's other certificates out of the store.
     ///
     /// # Errors
     /// [`PkiError`] if the root or a certificate is unusable.

@@ -33,8 +33,8 @@ fn now() -> std::time::Instant {
     std::time::Instant::now()
 }
 
-/// Each step of this size in the round-trip time to the farthest manager lengthens every timeout by
-/// its value on a LAN.
+/// Raft's timeouts grow with the round-trip time to the farthest manager, in steps of this size.
+/// One step doubles them, two steps triple them, and so on.
 const DISTANCE_STEP: Duration = Duration::from_millis(100);
 /// The largest factor by which the clock is slowed. A round-trip time of one second reaches it.
 const STRETCH_MAX: u32 = 11;
@@ -47,7 +47,7 @@ tokio::task_local! {
 #[derive(Debug, Clone)]
 pub(crate) struct Clock(watch::Sender<Rate>);
 
-/// How the clock has run since its rate last changed.
+/// The clock's current speed, and the moment at which that speed was set.
 #[derive(Debug, Clone, Copy)]
 struct Rate {
     /// The real time when the rate last changed.
@@ -87,7 +87,8 @@ impl Clock {
     }
 
     pub(crate) fn now(&self) -> Instant {
-        // The real time is read under the lock, or a change of rate could turn the clock back.
+        // Read the real time while holding the lock. Otherwise a concurrent change of the rate
+        // could make the clock go backwards.
         let rate = self.0.borrow();
         rate.at(now())
     }
@@ -101,15 +102,16 @@ impl Clock {
         self.0.borrow().stretch > 1
     }
 
-    /// Sleeps for `interval` of real time. If the clock then runs at normal speed, keeps waiting
-    /// until it is slowed down.
+    /// Sleeps for `interval` of real time, and then waits until the clock runs slower than real
+    /// time. A loop around this call therefore ticks only while the clock is slowed.
     pub(crate) async fn tick_while_slow(&self, interval: Duration) {
         sleep(interval).await;
         // This cannot fail, since `self` holds the sender.
         let _ = self.0.subscribe().wait_for(|rate| rate.stretch > 1).await;
     }
 
-    /// Runs a future in which openraft uses this clock. Elsewhere it uses the real time.
+    /// Makes openraft use this clock while `future` runs. Outside such a scope, openraft uses the
+    /// real time.
     pub(crate) fn scope<F: Future>(&self, future: F) -> impl Future<Output = F::Output> + use<F> {
         CLOCK.scope(self.clone(), future)
     }
@@ -183,7 +185,8 @@ impl<F: Future> Future for Timeout<F> {
     }
 }
 
-/// tokio, with the time of the current task's [`Clock`].
+/// The async runtime for openraft. It wraps tokio, but takes the time from the task-local
+/// [`Clock`].
 #[derive(Debug)]
 pub(crate) struct Runtime(TokioRuntime);
 

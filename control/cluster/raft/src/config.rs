@@ -12,14 +12,16 @@ pub struct RaftConfig {
     /// The directory of the node's files. It is created if it does not exist.
     pub dir: PathBuf,
     /// This node's voter number. It must never be reused, either by another node or by this node
-    /// with an empty disk. Such a node would be a voter in an old log, and might become the leader.
+    /// after it has lost its disk. Old log entries still list the number as a voter, so the node
+    /// that reused it might become the leader.
     pub number: NodeNumber,
     /// The address at which the other managers reach this node.
     pub address: SocketAddr,
     /// Encrypts the data on disk. Only this node has the key.
     pub data_key: [u8; 32],
-    /// Whether the node was a member before, so that its files must exist. Without them it has lost
-    /// its vote and the entries that it acknowledged, and must not continue under its old number.
+    /// Whether the node has been a raft member before, in which case its files must exist. A member
+    /// without its files has forgotten its vote and the entries that it acknowledged, so it must
+    /// not continue under its old voter number.
     pub resume: bool,
     /// The heartbeat interval and the timeouts.
     pub timers: Timers,
@@ -81,7 +83,8 @@ fn millis(duration: Duration) -> u64 {
     u64::try_from(duration.as_millis()).unwrap_or(u64::MAX)
 }
 
-/// The number of entries kept before a snapshot, for followers that lag slightly.
+/// How many log entries are kept although a snapshot already covers them. A follower that lags
+/// slightly can then catch up without the snapshot.
 const TRAILING_ENTRIES: u64 = 500;
 
 pub(crate) fn openraft(config: &RaftConfig) -> Result<Arc<Config>, ConfigError> {
@@ -92,16 +95,18 @@ pub(crate) fn openraft(config: &RaftConfig) -> Result<Arc<Config>, ConfigError> 
         election_timeout_min: millis(timers.election_min),
         election_timeout_max: millis(timers.election_max),
         enable_pre_vote: Some(true),
-        // A restarted leader must win a new election instead of resuming its leadership. That is
-        // standard raft, which the safety proof covers.
+        // A restarted leader must win a new election instead of resuming its leadership. Standard
+        // raft works this way, so raft's safety proof applies.
         enable_leader_restore: Some(false),
         snapshot_policy: SnapshotPolicy::LogsSinceLast(config.snapshot_entries),
         max_in_snapshot_log_to_keep: TRAILING_ENTRIES.min(config.snapshot_entries),
-        // This must exceed the snapshot interval, or a snapshot could not catch a follower up.
+        // This must exceed the number of entries between snapshots. Otherwise a follower could
+        // still count as lagging after it has installed the latest snapshot.
         replication_lag_threshold: config.snapshot_entries * 2,
         install_snapshot_timeout: 15_000,
         removed_leader_step_down: StepDownPolicy::After(150),
-        // A peer that comes back is contacted within half a second.
+        // Cap the retry delay, so that an unreachable peer is contacted within half a second of its
+        // return.
         backoff: "100ms 200ms ...500ms".into(),
         ..Config::default()
     };

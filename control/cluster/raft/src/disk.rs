@@ -30,7 +30,8 @@ const TABLE: TableDefinition<'static, &str, &[u8]> = TableDefinition::new("meta"
 const VOTE: &str = "vote";
 const PURGED: &str = "purged";
 const SNAPSHOT: &str = "snapshot";
-/// This key is written once the log's directory exists. From then on, a missing log is an error.
+/// A database key that is written once the log's directory has been created. From then on, a
+/// missing directory means that the log was lost, which is an error.
 const HAS_LOG: &str = "log";
 /// The directory of the log's files.
 pub(crate) const LOG_DIR: &str = "log";
@@ -127,7 +128,8 @@ pub(crate) mod bytes_field {
     }
 }
 
-/// The database that holds the vote, the purge point and the snapshot. Its methods block.
+/// The database that holds the vote, the id of the last purged log entry, and the snapshot. Its
+/// methods block.
 #[derive(Debug)]
 pub(crate) struct Meta {
     path: PathBuf,
@@ -140,7 +142,8 @@ pub(crate) struct Meta {
 pub(crate) struct Disk {
     log: Log,
     committed: File,
-    /// Dropped last, so that the database's lock is held until the log's writer has exited.
+    /// This field is dropped last, so that the database's file lock is held until the log's writer
+    /// thread has exited.
     meta: Arc<Meta>,
 }
 
@@ -190,7 +193,8 @@ impl Disk {
         let has_log = meta.get::<()>(HAS_LOG)?.is_some();
         let log = Log::open(&dir.join(LOG_DIR), cipher, purged, !has_log)?;
         let committed = open_private(&dir.join(COMMITTED))?;
-        // The directory entries must be as durable as the votes and log entries in the files.
+        // Sync the directory too. Otherwise a power cut could lose a new file, together with the
+        // votes or log entries in it.
         File::open(dir).and_then(|d| d.sync_all()).map_err(|error| cannot_open(dir, error))?;
         if !has_log {
             meta.put(HAS_LOG, &())?;
@@ -222,8 +226,8 @@ impl Disk {
     pub(crate) fn committed(&self) -> Option<LogId> {
         let mut length = [0; 4];
         self.committed.read_exact_at(&mut length, 0).ok()?;
-        // The record has about fifty bytes. Cap the length, so that a corrupt one causes no huge
-        // allocation.
+        // A valid record has about fifty bytes. Cap the length, so that a corrupt length prefix
+        // cannot cause a huge allocation.
         let mut ciphertext = vec![0; usize::try_from(u32::from_le_bytes(length)).ok()?.min(4096)];
         self.committed.read_exact_at(&mut ciphertext, 4).ok()?;
         self.meta.decrypt(COMMITTED, &ciphertext).ok()
@@ -263,8 +267,8 @@ impl Meta {
         self.put(PURGED, upto)
     }
 
-    /// Earlier versions kept the log in a database table. This version cannot read that table and
-    /// must not ignore it.
+    /// Fails if the database has a `log` table, in which earlier versions kept the raft log. This
+    /// version cannot read that table, and ignoring it would lose its entries.
     fn refuse_earlier_layout(&self) -> Result<(), DiskError> {
         let txn = self.db.begin_read().map_err(|e| self.database_error(e))?;
         let mut tables = txn.list_tables().map_err(|e| self.database_error(e))?;
@@ -349,7 +353,7 @@ pub(crate) async fn blocking<T: Send + 'static>(
         .map_err(Into::into)
 }
 
-/// The log id of an entry, for the state machine.
+/// Returns the log id of an entry.
 pub(crate) fn log_id(entry: &Entry) -> LogId {
     entry.log_id()
 }

@@ -75,7 +75,7 @@ pub enum ReadError {
     /// There was no quorum before the deadline.
     #[error("{}", NO_LEADER)]
     NoLeader,
-    /// See [`ProposeError::Stopped`].
+    /// Raft has stopped on this node, as in [`ProposeError::Stopped`].
     #[error("the store of this manager stopped: {0}")]
     Stopped(String),
 }
@@ -83,7 +83,8 @@ pub enum ReadError {
 /// Why the voters did not change.
 #[derive(Debug, Error)]
 pub enum VoterError {
-    /// There was no quorum before the deadline, or another change was in progress the whole time.
+    /// The deadline passed, because there was no quorum or another change of the voters was still
+    /// in progress.
     #[error("{}", NO_LEADER)]
     NoLeader,
     /// The new manager did not catch up in time: it is not reachable, or not running.
@@ -95,7 +96,7 @@ pub enum VoterError {
     /// The last voter cannot be removed.
     #[error("this is the last manager of the cluster")]
     Last,
-    /// See [`ProposeError::Stopped`].
+    /// Raft has stopped on this node, as in [`ProposeError::Stopped`].
     #[error("the store of this manager stopped: {0}")]
     Stopped(String),
 }
@@ -107,7 +108,7 @@ pub(crate) enum VoterChange {
     Remove { id: u64 },
 }
 
-/// A leader's answer.
+/// The outcome of one attempt at an operation that only the leader can perform.
 #[derive(Debug, Clone, Serialize, Deserialize)]
 pub(crate) enum Verdict<T> {
     /// The operation succeeded.
@@ -187,7 +188,8 @@ impl Inner {
                     let response = call(&*self.transport, (id, member), kind, request, remaining);
                     tokio::select! {
                         answer = response => match answer {
-                            // Raft stopped on the remote node, not here. Another node will lead.
+                            // Raft has stopped on the node that was called, not on this node.
+                            // Retry, because another leader will be elected.
                             Ok(Verdict::Refused(Refusal::Stopped(_))) => Verdict::Again,
                             Ok(verdict) => verdict,
                             Err(error) => {
@@ -253,8 +255,10 @@ impl Inner {
         }
     }
 
-    /// Changes the voters on this node, which must be the leader. A new voter is first added as a
-    /// learner, then promoted by joint consensus. Changes run one at a time, and are idempotent.
+    /// Adds or removes a voter. This node must be the leader.
+    ///
+    /// A new voter is first added as a learner, then promoted by joint consensus. Changes run one
+    /// at a time, and are idempotent.
     pub(crate) async fn change_as_leader(
         &self,
         change: VoterChange,
@@ -296,8 +300,9 @@ async fn add(core: &Core, id: u64, member: Member, time_limit: Duration) -> Verd
         Ok(Err(error)) => return classify_error(error),
         Err(_) => return Verdict::Again,
     };
-    // Wait until the learner has replicated the entry that added it. Otherwise an absent node could
-    // become a voter, because openraft's own lag check can count it as caught up.
+    // Wait until the learner has replicated the entry that added it. openraft's own lag check is
+    // not enough: it can count an unreachable node as caught up, and that node would become a
+    // voter.
     let time_limit = deadline.saturating_duration_since(Instant::now());
     let mut metrics = core.metrics();
     let caught_up = metrics.wait_until(|current| {

@@ -179,8 +179,9 @@ impl Raft {
             .await
             .map_err(|e| StartError::Raft(e.to_string()))?;
         let last_contact = Arc::new(LastContact::default());
-        // This covers the leader's lease, an election and a margin, so that a leader change does
-        // not count as a loss of quorum.
+        // The quorum counts as lost after this long without contact between the leader and its
+        // followers. It is long enough for the old leader's lease to expire and for an election,
+        // plus a margin, so a change of leader does not count as a loss.
         let time_limit = config.timers.election_max * 3;
         let first = current_leadership(
             &core.metrics().borrow_watched(),
@@ -340,7 +341,8 @@ impl Raft {
         })?;
         let revision = Revision::new(answer.index).unwrap_or(Revision::MAX);
         let caught_up = self.caught_up(revision).await;
-        // Report a rejection even if this node has not caught up.
+        // A rejected write changed nothing, so report the rejection even if this node's store is
+        // still behind.
         let outcome = answer.result?;
         if !caught_up {
             return Err(ProposeError::Behind { revision });
@@ -351,9 +353,9 @@ impl Raft {
     /// Performs a write only if this node is the leader of `term`. The write is neither forwarded
     /// nor retried.
     ///
-    /// Use this for decisions that are valid only while this node leads. A leader on a paused
-    /// machine wakes up believing that it still leads and that all nodes are silent. Its
-    /// conclusions must not reach its successor.
+    /// Use this for decisions that are valid only while this node leads. For example, a leader
+    /// whose machine was paused wakes up believing that it still leads and that all nodes have gone
+    /// silent. The writes that it bases on that belief must not be forwarded to the new leader.
     ///
     /// # Errors
     /// [`ProposeError`]. [`ProposeError::NoLeader`] if this node is not, or no longer, the leader.
@@ -382,11 +384,11 @@ impl Raft {
         }
     }
 
-    /// Turns a proposal into a log entry. The entry must not be too large, contain a command that
-    /// can never succeed, or use a feature that another manager does not understand yet.
+    /// Turns a proposal into a log entry. Fails if the entry is too large, if its command can never
+    /// succeed, or if it uses a feature that another manager does not understand yet.
     ///
-    /// Checking features against this node's possibly stale store is safe, because the cluster's
-    /// feature level only rises.
+    /// The feature check reads this node's store, which may be stale. That is safe, because the
+    /// cluster's feature level only rises.
     fn prepare_write(&self, proposal: Proposal) -> Result<Write, ProposeError> {
         let Proposal { now_ms, command } = proposal;
         let level = self.read(|store| command.check(store).map(|()| store.level))?;
@@ -454,9 +456,9 @@ impl Raft {
         self.0.leadership.clone()
     }
 
-    /// Asks every voter now, and returns those whose raft answers within `timeout`, this node
-    /// included. The result is fresher than [`Leadership::reachable`], which still lists a voter
-    /// for a moment after it has died.
+    /// Pings every voter, and returns the voters that answer within `timeout`, including this node.
+    /// The result is fresher than [`Leadership::reachable`], which still lists a voter for a moment
+    /// after it has died.
     pub async fn probe_voters(&self, timeout: Duration) -> BTreeSet<NodeNumber> {
         let (me, transport) = (self.number(), &*self.0.transport);
         let timeout = self.0.extended(timeout);
@@ -476,7 +478,7 @@ impl Raft {
         futures::future::join_all(probes).await.into_iter().flatten().collect()
     }
 
-    /// Returns the log's current indexes.
+    /// Returns how far the log has been written, applied and replicated.
     #[must_use]
     pub fn progress(&self) -> Progress {
         Progress::from_metrics(&self.0.core.metrics().borrow_watched())
@@ -513,8 +515,9 @@ impl Raft {
         metrics.membership_config.membership().get_node(&number.get()).is_some()
     }
 
-    /// Whether a node is neither a voter nor a learner, and the entry that removed it has been
-    /// applied. From then on, no other node depends on its vote or its log.
+    /// Whether a node has fully left the raft group: it is neither a voter nor a learner, and that
+    /// membership change has been applied. From then on, no other node depends on its vote or its
+    /// log.
     #[must_use]
     pub fn is_out(&self, number: NodeNumber) -> bool {
         let metrics = self.0.core.metrics();
@@ -588,8 +591,10 @@ impl Raft {
         self.0.core.runtime_config().elect(electable);
     }
 
-    /// Sets by how much the round-trip time to the farthest other manager exceeds a LAN's. Each 100
-    /// ms lengthens the heartbeat and election [timeouts](crate::Timers) by their value on a LAN.
+    /// Scales the heartbeat and election [timeouts](crate::Timers) for distant managers.
+    ///
+    /// `distance` is how much longer the round trip to the farthest manager takes than on a LAN.
+    /// 100 ms doubles the timeouts, 200 ms triples them, and so on.
     pub fn set_distance(&self, distance: Duration) {
         self.0.clock.set_distance(distance);
     }
@@ -633,7 +638,7 @@ async fn run_extra_heartbeats(core: Core, clock: Clock, interval: Duration) {
         clock.tick_while_slow(interval).await;
         let is_leader = core.server_metrics().borrow_watched().state == ServerState::Leader;
         if is_leader {
-            // This fails only once raft has stopped, which the watcher reports.
+            // Ignore the error: it means that raft has stopped, and `Watcher` reports that.
             let _ = core.trigger().heartbeat().await;
         }
     }
@@ -660,9 +665,9 @@ impl Watcher {
         loop {
             self.publish(&metrics.borrow_and_update());
             server.borrow_and_update();
-            // Every heartbeat response changes `metrics`, so wake on those changes only while there
-            // is no quorum. With a quorum, `server` (leader and voters) is enough, and `tick`
-            // detects peers that stop answering.
+            // `metrics` changes with every heartbeat response, so wake on it only while there is no
+            // quorum. With a quorum, two cheaper signals are enough: `server` reports a new leader
+            // or new voters, and `tick` detects peers that stop answering.
             let settled = self.sender.borrow().has_quorum;
             if self.disk.bytes_since_snapshot() > self.snapshot_bytes
                 && let Err(error) = self.core.trigger().snapshot().await

@@ -29,7 +29,7 @@ pub struct Leadership {
     pub term: u64,
     /// The managers that vote.
     pub voters: BTreeMap<NodeNumber, SocketAddr>,
-    /// The members that do not vote: not yet, or no longer.
+    /// The raft members without a vote, such as a new manager that is still catching up.
     pub learners: BTreeSet<NodeNumber>,
     /// A leader with a quorum is known, so writes can succeed.
     pub has_quorum: bool,
@@ -51,7 +51,7 @@ pub(crate) fn stop_reason(metrics: &RaftMetrics<Types>) -> String {
     }
 }
 
-/// The current indexes of the log.
+/// How far the log has been written, applied and replicated, as log indexes.
 #[derive(Debug, Clone, PartialEq, Eq, Default)]
 pub struct Progress {
     /// The last entry in this node's log.
@@ -93,8 +93,10 @@ impl LastContact {
     }
 }
 
-/// Derives the leadership from openraft's metrics. `time_limit` is the maximum age of the last
-/// contact with the leader or, on the leader, with a majority.
+/// Derives the leadership from openraft's metrics.
+///
+/// A follower has a quorum only if it has heard from the leader within `time_limit`. The leader
+/// must have heard from a majority within that time.
 pub(crate) fn current_leadership(
     metrics: &RaftMetrics<Types>,
     last_contact: &LastContact,

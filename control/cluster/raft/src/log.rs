@@ -32,14 +32,15 @@ use crate::{
 };
 
 /// The size of a segment file, unless a single entry needs more. Files are preallocated, so that a
-/// sync has to write only data.
+/// sync does not also have to update the file's size.
 const FILE_BYTES: u64 = 1 << 20;
 /// The approximate size of the in-memory entry cache, counted in encrypted bytes.
 const MEMORY_BYTES: usize = 1 << 20;
 /// The limit, in KiB, on appended entries that are not yet written. A single append may exceed it.
 /// Further appends wait, so that a hanging disk stalls writes instead of filling memory.
 const UNWRITTEN_KIB: u32 = 32 << 10;
-/// A batch takes no further appends once it has reached this size.
+/// The writer thread merges queued appends into one write and one sync, until the batch reaches
+/// this size.
 const BATCH_BYTES: usize = 4 << 20;
 /// The approximate maximum size of an append to a follower. A single entry may exceed it.
 pub(crate) const APPEND_BYTES: usize = 4 << 20;
@@ -68,7 +69,7 @@ struct Shared {
     state: Mutex<State>,
 }
 
-/// The index of the log: which entries exist, and where they are stored.
+/// The in-memory state of the log: which entries exist, and where they are stored.
 #[derive(Debug, Default)]
 struct State {
     purged: Option<LogId>,
@@ -129,8 +130,8 @@ impl State {
     }
 }
 
-/// An append that is not yet on disk: its completion callback, and its share of the
-/// [`UNWRITTEN_KIB`] budget.
+/// An append that is not yet on disk. It holds the completion callback, and a permit that counts
+/// its size against [`UNWRITTEN_KIB`].
 struct PendingAppend {
     notify: IOFlushed<Types>,
     _permit: OwnedSemaphorePermit,
@@ -218,8 +219,9 @@ fn list(dir: &Path) -> io::Result<Vec<(u64, PathBuf)>> {
 }
 
 impl Log {
-    /// Opens the segment files in `dir` and validates every entry. A directory without segment
-    /// files is an error, unless the log is `fresh`.
+    /// Opens the segment files in `dir` and validates every entry. `fresh` says that the log is
+    /// being created. Otherwise a directory without segment files means that the log was lost,
+    /// which is an error.
     pub(crate) fn open(
         dir: &Path,
         cipher: Arc<RecordCipher>,
@@ -395,14 +397,15 @@ impl Shared {
         }
     }
 
-    /// Loads the segment files into the index.
+    /// Reads the segment files in `found`, and records in `State` where each entry is stored.
     fn load(&self, found: &[(u64, PathBuf)]) -> Result<(), DiskError> {
         let mut state = self.state();
         let purged_to = state.purged.map_or(0, |id| id.index + 1);
         for (at, (first, path)) in found.iter().enumerate() {
             let later = found.get(at + 1).map(|(later, _)| *later);
             if later.is_some_and(|later| later <= purged_to) {
-                // A crash interrupted the purge of this file.
+                // All entries in this file were purged, but the daemon crashed before it deleted
+                // the file.
                 fs::remove_file(path).map_err(self.io_error(path))?;
                 continue;
             }
@@ -417,8 +420,9 @@ impl Shared {
             return Err(self.malformed(purged_to, "it is missing: the first file is gone"));
         }
         if state.written() < purged_to {
-            // A snapshot from the leader purged past the end of the log, and the daemon stopped
-            // before it replaced the old files. Replace them now.
+            // The log was purged beyond its last entry, which happens when the leader's snapshot is
+            // installed. The daemon then stopped before it replaced the old files with an empty
+            // one, so do that now.
             let fresh = self.create(purged_to, FILE_BYTES)?;
             for segment in state.segments.drain(..).filter(|segment| segment.path != fresh.path) {
                 fs::remove_file(&segment.path).map_err(self.io_error(&segment.path))?;
@@ -504,7 +508,8 @@ impl Shared {
     }
 }
 
-/// Durably truncates a file's records at `end`, and fills the file with zeros up to `bytes`.
+/// Replaces everything from offset `end` with zeros, and syncs the file. The file is then `bytes`
+/// long.
 fn zero_tail(file: &File, end: u64, bytes: u64) -> io::Result<()> {
     file.set_len(end)?;
     reserve(file, bytes)?;
@@ -616,7 +621,7 @@ impl Writer {
         Ok(())
     }
 
-    /// Lets an empty log continue at any index, by replacing its only file.
+    /// If the log is empty, replaces its only segment file with one that starts at index `first`.
     fn begin_at(&self, first: u64) -> Result<(), DiskError> {
         let mut state = self.shared.state();
         let Some(segment) = state.segments.back() else { return Ok(()) };
@@ -649,7 +654,7 @@ impl Writer {
         let Some(segment) = state.segments.back_mut() else { return Ok(()) };
         let retained = (new_next.saturating_sub(segment.first) as usize).min(segment.records.len());
         let end = match segment.records.get(retained) {
-            // A record's header precedes its entry.
+            // `record` covers only the encrypted entry, so step back to cut off its header too.
             Some(record) => record.start - (segment::size(0) as u32),
             None => return Ok(()),
         };
@@ -660,7 +665,8 @@ impl Writer {
         zero_tail(&file, end.into(), bytes).map_err(self.shared.io_error(&path))
     }
 
-    /// Removes all entries up to and including `upto`. The purge point must already be persisted.
+    /// Removes all entries up to and including `upto`. The caller must already have saved `upto`
+    /// with `save_purged`.
     fn purge(&mut self, upto: LogId) -> Result<(), DiskError> {
         let new_first = upto.index + 1;
         let mut state = self.shared.state();
@@ -678,8 +684,8 @@ impl Writer {
         }
         drop(state);
         if purges_all {
-            // Create the new file before removing the old ones: a log without a file counts as
-            // lost.
+            // Create the new file before removing the old ones. If a crash left no file at all, the
+            // next start would report the log as lost.
             let segment = self.shared.create(new_first, FILE_BYTES)?;
             removed.retain(|old: &Segment| old.path != segment.path);
             self.shared.state().segments.push_back(segment);
@@ -737,7 +743,8 @@ impl RaftLogReader<Types> for LogStore {
         blocking(&self.disk, |disk| disk.meta().vote()).await
     }
 
-    /// Reads entries for replication. The size is bounded so that the transport accepts the append.
+    /// Reads entries to send to a follower. Their total size is limited, so that the request stays
+    /// within the transport's size limit.
     async fn limited_get_log_entries(&mut self, start: u64, end: u64) -> io::Result<Vec<Entry>> {
         self.entries(start..end, APPEND_BYTES).await
     }
@@ -755,8 +762,8 @@ impl RaftLogStorage<Types> for LogStore {
     }
 
     async fn save_vote(&mut self, vote: &Vote) -> io::Result<()> {
-        // Give the writer only the database, not the whole `Disk`. If the writer dropped the log,
-        // it would wait for its own thread to exit.
+        // The closure runs on the writer thread, so it captures only the database, not the whole
+        // `Disk`. If it dropped the last reference to `Disk`, the thread would try to join itself.
         let (vote, meta) = (*vote, Arc::clone(self.disk.meta()));
         self.disk.log().ordered(move |_| meta.save_vote(&vote)).await
     }
@@ -788,7 +795,8 @@ impl RaftLogStorage<Types> for LogStore {
     async fn purge(&mut self, upto: LogId) -> io::Result<()> {
         let meta = Arc::clone(self.disk.meta());
         let purge = move |writer: &mut Writer| {
-            // Persist the purge point first, so that a restart does not treat the entries as lost.
+            // Record the purge before deleting any file. Otherwise a restart in between would
+            // report the deleted entries as lost.
             meta.save_purged(&upto)?;
             writer.purge(upto)
         };

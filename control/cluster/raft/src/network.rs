@@ -123,8 +123,8 @@ pub trait Transport: Send + Sync + 'static {
     ) -> Result<Bytes, TransportError>;
 }
 
-/// The body of every call. The target's number protects against an address that now belongs to
-/// another node.
+/// The body of every call. It names the intended receiver, so that another node that has taken over
+/// the address rejects the call.
 #[derive(Debug, Serialize, Deserialize)]
 pub(crate) struct Envelope<T> {
     pub(crate) to: u64,
@@ -239,9 +239,9 @@ impl RaftNetworkV2<Types> for Peer {
         request: AppendEntriesRequest<Types>,
         option: RPCOption,
     ) -> Result<AppendEntriesResponse<Types>, RPCError<Types>> {
-        // An empty append on a LAN, such as a heartbeat, uses openraft's own timeout. Appends with
-        // entries need longer, because they wait for the peer's disk. Between distant managers,
-        // empty appends get longer too: they announce commits, and need time for a TCP
+        // Only an empty append on a LAN, such as a heartbeat, uses openraft's own timeout. An
+        // append with entries needs longer, because it waits for the peer's disk. An empty append
+        // to a distant manager needs longer too: it announces commits, so it must survive a TCP
         // retransmission.
         let timeout = if request.entries.is_empty() && !self.network.clock.is_slow() {
             option.hard_ttl()

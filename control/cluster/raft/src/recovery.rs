@@ -1,8 +1,9 @@
 //! Starts a new raft group of one voter from an existing store, after the quorum was lost.
 //!
-//! [`stage`] writes the group's first snapshot, the *seed*, beside the old log and names it after
-//! the new voter. The old log stays usable until raft is started under that number. That start
-//! replaces the log by the seed and removes the seed last, so after a crash it is simply repeated.
+//! [`stage`] writes the group's first snapshot, the *seed*, into a file beside the old log. The
+//! file's name contains the new voter number. The old log stays usable until raft starts under that
+//! number and replaces the log with the seed. The seed is deleted last, so the next start repeats a
+//! replacement that a crash interrupted.
 
 use std::{
     collections::{BTreeMap, BTreeSet},
@@ -37,8 +38,9 @@ fn path(dir: &Path, voter: NodeNumber) -> PathBuf {
     dir.join(format!("{SEED}.{voter}"))
 }
 
-/// Reads the store of a stopped raft node. Every log entry is applied, including entries not known
-/// to be committed, because a lost leader may have acknowledged them.
+/// Reads the store of a stopped raft node. Every log entry is applied, even if this node does not
+/// know that it was committed: the former leader may already have reported it to a client as
+/// successful.
 ///
 /// # Errors
 /// The files are missing, damaged or in use.

@@ -56,24 +56,26 @@ pub(crate) struct Scan {
     pub(crate) records: Vec<Range<u32>>,
     /// The offset of the next record.
     pub(crate) end: usize,
-    /// Whether a torn write follows `end`. Those bytes must be zeroed before the next write.
+    /// Whether the bytes after `end` are left over from an interrupted write. They must be zeroed
+    /// before the next write.
     pub(crate) torn: bool,
 }
 
 /// The kinds of corruption in a segment file.
 #[derive(Debug, PartialEq, Eq)]
 pub(crate) enum Damage {
-    /// The file header is invalid, or has another first index.
+    /// The file header is invalid, or its first log index is not the expected one.
     NotALog,
     /// The record header at this offset is invalid.
     Header(usize),
     /// The record with this index fails to decrypt, and a torn write does not explain that.
     Record(u64),
-    /// The records end at this offset, although later batches were written.
+    /// Records are missing at this offset: the file has data from later writes after the gap.
     Lost(usize),
 }
 
-/// Parses the record header at offset `at` into its length and batch. `None` if it is invalid.
+/// Parses the record header at offset `at`. Returns the entry's length and the offset at which its
+/// write batch begins, or `None` if the header is invalid.
 fn record(bytes: &[u8], at: usize) -> Option<(usize, usize)> {
     let (words, _) = bytes.get(at..at + RECORD)?.as_chunks::<4>();
     let [length, not_length, batch, not_batch] = *words else { return None };
@@ -145,7 +147,8 @@ mod tests {
 
     const FIRST: u64 = 7;
 
-    /// Builds a fake encrypted entry. It has no zero bytes, and can be verified from its index.
+    /// Builds a fake encrypted entry without zero bytes. The content depends only on the arguments,
+    /// so a test can rebuild it to check for damage.
     fn ciphertext(index: u64, length: usize) -> Vec<u8> {
         let bytes = (0..length as u64).map(|n| ((index * 31 + n * 17) % 251) as u8 + 1);
         bytes.collect()
@@ -158,7 +161,8 @@ mod tests {
         }
     }
 
-    /// Builds a file from batches of entry lengths. Also returns the end offset of each batch.
+    /// Builds a segment file. Each item of `batches` lists the lengths of the entries that are
+    /// written together. Also returns the end offset of each batch.
     fn file(batches: &[Vec<usize>]) -> (Vec<u8>, Vec<usize>) {
         let (mut bytes, mut ends, mut index) = (header(FIRST).to_vec(), Vec::new(), FIRST);
         for batch in batches {
@@ -191,8 +195,9 @@ mod tests {
             prop_assert_eq!(super::scan(&bytes, FIRST + 1, |_, _| true), Err(Damage::NotALog));
         }
 
-        /// After a power cut during the last batch, any of its sectors may be missing. The scan
-        /// must find every synced record and only intact further records. The rest is zeroed.
+        /// Simulates a power cut by zeroing random sectors of the last batch. The scan must find
+        /// every record of the earlier batches, and may add only intact records of the last one.
+        /// Once the tail is zeroed, a second scan must find the same records.
         #[test]
         fn a_torn_batch_loses_nothing_older(batches in batches(), missing: u64) {
             let (mut bytes, ends) = file(&batches);
@@ -219,13 +224,15 @@ mod tests {
             let (mut bytes, ends) = file(&batches);
             bytes[at.index(ends[ends.len() - 1])] ^= 1 << bit;
             let lengths = batches.concat();
-            // A flipped bit in the padding is harmless.
+            // The scan may succeed if the bit was in a record's padding. It must then find every
+            // record.
             if let Ok(found) = scan(&bytes, FIRST, is_intact(&lengths)) {
                 prop_assert_eq!(found.records.len(), lengths.len());
             }
         }
 
-        /// A sector that the disk lost is detected, if a later batch was written after its sync.
+        /// Zeroes a sector in any batch but the last. The later batch proves that the sector had
+        /// been synced, so the scan must report corruption.
         #[test]
         fn a_lost_sector_is_detected(batches in batches(), at: prop::sample::Index) {
             let (mut bytes, ends) = file(&batches);

@@ -1,5 +1,5 @@
-//! Size limits for a write. They are checked when a write is proposed and never when it is applied,
-//! so managers of all releases keep the same store.
+//! Size limits for a write. They are checked when a write is proposed, never when it is applied.
+//! Otherwise managers whose releases have different limits would end up with different stores.
 
 use mesh_control::{
     command::{Command, Rejection},
@@ -16,14 +16,18 @@ use crate::{
     types::{Write, encode},
 };
 
-/// The size limit of one object. A log entry is at most twice as large, because it holds a
-/// service's spec in two forms. So an append of [`crate::log::APPEND_BYTES`] plus one more entry
-/// fits into the 16 MiB request that every release accepts.
+/// The size limit of one object in the store.
+///
+/// A log entry can be twice as large, because it holds a service's spec both parsed and as JSON. An
+/// append to a follower can exceed [`crate::log::APPEND_BYTES`] by one such entry. The sum must
+/// stay within 16 MiB, the request size that every release accepts.
 const OBJECT_BYTES: usize = 2 << 20;
 
-/// Each task stores a copy of its spec. This limits the total size of those copies for a service
-/// with a large spec. Even with the five ended tasks that each slot keeps by default, the copies
-/// fit into the 256 MiB snapshot that every release accepts.
+/// Each task stores a copy of its service's spec. This limits the total size of the copies for one
+/// service with a large spec.
+///
+/// By default, the store also keeps five ended tasks for each replica. Even then the copies fit
+/// into 256 MiB, the snapshot size that every release accepts.
 const COPIES_BYTES: u64 = 32 << 20;
 
 fn encoded_bytes(value: &impl Serialize) -> Result<usize, ProposeError> {
@@ -49,8 +53,8 @@ pub(crate) fn check(write: &Write) -> Result<usize, ProposeError> {
     Ok(entry)
 }
 
-/// Rejects a service whose tasks' copies of the spec would exceed [`COPIES_BYTES`]. They could make
-/// the snapshot too large to send to a manager that must catch up.
+/// Rejects a service if the copies of its spec, one in each task, would exceed [`COPIES_BYTES`].
+/// They could make the snapshot too large to send to a manager that must catch up.
 ///
 /// `entry` is the size of the log entry. Entries of up to [`OBJECT_BYTES`] are not checked, because
 /// earlier releases accepted them with any number of tasks.
@@ -134,7 +138,8 @@ mod tests {
         ServiceSpec { mode: ServiceMode::Replicated { replicas }, ..*spec(bytes, bytes) }
     }
 
-    /// Returns the size in the `TooLarge` error, if any, for a creation and for an update.
+    /// Checks the size of a service creation and of a service update. For each, returns the size
+    /// that `TooLarge` reports, or `None` if the write is accepted.
     fn refused(label: usize, json: usize) -> [Option<usize>; 2] {
         let spec = spec(label, json);
         let id = ServiceId::from_bits(1);

@@ -26,8 +26,8 @@ use crate::{
     },
 };
 
-/// The number of writes remembered for deduplication. A retry comes within seconds, and a leader
-/// commits far fewer writes in that time.
+/// How many recent writes are remembered, so that a retried write is not applied twice. A retry
+/// comes within seconds, and a leader commits far fewer writes than this in that time.
 const DEDUP_WINDOW: usize = 4096;
 
 /// The replicated state: the store and the results of recent writes.
@@ -112,7 +112,8 @@ impl State {
             }
             EntryPayload::Normal(write) => Some(self.image.write(id.index, revision, write)),
         };
-        // Raft's own entries also advance the revision, so one number describes a node's progress.
+        // Blank and membership entries advance the revision too, so the revision always equals the
+        // index of the last applied entry.
         self.image.store.revision = revision;
         self.applied = Some(id);
         Reply(answer)
@@ -274,7 +275,8 @@ impl RaftStateMachine<Types> for Machine {
             let began = Instant::now();
             let reply = self.shared.state_mut().apply(entry);
             (self.observe)(Timed::Apply, began.elapsed());
-            // Notify the watchers before the proposer, which may read the store immediately.
+            // Publish the new revision before answering the proposer, because the proposer may read
+            // the store immediately.
             self.shared.notify_watchers();
             if let Some(responder) = responder {
                 responder.send(reply);

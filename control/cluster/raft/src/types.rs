@@ -7,7 +7,8 @@ use serde::{Deserialize, Serialize, de::DeserializeOwned};
 use thiserror::Error;
 
 openraft::declare_raft_types!(
-    /// `leader_id_std`: at most one leader per term, so that a term fences a leader's decisions.
+    /// openraft's types. With `leader_id_std`, a term has at most one leader, so the term number is
+    /// enough to reject the decisions of a former leader.
     pub(crate) Types:
         D = Write,
         R = Reply,
@@ -25,8 +26,8 @@ pub(crate) type Membership = openraft::type_config::alias::StoredMembershipOf<Ty
 pub(crate) type SnapshotMeta = openraft::type_config::alias::SnapshotMetaOf<Types>;
 pub(crate) type Snapshot = openraft::type_config::alias::SnapshotOf<Types, Vec<u8>>;
 
-/// One write in the log. The id makes retries safe: a write whose response was lost, because its
-/// leader died, is proposed again with the same id and applied only once.
+/// One write in the log. If the leader dies before it responds, the write is proposed again with
+/// the same id. The id ensures that it is applied only once.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub(crate) struct Write {
     /// Chosen at random by the proposer.
@@ -76,7 +77,7 @@ impl fmt::Display for Write {
     }
 }
 
-/// The result of applying an entry. `None` for raft's own entries.
+/// The result of applying an entry. `None` for blank and membership entries.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub(crate) struct Reply(pub(crate) Option<Answer>);
 

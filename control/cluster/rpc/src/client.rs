@@ -1,6 +1,7 @@
 //! The client for calls to other nodes. It keeps one connection per address and expected identity.
-//! A connection is opened on demand, shared by all calls, and reopened after it breaks.
-//! The [`Directory`] decides which path it takes.
+//! A connection is opened on demand, shared by all calls, and reopened after it breaks. The
+//! [`Directory`] decides whether it goes to the peer's public address, to its private address, or
+//! through an RPC tunnel.
 
 mod connect;
 mod tunnels;
@@ -46,8 +47,8 @@ use super::{
 
 /// The maximum size of a response, in bytes.
 const RESPONSE_LIMIT: usize = 64 << 20;
-/// How often a connection through a tunnel is checked, and closed if it carries no call. Unlike a
-/// direct connection, it uses a manager's resources.
+/// How often idle connections through RPC tunnels are closed. Unlike a direct connection, a tunnel
+/// uses resources on the manager that carries it.
 const TUNNEL_IDLE_CHECK: Duration = Duration::from_secs(15);
 /// The initial and the maximum backoff. After a failed connection attempt, calls fail immediately
 /// until the backoff has passed.
@@ -122,7 +123,7 @@ struct Shared {
     directory: watch::Sender<Arc<Directory>>,
     distances: Distances,
     slots: Mutex<HashMap<Key, Arc<tokio::sync::Mutex<Slot>>>>,
-    /// Holds the connections of [`RpcClient::task_api`].
+    /// A second client, which gives [`RpcClient::task_api`] its own connections.
     task_client: Mutex<Option<RpcClient>>,
 }
 
@@ -150,7 +151,8 @@ impl RpcClient {
         Self { shared: Arc::new(shared) }
     }
 
-    /// Creates a client with this one's certificate and directory, but with no connections.
+    /// Creates a client with the same certificate and [`Directory`] as this one, but with its own,
+    /// empty connection pool.
     #[must_use]
     pub fn unconnected(&self) -> Self {
         let client = Self::new(self.tls());
@@ -158,7 +160,8 @@ impl RpcClient {
         client
     }
 
-    /// Sets the directory that chooses the paths of new connections. Open connections are kept.
+    /// Sets the [`Directory`], which tells new connections how to reach nodes behind NAT. Open
+    /// connections are kept.
     pub fn set_directory(&self, directory: Directory) {
         self.shared.directory.send_if_modified(|known| {
             let changed = **known != directory;
@@ -167,7 +170,7 @@ impl RpcClient {
         });
     }
 
-    /// Returns the directory.
+    /// Returns the [`Directory`], which says how to reach nodes behind NAT.
     #[must_use]
     pub fn directory(&self) -> Arc<Directory> {
         Arc::clone(&self.shared.directory.borrow())
@@ -177,7 +180,8 @@ impl RpcClient {
         self.shared.tls.read().unwrap_or_else(PoisonError::into_inner).clone()
     }
 
-    /// Calls a node over a new connection to its private address, and over no other path.
+    /// Tests a node's private address by calling it over a new connection. The call never falls
+    /// back to the public address or to an RPC tunnel.
     ///
     /// # Errors
     /// [`CallError`].
@@ -329,8 +333,8 @@ impl RpcClient {
         self.stream((address, expect), Route::Logs, request, timeout, FRAME_LIMIT).await
     }
 
-    /// Streams the connections that a node sees, until either side drops the stream. The timeout
-    /// applies only to opening the stream.
+    /// Streams each new connection of a node's workloads, until either side drops the stream. The
+    /// timeout applies only to opening the stream.
     ///
     /// # Errors
     /// [`CallError`].
@@ -344,9 +348,11 @@ impl RpcClient {
         self.stream((address, expect), Route::Connections, request, timeout, FRAME_LIMIT).await
     }
 
-    /// Passes a task's request to a manager. These calls have a connection of their own, so that a
-    /// task cannot use up the streams or the flow control window of the node's session. The timeout
-    /// applies only to opening the stream.
+    /// Forwards a task's request for the read-only API to a manager. The timeout applies only to
+    /// opening the response stream.
+    ///
+    /// These calls do not share a connection with the node's session, so a task cannot use up the
+    /// session's HTTP/2 streams or flow control window.
     ///
     /// # Errors
     /// [`CallError`].
@@ -471,8 +477,9 @@ impl RpcClient {
         }
         let connect = self.connect(key, self.directory().paths(key.0, key.1));
         let pool = Arc::downgrade(&self.shared);
-        // Connect in a separate task. On a busy machine, a call with a short timeout (a heartbeat)
-        // gives up before the handshake completes. The next call then finds the connection open.
+        // Connect in a spawned task, so that the attempt continues if this call times out. On a
+        // busy machine, a heartbeat can time out before the handshake completes. The next call then
+        // finds the connection open.
         let attempt = tokio::spawn(async move {
             let why = match connect.await {
                 Ok((sender, path)) => {
@@ -497,7 +504,7 @@ impl RpcClient {
 /// The maximum size of a session update, which may hold the records of the whole cluster.
 const SESSION_LIMIT: usize = 256 << 20;
 
-/// Drops a connection from the pool once only the pool holds it.
+/// Removes a connection from the pool once no call is using it.
 async fn close_when_idle(pool: Weak<Shared>, key: Key, users: Weak<()>) {
     while users.strong_count() > 0 {
         sleep(TUNNEL_IDLE_CHECK).await;
@@ -515,8 +522,8 @@ async fn close_when_idle(pool: Weak<Shared>, key: Key, users: Weak<()>) {
     }
 }
 
-/// Asks a manager to admit this node. Returns the response after checking that its root is the one
-/// that the token pins.
+/// Asks a manager to admit this node. Fails unless the root certificate in the response matches
+/// `root_digest`, which comes from the join token.
 ///
 /// # Errors
 /// [`CallError`].

@@ -40,7 +40,8 @@ pub struct BehindNat {
 pub(crate) enum Path {
     /// TCP to an address that only one node has.
     Public(SocketAddr),
-    /// TCP to a private address. Another node may have the same one, so the id is always verified.
+    /// TCP to a private address. A node on another LAN may have the same address, so the handshake
+    /// always verifies the node id.
     Private(SocketAddr, NodeId),
     /// An RPC tunnel through a manager.
     Tunnel(ManagerAddress, NodeId),
@@ -56,8 +57,8 @@ impl Directory {
         self.nodes.get(&self.own?)
     }
 
-    /// Maps a public address to the private one, if it belongs to this node or to a peer that has
-    /// answered at its private address.
+    /// Returns the private address of the node whose public address is `ip`, if that is this node
+    /// or a peer that has answered at its private address. Otherwise returns `ip`.
     #[must_use]
     pub fn localize(&self, ip: IpAddr) -> IpAddr {
         let is_near = |(id, node): &(NodeId, &BehindNat)| node.neighbour || self.own == Some(*id);
@@ -77,9 +78,10 @@ impl Directory {
         if node.neighbour {
             paths.insert(0, private);
         } else if self.is_manager(id) && self.own_node().is_some_and(|own| own.may_reach(node)) {
-            // Fall back to the manager's private address, although it is untested. A new node needs
-            // a manager before it can test private addresses. And if both are behind one router,
-            // the public address may fail, because many routers lack hairpin NAT.
+            // Fall back to the manager's private address, although it is untested: a new node
+            // cannot test private addresses until it has reached a manager. The public address may
+            // fail if this node and the manager are behind the same router, because many routers
+            // lack hairpin NAT.
             paths.push(private);
         }
         paths
@@ -106,7 +108,8 @@ impl Directory {
     fn find(&self, ip: IpAddr, expect: Expect) -> Option<(NodeId, &BehindNat)> {
         let found = match expect {
             Expect::Node(id) => self.nodes.get_key_value(&id),
-            // Outbound-only nodes may share this address, but cannot be reached at it.
+            // Skip outbound-only nodes. They may share the public address `ip`, but accept no
+            // connections at it.
             Expect::Manager | Expect::Member => {
                 self.nodes.iter().find(|(_, node)| node.public == ip && !node.outbound_only)
             }
@@ -116,7 +119,8 @@ impl Directory {
 }
 
 impl BehindNat {
-    /// Whether it makes sense for this node to try the private address of `peer`.
+    /// Whether the private address of `peer` is worth trying. It must differ from this node's
+    /// private address, and be of the same family.
     #[must_use]
     pub fn may_reach(&self, peer: &Self) -> bool {
         self.private != peer.private && self.private.is_ipv4() == peer.private.is_ipv4()

@@ -1,4 +1,4 @@
-//! Shared by the tests of this crate and of its handlers.
+//! Fixtures for the tests of this crate and of `RpcHandler` implementations.
 
 use mesh_raft::RpcKind;
 

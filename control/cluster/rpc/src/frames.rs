@@ -182,7 +182,8 @@ pub(crate) struct FrameBody {
     receiver: mpsc::Receiver<Bytes>,
 }
 
-/// The number of queued messages. It is small because HTTP/2 flow control does the rest.
+/// How many outgoing messages may be queued. A few are enough, because HTTP/2 has its own buffering
+/// and flow control.
 const QUEUE_LENGTH: usize = 4;
 
 pub(crate) fn channel<T>() -> (FrameWriter<T>, FrameBody) {

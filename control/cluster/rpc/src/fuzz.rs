@@ -25,7 +25,8 @@ pub fn message(data: &[u8]) {
     KINDS[usize::from(*kind) % KINDS.len()](body);
 }
 
-/// The kinds that have [`examples`] come first, in the same order.
+/// One round-trip check for each message type. The types that appear in [`examples`] must come
+/// first, and in the same order as there.
 const KINDS: &[fn(&[u8])] = &[
     round_trip::<SessionRequest>,
     round_trip::<NodeUpdate>,
@@ -129,8 +130,9 @@ fn round_trip<T: Serialize + DeserializeOwned>(body: &[u8]) {
     assert_eq!(bytes(&second), encoded);
 }
 
-/// Splits a stream into chunks whose size is the first byte. Chunking must not change the decoded
-/// messages, and no message may exceed the limit.
+/// Feeds a stream to the frame splitter in chunks. The first byte of `data` sets the chunk size,
+/// and the rest is the stream. Chunking must not change the decoded messages, and no message may
+/// exceed the limit.
 pub fn frames(data: &[u8]) {
     const LIMIT: usize = 256;
     let Some((step, stream)) = data.split_first() else { return };

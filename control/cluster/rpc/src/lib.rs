@@ -49,7 +49,8 @@ pub enum Route {
     Report,
     /// Runs a command in a task, on the task's node.
     Exec,
-    /// A node requests a certificate for a new key, with the role that the store records.
+    /// A node requests a certificate for a new key. The certificate gets the node's current role
+    /// from the store.
     Renew,
     /// Streams the output of tasks from their node.
     Logs,
@@ -57,11 +58,12 @@ pub enum Route {
     Stats,
     /// Reads the state of the encrypted paths from a node to its peers.
     Paths,
-    /// A node checks its own dependencies, and any further targets in the request.
+    /// Runs `meshctl doctor`'s checks on a node. The node probes what it depends on, such as its
+    /// peers and name servers, and any further targets in the request.
     Doctor,
-    /// Reads the configured and the effective MTU of a node's link.
+    /// Reads the configured and the effective MTU of a node's uplink.
     Link,
-    /// Runs one step of a trace.
+    /// Runs one step of a packet trace (`meshctl trace`).
     Trace,
     /// Reads the resource usage of a node's tasks.
     Usage,
@@ -71,7 +73,7 @@ pub enum Route {
     Audit,
     /// Reads a node's counts of connections between services or attached containers.
     Traffic,
-    /// Streams the individual connections that a node sees.
+    /// Streams each new connection of a node's workloads, for `meshctl flows --follow`.
     Connections,
     /// Asks whether a node has a volume.
     Volume,
@@ -83,12 +85,13 @@ pub enum Route {
     Keys,
     /// A node asks for the secrets and configs of one of its tasks.
     Payloads,
-    /// A node passes on a request from the read-only socket of one of its tasks.
+    /// A node forwards a request that one of its tasks sent to the read-only API socket.
     TaskApi,
-    /// A node creates, removes or lists its attachments: its containers on overlay networks that
-    /// are not tasks.
+    /// A node creates, removes or lists its attachments. An attachment connects a container that is
+    /// not a task to overlay networks.
     Attachments,
-    /// A manager is recovering the cluster, or announces that it has recovered it.
+    /// A manager queries a node while it recovers the cluster from a lost quorum, or announces that
+    /// the recovery is complete.
     Recovery,
     /// A node behind NAT tries a peer's private address.
     Neighbour,
@@ -176,8 +179,8 @@ impl Route {
     #[must_use]
     pub fn body_limit(self) -> usize {
         match self {
-            // A task takes about 2 KiB, and a store with 100,000 running tasks also holds ended
-            // ones.
+            // This leaves room for 100,000 running tasks of about 2 KiB each, plus the ended tasks
+            // that the store keeps.
             Self::Raft(RpcKind::Snapshot) => 1024 * MIB,
             Self::Raft(_) => 16 * MIB,
             Self::AntiEntropy => mesh_gossip::MAX_SYNC,
@@ -211,8 +214,9 @@ pub struct RpcError {
     pub kind: RpcErrorKind,
     /// The human-readable description.
     pub message: String,
-    /// Whether the peer does not know the route. Releases 1 and 2 do not send this. It is a field
-    /// because those releases could not decode a new [`RpcErrorKind`].
+    /// Whether the call failed because the called node does not know the route. `None` from
+    /// releases 1 and 2. This is a field rather than a new [`RpcErrorKind`], because those releases
+    /// could not decode a new kind.
     #[serde(default)]
     pub unknown_route: Option<bool>,
 }
@@ -233,7 +237,7 @@ pub enum RpcErrorKind {
 }
 
 impl RpcError {
-    /// Creates an error for a known route.
+    /// Creates an error for any failure other than an unknown route.
     #[must_use]
     pub fn new(kind: RpcErrorKind, message: impl fmt::Display) -> Self {
         Self { kind, message: message.to_string(), unknown_route: Some(false) }

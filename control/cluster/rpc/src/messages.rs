@@ -58,18 +58,18 @@ pub struct JoinRequest {
     pub token: String,
     /// The node's description of itself.
     pub description: NodeDescription,
-    /// The node's advertised address, with the managers' port. An unspecified IP stands for the
-    /// source address of the connection.
+    /// The node's advertised IP address, with the port on which managers listen. If the IP is
+    /// unspecified (`0.0.0.0` or `::`), the manager uses the connection's source address.
     pub address: SocketAddr,
-    /// The node's tunnel endpoint. `None` means its advertised address.
+    /// The address at which the node receives overlay traffic. `None` means its advertised address.
     pub vtep: Option<IpAddr>,
     /// Whether the node accepts tasks.
     pub availability: Availability,
     /// A signing request (PEM) for the node's key, in case the cluster has an external CA.
     #[serde(default)]
     pub csr: Option<String>,
-    /// Set if the node waits for the manager to check its address by connecting back to it. Nodes
-    /// of releases 1 and 2 never set this.
+    /// Set if the node expects the manager to connect back to it, to check its advertised address.
+    /// Nodes of releases 1 and 2 never set this.
     #[serde(default)]
     pub call_back: Option<Applicant>,
 }
@@ -118,12 +118,12 @@ pub struct JoinResponse {
     pub keys: ClusterKeys,
     /// The address under which the cluster knows the node.
     pub address: SocketAddr,
-    /// The node's private addresses. Set if the manager, when it connected back to the node, found
-    /// NAT or could not reach the node.
+    /// The node's private addresses. The manager connects back to a joining node, and sets this if
+    /// it detects NAT or cannot reach the node.
     #[serde(default)]
     pub nat: Option<Nat>,
-    /// Whether the managers forget the node if it leaves before its first session, or never opens
-    /// one.
+    /// Whether the membership is provisional until the node opens its first session. The managers
+    /// forget a provisional node that leaves, or that never opens a session.
     #[serde(default)]
     pub provisional: bool,
     /// VXLAN's UDP port.
@@ -134,7 +134,8 @@ pub struct JoinResponse {
     /// The cluster's settings for encrypted networks.
     #[serde(default)]
     pub encryption: Encryption,
-    /// Sent to a manager when autolock is on, so that it never writes its keys unencrypted.
+    /// The cluster's unlock key, if the node joins as a manager and autolock is on. The node gets
+    /// it now so that it never writes its own keys to disk unencrypted.
     #[serde(default)]
     pub unlock_key: Option<UnlockKey>,
 }
@@ -172,25 +173,25 @@ pub struct SessionRequest {
 /// The addresses at which a node is reached.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Place {
-    /// The node's advertised address, with the managers' port.
+    /// The node's advertised IP address, with the port on which managers listen.
     pub address: SocketAddr,
-    /// The node's tunnel endpoint.
+    /// The address at which the node receives overlay traffic.
     pub vtep: IpAddr,
 }
 
 /// One update in a session. A field that is `None` did not change.
 #[derive(Clone, PartialEq, Eq, Default, Serialize, Deserialize)]
 pub struct NodeUpdate {
-    /// The changed records. If only the revision advanced, this is empty except for `to`.
+    /// The changed records. If none changed, this carries only the new revision, in `delta.to`.
     pub delta: Delta,
     /// The node's tasks: see [`mesh_types::task::TaskSet`].
     pub assignments: Option<Vec<TaskAssignment>>,
     /// Sent with `assignments`: the tasks that ended on this node and whose output is still needed.
     #[serde(default)]
     pub ended: BTreeSet<TaskId>,
-    /// Sent with `assignments`: the tasks that were removed. If it is set, the assignments are
-    /// incremental. It is sent only to nodes that know this field, because older nodes would treat
-    /// the changes as the complete set.
+    /// The tasks that were removed from the node. If this is `Some`, `assignments` holds only the
+    /// changed tasks. It is always `None` for a node of an older release, which would mistake the
+    /// changes for its complete set of tasks.
     #[serde(default)]
     pub gone: Option<BTreeSet<TaskId>>,
     /// The managers.
@@ -212,12 +213,14 @@ pub struct NodeUpdate {
     pub services: Option<ServiceNames>,
 }
 
-/// The names of all services. A node has records only for the services on its own networks.
+/// The names of all services in the cluster. They are sent separately, because a node has records
+/// only for the services on its own networks.
 #[derive(Debug, Clone, PartialEq, Eq, Default, Serialize, Deserialize)]
 pub struct ServiceNames {
-    /// Whether `names` is the complete list. Otherwise the names that it omits stay unchanged.
+    /// Whether `names` is the complete list. If not, it holds only changes, and the node keeps the
+    /// other names that it knows.
     pub whole: bool,
-    /// The name is `None` for a service that was removed.
+    /// Each service's id and name. The name is `None` if the service was removed.
     pub names: Vec<(ServiceId, Option<String>)>,
 }
 
@@ -272,7 +275,7 @@ impl std::fmt::Debug for NodeUpdate {
 /// The request of [`Route::Report`](super::Route::Report). It is also the node's heartbeat.
 #[derive(Debug, Clone, PartialEq, Eq, Default, Serialize, Deserialize)]
 pub struct ReportRequest {
-    /// Statuses that changed.
+    /// The task statuses that have changed.
     pub statuses: Vec<(TaskId, TaskStatus)>,
     /// The revision up to which the node has applied all records to its kernel.
     pub acked: Revision,
@@ -289,30 +292,35 @@ pub struct ReportRequest {
     /// a manager that forwards other nodes' reports, or runs a release without this field.
     #[serde(default)]
     pub missed: Option<Vec<NodeId>>,
-    /// From a manager to the leader: `missed` for each node in `heard`. Empty lists are omitted.
+    /// From a manager to the leader: for each node that reports to that manager, the peers that do
+    /// not answer the node's probes (its `missed`). Empty lists are omitted.
     #[serde(default)]
     pub missed_by: Vec<(NodeId, Vec<NodeId>)>,
     /// The nodes whose data path answers the sending node's encrypted probes, but not its
     /// unencrypted ones.
     #[serde(default)]
     pub sealed_only: Vec<NodeId>,
-    /// From a manager to the leader: `sealed_only` for each node in `heard`. Empty lists are
-    /// omitted.
+    /// From a manager to the leader: for each node that reports to that manager, the peers that
+    /// answer only the node's encrypted probes (its `sealed_only`). Empty lists are omitted.
     #[serde(default)]
     pub sealed_only_by: Vec<(NodeId, Vec<NodeId>)>,
-    /// The nodes in `missed` that answer unencrypted probes: only their encrypted port is silent.
+    /// The nodes whose data path answers the sending node's unencrypted probes, but not its
+    /// encrypted ones. They are also listed in `missed`.
     #[serde(default)]
     pub clear_only: Vec<NodeId>,
-    /// From a manager to the leader: `clear_only` for each node in `heard`. Empty lists are
-    /// omitted.
+    /// From a manager to the leader: for each node that reports to that manager, the peers that
+    /// answer only the node's unencrypted probes (its `clear_only`). Empty lists are omitted.
     #[serde(default)]
     pub clear_only_by: Vec<(NodeId, Vec<NodeId>)>,
-    /// From a manager to the leader: `acked` for each node that reports to that manager.
+    /// From a manager to the leader: for each node that reports to that manager, the revision that
+    /// the node has applied to its kernel.
     #[serde(default)]
     pub acks: Vec<(NodeId, Revision)>,
-    /// How many milliseconds longer the round trip of the sending node's heartbeats takes than on a
-    /// LAN. When a manager reports to the leader, this has a value for each node in `heard`,
-    /// covering the whole way from that node through the manager to the leader. Zeros are omitted.
+    /// The extra round-trip time of heartbeats, compared with a LAN, in milliseconds. Zeros are
+    /// omitted.
+    ///
+    /// A node reports its own value. A manager sends the leader a value for each node in `heard`,
+    /// which covers both hops: node to manager, and manager to leader.
     #[serde(default)]
     pub distances_ms: Vec<(NodeId, u32)>,
     /// A random number that the sending daemon drew at its start. It reveals two machines that run
@@ -330,8 +338,8 @@ pub struct ReportRequest {
 pub struct ReportResponse {
     /// The manager's revision.
     pub revision: Revision,
-    /// The feature level that all managers support. At a higher level, the store keeps more fields
-    /// of the node's description.
+    /// The feature level that all managers support. It determines which fields of the node's
+    /// description the store keeps.
     #[serde(default)]
     pub level: Level,
     /// The manager's clock, ms since the epoch.
@@ -358,8 +366,8 @@ pub struct StatsResponse {
     /// The revision that the node has applied to its kernel.
     #[serde(default)]
     pub applied: Option<Revision>,
-    /// The published ports, such as `22/tcp`, that another program on the host bound first, each
-    /// with that program's name.
+    /// The published ports that another program on the host had already bound. Maps a port, such as
+    /// `22/tcp`, to that program's name.
     #[serde(default)]
     pub held_ports: BTreeMap<String, String>,
 }
@@ -412,7 +420,8 @@ pub enum ExecOutput {
     Exit(i32),
     /// The command did not start, or its node lost track of it. This is the last message.
     Failed(String),
-    /// Like `Failed`, but with a cause. Sent to a caller that sets [`ExecRequest::causes`].
+    /// The command did not start, or its node lost track of it. Unlike `Failed`, this has a
+    /// machine-readable cause. It is sent only to a caller that sets [`ExecRequest::causes`].
     Error(mesh_types::Failure),
 }
 
@@ -422,7 +431,7 @@ pub enum ExecOutput {
 pub struct RenewRequest {
     /// The new public key, as a DER-encoded SubjectPublicKeyInfo.
     pub public_key: Bytes,
-    /// The voter number under which the node has a raft store, if it has one.
+    /// The voter number that the node's raft files belong to. `None` if it has no raft files.
     pub voter: Option<NodeNumber>,
     /// A signing request (PEM) for the new key, in case the cluster has an external CA.
     #[serde(default)]
@@ -438,7 +447,8 @@ pub struct RenewResponse {
     pub voter: NodeNumber,
     /// The certificate, PEM.
     pub cert_pem: String,
-    /// Sent to a manager when autolock is on, so that it never writes its keys unencrypted.
+    /// The cluster's unlock key, if the new role is manager and autolock is on. The node gets it
+    /// now so that it never writes its new keys to disk unencrypted.
     #[serde(default)]
     pub unlock_key: Option<UnlockKey>,
 }
@@ -473,8 +483,8 @@ pub struct VolumeResponse {
     pub exists: bool,
 }
 
-/// The request of [`Route::Recovery`](super::Route::Recovery). The default value is a query that
-/// changes nothing.
+/// The request of [`Route::Recovery`](super::Route::Recovery). Sending the default value only asks
+/// for the node's [`RecoveryResponse`], and changes nothing on the node.
 #[derive(Debug, Clone, PartialEq, Eq, Default, Serialize, Deserialize)]
 pub struct RecoveryRequest {
     /// The first revision after the recovery.
@@ -487,7 +497,8 @@ pub struct RecoveryRequest {
 /// The answer to a [`RecoveryRequest`].
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct RecoveryResponse {
-    /// The highest revision and ids that the node has seen.
+    /// The highest revision and ids that the node has seen. The recovered cluster continues above
+    /// them, so that none is reused.
     pub seen: Marks,
     /// The manager that the node follows, if that manager has a quorum.
     pub managed_by: Option<SocketAddr>,
@@ -519,9 +530,10 @@ pub enum AttachmentsRequest {
         #[serde(default)]
         service: Option<String>,
     },
-    /// Checks whether a published port may be bound to a single host address. It is a separate
-    /// request so that a manager of an earlier release fails to decode it. Such a manager would
-    /// accept `Set`, and silently ignore the addresses.
+    /// Asks whether the cluster supports publishing a port on a single host address.
+    ///
+    /// A manager of an older release would accept such a port in `Set`, and silently ignore the
+    /// address. It cannot decode this request, so the caller gets an error instead.
     MayBind,
 }
 

@@ -19,8 +19,8 @@ pub const TRIALS_MAX: usize = 16;
 /// The pause after the first failed attempt to reach a peer's private address. Each further failure
 /// makes the pause four times as long.
 const FIRST_PAUSE: Duration = Duration::from_secs(1);
-/// The longest pause between two tests of a peer's private address. The second value applies to a
-/// neighbour (a peer whose private address works), and the first to any other peer.
+/// The longest pause between two tests of a peer's private address. The first value applies while
+/// the address is not known to work. The second applies once it works.
 const LONGEST_PAUSE: (Duration, Duration) = (Duration::from_secs(300), Duration::from_secs(10));
 /// Above this many peers, `LONGEST_PAUSE` is scaled with the number of peers, so that a node does
 /// not make more test calls per second in a larger cluster.
@@ -38,7 +38,7 @@ pub struct Trial {
     pub id: NodeId,
     /// The address to try.
     pub private: IpAddr,
-    /// Whether the peer counts as a neighbour now.
+    /// Whether the peer is currently believed to be reachable at its private address.
     pub neighbour: bool,
 }
 
@@ -49,7 +49,8 @@ pub enum Verdict {
     Near,
     /// The peer runs, but the private addresses do not work.
     Far,
-    /// The peer was not reached. It may only be restarting, so a neighbour stays a neighbour.
+    /// The peer was not reached at all. It may only be restarting, so the previous result for its
+    /// private address stands.
     Unknown,
 }
 
@@ -59,7 +60,7 @@ struct Peer {
     public: IpAddr,
     lost: bool,
     failures: u32,
-    /// When the next trial is due. `None` while one runs.
+    /// When to test the peer's private address again. `None` while a test is running.
     due: Option<Duration>,
 }
 
@@ -70,20 +71,22 @@ pub struct Neighbours {
     /// This node's public and private address, if it is behind NAT.
     addresses: Option<(IpAddr, IpAddr)>,
     peers: BTreeMap<NodeNumber, Peer>,
-    /// The neighbours that were saved before the daemon restarted. `set_nodes` checks them against
-    /// the node records and then empties this field.
+    /// The peers that were reachable at their private addresses before the daemon restarted.
+    /// `set_nodes` checks them against the node records and then empties this field.
     persisted: Found,
 }
 
 impl Neighbours {
-    /// Starts with the neighbours from before a restart. They stay until a trial disproves them.
+    /// Creates the tracker. `persisted` lists the peers that were reachable at their private
+    /// addresses before the daemon restarted. They count as reachable until a test shows otherwise.
     #[must_use]
     pub fn new(own: NodeNumber, persisted: Found) -> Self {
         Self { own, addresses: None, peers: BTreeMap::new(), persisted }
     }
 
-    /// Sets the records of the nodes behind NAT, with their public addresses. Peers whose
-    /// addresses have changed are tried at once.
+    /// Sets the records of the nodes behind NAT. The records must hold the public addresses, not
+    /// localized ones. If a peer's addresses have changed, its private address is due for a test at
+    /// once.
     pub fn set_nodes(&mut self, now: Duration, nodes: &BTreeMap<NodeNumber, NodeRecord>) {
         let own = nodes.get(&self.own).and_then(|own| Some((own.address, own.nat?.address)));
         let moved = std::mem::replace(&mut self.addresses, own) != own;
@@ -111,7 +114,7 @@ impl Neighbours {
         }
     }
 
-    /// Returns the neighbours.
+    /// Returns the peers that this node reaches at their private addresses.
     #[must_use]
     pub fn found(&self) -> Found {
         let trials = self.peers.values().map(|peer| peer.trial).filter(|trial| trial.neighbour);
@@ -125,20 +128,22 @@ impl Neighbours {
         self.peers.values().map(|peer| peer.trial).find(|trial| trial.id == id)
     }
 
-    /// Checks a neighbour at once, because its data path has stopped answering.
+    /// Schedules an immediate test of a peer's private address, if this node is using that address.
+    /// Call this when the peer's data path stops answering.
     pub fn recheck(&mut self, now: Duration, number: NodeNumber) {
         if let Some(peer) = self.peers.get_mut(&number).filter(|peer| peer.trial.neighbour) {
             peer.due = peer.due.map(|_| now);
         }
     }
 
-    /// When the next trial is due.
+    /// When the next test of a peer's private address is due.
     #[must_use]
     pub fn next_timer(&self) -> Option<Duration> {
         self.peers.values().filter(|peer| !peer.lost).filter_map(|peer| peer.due).min()
     }
 
-    /// Starts up to `limit` due trials. Pass the result of each to [`Self::finished`].
+    /// Returns up to `limit` tests of private addresses that are due, and marks them as running.
+    /// The caller runs each one and passes its result to [`Self::finished`].
     pub fn start(&mut self, now: Duration, limit: usize) -> Vec<Trial> {
         let Some((public, private)) = self.addresses else { return Vec::new() };
         let bits = |address| u128::from_be_bytes(wide(address));
@@ -157,7 +162,8 @@ impl Neighbours {
         due.into_iter().take(limit).map(start).collect()
     }
 
-    /// Records the result of a trial that this node started, or that the peer asked for.
+    /// Records the result of testing a peer's private address, and schedules the next test. Either
+    /// node may have started the test.
     pub fn finished(&mut self, now: Duration, trial: Trial, verdict: Verdict) {
         let growth = u32::try_from(self.peers.len()).unwrap_or(u32::MAX).div_ceil(SMALL_CLUSTER);
         let peer = self.peers.get_mut(&trial.number);
@@ -199,7 +205,8 @@ mod tests {
         [10, 0, high, low].into()
     }
 
-    /// Makes records from pairs of a node's number and the host part of its private address.
+    /// Builds node records. Each pair holds a node's number and the host part of its private
+    /// address.
     fn nodes(all: impl IntoIterator<Item = (u16, u16)>) -> BTreeMap<NodeNumber, NodeRecord> {
         let node = |(n, host): (u16, u16)| {
             let (public, address) = (IpAddr::from([192, 0, 2, 1]), private(host));

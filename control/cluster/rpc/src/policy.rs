@@ -11,8 +11,8 @@ use super::Route;
 pub struct Policy {
     /// What the caller's certificate must show.
     pub caller: Caller,
-    /// What must also be true of the caller now. A certificate is valid for months, and its node
-    /// may have been demoted or removed since it was issued.
+    /// What the cluster's current state must say about the caller. The certificate alone is not
+    /// enough: it is valid for months, and the node may have been demoted or removed meanwhile.
     pub standing: Standing,
 }
 
@@ -27,7 +27,8 @@ pub enum Caller {
     Manager,
 }
 
-/// What the called node must know about the caller.
+/// A condition on the caller's current membership, which the called node checks in its store or its
+/// records.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum Standing {
     /// No requirement.

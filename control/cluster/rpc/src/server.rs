@@ -55,16 +55,17 @@ const CONNECTIONS_MAX: usize = 4096;
 const UNAUTHENTICATED_MAX: usize = 128;
 /// The maximum number of unauthenticated connections from one source address.
 const UNAUTHENTICATED_PER_SOURCE: usize = 32;
-/// The maximum number of connections from one node. A client opens one for each identity that it
-/// expects of the server (a certain node, any manager, any member), and briefly has more while it
-/// replaces them.
+/// The maximum number of connections from one node. A node needs several, because its client opens
+/// one for each kind of `Expect`: this specific node, any manager, or any member. Old and new
+/// connections also overlap briefly when they are replaced.
 const CONNECTIONS_PER_NODE: usize = 16;
-/// The budget for bodies that are being read concurrently on one connection, in KiB. Raft bodies
-/// come only from managers, and do not wait for this budget.
+/// The memory budget, in KiB, for the request bodies that one connection is reading at the same
+/// time. Raft requests are exempt, because only managers can send them.
 const BODIES_KIB: u32 = 16 << 10;
 /// The maximum number of concurrent calls on one connection.
 const STREAMS: u32 = 256;
-/// The lower values that replace `BODIES_KIB` and `STREAMS` on the connection of a joining node.
+/// A joining node's connection gets a smaller memory budget for request bodies, and fewer
+/// concurrent calls.
 const JOINER_KIB: u32 = 1 << 10;
 const JOINER_STREAMS: u32 = 4;
 /// A joiner's connection is closed after this time, which is enough to join.
@@ -89,7 +90,8 @@ pub struct RpcServer {
 pub struct Inlet(mpsc::Sender<(DuplexStream, SocketAddr)>);
 
 impl Inlet {
-    /// Serves a connection that came through the manager at `remote`, unless the listener is gone.
+    /// Hands the server a connection that was tunnelled through the manager at `remote`. The
+    /// connection is dropped if the server has stopped.
     pub(crate) async fn serve(&self, stream: DuplexStream, remote: SocketAddr) {
         let _ = self.0.send((stream, remote)).await;
     }
@@ -138,7 +140,9 @@ impl RpcServer {
         Ok(Self { address, task, shared, inlet: Inlet(inlet) })
     }
 
-    /// Returns the inlet for [`RpcClient::accept_tunnels`](super::RpcClient::accept_tunnels).
+    /// Returns the handle with which
+    /// [`RpcClient::accept_tunnels`](super::RpcClient::accept_tunnels) passes tunnelled connections
+    /// to this server.
     #[must_use]
     pub fn inlet(&self) -> Inlet {
         self.inlet.clone()
@@ -169,7 +173,7 @@ async fn accept(
     shared: Arc<Shared>,
     handler: Arc<dyn RpcHandler>,
 ) {
-    // Dropping the set aborts all connections together with the listener.
+    // When this task is aborted, the `JoinSet` is dropped, which closes all open connections too.
     let mut connections = JoinSet::new();
     loop {
         let accepted = tokio::select! {
@@ -238,10 +242,11 @@ fn broken(why: impl std::fmt::Display) -> Ended {
     Ended::Broken(why.to_string())
 }
 
-/// A new connection's slots in the server's connection limits. The slots for unauthenticated
-/// connections are released once the peer has authenticated as a member.
+/// The permits that count a new connection against the server's limits. The permits for
+/// unauthenticated connections are released once the peer has authenticated as a member.
 struct Admission {
-    /// `None` if the connection comes from the address of a known node.
+    /// `None` if the connection is exempt from the limits on unauthenticated connections: it comes
+    /// from a known node's address, or through an RPC tunnel.
     _unauthenticated: Option<(OwnedSemaphorePermit, QuotaSlot<IpAddr>)>,
     connection: Option<OwnedSemaphorePermit>,
 }

@@ -4,7 +4,8 @@ use bytes::Bytes;
 use mesh_types::TaskId;
 use serde::{Deserialize, Serialize};
 
-/// A task's request. Its headers and body are not forwarded, because a read needs neither.
+/// An HTTP request that a task sent to its read-only API socket. The headers and the body are not
+/// forwarded, because reads need neither.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct TaskApiRequest {
     /// The task, which must be on the calling node.
@@ -18,7 +19,7 @@ pub struct TaskApiRequest {
 /// A part of the API's response.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub enum TaskApiOutput {
-    /// The first part.
+    /// The status and the headers, which are sent first.
     Head {
         /// The HTTP status.
         status: u16,
@@ -27,6 +28,6 @@ pub enum TaskApiOutput {
     },
     /// A piece of the body.
     Data(Bytes),
-    /// The body is complete. A stream that ends without this part was cut.
+    /// The body is complete. If the stream ends without this message, the response was truncated.
     End,
 }

@@ -244,7 +244,8 @@ fn is_denied(answer: &Result<Bytes, CallError>) -> bool {
 }
 
 fn is_disconnected(answer: &Result<Bytes, CallError>) -> bool {
-    // With TLS 1.3 a client may finish its side of the handshake before it is refused.
+    // A rejected certificate can cause either error. With TLS 1.3, a client may finish its side of
+    // the handshake before the server rejects it.
     matches!(answer, Err(CallError::Unreachable { .. } | CallError::Broken { .. }))
 }
 
@@ -339,7 +340,7 @@ async fn nodes_of_different_clusters_reject_each_other() {
     liar.cluster = ours.id;
     let answer = call_raw(&client(&liar), server.address(), Expect::Member, Route::Report).await;
     assert!(is_disconnected(&answer), "{answer:?}");
-    // This certificate is signed by our root, but names another cluster.
+    // A certificate that names another cluster must be rejected, even if our root signed it.
     let mixed = Cluster { id: foreign.id, root: ours.root.clone() };
     let mut mixed = mixed.node(3, Role::Manager);
     mixed.cluster = ours.id;
@@ -390,13 +391,15 @@ async fn a_connection_ends_with_the_certificate_that_opened_it() {
     let cluster = Cluster::new(1);
     let identity = cluster.node(1, Role::Manager);
     let (server, echo) = listen(&identity).await;
-    // Certificates are valid for two hours, so this one has a few seconds left.
+    // Test certificates are valid for two hours. Backdate this one so that it expires in three
+    // seconds, while its stream is open.
     let since = SystemTime::now() - Duration::from_secs(7200 - 3);
     let old = cluster.node_since(2, Role::Manager, since);
     let healthy = client(&cluster.node(3, Role::Manager));
     assert_stream_breaks(&client(&old), server.address(), || {}).await;
     echo.refused(1).await;
-    // Use a new client, which has no connection that is in the middle of closing.
+    // A new connection with the expired certificate must be refused too. Use a new client, because
+    // the first client's connection may still be closing.
     let answer =
         call_raw(&client(&old), server.address(), Expect::Member, Route::AntiEntropy).await;
     assert!(is_disconnected(&answer), "{answer:?}");
@@ -474,7 +477,8 @@ async fn only_the_key_of_a_joiners_certificate_is_used() {
     use rcgen::{CertificateParams, DnType, IsCa, KeyPair, SanType};
     let cluster = Cluster::new(1);
     let (server, echo) = listen(&cluster.node(1, Role::Manager)).await;
-    // The certificate claims a manager's subject, further names, and the right to sign.
+    // Forge a self-issued certificate that claims to be a manager and a CA, and has extra subject
+    // alternative names.
     let mut params = CertificateParams::new(["elsewhere".to_owned()]).unwrap();
     params.is_ca = IsCa::Ca(rcgen::BasicConstraints::Unconstrained);
     params.distinguished_name.push(DnType::CommonName, NodeId::from_bits(1).to_string());
@@ -578,8 +582,8 @@ async fn tls_1_2_and_no_certificate_are_refused() {
     let anonymous = builder(&rustls::version::TLS13).with_no_client_auth();
     for (config, alert) in [(old, "ProtocolVersion"), (anonymous, "CertificateRequired")] {
         let stream = TcpStream::connect(server.address()).await.unwrap();
-        // The node id serves as the TLS server name, which is invalid if it has only digits. The id
-        // 35 contains the letter `z`.
+        // The node id serves as the TLS server name, and a name with only digits is invalid. Id 35
+        // is used because its text form contains the letter `z`.
         let name = NodeId::from_bits(35).to_string().try_into().unwrap();
         let connected =
             tokio_rustls::TlsConnector::from(Arc::new(config)).connect(name, stream).await;
@@ -683,7 +687,8 @@ async fn silent_connections_time_out_and_do_not_block_members() {
     }
 }
 
-/// One node cannot exceed its connection limit, however many certificates it has had.
+/// One node opens connections until the server refuses it. Other nodes must still be able to
+/// connect.
 #[tokio::test(flavor = "multi_thread")]
 async fn one_member_cannot_use_up_all_connections() {
     let cluster = Cluster::new(1);
@@ -703,7 +708,7 @@ async fn one_member_cannot_use_up_all_connections() {
     echo.refused(1).await;
     let other = client(&cluster.node(3, Role::Worker));
     call_raw(&other, server.address(), Expect::Manager, Route::AntiEntropy).await.unwrap();
-    // Closing the connections frees their slots.
+    // Once the node has closed its connections, it must be able to connect again.
     held.clear();
     let deadline = Instant::now() + TIMEOUT;
     let reconnecting = client(&greedy);

@@ -31,7 +31,7 @@ pub enum TunnelCall {
     Listen,
     /// A node asks for a byte stream to an outbound-only node.
     Open,
-    /// The outbound-only node takes the other end of that stream.
+    /// The outbound-only node accepts a byte stream that a caller requested with `Open`.
     Accept,
 }
 

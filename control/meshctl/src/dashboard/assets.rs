@@ -1,4 +1,4 @@
-//! The files of the page, which are compiled into the program.
+//! The files of the dashboard's web page, which are compiled into meshctl.
 
 macro_rules! files {
     ($($name:literal),* $(,)?) => {

@@ -17,7 +17,8 @@ use crate::client::Client;
 
 const VIEWS_MAX: usize = 64;
 const READ_TIMEOUT: Duration = Duration::from_secs(20);
-/// A view stays cached for the duration of its fetch, multiplied by this factor.
+/// A reply stays cached this many times as long as it took to fetch, so expensive queries run less
+/// often.
 const LIFETIME_FACTOR: u32 = 10;
 const LIFETIME_MAX: Duration = Duration::from_secs(30);
 
@@ -66,8 +67,8 @@ impl Cache {
                 &format!("the daemon did not answer within {READ_TIMEOUT:?}: check meshd's log"),
             ),
         };
-        // An error is cached only briefly, so that the page recovers soon. A timeout is cached as
-        // long as any slow reply, because the daemon may be overloaded.
+        // Cache an error only briefly, so that the page recovers soon. A timeout is the exception:
+        // the daemon may be overloaded, so it is treated like a slow reply and cached for longer.
         let lifetime = if reply.status == StatusCode::BAD_GATEWAY {
             view.interval()
         } else {

@@ -1,7 +1,8 @@
 //! Decides which requests the dashboard answers. This module does no IO.
 //!
-//! Every local user, and every site in the operator's browser, can reach a port on 127.0.0.1. The
-//! token keeps both out, and the check of `Host` also stops DNS rebinding.
+//! Listening on 127.0.0.1 is not enough protection: every local user can connect, and so can every
+//! website in the operator's browser. Requests for data therefore need a secret token. The `Host`
+//! header is also checked, to stop DNS rebinding.
 
 use std::fmt;
 
@@ -10,7 +11,8 @@ use subtle::ConstantTimeEq as _;
 
 use super::{assets::Asset, views::View};
 
-/// The secret that requests for data must carry. It is valid until the command ends.
+/// The secret that the browser must send with each request for cluster data. It is valid until
+/// `meshctl dashboard` exits.
 pub(super) struct Token(String);
 
 impl Token {
@@ -33,7 +35,7 @@ impl fmt::Display for Token {
 
 /// How to respond to a request.
 pub(super) enum Route {
-    /// A file of the page. It contains no cluster data, so it needs no token.
+    /// A static file of the web page. It contains no cluster data, so it needs no token.
     Asset(Asset),
     View(View),
     Refused(StatusCode, &'static str),

@@ -35,14 +35,16 @@ pub(crate) struct DashboardArgs {
 }
 
 pub(crate) async fn run(client: &Client, args: DashboardArgs) -> Result<()> {
-    // A wrong socket or a missing permission is better reported here than in the browser.
+    // Call the daemon before serving, so that a wrong socket or a missing permission is reported in
+    // the terminal rather than in the browser.
     let info: Info = client.get("/info").await?;
     let port = args.port.unwrap_or(0);
     let listener = TcpListener::bind((Ipv4Addr::LOCALHOST, port))
         .await
         .with_context(|| format!("cannot listen on 127.0.0.1:{port} (--port chooses another)"))?;
     let token = guard::Token::random();
-    // Browsers do not send the fragment, so the token appears in no request line.
+    // Put the token in the URL fragment. Browsers do not send fragments, so it never appears in a
+    // request line.
     print_line(format!("http://{}/#token={token}", listener.local_addr()?))?;
     note(format!(
         "Open this address to see the cluster of node {}. Press Ctrl-C to stop.",

@@ -1,4 +1,5 @@
-//! The dashboard's server over a mock daemon. `tests/dashboard` tests the page in a browser.
+//! Tests the dashboard's server against a mock daemon. `tests/dashboard` tests the page in a
+//! browser.
 
 use std::{
     net::SocketAddr,

@@ -23,7 +23,7 @@ pub(super) fn summarize(findings: &[Finding]) -> (Vec<Finding>, Option<String>) 
         rows.extend(collapse(&rest));
         return (rows, None);
     }
-    // Always show the nodes that were not checked, because they may hide another root cause.
+    // Always show the nodes that were not checked, because they may have failures of their own.
     let (unchecked, rest): (Vec<&Finding>, Vec<_>) =
         rest.into_iter().partition(|it| it.check == "node" && it.result == Verdict::Skipped);
     rows.extend(merge(&unchecked));
@@ -49,7 +49,8 @@ fn totals(findings: &[Finding]) -> String {
     format!("Of {ran} checks, {}{skipped}. --all shows them.", counts.join(", "))
 }
 
-/// Merges the problems that have the same detail, and puts failures before warnings.
+/// Merges the problems of a check into one row if they have the same `detail` text. Failures come
+/// before warnings.
 fn merge(problems: &[&Finding]) -> Vec<Finding> {
     let mut groups = BTreeMap::new();
     for (index, it) in problems.iter().enumerate() {
@@ -84,12 +85,14 @@ fn cell<'a>(names: impl Iterator<Item = &'a str>) -> String {
     }
 }
 
-/// Summarizes long runs of passed and skipped rows.
+/// Replaces a check's passed or skipped rows with one summary row, if there are more than
+/// [`ROWS_MAX`].
 fn collapse(findings: &[&Finding]) -> Vec<Finding> {
     let mut rows = Vec::new();
     for check in findings.chunk_by(|a, b| a.check == b.check) {
         let mut check: Vec<Finding> = check.iter().copied().cloned().collect();
-        // Notes and skipped rows are summarized together only if they have the same reason.
+        // The `detail` text matters if a check was skipped, or passed with a note. Such rows are
+        // merged only if that text is the same.
         let key = |it: &Finding| {
             let reason = (it.note || it.result == Verdict::Skipped).then(|| it.detail.clone());
             (Reverse(it.result), reason)

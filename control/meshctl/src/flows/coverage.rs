@@ -5,8 +5,7 @@ use std::collections::BTreeMap;
 use mesh_api::{Flows, NoFlows, UncountedNode};
 
 const SECOND: u64 = 1_000_000_000;
-/// The maximum number of nodes named in the warning that their flow counts cover too short a
-/// period.
+/// The maximum number of nodes to name in a warning about a flow history that is too short.
 const NAMED_MAX: usize = 5;
 
 /// Formats nanoseconds in the two largest units: `45s`, `10m`, `1h5m`, `6d23h`.
@@ -23,12 +22,13 @@ pub(crate) fn nodes(count: usize) -> String {
     format!("{count} node{}", if count == 1 { "" } else { "s" })
 }
 
-/// The longest period that any node's counts cover, in nanoseconds.
+/// Returns how far back the flow counts go on the node where they go back furthest, in nanoseconds.
 pub(crate) fn longest(report: &Flows) -> Option<u64> {
     report.nodes.iter().map(|node| node.covered).max()
 }
 
-/// Returns the line below the table.
+/// Returns the summary below the table of flows, which says how long a period and how many nodes
+/// the counts cover.
 pub(super) fn summary(report: &Flows, service: Option<&str>, denied: bool) -> String {
     let Some(time) = longest(report).map(length) else {
         return "No flows: no node reported its counts.".to_owned();
@@ -54,12 +54,12 @@ pub(super) fn summary(report: &Flows, service: Option<&str>, denied: bool) -> St
     }
 }
 
-/// Returns a warning for each gap in the counts.
+/// Returns a warning for each reason why the flow counts are incomplete.
 pub(crate) fn warnings(report: &Flows) -> Vec<String> {
     let mut messages = uncounted(&report.uncounted);
-    // Warn about nodes whose counts cover less than the requested period. If none was requested,
-    // expect half of the longest time that any node has watched flows: nodes never start at the
-    // same moment, so small differences are normal.
+    // Warn about nodes whose flow counts cover less than the requested period. If no period was
+    // requested, the threshold is half of the longest history on any node. Smaller differences are
+    // normal, because nodes never start at the same moment.
     let watched = report.nodes.iter().map(|node| node.watched).max().unwrap_or(0);
     let expected = report.window.unwrap_or(watched / 2);
     let mut short: BTreeMap<&str, Vec<String>> = BTreeMap::new();

@@ -1,4 +1,4 @@
-//! `meshctl flows --follow`: prints single connections as they begin.
+//! `meshctl flows --follow`: prints each connection as it is opened.
 
 use anyhow::{Result, bail};
 use jiff::{Timestamp, tz::TimeZone};
@@ -106,7 +106,8 @@ impl Printer<'_> {
         ]
     }
 
-    /// Returns a connection's row. If a name widens a column, new headings come before the row.
+    /// Returns the lines to print for a connection. That is normally one row. If the row widens a
+    /// column, the headings are repeated above it.
     fn lines(&mut self, connection: &FlowConnection) -> Vec<String> {
         let [time, node, from, to, port, outcome, client, server, label] =
             self.fields(connection, without_address);

@@ -52,7 +52,7 @@ const FIELDS: &[(&str, &str)] = &[
     ("SOURCE STACK", "SourceStack"),
     ("DESTINATION STACK", "DestinationStack"),
 ];
-/// The default table shows this many of the first `FIELDS`.
+/// The default table shows only the first `COLUMNS` entries of `FIELDS`.
 const COLUMNS: usize = 9;
 /// The default table of `--denied`.
 const DENIED_TABLE: &str = "table {{.Source}}\t{{.Destination}}\t{{.Port}}\t{{.Denied}}\t\

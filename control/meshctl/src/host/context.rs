@@ -14,21 +14,22 @@ use serde_json::{Value, json};
 use super::{Host, tls::Credentials};
 use crate::{Usage, login, private_file};
 
-/// The name that stands for no context.
+/// Docker's reserved context name, which means that no context is selected.
 pub(super) const DEFAULT: &str = "default";
-/// The name of the file that describes a context. A user's bundle of credentials contains it too.
+/// The name of the file that describes a Docker context. The credentials bundle from `meshctl user`
+/// has the same file.
 pub(crate) const META: &str = "meta.json";
 /// The metadata field that marks a context as created by `meshctl user`.
 const USER_FIELD: &str = "MeshUser";
 
-/// A context, which may not exist yet.
+/// The name and the directories of a Docker CLI context, which may not exist on disk yet.
 pub(crate) struct Context {
     name: String,
     meta_dir: PathBuf,
     tls_dir: PathBuf,
 }
 
-/// The content of [`META`] for a user of the manager at `url`.
+/// Builds the [`META`] file of a context that connects `user` to the manager at `url`.
 pub(crate) fn describe(user: &str, url: &str) -> Value {
     json!({
         "Name": user,
@@ -37,7 +38,7 @@ pub(crate) fn describe(user: &str, url: &str) -> Value {
     })
 }
 
-/// The daemon's address in the content of [`META`].
+/// Returns the daemon's address from a context's parsed [`META`] file.
 pub(crate) fn url(meta: &Value) -> Option<&str> {
     meta["Endpoints"]["docker"]["Host"].as_str()
 }
@@ -83,7 +84,7 @@ impl Context {
         Host::parse(url(&meta).unwrap_or_default(), &source, || Ok(self.tls_dir.clone()))
     }
 
-    /// Writes the context. `meta` must be an object.
+    /// Writes the context and its credentials to disk. `meta` must be a JSON object.
     pub(crate) fn save(&self, mut meta: Value, credentials: &Credentials) -> Result<()> {
         meta["Name"] = self.name.as_str().into();
         for dir in [&self.tls_dir, &self.meta_dir] {

@@ -31,7 +31,8 @@ impl<T: AsyncRead + AsyncWrite + Unpin + Send> Stream for T {}
 pub(crate) struct Host {
     pub(crate) transport: Transport,
     url: String,
-    /// Where the address came from, for error messages.
+    /// The setting that supplied the address, such as `--host` or `MESH_HOST`. Error messages name
+    /// it.
     source: String,
 }
 
@@ -82,7 +83,8 @@ impl Host {
     /// `meshctl system dial-stdio`: connects standard input and output to the daemon.
     pub(crate) async fn dial_stdio(&self) -> Result<()> {
         let (mut from_daemon, mut to_daemon) = io::split(self.connect().await?);
-        // Output continues after the input ends. The output copy below reports a broken connection.
+        // Copy the input in a separate task, so that output continues after the input ends. Its
+        // errors are ignored, because copying the output reports a broken connection.
         tokio::spawn(async move {
             let _ = io::copy(&mut io::stdin(), &mut to_daemon).await;
             let _ = to_daemon.shutdown().await;
@@ -108,7 +110,8 @@ pub(crate) fn split(text: &str) -> Option<(String, Option<u16>)> {
     valid.then(|| (host.trim_matches(['[', ']']).to_owned(), port))
 }
 
-/// The URL of a remote API. It always has a port, because the stock CLI would assume 2375.
+/// Builds the `tcp://` URL of a manager's remote API. The port is always included, because the
+/// Docker CLI would otherwise assume 2375.
 pub(crate) fn tcp_url(name: &str, port: u16) -> String {
     if name.contains(':') {
         format!("tcp://[{name}]:{port}")

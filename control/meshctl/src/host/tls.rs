@@ -1,4 +1,4 @@
-//! `tcp://` hosts: mutual TLS 1.3, with the three files that the stock CLI uses too.
+//! `tcp://` hosts: mutual TLS 1.3, with the same CA, certificate and key files as the Docker CLI.
 
 use std::{fs, path::Path, sync::Arc, time::Duration};
 
@@ -22,8 +22,8 @@ const CONNECT_TIMEOUT: Duration = Duration::from_secs(15);
 pub(crate) struct Credentials {
     pub(crate) ca: String,
     pub(crate) cert: String,
-    /// The private key. A user's bundle of credentials leaves it empty if the key was generated on
-    /// the user's machine and never left it.
+    /// The private key. It is empty in a credentials bundle if the user generated the key on their
+    /// own machine and kept it there.
     pub(crate) key: String,
 }
 
@@ -46,7 +46,7 @@ impl Credentials {
         [(CA, &self.ca), (CERT, &self.cert), (KEY, &self.key)]
     }
 
-    /// Builds the client's configuration, which checks that the files belong together.
+    /// Builds the TLS client configuration. Fails if the key does not match the certificate.
     pub(crate) fn config(&self) -> Result<ClientConfig> {
         let mut roots = RootCertStore::empty();
         for root in certificates(CA, &self.ca)? {
@@ -67,7 +67,8 @@ fn certificates(name: &str, pem: &str) -> Result<Vec<CertificateDer<'static>>> {
     all.ok().filter(|all| !all.is_empty()).with_context(|| format!("{name} has no certificate"))
 }
 
-/// Connects to a manager. The files are read each time, because a renewal may have replaced them.
+/// Connects to a manager. The credentials in `dir` are read for each connection, because a renewal
+/// may have replaced them.
 pub(super) async fn connect(name: &str, port: u16, dir: &Path) -> Result<Box<dyn Stream>> {
     let config = Credentials::read(dir)?.config().with_context(|| dir.display().to_string())?;
     let server = ServerName::try_from(name.to_owned())?;

@@ -88,7 +88,7 @@ impl ListArgs {
         client::filter_query(&self.filter.iter().cloned().chain(extra).collect::<Vec<_>>())
     }
 
-    /// Whether only ids are printed. As in the stock CLI, an explicit format overrides `--quiet`.
+    /// Whether only ids are printed. As in the Docker CLI, an explicit format overrides `--quiet`.
     pub(crate) fn ids_only(&self) -> bool {
         self.quiet && self.format == Format::Table
     }

@@ -1,5 +1,5 @@
-//! The layouts of `inspect --pretty`. They follow the stock CLI, which also uses templates for
-//! them.
+//! The layouts of `inspect --pretty`. They match the Docker CLI's layouts, and are also written as
+//! Go templates.
 
 use anyhow::Result;
 use base64::prelude::{BASE64_STANDARD, Engine as _};
@@ -286,7 +286,8 @@ pub(crate) fn pretty(objects: &[Value], layout: Layout) -> Result<()> {
     })
 }
 
-/// Prepares an object for the templates. Only the content of a config may span several lines.
+/// Formats and escapes an object's fields for the `--pretty` templates. Line breaks are kept only
+/// in a config's content.
 fn printable(object: &Value) -> Value {
     let mut escaped = escaped_fields(&readable(object));
     if let Some(data) = escaped.pointer_mut("/Spec/Data") {
@@ -345,7 +346,7 @@ fn seconds(nanos: u64) -> String {
     format!("{}s", nanos as f64 / 1e9)
 }
 
-/// Formats a size in powers of 1024, as the stock CLI does for memory.
+/// Formats a size in powers of 1024, as the Docker CLI does for memory.
 pub(crate) fn size(bytes: u64) -> String {
     const UNITS: [&str; 5] = ["B", "KiB", "MiB", "GiB", "TiB"];
     let mut rest = bytes as f64;

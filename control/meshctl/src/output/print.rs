@@ -35,7 +35,7 @@ pub(crate) fn print_lines(lines: impl IntoIterator<Item = impl AsRef<str>>) -> R
 
 /// Prints meshctl's own text on standard error, without escaping and without a newline.
 pub(crate) fn prompt(text: &str) {
-    // There is nowhere left to report that standard error is closed.
+    // Ignore a failure to write to standard error, because there is nowhere left to report it.
     let _ = io::stderr().write_all(text.as_bytes());
 }
 
@@ -60,7 +60,8 @@ pub(crate) fn print_error_lines(err: &anyhow::Error) {
 }
 
 fn error_text(err: &anyhow::Error, escape: fn(&str) -> String) -> String {
-    // A refusal by the daemon has its own prefix, as in the stock CLI.
+    // `Refused` already begins with "Error response from daemon:", as in the Docker CLI, so it gets
+    // no "error:" prefix.
     if err.is::<Refused>() {
         escape(&err.to_string()) + "\n"
     } else {

@@ -1,6 +1,6 @@
-//! Go templates for `--format`, in the stock CLI's dialect: its functions, the escapes `\t` and
-//! `\n`, and `.Label "key"`. Fields and functions are validated before anything is printed, even if
-//! there is nothing to print.
+//! Go templates for `--format`, with the Docker CLI's extensions: its functions, the escapes `\t`
+//! and `\n`, and `.Label "key"`. Fields and functions are validated before anything is printed,
+//! even if there is nothing to print.
 
 use std::{collections::BTreeSet, fmt, str::FromStr, sync::Arc};
 
@@ -21,10 +21,11 @@ const BUILTIN: &[&str] = &[
     "and", "call", "eq", "ge", "gt", "html", "index", "js", "le", "len", "lt", "ne", "not", "or",
     "print", "printf", "println", "slice", "urlquery",
 ];
-/// The functions that the stock CLI adds.
+/// The template functions that the Docker CLI adds to Go's built-in ones.
 const STOCK_FUNCTIONS: &[&str] =
     &["join", "json", "lower", "pad", "split", "title", "truncate", "upper"];
-/// Fields that hold maps with user-defined keys, which cannot be validated.
+/// The fields that hold maps with user-defined keys. A template may use any name below them, so
+/// those names are not validated.
 const USER_MAPS: &[&str] = &["Labels", "Options", "DriverOpts", "Containers", "Services", "Info"];
 /// The maximum number of spaces that `pad` adds.
 const PADDED_MAX: usize = 64 << 10;
@@ -60,8 +61,8 @@ impl Template {
         self.run(&value(object), false)
     }
 
-    /// Renders the template for a table's headings. The stock CLI's functions leave headings
-    /// unchanged.
+    /// Renders the template for a table's headings. As in the Docker CLI, functions such as `lower`
+    /// and `truncate` leave a heading unchanged.
     pub(crate) fn render_heading(&self, headings: &Json) -> Result<String, String> {
         self.run(&value(headings), true)
     }
@@ -83,8 +84,8 @@ impl Template {
         Parser::new(&self.0, "{{", "}}")?.parse()
     }
 
-    /// Rejects a template that uses a field outside `known`. The error suggests the fields in
-    /// `listed`.
+    /// Rejects a template that uses a field that is not in `known`. The error message shows
+    /// `listed` as the available fields.
     pub(crate) fn check_fields(
         &self,
         known: &BTreeSet<String>,
@@ -166,8 +167,8 @@ impl Uses {
     }
 }
 
-/// In the stock CLI, `.Label "key"` is a method call on the row. This rewrites it as a `call` of
-/// the function in the `Label` field.
+/// Rewrites `.Label "key"` to `call .Label "key"`. In the Docker CLI, `Label` is a method of the
+/// row. In meshctl it is a field that holds a function, which needs an explicit `call`.
 fn call_label(node: &mut Node) {
     let list = |list: &mut ListNode| list.nodes.iter_mut().for_each(call_label);
     match node {
@@ -196,8 +197,8 @@ fn call_label_in(pipe: &mut PipeNode) {
     }
 }
 
-/// Returns the stock CLI's functions. For a table's heading, they return their first argument
-/// unchanged.
+/// Returns the template functions that the Docker CLI adds. If `heading` is set, each returns its
+/// first argument unchanged, so that table headings stay intact.
 fn functions(heading: bool) -> FuncMap {
     let mut map = FuncMap::new();
     for name in STOCK_FUNCTIONS {
@@ -313,7 +314,8 @@ fn value(json: &Json) -> Value {
     }
 }
 
-/// The fields whose JSON name differs from their Go name, as (JSON, Go).
+/// The fields that have another name in Docker's Go structs than in the JSON. Each pair is the JSON
+/// name and the Go name.
 pub(super) const ALIASES: &[(&str, &str)] = &[("Id", "ID"), ("ApiVersion", "APIVersion")];
 /// The key under which a row stores its labels for `.Label "key"`.
 pub(super) const LABEL_MAP: &str = "#labels";
@@ -325,7 +327,8 @@ fn label_function(labels: serde_json::Map<String, Json>) -> Value {
     }))
 }
 
-/// Converts a template value back to JSON, without the Go aliases.
+/// Converts a template value back to JSON, without the duplicate fields that were added for
+/// [`ALIASES`].
 fn json(value: &Value) -> Json {
     match value {
         Value::Bool(bool) => Json::Bool(*bool),

@@ -81,7 +81,7 @@ const COLUMNS: &[(&str, &str)] = &[
     ("CLOSED BY NETWORK", "ClosedBy"),
     ("RULES", "Rules"),
 ];
-/// How many rules of a label the table shows without `--no-trunc`.
+/// Without `--no-trunc`, the table shows this many of a workload's rules for each direction.
 const RULES_SHOWN: usize = 8;
 
 pub(crate) async fn run(client: &Client, command: Command) -> Result<ExitCode> {

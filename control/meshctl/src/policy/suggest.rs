@@ -1,5 +1,6 @@
-//! Writes suggested labels as a Compose file or as shell commands. Lines are escaped when they are
-//! printed, so no name can break out of a comment.
+//! Writes suggested network policy labels as a Compose file or as shell commands. Control
+//! characters are escaped when the lines are printed, so a newline in a name cannot break out of a
+//! `#` comment.
 
 use std::collections::BTreeSet;
 
@@ -7,7 +8,8 @@ use mesh_api::{Flows, PolicySuggestion, SuggestedPolicy};
 
 use crate::{flows::coverage, stack::quoted};
 
-/// Comments that say what the suggestion is based on, and what it misses.
+/// Returns the `#` comments that begin the output. They say over what period and on how many nodes
+/// flows were observed, and which flows may be missing.
 fn header_comments(suggestion: &PolicySuggestion) -> Vec<String> {
     let (nodes, uncounted) = (suggestion.nodes.clone(), suggestion.uncounted.clone());
     let flows = Flows { nodes, uncounted, window: suggestion.window, ..Flows::default() };

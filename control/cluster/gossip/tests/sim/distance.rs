@@ -44,8 +44,8 @@ fn members_that_have_not_been_measured_may_be_far() {
         sim.with_node(n, |node, _| node.set_distances(BTreeMap::new()));
     }
     assert!(!is_anybody_suspected(&mut sim, 600 * SEC));
-    // As a control, let the nodes measure LAN distances and then move them apart. Their timeouts
-    // are now too short, so a node must be suspected.
+    // As a control, let the nodes measure round-trip times as on a LAN, and only then add the
+    // latency. Their timeouts are now too short, so some node must be suspected.
     sim.far.clear();
     (1..=5).for_each(|n| sim.measure(n));
     sim.far.extend(1..=5);

@@ -67,7 +67,7 @@ impl Net {
         }
     }
 
-    /// Delivers a datagram to the first member, and returns its result.
+    /// Passes a datagram to member 1, and returns whether that member accepted it.
     fn deliver(&mut self, datagram: &[u8]) -> Result<(), Reject> {
         self.all[0].handle_datagram(self.now, datagram)
     }
@@ -120,7 +120,8 @@ fn unauthentic_datagrams_are_dropped() {
     net.assert_converged();
 }
 
-/// A former member still has the old key, which is accepted only until the rotation ends.
+/// A former member still has the old gossip key. Its datagrams must be accepted during a key
+/// rotation, and rejected once the rotation has ended.
 #[test]
 fn an_old_key_ends_with_the_rotation() {
     let mut net = Net::new();
@@ -147,7 +148,8 @@ fn an_old_key_ends_with_the_rotation() {
     }
 }
 
-/// Any holder of the key can lie about other members. Those members then refute the lie.
+/// Anyone with the gossip key can falsely report a member as suspect or down. That member must
+/// refute the report and stay in the cluster.
 #[test]
 fn a_lying_member_cannot_remove_another() {
     let mut net = Net::new();
@@ -175,7 +177,8 @@ fn a_lying_member_cannot_remove_another() {
         net.run(Duration::from_secs(5));
         net.assert_converged();
     }
-    // A node that is not in the store, or is there with another id, is rejected.
+    // A `Hello` must be rejected if its node number is unknown, or belongs to a node with another
+    // id.
     for unknown in [member(77), Member { id: NodeId::from_bits(99), ..member(3) }] {
         let refused = net.deliver(&liar.seal(&Message::Hello(unknown).encode()).unwrap());
         assert!(refused.is_err(), "{unknown:?}: {refused:?}");

@@ -82,7 +82,7 @@ fn a_minute_of_30_percent_loss_kills_nobody() {
         sim.loss = 0.3;
         sim.run(60 * SEC);
         assert!(sim.deaths().is_empty(), "seed {seed}, {count} nodes: {:?}", sim.deaths());
-        // A real failure is still detected under this loss.
+        // A node that really dies must still be detected, despite the packet loss.
         sim.nodes.remove(&1);
         sim.await_within(8 * SEC, "a death under loss", |sim| {
             sim.nodes.keys().all(|n| !sim.sees(*n).contains(&1))
@@ -121,7 +121,7 @@ fn a_partition_heals_without_help() {
         sim.cut.clear();
         let took = sim.await_within(10 * SEC, "the partition heals", Sim::has_converged);
         assert!(took < 5 * SEC, "seed {seed}: {took:?}");
-        // The membership stays stable afterwards.
+        // Once the membership has converged, it must stay that way.
         sim.run(10 * SEC);
         assert!(sim.has_converged());
     }
@@ -231,7 +231,8 @@ fn both_sides_of_a_partition_know_all_within_two_rounds() {
     for n in 1..=40 {
         sim.with_node(n, |node, now| node.hint(now, hint(n, n, 1, HintState::Draining)));
     }
-    // Wait until the hints are no longer retransmitted.
+    // Wait until gossip stops retransmitting the hints. After the partition heals, only a
+    // full-state sync can then carry them to the other side.
     sim.run(30 * SEC);
     assert!(!sim.same_hints());
     sim.cut.clear();
@@ -241,7 +242,8 @@ fn both_sides_of_a_partition_know_all_within_two_rounds() {
         sim.await_within(2 * round, "the partition heals", |s| s.has_converged() && s.same_hints());
     println!("40 nodes converge {took:?} after a partition");
     assert!(sim.nodes.values().all(|node| node.hints().len() == 40));
-    // Nodes on the same side must not declare each other dead because of the other side's reports.
+    // Each side of the partition believed that the other side was dead. Those stale reports must
+    // not make a node declare a peer on its own side dead after the partition heals.
     let blamed = |(at, by, event): &&(Duration, u64, Event)| {
         let Event::Down(who) = event else { return false };
         *at > healed + 2 * SEC && by % 2 == who.get() % 2
@@ -260,7 +262,7 @@ fn a_joiner_receives_old_hints() {
         sim.with_node(n, |node, now| node.set_members(now, expected(1..=6)));
     }
     sim.await_within(5 * SEC, "the joiner knows", Sim::same_hints);
-    // The hints of a node that was removed from the store are dropped.
+    // Remove node 1 from the cluster. The other nodes must then drop the hint that it published.
     for n in 2..=6 {
         sim.with_node(n, |node, now| node.set_members(now, expected(2..=6)));
     }

@@ -32,7 +32,8 @@ struct Net {
     /// The nodes that share a private network.
     lan: Vec<u8>,
     nodes: BTreeMap<u8, Gossip>,
-    /// The router's public port and its last use, for each sender and destination.
+    /// The router's NAT table. It maps a sending node and a destination to a public port and the
+    /// time when that port was last used.
     mappings: BTreeMap<(u8, SocketAddr), (u16, Duration)>,
     last_port: u16,
     /// The datagrams in flight: source, destination and content.

@@ -22,7 +22,8 @@ type InFlight = (Duration, u64, u64, Transmission);
 #[derive(Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub(crate) enum Transmission {
     Datagram(Vec<u8>),
-    /// Travels on a stream, so packet loss does not affect it, but a partition drops it.
+    /// A request for a full-state sync. It travels over TCP, so packet loss does not affect it, but
+    /// a partition drops it.
     Request(u64, Vec<u8>),
     Response(u64, Vec<u8>),
 }
@@ -35,7 +36,8 @@ pub(crate) struct Sim {
     /// 2 % more packet loss.
     pub(crate) far: BTreeSet<u64>,
     pub(crate) nodes: BTreeMap<u64, Gossip>,
-    /// When each node's timer is due. Entries that no longer match `woken_at` are skipped.
+    /// When each node's timer is due. An entry is stale, and is skipped, if `woken_at` now has
+    /// another time for its node.
     pub(crate) wakes: BinaryHeap<Reverse<(Duration, u64)>>,
     pub(crate) woken_at: BTreeMap<u64, Duration>,
     /// Frozen nodes and the datagrams queued in their sockets. Their timers do not run.
@@ -51,7 +53,8 @@ pub(crate) struct Sim {
 
 /// The size of the IP and UDP headers.
 pub(crate) const DATAGRAM_HEADERS: u64 = 28;
-/// The bytes that opening and closing a TCP connection with mutual TLS 1.3 costs: about 20 packets.
+/// The overhead, in bytes, of opening and closing a TCP connection with mutual TLS 1.3. That takes
+/// about 20 packets.
 pub(crate) const STREAM_COST: u64 = 4500;
 
 pub(crate) fn number(n: u64) -> NodeNumber {
@@ -145,7 +148,8 @@ impl Sim {
         }
     }
 
-    /// Returns the delay that the distance between two nodes adds, or `None` for a loss.
+    /// Returns the extra delay of a message to or from a distant node, or zero if neither node is
+    /// distant. Returns `None` if the message is lost.
     pub(crate) fn cross(&mut self, from: u64, to: u64, may_lose: bool) -> Option<Duration> {
         if !self.far.contains(&from) && !self.far.contains(&to) {
             return Some(Duration::ZERO);
@@ -190,7 +194,7 @@ impl Sim {
                     self.with_node(to, |node, now| drop(node.handle_datagram(now, &datagram)));
                 }
             }
-            // Streams to a frozen node time out.
+            // Drop sync messages to a frozen node, because their TCP connections would time out.
             _ if self.stalled.contains_key(&to) => {}
             Transmission::Request(from, request) => {
                 let id = NodeId::from_bits(u128::from(from));
@@ -273,8 +277,8 @@ impl Sim {
     }
 
     pub(crate) fn restore(&mut self, n: u64) {
-        // After a stall both timers and datagrams are pending, and a daemon may handle either
-        // first.
+        // A node that resumes after a freeze has both overdue timers and queued datagrams. A real
+        // daemon may handle either first. The simulation runs the timers first.
         let queue = self.stalled.remove(&n).unwrap();
         self.with_node(n, Gossip::handle_timer);
         for datagram in queue {
@@ -307,7 +311,8 @@ pub(crate) fn variable(name: &str, default: u64) -> u64 {
 }
 
 impl Sim {
-    /// Gives a node the distances that its data-path probes would measure.
+    /// Tells node `n` how much longer the round trip to each peer takes than on a LAN. A real node
+    /// measures this with its data path probes.
     pub(crate) fn measure(&mut self, n: u64) {
         let distance = |peer: &u64| {
             let far = self.far.contains(&n) || self.far.contains(peer);

@@ -1,5 +1,5 @@
-//! Data path probes and the hints about them, in clusters where each node is probed by only a few
-//! others.
+//! Tests how gossip spreads the results of data path probes, in clusters where each node is probed
+//! by only a few others.
 
 use std::{
     collections::{BTreeMap, BTreeSet},
@@ -16,14 +16,14 @@ use crate::net::{SEC, Sim, expected, number};
 /// Each step advances virtual time by this much.
 const STEP: Duration = Duration::from_millis(10);
 
-/// A cluster whose nodes probe each other, wired as in the daemon: probe results go to gossip, and
-/// the reports that gossip receives go to the probes.
+/// A cluster whose nodes probe each other's data paths. As in the daemon, each node gossips its own
+/// probe results, and feeds other nodes' results into its `Probes`.
 struct Watch {
     sim: Sim,
     probes: BTreeMap<u64, Probes>,
     /// Nodes whose data path is cut.
     cut: BTreeSet<u64>,
-    /// The answers on their way: arrival time, receiver, sender and nonce.
+    /// The probe replies in flight: arrival time, receiver, sender and nonce.
     answers: BTreeSet<(Duration, u64, u64, u64)>,
     nonce: u64,
     sent: u64,
@@ -108,8 +108,8 @@ impl Watch {
         self.probes.iter().filter(out).count()
     }
 
-    /// Runs until `wanted` accepts the number of nodes that have withdrawn the peer, and returns
-    /// how long that took.
+    /// Runs until `wanted` returns true, and returns how long that took. `wanted` is given the
+    /// number of nodes that have taken `peer` out of their load balancing.
     fn until_withdrawn_by(&mut self, peer: u64, wanted: impl Fn(usize) -> bool) -> Duration {
         let start = self.sim.now;
         while !wanted(self.withdrawn_by(peer)) {
@@ -146,14 +146,14 @@ fn a_dead_node_is_withdrawn_everywhere_in_about_a_second_with_few_watchers() {
         assert!(took_most <= Duration::from_millis(800), "99 % after {took_most:?}");
         assert!(all <= SEC, "all after {all:?}");
         assert!(back <= SEC, "back after {back:?}");
-        // All nodes keep probing the recovered node for a while, so the limit on the probe rate
-        // allows for those extra probes.
+        // All nodes keep probing the recovered node for a while. The assertion on the probe rate
+        // leaves room for those extra probes.
         watch.run(SEC);
         let before = watch.sent;
         watch.run(SEC);
         assert!((watch.sent - before) / NODES as u64 <= per_node + 11);
         // A node that loses three probes in a row may briefly take a healthy peer out of its load
-        // balancing. No other node may follow its example.
+        // balancing. That mistake must not spread to a second node.
         assert!((1..=NODES as u64).all(|n| watch.withdrawn_by(n) <= 1));
     }
 }
@@ -188,7 +188,8 @@ fn a_distant_dead_node_is_withdrawn_everywhere_in_three_seconds_with_few_watcher
 fn forged_reports_withdraw_no_node() {
     let limits = Limits { peers: 5, watchers: 6, quorum: 3 };
     let mut watch = Watch::new(4, 20, limits);
-    // One node reports every data path as silent, in its own name and in every other node's name.
+    // Node 3 falsely reports every data path as dead. It sends each report in its own name and in
+    // every other node's name.
     for (owner, peer) in (1..=20).flat_map(|o| (1..=20).map(move |p| (o, p))) {
         let subject = Subject::DataPath(number(peer));
         let lie =
@@ -199,7 +200,8 @@ fn forged_reports_withdraw_no_node() {
         watch.step();
         assert!((1..=20).all(|n| watch.withdrawn_by(n) == 0));
     }
-    // The nodes whose names were forged have retracted the reports.
+    // Each node must have retracted the reports that node 3 forged in its name, so only node 3's
+    // own reports remain.
     let accused = watch.sim.with_node(1, |node, _| node.accusations()).unwrap();
     assert!(accused.values().all(|by| by.iter().all(|n| n.get() == 3)), "{accused:?}");
 }
@@ -212,7 +214,8 @@ fn reports_of_an_earlier_instance_are_retracted() {
     watch.until_withdrawn_by(2, |out| out == 7);
     let accusations = watch.sim.with_node(1, |node, _| node.accusations()).unwrap();
     let accuser = accusations[&number(2)].first().unwrap().get();
-    // The reporting node restarts. Meanwhile the reported data path recovers.
+    // Restart a node that reported node 2's data path as dead, and repair the path meanwhile. The
+    // restarted node must retract the report that it made before the restart.
     watch.sim.nodes.remove(&accuser);
     watch.cut.clear();
     watch.run(SEC);

@@ -17,7 +17,7 @@ pub enum Lock {
     /// The keys are stored unencrypted.
     #[default]
     Off,
-    /// The keys are encrypted with this key on disk, and available in memory.
+    /// On disk, the node's keys are encrypted with this unlock key. In memory, they are decrypted.
     Unlocked(UnlockKey),
     /// The keys are available only as this ciphertext (base64). The identity's `key_pem` and
     /// `data_key` are blank.
@@ -49,8 +49,8 @@ impl Identity {
         Some(Self { key_pem, data_key: *data_key, lock: Lock::Unlocked(key), ..self.clone() })
     }
 
-    /// Returns the data key and the TLS key encrypted, as autolock stores them on disk, or `None`
-    /// without autolock.
+    /// Returns the ciphertext that autolock stores on disk, which holds the data key and the TLS
+    /// key. Returns `None` if autolock is off.
     pub(super) fn encrypted_keys(&self) -> io::Result<Option<String>> {
         match &self.lock {
             Lock::Off => Ok(None),
@@ -81,7 +81,8 @@ mod tests {
         clear.save(&dir).unwrap();
         fs::rename(dir.join("identity"), dir.join("aside")).unwrap();
         Identity { lock: Lock::Unlocked(key), ..clear.clone() }.save(&dir).unwrap();
-        // Simulate a daemon that crashed before it removed the old directory.
+        // Simulate a crash just after autolock was turned on: the previous directory, with its
+        // unencrypted keys, still exists. `load` must remove it.
         fs::rename(dir.join("aside"), dir.join("identity.old")).unwrap();
 
         let locked = Identity::load(&dir).unwrap().unwrap();

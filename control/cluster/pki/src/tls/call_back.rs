@@ -55,7 +55,8 @@ pub fn client() -> Result<Arc<ClientConfig>, TlsError> {
     Ok(Arc::new(config))
 }
 
-/// Accepts any certificate whose key signs the handshake.
+/// Accepts any server certificate, as long as the server proves in the handshake that it has the
+/// private key.
 #[derive(Debug)]
 struct KeyPossessionVerifier(WebPkiSupportedAlgorithms);
 

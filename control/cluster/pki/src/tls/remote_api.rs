@@ -24,7 +24,8 @@ use zeroize::Zeroizing;
 use super::{TlsError, chain, provider, refused};
 use crate::{Root, failed, set_validity, user};
 
-/// The lifetime of the listener's certificate. Its key exists only in memory.
+/// The lifetime of the remote API's server certificate. The certificate's key is never written to
+/// disk.
 pub const SERVER_LIFE: Duration = Duration::from_secs(48 * 3600);
 
 /// Builds the listener's configuration, with a new certificate for `names`: host names and
@@ -67,8 +68,9 @@ pub fn server(
     Ok(Arc::new(config))
 }
 
-/// Accepts any certificate with the subject of a user. An expired or revoked certificate passes too
-/// and is refused after the handshake, because a TLS alert could not tell its holder what to do.
+/// Accepts any certificate whose subject names a user, even if it is expired or revoked. Such a
+/// certificate is refused after the handshake instead, because a TLS alert could not tell the user
+/// what to do.
 #[derive(Debug)]
 struct UserSubjectVerifier {
     cluster: ClusterId,
@@ -77,8 +79,8 @@ struct UserSubjectVerifier {
 
 impl ClientCertVerifier for UserSubjectVerifier {
     fn root_hint_subjects(&self) -> &[DistinguishedName] {
-        // Send no list of acceptable CAs. Given one, Go's TLS client would withhold a certificate
-        // that an earlier root signed.
+        // Send no list of acceptable CAs. Go's TLS client obeys that list, so it would not present
+        // a certificate that was issued before a root rotation.
         &[]
     }
 

@@ -62,7 +62,7 @@ impl<T> Histogram<T> {
         0
     }
 
-    /// The usual quantiles.
+    /// Returns the number of samples, and eight percentiles from 0.1 to 99.9.
     #[must_use]
     pub fn percentile_stats(&self) -> PercentileStats {
         PercentileStats {

@@ -1,4 +1,5 @@
-//! Aim: the handle's guarantees hold through kills, partitions, restarts and disk corruption.
+//! Aim: the guarantees of the `Raft` API hold through kills, partitions, restarts and disk
+//! corruption.
 
 use std::{
     sync::Arc,
@@ -76,7 +77,8 @@ async fn managers_far_from_each_other_keep_their_leader() {
     let term = leader.leadership().borrow().term;
     let (min_delay, delay) = (Duration::from_millis(65), Duration::from_millis(10));
     net.impairment(Some(Impairment { loss: 0, min_delay, delay, rng: SeededRng::new(1) }));
-    // Wait longer than a leader may go without a response from a majority.
+    // The leader must keep its role for the whole wait. The wait is long enough for it to lose the
+    // quorum if its followers' responses came too late.
     let mut leadership = leader.leadership();
     let lapse = leadership.wait_for(|now| !now.me_leader || now.term != term);
     let lapsed = tokio::time::timeout(Duration::from_secs(4), lapse).await;
@@ -108,16 +110,17 @@ async fn a_write_for_one_term_never_reaches_the_next_leader() {
         now_ms: 0,
         command: Command::RotateToken { role: Role::Worker, secret: [secret; 16] },
     };
-    // The test's store has no cluster, so it rejects this command. That rejection proves that the
-    // write got through raft to the store.
+    // The store was never initialized with a cluster, so it rejects this command. That rejection
+    // proves that the write got through raft to the store.
     let result = leader.propose_leading(term, rotate_token(1)).await;
     assert!(matches!(result, Err(ProposeError::Rejected(_))), "{result:?}");
     let follower = net.nodes().into_iter().find(|(other, _)| *other != id).unwrap().1;
     let result = follower.propose_leading(term, rotate_token(2)).await;
     assert!(matches!(result, Err(ProposeError::NoLeader)), "{result:?}");
 
-    // The isolated leader still believes that it leads. While its write waits, a successor is
-    // elected and the link heals. Unlike `propose`, the write must not go to the successor.
+    // Isolate the leader, which still believes that it leads. While its write waits, a successor is
+    // elected and the partition heals. `propose` would now forward the write to the successor, but
+    // `propose_leading` must fail.
     net.isolate(id);
     let waiting = tokio::spawn({
         let leader = leader.clone();
@@ -214,7 +217,8 @@ async fn voters_are_removed_and_added() {
     let net = Net::group("voters", 3, 1000).await;
     let (id, leader) = net.leader(0, TIMEOUT).await;
     let follower = net.node(id % 3 + 1);
-    // The follower forwards the request, so the leader removes itself.
+    // Ask a follower to remove the leader. The follower forwards the request, so the leader has to
+    // remove itself.
     follower.remove_voter(number(id)).await.unwrap();
     follower.remove_voter(number(id)).await.unwrap();
     let (_, next) = net.leader(id, TIMEOUT).await;
@@ -262,7 +266,7 @@ async fn a_leader_hands_over_and_leaves() {
     leader.hand_over(&all).await.unwrap();
     assert!(leader.takes_part(number(id)) && !next.is_out(number(id)));
     next.remove_voter(number(id)).await.unwrap();
-    // openraft updates its metrics shortly after the change.
+    // Poll, because `is_out` reads openraft's metrics, which lag slightly behind the removal.
     let out = async {
         while !next.is_out(number(id)) || next.takes_part(number(id)) {
             tokio::time::sleep(Duration::from_millis(5)).await;
@@ -310,9 +314,11 @@ async fn a_manager_that_lost_its_disk_refuses_to_start() {
         assert!(matches!(refused, Err(StartError::Disk(DiskError::Lost { .. }))), "{case}");
         let _ = std::fs::remove_file(&file);
     }
-    // The failed start created no file that the next start would mistake for a store.
+    // The failed start must not create a database file, because the next start would mistake it for
+    // the lost store.
     assert!(!file.exists());
-    // Under a new number the same machine catches up and votes.
+    // The manager that lost its files must be able to join again under a new voter number, catch up
+    // and vote.
     let (_, leader) = net.leader(2, TIMEOUT).await;
     leader.remove_voter(number(2)).await.unwrap();
     let raft = net.start(4).await;
@@ -348,7 +354,8 @@ async fn a_disk_failure_names_its_path_and_a_restart_recovers() {
     assert!(refused.contains(&name), "{refused}");
 
     std::fs::rename(&away, &log).unwrap();
-    // A caller that still holds the old handle can read it, and does not block the restart.
+    // Keep the old handle, `raft`, across the restart. It must not block the restart, and its store
+    // must stay readable.
     net.stop(1).await;
     let restarted = net.start(1).await;
     until(&restarted, "it leads", |now| now.me_leader).await;

@@ -9,11 +9,13 @@ use super::{
 };
 use crate::Timers;
 
-/// The lowest distance that probes measure when jitter makes a round trip take 240 to 360 ms.
+/// The delay that the nodes are told to allow for. Simulated round trips take 240 to 360 ms, and
+/// this is the lowest value that real probes would report for them.
 const DISTANCE: Duration = Duration::from_millis(250);
 const TIMEOUT: Duration = Duration::from_secs(30);
 
-/// Forms a group of three, and then moves its nodes apart.
+/// Forms a raft group of three, and then adds long-distance latency, jitter and loss between its
+/// nodes.
 async fn far_apart(name: &str) -> Net {
     let net = Net::with_timers(name, 3, 1000, Timers::default()).await;
     net.nodes().iter().for_each(|(_, raft)| raft.set_distance(DISTANCE));
@@ -21,7 +23,7 @@ async fn far_apart(name: &str) -> Net {
     net
 }
 
-/// Simulates `MESH_SIM_HOURS` hours, or one.
+/// Simulates one hour, unless `MESH_SIM_HOURS` sets another number of hours.
 #[tokio::test]
 async fn far_managers_keep_their_leader_for_hours() {
     let hours: u64 = std::env::var("MESH_SIM_HOURS").map_or(1, |hours| hours.parse().unwrap());
@@ -32,7 +34,7 @@ async fn far_managers_keep_their_leader_for_hours() {
     net.settled(&[1, 2, 3]).await;
     let term = leader.leadership().borrow().term;
     time.skip(Duration::from_secs(hours * 3600)).await;
-    // An election would have raised the term.
+    // The term must be unchanged on every node, which proves that there was no election.
     write(&leader, 2).await.unwrap();
     for (id, raft) in net.nodes() {
         until(&raft, "a quorum", |now| now.has_quorum).await;
@@ -54,8 +56,8 @@ async fn far_managers_serve_and_replace_a_dead_leader() {
     assert_eq!(follower.writes().len(), 2);
 }
 
-/// Followers have shorter timeouts than their leader if they run an older release, or have not
-/// measured round-trip times yet.
+/// Only the leader lengthens its timeouts, and its followers must still not start an election. This
+/// happens if the followers run an older release, or have not measured round-trip times yet.
 #[tokio::test]
 async fn a_leader_with_long_timeouts_keeps_followers_with_short_ones() {
     let time = Simulated::start();

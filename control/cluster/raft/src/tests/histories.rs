@@ -1,11 +1,13 @@
 //! Aim: under any faults between managers, the clients of all managers see one store. Their
 //! histories are linearizable, and no acknowledged write is lost.
 //!
-//! Method: groups run in this process, with clients on all nodes. For a few seconds the test
+//! Method: raft groups run in this process, with clients on all nodes. For a few seconds the test
 //! injects kills, restarts, partitions (also one-way), loss and delay, and removes and re-adds
 //! voters. All choices come from a seed, but thread interleaving does not, so a failed seed may
-//! need several runs to fail again. Each seed has three registers: the two join secrets are written
-//! unconditionally, and a node's label by compare-and-swap.
+//! need several runs to fail again.
+//!
+//! The clients use three values in the store as registers. They overwrite the secrets of the two
+//! join tokens unconditionally, and update a node's label by compare-and-swap.
 
 use std::{
     collections::BTreeSet,
@@ -35,17 +37,18 @@ use crate::{ProposeError, Raft, Timers};
 
 /// The default seeds. `MESH_RAFT_SEEDS=7` or `MESH_RAFT_SEEDS=0-99` selects others.
 const SEEDS: std::ops::Range<u64> = 0..20;
-/// The number of groups that run concurrently.
+/// The number of seeds that run concurrently, each with its own raft group.
 const AT_ONCE: usize = 10;
 /// How long faults are injected.
 const FAULT_DURATION: Duration = Duration::from_secs(4);
 const CLIENTS: u64 = 5;
-/// How long a healed group may take to serve on all nodes again, on a busy machine.
+/// After the faults end, every node must serve requests again within this time, even on a busy
+/// machine.
 const RECOVERY: Duration = Duration::from_secs(60);
 const LABEL: &str = "register";
 
-/// Somewhat shorter than the default timers. Much shorter ones would only test the machine: no
-/// election completes if threads wait longer for a CPU than voters wait for their leader.
+/// Somewhat shorter than the default timers. With much shorter ones, no election would complete on
+/// a busy machine, because threads would wait for a CPU for longer than the election timeout.
 const TIMERS: Timers = Timers {
     heartbeat: Duration::from_millis(100),
     election_min: Duration::from_millis(250),
@@ -97,7 +100,8 @@ fn init() -> Command {
     }))
 }
 
-/// The recorded history of each register.
+/// The recorded operations on each value under test: the worker join secret, the manager join
+/// secret and a node's label.
 #[derive(Debug, Default)]
 struct Histories {
     worker: Recorder<u64>,
@@ -167,11 +171,12 @@ impl Histories {
         }
     }
 
-    /// Reads the label, and replaces it unless it has changed since. A stale read is harmless,
-    /// because the store then rejects the write for its outdated version.
+    /// Performs a compare-and-swap on the node's label. A stale read is harmless, because the write
+    /// then has an outdated version and the store rejects it.
     async fn swap(&self, raft: &Raft) {
         let seen = |store: &Store| Some((label(store)?, store.nodes.get(&NODE)?.meta.version));
-        // A node that has just started has a stale or empty store.
+        // Skip the swap if the label is missing. That happens on a node that has just started,
+        // whose store is still stale or empty.
         let Some((from, version)) = raft.read(seen) else { return };
         let to = self.fresh();
         let spec = NodeSpec {
@@ -242,7 +247,8 @@ async fn inject_fault(net: &Net, size: u64, rng: &mut SeededRng) {
             }
         }
         5..=6 => net.heal(),
-        // A majority may be dead at once, as long as the disks survive.
+        // This may stop a majority of the nodes. No write may be lost even then, because their
+        // disks survive.
         7..=8 if alive.len() > 1 => net.stop(victim).await,
         10 => retire(net, victim).await,
         9 => {
@@ -257,8 +263,8 @@ async fn inject_fault(net: &Net, size: u64, rng: &mut SeededRng) {
     }
 }
 
-/// Removes a voter and adds it again, if a quorum agrees in time. The end of the run restores any
-/// voter that is still missing.
+/// Removes a voter and adds it again. Either step may time out while faults are active, so `run`
+/// re-adds any missing voter at the end.
 async fn retire(net: &Net, id: u64) {
     let Some((_, other)) = net.nodes().into_iter().find(|(other, _)| *other != id) else { return };
     let time_limit = Duration::from_secs(1);
@@ -303,10 +309,11 @@ async fn run(seed: u64) -> Result<usize, String> {
     for id in (1..=size).filter(|id| !alive.contains(id)) {
         net.start(id).await;
     }
-    // The clients keep running during the recovery, which ends when every node votes and serves.
+    // Wait until every node is a voter again and serves reads. The clients keep running meanwhile.
     let deadline = Instant::now() + RECOVERY;
     for id in 1..=size {
-        // A node that is not a voter knows no leader, so ask the other nodes in turn.
+        // A removed node knows no leader and cannot add itself, so ask the other nodes in turn to
+        // add it.
         let mut peers = (1..=size).cycle().filter(|other| *other != id);
         while let Some(other) = peers.next()
             && net.node(other).add_voter(number(id), address(id)).await.is_err()

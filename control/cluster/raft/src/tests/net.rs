@@ -59,15 +59,16 @@ struct Links {
     nodes: BTreeMap<u64, Raft>,
     /// The directed links (from, to) that drop all messages.
     cut: BTreeSet<(u64, u64)>,
-    /// The number of responses to forwarded writes that are still to be dropped.
+    /// The network drops the responses to this many further forwarded writes.
     lose_answers: u32,
     /// The loss and delay on all links.
     impairment: Option<Impairment>,
     tcp: Option<Tcp>,
 }
 
-/// Links that carry TCP. They lose no message, but a lost segment delays its message, and all that
-/// follow it, by a retransmission timeout that doubles with each further loss.
+/// Simulates TCP between the nodes, so no message is lost. Instead, a lost segment delays its
+/// message and all later ones by a retransmission timeout. That timeout doubles with each further
+/// loss.
 pub(crate) struct Tcp {
     min_delay: Duration,
     jitter: Duration,
@@ -154,9 +155,9 @@ impl Links {
     }
 }
 
-/// Simulates a call over a cut link, which hangs instead of failing at once. It ends when the
-/// caller's timeout expires or the transport's keep-alive breaks the connection. The keep-alive
-/// comes first for a snapshot, whose timeout is 15 s.
+/// Simulates a call over a cut link, which hangs instead of failing at once. The call fails when
+/// its timeout expires. If the timeout is long, such as a snapshot's 15 s, the transport's
+/// keep-alive breaks the connection first.
 async fn silence(timeout: Duration) -> TransportError {
     let keep_alive = Duration::from_secs(2);
     sleep(timeout.min(keep_alive)).await;
@@ -222,8 +223,9 @@ impl Net {
         Self::new(TempDir::new(name), snapshot_entries, Timers::default()).form(n).await
     }
 
-    /// Like `group`, but with other timers, and on a memory file system if there is one. A process
-    /// that dies loses none of its writes, so syncing to a real disk would only add time.
+    /// Starts a group of `n` voters with the given timers. Their files are on a memory file system
+    /// if there is one: the tests simulate only process crashes, which lose no writes, so syncing
+    /// to a real disk would only add time.
     pub(crate) async fn with_timers(
         name: &str,
         n: u64,
@@ -254,7 +256,8 @@ impl Net {
         let mut config = RaftConfig::new(dir, number(id), address(id), [9; 32]);
         config.snapshot_entries = self.snapshot_entries;
         config.timers = self.timers;
-        // A restarted node must find its earlier state.
+        // If the directory exists, this is a restart, which must fail if the node's files are
+        // missing.
         config.resume = config.dir.exists();
         config
     }

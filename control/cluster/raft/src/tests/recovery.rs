@@ -1,4 +1,5 @@
-//! Aim: a surviving node forms a new group, at whichever step a crash interrupts the recovery.
+//! Aim: after the quorum is lost, a surviving node can form a new raft group, even if a crash
+//! interrupts any step of that recovery.
 
 use std::fs;
 
@@ -16,7 +17,8 @@ async fn a_survivor_keeps_its_whole_log_and_grows_a_new_group() {
         net.stop(id).await;
     }
     let (old, new) = (net.config(1), net.config(7));
-    // A power cut loses the commit index.
+    // Delete the saved commit index, as a power cut might. `salvage` must still recover every
+    // acknowledged write.
     fs::remove_file(old.dir.join("committed")).unwrap();
     let mut store = salvage(&old).await.unwrap();
     let salvaged = store.revision;

@@ -1,5 +1,5 @@
-//! The time of the tests. It is real, unless a test on a single-threaded runtime has started
-//! [`Simulated`] time, which jumps from one timer to the next.
+//! The clock that the tests use. By default it shows the real time. A test on a single-threaded
+//! runtime can switch to [`Simulated`] time, which jumps from one timer to the next.
 
 use std::{
     cell::RefCell,
@@ -48,7 +48,7 @@ pub(crate) fn sleep(duration: Duration) -> impl Future<Output = ()> + Send + 'st
     simulated.map_or_else(|| Either::Right(tokio::time::sleep(duration)), Either::Left)
 }
 
-/// Simulates the time of this thread until it is dropped.
+/// While this guard exists, the current thread uses simulated time.
 pub(crate) struct Simulated(JoinHandle<()>);
 
 impl Simulated {

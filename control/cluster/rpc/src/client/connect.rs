@@ -1,4 +1,5 @@
-//! Opens a connection over the first of a peer's paths that works.
+//! Connects to a peer in the first way that works: at its public address, at its private address,
+//! or through an RPC tunnel.
 
 use std::{
     net::{IpAddr, SocketAddr},
@@ -22,13 +23,14 @@ use tokio_rustls::TlsConnector;
 use super::{Body, Key, RpcClient};
 use crate::{directory::Path, tunnel::TunnelCall};
 
-/// Limits a connection attempt, because packets to or from a peer may be dropped silently.
+/// The timeout of a connection attempt. Without it, an attempt would hang if packets to or from the
+/// peer are dropped silently.
 pub(super) const CONNECT_TIMEOUT: Duration = Duration::from_secs(3);
-/// If a path has neither worked nor failed after this time, the next one is tried in parallel, as
-/// in Happy Eyeballs (RFC 8305).
+/// If a connection attempt is still pending after this time, the peer's next address or RPC tunnel
+/// is tried in parallel, as in Happy Eyeballs (RFC 8305).
 const HEAD_START: Duration = Duration::from_millis(400);
-/// The TCP maximum segment size in both directions (the base size of RFC 4821). A node behind a
-/// link that drops large packets must stay reachable, at least to report that problem.
+/// The TCP maximum segment size in both directions (the base size of RFC 4821). It is small so that
+/// a node stays reachable even if its network drops large packets, and can report that problem.
 const TCP_MSS: u32 = 1024;
 /// The interval of pings on a silent connection. They also keep the mappings of NAT routers open.
 const PING_INTERVAL: Duration = Duration::from_secs(2);
@@ -105,7 +107,8 @@ impl RpcClient {
         }
     }
 
-    /// Starts TLS and HTTP/2. The peer must match both the expected identity and `node`.
+    /// Starts TLS and HTTP/2. The peer's certificate must satisfy `expect`. If `node` is given, the
+    /// certificate must also have that node id.
     async fn handshake(
         &self,
         stream: impl AsyncRead + AsyncWrite + Send + Unpin + 'static,

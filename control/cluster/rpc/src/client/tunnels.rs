@@ -20,16 +20,20 @@ use crate::{
     tunnel::{self, Ticket, TunnelCall},
 };
 
-/// The initial and the maximum pause before an outbound-only node reconnects to a manager to wait
-/// for tunnels.
+/// The initial and the maximum delay before reconnecting to a manager. An outbound-only node needs
+/// that connection to learn of incoming tunnels.
 const BACKOFF: (Duration, Duration) = (Duration::from_millis(50), Duration::from_secs(1));
-/// The pause after a manager has answered that this node is not in the cluster.
+/// How long to wait before reconnecting to a manager that has answered that this node is not in the
+/// cluster.
 const PAUSE_WHEN_REMOVED: Duration = Duration::from_secs(60);
-/// The maximum encoded size, in bytes, of the ticket by which a manager announces a waiting caller.
+/// The maximum encoded size of a [`Ticket`], in bytes. A manager sends one to announce each
+/// incoming tunnel.
 const TICKET_LIMIT: usize = 16;
 
-/// The pool key of a tunnel has the manager's id, unlike the keys of sessions and raft. So tunnels
-/// get their own connection, and cannot use up other calls' streams or flow control window.
+/// Returns the connection pool's key for tunnels through `manager`.
+///
+/// Sessions and raft use `Expect::Manager` in their keys. Tunnels therefore get a separate
+/// connection, and cannot use up the HTTP/2 streams or the flow control window of those calls.
 fn key(manager: ManagerAddress) -> super::Key {
     (manager.address, Expect::Node(manager.node))
 }
@@ -49,8 +53,9 @@ impl RpcClient {
         Ok(tunnel::join(outgoing, incoming))
     }
 
-    /// Returns a task that, while this node is outbound-only, stays connected to every manager and
-    /// passes incoming tunnels to `inlet`. The task runs until it is dropped.
+    /// Returns a future that accepts RPC tunnels until it is dropped. While this node is
+    /// outbound-only, the future stays connected to every manager and passes incoming tunnels to
+    /// `inlet`.
     pub fn accept_tunnels(&self, inlet: Inlet) -> impl Future<Output = ()> + Send + use<> {
         let (client, mut directory) = (self.clone(), self.shared.directory.subscribe());
         async move {
@@ -97,8 +102,8 @@ impl RpcClient {
         }
     }
 
-    /// Waits for callers at one manager, which sends a ticket for each. Accepts a tunnel for each
-    /// ticket, until the manager's stream ends.
+    /// Accepts incoming tunnels from one manager, until the manager ends the stream. The manager
+    /// announces each tunnel with a ticket, which this node presents to accept it.
     async fn listen(&self, manager: ManagerAddress, inlet: &Inlet) -> Result<(), CallError> {
         let (_open, body) = frames::bytes();
         let (route, body) = (Route::Tunnel(TunnelCall::Listen), BoxBody::new(body));

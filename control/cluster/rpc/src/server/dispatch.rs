@@ -226,7 +226,8 @@ fn streamed<T: Serialize + Send + Sync + 'static>(
     Response::new(BoxBody::new(body))
 }
 
-/// An unread body, and the remaining body budget of its connection.
+/// A request body that has not been read yet, and the semaphore that limits how many KiB of bodies
+/// its connection may buffer.
 type UnreadBody<'a> = (Incoming, &'a Semaphore);
 
 async fn read((body, bodies): UnreadBody<'_>, route: Route) -> Result<Bytes, RpcError> {

@@ -42,8 +42,8 @@ pub struct Joiner {
 /// caller's certificate and checked the call against its [policy](crate::Route::policy).
 #[async_trait]
 pub trait RpcHandler: Send + Sync + 'static {
-    /// Checks that this node's current state confirms what `standing` requires of the caller, for
-    /// example that the caller is still in the store.
+    /// Checks that the caller currently meets `standing`, for example that it is still in the
+    /// store.
     async fn vouch(&self, from: Subject, standing: Standing) -> Result<(), RpcError>;
 
     /// Whether this address belongs to a node of the cluster. Handshakes from such an address do
@@ -85,7 +85,8 @@ pub trait RpcHandler: Send + Sync + 'static {
         output: FrameWriter<ExecOutput>,
     );
 
-    /// Signs a node's new key, with the role that the store records.
+    /// Issues a certificate for a node's new key. The certificate gets the node's current role from
+    /// the store.
     async fn renew(&self, from: Subject, request: RenewRequest) -> Result<RenewResponse, RpcError>;
 
     /// Sends the output of tasks on this node. The stream ends when the writer is dropped.
@@ -142,7 +143,7 @@ pub trait RpcHandler: Send + Sync + 'static {
         Err(RpcError::new(RpcErrorKind::Unavailable, "this node has no volumes"))
     }
 
-    /// Answers a request from the read-only socket of one of the caller's tasks.
+    /// Answers a request that a task on the calling node sent to its read-only API socket.
     async fn task_api(
         &self,
         _: Subject,

@@ -7,11 +7,12 @@ use std::{
     sync::{Arc, Mutex, PoisonError},
 };
 
-/// Counts the connections of each source or node, so that none can take all slots.
+/// Counts open connections by key, such as a source address or a node, so that one peer cannot use
+/// up the server's capacity.
 #[derive(Debug)]
 pub(super) struct Quotas<K>(Mutex<HashMap<K, usize>>);
 
-/// One counted connection. Dropping it releases the slot.
+/// Counts one connection against its key's quota, until it is dropped.
 pub(super) struct QuotaSlot<K: Eq + Hash + Copy> {
     quotas: Arc<Quotas<K>>,
     key: K,
@@ -45,8 +46,8 @@ impl<K: Eq + Hash + Copy> Drop for QuotaSlot<K> {
     }
 }
 
-/// Returns the key under which limits count a source: an IPv4 address, or an IPv6 /64, which is the
-/// smallest prefix that a site has (RFC 6177).
+/// Returns the key for per-source limits. An IPv4 address is its own key. An IPv6 address is
+/// reduced to its /64, because a site has at least that many addresses to choose from (RFC 6177).
 pub fn source(ip: IpAddr) -> IpAddr {
     match ip.to_canonical() {
         IpAddr::V6(v6) => Ipv6Addr::from_bits(v6.to_bits() & !u128::from(u64::MAX)).into(),

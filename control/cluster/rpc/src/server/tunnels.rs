@@ -29,8 +29,9 @@ use crate::{
 
 /// How long a caller waits for the called node to accept.
 const ACCEPT_TIMEOUT: Duration = Duration::from_millis(2500);
-/// The maximum number of tunnels that one node may open or accept through one manager. Each takes
-/// an HTTP/2 stream, so this is below the connection's stream limit, to leave room for other calls.
+/// The maximum number of tunnels that one node may open or accept through one manager. Each tunnel
+/// takes an HTTP/2 stream. This value is below the connection's stream limit, so that other calls
+/// still get a stream.
 const TUNNELS_PER_NODE: usize = 240;
 /// The maximum number of tunnels through one manager from one node to another. The called node
 /// would refuse further connections from that caller anyway. The limit also keeps one caller from
@@ -41,8 +42,8 @@ const TUNNELS_MAX: usize = 8192;
 
 const _: () = assert!(TUNNELS_PER_NODE < super::STREAMS as usize);
 
-/// The nodes that wait at this manager for incoming tunnels, and the callers whose tunnels have not
-/// been accepted yet.
+/// A manager's state for RPC tunnels: which nodes listen for incoming tunnels, and which callers
+/// still wait to be accepted.
 pub(super) struct Tunnels {
     state: Mutex<State>,
     per_pair: Arc<Quotas<(NodeId, NodeId)>>,
@@ -52,7 +53,7 @@ pub(super) struct Tunnels {
 
 #[derive(Default)]
 struct State {
-    /// The last number that was given to a ticket or to a listener.
+    /// A counter that gives each ticket and each listener a unique number.
     last_number: u64,
     listeners: HashMap<NodeId, Listener>,
     callers: HashMap<(NodeId, Ticket), Caller>,
@@ -70,7 +71,8 @@ struct Caller {
     accepted: oneshot::Sender<RelayedBody>,
 }
 
-/// A tunnel's share of the limits, which is released when both directions have ended.
+/// Counts one tunnel against the limits per pair of nodes, per node and in total. It is dropped
+/// when both directions of the tunnel have ended.
 type Slots = Arc<(QuotaSlot<(NodeId, NodeId)>, [QuotaSlot<NodeId>; 2], QuotaSlot<()>)>;
 
 /// One direction of a tunnel.
@@ -87,12 +89,13 @@ impl Body for RelayedBody {
         mut self: Pin<&mut Self>,
         context: &mut Context<'_>,
     ) -> Poll<Option<Result<Frame<Bytes>, Infallible>>> {
-        // An error just ends the stream. The TLS inside detects that it was cut short.
+        // Treat an error as the end of the stream. The TLS connection inside the tunnel detects the
+        // truncation.
         Pin::new(&mut self.body).poll_frame(context).map(|frame| frame?.ok().map(Ok))
     }
 }
 
-/// When dropped, removes a caller from the table of callers that wait for their tunnels to be
+/// When dropped, removes a pending tunnel from `State::callers`, so that it can no longer be
 /// accepted.
 struct TicketGuard<'a>(&'a Tunnels, (NodeId, Ticket));
 
@@ -132,7 +135,7 @@ impl Tunnels {
         self.state.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
-    /// Answers a call that the policy has allowed.
+    /// Serves a `Listen`, `Open` or `Accept` call. The caller has already been authorized.
     pub(super) async fn serve(
         self: Arc<Self>,
         call: TunnelCall,
@@ -194,7 +197,8 @@ impl Tunnels {
     ) -> Result<RelayedBody, RpcError> {
         let not_connected = || unavailable(format!("node {to} is not connected to the manager"));
         let subject = self.state().listeners.get(&to).ok_or_else(not_connected)?.subject;
-        // The node may have been removed since it began to listen.
+        // Check the target node again. It may have been removed from the cluster since it began to
+        // listen for tunnels.
         handler.vouch(subject, Standing::Stored).await.map_err(unavailable)?;
         let body = RelayedBody { body, slots: self.slots(from, to)? };
         let (accepted, answer) = oneshot::channel();

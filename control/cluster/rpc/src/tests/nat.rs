@@ -20,7 +20,8 @@ fn id(n: u64) -> NodeId {
     NodeId::from_bits(n.into())
 }
 
-/// Managers 1 and 2, and a node that accepts no connections and waits at both for RPC tunnels.
+/// A test cluster with two managers and one outbound-only node. That node listens for RPC tunnels
+/// at both managers.
 struct Site {
     cluster: Cluster,
     managers: Vec<(RpcServer, Arc<Echo>)>,
@@ -77,7 +78,8 @@ impl Site {
 async fn a_tunnel_carries_calls_under_the_callers_own_identity() {
     let site = Site::start().await;
     let (worker, manager) = (site.client(3, Role::Worker), site.client(1, Role::Manager));
-    // The body is larger than every flow control window on the way.
+    // Send a body that is larger than any HTTP/2 flow control window, so that the call succeeds
+    // only if flow control works through the tunnel.
     site.assert_echoes(&worker, (0..5_000_000_u32).map(|n| (n % 251) as u8).collect()).await;
     let (at, expect) = (site.public(), Expect::Node(id(OUTBOUND_ONLY)));
     assert!(is_denied(&call_raw(&worker, at, expect, Route::Stats).await));

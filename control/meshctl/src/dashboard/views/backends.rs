@@ -1,4 +1,5 @@
-//! Where one service's connections go, as in `meshctl service lb`.
+//! How one service's connections are spread over its load-balancing backends, as in `meshctl
+//! service lb`.
 
 use anyhow::Result;
 use mesh_api as api;

@@ -14,7 +14,7 @@ use crate::{
 
 #[derive(Serialize)]
 pub(super) struct Cluster {
-    /// The name of the node whose daemon answers.
+    /// The name of the node that meshctl is connected to.
     node: String,
     /// Empty if the daemon is a worker or the cluster has no quorum. The warnings then say why.
     nodes: Vec<Node>,
@@ -65,7 +65,7 @@ struct Update {
 #[derive(Serialize)]
 struct Warning {
     text: String,
-    /// The id of the affected service, or empty.
+    /// The id of the affected service. Empty if the warning is not about a service.
     service: String,
 }
 

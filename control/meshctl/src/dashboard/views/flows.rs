@@ -40,8 +40,8 @@ struct Flow {
 #[derive(Serialize)]
 #[serde(rename_all = "camelCase")]
 struct Violation {
-    /// The id of the flow's source or destination, whichever has the network policy label that
-    /// forbids the flow.
+    /// The id of the workload whose network policy label forbids the flow. It is either the flow's
+    /// source or its destination.
     owner: String,
     text: String,
     audit: bool,
@@ -65,13 +65,13 @@ pub(super) async fn read(client: &Client) -> Result<Flows> {
             0,
             format!("{FLOWS_MAX} of {total} flows are shown; `meshctl flows` lists all"),
         );
-        // Flows with an end outside the cluster sort last, and so are cut first. Otherwise a port
-        // scan or a crawler could push the flows between services off the page.
+        // Sort flows from or to external addresses last, so that the truncation drops them first.
+        // Otherwise a port scan or a crawler could push the flows between services off the page.
         report.flows.sort_by_key(|flow| {
             let ends = [flow.source.kind, flow.destination.kind];
             let is_allowed = flow.forbidden_by.is_empty();
-            // A forbidden flow that starts inside the cluster is not sorted last, even if its
-            // destination is outside.
+            // If network policy forbids a flow that starts in the cluster, rank it with the
+            // internal flows, even if its destination is external.
             let is_outside = ends[0] == api::FlowPeerKind::Outside
                 || (is_allowed && ends[1] == api::FlowPeerKind::Outside);
             (is_outside, is_allowed, flow.denied == 0, flow.refused == 0, Reverse(flow.connections))

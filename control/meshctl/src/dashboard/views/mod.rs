@@ -1,5 +1,7 @@
-//! The fixed list of views. Each copies named fields into a type of its own, so a field that the
-//! API gains never reaches the page by accident. `page/views.d.ts` has the same types.
+//! The views: the fixed sets of data that the dashboard's page can request.
+//!
+//! Each view copies named fields from the API into its own type, so a new API field never reaches
+//! the page by accident. `page/views.d.ts` declares the same types for the page.
 
 mod backends;
 mod cluster;
@@ -45,7 +47,8 @@ impl View {
         }
     }
 
-    /// The minimum time between two fetches. It is longer for views that call other nodes.
+    /// The minimum time between two fetches of this view. It is longer if the daemon must call
+    /// other nodes to answer.
     pub(super) fn interval(&self) -> Duration {
         Duration::from_secs(match self {
             Self::Cluster | Self::Service(_) | Self::Rules(_) => 2,

@@ -36,7 +36,7 @@ struct Path {
     round_trip_micros: Option<u64>,
     loss_percent: Option<f64>,
     mtu: u32,
-    /// The relay's name, or empty.
+    /// The name of the node that relays this path's packets. Empty if the path is direct.
     relay: String,
 }
 

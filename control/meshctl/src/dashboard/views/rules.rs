@@ -17,8 +17,8 @@ pub(super) struct Rules {
     /// The rules for incoming connections. `None` if all are allowed.
     inbound: Option<Vec<Rule>>,
     outbound: Option<Vec<Rule>>,
-    /// The service's networks that have `mesh.policy=deny`. They deny all of its incoming and
-    /// outgoing connections that no rule allows.
+    /// The service's networks that have the label `mesh.policy=deny`. With such a network, the
+    /// service's incoming and outgoing connections are denied unless a rule allows them.
     closed_by: Vec<String>,
     omitted: usize,
 }
@@ -26,7 +26,7 @@ pub(super) struct Rules {
 #[derive(Serialize)]
 struct Rule {
     text: String,
-    /// Whether the rule refers to services or containers, but matches none that exists.
+    /// Whether the rule selects services or containers, but currently matches none.
     unmatched: bool,
 }
 

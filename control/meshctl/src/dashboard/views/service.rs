@@ -29,7 +29,7 @@ pub(super) struct Details {
 struct Task {
     id: String,
     slot: Option<u64>,
-    /// The id of the task's node, or empty.
+    /// The id of the task's node. Empty if the task has no node yet.
     node: String,
     image: String,
     state: String,
