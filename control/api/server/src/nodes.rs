@@ -87,8 +87,8 @@ pub(super) async fn remove(
 ) -> Result<(), ApiError> {
     let force = params.flag("force");
     let id = read(&node_api, |store| find::node(store, &id).map(|node| node.id))??;
-    // Only a forced removal can cost the quorum: without `force` the store refuses to remove any
-    // manager, with Docker's message.
+    // Only a forced removal can break the quorum. Without `force`, the store itself refuses to
+    // remove a manager.
     if force {
         quorum::check(&node_api, id, Departure::Removal).await?;
     }

@@ -31,7 +31,8 @@ pub(super) async fn list(
         access.check_admin("probe all paths")?;
     }
     let (mut nodes, mut left) = (Vec::new(), BTreeSet::new());
-    // Do not require a quorum: the paths may explain why there is none.
+    // Read the store without requiring a quorum. Users need this report to find out why the quorum
+    // was lost.
     node_api.recall(&mut |store| {
         let down_reason =
             |node: &Node| (node.is_down() && !node.is_cut_off()).then(|| describe_down(node));

@@ -11,15 +11,17 @@ use super::{ApiError, Shared, node_api::Leadership, read};
 /// How a node stops being a manager.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(super) enum Departure {
-    /// The manager takes part in raft until its vote has been removed.
+    /// The node becomes a worker. It keeps taking part in raft until its vote has been removed.
     Demotion,
     /// The node is removed from the cluster. The other managers ignore it at once, but raft still
     /// counts it when it computes the quorum.
     Removal,
 }
 
-/// Probes the managers, and refuses a departure that would lose the quorum. Heartbeats are not
-/// enough, because they show a dead manager as reachable for a moment.
+/// Refuses to demote or remove node `id` if that would break the quorum.
+///
+/// This probes the managers instead of relying on their heartbeats, which still show a manager as
+/// reachable just after it has died.
 pub(super) async fn check(
     node_api: &Shared,
     id: NodeId,
@@ -47,7 +49,8 @@ pub(super) async fn check(
     Err(Rejection::Precondition(refusal(node.name(), &silent, departure)).into())
 }
 
-/// Whether enough managers other than `leaving` answered. `staying` managers remain afterwards.
+/// Whether enough managers answered the probe to form a quorum without `leaving`. `staying` is the
+/// number of managers that would remain.
 fn preserves_quorum(
     probed: &Leadership,
     leaving: NodeNumber,
@@ -105,8 +108,8 @@ mod tests {
             (3, 3, 2, 1, true, true),
             (3, 2, 2, 2, false, false),
             (3, 2, 2, 3, true, true),
-            // Node 2 does not respond, but must stay: it may only be slow, and the quorum may
-            // depend on it.
+            // Only node 1 responds. Node 2 may be neither demoted nor removed: it may just be slow,
+            // and the quorum may depend on it.
             (3, 1, 2, 2, false, false),
             (4, 4, 3, 1, true, true),
             (4, 3, 3, 1, true, false),

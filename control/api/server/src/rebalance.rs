@@ -21,7 +21,8 @@ use super::{
 
 type RebalanceResponse = Result<Json<Vec<api::Rebalance>>, ApiError>;
 
-/// `POST /mesh/rebalance[?dry-run=1]`: all replicated services that the caller may change.
+/// `POST /mesh/rebalance[?dry-run=1]`: rebalances all replicated services that the caller may
+/// change.
 pub(super) async fn start_all(
     State(node_api): State<Shared>,
     access: Access,
@@ -89,7 +90,8 @@ fn plan(
             }
             Err(Immovable::Mode) => {}
             Err(reason) => rows.push(to_api(store, service, &Moves::new(), reason.to_string())),
-            // An empty plan is stored only to clear the failure of an earlier plan.
+            // Do not store a plan without moves, unless it has to replace an earlier plan and clear
+            // that plan's error.
             Ok(moves) if moves.is_empty() && !store.rebalances.contains_key(&id) => {}
             Ok(moves) => {
                 rows.push(to_api(store, service, &moves, String::new()));

@@ -140,7 +140,8 @@ impl Params {
         )
     }
 
-    /// The object version that an update is based on; `kind` names the object's kind.
+    /// Parses the `version` parameter: the version of the object that the client last read. `kind`,
+    /// such as `service`, is used in the error message.
     pub(super) fn version(&self, kind: &str) -> Result<u64, ApiError> {
         let text = self.text("version");
         text.parse().map_err(|_| {
@@ -210,12 +211,14 @@ impl Filters {
         self.0.get(key)
     }
 
-    /// Whether one of the values passes; true when the key is not filtered.
+    /// Whether any value of the filter `key` satisfies `test`. Also true if the request has no such
+    /// filter.
     pub(super) fn any(&self, key: &str, test: impl Fn(&str) -> bool) -> bool {
         self.values(key).is_none_or(|values| values.iter().any(|value| test(value)))
     }
 
-    /// Applies `label=key` and `label=key=value`. Unlike with other keys, all values must match.
+    /// Whether `labels` satisfies the filters `label=key` and `label=key=value`. Every one must
+    /// match, whereas other filters need only one matching value.
     pub(super) fn labels(&self, key: &str, labels: &BTreeMap<String, String>) -> bool {
         self.values(key).is_none_or(|values| {
             values.iter().all(|wanted| match wanted.split_once('=') {
@@ -225,7 +228,8 @@ impl Filters {
         })
     }
 
-    /// `label!=key` and `label!=key=value`: none may match.
+    /// Whether `labels` has none of the labels that the filters `label!=key` and `label!=key=value`
+    /// exclude.
     pub(super) fn no_labels(&self, key: &str, labels: &BTreeMap<String, String>) -> bool {
         self.values(key).is_none_or(|values| {
             !values.iter().any(|unwanted| match unwanted.split_once('=') {
@@ -235,7 +239,8 @@ impl Filters {
         })
     }
 
-    /// Rejects values of a key that are not in `allowed`. The status is 500, as in Docker.
+    /// Fails if the filter `key` has a value that is not in `allowed`. The status is 500, as in
+    /// Docker.
     pub(super) fn only(&self, key: &str, allowed: &[&str]) -> Result<(), ApiError> {
         let bad = self
             .values(key)

@@ -27,7 +27,8 @@ pub enum Needs {
     /// On a manager, the request first waits until the store has every acknowledged write. On other
     /// nodes the handler runs at once.
     Store,
-    /// A manager with a quorum and a current store.
+    /// The node must be a manager with a quorum. The request waits until the node's store is up to
+    /// date.
     Manager,
 }
 
@@ -109,7 +110,8 @@ fn table() -> Vec<Row> {
         row(GET, "/nodes/{id}", Viewer, (Manager, 0), nodes::inspect),
         row(DELETE, "/nodes/{id}", Admin, (Manager, 0), nodes::remove),
         row(POST, "/nodes/{id}/update", Admin, (Manager, JSON), nodes::update),
-        // Every node has local networks. A request for one of them needs no quorum.
+        // These routes do not require a manager, because every node has local networks. A request
+        // for a local network needs no quorum.
         row(GET, "/networks", Viewer, (Store, 0), networks::list),
         row(POST, "/networks/create", Deployer, (Nothing, JSON), networks::create),
         row(POST, "/networks/prune", Admin, (Store, 0), networks::prune),
@@ -136,7 +138,7 @@ fn table() -> Vec<Row> {
         row(GET, "/tasks", Viewer, (Manager, 0), tasks::list),
         row(GET, "/tasks/{id}", Viewer, (Manager, 0), tasks::inspect),
         row(GET, "/tasks/{id}/logs", Deployer, (Manager, 0), logs::task),
-        // A node shows its own containers without a manager.
+        // Each node lists its own containers, so this route needs no manager.
         row(GET, "/containers/json", Admin, (Nothing, 0), containers::list),
         row(POST, "/containers/create", Admin, (Nothing, JSON), containers::create),
         row(GET, "/containers/{id}/json", Admin, (Nothing, 0), containers::inspect),
@@ -232,7 +234,8 @@ fn table() -> Vec<Row> {
         row(POST, "/mesh/users/{id}/issue", Admin, (Manager, JSON), users::issue),
         row(GET, "/mesh/self", Viewer, (Manager, 0), users::inspect_self),
         row(POST, "/mesh/self/renew", Viewer, (Manager, JSON), users::renew),
-        // A manager without a quorum can be backed up too. The restore handler reads its own body.
+        // Backup requires nothing of the node, so that it also works without a quorum. Restore
+        // needs no body limit here, because its handler reads the body itself.
         row(GET, "/mesh/swarm/backup", Admin, (Nothing, 0), backup::create),
         row(POST, "/mesh/swarm/restore", Admin, (Nothing, 0), backup::restore),
     ]
@@ -250,8 +253,8 @@ pub(super) fn router(node_api: &Shared) -> Router<Shared> {
     })
 }
 
-/// Escapes the slashes in a name, as in `/containers/a/b/json`. No route matches such a path, but
-/// the client should get the usual error for an unknown name.
+/// Escapes the slashes in an object's name, such as `a/b` in `/containers/a/b/json`. Otherwise no
+/// route would match, and the client would not get the usual error for an unknown object.
 pub(super) fn escape_slashes_in_name(mut request: Request) -> Request {
     let (method, uri) = (request.method().as_str(), request.uri());
     let escaped = |rule: Rule| {
@@ -270,8 +273,8 @@ pub(super) fn escape_slashes_in_name(mut request: Request) -> Request {
     request
 }
 
-/// Runs the handler if the request meets its route's requirements. The audit trail sees the request
-/// either way.
+/// Runs the handler if the request meets its route's requirements. Both accepted and refused
+/// requests are passed to the audit trail.
 async fn guard(
     State((node_api, rule)): State<(Shared, Rule)>,
     mut request: Request,

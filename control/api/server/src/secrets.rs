@@ -23,7 +23,7 @@ use super::{
     wait_while,
 };
 
-/// How long the removal of a secret or config waits for the service update that replaces it.
+/// How long the removal of a secret or config waits for a service update to finish replacing it.
 ///
 /// Clients consider an update done once its tasks run. But for a moment longer the update can still
 /// be rolled back, which would need the old secret or config.

@@ -74,9 +74,10 @@ pub(super) async fn inspect(
     })?
 }
 
-/// The current warnings about a service's spec, or none if the store cannot be read. `joined` lists
-/// the networks that the service was already on; warnings about their overlapping subnets are left
-/// out.
+/// The current warnings about a service's spec. The list is empty if the store cannot be read.
+///
+/// `joined` lists the networks that the service was on before this request. Overlapping subnets are
+/// not reported again for those networks.
 fn standing_warnings(node_api: &Shared, id: ServiceId, joined: &[NetworkId]) -> Vec<String> {
     let found = read(node_api, |store| {
         let service = store.services.get(&id)?;
@@ -112,7 +113,8 @@ fn authorize(
             let known = credentials(headers)? != Credentials::Anonymous;
             input.to_str().ok().filter(|_| known).map(|input| RegistryAuth(input.to_owned()))
         }
-        // Credentials are kept only for the registry that they were given for.
+        // The client sent no credentials. Keep the stored ones only if the image still comes from
+        // the same registry.
         _ => before
             .filter(|before| registry(before) == registry(spec))
             .and_then(|before| before.task.container.registry_auth.clone()),
@@ -134,8 +136,10 @@ fn refuse_name_or_mode_change(spec: &ServiceSpec, before: &ServiceSpec) -> Resul
     Err(ApiError::new(StatusCode::NOT_IMPLEMENTED, message))
 }
 
-/// Keeps the stored task spec if the client's template is unchanged, even if an older release
-/// interpreted that template differently. So scaling a service does not replace its running tasks.
+/// Keeps the stored task spec if the client sent an unchanged `TaskTemplate`.
+///
+/// An older release may have converted the same template to a different task spec. Without this
+/// function, merely scaling such a service would replace its running tasks.
 fn preserve_task_spec(spec: &mut ServiceSpec, before: &ServiceSpec) {
     // Keep the stored image name if the new one differs only in spelling. The Docker CLI adds
     // `:latest` to the name that it sends back, and drops `docker.io/library/`.
@@ -234,8 +238,9 @@ pub(super) async fn update(
                     previous if from_previous => previous.as_deref(),
                     _ => Some(&service.spec),
                 };
-                // A non-admin keeps the stored registry credentials only if the image's repository
-                // stays the same. They may be an admin's, with access to other repositories too.
+                // When a non-admin changes the image's repository, drop the stored registry
+                // credentials. They may belong to an admin, and give access to repositories that
+                // the caller must not pull from.
                 let before = before.filter(|it| access.is_admin() || share_repository(it, &spec));
                 preserve_task_spec(&mut spec, &service.spec);
                 volumes::inherit(&mut spec, &service.spec);

@@ -53,9 +53,10 @@ pub(super) async fn init(
     Ok(Json(node.to_string()))
 }
 
-/// Creates the cluster with a generated root certificate, then rotates to the external CAs' root at
-/// once. This tests the external CAs as any rotation does. No client has a join token before the
-/// rotation.
+/// Creates a cluster that uses external CAs.
+///
+/// The cluster starts with a generated root certificate and immediately rotates to the external
+/// CAs' root, which also tests those CAs. No client gets a join token before the rotation.
 async fn init_with_external_ca(
     node_api: Shared,
     mut request: InitRequest,
@@ -107,7 +108,8 @@ pub(super) async fn leave(State(node_api): State<Shared>, params: Params) -> Res
     node_api.leave(params.flag("force")).await
 }
 
-/// `POST /swarm/update`: changes settings, and rotates join tokens, the unlock key or the root.
+/// `POST /swarm/update`: changes the cluster's settings, and rotates the join tokens, the unlock
+/// key or the root certificate.
 pub(super) async fn update(
     State(node_api): State<Shared>,
     params: Params,
@@ -122,7 +124,8 @@ pub(super) async fn update(
     }
     let own_root = convert::ca::own_root(&input.ca_config)?;
     let forced = input.ca_config.force_rotate;
-    // Simple clients send an empty spec to rotate tokens. That changes no setting.
+    // Some clients send an empty spec when they only want to rotate the join tokens. Keep all
+    // settings in that case.
     let (locks, mut spec) = if input == api::ClusterSpec::default() {
         (cluster.unlock_key.is_some(), cluster.spec.clone())
     } else {

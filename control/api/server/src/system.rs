@@ -26,8 +26,8 @@ use super::{
     paths, read,
 };
 
-/// The build time in seconds since the Unix epoch, as reproducible builds set it. Other builds
-/// report no build time.
+/// The build time in seconds since the Unix epoch. Only reproducible builds set this variable;
+/// other builds report no build time.
 const BUILD_EPOCH: Option<&str> = option_env!("SOURCE_DATE_EPOCH");
 
 /// `GET` and `HEAD /_ping`.
@@ -101,8 +101,8 @@ fn build_time(seconds: &str) -> Option<String> {
     Some(at.to_string())
 }
 
-/// `GET /info`. A manager includes the cluster. Without a leader the request still succeeds, and
-/// the response has an error in place of the cluster.
+/// `GET /info`. On a manager the response also describes the cluster. If there is no leader, the
+/// request still succeeds, and an error message replaces that description.
 pub(super) async fn info(State(node_api): State<Shared>, access: Access) -> Json<Value> {
     let local = node_api.local();
     let mut swarm = swarm_info(&node_api, &local);
@@ -147,7 +147,8 @@ pub(super) async fn info(State(node_api): State<Shared>, access: Access) -> Json
         balancer: engine.ipvs_netns.as_deref().map(mesh_api::BalancerInfo::ipvs),
         swarm,
     };
-    // The remaining fields that clients expect of any engine. Many are constant here.
+    // Add the remaining fields that clients expect from a Docker daemon. Many are constants in
+    // mesh.
     let mut full = json!({
         "ContainersPaused": paused, "ContainersStopped": containers - running - paused,
         "Images": node_api.images().list().len(), "Driver": DRIVER,
@@ -158,7 +159,7 @@ pub(super) async fn info(State(node_api): State<Shared>, access: Access) -> Json
         },
         "OSVersion": engine.os_version, "ExperimentalBuild": false,
         "IndexServerAddress": "https://index.docker.io/v1/",
-        // Containers keep running without their daemon.
+        // Containers keep running while the daemon is down.
         "LiveRestoreEnabled": true,
         "MemoryLimit": memory, "SwapLimit": memory, "CpuCfsPeriod": cpu, "CpuCfsQuota": cpu,
         "CPUShares": cpu, "CPUSet": engine.has_cpusets, "PidsLimit": pids, "IPv4Forwarding": true,

@@ -9,7 +9,8 @@ use serde_json::{Value, json};
 
 use super::{ApiError, Shared, containers::find};
 
-/// Returns the Docker command that sends this request, and the alternative to it.
+/// For the path of an unsupported request, returns the Docker command that sends it and advice on
+/// what to use instead.
 fn reason(path: &str) -> (&'static str, &'static str) {
     let mut parts = path.split('/').skip(1);
     match (parts.next(), parts.nth(1)) {
@@ -45,7 +46,7 @@ pub(super) async fn refuse_for_container(
     find(&node_api, &id).await.err().unwrap_or_else(|| refusal(&uri))
 }
 
-/// Refuses any other unsupported operation.
+/// Refuses an unsupported operation that does not refer to a container.
 pub(super) async fn refuse(uri: Uri) -> ApiError {
     refusal(&uri)
 }

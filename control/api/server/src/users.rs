@@ -28,7 +28,8 @@ const LIFETIME_MAX: Duration = Duration::from_secs(90 * 24 * 3600);
 /// are in whole seconds.
 const LIFETIME_MIN: Duration = Duration::from_secs(1);
 
-/// Signs users' certificates. A certificate identifies nobody until the store lists it.
+/// Signs users' certificates. A signed certificate authenticates its user only once it is recorded
+/// in the store.
 pub trait Issuer: Send + Sync {
     /// Issues a certificate for the key of a signing request (PEM).
     ///
@@ -42,8 +43,10 @@ pub trait Issuer: Send + Sync {
         lifetime: Duration,
     ) -> Result<UserCertificate, ApiError>;
 
-    /// Renews `held`, the user's current certificate in PEM. Returns the digest of `held`, and the
-    /// certificate to use from now on, which may have been issued before this call.
+    /// Renews `held`, the user's current certificate in PEM.
+    ///
+    /// Returns the digest of `held` and the certificate to use from now on. That certificate is not
+    /// always new: it may have been issued before this call.
     ///
     /// # Errors
     /// 400 if `held` is not a valid certificate of this user.
@@ -54,7 +57,8 @@ pub trait Issuer: Send + Sync {
         held: &str,
     ) -> Result<([u8; 32], UserCertificate), ApiError>;
 
-    /// Where clients find this manager, as `HOST:PORT`, and whether it listens there.
+    /// Returns the `HOST:PORT` of this manager's remote API, and whether the manager is listening
+    /// on it.
     fn endpoint(&self) -> (String, bool);
 }
 

@@ -101,7 +101,8 @@ pub(super) async fn inspect(
     Ok(Json(to_api(with_disk(&node_api, move |volumes| volumes.get(&name)).await?)))
 }
 
-/// `GET /mesh/volume/{name}/nodes`: queries all nodes concurrently.
+/// `GET /mesh/volume/{name}/nodes`: lists the nodes that have the volume. All nodes are queried
+/// concurrently.
 pub(super) async fn nodes(
     State(node_api): State<Shared>,
     Path(name): Path<String>,

@@ -24,9 +24,10 @@ use super::{
 
 /// Lists the cluster's warnings, or only this node's if the store cannot be read.
 ///
-/// With `service`, lists the warnings of that service and of the nodes that run its tasks. With
-/// `network`, lists what that network's subnet overlaps. This works at once for a new network,
-/// whereas the nodes take some seconds to report an overlap.
+/// The parameter `service` selects the warnings of that service and of the nodes that run its
+/// tasks. The parameter `network` lists the subnets that overlap that network's subnet. That list
+/// is available as soon as the network exists, whereas the nodes take some seconds to report an
+/// overlap.
 pub(super) async fn list(
     State(node_api): State<Shared>,
     access: Access,
@@ -82,8 +83,8 @@ fn of_service(
     found.retain(|warning| match &warning.service {
         Some((id, _)) => *id == service.id,
         None => {
-            // A lossy path has a single warning for both of its nodes, so keep the warning also if
-            // the service runs on the peer.
+            // Packet loss between two nodes produces one warning, which names the second node as
+            // `peer`. Keep it if the service runs on either node.
             let peer = warning.peer.filter(|_| warning.kind == Kind::PathLoss.name());
             warning.nodes.iter().map(|(node, _)| *node).chain(peer).any(|it| hosts.contains(&it))
         }

@@ -48,12 +48,13 @@ pub struct Attach {
     pub key: AttachmentKey,
     /// The path of the namespace, as the daemon sees it.
     pub netns: PathBuf,
-    /// The container's DNS name on all its networks. The first attached interface sets it.
+    /// The container's DNS name on all its networks. Only the request for the container's first
+    /// interface sets it.
     pub name: String,
     /// Additional DNS names on this network.
     pub aliases: Vec<String>,
-    /// An address of either family, with or without the subnet's prefix length. The cluster chooses
-    /// the addresses that are not given.
+    /// A fixed IPv4 or IPv6 address, with or without the subnet's prefix length. The cluster
+    /// allocates any address that the request omits.
     pub address: Option<String>,
     /// The IPv6 address, if `address` is IPv4.
     #[serde(skip_serializing_if = "Option::is_none")]
@@ -64,7 +65,7 @@ pub struct Attach {
     pub service: Option<String>,
     /// The ports of this node that are forwarded to the container.
     pub ports: Vec<PortSpec>,
-    /// The node's addresses and links that `ports` are bound to.
+    /// The host addresses and interfaces that `ports` are bound to.
     #[serde(skip_serializing_if = "Bindings::is_empty")]
     pub bindings: Bindings,
     /// The DNS servers for names outside the cluster. They replace the node's servers.
@@ -81,18 +82,20 @@ pub struct Attached {
     pub netns: PathBuf,
     /// The address with its prefix length. It is IPv4 unless the network has no IPv4.
     pub address: String,
-    /// The second address, on a dual-stack network.
+    /// The IPv6 address, if the network is dual-stack.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub address6: Option<String>,
     /// The MAC address.
     pub mac: String,
-    /// The MTU; 0 in lists.
+    /// The interface's MTU. It is 0 in the response to a list request.
     pub mtu: u32,
 }
 
-/// Returns the directory of pending detaches for the daemon at `socket`. If the daemon is down, a
-/// client writes each [`AttachmentKey`] to a `*.json` file there. The daemon detaches those
-/// interfaces before it attaches any other.
+/// Returns the directory in which clients queue detach requests while the daemon at `socket` is
+/// down.
+///
+/// Each request is an [`AttachmentKey`] in a `*.json` file. The daemon detaches those interfaces
+/// before it attaches any other.
 #[must_use]
 pub fn pending_detaches(socket: &Path) -> PathBuf {
     socket.with_added_extension("detach")

@@ -13,9 +13,9 @@ use crate::UncountedNode;
 pub struct Audit {
     /// The records, oldest first.
     pub records: Vec<AuditRecord>,
-    /// Whether older records match too.
+    /// Whether older records also match the query, but were left out.
     pub more: bool,
-    /// The node is not a manager, so it shows only its own records.
+    /// Whether the records are only the responding node's own, because that node is not a manager.
     pub local_only: bool,
     /// The nodes whose records are missing.
     pub missing: Vec<UncountedNode>,

@@ -2,7 +2,7 @@
 
 use serde::{Deserialize, Serialize};
 
-/// The bounds that are in effect, and the last decision.
+/// A service's current replica limits, and the autoscaler's last decision.
 #[derive(Debug, Clone, PartialEq, Eq, Default, Serialize, Deserialize)]
 #[serde(rename_all = "PascalCase", default)]
 pub struct AutoscaleStatus {

@@ -1,4 +1,4 @@
-//! `GET /mesh/service/{id}/lb`: where the flows of a service go.
+//! `GET /mesh/service/{id}/lb`: how a service's flows are distributed over its backends.
 
 use serde::{Deserialize, Serialize};
 
@@ -13,16 +13,17 @@ pub struct ServiceBalancing {
     pub service_id: String,
     /// The service's name.
     pub name: String,
-    /// The long name of the algorithm that chooses a new flow's backend.
+    /// The unabbreviated name of the algorithm that chooses a new flow's backend.
     pub algorithm: String,
-    /// `client-ip` if clients keep their backends, otherwise empty.
+    /// `client-ip` if each client address sticks to one backend, otherwise empty.
     #[serde(skip_serializing_if = "is_default")]
     pub affinity: String,
-    /// How long a client without new connections keeps its backend, in nanoseconds.
+    /// How long a client sticks to its backend after its last new connection, in nanoseconds.
     #[serde(skip_serializing_if = "is_default")]
     pub affinity_timeout: u64,
-    /// Which backends a node prefers: its own (`node`), or those on nodes with the same value of a
-    /// label (`label:KEY`). Empty if there is no preference.
+    /// Which backends a node's load balancer prefers. `node` means backends on the same node.
+    /// `label:KEY` means backends on nodes that share its value of that label. Empty means no
+    /// preference.
     #[serde(skip_serializing_if = "is_default")]
     pub prefer: String,
     /// The service's tasks in slot order, then the attached containers that are its backends.
@@ -33,20 +34,21 @@ pub struct ServiceBalancing {
     pub warnings: Vec<String>,
 }
 
-/// A task or an attachment behind a service.
+/// A task or an attached container that receives a service's traffic.
 #[derive(Debug, Clone, PartialEq, Default, Serialize, Deserialize)]
 #[serde(rename_all = "PascalCase", default)]
 pub struct Backend {
     /// The id of the task or attachment.
     #[serde(rename = "ID")]
     pub id: String,
-    /// The name by which weights refer to the backend, such as `web.2`.
+    /// The backend's name as used in the label `mesh.lb-weight`, such as `web.2`.
     pub name: String,
     /// `task` or `attachment`.
     pub kind: String,
     /// The name of the backend's node.
     pub node: String,
-    /// The addresses on the service's networks, or on the ingress network if it has no others.
+    /// The backend's addresses on the service's networks. The ingress network is included only if
+    /// the service has no other.
     pub addresses: Vec<String>,
     /// `starting`, `active`, `draining` or `unreachable`.
     pub state: String,
@@ -69,7 +71,7 @@ pub struct Backend {
 pub struct UncountedNode {
     /// The node's name.
     pub node: String,
-    /// The node runs a release that does not keep these counts.
+    /// Whether the node's release is too old to provide the requested data.
     pub too_old: bool,
     /// Why the flows are not counted, as a sentence.
     pub reason: String,

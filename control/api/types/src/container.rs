@@ -24,7 +24,7 @@ pub struct ContainerSummary {
     pub ports: Vec<ContainerPort>,
     #[serde(skip_serializing_if = "Option::is_none")]
     pub size_rw: Option<u64>,
-    /// The size including the image.
+    /// The size of the container's files including its image, in bytes.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub size_root_fs: Option<u64>,
     pub labels: Map,
@@ -32,7 +32,7 @@ pub struct ContainerSummary {
     pub state: String,
     /// A human-readable status, such as `Up 5 seconds`.
     pub status: String,
-    /// Has the key `NetworkMode`.
+    /// The container's network mode, under the key `NetworkMode`.
     pub host_config: Map,
     pub network_settings: SummaryNetworks,
     pub mounts: Vec<MountPoint>,
@@ -142,7 +142,7 @@ pub struct Container {
     pub host_config: HostConfig,
     #[serde(skip_serializing_if = "Option::is_none")]
     pub size_rw: Option<u64>,
-    /// The size including the image.
+    /// The size of the container's files including its image, in bytes.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub size_root_fs: Option<u64>,
     pub mounts: Vec<MountPoint>,
@@ -200,8 +200,8 @@ pub struct HealthTest {
 #[allow(missing_docs, reason = "the Engine API's own fields")]
 pub struct HostConfig {
     pub network_mode: String,
-    /// Has the key `Name`. As in Docker, it is always `no` for tasks, because their service
-    /// replaces them.
+    /// The restart policy, under the key `Name`. As in Docker, it is always `no` for a task,
+    /// because its service replaces it instead of restarting it.
     pub restart_policy: Map,
     pub auto_remove: bool,
     pub log_config: LogConfig,
@@ -214,7 +214,7 @@ pub struct HostConfig {
     pub dns: Vec<String>,
     pub dns_options: Vec<String>,
     pub dns_search: Vec<String>,
-    /// `NAME:ADDRESS`.
+    /// Extra entries for `/etc/hosts`, each as `NAME:ADDRESS`.
     pub extra_hosts: Vec<String>,
     pub group_add: Vec<String>,
     pub init: bool,
@@ -279,7 +279,8 @@ pub struct NetworkSettings {
     #[serde(rename = "SandboxID")]
     pub sandbox_id: String,
     pub sandbox_key: String,
-    /// The node's ports (`mode=host`) for each container port, keyed like `80/tcp`.
+    /// Maps each container port, such as `80/tcp`, to the host ports (`mode=host`) that forward to
+    /// it.
     pub ports: BTreeMap<String, Option<Vec<Map>>>,
     pub networks: BTreeMap<String, EndpointSettings>,
 }
@@ -401,11 +402,11 @@ pub struct TaskStats {
     pub error: String,
     /// CPU time, in percent of one CPU.
     pub cpu_percent: f64,
-    /// The CPU limit in CPUs, or 0 without a limit; `None` if the manager's release is too old to
-    /// report it (1 or 2).
+    /// The CPU limit in CPUs, or 0 without a limit. It is `None` if the manager runs release 1 or
+    /// 2, which do not report it.
     pub cpu_limit: Option<f64>,
-    /// The share of scheduler periods in which the task was paused at its CPU limit, in percent;
-    /// `None` without a limit, or if the task's node runs release 1 or 2.
+    /// The percentage of CPU scheduler periods in which the task was throttled. It is `None` if the
+    /// task has no CPU limit, or if its node runs release 1 or 2.
     pub throttled_percent: Option<f64>,
     /// How long the task has been paused at its CPU limit since its start, summed over CPUs, in
     /// nanoseconds. It is `None` if `ThrottledPercent` is `None`.
@@ -418,6 +419,6 @@ pub struct TaskStats {
     pub received_bytes: u64,
     /// Bytes sent.
     pub sent_bytes: u64,
-    /// Processes and threads.
+    /// The number of processes and threads.
     pub pids: u64,
 }

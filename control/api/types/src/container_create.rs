@@ -17,7 +17,7 @@ pub struct ContainerCreate {
     pub attach_stdin: bool,
     pub attach_stdout: bool,
     pub attach_stderr: bool,
-    /// Keyed like `80/tcp`. The values are empty.
+    /// The exposed ports, as keys like `80/tcp`. The values are empty objects.
     #[serde(skip_serializing_if = "is_default")]
     pub exposed_ports: BTreeMap<String, Map>,
     pub tty: bool,
@@ -41,7 +41,8 @@ pub struct ContainerCreate {
     pub mac_address: String,
     pub labels: Map,
     pub stop_signal: String,
-    /// In seconds. A negative value means no limit.
+    /// How long the container may take to stop before it is killed, in seconds. A negative value
+    /// means no limit.
     #[serde(skip_serializing_if = "is_default")]
     pub stop_timeout: Option<i64>,
     pub host_config: HostSettings,
@@ -71,9 +72,9 @@ pub struct HostSettings {
     pub dns: Vec<String>,
     pub dns_options: Vec<String>,
     pub dns_search: Vec<String>,
-    /// `NAME:ADDRESS`.
+    /// Extra entries for `/etc/hosts`, each as `NAME:ADDRESS`.
     pub extra_hosts: Vec<String>,
-    /// `CONTAINER[:ALIAS]`.
+    /// The values of `--link`, each as `CONTAINER[:ALIAS]`.
     pub links: Option<Vec<String>>,
     /// `SOURCE:TARGET[:OPTIONS]`.
     pub binds: Vec<String>,
@@ -123,7 +124,7 @@ pub struct HostSettings {
     pub oom_kill_disable: bool,
 }
 
-/// When a container that has exited starts again.
+/// The restart policy of a standalone container.
 #[derive(Debug, Clone, PartialEq, Eq, Default, Serialize, Deserialize)]
 #[serde(rename_all = "PascalCase", default)]
 #[allow(missing_docs, reason = "the Engine API's own fields")]
@@ -133,7 +134,7 @@ pub struct ContainerRestart {
     pub maximum_retry_count: u32,
 }
 
-/// Where a port is published.
+/// The host address and port on which a container's port is published.
 #[derive(Debug, Clone, PartialEq, Eq, Default, Serialize, Deserialize)]
 #[serde(rename_all = "PascalCase", default)]
 #[allow(missing_docs, reason = "the Engine API's own fields")]
@@ -153,13 +154,13 @@ pub struct DeviceMapping {
     pub cgroup_permissions: String,
 }
 
-/// `--gpus`, or devices by their CDI names.
+/// A request for GPUs (`--gpus`), or for devices by their Container Device Interface (CDI) names.
 #[derive(Debug, Clone, PartialEq, Eq, Default, Serialize, Deserialize)]
 #[serde(rename_all = "PascalCase", default)]
 #[allow(missing_docs, reason = "the Engine API's own fields")]
 pub struct DeviceRequest {
     pub driver: String,
-    /// -1 means all.
+    /// The number of devices, or -1 for all of them.
     pub count: i64,
     #[serde(rename = "DeviceIDs")]
     pub device_ids: Vec<String>,

@@ -146,7 +146,7 @@ pub struct SeccompOptions {
 #[serde(rename_all = "PascalCase", default)]
 #[allow(missing_docs, reason = "the Engine API's own fields")]
 pub struct AppArmorOptions {
-    /// `default`, `disabled`, or `custom`, which is a mesh extension.
+    /// `default`, `disabled` or `custom`. The mode `custom` is a mesh extension.
     #[serde(skip_serializing_if = "is_default")]
     pub mode: String,
     /// For `custom`: the name of a profile that is loaded on the nodes.

@@ -16,7 +16,7 @@ pub struct Finding {
     pub result: Verdict,
     /// What was observed, and what to do about it.
     pub detail: String,
-    /// Whether the check passed, but its detail is worth reading.
+    /// Whether the check passed, but `detail` has information that the user should see.
     #[serde(default, skip_serializing_if = "std::ops::Not::not")]
     pub note: bool,
     /// Whether this result is only a consequence of a failure that another finding reports.

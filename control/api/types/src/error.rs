@@ -7,12 +7,13 @@ use serde::{Deserialize, Serialize};
 pub struct ErrorBody {
     /// What failed and what to do.
     pub message: String,
-    /// A mesh extension, set if the HTTP status is too vague. Read it with [`Self::cause()`].
+    /// A mesh extension: a machine-readable cause, set if the HTTP status does not identify the
+    /// error. Read it with [`Self::cause()`].
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub cause: Option<ErrorCause>,
 }
 
-/// Why a request was refused, more exactly than its HTTP status says.
+/// A machine-readable reason for a refused request. It is more specific than the HTTP status.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "snake_case")]
 pub enum ErrorCause {
@@ -20,7 +21,7 @@ pub enum ErrorCause {
     UnknownRoute,
     /// The object has changed since the client read it.
     OutOfSequence,
-    /// The update would change more of a secret or config than its labels.
+    /// The update tried to change something other than the labels of a secret or config.
     Immutable,
     /// An object of that name exists.
     AlreadyExists,
@@ -36,7 +37,7 @@ pub enum ErrorCause {
     NoLeader,
     /// The node was removed from its cluster.
     NodeRemoved,
-    /// A cause that only a later release knows.
+    /// A cause that this release does not know, sent by a newer daemon.
     #[serde(other)]
     Other,
 }
@@ -49,7 +50,8 @@ impl ErrorBody {
     }
 }
 
-/// Derives the causes that clients need from an error that has only a message.
+/// Derives the cause of an error that has only a message. It recognises only the causes that
+/// clients act on.
 ///
 /// Decides by text: Docker and mesh's releases 1 and 2 send no cause. Their exact messages are
 /// matched from the start of the text, so that an object's name inside a message cannot cause a

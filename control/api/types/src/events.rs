@@ -9,8 +9,9 @@ use crate::{Map, is_default};
 #[serde(rename_all = "PascalCase", default)]
 #[allow(missing_docs, reason = "the Engine API's own fields")]
 pub struct Event {
-    /// The kind of object: `service`, `node`, `network`, `task` and others. `container` and `image`
-    /// events appear only on their node. `daemon` events are about the stream itself.
+    /// The kind of object, such as `service`, `node`, `network` or `task`. Events of kind
+    /// `container` and `image` appear only on the node where they happen. Events of kind `daemon`
+    /// are about the event stream itself.
     #[serde(rename = "Type")]
     pub kind: String,
     /// `create`, `update` or `remove`. Containers also have `start`, `die` and others, and images
@@ -25,7 +26,8 @@ pub struct Event {
     pub time: i64,
     #[serde(rename = "timeNano")]
     pub time_nano: i64,
-    /// A copy of `Action` in node-local events. This field and the next two are for old clients.
+    /// A copy of `Action`, set in node-local events. `status`, `id` and `from` exist only for old
+    /// Docker clients.
     #[serde(rename = "status", skip_serializing_if = "is_default")]
     pub status: String,
     #[serde(rename = "id", skip_serializing_if = "is_default")]

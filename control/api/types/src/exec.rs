@@ -15,7 +15,8 @@ pub struct ExecRequest {
     pub env: Vec<String>,
     /// The working directory. If empty, the task's is used.
     pub working_dir: String,
-    /// The user to run as, looked up in the container's own files. If empty, the task's is used.
+    /// The user to run as, looked up in the container's `/etc/passwd`. If empty, the command runs
+    /// as the task's user.
     #[serde(skip_serializing_if = "is_default")]
     pub user: String,
     /// If set, the command runs on a terminal with this many rows and columns.
@@ -77,7 +78,7 @@ impl Frame {
         Self { kind, payload: value.to_be_bytes().to_vec() }
     }
 
-    /// The payload as a number, if it is one.
+    /// Decodes the payload as a big-endian number. Returns `None` unless it has exactly 4 bytes.
     #[must_use]
     pub fn as_number(&self) -> Option<i32> {
         self.payload.as_slice().try_into().ok().map(i32::from_be_bytes)

@@ -1,4 +1,4 @@
-//! `GET /mesh/flows` and `GET /mesh/flows/follow`: who talks to whom.
+//! `GET /mesh/flows` and `GET /mesh/flows/follow`: which clients connect to which servers.
 
 use std::net::{IpAddr, SocketAddr};
 
@@ -6,13 +6,14 @@ use serde::{Deserialize, Serialize};
 
 use crate::{UncountedNode, is_default};
 
-/// The connections of all nodes that answered, summed by their peers, protocol and port.
+/// The connection counts from all nodes that answered, grouped by client, server, protocol and
+/// port.
 #[derive(Debug, Clone, PartialEq, Default, Serialize, Deserialize)]
 #[serde(rename_all = "PascalCase", default)]
 pub struct Flows {
-    /// The sums, ordered by source, destination and port.
+    /// One entry for each group of connections, ordered by source, destination and port.
     pub flows: Vec<Flow>,
-    /// The window that `since` asked for, in nanoseconds before the request.
+    /// How far back the request's `since` parameter reaches, in nanoseconds.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub window: Option<u64>,
     /// The nodes that answered.
@@ -30,7 +31,7 @@ pub struct Flows {
 pub enum NoFlows {
     /// All nodes answered, and none has seen a connection.
     NoTraffic,
-    /// There are flows, but `service` or `since` excludes them all.
+    /// There are flows, but the request's `service` or `since` parameter excludes them all.
     Filtered,
     /// Some nodes did not report, and the others have no matching flow.
     Uncounted,
@@ -40,21 +41,21 @@ pub enum NoFlows {
     AllAllowed,
 }
 
-/// The period and the completeness of one node's connection counts.
+/// Says which period one node's connection counts cover, and whether they are complete.
 #[derive(Debug, Clone, PartialEq, Eq, Default, Serialize, Deserialize)]
 #[serde(rename_all = "PascalCase", default)]
 pub struct FlowNode {
     /// The node's name.
     pub node: String,
-    /// How far back the node's history goes, in nanoseconds.
+    /// How far back the node's recorded connection history goes, in nanoseconds.
     pub watched: u64,
-    /// How far back the node's counts in this answer go, in nanoseconds.
+    /// How much of the node's connection history this response covers, in nanoseconds.
     pub covered: u64,
     /// The number of connections that are missing from the flows because a size limit was reached.
     pub unlisted: u64,
 }
 
-/// The connections from one peer to one port of another.
+/// The connections from one client to one port of a server.
 #[derive(Debug, Clone, PartialEq, Default, Serialize, Deserialize)]
 #[serde(rename_all = "PascalCase", default)]
 pub struct Flow {
@@ -86,8 +87,10 @@ pub struct Flow {
     pub last_seen: String,
 }
 
-/// A network policy label whose rules forbid a connection. It may be a label that is not set: on a
-/// network with `mesh.policy=deny`, that forbids every connection.
+/// The network policy label that forbids a connection.
+///
+/// The label need not be set: on a network with `mesh.policy=deny`, a missing label forbids every
+/// connection.
 #[derive(Debug, Clone, PartialEq, Eq, Default, Serialize, Deserialize)]
 #[serde(rename_all = "PascalCase", default)]
 pub struct FlowViolation {
@@ -107,8 +110,10 @@ pub struct FlowViolation {
 pub struct FlowPeer {
     /// What the peer is.
     pub kind: FlowPeerKind,
-    /// The peer's name, or its address if it is outside the cluster. Empty for an unknown peer, and
-    /// for the outside addresses that a node summed up because it had too many to track.
+    /// The peer's name, or its address if it is outside the cluster.
+    ///
+    /// It is empty if the peer is unknown. It is also empty if a node saw too many external
+    /// addresses to track, and counted them as one peer.
     pub name: String,
     /// The id of the service, attachment or node, unless it was removed.
     #[serde(rename = "ID", skip_serializing_if = "is_default")]
@@ -119,7 +124,8 @@ pub struct FlowPeer {
     /// Whether the service or attachment no longer exists.
     #[serde(skip_serializing_if = "is_default")]
     pub removed: bool,
-    /// For a node, its address as seen by the other end. Absent if the other end runs on that node.
+    /// If this peer is a node: its address as the flow's other end sees it. Absent if the other end
+    /// runs on that same node.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub address: Option<IpAddr>,
 }
@@ -132,11 +138,11 @@ pub enum FlowPeerKind {
     Service,
     /// A container of another runtime that belongs to no service.
     Attachment,
-    /// A node's host.
+    /// A node itself, as opposed to its tasks.
     Node,
     /// An address outside the cluster.
     Outside,
-    /// A service or attachment whose name the counting node never learned.
+    /// A service or attached container whose name is unknown to the node that counted the flow.
     #[default]
     #[serde(other)]
     Unknown,
@@ -146,7 +152,8 @@ pub enum FlowPeerKind {
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(tag = "Type", rename_all = "snake_case", rename_all_fields = "PascalCase")]
 pub enum FlowEvent {
-    /// These nodes report their connections from now on. The first line is of this type.
+    /// The stream includes these nodes' connections from now on. Every stream begins with such an
+    /// event.
     Following {
         /// The nodes' names.
         nodes: Vec<String>,
@@ -160,8 +167,8 @@ pub enum FlowEvent {
         /// How many events are missing.
         count: u64,
     },
-    /// This node's connections are missing from the stream, until a later [`FlowEvent::Following`]
-    /// lists the node.
+    /// The given node's connections are missing from the stream, until a later
+    /// [`FlowEvent::Following`] lists that node.
     Uncounted(UncountedNode),
     /// A type that a later release added.
     #[serde(other)]
@@ -182,7 +189,7 @@ pub struct FlowConnection {
     pub destination: FlowPeer,
     /// `tcp`, `udp` or `sctp`.
     pub protocol: String,
-    /// The server's own port, as in [`Flow::port`].
+    /// The port on which the server listens, as in [`Flow::port`].
     pub port: u16,
     /// The client's address and port.
     pub client: SocketAddr,

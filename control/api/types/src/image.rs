@@ -5,7 +5,7 @@ use serde_json::Value;
 
 use crate::Map;
 
-/// An image of a node, in a list.
+/// An entry in the list of a node's images.
 #[derive(Debug, Clone, PartialEq, Eq, Default, Serialize, Deserialize)]
 #[serde(rename_all = "PascalCase", default)]
 #[allow(missing_docs, reason = "the Engine API's own fields")]
@@ -39,7 +39,7 @@ pub struct ImageInspect {
     pub created: String,
     pub docker_version: String,
     pub author: String,
-    /// The image's configuration, unchanged.
+    /// The image's configuration, exactly as the image stores it.
     pub config: Value,
     pub architecture: String,
     #[serde(skip_serializing_if = "String::is_empty")]

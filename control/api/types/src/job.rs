@@ -20,7 +20,7 @@ pub struct ReplicatedJob {
 #[derive(Debug, Clone, PartialEq, Eq, Default, Serialize, Deserialize)]
 #[serde(rename_all = "PascalCase", default)]
 pub struct JobStatus {
-    /// The run's number, which its tasks carry too.
+    /// The number of the current run. Each task of the run has the same `JobIteration`.
     pub job_iteration: Version,
     /// When the run began; empty while the job waits for its schedule.
     #[serde(skip_serializing_if = "String::is_empty")]

@@ -28,7 +28,7 @@ pub struct TemporaryToken {
     pub expires_at: String,
     /// How many more nodes may join with the token, if that is limited.
     pub uses_left: Option<u32>,
-    /// The token itself. Only the answer to its creation has it.
+    /// The token itself. It is returned only once, when the token is created.
     #[serde(skip_serializing_if = "String::is_empty")]
     pub token: String,
 }

@@ -2,13 +2,15 @@
 
 /// The newest version of the Docker Engine API that the daemon supports.
 pub const API_VERSION: (u32, u32) = (1, 51);
-/// The oldest supported version. A client whose first ping failed falls back to it permanently.
+/// The oldest version of the Docker Engine API that the daemon supports. A Docker client falls back
+/// to this version permanently if its first ping fails.
 pub const MIN_API_VERSION: (u32, u32) = (1, 24);
 /// Request bodies larger than this are refused with 413 before they are parsed.
 pub const BODY_BYTES_MAX: usize = 4 << 20;
 /// The default path of the daemon's socket.
 pub const DEFAULT_SOCKET: &str = "/run/mesh/mesh.sock";
-/// The largest backup that is created or restored. Snapshots between managers have the same limit.
+/// The maximum size of a backup, in bytes. The raft snapshots that managers send to each other have
+/// the same limit.
 pub const BACKUP_BYTES_MAX: usize = 1 << 30;
 /// The HTTP header that marks a backup as possibly stale: no quorum confirmed its latest changes.
 pub const BACKUP_STALE: &str = "mesh-stale";

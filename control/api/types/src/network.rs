@@ -27,7 +27,7 @@ pub struct Network {
     pub ingress: bool,
     pub config_from: ConfigFrom,
     pub config_only: bool,
-    /// The tasks of this node, by container id.
+    /// The tasks on this network that run on the responding node, keyed by container id.
     pub containers: BTreeMap<String, AttachedContainer>,
     pub options: Map,
     pub labels: Map,
@@ -37,10 +37,10 @@ pub struct Network {
     /// A mesh extension, set for encrypted networks in `GET /networks/{id}`.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub encryption: Option<EncryptionInfo>,
-    /// Only with `verbose=true`.
+    /// The services on the network. Set only if the request has `verbose=true`.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub services: Option<BTreeMap<String, NetworkService>>,
-    /// Only in `GET /networks/{id}`.
+    /// The network's address usage. Set only in the response to `GET /networks/{id}`.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub status: Option<NetworkStatus>,
 }
@@ -54,7 +54,7 @@ pub struct NetworkStatus {
     pub ipam: IpamStatus,
 }
 
-/// See [`NetworkStatus`].
+/// The address usage of a network's subnets, in [`NetworkStatus`].
 #[derive(Debug, Clone, PartialEq, Eq, Default, Serialize, Deserialize)]
 #[serde(rename_all = "PascalCase", default)]
 pub struct IpamStatus {
@@ -74,7 +74,7 @@ pub struct SubnetStatus {
     pub dynamic_ips_available: u64,
 }
 
-/// Addresses of a network.
+/// A network's IP address management (IPAM) settings.
 #[derive(Debug, Clone, PartialEq, Eq, Default, Serialize, Deserialize)]
 #[serde(rename_all = "PascalCase", default)]
 #[allow(missing_docs, reason = "the Engine API's own fields")]
@@ -102,7 +102,7 @@ pub struct IpamConfig {
     pub auxiliary_addresses: Map,
 }
 
-/// The network that a network's configuration comes from.
+/// Names another network whose configuration is copied, as with `--config-from`.
 #[derive(Debug, Clone, PartialEq, Eq, Default, Serialize, Deserialize)]
 #[serde(rename_all = "PascalCase", default)]
 #[allow(missing_docs, reason = "the Engine API's own fields")]
@@ -110,7 +110,7 @@ pub struct ConfigFrom {
     pub network: String,
 }
 
-/// A task of this node on the network.
+/// A task that is on the network and runs on the responding node.
 #[derive(Debug, Clone, PartialEq, Eq, Default, Serialize, Deserialize)]
 #[serde(rename_all = "PascalCase", default)]
 #[allow(missing_docs, reason = "the Engine API's own fields")]
@@ -142,7 +142,7 @@ pub struct NetworkPeer {
 pub struct NetworkService {
     #[serde(rename = "VIP")]
     pub vip: String,
-    /// A mesh extension: the second VIP, on a dual-stack network.
+    /// A mesh extension: the IPv6 VIP, if the network is dual-stack.
     #[serde(rename = "VIP6", skip_serializing_if = "is_default")]
     pub vip6: String,
     pub ports: Vec<String>,
@@ -161,7 +161,7 @@ pub struct NetworkTask {
     pub endpoint_id: String,
     #[serde(rename = "EndpointIP")]
     pub endpoint_ip: String,
-    /// A mesh extension: the second address, on a dual-stack network.
+    /// A mesh extension: the IPv6 address, if the network is dual-stack.
     #[serde(rename = "EndpointIP6", skip_serializing_if = "is_default")]
     pub endpoint_ip6: String,
     pub info: Map,

@@ -23,10 +23,11 @@ pub struct Node {
     /// A mesh extension: problems on the machine that its operator should check.
     #[serde(skip_serializing_if = "Vec::is_empty")]
     pub advice: Vec<String>,
-    /// A mesh extension: the load balancer for published ports, unless it is eBPF.
+    /// A mesh extension: the node's load balancer for published ports. Absent if the node uses the
+    /// eBPF balancer.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub balancer: Option<BalancerInfo>,
-    /// A mesh extension: set if the node is behind NAT, or accepts no connections.
+    /// A mesh extension: set if the node is behind NAT, or accepts no inbound connections.
     #[serde(rename = "NAT", skip_serializing_if = "Option::is_none")]
     pub nat: Option<NatInfo>,
 }
@@ -35,14 +36,14 @@ pub struct Node {
 #[derive(Debug, Clone, PartialEq, Eq, Default, Serialize, Deserialize)]
 #[serde(rename_all = "PascalCase", default)]
 pub struct NatInfo {
-    /// The address that the node has on its own link.
+    /// The address of the node's own network interface, before NAT.
     pub private_addr: String,
-    /// Whether the node accepts no connections. Otherwise it is behind 1:1 NAT.
+    /// Whether the node accepts no inbound connections. If false, it is behind 1:1 NAT.
     pub outbound_only: bool,
 }
 
 impl NatInfo {
-    /// The node's kind of NAT, in the manual's words: `outbound-only` or `1:1`.
+    /// The node's kind of NAT as it is shown to users: `outbound-only` or `1:1`.
     #[must_use]
     pub fn kind(&self) -> &'static str {
         if self.outbound_only { "outbound-only" } else { "1:1" }
@@ -55,7 +56,7 @@ impl NatInfo {
 pub struct BalancerInfo {
     /// The balancer's name, as in `meshd --balancer`.
     pub name: String,
-    /// A command that shows the balancer's table on that node.
+    /// A shell command that lists the balancer's services and backends when it is run on the node.
     pub command: String,
 }
 
@@ -92,11 +93,11 @@ pub struct NodeDescription {
     pub engine: EngineDescription,
     #[serde(rename = "TLSInfo")]
     pub tls_info: TlsInfo,
-    /// A mesh extension: the address range for the tasks' default-route interfaces (`gw0`), if this
-    /// node does not use the cluster's range.
+    /// A mesh extension: the address range for tasks' default-route interfaces (`gw0`). Set only if
+    /// the node's range differs from the cluster's.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub gateway_range: Option<String>,
-    /// A mesh extension: the node runs privileged tasks.
+    /// A mesh extension: whether the node allows privileged tasks.
     #[serde(skip_serializing_if = "std::ops::Not::not")]
     pub allow_privileged: bool,
     /// A mesh extension: the paths and CDI names of the devices that tasks may ask for.
@@ -115,7 +116,7 @@ pub struct Platform {
     pub os: String,
 }
 
-/// See [`NodeDescription`].
+/// A node's CPUs, memory and generic resources, in [`NodeDescription`].
 #[derive(Debug, Clone, PartialEq, Eq, Default, Serialize, Deserialize)]
 #[serde(rename_all = "PascalCase", default)]
 #[allow(missing_docs, reason = "the Engine API's own fields")]
@@ -127,7 +128,7 @@ pub struct Resources {
     pub generic_resources: Vec<GenericResource>,
 }
 
-/// See [`NodeDescription`].
+/// The version, labels and plugins of a node's daemon, in [`NodeDescription`].
 #[derive(Debug, Clone, PartialEq, Eq, Default, Serialize, Deserialize)]
 #[serde(rename_all = "PascalCase", default)]
 #[allow(missing_docs, reason = "the Engine API's own fields")]
@@ -135,7 +136,7 @@ pub struct EngineDescription {
     pub engine_version: String,
     #[serde(skip_serializing_if = "is_default")]
     pub labels: Map,
-    /// `{"Type":"Network","Name":"overlay"}`.
+    /// The node's drivers, listed as Docker plugins, such as `{"Type":"Network","Name":"overlay"}`.
     pub plugins: Vec<Map>,
 }
 
@@ -173,7 +174,7 @@ pub struct ManagerStatus {
     pub leader: bool,
     /// `unknown`, `unreachable` or `reachable`.
     pub reachability: String,
-    /// Address and port for other managers.
+    /// The address and port at which other managers reach this manager.
     pub addr: String,
     /// A mesh extension: the manager is not a voter, because it has left or has only just joined.
     #[serde(skip_serializing_if = "is_default")]

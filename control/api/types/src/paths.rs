@@ -21,7 +21,7 @@ pub struct NodePaths {
     pub name: String,
     /// Why the node sent no report; empty if it did.
     pub error: String,
-    /// The node's encryption backend: `user`, `kernel` or `none`.
+    /// What encrypts the node's traffic: `user` (the packet process), `kernel` or `none`.
     pub backend: String,
     /// The IP address and UDP port at which the node receives encrypted packets; empty if it
     /// receives none.
@@ -48,7 +48,7 @@ pub struct NetworkPath {
     pub state: String,
     /// Why the path is not up.
     pub reason: String,
-    /// The peer's encryption backend.
+    /// What encrypts the peer's traffic: `user` (the packet process), `kernel` or `none`.
     pub backend: String,
     /// The cipher; empty without keys.
     pub cipher: String,
@@ -68,7 +68,8 @@ pub struct NetworkPath {
     pub replay_drops: u64,
     /// Packets dropped because they failed authentication: forged or damaged.
     pub auth_drops: u64,
-    /// The path MTU: the largest task packet that passed; 0 if unknown.
+    /// The path MTU: the size of the largest task packet that is known to reach the peer. It is 0
+    /// if unknown.
     #[serde(rename = "MTU")]
     pub mtu: u32,
     /// The largest packet size that was probed; 0 if unknown.
@@ -76,11 +77,12 @@ pub struct NetworkPath {
     pub probed_mtu: u32,
     /// A probe's round-trip time in microseconds.
     pub round_trip: Option<u64>,
-    /// `direct` or `relayed`; empty if the daemon predates relays.
+    /// `direct`, or `relayed` if the packets go through a third node. Empty if the daemon's release
+    /// has no relays.
     pub route: String,
     /// The name of the node that relays the packets; empty if there is none.
     pub relay: String,
-    /// Packets of the peer that this node forwarded as a relay.
+    /// The number of the peer's packets that the reporting node forwarded as a relay.
     pub forwarded_packets: u64,
     /// The size of the `forwarded_packets`, in bytes.
     pub forwarded_bytes: u64,
@@ -95,18 +97,21 @@ pub struct NetworkPath {
     /// How many of the received packets were decrypted in BPF rather than by the packet process.
     #[serde(rename = "BPFReceivedPackets")]
     pub bpf_received_packets: u64,
-    /// The packet loss; `None` if the path is new or down, or its node runs release 1 or 2.
+    /// The packet loss. It is `None` if the path is new or down, or if the reporting node runs
+    /// release 1 or 2.
     pub loss: Option<mesh_types::path::Loss>,
 }
 
-/// How a node encrypts traffic. `GET /info` summarizes all its traffic, and `GET /networks/{id}`
-/// the traffic of one network.
+/// How a node encrypts traffic. In `GET /info` this covers all the node's traffic. In `GET
+/// /networks/{id}` it covers only that network.
 #[derive(Debug, Clone, PartialEq, Eq, Default, Serialize, Deserialize)]
 #[serde(rename_all = "PascalCase", default)]
 pub struct EncryptionInfo {
-    /// The encryption backend of the node that served the request: `user`, `kernel` or `none`.
+    /// What encrypts the responding node's traffic: `user` (the packet process), `kernel` or
+    /// `none`.
     pub backend: String,
-    /// The ciphers in use with other nodes, or the cluster's setting while none is in use.
+    /// The ciphers that the node uses with its peers. If it uses none yet, this is the cipher
+    /// configured for the cluster.
     pub cipher: String,
     /// The newest key generation in use; `None` while there are no keys.
     pub epoch: Option<u64>,

@@ -36,7 +36,7 @@ pub struct PolicyRule {
     pub selects: Option<usize>,
 }
 
-/// What the rules say about one connection.
+/// The result of checking one connection against the network policy rules.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "PascalCase")]
 pub struct PolicyCheck {
@@ -49,11 +49,12 @@ pub struct PolicyCheck {
     /// The verdicts of the client's and then the server's rules. An end that is neither a service
     /// nor an attached container has no entry.
     pub ends: Vec<PolicyEnd>,
-    /// What else decides whether the connection works.
+    /// Caveats about the result, such as that the client and the server share no network.
     pub notes: Vec<String>,
 }
 
-/// What rules do with a connection, from the mildest to the strictest.
+/// The verdict of network policy on a connection. The variants are ordered from the most permissive
+/// to the strictest.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
 #[serde(rename_all = "snake_case")]
 pub enum PolicyResult {
@@ -66,7 +67,7 @@ pub enum PolicyResult {
     Denied,
 }
 
-/// What the rules of one end say about a connection.
+/// The verdict of either the client's or the server's policy rules on a connection.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "PascalCase")]
 pub struct PolicyEnd {
@@ -87,13 +88,13 @@ pub struct PolicyEnd {
     pub fix: String,
 }
 
-/// Labels that allow the flows that were seen.
+/// Suggested network policy labels that would allow the observed traffic.
 #[derive(Debug, Clone, PartialEq, Eq, Default, Serialize, Deserialize)]
 #[serde(rename_all = "PascalCase", default)]
 pub struct PolicySuggestion {
     /// The services, ordered by stack and name.
     pub services: Vec<SuggestedPolicy>,
-    /// The window that `since` asked for, in nanoseconds before the request.
+    /// How far back the request's `since` parameter reaches, in nanoseconds.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub window: Option<u64>,
     /// The nodes whose flows were read.
@@ -102,7 +103,7 @@ pub struct PolicySuggestion {
     pub uncounted: Vec<UncountedNode>,
 }
 
-/// The labels for one service.
+/// The network policy labels that are suggested for one service.
 #[derive(Debug, Clone, PartialEq, Eq, Default, Serialize, Deserialize)]
 #[serde(rename_all = "PascalCase", default)]
 pub struct SuggestedPolicy {

@@ -2,7 +2,8 @@
 
 use serde::{Deserialize, Serialize};
 
-/// The task moves that rebalance one service: those just planned, or those that have not ended.
+/// The task moves that rebalance one service. A request to rebalance returns the newly planned
+/// moves, and a list request returns the unfinished ones.
 #[derive(Debug, Clone, PartialEq, Eq, Default, Serialize, Deserialize)]
 #[serde(rename_all = "PascalCase", default)]
 pub struct Rebalance {

@@ -19,7 +19,7 @@ pub struct Service {
     pub version: Version,
     pub created_at: String,
     pub updated_at: String,
-    /// A [`ServiceSpec`] as it was sent, with what the daemon filled in.
+    /// The [`ServiceSpec`] as the client sent it, plus the fields that the daemon filled in.
     pub spec: Value,
     #[serde(skip_serializing_if = "Option::is_none")]
     pub previous_spec: Option<Value>,
@@ -27,7 +27,7 @@ pub struct Service {
     /// The status of the last update or rollback, if there was one.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub update_status: Option<UpdateStatus>,
-    /// Only with `status=true`.
+    /// The task counts. Set only if the request has `status=true`.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub service_status: Option<ServiceStatus>,
     /// Only for jobs.
@@ -36,8 +36,8 @@ pub struct Service {
     /// Only for autoscaled services.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub autoscale_status: Option<AutoscaleStatus>,
-    /// The spec was stored by a release without templates, so its `{{…}}` placeholders are not
-    /// expanded.
+    /// Whether `{{…}}` placeholders stay unexpanded, because the spec was stored by a release that
+    /// had no templates.
     #[serde(skip_serializing_if = "is_default")]
     pub plain_templates: bool,
     /// Warnings about published ports that do not work on some nodes, because another program bound
@@ -77,7 +77,7 @@ pub struct ServiceStatus {
 #[allow(missing_docs, reason = "the Engine API's own fields")]
 pub struct Endpoint {
     pub spec: EndpointSpec,
-    /// The published ports, with the leased port numbers filled in.
+    /// The published ports, including the port numbers that the cluster chose.
     #[serde(skip_serializing_if = "Vec::is_empty")]
     pub ports: Vec<Port>,
     #[serde(rename = "VirtualIPs", skip_serializing_if = "Vec::is_empty")]
@@ -99,7 +99,7 @@ pub struct VirtualIp {
 #[derive(Debug, Clone, PartialEq, Eq, Default, Serialize, Deserialize)]
 #[serde(rename_all = "PascalCase", default)]
 pub struct EndpointSpec {
-    /// `vip` or `dnsrr`; empty: `vip`.
+    /// `vip` or `dnsrr`. Empty means `vip`.
     #[serde(skip_serializing_if = "is_default")]
     pub mode: String,
     /// Published ports.
@@ -114,7 +114,7 @@ pub struct Port {
     /// A human-readable name.
     #[serde(skip_serializing_if = "is_default")]
     pub name: String,
-    /// `tcp`, `udp` or `sctp`; empty: `tcp`.
+    /// `tcp`, `udp` or `sctp`. Empty means `tcp`.
     #[serde(skip_serializing_if = "is_default")]
     pub protocol: String,
     /// The port that the task listens on.
@@ -123,11 +123,11 @@ pub struct Port {
     /// The published port number; with 0, the cluster chooses a free port.
     #[serde(skip_serializing_if = "is_default")]
     pub published_port: u32,
-    /// `ingress` or `host`; empty: `ingress`.
+    /// `ingress` or `host`. Empty means `ingress`.
     #[serde(skip_serializing_if = "is_default")]
     pub publish_mode: String,
-    /// A mesh extension: the addresses and links that the port is bound to; empty means all. The
-    /// field is read-only. A spec sets the bindings with the label `mesh.publish-on`.
+    /// A mesh extension: the host addresses and interfaces that the port is bound to. Empty means
+    /// all. The field is read-only: a spec sets the bindings with the label `mesh.publish-on`.
     #[serde(skip_serializing_if = "Vec::is_empty")]
     pub publish_on: Vec<String>,
 }
@@ -163,16 +163,16 @@ pub struct UpdateConfig {
     /// Nanoseconds.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub delay: Option<i64>,
-    /// `pause`, `continue` or `rollback`; empty: `pause`.
+    /// `pause`, `continue` or `rollback`. Empty means `pause`.
     #[serde(skip_serializing_if = "is_default")]
     pub failure_action: String,
-    /// Nanoseconds; 0: the default.
+    /// How long each new task is watched for failure, in nanoseconds. 0 selects the default.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub monitor: Option<i64>,
-    /// 0 to 1.
+    /// The fraction of tasks that may fail before `FailureAction` is taken, from 0 to 1.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub max_failure_ratio: Option<f64>,
-    /// `stop-first` or `start-first`; empty: `stop-first`.
+    /// `stop-first` or `start-first`. Empty means `stop-first`.
     #[serde(skip_serializing_if = "is_default")]
     pub order: String,
 }
@@ -181,13 +181,13 @@ pub struct UpdateConfig {
 #[derive(Debug, Clone, PartialEq, Eq, Default, Serialize, Deserialize)]
 #[serde(rename_all = "PascalCase", default)]
 pub struct Placement {
-    /// `node.labels.zone==a`; all must hold.
+    /// Expressions such as `node.labels.zone==a`. A node must satisfy all of them.
     #[serde(skip_serializing_if = "Vec::is_empty")]
     pub constraints: Vec<String>,
     /// How to spread the tasks, in order of precedence.
     #[serde(skip_serializing_if = "Vec::is_empty")]
     pub preferences: Vec<PlacementPreference>,
-    /// How many of the service's tasks one node may run; 0: no limit.
+    /// How many of the service's tasks one node may run. 0 means no limit.
     #[serde(skip_serializing_if = "is_default")]
     pub max_replicas: u64,
     /// The platforms that the image supports. A node must match one of them.
@@ -199,12 +199,12 @@ pub struct Placement {
 #[derive(Debug, Clone, PartialEq, Eq, Default, Serialize, Deserialize)]
 #[serde(rename_all = "PascalCase", default)]
 pub struct PlacementPreference {
-    /// The label over whose values the tasks are spread.
+    /// Spreads the tasks evenly over the values of a node label.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub spread: Option<SpreadOver>,
 }
 
-/// See [`PlacementPreference`].
+/// The label by which a [`PlacementPreference`] spreads tasks.
 #[derive(Debug, Clone, PartialEq, Eq, Default, Serialize, Deserialize)]
 #[serde(rename_all = "PascalCase", default)]
 pub struct SpreadOver {
@@ -222,7 +222,7 @@ pub struct ResourceRequirements {
     /// The scheduler reserves these resources on the task's node.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub reservations: Option<Reservation>,
-    /// How much swap the task may use, in bytes; -1: no limit.
+    /// How much swap the task may use, in bytes. -1 means no limit.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub swap_bytes: Option<i64>,
     /// 0 to 100; -1 inherits the node's setting.
@@ -230,7 +230,7 @@ pub struct ResourceRequirements {
     pub memory_swappiness: Option<i64>,
 }
 
-/// The resource limits of a task; 0: no limit.
+/// The resource limits of a task. In each field, 0 means no limit.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Default, Serialize, Deserialize)]
 #[serde(rename_all = "PascalCase", default)]
 pub struct Limit {
@@ -240,12 +240,12 @@ pub struct Limit {
     /// Bytes.
     #[serde(skip_serializing_if = "is_default")]
     pub memory_bytes: i64,
-    /// Processes and threads.
+    /// The maximum number of processes and threads.
     #[serde(skip_serializing_if = "is_default")]
     pub pids: i64,
 }
 
-/// The resources that are reserved for a task; 0: none.
+/// The resources that are reserved for a task. A value of 0 reserves nothing.
 #[derive(Debug, Clone, PartialEq, Eq, Default, Serialize, Deserialize)]
 #[serde(rename_all = "PascalCase", default)]
 pub struct Reservation {
@@ -273,7 +273,7 @@ pub struct GenericResource {
     pub discrete_resource_spec: Option<DiscreteResource>,
 }
 
-/// See [`GenericResource`].
+/// A single [`GenericResource`] with a name, such as one particular GPU.
 #[derive(Debug, Clone, PartialEq, Eq, Default, Serialize, Deserialize)]
 #[serde(rename_all = "PascalCase", default)]
 #[allow(missing_docs, reason = "the Engine API's own fields")]
@@ -282,7 +282,7 @@ pub struct NamedResource {
     pub value: String,
 }
 
-/// See [`GenericResource`].
+/// A count of interchangeable units of a [`GenericResource`].
 #[derive(Debug, Clone, PartialEq, Eq, Default, Serialize, Deserialize)]
 #[serde(rename_all = "PascalCase", default)]
 #[allow(missing_docs, reason = "the Engine API's own fields")]
@@ -314,7 +314,7 @@ pub struct TaskTemplate {
     pub log_driver: Option<DriverConfig>,
 }
 
-/// The process of a task.
+/// The image, command and settings of a task's container.
 #[derive(Debug, Clone, PartialEq, Eq, Default, Serialize, Deserialize)]
 #[serde(rename_all = "PascalCase", default)]
 #[allow(missing_docs, reason = "the Engine API's own fields")]
@@ -352,7 +352,7 @@ pub struct ContainerSpec {
     pub read_only: bool,
     #[serde(skip_serializing_if = "Option::is_none")]
     pub init: Option<bool>,
-    /// `IP NAME NAME…`
+    /// Extra lines for `/etc/hosts`, each as `IP NAME NAME…`.
     #[serde(skip_serializing_if = "Vec::is_empty")]
     pub hosts: Vec<String>,
     #[serde(skip_serializing_if = "is_default")]
@@ -392,17 +392,17 @@ pub struct DnsConfig {
     pub options: Vec<String>,
 }
 
-/// What happens when a task ends. Durations in nanoseconds.
+/// Whether and when a task is restarted after it ends. Durations are in nanoseconds.
 #[derive(Debug, Clone, PartialEq, Eq, Default, Serialize, Deserialize)]
 #[serde(rename_all = "PascalCase", default)]
 #[allow(missing_docs, reason = "the Engine API's own fields")]
 pub struct RestartPolicy {
-    /// `none`, `on-failure` or `any`; empty: `any`.
+    /// `none`, `on-failure` or `any`. Empty means `any`.
     #[serde(skip_serializing_if = "is_default")]
     pub condition: String,
     #[serde(skip_serializing_if = "Option::is_none")]
     pub delay: Option<u64>,
-    /// 0: no limit.
+    /// The maximum number of restarts. 0 means no limit.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub max_attempts: Option<u64>,
     #[serde(skip_serializing_if = "Option::is_none")]

@@ -39,10 +39,10 @@ pub struct Status {
     pub state: String,
     /// The error message, if the state is `error`.
     pub error: String,
-    /// This node.
+    /// The id of the responding node.
     #[serde(rename = "NodeID")]
     pub node_id: String,
-    /// The cluster.
+    /// The id of the node's cluster.
     #[serde(rename = "ClusterID")]
     pub cluster_id: String,
     /// `worker` or `manager`.
@@ -54,7 +54,7 @@ pub struct Status {
     pub revision: u64,
     /// All nodes; empty on workers.
     pub nodes: Vec<StatusNode>,
-    /// The key that encrypts gossip. Its generation is 0 on workers.
+    /// The rotation state of the key that encrypts gossip. Workers report generation 0.
     pub gossip_key: GossipKey,
     /// The voting managers as this node last knew them. They are listed even without a leader.
     pub managers: Vec<StatusManager>,
@@ -69,7 +69,7 @@ impl Status {
     }
 }
 
-/// See [`Status`].
+/// A voting manager, as listed in [`Status`].
 #[derive(Debug, Clone, PartialEq, Eq, Default, Serialize, Deserialize)]
 #[serde(rename_all = "PascalCase", default)]
 pub struct StatusManager {
@@ -78,7 +78,7 @@ pub struct StatusManager {
     pub id: String,
     /// The manager's name.
     pub name: String,
-    /// Address and port for other managers.
+    /// The address and port at which other managers reach this manager.
     pub addr: String,
     /// Whether the node that served the request can reach this manager.
     pub answers: bool,
@@ -94,7 +94,7 @@ pub struct GossipKey {
     pub rotating: bool,
 }
 
-/// See [`Status`].
+/// A node, as listed in [`Status`].
 #[derive(Debug, Clone, PartialEq, Eq, Default, Serialize, Deserialize)]
 #[serde(rename_all = "PascalCase", default)]
 #[allow(missing_docs, reason = "as in the Engine API's node")]

@@ -53,13 +53,13 @@ pub struct ClusterSpec {
     pub ca_config: CaConfig,
     pub task_defaults: Map,
     pub encryption_config: EncryptionConfig,
-    /// A mesh extension: whether published ports answer on the nodes' IPv6 addresses. If it is left
-    /// out, a new cluster has it on, and an update keeps it as it is.
+    /// A mesh extension: whether published ports answer on the nodes' IPv6 addresses. It defaults
+    /// to true for a new cluster. An update that omits it keeps the current value.
     #[serde(rename = "PublishIPv6", skip_serializing_if = "Option::is_none")]
     pub publish_ipv6: Option<bool>,
 }
 
-/// See [`ClusterSpec`].
+/// The settings for task history and rescheduling in a [`ClusterSpec`].
 #[derive(Debug, Clone, PartialEq, Eq, Default, Serialize, Deserialize)]
 #[serde(rename_all = "PascalCase", default)]
 #[allow(missing_docs, reason = "the Engine API's own fields")]
@@ -71,7 +71,7 @@ pub struct Orchestration {
     pub reschedule_after: Option<u64>,
 }
 
-/// See [`ClusterSpec`].
+/// The raft settings in a [`ClusterSpec`].
 #[derive(Debug, Clone, PartialEq, Eq, Default, Serialize, Deserialize)]
 #[serde(rename_all = "PascalCase", default)]
 #[allow(missing_docs, reason = "the Engine API's own fields")]
@@ -83,7 +83,7 @@ pub struct RaftConfig {
     pub heartbeat_tick: u64,
 }
 
-/// See [`ClusterSpec`].
+/// The settings for node heartbeats in a [`ClusterSpec`].
 #[derive(Debug, Clone, PartialEq, Eq, Default, Serialize, Deserialize)]
 #[serde(rename_all = "PascalCase", default)]
 #[allow(missing_docs, reason = "the Engine API's own fields")]
@@ -92,7 +92,7 @@ pub struct Dispatcher {
     pub heartbeat_period: u64,
 }
 
-/// See [`ClusterSpec`].
+/// The certificate authority's settings in a [`ClusterSpec`].
 #[derive(Debug, Clone, PartialEq, Eq, Default, Serialize, Deserialize)]
 #[serde(rename_all = "PascalCase", default)]
 #[allow(missing_docs, reason = "the Engine API's own fields")]
@@ -110,7 +110,7 @@ pub struct CaConfig {
     pub force_rotate: u64,
 }
 
-/// See [`CaConfig`].
+/// An external certificate authority in a [`CaConfig`].
 #[derive(Debug, Clone, PartialEq, Eq, Default, Serialize, Deserialize)]
 #[serde(rename_all = "PascalCase", default)]
 #[allow(missing_docs, reason = "the Engine API's own fields")]
@@ -124,14 +124,14 @@ pub struct ExternalCa {
     pub ca_cert: String,
 }
 
-/// See [`ClusterSpec`].
+/// The settings for autolock and for encrypted networks in a [`ClusterSpec`].
 #[derive(Debug, Clone, PartialEq, Eq, Default, Serialize, Deserialize)]
 #[serde(rename_all = "PascalCase", default)]
 #[allow(missing_docs, reason = "the Engine API's own fields")]
 pub struct EncryptionConfig {
     pub auto_lock_managers: bool,
-    /// A mesh extension: the interval at which a pair of nodes rotates the keys of encrypted
-    /// networks, in nanoseconds.
+    /// A mesh extension: how often each pair of nodes rotates its keys for encrypted networks, in
+    /// nanoseconds.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub key_rotation: Option<u64>,
     /// A mesh extension: the cipher of encrypted networks, or `auto`.

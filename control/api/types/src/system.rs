@@ -25,7 +25,7 @@ pub struct VersionInfo {
     pub build_time: String,
 }
 
-/// A part of `GET /version`.
+/// The version of one component, in the response to `GET /version`.
 #[derive(Debug, Clone, PartialEq, Eq, Default, Serialize, Deserialize)]
 #[serde(rename_all = "PascalCase", default)]
 #[allow(missing_docs, reason = "the Engine API's own fields")]
@@ -36,7 +36,7 @@ pub struct ComponentVersion {
 }
 
 /// `GET /info`: the fields that Swarm clients read. The daemon adds the constant fields that other
-/// clients expect of an engine.
+/// Docker clients expect.
 #[derive(Debug, Clone, PartialEq, Default, Serialize, Deserialize)]
 #[serde(rename_all = "PascalCase", default)]
 #[allow(missing_docs, reason = "the Engine API's own fields")]
@@ -64,13 +64,15 @@ pub struct Info {
     pub https_proxy: String,
     #[serde(skip_serializing_if = "String::is_empty")]
     pub no_proxy: String,
-    /// A mesh extension, set on members of a cluster.
+    /// A mesh extension: how the node encrypts overlay traffic. Set only if the node is in a
+    /// cluster.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub encryption: Option<EncryptionInfo>,
     /// A mesh extension: problems on this machine that its operator should check.
     #[serde(skip_serializing_if = "Vec::is_empty")]
     pub advice: Vec<String>,
-    /// A mesh extension: the load balancer for published ports, unless it is eBPF.
+    /// A mesh extension: the node's load balancer for published ports. Absent if the node uses the
+    /// eBPF balancer.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub balancer: Option<crate::BalancerInfo>,
     pub swarm: SwarmInfo,
@@ -84,14 +86,15 @@ pub struct SwarmInfo {
     #[serde(rename = "NodeID")]
     pub node_id: String,
     pub node_addr: String,
-    /// A mesh extension: set if the node is behind NAT, or accepts no connections.
+    /// A mesh extension: set if the node is behind NAT, or accepts no inbound connections.
     #[serde(rename = "NAT", skip_serializing_if = "Option::is_none")]
     pub nat: Option<crate::NatInfo>,
     /// `inactive`, `pending`, `active`, `error` or `locked`.
     pub local_node_state: String,
     pub control_available: bool,
     pub error: String,
-    /// A mesh extension. Read it with [`Self::error_cause()`].
+    /// A mesh extension: the machine-readable cause of `Error`. Read it with
+    /// [`Self::error_cause()`].
     #[serde(skip_serializing_if = "Option::is_none")]
     pub error_cause: Option<crate::ErrorCause>,
     pub remote_managers: Option<Vec<RemoteManager>>,
@@ -111,7 +114,7 @@ impl SwarmInfo {
     }
 }
 
-/// A manager as a node knows it.
+/// The id and address of a manager that the responding node knows.
 #[derive(Debug, Clone, PartialEq, Eq, Default, Serialize, Deserialize)]
 #[serde(rename_all = "PascalCase", default)]
 #[allow(missing_docs, reason = "the Engine API's own fields")]

@@ -32,7 +32,7 @@ pub struct Task {
     /// The task's interfaces. The odd plural in `NetworksAttachments` is Docker's.
     #[serde(rename = "NetworksAttachments")]
     pub networks_attachments: Vec<NetworkAttachment>,
-    /// The generic resources of its node that the task was assigned.
+    /// The generic resources, such as GPUs, that are assigned to the task.
     #[serde(skip_serializing_if = "Vec::is_empty")]
     pub generic_resources: Vec<GenericResource>,
 }
@@ -63,12 +63,12 @@ pub struct TaskStatus {
 #[derive(Debug, Clone, PartialEq, Eq, Default, Serialize, Deserialize)]
 #[serde(rename_all = "PascalCase", default)]
 pub struct PortStatus {
-    /// The ports, with the numbers that the cluster chose filled in.
+    /// The published ports, including the port numbers that the cluster chose.
     #[serde(skip_serializing_if = "Vec::is_empty")]
     pub ports: Vec<Port>,
 }
 
-/// The process of a task.
+/// The container id, process id and exit code of a task.
 #[derive(Debug, Clone, PartialEq, Eq, Default, Serialize, Deserialize)]
 #[serde(rename_all = "PascalCase", default)]
 #[allow(missing_docs, reason = "the Engine API's own fields")]
@@ -90,7 +90,7 @@ pub struct NetworkAttachment {
     pub addresses: Vec<String>,
 }
 
-/// A network as a task refers to it.
+/// The description of a network that is embedded in a task.
 #[derive(Debug, Clone, PartialEq, Eq, Default, Serialize, Deserialize)]
 #[serde(rename_all = "PascalCase", default)]
 #[allow(missing_docs, reason = "the Engine API's own fields")]
@@ -105,7 +105,7 @@ pub struct NetworkRef {
     pub ipam_options: IpamOptions,
 }
 
-/// See [`NetworkRef`].
+/// The network's spec in a [`NetworkRef`].
 #[derive(Debug, Clone, PartialEq, Eq, Default, Serialize, Deserialize)]
 #[serde(rename_all = "PascalCase", default)]
 #[allow(missing_docs, reason = "the Engine API's own fields")]
@@ -125,7 +125,7 @@ pub struct NetworkRefSpec {
     pub scope: String,
 }
 
-/// See [`NetworkRef`].
+/// The network's subnets in a [`NetworkRef`].
 #[derive(Debug, Clone, PartialEq, Eq, Default, Serialize, Deserialize)]
 #[serde(rename_all = "PascalCase", default)]
 #[allow(missing_docs, reason = "the Engine API's own fields")]

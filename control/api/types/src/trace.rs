@@ -6,7 +6,8 @@ use serde::{Deserialize, Serialize};
 #[derive(Debug, Clone, PartialEq, Eq, Default, Serialize, Deserialize)]
 #[serde(rename_all = "PascalCase", default)]
 pub struct TraceProgress {
-    /// The nodes are ready, and wait for the packet that this text describes.
+    /// Describes the packet that the trace is waiting for. It is sent once the nodes have started
+    /// to watch.
     #[serde(skip_serializing_if = "String::is_empty")]
     pub waiting: String,
     /// The last line of a successful trace.
@@ -33,7 +34,7 @@ pub struct Trace {
     pub result: TraceResult,
     /// The node that last saw the packet; empty if no node did.
     pub node: String,
-    /// With [`TraceResult::Dropped`]: the drop counter.
+    /// The name of the drop counter, if the result is [`TraceResult::Dropped`].
     pub reason: String,
     /// A description of the result.
     pub summary: String,
@@ -43,7 +44,8 @@ pub struct Trace {
     pub round_trip: Option<u64>,
     /// Nodes that may be on the packet's path, but were not fully traced.
     pub unwatched: Vec<Unwatched>,
-    /// Facts about the destination that may surprise, such as an alias that services share.
+    /// Facts about the destination that the user may not expect, for example that several services
+    /// share its alias.
     #[serde(skip_serializing_if = "Vec::is_empty")]
     pub notes: Vec<String>,
 }
@@ -64,7 +66,7 @@ pub enum TraceResult {
     Lost,
     /// The packet reached its destination or left the cluster, and no reply came back.
     Unanswered,
-    /// No such packet was seen.
+    /// No node saw a matching packet.
     Unseen,
     /// The packet went where it could not be traced.
     #[default]
@@ -80,15 +82,15 @@ pub struct TraceHop {
     pub answer: bool,
     /// The node's name.
     pub node: String,
-    /// The task that sent the packet, or the link on which it was seen.
+    /// The task that sent the packet, or the network interface on which it was seen.
     pub at: String,
     /// The BPF program.
     pub program: String,
     /// The kind of packet, such as `SYN`, `UDP` or `port unreachable`.
     pub packet: String,
-    /// The packet's source on arrival.
+    /// The packet's source, before the BPF program processed it.
     pub source: String,
-    /// The packet's destination on arrival.
+    /// The packet's destination, before the BPF program processed it.
     pub destination: String,
     /// The size of the IP packet, in bytes.
     pub size: u16,
@@ -98,7 +100,7 @@ pub struct TraceHop {
     pub decision: String,
 }
 
-/// A node that was not fully traced.
+/// A node whose packet reports are missing from a trace, or incomplete.
 #[derive(Debug, Clone, PartialEq, Eq, Default, Serialize, Deserialize)]
 #[serde(rename_all = "PascalCase", default)]
 pub struct Unwatched {

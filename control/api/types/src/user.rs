@@ -20,7 +20,7 @@ pub struct User {
     pub updated_at: String,
     pub name: String,
     pub spec: UserSpec,
-    /// The stacks that the user was the first to deploy.
+    /// The stacks that the user owns because it deployed them first.
     pub owned_stacks: BTreeSet<String>,
     /// Oldest first.
     pub certificates: Vec<UserCertificate>,
@@ -35,7 +35,8 @@ pub struct UserSpec {
     pub role: String,
     /// The stacks that a deployer is limited to.
     pub stacks: BTreeSet<String>,
-    /// What a deployer may use beyond its role.
+    /// Extra permissions that an admin has granted to a deployer, such as access to a particular
+    /// volume.
     pub grants: BTreeSet<String>,
 }
 
@@ -61,7 +62,7 @@ pub struct UserCreate {
 #[derive(Debug, Clone, PartialEq, Eq, Default, Serialize, Deserialize)]
 #[serde(rename_all = "PascalCase", default, deny_unknown_fields)]
 pub struct CertificateRequest {
-    /// A signing request, PEM. Only its key is used.
+    /// A certificate signing request in PEM. Only its public key is used.
     #[serde(rename = "CSR")]
     pub csr: String,
     /// The certificate's lifetime in nanoseconds. The default is the maximum, 90 days.
@@ -76,7 +77,8 @@ pub struct CertificateRenewal {
     pub certificate: String,
 }
 
-/// What a client needs, apart from its key, to reach the remote API.
+/// A user's certificate, with the trust root and the address that a client needs to call the remote
+/// API.
 #[derive(Debug, Clone, PartialEq, Eq, Default, Serialize, Deserialize)]
 #[serde(rename_all = "PascalCase", default)]
 pub struct IssuedCertificate {
@@ -87,6 +89,7 @@ pub struct IssuedCertificate {
     pub trust_root: String,
     /// The manager that answered, as `HOST:PORT`.
     pub addr: String,
-    /// Whether the manager at `addr` serves the remote API, which needs its option `api_addr`.
+    /// Whether the manager at `addr` serves the remote API. It does so only if its option
+    /// `api_addr` is set.
     pub listening: bool,
 }

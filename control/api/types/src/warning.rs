@@ -18,12 +18,13 @@ pub struct Warning {
     /// there is none.
     #[serde(rename = "PeerID", skip_serializing_if = "String::is_empty")]
     pub peer_id: String,
-    /// One line: where, what, why, and what to do.
+    /// A one-line message that names the problem, its location, its cause and its remedy.
     pub text: String,
     /// If the warning quotes a task's error, the machine-readable cause of that error.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub cause: Option<mesh_types::Cause>,
-    /// `Text` without the advice to run `meshctl service why`, if `Text` has that advice.
+    /// A shorter `Text`, without the advice to run `meshctl service why`. Absent if `Text` has no
+    /// such advice.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub brief: Option<String>,
 }

@@ -60,8 +60,8 @@ fn flags(grants: &BTreeSet<Grant>) -> String {
     grants.iter().map(flag).collect()
 }
 
-/// The stack and volumes that must be recorded as a deployer's own before the deployer's command is
-/// proposed.
+/// The stack and the volumes that a deployer's command would take ownership of. The store must
+/// record the deployer as their owner before the command is proposed.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Claim {
     pub stack: String,
@@ -70,7 +70,8 @@ pub struct Claim {
     pub volumes: BTreeSet<String>,
 }
 
-/// Checks a deployer's command. Only admins may propose a command that is not listed here.
+/// Checks whether a deployer may propose a command. Commands that this function does not list are
+/// for admins only.
 ///
 /// # Errors
 /// Why the user may not propose the command.
@@ -122,7 +123,8 @@ pub fn check_own(user: &User, kind: &str, name: &str, labels: &Labels) -> Result
     Err(Denial::ForeignObject(format!("{kind} {name}")))
 }
 
-/// Checks that the user could have started this task, because `exec` has all the task's privileges.
+/// Checks that a deployer may run a command in a task. The command gets all the task's privileges,
+/// so the deployer must be allowed to start such a task itself.
 ///
 /// # Errors
 /// Why the user may not run a command in the task.

@@ -1,8 +1,8 @@
-//! Decides under which addresses a joining node is stored.
+//! Decides which addresses are stored for a joining node.
 //!
-//! Before it stores anything, a manager connects to the address that the node is to have, and the
-//! node proves with its key that the connection has reached it. That is the *call back*. This
-//! module turns its result into the node's addresses, or into a refusal.
+//! Before it stores anything, a manager connects to the node's proposed address, and the node
+//! proves with its key that the connection has reached it. That is the *call back*. This module
+//! turns its result into the node's addresses, or into a refusal.
 
 use std::net::{IpAddr, SocketAddr};
 
@@ -11,15 +11,15 @@ use serde::{Deserialize, Serialize};
 
 use crate::model::Role;
 
-/// The pointer to the manual that ends the error message when a join is refused because of its
-/// addresses.
+/// A reference to the manual. It is appended to the error when a join is refused because of the
+/// node's addresses.
 pub const SEE: &str = "See /usr/share/doc/mesh/docs/troubleshooting.md#a-refused-join";
 
-/// What a joining node reports about itself, for the manager that connects back to verify its
-/// address.
+/// What a joining node reports about itself. The manager uses it when it connects back to verify
+/// the node's address.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Applicant {
-    /// The node's own address from which it calls the manager.
+    /// The local address of the node's connection to the manager, before any NAT.
     pub source: IpAddr,
     /// Whether the node uses the kernel's encryption, which cannot cope with a NAT router that
     /// changes the node's ports.
@@ -31,22 +31,22 @@ pub struct Applicant {
 pub struct Claim {
     /// The role that the token grants.
     pub role: Role,
-    /// The address that the operator named, if any.
+    /// The address that the operator told the node to advertise, if any.
     pub advertised: Option<IpAddr>,
     /// The data path address that the operator named, if any.
     pub vtep: Option<IpAddr>,
     /// The source address of the node's connection, as the manager sees it.
     pub seen: IpAddr,
-    /// The node's port for managers.
+    /// The TCP port on which the node listens when it is a manager.
     pub port: u16,
 }
 
 /// Who answered when the manager connected back to a joining node's address.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub enum Answer {
-    /// The joining node, which accepted the connection at this address of its own.
+    /// The joining node answered. Holds the local address at which it accepted the connection.
     Joiner(IpAddr),
-    /// The node of this cluster that has this name.
+    /// An existing node of this cluster answered. Holds its name.
     Node(String),
     /// Something that accepts connections, but does not have the joining node's key.
     Stranger,
@@ -54,10 +54,10 @@ pub enum Answer {
     Nobody(String),
 }
 
-/// The addresses under which a node is stored.
+/// The addresses that are stored for a joining node.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct Placement {
-    /// The public address, with the managers' port.
+    /// The node's public address, with the port on which it listens when it is a manager.
     pub address: SocketAddr,
     /// The public address of the tunnel endpoint.
     pub vtep: IpAddr,
@@ -66,7 +66,8 @@ pub struct Placement {
 }
 
 impl Claim {
-    /// The address that the node is to have.
+    /// The node's proposed public address: the advertised one, or else the source address that the
+    /// manager sees.
     #[must_use]
     pub fn address(&self) -> IpAddr {
         self.advertised.unwrap_or(self.seen)
@@ -89,9 +90,10 @@ impl Claim {
         Placement { address, vtep: self.vtep.unwrap_or(address.ip()), nat: None }
     }
 
-    /// Decides which addresses to store for the node, from who answered when the manager connected
-    /// back at `port`. Pass the first of [`Self::ports`] at which the node did not answer, or any
-    /// port if it answered at all of them.
+    /// Decides which addresses to store for a joining node.
+    ///
+    /// `answer` says who answered when the manager connected back to `port`. Pass the first of
+    /// [`Self::ports`] at which the node did not answer, or any port if it answered at all of them.
     ///
     /// # Errors
     /// The cause of the refusal and its remedy.
@@ -127,8 +129,9 @@ impl Claim {
             false => format!("let firewalls and routers pass TCP port {port} to this machine"),
         };
         let remedy = match self.advertised {
-            // Something else answered at the node's own address. That would be normal at a NAT
-            // router's address, but here it suggests a duplicate address.
+            // Something other than the joining node answered, although the address belongs to the
+            // node itself and not to a NAT router. That suggests that two machines share the
+            // address.
             _ if is_taken && public == applicant.source => "Two machines may have this address: \
                 give this one another, or name another with --advertise-addr"
                 .to_owned(),

@@ -1,8 +1,9 @@
-//! Sets the number of a service's replicas by its load.
+//! Scales a service's replica count to follow its load.
 //!
-//! Every [`INTERVAL`] the leader sends the [`probes`] to the nodes, and gives their answers to its
-//! [`Autoscaler`]. There a [`meter`] turns the counters into a service's demand, and a [`governor`]
-//! turns the history of that demand into a decision. Only decisions are stored.
+//! Every [`INTERVAL`] the leader requests counters from the nodes ([`probes`]), and passes the
+//! answers to its [`Autoscaler`]. The [`meter`] turns the counters into each service's demand: the
+//! number of tasks that its load needs. The [`governor`] decides from the history of that demand
+//! whether to scale. Only decisions are stored.
 
 mod governor;
 mod meter;
@@ -37,7 +38,7 @@ const WARN_AFTER: Duration = Duration::from_secs(30);
 pub struct Probe {
     /// The tasks whose CPU time is needed.
     pub tasks: Vec<TaskId>,
-    /// The services whose flows are needed.
+    /// The services whose connection counts are needed.
     pub services: Vec<ServiceId>,
 }
 
@@ -55,7 +56,7 @@ fn autoscaled(store: &Store) -> impl Iterator<Item = (&Service, Autoscale)> {
     store.services.values().filter_map(|service| Some((service, service.autoscale()?)))
 }
 
-/// The requests of one measurement. There are none unless a service is autoscaled.
+/// The measurements to request from each node. The map is empty if no service is autoscaled.
 #[must_use]
 pub fn probes(store: &Store) -> BTreeMap<NodeId, Probe> {
     let mut probes = BTreeMap::<NodeId, Probe>::new();
@@ -77,8 +78,10 @@ pub fn probes(store: &Store) -> BTreeMap<NodeId, Probe> {
     probes
 }
 
-/// The leader's history of the load. A new leader has no history, so it removes no tasks until it
-/// has itself seen low load for a service's whole `calm` period.
+/// The leader's load history for the autoscaled services.
+///
+/// A new leader starts without history. It therefore removes no tasks until it has itself seen low
+/// load for the service's whole scale-down delay (`calm`).
 #[derive(Debug, Default)]
 pub struct Autoscaler {
     measured_at: Duration,
@@ -94,8 +97,8 @@ struct Tracked {
 }
 
 impl Autoscaler {
-    /// Records a measurement, and returns the commands to propose. `now` is monotonic, and `now_ms`
-    /// counts from the epoch.
+    /// Records the nodes' latest readings, and returns the scaling commands to propose. `now` is
+    /// monotonic time, and `now_ms` is Unix time.
     pub fn decide(
         &mut self,
         store: &Store,

@@ -1,7 +1,7 @@
-//! Validation that rejects specs whose tasks would fail to start on every node.
+//! Rejects specs whose tasks would fail to start on every node.
 //!
-//! It runs before a command is proposed, not when the log is applied, because entries from versions
-//! without these checks must produce the same store on every manager. A service may keep invalid
+//! These checks run before a command is proposed, not when the raft log is applied. Older releases
+//! lack them, and every manager must apply a log entry in the same way. A service may keep invalid
 //! values that it already has, so that its other settings can still be updated.
 
 pub(crate) mod autoscale;
@@ -37,11 +37,13 @@ use crate::{
 const HOSTNAME_MAX: usize = 64;
 /// The kernel's maximum length of one argument or variable (execve(2)), less the trailing NUL.
 const STRING_MAX: usize = 128 * 1024 - 1;
-/// Each port adds about 120 bytes to the service's log entry, and an entry is limited to 2 MiB.
+/// The maximum number of published ports of one service. Each adds about 120 bytes to the service's
+/// raft log entry, which is limited to 2 MiB.
 const PORTS_MAX: usize = 16_000;
 /// The kernel rejects a process limit above `PID_MAX_LIMIT`.
 const PIDS_MAX: u64 = 4 * 1024 * 1024;
-/// The kernel stores the CPU quota per 100 ms period as 44 bits of microseconds.
+/// The highest CPU limit, in CPUs. The kernel's quota is a 44-bit number of microseconds per 100 ms
+/// period.
 const CPUS_MAX: u64 = ((1 << 44) - 1) / 100_000;
 
 impl Command {
@@ -60,8 +62,9 @@ impl Command {
                 refuse(networks::spec_error(spec))?;
                 policy::check_network(store, spec)
             }
-            // `Command::fit` would also refuse IPv6 here, but this error names the nodes that need
-            // an upgrade. Once all managers support IPv6, `Store::apply` makes this check instead.
+            // While some manager lacks IPv6 support, refuse to publish ports on IPv6.
+            // `Command::fit` would refuse that too, but only this error names the nodes to upgrade.
+            // Once all managers support IPv6, `Store::apply` makes this check instead.
             Self::UpdateCluster { spec, .. } if !store.level.has_ipv6() => {
                 store.check_publish_ipv6(spec)
             }
@@ -113,8 +116,9 @@ fn check_service(
     }
     refuse(ports::bindings_error(spec, &old.map(Service::bindings).unwrap_or_default()))?;
     refuse(disabled_ipv6::bindings_error(spec))?;
-    // Until all managers support port bindings, `Store::apply` must accept and ignore the label, as
-    // older managers do. So the label has to be refused here, before it reaches the log.
+    // Until all managers support port bindings, `Store::apply` must accept and ignore the label
+    // `mesh.publish-on`, as older managers do. So refuse the label here, before it reaches the raft
+    // log.
     if store.level.has_bindings() { Ok(()) } else { store.check_nodes_bind() }
 }
 
@@ -169,8 +173,8 @@ fn errors(spec: &ServiceSpec) -> Vec<String> {
             "invalid {field} {text}: it has {bytes} bytes, but may have at most {STRING_MAX}"
         ));
     }
-    // Release 1 ran host programs with any value that the kernel accepts, so some checks apply only
-    // to containers.
+    // Some checks apply only to containers. Release 1 ran host programs with any value that the
+    // kernel accepts, and such specs must stay valid.
     let is_container = *runtime == Runtime::Oci;
     let nameless = |entry: &&String| entry.starts_with('=') || (is_container && entry.is_empty());
     for entry in env.iter().filter(nameless) {
@@ -196,7 +200,8 @@ fn errors(spec: &ServiceSpec) -> Vec<String> {
     errors
 }
 
-/// Validates each label separately, so that an existing invalid label does not hide a new one.
+/// Validates the load balancing labels one by one, so that a label that was already invalid does
+/// not hide an error in another.
 fn balancing_errors(labels: &Labels) -> impl Iterator<Item = String> {
     let names =
         [ALGORITHM_LABEL, WEIGHT_LABEL, AFFINITY_LABEL, AFFINITY_TIMEOUT_LABEL, PREFER_LABEL];

@@ -8,13 +8,16 @@ use std::{collections::BTreeMap, time::Duration};
 
 use mesh_types::NodeId;
 
-/// How long a node counts as cloned after reports switch back to a daemon that had been replaced.
-/// It is long because two machines with one IP address alternate only as often as their neighbours'
-/// ARP caches change.
+/// How long a node counts as cloned after its reports last switched back to an earlier daemon.
+///
+/// The time is long because two machines with one IP address take turns slowly: only when their
+/// neighbours' ARP caches change.
 const HOLD_TIME: Duration = Duration::from_secs(60);
 
-/// The daemons that have reported to one manager. Clones choose the same manager, since the order
-/// in which a node tries the managers follows from its id.
+/// Tracks which daemons report to this manager under each node id.
+///
+/// One manager's view is enough. A node's id determines the order in which it tries the managers,
+/// so clones choose the same one.
 #[derive(Debug, Default)]
 pub struct CloneDetector(BTreeMap<NodeId, Daemons>);
 
@@ -22,12 +25,14 @@ pub struct CloneDetector(BTreeMap<NodeId, Daemons>);
 struct Daemons {
     latest: u64,
     previous: Option<u64>,
-    /// When the `previous` daemon last reported again after another daemon had replaced it.
+    /// When the reports last switched back to a daemon that had seemed to be replaced. Such a
+    /// switch shows that two daemons are running.
     reappeared_at: Option<Duration>,
 }
 
 impl CloneDetector {
-    /// Records a report of a node's daemon.
+    /// Records a report from `node`. `daemon` is the random number that the reporting daemon picked
+    /// at startup.
     pub fn reported(&mut self, node: NodeId, daemon: u64, now: Duration) {
         let first = Daemons { latest: daemon, previous: None, reappeared_at: None };
         let known = self.0.entry(node).or_insert(first);

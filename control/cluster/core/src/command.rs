@@ -24,7 +24,7 @@ use crate::{
     },
 };
 
-/// One entry of the log. It is applied completely or, if it is rejected, not at all.
+/// One entry of the raft log. It is applied completely or, if it is rejected, not at all.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Proposal {
     /// The proposer's clock, ms since the Unix epoch.
@@ -50,12 +50,12 @@ pub enum Command {
     /// Changes a worker's address.
     MoveNode {
         id: NodeId,
-        /// The advertised address, with the managers' port.
+        /// The node's advertised address, with the port on which it listens when it is a manager.
         address: SocketAddr,
         /// The address of the node's tunnel endpoint.
         vtep: IpAddr,
     },
-    /// Records the statuses and descriptions that the leader learned.
+    /// Records changes to the nodes' statuses and descriptions, as the leader observed them.
     ReportNodes(Vec<NodeReport>),
     /// Removes a node. Its tasks are orphaned and their leases are released.
     RemoveNode {
@@ -101,13 +101,14 @@ pub enum Command {
     RemoveService { id: ServiceId },
     /// A decision of the autoscaler. It is skipped if the service has changed since `version`.
     Autoscale { service: ServiceId, version: Revision, step: ScalingStep },
-    /// Starts to move tasks of a service, unless some are moving already.
+    /// Starts to move a service's tasks to other nodes. It has no effect while earlier moves of
+    /// that service are in progress.
     Rebalance { service: ServiceId, moves: Moves },
     /// The leader's decisions, as one transaction. A change is skipped if its task is gone or is
     /// already in a later state, so a decision based on stale data does no harm.
     ChangeTasks(Vec<TaskChange>),
-    /// A node's reports about its tasks. A state lower than the stored state is stale and is
-    /// dropped.
+    /// A node's reports about its tasks. A report is dropped as stale if the stored task has
+    /// already reached a later state.
     ReportTasks {
         /// The node that sent the reports. Reports about other nodes' tasks are dropped.
         node: NodeId,
@@ -136,12 +137,13 @@ pub enum Command {
     RotateCa {
         /// How many rotations have been requested, including this one.
         forced: u64,
-        /// The new root. Its `started_ms` is set when the command is applied.
+        /// The new root certificate. Its `started_ms` is set when the command is applied.
         rotation: Box<CaRotation>,
     },
-    /// Drops the old root, if all nodes trust the new root and have a certificate from it.
+    /// Drops the old root certificate, provided that all nodes trust the new root and have a
+    /// certificate from it.
     FinishCaRotation {
-        /// The new root.
+        /// The id of the new root certificate.
         id: RootId,
     },
     /// Starts a rotation of the gossip key, unless one is in progress.
@@ -151,9 +153,10 @@ pub enum Command {
     },
     /// Advances the rotation of the gossip key, if all nodes have completed the previous step.
     AdvanceGossipKey {
-        /// The generation that is being replaced.
+        /// The generation of the gossip key that is being replaced.
         epoch: Epoch,
-        /// Whether the new key was in use already, as the leader saw it.
+        /// Whether the new key was already in use when the leader proposed this step. The command
+        /// is ignored if that has changed, so a repeated command cannot skip a step.
         in_use: bool,
     },
     /// Turns autolock on, replaces its key, or turns it off.
@@ -216,7 +219,8 @@ pub enum UserChange {
         /// Whether all other certificates stop working.
         revoke_others: bool,
     },
-    /// Adds the successor of a certificate, unless that certificate has been revoked meanwhile.
+    /// Adds a renewed certificate. `replaces` is the digest of the old certificate, which must not
+    /// have been revoked in the meantime.
     Renew { replaces: [u8; 32], certificate: UserCertificate },
     /// Makes a user with the deployer role the owner of a stack and of new volumes. The stack must
     /// be free, or already belong to that user.
@@ -235,16 +239,16 @@ pub struct InitCluster {
     pub ca_cert_pem: String,
     /// Root key, PEM.
     pub ca_key_pem: String,
-    /// Freshly generated.
+    /// A freshly generated secret for the workers' join token.
     pub worker_secret: [u8; 16],
-    /// Freshly generated.
+    /// A freshly generated secret for the managers' join token.
     pub manager_secret: [u8; 16],
-    /// Freshly generated.
+    /// A freshly generated key for encrypting gossip.
     pub gossip_key: [u8; 32],
     /// A fresh id for the ingress network.
     pub ingress: NetworkId,
-    /// Whether the ingress network is encrypted. This is in the log so that every version applies
-    /// the entry in the same way.
+    /// Whether the ingress network is encrypted. The log entry states this explicitly, so that the
+    /// result does not depend on which release applies it.
     #[serde(default)]
     pub ingress_encrypted: bool,
     /// The first manager; it gets number 1.
@@ -275,10 +279,10 @@ impl InitCluster {
 pub struct NewNode {
     /// A fresh id, which is also the name in the node's certificate.
     pub id: NodeId,
-    /// The role, as determined by the join token, and the availability.
+    /// The node's role and availability. The join token determines the role.
     pub spec: NodeSpec,
     pub description: NodeDescription,
-    /// The advertised address, with the managers' port.
+    /// The node's advertised address, with the port on which it listens when it is a manager.
     pub address: SocketAddr,
     /// The address of the node's tunnel endpoint.
     pub vtep: IpAddr,
@@ -311,8 +315,8 @@ pub struct NodeReport {
 /// See [`Command::ChangeTasks`].
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub enum TaskChange {
-    /// Creates a task of a service. Its leases are taken at once if possible. Otherwise the task
-    /// stays `New`, with the reason in its status.
+    /// Creates a task of a service, and leases its addresses at once if possible. Otherwise the
+    /// task stays `New`, with the reason in its status.
     Create {
         /// A fresh id.
         id: TaskId,
@@ -321,17 +325,17 @@ pub enum TaskChange {
         slot: Option<u64>,
         /// The node, for global services.
         node: Option<NodeId>,
-        /// `Running`, or the state in which the task waits for `start_at_ms`: `Ready` (prepared on
-        /// its node) or `Pending` (not yet scheduled).
+        /// `Running` if the task may start at once. Otherwise the task waits for `start_at_ms`,
+        /// either in `Ready` (prepared on its node) or in `Pending` (not yet scheduled).
         desired: TaskState,
-        /// The restart delay's end.
+        /// When the restart delay ends, in ms since the Unix epoch.
         start_at_ms: Option<u64>,
-        /// In a start-first replacement, the live task in the same slot or on the same node that
-        /// the new task will take over from. It is the only task there that the new task may run
-        /// beside.
+        /// The old task that the new task takes over from, in a start-first replacement. The two
+        /// may run at the same time. The new task must still wait for any other earlier task of its
+        /// slot or node to end.
         replaces: Option<TaskId>,
     },
-    /// Tries again to take the leases of a `New` task.
+    /// Tries again to lease the addresses of a task that is still `New`.
     Allocate { id: TaskId },
     /// Puts a pending task on a node.
     Assign { id: TaskId, node: NodeId },
@@ -355,16 +359,16 @@ pub enum TaskChange {
         /// The reason.
         err: String,
     },
-    /// Lets a draining task's node stop the task, because all nodes know that it is draining.
+    /// Allows a draining task to be stopped, now that all nodes know to send it no new connections.
     Release { id: TaskId },
-    /// A task missed the progress deadline of its service's update. Such deadlines need a
-    /// `Store::level` of at least 2.
+    /// Records that a task missed the progress deadline of its service's update. Such deadlines
+    /// need a `Store::level` of at least 2.
     Overdue { id: TaskId },
     /// Starts the next run of a scheduled job. Jobs need a `Store::level` of at least 2.
     RunJob {
         service: ServiceId,
-        /// The service's version at the time of the decision, so that a repeated decision starts
-        /// only one run.
+        /// The service's version when the leader decided to start the run. It keeps a repeated
+        /// command from starting a second run.
         version: Revision,
     },
     /// Removes a task's move from the plan of a [`Command::Rebalance`].
@@ -376,7 +380,8 @@ pub enum TaskChange {
     },
     /// Deletes an ended task.
     Delete { id: TaskId },
-    /// Advances a service's update, unless the spec has changed again since the decision.
+    /// Advances a service's update, unless the spec has changed since the leader proposed this
+    /// step.
     Update {
         service: ServiceId,
         /// The service's [`crate::model::Service::spec_version`].
@@ -425,7 +430,7 @@ pub enum Rejection {
     Exhausted(String),
 }
 
-/// The tasks that a decision touches, for logs.
+/// The tasks that these changes affect, for log messages.
 #[must_use]
 pub fn touched(changes: &[TaskChange]) -> BTreeSet<TaskId> {
     changes

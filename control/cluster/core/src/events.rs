@@ -81,15 +81,16 @@ impl Action {
 /// One change to one object.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Event {
-    /// The time in ms since the epoch, by the proposer's clock. For a removal, the time at which it
-    /// was noticed.
+    /// When the change was proposed, in ms since the epoch, by the proposing manager's clock. For a
+    /// removal, it is the time at which this manager noticed it.
     pub at_ms: u64,
     pub kind: EventKind,
     pub action: Action,
     /// The object's id.
     pub id: String,
-    /// `name`; for tasks also `service` and `node`; and `FIELD.old` and `FIELD.new` for each field
-    /// that changed. A decision of the autoscaler has a `reason`.
+    /// The event's details. They include the object's `name`, and for a task its `service` and
+    /// `node`. Each changed field adds `FIELD.old` and `FIELD.new`. A change by the autoscaler adds
+    /// a `reason`.
     pub attributes: Labels,
 }
 
@@ -111,7 +112,7 @@ struct ObjectState {
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct Forgotten(pub u64);
 
-/// The latest events.
+/// A bounded history of the cluster's latest events.
 #[derive(Debug)]
 pub struct EventLog {
     /// The store's revision at the last poll.
@@ -185,7 +186,8 @@ impl EventLog {
         let Some(before) = self.seen.insert(id, after.clone()) else {
             return event(meta.created_ms, Action::Create, attributes);
         };
-        // Many writes to a task change nothing that events report.
+        // Emit no event for a task if none of its reported fields changed. Many writes touch only
+        // other fields.
         if kind == EventKind::Task && before.fields == after.fields {
             return None;
         }
@@ -212,7 +214,7 @@ impl EventLog {
         self.next - self.events.len() as u64
     }
 
-    /// The events from this number on.
+    /// Returns all events whose sequence number is at least `number`.
     ///
     /// # Errors
     /// Some of those events have already been dropped.

@@ -85,7 +85,7 @@ pub(crate) fn service(name: &str, replicas: u64, networks: &[NetworkId]) -> Serv
         labels: BTreeMap::new(),
         mode: ServiceMode::Replicated { replicas },
         task: TaskSpec {
-            // Nodes of every version understand this runtime.
+            // Use host programs, because nodes of every release can run them.
             runtime: Runtime::Process,
             command: vec!["server".into()],
             restart: RestartPolicy { delay: Duration::from_secs(5), ..RestartPolicy::default() },
@@ -128,7 +128,8 @@ pub(crate) fn target_state(task: &Task) -> TaskState {
     }
 }
 
-/// A node that follows the records of all networks, change by change.
+/// A simulated node that follows the revision stream for all networks, and applies each change to
+/// its own copy of the records.
 #[derive(Debug, Default)]
 pub(crate) struct Follower {
     log: RecordLog,
@@ -152,14 +153,14 @@ pub(crate) struct Bench {
     pub(crate) store: Store,
     pub(crate) now_ms: u64,
     pub(crate) memory: LeaderMemory,
-    /// If set, the test supplies the nodes' acknowledgements. Otherwise every node acknowledges
-    /// each revision at once.
+    /// If set, the test decides which revision each node has acknowledged. Otherwise every node
+    /// acknowledges each revision at once.
     pub(crate) manual_acks: bool,
     ids: u128,
 }
 
 impl Bench {
-    /// A cluster with that many nodes, all ready; the first is its manager.
+    /// A cluster of `count` ready nodes. The first node is the manager.
     pub(crate) fn with_nodes(count: u8) -> Self {
         Self::with_spec(count, ClusterSpec::default())
     }
@@ -208,7 +209,7 @@ impl Bench {
         self.apply(Command::ReportNodes(vec![report])).unwrap();
     }
 
-    /// Applies a command, and asserts that a rejected command leaves no trace.
+    /// Applies a command. If it is rejected, asserts that the store's contents are unchanged.
     pub(crate) fn apply(&mut self, command: Command) -> Result<Outcome, Rejection> {
         let mut before = self.store.clone();
         let revision = self.store.revision.next().unwrap();
@@ -306,8 +307,8 @@ impl Bench {
         self.apply(Command::ReportTasks { node, statuses: vec![(task, status)] }).unwrap();
     }
 
-    /// Runs until the cluster converges. Nodes with a connected daemon reach the desired states at
-    /// once.
+    /// Runs the leader until the cluster converges. Each task reaches its desired state at once,
+    /// unless its node's daemon is disconnected.
     pub(crate) fn run(&mut self) {
         for _ in 0..200 {
             self.settle();
@@ -333,7 +334,7 @@ impl Bench {
         panic!("the cluster does not converge");
     }
 
-    /// Whether a task's node cannot receive commands now.
+    /// Whether the task has no node, or its node's daemon is disconnected from the managers.
     pub(crate) fn is_daemon_silent(&self, task: &Task) -> bool {
         let node = task.node.and_then(|id| self.store.nodes.get(&id));
         node.is_none_or(|node| node.is_down() && !node.is_cut_off())

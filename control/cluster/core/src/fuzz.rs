@@ -32,8 +32,8 @@ pub fn examples() -> Vec<Vec<Command>> {
     vec![create, nodes]
 }
 
-/// Applies arbitrary commands to the store of a small cluster. Asserts that rejected commands leave
-/// no trace, and that the leader's resulting commands are never rejected.
+/// Applies arbitrary commands to the store of a small cluster. Asserts that a rejected command
+/// changes nothing, and that the store accepts every command that the leader then proposes.
 pub fn commands(commands: impl IntoIterator<Item = Command>) {
     let mut bench = Bench::with_nodes(2);
     bench.manual_acks = true;

@@ -1,17 +1,20 @@
-//! The leader's loops as one pure function over a store view.
+//! The leader's orchestration and scheduling, as one pure function of the store: [`decide`].
 //!
-//! One round examines the services that the [`work_queue`] reports as due, and proposes its changes
-//! as one transaction, or several if there are many. The orchestrators ([`replicated`], [`global`],
-//! [`restart`]) decide which tasks should exist, and [`update`] decides how fast they are replaced.
-//! [`stop`] ends drained tasks. Then delayed tasks are released, leases are retried, the
-//! [`scheduler`] assigns pending tasks, and the [`reaper`] deletes old tasks. A chain of steps
-//! takes several rounds, so call [`decide`] again after its commands are applied. It returns no
-//! commands once the store has converged. A round's cost is linear in the tasks of the services
-//! that it examines.
+//! Each call is a *round*. It examines the services that the [`work_queue`] reports as due, and
+//! proposes its changes as one transaction, or several if there are many. Its cost is linear in the
+//! number of those services' tasks.
+//!
+//! The orchestrators ([`replicated`], [`global`], [`restart`]) decide which tasks should exist, and
+//! [`update`] decides how fast they are replaced. [`stop`] ends tasks that have drained. The round
+//! then starts tasks whose delay has passed, and retries failed address allocations. Finally the
+//! [`scheduler`] assigns pending tasks, and the [`reaper`] deletes old tasks.
+//!
+//! Steps that depend on each other take several rounds, so call [`decide`] again after its commands
+//! are applied. It returns no commands once the store has converged.
 //!
 //! The modules form layers, and each imports only from those before it: [`mod@places`] and
 //! [`placement`], [`succession`], [`capacity`], [`work_queue`], [`memory`], [`round`], [`restart`],
-//! then the loops.
+//! then all the others.
 
 mod capacity;
 mod explain;
@@ -60,13 +63,14 @@ use crate::{
 pub struct Decision {
     /// Proposals to make, in order.
     pub commands: Vec<Command>,
-    /// When to run again even if nothing changes (ms since the epoch).
+    /// When to call [`decide`] again even if the store has not changed, in ms since the epoch.
     pub wake_at_ms: Option<u64>,
 }
 
-/// Runs the leader's loops once, which is called a round. It is level-triggered: call it on every
-/// change of the store and at `wake_at_ms`. It returns no commands if nothing is left to do.
-/// `new_id` generates ids.
+/// Computes the commands that bring the cluster closer to its desired state. One call is a *round*.
+///
+/// The function is level-triggered: call it on every change of the store and at `wake_at_ms`. It
+/// returns no commands if nothing is left to do. `new_id` generates the ids of new tasks.
 pub fn decide(
     store: &Store,
     memory: &mut LeaderMemory,
@@ -116,7 +120,8 @@ pub fn decide(
     Decision { commands, wake_at_ms }
 }
 
-/// Retries allocation for tasks without leases, if the result would differ from the last attempt.
+/// Retries the allocation for tasks that have no addresses yet. A retry is skipped if it would fail
+/// with the same error as before.
 fn allocate(round: &mut Round<'_>, all: &BTreeMap<ServiceId, Places<'_>>) {
     let store = round.store;
     for (service, places) in all {
@@ -125,8 +130,8 @@ fn allocate(round: &mut Round<'_>, all: &BTreeMap<ServiceId, Places<'_>>) {
             task.status.state <= TaskState::Pending && task.desired <= TaskState::Running
         };
         for task in places.values().flatten().filter(is_waiting) {
-            // Any service may release a lease that this task needs, so check the task again next
-            // time.
+            // A change to any other service may free an address or port that this task needs. So
+            // examine this service again in the next call of `decide`.
             round.requeue();
             if task.status.state == TaskState::New
                 && !round.ends(task.id)

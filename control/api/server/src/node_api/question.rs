@@ -19,8 +19,10 @@ use super::{ApiError, ConnectionStream, NodeStats};
 /// question.
 pub type Answer<'a, T> = &'a mut Option<T>;
 
-/// A request with the output parameter for its answer. This pairs the two types without a generic
-/// method, which a trait object cannot have.
+/// A request to a node, together with the output parameter for its answer.
+///
+/// Each variant ties a request type to its answer type. A generic method could do the same, but
+/// `NodeApi` is used as a trait object and so cannot have one.
 #[expect(missing_debug_implementations, reason = "ConnectionStream is not Debug")]
 pub enum Question<'a> {
     /// The output of tasks.
@@ -29,15 +31,15 @@ pub enum Question<'a> {
     Usage(UsageRequest, Answer<'a, UsageResponse>),
     /// Whether the node has a volume of this name.
     Volume(&'a str, Answer<'a, bool>),
-    /// The flows that the node has balanced to the backends of a service.
+    /// How many flows the node's load balancer has sent to each backend of a service.
     Loads(ServiceId, Answer<'a, LoadsResponse>),
-    /// Who talked to whom.
+    /// The node's traffic totals, by client and server.
     Traffic(&'a TrafficRequest, Answer<'a, TrafficReport>),
-    /// The connections that the node sees from now on.
+    /// A live stream of the connections that the node sees.
     Connections(&'a ConnectionsRequest, Answer<'a, ConnectionStream>),
     /// Records of the node's audit trail.
     Audit(&'a AuditRequest, Answer<'a, AuditPage>),
-    /// One step of a trace.
+    /// One step of a packet trace, such as starting to watch or sending the probe.
     Trace(TraceRequest, Answer<'a, TraceResponse>),
     /// The data plane's counters.
     Stats(Answer<'a, NodeStats>),

@@ -31,7 +31,8 @@ impl End<'_> {
         if let Self::Workload(workload) = self { Some(workload) } else { None }
     }
 
-    /// This end as seen by the policy filter of the node with the address `node`.
+    /// Converts this client or server to the form that policy rules are matched against. `node` is
+    /// the address that `own-node` stands for.
     fn remote(&self, node: IpAddr) -> Remote<'_> {
         match self {
             Self::Workload(workload) => Remote::of_workload(workload.identity),
@@ -106,8 +107,9 @@ impl<'a> Query<'a> {
                 "give the client without a port and the server with one, as in `api db:5432`",
             ));
         }
-        // Look up the server's name in the client's stack, as the client's policy rules do. If the
-        // client's own name is ambiguous, look it up in the server's stack.
+        // A name may omit its stack's prefix. Resolve the server's name within the client's stack,
+        // as the client's policy rules do. If the client's name is ambiguous, resolve it within the
+        // server's stack.
         let stack_of = |end: &End| end.workload()?.stack.clone();
         let client = find(all, &from.peer, None).or_else(|error| {
             let stack = find(all, &to.peer, None).ok().as_ref().and_then(stack_of).ok_or(error)?;
@@ -136,7 +138,8 @@ impl<'a> Query<'a> {
         Ok(Self { all, client, server, port })
     }
 
-    /// The nodes on which the client may be, with their addresses.
+    /// The nodes that host the client, with their addresses. Returns all nodes if no node is known
+    /// to host it.
     fn nodes(&self) -> Vec<(NodeId, IpAddr)> {
         let mut nodes: Vec<_> =
             self.all.nodes.iter().map(|(id, (_, addresses))| (*id, addresses[0])).collect();
@@ -164,9 +167,11 @@ impl<'a> Query<'a> {
         if let End::Address(address) = self.server { self.node_at(address) } else { None }
     }
 
-    /// The connections that the policy filters see if the client is on `node`. A call to another
-    /// node's published port counts as two: from the client to that node's address, and from an
-    /// outside address to the backend.
+    /// The connections that network policy checks if the client is on `node`.
+    ///
+    /// A call to another node's published port is checked as two connections. The first goes from
+    /// the client to that node's address. The second goes to the backend, whose rules see only the
+    /// source address.
     fn legs(&self, node: NodeId, address: IpAddr) -> Vec<Connection<'_>> {
         let (client, server) = (self.client.remote(address), self.server.remote(address));
         let direct = Connection::new(client, server, self.port);

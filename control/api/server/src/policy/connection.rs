@@ -11,8 +11,8 @@ use mesh_types::policy::{
 use super::workloads::{Port, Workload, Workloads};
 use crate::doctor::plan::listed;
 
-/// A suggested fix includes a full command only if the policy label to change has fewer rules than
-/// this.
+/// A suggested fix spells out the command that changes a policy label only if the label has fewer
+/// rules than this.
 const COMMAND_RULES_MAX: usize = 16;
 
 /// A connection as one node's network policy filter sees it.
@@ -20,15 +20,16 @@ const COMMAND_RULES_MAX: usize = 16;
 pub(crate) struct Connection<'a> {
     client: Remote<'a>,
     server: Remote<'a>,
-    /// The server's own port, or `None` for a ping.
+    /// The port on which the server listens, or `None` for a ping.
     port: Option<Port>,
-    /// The node address and published port that the client called, if they are on the client's own
-    /// node. The client's outbound rules may allow either this address and port, or the backend
+    /// Set if the client called a published port of its own node: the address and port that it
+    /// called. The client's outbound rules must allow either this address and port, or the backend
     /// behind them.
     called: Option<(Remote<'a>, Port)>,
 }
 
-/// The `own-node` peer: the host that runs the filter, at one of its addresses.
+/// The peer that the policy selector `own-node` matches: the node that checks the rules. `address`
+/// is one of that node's addresses.
 pub(crate) fn own_node(address: IpAddr) -> Remote<'static> {
     Remote { is_own_node: true, ..Remote::of_address(address) }
 }
@@ -63,7 +64,8 @@ impl<'a> Connection<'a> {
         directions.into_iter().filter_map(|direction| self.end(all, direction)).collect()
     }
 
-    /// The first end that drops the connection.
+    /// The verdict that denies the connection, if any. If both ends deny it, this is the client's
+    /// verdict.
     pub(crate) fn denial(&self, all: &Workloads) -> Option<PolicyEnd> {
         self.ends(all).into_iter().find(|end| end.result == PolicyResult::Denied)
     }

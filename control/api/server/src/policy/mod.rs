@@ -1,5 +1,5 @@
-//! `/mesh/policy`: lists the rules, checks one connection against them, and suggests rules from the
-//! flows. The handlers take a snapshot of the store, and the rest is computed from that snapshot.
+//! `/mesh/policy`: lists the network policy rules, checks one connection against them, and suggests
+//! rules from observed traffic. Each handler works on a snapshot of the store.
 
 mod check;
 pub(crate) mod connection;

@@ -23,8 +23,8 @@ use super::{
 };
 use crate::doctor::plan::listed;
 
-/// If a port would need rules for more addresses outside the cluster than this, one rule with the
-/// selector `outside` is suggested instead.
+/// The maximum number of external addresses that get individual rules for one port. With more
+/// addresses, a single rule with the selector `outside` is suggested.
 const ADDRESSES_MAX: usize = 16;
 /// A placeholder for addresses outside the cluster that a node did not record individually, but
 /// summed up in one flow.
@@ -99,7 +99,8 @@ fn for_service(all: &Workloads, owner: &Workload, flows: [Vec<&Flow>; 2]) -> Sug
     suggested
 }
 
-/// The kind of a note. Each note is a heading followed by the peers or ports that it applies to.
+/// The kind of a note that accompanies suggested rules. Each note is a heading, followed by the
+/// peers or ports that it applies to.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
 enum Remark {
     Denied,
@@ -137,7 +138,7 @@ impl Remark {
     }
 }
 
-/// Collects the missing rules and the notes for one direction of a service.
+/// Collects the rules and notes to suggest for a service's inbound or outbound connections.
 struct Draft<'a> {
     all: &'a Workloads,
     owner: &'a Workload,
@@ -207,11 +208,12 @@ impl Draft<'_> {
         self.missing.entry(ports).or_default().insert(rule.peer);
     }
 
-    /// Returns the reason not to suggest a rule for a flow that no existing rule matches, if any.
+    /// Decides whether to suggest a rule for a flow that matches no existing rule. Returns the
+    /// reason against a new rule, or `None` if one should be suggested.
     fn exclusion(&self, flow: &Flow, ports: PortRange, peer: &RulePeer) -> Option<Remark> {
         let was_denied = flow.forbidden_by.iter().any(|it| !it.audit);
-        // A flow with zero connection attempts belongs to a connection that began before the time
-        // window, so it counts as passed unless it was denied.
+        // If a flow has no connection attempts, its connection was opened before the queried
+        // period. Treat that connection as successful unless policy denied it.
         let has_passed = flow.connections > flow.refused.saturating_add(flow.denied)
             || (flow.connections == 0 && !was_denied);
         let is_still_denied = || {

@@ -1,4 +1,4 @@
-//! A made-up cluster for the tests of policy, and the tests of `policy check`.
+//! Tests `policy check`, and defines the sample cluster that the network policy tests share.
 
 mod suggest;
 

@@ -26,8 +26,8 @@ pub(crate) type Port = (Protocol, u16);
 #[derive(Debug, Default)]
 pub(crate) struct Workloads {
     by_identity: BTreeMap<Identity, Workload>,
-    /// The identities by kind and lower-case name. The name of an attached container that is a
-    /// service's backend maps to that service.
+    /// Indexes the workloads by kind and lower-case name. If an attached container is a backend of
+    /// a service, its name maps to that service.
     by_name: BTreeMap<(Kind, String), Identity>,
     /// Each node's name and addresses, the advertised address first.
     pub(super) nodes: BTreeMap<NodeId, (String, [IpAddr; 2])>,
@@ -45,17 +45,17 @@ pub(crate) struct Workload {
     pub(crate) stack: Option<String>,
     pub(crate) is_on_host_network: bool,
     pub(crate) networks: BTreeSet<NetworkId>,
-    /// The nodes of its tasks.
+    /// The nodes that run the workload's tasks.
     pub(crate) nodes: BTreeSet<NodeId>,
     pub(crate) endpoints: Vec<EndpointId>,
-    /// Its VIPs, and its tasks' addresses on overlay networks.
+    /// The workload's VIPs, and its tasks' addresses on overlay networks.
     pub(crate) addresses: Vec<IpAddr>,
-    /// Its published ports. A port with `mode=host` is paired with the one node on which it
-    /// answers.
+    /// The workload's published ports. A port with `mode=host` is paired with the one node on which
+    /// it answers.
     pub(crate) ports: BTreeSet<(PortSpec, Option<NodeId>)>,
-    /// Its policy rules. The default value allows all inbound and outbound connections.
+    /// The workload's policy rules. The default value allows all inbound and outbound connections.
     pub(crate) policy: PolicyRecord,
-    /// The names of its networks that have `mesh.policy=deny`.
+    /// The names of the workload's networks that have the label `mesh.policy=deny`.
     pub(crate) closed_by: Vec<String>,
     /// For an attached container: the services that use some of its interfaces as backends.
     pub(crate) serves: Vec<Identity>,
@@ -149,7 +149,9 @@ impl Workloads {
         self.by_identity.get(&identity)
     }
 
-    /// The workload whose rules apply at the interfaces that have this identity.
+    /// Finds the workload whose policy rules apply to `identity`. Usually that is the workload
+    /// itself. An attached container without rules follows the first service that uses it as a
+    /// backend and has rules.
     pub(super) fn rule_owner(&self, identity: Identity) -> Option<&Workload> {
         let own = self.get(identity)?;
         let served = own.serves.iter().filter_map(|service| self.get(*service));
@@ -160,7 +162,8 @@ impl Workloads {
         self.get(*self.by_name.get(&(kind, name.to_ascii_lowercase()))?)
     }
 
-    /// The service that `name` refers to in the rules of a service of `stack`.
+    /// Resolves a service name as a policy rule in `stack` would: first within that stack, then as
+    /// a full name.
     pub(super) fn service(&self, name: &str, stack: Option<&str>) -> Option<&Workload> {
         let own = stack.and_then(|stack| self.named(Kind::Service, &format!("{stack}_{name}")));
         own.filter(|it| it.stack.as_deref() == stack).or_else(|| self.named(Kind::Service, name))
@@ -180,8 +183,8 @@ impl Workloads {
         })
     }
 
-    /// The selector with which a rule of `owner` can refer to `peer`. Returns `None` if the peer's
-    /// name would resolve to another service, in the owner's stack.
+    /// The selector with which a rule of `owner` can refer to `peer`. Returns `None` if a service
+    /// in the owner's stack shadows the peer's name.
     pub(super) fn rule_peer(&self, owner: &Workload, peer: &Workload) -> Option<RulePeer> {
         if peer.kind == Kind::Attachment {
             return Some(RulePeer::Container(peer.name.clone()));
@@ -217,7 +220,7 @@ impl Workload {
         (inbound.is_some() || outbound.is_some()).then_some(*mode)
     }
 
-    /// The target ports of its published ports.
+    /// The target ports behind the workload's published ports.
     pub(super) fn targets(&self) -> impl Iterator<Item = Port> {
         self.ports.iter().map(|(spec, _)| (spec.protocol, spec.target))
     }

@@ -23,12 +23,12 @@ pub(super) struct Evidence<'a> {
     pub(super) directory: &'a Directory,
     pub(super) plan: &'a Plan,
     pub(super) journey: Journey<'a>,
-    /// Whether the trace sent the packet itself.
+    /// Whether the trace sent its own probe packet, instead of watching existing traffic.
     pub(super) probed: bool,
     /// What the probe's socket received.
     pub(super) probe_result: Option<&'a ProbeResult>,
-    /// The nodes whose reports of matching packets are complete. Only on these nodes does a missing
-    /// report prove that the packet did not pass.
+    /// The nodes that reported every packet matching the trace's filter. If one of these nodes did
+    /// not report the traced packet, the packet did not pass through it.
     pub(super) watched: BTreeSet<NodeId>,
     pub(super) firewalls: &'a Firewalls,
 }
@@ -64,8 +64,8 @@ fn decrypted_by(event: &NodeEvent) -> &'static str {
     }
 }
 
-/// The device that carries encrypted networks if the kernel encrypts them. If that device has
-/// another name, it is the packet process's TAP.
+/// The name of the device that carries encrypted networks when the kernel does the encryption. When
+/// the packet process does it, they use a TAP with a different name.
 const KERNEL_LINK: &str = "mesh-esp";
 
 impl Evidence<'_> {
@@ -142,9 +142,9 @@ impl Evidence<'_> {
             ))
         };
         let (node, (drop, is_answer)) = match self.plan.origin {
-            // The host's output chain can drop the host's own packet before any BPF program sees
-            // it. Look for such a drop only if the trace sent the packet: only then does the trace
-            // filter by source port, which rules out other senders' drops.
+            // The nftables output chain can drop a packet from the host before any BPF program sees
+            // it. Look for such a drop only if the trace sent a probe. Without the probe's source
+            // port to filter by, the drop could belong to another sender.
             Origin::Node(node) if self.probed && self.journey.steps.is_empty() => {
                 let to = SocketAddr::new(*self.plan.addresses.first()?, self.plan.port);
                 (node, (self.firewalls.find(node, |it| it.dst == to)?, false))
@@ -157,8 +157,8 @@ impl Evidence<'_> {
         Some((result, summary, advice))
     }
 
-    /// Extends a verdict with the fact that the port is not published at the called address, unless
-    /// the packet's path shows another cause.
+    /// If the port is not published at the destination address, adds that explanation to the
+    /// verdict. Leaves the verdict unchanged if the packet's path shows another cause.
     fn with_closed_port(&self, (result, summary, advice): Verdict) -> Verdict {
         let Some((reason, remedy)) = &self.plan.closed else { return (result, summary, advice) };
         let advice = match self.journey.request().last() {
@@ -196,9 +196,10 @@ impl Evidence<'_> {
         let fate = event.fate();
         let unwrapped = *place == Place::LinkIn && before.tunnelled && fate != Fate::Host;
         let enters = event.counted("mesh_in");
-        // `mesh_in` counts packets to published ports, and packets to tasks' externally routed IPv6
-        // addresses. If a packet from such an address is refused, the refusal on its way back
-        // counts too, and must not be labelled "published port".
+        // The counter `mesh_in` covers both packets to published ports and packets to tasks'
+        // externally routed IPv6 addresses, so tell them apart by address. Check the source too:
+        // when a packet from a routed address is refused, the refusal sent back to the task also
+        // counts as `mesh_in`.
         let has_task = |address| self.directory.routed_at(address).is_some();
         let is_refusal = reason.is_some() && has_task(before.src.ip());
         let is_routed = enters && (is_refusal || has_task(receiver(before)));
@@ -278,8 +279,8 @@ impl Evidence<'_> {
         }
     }
 
-    /// Whether an encrypted packet goes to the next node directly or through a relay, if the
-    /// sending node has reported that.
+    /// Whether an encrypted packet goes to the next node directly or through a relay node. Returns
+    /// `None` if the sending node has not reported its route.
     fn route(&self, event: &NodeEvent) -> Option<&PathRoute> {
         let next = self.next_node(event).filter(|_| event.is_encrypted())?;
         self.directory.routes.get(&(event.node, next))
@@ -506,8 +507,8 @@ impl Evidence<'_> {
         own || matches!(event.sighting.place, Place::LinkIn | Place::Loopback)
     }
 
-    /// The verdict if the packet was sent to a node that never saw it, although that node's reports
-    /// are complete.
+    /// The verdict if the packet was lost between two nodes: one sent it, and the other was
+    /// watching but never saw it.
     fn lost_between(&self, last: &NodeEvent, subject: &str) -> Verdict {
         let (from, to) = (self.directory.node_name(last.node), self.next_name(last));
         let Sighting { after, link, .. } = &last.sighting;
@@ -557,7 +558,8 @@ impl Evidence<'_> {
         verdict(TraceResult::Lost, summary, advice + &mtu_hint)
     }
 
-    /// The verdict if the packet was not seen again, and was not bound for another node.
+    /// The verdict if the packet's path ends at step `last`, which did not send it towards another
+    /// node.
     fn stopped_verdict(&self, last: &NodeEvent, subject: &str) -> Verdict {
         use TraceResult::{Delivered, Lost, Unanswered, Unknown};
         let node = self.directory.node_name(last.node);

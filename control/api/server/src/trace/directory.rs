@@ -29,9 +29,9 @@ const SHORT_ID: usize = 12;
 
 #[derive(Debug, Default)]
 pub(super) struct Directory {
-    /// Nodes that are up come first.
+    /// The cluster's nodes. Those that are up come first.
     pub(super) hosts: Vec<Host>,
-    /// Running tasks come first.
+    /// The tasks and attached containers. Running tasks come first.
     pub(super) parties: Vec<Party>,
     pub(super) services: Vec<ServiceEntry>,
     /// The subnets of all networks except the ingress network.
@@ -42,7 +42,7 @@ pub(super) struct Directory {
     /// Whether encrypted packets from one node to another go directly or through a relay. Only the
     /// sending nodes that were queried have entries.
     pub(super) routes: BTreeMap<(NodeId, NodeId), PathRoute>,
-    /// The rules of network policy.
+    /// The services and attached containers, with their network policy rules.
     pub(super) workloads: Workloads,
 }
 
@@ -52,11 +52,13 @@ pub(super) struct Host {
     pub(super) id: NodeId,
     pub(super) number: NodeNumber,
     pub(super) name: String,
-    /// The addresses that the store has, followed by those that the node has reported.
+    /// The node's addresses: first those in the store, then any that the node reported when the
+    /// trace queried it.
     pub(super) addresses: Vec<IpAddr>,
     /// Whether the node's release is too old to trace IPv6 and SCTP.
     pub(super) is_old: bool,
-    /// Whether the node accepts no inbound connections. Only such a node may need a relay.
+    /// Whether the node accepts no inbound connections. Only such a node may need a third node to
+    /// relay its encrypted packets.
     pub(super) outbound_only: bool,
     /// Why the node is down, if it is. A trace sends no requests to such a node.
     pub(super) down_reason: Option<String>,
@@ -65,17 +67,19 @@ pub(super) struct Host {
 /// A task that is assigned to a node, or an attached container.
 #[derive(Debug)]
 pub(super) struct Party {
-    /// All names that it can be found by. The first name is the one that is shown.
+    /// The names by which a user can refer to this task or container. The trace's output uses the
+    /// first.
     pub(super) names: Vec<String>,
     pub(super) node: NodeId,
     pub(super) services: Vec<ServiceId>,
     /// Empty if the task uses its host's network.
     pub(super) interfaces: Vec<Interface>,
-    /// The network and subnet of its default-route interface (`gw0`). The network is `ingress`, or
-    /// `None` if the address is from the gateway range, which serves tasks without published ports.
+    /// The network and subnet of the default-route interface (`gw0`). For a task with published
+    /// ports, the network is `ingress`. Other tasks get their address from the gateway range, and
+    /// the network is `None`.
     pub(super) gateway_subnet: Option<(Option<NetworkId>, IpNetwork)>,
     pub(super) host_ports: Vec<PortSpec>,
-    /// The addresses and links that `host_ports` are bound to.
+    /// The host addresses and interfaces that `host_ports` are bound to.
     pub(super) bindings: Bindings,
 }
 
@@ -97,7 +101,7 @@ pub(super) struct ServiceEntry {
     pub(super) stack: Option<String>,
     pub(super) networks: Vec<ServiceNetwork>,
     pub(super) ports: Vec<PortSpec>,
-    /// The addresses and links that `ports` are bound to.
+    /// The host addresses and interfaces that `ports` are bound to.
     pub(super) bindings: Bindings,
 }
 
@@ -105,7 +109,8 @@ pub(super) struct ServiceEntry {
 #[derive(Debug)]
 pub(super) struct ServiceNetwork {
     pub(super) network: NetworkId,
-    /// The VIPs: one for each family of the network, or none with dnsrr.
+    /// One VIP for each address family of the network. Empty if the service uses DNS round robin
+    /// (`dnsrr`).
     pub(super) vips: Vec<IpAddr>,
     pub(super) aliases: Vec<String>,
 }
@@ -115,22 +120,23 @@ impl Party {
         self.names.first().map_or("", String::as_str)
     }
 
-    /// The address of this task or attachment on a network. Without `family`, this is the primary
-    /// address.
+    /// The address of this task or attached container on a network. Without `family`, IPv4 is
+    /// preferred.
     pub(super) fn address_on(&self, network: NetworkId, family: Option<Family>) -> Option<IpAddr> {
         let interface = self.interfaces.iter().find(|it| it.network == Some(network))?;
         let fits = |address: &IpAddr| family.is_none_or(|family| family == Family::of(*address));
         interface.addresses.iter().copied().find(fits)
     }
 
-    /// Its overlay networks that have this family, in the order of its interfaces.
+    /// The overlay networks on which this task or container has an address of `family`, in the
+    /// order of its interfaces.
     pub(super) fn networks(&self, family: Option<Family>) -> impl Iterator<Item = NetworkId> {
         let networks = self.interfaces.iter().filter_map(|interface| interface.network);
         networks.filter(move |network| self.address_on(*network, family).is_some())
     }
 
-    /// Its IPv6 address that hosts outside the cluster can reach directly. Only tasks and
-    /// attachments on a routed network have one.
+    /// The IPv6 address at which external hosts can reach this task or container directly. It has
+    /// one only if it is on an externally routed network.
     pub(super) fn routed(&self) -> Option<IpAddr> {
         let gateway = self.interfaces.iter().find(|it| it.network.is_none())?;
         gateway.addresses.iter().copied().find(IpAddr::is_ipv6)
@@ -209,7 +215,8 @@ impl Directory {
         }
     }
 
-    /// Adds the addresses that nodes have reported, except those that several nodes have.
+    /// Records the addresses that each node has reported. An address that several nodes reported is
+    /// skipped, because it identifies none of them.
     pub(super) fn learn(&mut self, reported: &Addresses) {
         let mut owners: BTreeMap<IpAddr, Option<NodeId>> = BTreeMap::new();
         for (node, addresses) in reported {
@@ -225,7 +232,7 @@ impl Directory {
         }
     }
 
-    /// Whether any port is bound to an address or a link.
+    /// Whether any service publishes a port only on specific host addresses or interfaces.
     pub(super) fn has_bindings(&self) -> bool {
         self.services.iter().any(|service| !service.bindings.is_empty())
     }

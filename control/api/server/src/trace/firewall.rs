@@ -1,4 +1,4 @@
-//! Matches the drops that the hosts' firewalls reported with the traced packet. It does no IO.
+//! Finds the traced packet among the packets that the hosts' firewalls dropped. It does no IO.
 
 use std::{collections::BTreeSet, net::SocketAddr};
 
@@ -10,7 +10,7 @@ use mesh_types::{
 /// The maximum number of drops that are kept. The oldest are forgotten first.
 const DROPS_MAX: usize = 4096;
 
-/// What nftables did with matching packets on all nodes.
+/// The nftables drops that match the trace's filter, from all nodes.
 #[derive(Debug, Default)]
 pub(super) struct Firewalls {
     drops: Vec<(NodeId, FirewallDrop)>,
@@ -26,8 +26,8 @@ impl Firewalls {
         self.incomplete.extend(self.drops.drain(..excess).map(|(node, _)| node));
     }
 
-    /// Whether it is certain that a node's nftables dropped no matching packet. The node must have
-    /// taken part in the trace.
+    /// Whether nftables on `node` is known to have dropped no packet that matches the trace's
+    /// filter. Call this only for a node that took part in the trace.
     pub(super) fn dropped_nothing(&self, node: NodeId) -> bool {
         !self.incomplete.contains(&node) && self.find(node, |_| true).is_none()
     }
@@ -40,8 +40,9 @@ impl Firewalls {
         self.drops.iter().rev().find(|(id, it)| *id == node && fits(it)).map(|(_, it)| it)
     }
 
-    /// Finds the firewall drop of a packet that a BPF program passed to the host, or of the host's
-    /// answer to that packet. The returned flag is true if an answer was dropped.
+    /// Checks whether the node's firewall dropped `packet`, which a BPF program passed to the host,
+    /// or the host's answer to it. Returns the drop, and a flag that is true if the dropped packet
+    /// was an answer.
     pub(super) fn find_for_packet(
         &self,
         node: NodeId,
@@ -61,7 +62,8 @@ impl Firewalls {
     }
 }
 
-/// The summary and the advice for a drop. `action` says what the firewall did to which packet.
+/// The summary and the advice for a firewall drop. `action` is a phrase such as "rejected the
+/// answer".
 pub(super) fn describe(node: &str, action: &str, drop: &FirewallDrop) -> (String, String) {
     let FirewallDrop { table, chain, handle, .. } = drop;
     let (culprit, remedy) = match handle {

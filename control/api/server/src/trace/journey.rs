@@ -38,7 +38,7 @@ pub(super) enum Fate {
     Reflected,
     /// Sent the packet towards another node.
     Tunnel,
-    /// Delivered the packet to this interface.
+    /// Delivered the packet to the task interface with this id.
     Task(EndpointId),
     /// Delivered the packet to the host's loopback.
     Own,
@@ -46,9 +46,9 @@ pub(super) enum Fate {
     Ipvs,
     /// Left the packet to the host's network stack.
     Host,
-    /// Sent the packet to the link chosen by the host's routes.
+    /// Sent the packet to the interface that the host's routing table chose.
     Routed,
-    /// Saw the packet at the egress of a host's link, and let it leave.
+    /// Saw the packet at the egress of a host interface, and let it leave.
     Out,
 }
 
@@ -101,8 +101,9 @@ impl NodeEvent {
         let Sighting { place, before: packet, action, .. } = &self.sighting;
         let at_origin = match (&plan.origin, place) {
             (Origin::Task(_, own), Place::Task) => {
-                // The source MAC identifies the sending task, unless the task forges it. So for a
-                // probe, accept any MAC and rely on the check of the source port below.
+                // The source MAC normally identifies the sending task, but a task can forge it. A
+                // probe is identified by its source port, which is checked below, so it may have
+                // any MAC.
                 own.iter().any(|id| Mac::from(*id) == packet.from_mac)
                     || (port.is_some() && !packet.kind.asks_for_mac())
             }
@@ -163,7 +164,7 @@ impl<'a> Journey<'a> {
         &self.steps[self.request_len..]
     }
 
-    /// The first sighting of the answer to the packet that was forwarded in step `last`.
+    /// Finds the first step of the answer. `last` is the final step of the request.
     fn answer_to(&self, last: &NodeEvent, events: &'a [NodeEvent]) -> Option<&'a NodeEvent> {
         // If the packet left the cluster, look for the answer on other nodes too: an answer to a
         // task's externally routed IPv6 address may enter at any node.
@@ -196,8 +197,8 @@ impl<'a> Journey<'a> {
         last
     }
 
-    /// The earliest event that satisfies `fits` and is later than all steps so far on the same
-    /// node.
+    /// The earliest event that satisfies `fits` and comes after the path's existing steps. Times
+    /// are compared only with steps on the event's own node, because the nodes' clocks differ.
     fn earliest(
         &self,
         events: &'a [NodeEvent],
@@ -257,7 +258,8 @@ pub(super) fn receiver(packet: &Packet) -> IpAddr {
 /// Whether two packets are the same, allowing for NAT of either the source or the destination.
 fn is_same(a: &Packet, b: &Packet) -> bool {
     let identity = |p: &Packet| (p.kind, p.id, p.sequence);
-    // A host may fragment a packet, or reassemble it and fragment it differently.
+    // Ignore the lengths of fragments: a host may fragment a packet, or reassemble it and fragment
+    // it differently.
     let fits = a.length == b.length || a.fragment || b.fragment;
     // All datagrams from unconnected sockets have the IP identification 0, so only their ports tell
     // them apart.

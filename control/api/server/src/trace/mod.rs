@@ -55,7 +55,7 @@ use super::{
     request::Params,
 };
 
-/// The default timeout for an answer.
+/// How long a trace waits by default for the answer to the traced packet.
 const ANSWER_TIMEOUT: Duration = Duration::from_secs(3);
 /// The default timeout when the trace watches for a packet instead of sending one.
 const WATCH_TIMEOUT: Duration = Duration::from_secs(60);
@@ -66,7 +66,8 @@ const POLL_INTERVAL: Duration = Duration::from_millis(100);
 const DNS_TIMEOUT: Duration = Duration::from_secs(3);
 /// The maximum number of nodes in one trace.
 const NODES_MAX: usize = 128;
-/// The maximum number of packet reports that are kept once the traced packet has been seen.
+/// The maximum number of packet reports from BPF programs that a trace keeps after it has found its
+/// packet.
 const SIGHTINGS_MAX: usize = 1 << 16;
 /// The maximum length of `from` and of `to`, in bytes.
 const NAME_MAX: usize = 300;
@@ -124,8 +125,8 @@ fn number(params: &Params, name: &str) -> Result<Option<u64>, ApiError> {
     text.map(|text| text.parse().map_err(bad)).transpose()
 }
 
-/// Builds the plan. If the destination may be a node address that the store lacks, queries the
-/// nodes for their addresses and plans again.
+/// Plans the trace. The store does not list every address of a node, so if the destination could be
+/// such an address, this asks the nodes for their addresses and plans again.
 async fn build_plan(
     node_api: &Shared,
     directory: &mut Directory,
@@ -165,7 +166,8 @@ async fn build_plan(
 
 /// Resolves the destination with this node's DNS servers, if it looks like a domain name.
 async fn resolve(target: &mut Target) {
-    // No top-level domain is a number, so `web.7` is a task that no longer exists.
+    // A top-level domain is never a number. A name like `web.7` therefore refers to a task that no
+    // longer exists, and is not looked up in DNS.
     let domain = target.name.rsplit_once('.').is_some_and(|(_, top)| top.parse::<u64>().is_err());
     if !domain || target.address.is_some() {
         return;
@@ -206,7 +208,7 @@ fn probe(plan: &Plan, watch: bool, size: Option<u64>) -> Result<Option<Probe>, A
 struct Nodes {
     node_api: Shared,
     id: u64,
-    /// Every node that may have begun the trace, and whether it still takes part.
+    /// The nodes that may have started tracing. The flag is true while the node still takes part.
     participants: Vec<(NodeId, bool)>,
     /// The nodes whose packet reports are missing or incomplete, and why.
     unwatched: BTreeMap<NodeId, String>,
@@ -267,7 +269,7 @@ struct Tracer {
 #[derive(Default)]
 struct Reports {
     events: Vec<NodeEvent>,
-    /// The first sighting of the packet.
+    /// The report of the traced packet's first step.
     first: Option<NodeEvent>,
     probe_result: Option<ProbeResult>,
     firewalls: Firewalls,
@@ -282,8 +284,8 @@ impl Tracer {
         if port.is_some() {
             self.nodes.round(|node| (Some(node) == origin).then_some(TraceStep::Send)).await;
         } else {
-            // Fetch the early reports now, so that the loop below does not pick the packet to trace
-            // from them. A packet that came before all nodes were watching cannot be followed.
+            // Fetch the reports made so far, so that the loop below picks its packet only from
+            // newer ones. A packet that passed before all nodes were watching cannot be followed.
             self.poll_reports(&mut reports).await;
             let waiting = format!("a packet from {} to {}", self.plan.from, self.plan.to);
             let _ = progress.send(TraceProgress { waiting, ..TraceProgress::default() }).await;
@@ -321,9 +323,9 @@ impl Tracer {
         Ok(self.trace(&reports))
     }
 
-    /// Asks the nodes that may have used a relay for their routes. The packet process chooses the
-    /// relay, so no BPF program can report it. If a node does not respond, the trace omits its
-    /// relay.
+    /// Asks the sending nodes whether their encrypted packets go through a relay node. The packet
+    /// process chooses the relay, so no BPF program can report it. If a node does not respond, the
+    /// trace shows no relay for it.
     async fn query_routes(&mut self, reports: &Reports) {
         let senders: BTreeSet<NodeId> = reports
             .events

@@ -1,5 +1,5 @@
-//! Handles destinations that may not be what the user expects: aliases, and addresses inside a
-//! subnet of the sender. It does no IO.
+//! Detects trace destinations that may not lead where the user expects: service aliases, and
+//! addresses inside one of the sender's subnets. It does no IO.
 
 use std::{fmt, net::IpAddr};
 
@@ -30,8 +30,9 @@ pub(super) fn aliased<'a>(
     only_owner(name, owners.collect(), |service| &service.name)
 }
 
-/// Resolves a name as a task would, and returns the network and the matching services. As in DNS,
-/// the task's own stack comes first, and a service's name comes before aliases.
+/// Resolves a name as the cluster's DNS would for `task`, and returns the network and the matching
+/// services. Services of the task's own stack take precedence, and service names take precedence
+/// over aliases.
 pub(super) fn services_for<'a>(
     directory: &'a Directory,
     task: &Party,
@@ -80,13 +81,13 @@ pub(super) fn shared_alias(
 pub(super) struct OwnSubnet {
     address: IpAddr,
     range: IpNetwork,
-    /// The network's name; `None` for the gateway range, from which tasks without published ports
-    /// get the address for their default route.
+    /// The network's name. It is `None` for the gateway range, which provides the `gw0` addresses
+    /// of tasks without published ports.
     network: Option<String>,
-    /// Whether this is the subnet of the task's default-route interface (`gw0`), which is chosen
-    /// once, when the cluster is created.
+    /// Whether this is the subnet of the task's default-route interface (`gw0`). That subnet cannot
+    /// be changed after the cluster is created.
     is_fixed: bool,
-    /// Whether a task or a service has the address on that network.
+    /// Whether a task or a service on the subnet's network has the destination address.
     pub(super) is_taken: bool,
 }
 

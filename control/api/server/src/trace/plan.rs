@@ -28,11 +28,11 @@ use crate::{
 /// Where the packet is first seen.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub(super) enum Origin {
-    /// At one of these interfaces of the sending task.
+    /// The packet starts at one of these interfaces of the sending task.
     Task(NodeId, Vec<EndpointId>),
-    /// Where it leaves this node's own network stack.
+    /// The packet starts in the given node's own network stack.
     Node(NodeId),
-    /// Where it enters the cluster: at this node, or at any node.
+    /// The packet enters the cluster at the given node, or at any node if `None`.
     Outside(Option<NodeId>),
 }
 
@@ -66,11 +66,12 @@ pub(super) struct Plan {
     pub(super) overlay: bool,
     /// The nodes that the packet may pass. The origin's node comes first.
     pub(super) nodes: Vec<NodeId>,
-    /// Why the published port may not answer at the destination address, and what to do. The trace
-    /// shows this if the packet went to the host's network stack instead of a backend.
+    /// Set if the published port may not answer at the destination address: the reason and the
+    /// remedy. The trace shows them if the packet went to the host's network stack instead of a
+    /// backend.
     pub(super) closed: Option<(String, String)>,
-    /// The sender's subnet that contains the destination, if the destination was given as an
-    /// address or as an external DNS name.
+    /// The sender's subnet that contains the destination, if any. It is set only for a destination
+    /// given as an address or as an external DNS name.
     pub(super) subnet: Option<OwnSubnet>,
     /// A note if the destination is an alias of several services.
     pub(super) shared_alias: Option<String>,
@@ -96,8 +97,8 @@ enum Destination<'a> {
 }
 
 impl Plan {
-    /// Fails with 404 if either name is unknown, and with 400 if no packet can go from the sender
-    /// to the destination.
+    /// Plans a trace. Fails with 404 if the sender or the destination is unknown, and with 400 if
+    /// no packet can go between them.
     pub(super) fn new(
         directory: &Directory,
         from: &str,
@@ -214,8 +215,8 @@ impl Plan {
         if host.is_none() {
             self.nodes.extend(directory.hosts.iter().map(|host| host.id));
         }
-        // If the destination is any address of a node, pass `0.0.0.0` or `::`, which stands for all
-        // addresses of that family.
+        // If the plan has no specific destination address, use `0.0.0.0` or `::` to stand for all
+        // of a node's addresses in that family.
         let called = self.addresses.first().copied().unwrap_or(self.family.unspecified());
         self.closed =
             published.and_then(|(description, exposure)| closed(&description, &exposure, called));
@@ -259,9 +260,11 @@ impl Plan {
         }
     }
 
-    /// Selects the packets that the BPF programs are to report: those from the source port `probe`
-    /// or, without a probe, those from the plan's sender. The filter matches more than the traced
-    /// flow, since NAT changes addresses and ports.
+    /// Builds the filter that selects which packets the BPF programs report.
+    ///
+    /// If the trace sends a probe, the filter matches its source port, `probe`. Otherwise it
+    /// matches the plan's sender. The filter is deliberately wider than the traced flow, because
+    /// NAT changes addresses and ports.
     pub(super) fn filter(&self, probe: Option<u16>) -> Filter {
         let (end, any) = (SocketAddr::new, self.family.unspecified());
         let client = self.client.unwrap_or(any);
@@ -404,7 +407,8 @@ fn destination<'a>(
     }
 }
 
-/// Finds a service or task of this name on one of the sender's networks that has the chosen family.
+/// Looks for the destination among the services and tasks on the sender's networks. If the user
+/// chose an address family, only networks with that family count.
 fn on_shared_network<'a>(
     directory: &'a Directory,
     task: &Party,

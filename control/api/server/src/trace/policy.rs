@@ -23,9 +23,8 @@ const DNS_RULE_NOTE: &str = "a rule with a DNS name allows only the addresses th
     resolved on that node, and a trace does not ask its resolver: use --watch";
 
 impl Evidence<'_> {
-    /// If network policy dropped the packet, replaces the generic summary with one that names the
-    /// rules. Also adds a note if the client's or the server's rules let it pass only because of
-    /// audit mode.
+    /// Adds network policy details to a trace. If policy dropped the packet, the summary names the
+    /// rules. If the packet passed only because rules are in audit mode, a note says so.
     pub(super) fn with_rules(&self, mut trace: Trace) -> Trace {
         let request = self.journey.request();
         let audited = request.iter().filter(|event| event.counted(AUDITED));

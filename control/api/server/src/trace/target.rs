@@ -24,8 +24,8 @@ pub(super) fn literal(text: &str) -> Option<IpAddr> {
 }
 
 impl Target {
-    /// Parses the destination `to`. An IP address in `from` or `to` selects IPv4 or IPv6, as an
-    /// explicit `family` does.
+    /// Parses the destination `to`. If `from` or `to` is an IP address, its family becomes the
+    /// trace's address family.
     pub(super) fn parse(
         from: &str,
         to: &str,
@@ -73,7 +73,8 @@ impl Target {
         self.family.is_none_or(|family| family == Family::of(address))
     }
 
-    /// The chosen family's name and a space, for messages. It is empty if none was chosen.
+    /// The address family that the user chose, as a prefix for messages, such as `"IPv6 "`. It is
+    /// empty if the user chose none.
     pub(super) fn family_prefix(&self) -> String {
         self.family.map(|family| format!("{family} ")).unwrap_or_default()
     }

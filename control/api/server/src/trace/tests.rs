@@ -345,8 +345,8 @@ fn event(
     NodeEvent { node: node(n), sighting }
 }
 
-/// `front.1` calls the VIP of `web` over an unencrypted network, and is answered. The clock of n2
-/// is far behind.
+/// The events of a successful call from `front.1` to the VIP of `web`, over an unencrypted network.
+/// The clock of n2 is far behind n1's.
 fn call() -> Vec<NodeEvent> {
     use Action::{Pass, Redirect};
     let (front, web) = (Mac::from(endpoint(1)), Mac::from(endpoint(2)));
@@ -406,7 +406,8 @@ fn flooded_frames_are_not_steps() {
 #[test]
 fn steps_are_joined_despite_clock_skew_and_other_traffic() {
     let mut events = call();
-    // Add another connection that is a moment earlier, and a retransmission of the answer.
+    // Add events that the trace must ignore: a slightly earlier connection from another port, and a
+    // retransmission of the answer.
     for mut other in call() {
         other.sighting.at_ns -= 1;
         for packet in [&mut other.sighting.before, &mut other.sighting.after] {

@@ -1,4 +1,4 @@
-//! The labels that say how a service is balanced, and what is shown of its backends.
+//! Tests a service's load balancing labels, and the API's report on its backends.
 
 use std::collections::BTreeSet;
 
@@ -19,8 +19,8 @@ use serde_json::{Value, json};
 
 use super::{Server, message, web};
 
-/// A manager of this release with the network `app`. Tasks change state only when the test calls
-/// `tick`.
+/// Starts a manager at this release's feature level, and creates the network `app`. Tasks change
+/// state only when the test calls `tick`.
 pub(super) async fn manager(name: &str) -> (Server, NodeId) {
     let server = Server::manager(name).await;
     server.tasks[1].abort();
@@ -47,7 +47,7 @@ pub(super) async fn worker(server: &Server, number: u8, state: NodeState, level:
     id
 }
 
-/// Two tasks behind a VIP and a published port.
+/// The spec of a service with two tasks, a VIP and a published port.
 fn balanced(name: &str, algorithm: &str, weights: &str) -> Value {
     let mut spec = web(name);
     spec["Labels"] = json!({"mesh.lb": algorithm, "mesh.lb-weight": weights});
@@ -130,7 +130,8 @@ async fn flows_are_summed_over_networks_and_the_nodes_that_answer() {
     let (first, second): (Vec<_>, Vec<_>) =
         endpoints.iter().partition(|endpoint| endpoint.task_name.starts_with("web.1."));
     assert_eq!(first.len(), 2, "behind the VIP, and behind the port");
-    // Two samples, `secs` seconds apart, between which web.1 got 10 flows on each network.
+    // Builds two samples of a node's flow counts, taken `secs` seconds apart. Between them, `web.1`
+    // gets 10 new flows on each network.
     let samples = |secs: u64, unreached: &[NodeNumber]| {
         [(0, 100), (secs, 110)].map(|(secs, total)| {
             let unreached = BTreeSet::from_iter(unreached.iter().copied());

@@ -82,8 +82,8 @@ impl Containers for StoreContainers {
         false
     }
 
-    /// `cat` echoes, and `nosuch` is not found. Any other command prints itself and its user, in
-    /// capitals on a terminal, and exits with 3.
+    /// Fakes an exec. `cat` echoes its input, and `nosuch` is not found. Any other command prints
+    /// its command line and user, and exits with 3. With a terminal, that output is in capitals.
     async fn exec(&self, _: TaskId, request: ExecRequest) -> Result<ExecSession, ApiError> {
         let (input, mut received) = mpsc::channel(4);
         let (send, output) = mpsc::channel(4);

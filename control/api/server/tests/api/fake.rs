@@ -1,5 +1,5 @@
-//! A node without raft, kernel and executor: the real store behind a mutex, and a stand-in for the
-//! orchestrator that makes tasks and walks each through its states, one step per tick.
+//! A fake node that needs no raft, kernel or executor. It keeps the real store behind a mutex. A
+//! stand-in orchestrator creates tasks, and advances each by one state per tick.
 
 use std::{
     collections::{BTreeMap, BTreeSet},
@@ -74,7 +74,7 @@ struct State {
 #[derive(Debug, Default)]
 pub(crate) struct NodeTraffic {
     pub(crate) report: TrafficReport,
-    /// The latest request for the report.
+    /// The latest traffic request that the node received.
     pub(crate) request: TrafficRequest,
     /// The sending end of the connection stream that was opened last.
     pub(crate) follower: Option<mpsc::Sender<ConnectionBatch>>,
@@ -90,7 +90,7 @@ pub(crate) struct Fake {
     audit: Trail,
 }
 
-/// Volumes in a temporary directory, which is removed with them.
+/// A volume store in a temporary directory, which is removed on drop.
 #[derive(Debug)]
 struct TempVolumes {
     volumes: Volumes,
@@ -121,7 +121,7 @@ impl Fake {
         }
     }
 
-    /// Sets the mirror of docker.io, before any registry is asked.
+    /// Sets the mirror of docker.io. Call this before the node's first request to a registry.
     pub(crate) fn use_mirror(&self, url: String) {
         let config = RegistryConfig { mirrors: vec![url], ..RegistryConfig::default() };
         self.registry.set(Registry::new(&config).unwrap()).unwrap();
@@ -279,13 +279,13 @@ impl Fake {
         self.lock().silent = true;
     }
 
-    /// Sets a node's answers to the next requests for its flows.
+    /// Queues the answers that `node` gives to the next requests for its flow counts.
     pub(crate) fn set_load_answers(&self, node: NodeId, answers: &[Option<LoadsResponse>]) {
         self.lock().loads.insert(node, answers.iter().rev().cloned().collect());
     }
 
-    /// Reads or changes a fake node's traffic state. After the first call the node answers traffic
-    /// requests.
+    /// Reads or changes a fake node's traffic state. Until this is called for a node, it answers as
+    /// if it were too old for traffic requests.
     pub(crate) fn traffic_of<T>(&self, node: NodeId, f: impl FnOnce(&mut NodeTraffic) -> T) -> T {
         f(self.lock().traffic.entry(node).or_default())
     }
@@ -481,7 +481,7 @@ impl NodeApi for Fake {
         outcome
     }
 
-    /// Every node has the volumes whose names end in `_left`.
+    /// Pretends that a volume exists on every node if its name ends in `_left`.
     async fn has_volume(&self, _: NodeId, name: &str) -> Result<bool, ApiError> {
         Ok(name.ends_with("_left"))
     }
@@ -557,8 +557,9 @@ impl NodeApi for Fake {
         })
     }
 
-    /// `cat` echoes. A command that begins with `no` fails, with itself as the reason. Any other
-    /// command prints itself on both streams and exits with 3.
+    /// Fakes an exec. `cat` echoes its input. A command that begins with `no` fails, and the error
+    /// is its command line. Any other command prints its command line to stdout and stderr, and
+    /// exits with 3.
     async fn task_exec(&self, _: TaskId, request: ExecRequest) -> Result<ExecSession, ApiError> {
         let (input, mut received) = mpsc::channel(4);
         let (send, output) = mpsc::channel(4);
@@ -585,8 +586,8 @@ impl NodeApi for Fake {
         Ok(ExecSession { input, output })
     }
 
-    /// Each task has written `one` at second 1, and `two` to standard error at second 2. A client
-    /// that follows also gets `three`.
+    /// Fakes the same log for every task: `one` on stdout at second 1, and `two` on stderr at
+    /// second 2. A client that follows the log also gets `three`.
     async fn task_logs(
         &self,
         _: NodeId,
@@ -673,7 +674,7 @@ impl NodeApi for Fake {
         Arc::clone(&self.events.local)
     }
 
-    /// Answers like a node that is too old to run checks.
+    /// Answers like a node whose release is too old to run `doctor` checks.
     async fn doctor(
         &self,
         _: NodeId,

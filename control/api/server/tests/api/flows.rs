@@ -89,7 +89,7 @@ async fn the_reports_of_all_nodes_are_summed_and_named() {
     assert_eq!(server.get("/mesh/flows?service=job").await.0, 200);
 }
 
-/// Returns some fields of each flow, by their JSON pointers.
+/// Queries `/mesh/flows`, and returns the fields of each flow that the JSON `pointers` select.
 async fn fields(server: &Server, query: &str, pointers: &[&str]) -> Value {
     let (_, answer) = server.get(&format!("/mesh/flows?{query}")).await;
     let pick = |flow: &Value| Value::from_iter(pointers.iter().map(|it| flow.pointer(it).cloned()));

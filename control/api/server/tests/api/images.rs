@@ -83,7 +83,7 @@ async fn images_are_loaded_shown_named_and_removed() {
     assert_eq!(pruned["ImagesDeleted"][1], json!({"Deleted": id}), "{pruned}");
 }
 
-/// The past image events that pass the filters, each as its action and the image's name.
+/// Returns the action and the image name of each past image event that matches `filters`.
 async fn image_events(server: &Server, filters: &str) -> Vec<String> {
     let now = jiff::Timestamp::now().as_nanosecond();
     let until = format!("{}.{:09}", now / 1_000_000_000, now % 1_000_000_000);

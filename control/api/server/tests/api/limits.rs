@@ -1,5 +1,5 @@
-//! The limits on clients: each route's requirements and body limit, and connections that exceed
-//! their limits.
+//! Tests that the server enforces each route's requirements and body limit, and its limits on
+//! client connections.
 
 use std::time::Duration;
 
@@ -34,7 +34,8 @@ async fn every_route_enforces_its_rule() {
     let manager = Server::manager("rules-manager").await;
     let (_, before) = manager.get("/swarm").await;
     for rule in rules().filter(|rule| rule.needs == Needs::Manager) {
-        // The body is invalid, but the node's state must be checked before the body.
+        // The body is invalid, but the status must be 503, because the server checks the node's
+        // state before it parses the body.
         let ask = async |server: &Server| {
             let (status, answer) =
                 server.json(rule.method, &path(rule.path), Some(json!("no object"))).await;
@@ -131,8 +132,8 @@ async fn unsupported_docker_features_are_refused_by_name() {
     assert_eq!((status, message(&answer)), (409, "swarm is not locked"));
 }
 
-/// The body is larger than any buffer. A client that is refused before it has sent everything must
-/// still get the response.
+/// The server refuses each request while the client is still sending a body that is too large for
+/// the socket's buffers. The client must still get the response.
 #[tokio::test]
 async fn a_refused_requests_body_is_drained() {
     let server = Server::start("large");
@@ -164,7 +165,8 @@ async fn malformed_requests_are_rejected() {
     let limits = Limits { request: Duration::from_secs(2), ..Limits::default() };
     let server = Server::limited("nonsense", limits);
     server.post("/swarm/init", json!({})).await;
-    // The limit is checked only when the buffer is full, so slightly longer headers may pass.
+    // Exceed the header limit by a wide margin. The server checks it only when its read buffer is
+    // full, so headers just over the limit may pass.
     let long = "a".repeat(limits.headers * 4);
     for (bytes, status) in [
         (format!("GET /{long} HTTP/1.1\r\nHost: x\r\n\r\n"), "431"),
@@ -199,7 +201,7 @@ async fn slow_and_many_clients_are_bounded() {
         Limits { connections: 40, request: Duration::from_millis(800), ..Limits::default() };
     let server = Server::limited("bounded", limits);
     let sock = server.dir.join("sock");
-    // A client that sends one byte at a time, for ever.
+    // A client that keeps sending one byte at a time must be disconnected.
     let began = Instant::now();
     let mut slow = UnixStream::connect(&sock).await.unwrap();
     let cut = async {
@@ -209,7 +211,8 @@ async fn slow_and_many_clients_are_bounded() {
     };
     timeout(TIMEOUT, cut).await.expect("a slow request is cut off");
     assert!(began.elapsed() >= limits.request / 2);
-    // Idle clients use up the connections. A new client gets an error until they have timed out.
+    // Fill all connection slots with idle clients. A new client must get a 503 until the idle ones
+    // time out.
     let mut silent = Vec::new();
     for _ in 0..limits.connections {
         silent.push(UnixStream::connect(&sock).await.unwrap());

@@ -1,4 +1,4 @@
-//! Output of tasks, as frames.
+//! Tests the log routes, which return tasks' output in Docker's multiplexed frames.
 
 use std::time::Duration;
 
@@ -19,7 +19,7 @@ fn frames(mut body: &[u8]) -> Vec<(u8, String)> {
 }
 
 impl Server {
-    /// A manager with a service of two tasks that run.
+    /// Starts a manager with a two-task service, and waits until both tasks run.
     async fn with_two_tasks(name: &str) -> Self {
         let server = Self::manager(name).await;
         let mut spec = web("web");
@@ -79,7 +79,8 @@ async fn details_name_the_task_of_each_line() {
 async fn a_followed_stream_has_each_line_once_and_ends() {
     let server = Server::with_two_tasks("logs-follow").await;
     let (_, tasks) = server.get("/tasks").await;
-    // The fake node ends the stream repeatedly, and the server must resume it where it ended.
+    // The fake node keeps closing the log stream. Each time, the server must reopen it and continue
+    // after the last line.
     let path = format!("/tasks/{}/logs?follow=1", tasks[0]["ID"].as_str().unwrap());
     let (all, new) = (format!("{path}&stdout=1"), format!("{path}&stderr=1&tail=0"));
     let followers = async { tokio::join!(server.logs(&all), server.logs(&new)) };

@@ -96,7 +96,8 @@ impl Drop for Server {
     }
 }
 
-/// A process service as the stock CLI sends it.
+/// The spec of a service that runs a host program instead of an image, in the form that the Docker
+/// CLI sends.
 fn web(name: &str) -> Value {
     json!({
         "Name": name, "Labels": {"tier": "front"},
@@ -156,8 +157,8 @@ async fn every_supported_version_prefix_works() {
     }
 }
 
-/// A user may give an image's name, like `library/nginx`, where a container's is expected. The
-/// error must say that the object is unknown, not the route.
+/// A user may pass an image name like `library/nginx` where a container name is expected. Despite
+/// the slash, the error must report an unknown object and not an unknown route.
 #[tokio::test]
 async fn names_with_slashes_are_unknown_names() {
     let server = Server::start("slashes");
@@ -279,7 +280,7 @@ async fn invalid_bodies_are_refused() {
         assert!(answer.text().contains("invalid JSON: "), "{body}: {}", answer.text());
     }
     let answer = send("application/json", Vec::new()).await;
-    // An empty body is a spec without fields.
+    // An empty body is parsed as `{}`, so the error is about a missing field.
     assert!(answer.status == 400 && answer.text().contains("ContainerSpec is missing"));
     let answer = send("text/plain", b"{}".to_vec()).await;
     assert_eq!(answer.status, 400);
@@ -465,8 +466,8 @@ async fn tasks_that_a_rollback_keeps_are_up_to_date() {
     spec["UpdateConfig"] = json!({"Parallelism": 1});
     server.post("/services/create", spec.clone()).await;
     converged().await;
-    // No node meets this constraint, so the update stalls at the first new task and the second old
-    // task keeps running. After the rollback it must count as up to date.
+    // No node meets this constraint, so the update stalls at its first new task and never replaces
+    // the second old task. After the rollback, that old task must count as up to date.
     spec["TaskTemplate"]["Placement"]["Constraints"] = json!(["node.hostname==nosuch"]);
     for query in ["", "&rollback=previous"] {
         let (_, service) = server.get("/services/a").await;
@@ -730,8 +731,8 @@ async fn a_port_held_by_a_host_program_gets_a_warning() {
     assert_eq!(other["Warnings"], Value::Null);
 }
 
-/// The warning about an occupied port says that the service answers on other nodes only while
-/// another node is up.
+/// The warning about an occupied port can add that the service still answers on other nodes. It
+/// must do so only while another node is up.
 #[tokio::test]
 async fn a_port_warning_reports_whether_other_nodes_answer() {
     let server = Server::manager("free").await;

@@ -14,11 +14,11 @@ use tokio::time::timeout;
 
 use super::{Server, message, web};
 
-/// Far shorter than the time that a removal waits for stopping tasks.
+/// A timeout far shorter than the time for which a network's removal waits for tasks to stop.
 const SHORT_TIMEOUT: Duration = Duration::from_secs(10);
 
-/// A manager with a service on the network `app`. The task runs, and changes state only on a manual
-/// tick.
+/// Starts a manager with one running task on the network `app`. The task changes state only when
+/// the test calls `tick`.
 async fn with_network_in_use(name: &str) -> Server {
     let server = Server::manager(name).await;
     server.tasks[1].abort();

@@ -1,4 +1,4 @@
-//! The routes of network policy, and the doctor, with rules from a real store.
+//! Tests the `/mesh/policy` routes and `doctor`, with network policy rules from a real store.
 
 use serde_json::{Value, json};
 

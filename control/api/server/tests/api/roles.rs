@@ -1,4 +1,5 @@
-//! Tries every route, and every spec field that needs a permission, as every user role.
+//! Tests what each user role may do, for every route and for every spec field that needs a
+//! permission.
 
 mod audit;
 mod fields;
@@ -86,10 +87,10 @@ struct Client {
     caller: Caller,
 }
 
-/// The smallest manifest.
+/// A minimal image manifest for the fake registry to serve.
 const MANIFEST: &str = r#"{"schemaVersion": 2, "manifests": []}"#;
 
-/// Serves a registry for as long as the server runs, and returns its address.
+/// Runs a fake image registry until `server` is dropped, and returns its address.
 async fn registry(server: &mut Server, routes: Router) -> String {
     let listener = TcpListener::bind("127.0.0.1:0").await.unwrap();
     let address = listener.local_addr().unwrap().to_string();
@@ -97,7 +98,7 @@ async fn registry(server: &mut Server, routes: Router) -> String {
     address
 }
 
-/// A manager for which every image of docker.io is public.
+/// Starts a manager whose fake docker.io mirror serves every image without credentials.
 async fn cluster(name: &str) -> Server {
     let mut server = Server::manager(name).await;
     let mirror = registry(&mut server, Router::new().fallback(async || MANIFEST)).await;

@@ -1,5 +1,5 @@
-//! What tools like Ansible and Terraform rely on: each field that they send is shown as it was
-//! sent, and sending back what is shown changes nothing.
+//! Tests two properties that tools like Ansible and Terraform rely on. Inspecting an object returns
+//! each field as it was sent, and an update with the inspected spec changes nothing.
 
 use serde_json::{Value, json};
 
@@ -35,7 +35,8 @@ impl Server {
         self.accepted(&format!("{object}/update?version={version}"), spec).await
     }
 
-    /// Checks the object's spec against `input`, before and after it is sent back.
+    /// Checks that the object's inspected spec contains `input`, and that sending this spec back as
+    /// an update changes nothing.
     async fn round_trip(&self, object: &str, input: &Value) {
         let inspected = self.get(object).await.1["Spec"].take();
         assert_has(&inspected, input, object);

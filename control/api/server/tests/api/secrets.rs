@@ -120,8 +120,8 @@ async fn services_refer_to_secrets() {
     assert_eq!(server.json("DELETE", "/secrets/key", None).await.0, 204);
 }
 
-/// `service update --secret-rm … && secret rm …`: the client starts the removal a moment before the
-/// update is complete.
+/// With `service update --secret-rm … && secret rm …`, the removal arrives just before the update
+/// completes. It must wait for the update, and then succeed.
 #[tokio::test]
 async fn a_replaced_secret_is_removed_when_the_update_completes() {
     let server = Server::manager("rotation").await;

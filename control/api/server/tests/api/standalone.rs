@@ -1,5 +1,6 @@
-//! Standalone containers, as the stock CLI and plain clients see them. The fake life cycle runs no
-//! program: `echo` prints its arguments and exits with 3, and any other command keeps running.
+//! Tests standalone containers with the Docker CLI and a plain HTTP client. The fake node only
+//! simulates their commands: `echo` prints its arguments and exits with 3, and any other command
+//! keeps running.
 
 use std::{
     collections::BTreeMap,

@@ -1,4 +1,5 @@
-//! The stock `docker` CLI against the API. If it is not on PATH, these tests print a note and pass.
+//! Tests the API with the stock `docker` CLI. If `docker` is not on `PATH`, these tests print a
+//! note and pass.
 
 use std::process::Stdio;
 
@@ -161,7 +162,7 @@ async fn service_verbs() {
     docker.ok("service update -d --env-add X=y web").await;
     let env =
         docker.ok("service inspect web --format {{.Spec.TaskTemplate.ContainerSpec.Env}}").await;
-    // The client sends the variables in any order.
+    // The Docker CLI sends environment variables in no fixed order.
     assert!(["[A=b X=y]", "[X=y A=b]"].contains(&env.as_str()), "{env}");
     let spec = async |path: &str| {
         docker.ok(&format!("service inspect web --format {{{{.Spec.{path}|json}}}}")).await
@@ -200,7 +201,8 @@ async fn service_verbs() {
     let env =
         docker.ok("service inspect web --format {{.Spec.TaskTemplate.ContainerSpec.Env}}").await;
     assert_eq!(env, "[A=b]");
-    // The fake node runs no leader loop that would complete the rollback.
+    // The state stays `rollback_started`, because the fake node has no leader loop to complete the
+    // rollback.
     let state = docker.ok("service inspect web --format {{.UpdateStatus.State}}").await;
     assert_eq!(state, "rollback_started");
     let out =

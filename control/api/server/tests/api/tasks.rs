@@ -1,4 +1,4 @@
-//! The reasons that clients see beside a task's state.
+//! Tests the messages that explain a task's state to clients.
 
 use mesh_control::command::{Command, TaskChange};
 use mesh_server::NodeApi;

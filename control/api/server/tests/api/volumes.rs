@@ -1,4 +1,4 @@
-//! `/volumes`, as clients of the Engine API know it.
+//! Tests that `/volumes` behaves as Docker clients expect.
 
 use serde_json::json;
 

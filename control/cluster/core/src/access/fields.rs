@@ -28,8 +28,10 @@ use crate::{
     store::Store,
 };
 
-/// The `mesh.*` labels that a deployer may set without a grant for the label. The last three are
-/// safe here because the spec fields that they set need grants of their own.
+/// The `mesh.*` labels that a deployer may set without a grant for the label.
+///
+/// The labels for the runtime, devices and privileged mode are safe to list, because the spec
+/// fields that they set need grants of their own.
 const FREE_LABELS: &[&str] = &[
     "mesh.allow-from",
     "mesh.allow-to",
@@ -82,7 +84,8 @@ pub(super) struct Review<'a> {
     /// The object's kind and name, for messages.
     object: String,
     stack: &'a str,
-    /// Other users' stacks whose names extend this stack's prefix, as `shop_eu` does for `shop`.
+    /// Other users' stacks whose names start with this stack's name and an underscore, such as
+    /// `shop_eu` for `shop`.
     nested: Vec<&'a str>,
     /// The peers that other users' services allow in their network policy rules. The deployer must
     /// not be able to pose as one of them.
@@ -92,7 +95,8 @@ pub(super) struct Review<'a> {
 }
 
 impl<'a> Review<'a> {
-    /// Reviews a service, which had the spec `before` unless it is new.
+    /// Checks whether the deployer may create or update a service. For an update, `before` is the
+    /// current spec.
     pub(super) fn service(
         store: &'a Store,
         user: &'a User,
@@ -150,9 +154,9 @@ impl<'a> Review<'a> {
         }
         let mut review = Self::begin(store, user, "network", name, labels)?;
         review.name(name);
-        // Choosing the subnet needs a grant. It could use up a whole address pool, or cover
-        // external addresses, which a shared proxy that joins the network could then no longer
-        // reach.
+        // Choosing the subnet needs a grant, for two reasons. A large subnet could use up a whole
+        // address pool. A subnet could also cover external addresses, and make them unreachable for
+        // a shared proxy that joins the network.
         let has_subnet = subnet.is_some()
             || ipv6.as_ref().is_some_and(|ipv6| {
                 let Ipv6Spec { subnet, gateway: _, ip_range: _, only: _, routed } = ipv6;
@@ -163,7 +167,8 @@ impl<'a> Review<'a> {
         review.finish()
     }
 
-    /// Reviews a new secret or config, or an existing one that gets `new_labels`.
+    /// Checks whether the deployer may create a secret or config. If `new_labels` is set, checks a
+    /// change of an existing one's labels instead.
     pub(super) fn secret(
         store: &'a Store,
         user: &'a User,
@@ -259,8 +264,8 @@ impl<'a> Review<'a> {
         }
     }
 
-    /// Requires a grant for each new or changed label that another user's policy rule selects,
-    /// because the label would make that rule allow this service.
+    /// Requires a grant to set a label that another user's policy rule selects. Such a label would
+    /// make that rule allow the deployer's service.
     ///
     /// Labels that the service already has are exempt. Otherwise any deployer could block another's
     /// updates by naming one of those labels in a rule.
@@ -277,8 +282,8 @@ impl<'a> Review<'a> {
         }
     }
 
-    /// Requires a grant to publish a port at which a service could impersonate a node's SSH, DNS or
-    /// API: the ports below 1024 except 80 and 443, and 2375 and 2376.
+    /// Requires a grant to publish port 2375, port 2376, or any port below 1024 except 80 and 443.
+    /// On those ports a service could impersonate a node's SSH, DNS or API.
     fn ports(&mut self, ports: &[PortSpec]) {
         for PortSpec { protocol: _, target: _, published } in ports {
             if !matches!(published, 0 | 80 | 443 | 1024..=2374 | 2377..) {

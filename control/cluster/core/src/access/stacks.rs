@@ -1,8 +1,8 @@
 //! Who owns a stack, and which objects belong to it.
 //!
-//! A stored object belongs to the stack in its label. The label can be trusted, because a deployer
-//! can only write the name of its own stack, and only on its own objects. Volumes are not in the
-//! store, so they belong to a stack by the prefix of their name.
+//! A stored object belongs to the stack that its [`STACK_LABEL`] names. The label can be trusted,
+//! because a deployer can set it only to its own stack, and only on its own objects. Volumes are
+//! not in the store, so the prefix of a volume's name determines its stack.
 
 use std::collections::BTreeSet;
 
@@ -19,7 +19,7 @@ pub fn is_own(user: &User, labels: &Labels) -> bool {
     labels.get(STACK_LABEL).is_some_and(|stack| user.deploys(stack))
 }
 
-/// Whether `name` is the stack's name followed by an underscore and more.
+/// Whether `name` starts with the stack's name and an underscore.
 pub(super) fn has_prefix(name: &str, stack: &str) -> bool {
     name.strip_prefix(stack).is_some_and(|rest| rest.starts_with('_'))
 }
@@ -33,8 +33,8 @@ fn objects(store: &Store) -> impl Iterator<Item = (&String, &Labels)> {
     services.chain(removed).chain(networks).chain(secrets)
 }
 
-/// The stacks that are taken by others: those that have a stored object or a deployer, except this
-/// user's own.
+/// The stacks that exist but do not belong to this user. A stack exists if it has a stored object
+/// or a deployer.
 pub(super) fn foreign<'a>(store: &'a Store, user: &User) -> BTreeSet<&'a str> {
     let deployed = objects(store).filter_map(|(_, labels)| labels.get(STACK_LABEL));
     let owned = store.users.values().flat_map(|it| it.rights.stacks.iter().chain(it.owns.keys()));

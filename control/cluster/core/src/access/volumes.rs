@@ -2,9 +2,9 @@
 //!
 //! A volume keeps the options that it was created with, and they can bind any path of a node. So
 //! merely naming a volume can give access to that path. Asking the nodes beforehand would miss
-//! templated names, nodes that join later, and volumes that are created later. So the spec lists
-//! the volumes that must have no options in [`Container::plain_volumes`], and the node checks each
-//! when it mounts it.
+//! templated names, nodes that join later, and volumes that are created later. Instead,
+//! [`Container::plain_volumes`] lists the volumes that must have no options, and the node checks
+//! each one when it mounts it.
 
 use std::collections::BTreeSet;
 
@@ -21,9 +21,11 @@ pub fn inherit(spec: &mut ServiceSpec, before: &ServiceSpec) {
     container.plain_volumes = inherited.cloned().collect();
 }
 
-/// Sets `plain_volumes`, the volumes that must have no options, in a spec that a deployer writes.
-/// An update that only scales leaves the list unchanged. One that only restarts removes the volumes
-/// for which the user now has a grant.
+/// Fills in `plain_volumes` in a deployer's spec. Nodes refuse to mount those volumes if they have
+/// mount options.
+///
+/// An update that only scales the service leaves the list unchanged. An update that only restarts
+/// it drops the volumes for which the user now has a grant.
 pub fn restrict(user: &User, spec: &mut ServiceSpec, before: Option<&ServiceSpec>) {
     let ungranted: BTreeSet<_> = ungranted(user, &spec.task.container).cloned().collect();
     match before.filter(|before| only_scales(before, spec)) {
@@ -33,8 +35,10 @@ pub fn restrict(user: &User, spec: &mut ServiceSpec, before: Option<&ServiceSpec
     }
 }
 
-/// Checks that a stored spec's `plain_volumes` lists every volume whose options this user may not
-/// use, as it would if the user had written the spec.
+/// Checks that a stored spec gives this user no access to volume options without a grant.
+///
+/// Every volume for which the user lacks a grant must be in `plain_volumes`, which forbids mount
+/// options. A spec that someone else wrote may not list them all.
 pub(super) fn check(user: &User, spec: &ServiceSpec) -> Result<(), Denial> {
     let container = &spec.task.container;
     let unrestricted =

@@ -46,13 +46,15 @@ impl Demand {
     }
 }
 
-/// The history of one service's demand under one set of settings.
+/// Decides when to scale one service, from the load that it has had under its current autoscaling
+/// settings.
 #[derive(Debug)]
 pub(super) struct Governor {
     pub(super) settings: Autoscale,
     recent: VecDeque<Demand>,
-    /// Each replica count that the load called for during the last `settings.calm`, with the latest
-    /// time and demand at which it did. The service is not scaled below the highest count.
+    /// The replica counts that the load has needed within the scale-down delay (`settings.calm`).
+    /// Each count maps to the time and demand of the latest sample that needed it. The service is
+    /// not scaled below the highest count.
     needed: BTreeMap<u64, (Duration, Demand)>,
     calm_since: Duration,
 }
@@ -67,8 +69,8 @@ impl Governor {
         self.calm_since = now;
     }
 
-    /// Records a sample, and decides whether to scale. Later calls repeat a decision until
-    /// `replicas`, the current count, reflects it.
+    /// Records a load sample, and decides whether to scale. `replicas` is the current count. Until
+    /// a decision has been applied to that count, later calls return it again.
     pub(super) fn decide(
         &mut self,
         demand: Demand,
@@ -80,8 +82,9 @@ impl Governor {
         let mut sorted = Vec::from(self.recent.clone());
         sorted.sort_by(|a, b| b.compare(a));
         let median = *sorted.get(WINDOW / 2)?;
-        // Scaling up uses the median, which ignores bursts and the start of a rise. Scaling down
-        // also considers the mean, so that those do keep tasks from being removed.
+        // Scaling up uses the median, so a burst or the start of a rise adds no tasks. Scaling down
+        // uses the higher of the mean and the median, so the same burst or rise does prevent the
+        // removal of tasks.
         let mean = sorted.iter().map(|it| it.tasks).sum::<f64>() / sorted.len() as f64;
         let sustained = Demand { tasks: mean.max(median.tasks), ..median };
         self.needed.insert(self.settings.bound(sustained.replicas()), (now, sustained));

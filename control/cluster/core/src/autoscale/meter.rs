@@ -21,8 +21,8 @@ use crate::{
     stream::backends,
 };
 
-/// For this long, a new task counts as using at most its CPU target. Otherwise the CPU use of
-/// starting tasks would cause ever more scaling up.
+/// How long after its start a task's measured CPU use is capped at the autoscaling target.
+/// Otherwise the CPU that new tasks use to start up would trigger further scaling up.
 const WARM_UP_MS: u64 = 10_000;
 const ONE_CPU: u64 = 1_000_000_000;
 
@@ -32,8 +32,8 @@ pub(crate) fn full_cpu(spec: &TaskSpec) -> u64 {
     configured.into_iter().find(|nano_cpus| *nano_cpus > 0).unwrap_or(ONE_CPU)
 }
 
-/// Whether to expect readings from a node: not if it is lost or has left. A missing reading blocks
-/// scaling down, so otherwise one dead machine would block it for good.
+/// Whether the autoscaler expects readings from a node. Nodes that are lost or have left are
+/// excluded: a missing reading blocks scaling down, so one dead machine would block it forever.
 fn may_have_load(node: &Node) -> bool {
     !node.status.lost && !node.status.has_left()
 }
@@ -55,16 +55,17 @@ pub(super) fn serving(store: &Store, service: ServiceId) -> impl Iterator<Item =
 
 /// One measurement of one service.
 pub(super) struct Sample {
-    /// The demand by the metric that needs the most tasks.
+    /// The highest demand among the service's metrics, that is, the one that needs the most tasks.
     pub(super) demand: Demand,
     /// The nodes whose readings are missing, so that `demand` lacks their load.
     pub(super) missing: BTreeSet<NodeId>,
-    /// Whether the real demand may be higher.
+    /// Whether `demand` may understate the load, because readings are missing or tasks are warming
+    /// up or saturated.
     pub(super) is_lower_bound: bool,
 }
 
-/// A node, and one part of a service's load there: a task's CPU use, or the flows that the node
-/// balanced. The load is `None` if the reading is missing.
+/// One contribution to a service's load, and the node that measured it. The value is a task's CPU
+/// use, or the flows that the node balanced. It is `None` if the reading is missing.
 type Share = (NodeId, Option<f64>);
 
 /// Two consecutive measurements of the cluster.
@@ -76,7 +77,8 @@ pub(super) struct Meter<'a> {
 }
 
 impl Meter<'_> {
-    /// Returns `None` if the settings have no target.
+    /// Computes a service's current demand. Returns `None` if its autoscaling settings have no
+    /// target.
     pub(super) fn sample(&self, service: ServiceId, settings: &Autoscale) -> Option<Sample> {
         let tasks: Vec<_> = serving(self.store, service).collect();
         let mut missing = BTreeSet::new();
@@ -95,8 +97,8 @@ impl Meter<'_> {
         let demand = demands.max_by(Demand::compare)?;
         let is_warming_up = settings.targets.contains_key(&Metric::Cpu)
             && tasks.iter().any(|(_, task)| self.is_warming_up(task));
-        // Tasks at or above their target load may be saturated, as when most others have failed.
-        // Their measured load then understates the demand.
+        // Tasks at or above their target load may be saturated, for example after most of the
+        // service's other tasks have failed. Their measured load then understates the demand.
         let is_saturated = demand.tasks >= tasks.len() as f64;
         let is_lower_bound = !missing.is_empty() || is_warming_up || is_saturated;
         Some(Sample { demand, missing, is_lower_bound })
@@ -145,7 +147,7 @@ fn rate(earlier: &LoadsResponse, latest: &LoadsResponse, backend: EndpointId) ->
     Some(total(latest).checked_sub(total(earlier))? as f64 / seconds(earlier.at_ns, latest.at_ns)?)
 }
 
-/// The time between two readings of a node's clock, unless that clock was set back.
+/// The seconds between two readings of a node's clock. Returns `None` if the clock did not advance.
 fn seconds(earlier_ns: u64, latest_ns: u64) -> Option<f64> {
     (latest_ns > earlier_ns).then(|| (latest_ns - earlier_ns) as f64 / 1e9)
 }

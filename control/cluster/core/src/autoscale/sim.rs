@@ -19,7 +19,8 @@ pub(super) fn web(settings: &str) -> ServiceSpec {
     spec
 }
 
-/// Two nodes, and a service with 2 to 12 replicas that scales down after a minute of low load.
+/// A simulated cluster with two nodes and one autoscaled service. The service has 2 to 12 replicas,
+/// and scales down after a minute of low load.
 pub(super) struct World {
     pub(super) bench: Bench,
     pub(super) autoscaler: Autoscaler,
@@ -47,8 +48,8 @@ impl World {
         replicas
     }
 
-    /// Applies a load, given as a function of the elapsed seconds. Returns the numbers of replicas
-    /// that the service had.
+    /// Runs the simulation for `seconds`. `load` maps the elapsed seconds to the service's total
+    /// load. Returns the initial replica count, followed by the count after each change.
     pub(super) fn run(&mut self, seconds: u32, mut load: impl FnMut(f64) -> f64) -> Vec<u64> {
         let mut counts = vec![self.replicas()];
         for second in (0..seconds).step_by(INTERVAL.as_secs() as usize) {
@@ -109,7 +110,7 @@ fn with_noise(scenario: impl Fn(&mut World, &mut dyn FnMut() -> f64)) {
     }
 }
 
-/// How often the number of replicas changes its direction.
+/// Counts the switches between scaling up and scaling down.
 fn reversals(counts: &[u64]) -> usize {
     counts.windows(3).filter(|it| (it[0] < it[1]) != (it[1] < it[2])).count()
 }

@@ -1,8 +1,8 @@
-//! Validation of the sysctl `disable_ipv6`.
+//! Rejects the sysctl `disable_ipv6` for services on networks with IPv6.
 //!
-//! Nodes enable IPv6 on every interface that has a leased IPv6 address, whatever the task has set.
-//! A container that filters only IPv4 may rely on the sysctl, so the sysctl is rejected on networks
-//! with IPv6.
+//! The sysctl would have no effect there, because nodes enable IPv6 on every interface that has a
+//! leased IPv6 address. Ignoring it silently would expose a container that filters only IPv4
+//! traffic.
 
 use mesh_types::{
     binding::{BINDINGS_LABEL, Bindings, Place},
@@ -12,7 +12,8 @@ use mesh_types::{
 
 use crate::store::Store;
 
-/// Why a service cannot disable IPv6, if it tries to.
+/// Returns an error message if a service's sysctls disable IPv6, but one of its networks gives its
+/// tasks an IPv6 address.
 pub(super) fn networks_error(store: &Store, spec: &ServiceSpec) -> Option<String> {
     let container = &spec.task.container;
     spec.networks.iter().enumerate().find_map(|(index, attachment)| {
@@ -29,10 +30,11 @@ pub(super) fn networks_error(store: &Store, spec: &ServiceSpec) -> Option<String
     })
 }
 
-/// The sysctl that disables IPv6 on the interface that serves a task's published ports, if any.
+/// Returns the name of the spec's sysctl, if any, that disables IPv6 on the task's interface for
+/// published ports.
 pub(crate) fn sysctl_for_ports(spec: &ServiceSpec) -> Option<String> {
     let container = &spec.task.container;
-    // In a task without networks, the gateway interface may be named `eth0` instead of `gw0`.
+    // In a task without networks, the default-route interface may be named `eth0` instead of `gw0`.
     let on_eth0 = || container.ipv6_disabled_by("eth0").filter(|_| spec.networks.is_empty());
     container.ipv6_disabled_by(GATEWAY_IFNAME).or_else(on_eth0)
 }

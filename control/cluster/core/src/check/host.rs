@@ -2,8 +2,8 @@
 
 use mesh_types::spec::ServiceSpec;
 
-/// The maximum number of host-mode ports of a service. It is low because the list is copied for
-/// every task, both in the store and in the record of the task's endpoint.
+/// The maximum number of host-mode ports of a service. It is low because the list is copied twice
+/// for every task: into the store, and into the endpoint record that nodes receive.
 const HOST_PORTS_MAX: usize = 1024;
 
 /// All validation errors, one sentence each.

@@ -11,7 +11,8 @@ use super::quoted;
 
 /// The longest path that the kernel accepts (`PATH_MAX`, less the trailing NUL).
 const PATH_MAX: usize = 4095;
-/// More mounts than this are a mistake, and would slow down every start.
+/// The maximum number of mounts of one task. More would be a mistake, and would slow down every
+/// start of the task.
 pub(super) const MOUNTS_MAX: usize = 256;
 
 /// All validation errors, one sentence each.
@@ -59,12 +60,12 @@ fn mount_error(mount: &Mount) -> Option<String> {
     Some(format!("invalid mount config for type {kind:?}: {reason}"))
 }
 
-/// Why a path is not a valid mount target, if it is not.
+/// Returns an error message if `target` is not a valid path to mount at.
 pub(super) fn target_error(target: &str) -> Option<String> {
     let quoted_path = quoted(target);
-    // `/` and everything in `/proc` are refused, and the first path component is enough to detect
-    // both. A mount in `/proc` could hide the kernel's view of the container and undermine its
-    // confinement.
+    // Find the first path component, in order to refuse `/` and anything in `/proc`. A mount in
+    // `/proc` could cover the files that the kernel provides there, and so undermine the
+    // container's confinement.
     let components = Path::new(target).components();
     let mut names = components.filter(|part| matches!(part, std::path::Component::Normal(_)));
     let first = names.next().map(|part| part.as_os_str().to_owned());

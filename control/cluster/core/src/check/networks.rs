@@ -1,5 +1,5 @@
-//! Validation of a network's settings for the two IP versions. The store checks the subnets
-//! themselves, because it knows the other networks.
+//! Validation of a network's IPv4 and IPv6 settings. The subnets are checked in the store instead,
+//! where they can be compared with other networks' subnets.
 
 use mesh_types::{Mtu, spec::NetworkSpec};
 

@@ -1,4 +1,5 @@
-//! Validation of SCTP ports, and of the label that binds ports to addresses and links.
+//! Validation of SCTP ports, and of the label `mesh.publish-on`, which binds ports to host
+//! addresses and interfaces.
 
 use mesh_types::{
     Protocol,
@@ -29,9 +30,11 @@ pub(crate) fn sctp_error(port: &PortSpec) -> Option<String> {
     ))
 }
 
-/// Validates the label that binds published ports to addresses and links. A new binding must name a
-/// published port. An existing binding (in `before`) may outlive its port, because the Docker CLI's
-/// `--publish-rm` does not update the label.
+/// Validates the label `mesh.publish-on`, which binds published ports to host addresses and
+/// interfaces.
+///
+/// A new binding must name a published port. An existing binding (in `before`) may outlive its
+/// port, because the Docker CLI's `--publish-rm` does not update the label.
 pub(super) fn bindings_error(spec: &ServiceSpec, before: &Bindings) -> Option<String> {
     let is_unused = |binding: &&Binding| {
         !before.0.contains(binding) && !all(spec).any(|port| binding.matches(port))

@@ -14,8 +14,9 @@ pub(super) fn errors(references: &[SecretRef], mounts: &[Mount]) -> Vec<String> 
         errors.push(format!("{count} secrets and configs: use at most {}", mounts::MOUNTS_MAX));
         return errors;
     }
-    // A target is a file, so no other target may lie below it. Paths compare by components, however
-    // they are spelled, so a nested path sorts right after its ancestor.
+    // Each secret or config is mounted as a file, so nothing else may be mounted below its path.
+    // Sort the paths to find such conflicts: `Path` compares by components, so a nested path comes
+    // right after its ancestor however it is spelled.
     let valid = references.iter().filter(|reference| reference_error(reference).is_none());
     let mut targets: Vec<(PathBuf, &SecretRef)> =
         valid.map(|reference| (reference.path().into(), reference)).collect();

@@ -1,6 +1,9 @@
-//! The free capacity of nodes: their resources, less the reservations of tasks that have not been
-//! reported as ended. Actual usage is not counted. Capacity that an ending task frees is reserved
-//! for its successor. Otherwise an update could stop a task only to make room for another service.
+//! Tracks the free capacity of nodes.
+//!
+//! A node's free capacity is its resources minus its tasks' reservations. A task counts until it is
+//! reported as ended, and its actual usage is ignored. The capacity that an ending task frees is
+//! reserved for its replacement. Otherwise an update could stop a task, only for another service to
+//! take its room.
 
 use std::collections::BTreeMap;
 
@@ -45,18 +48,20 @@ impl NodeLoads {
     }
 }
 
-/// The free capacity of each node, excluding capacity that is reserved for successors.
+/// The free capacity of each node, excluding capacity that is reserved for replacement tasks.
 #[derive(Debug, Clone)]
 pub(super) struct FreeCapacity {
     free: BTreeMap<NodeId, ResourceSet>,
-    /// For each successor, its reserved node and the amount that was subtracted from `free`.
+    /// For each replacement task, the node on which it has a reservation, and the amount subtracted
+    /// from `free`.
     reserved: BTreeMap<TaskId, (NodeId, ResourceSet)>,
     /// The number of replicas on each node. Computed lazily for each service.
     replica_counts: BTreeMap<ServiceId, BTreeMap<NodeId, usize>>,
 }
 
 impl FreeCapacity {
-    /// `places` must cover all services that have unassigned tasks.
+    /// Computes the nodes' free capacity. `places` must include every service that has unassigned
+    /// tasks, so that capacity is reserved for their replacement tasks.
     pub(super) fn new(
         store: &Store,
         loads: &NodeLoads,
@@ -79,8 +84,8 @@ impl FreeCapacity {
         capacity
     }
 
-    /// Reserves the capacity of an ending or ended task for its successor, if the successor fits on
-    /// that node. Returns whether it fits.
+    /// Reserves the capacity that `old` frees for its replacement `new`. Returns false, and
+    /// reserves nothing, if `new` does not fit on the old task's node.
     pub(super) fn reserve_for(&mut self, store: &Store, old: &Task, new: &Task) -> bool {
         let reserved = self.hold(store, old, new.service, new.into());
         let fits = reserved.is_some();
@@ -164,7 +169,7 @@ impl FreeCapacity {
         }
     }
 
-    /// Whether `wanted` would fit on a node if `released` were released.
+    /// Whether `wanted` would fit on a node after the resources in `released` were freed.
     fn would_fit(&self, node: &Node, wanted: &ResourceSet, released: &ResourceSet) -> bool {
         // Cap the result at the node's capacity, in case the node is overcommitted.
         let free = self.free(node.id).plus(released);
@@ -176,11 +181,12 @@ impl FreeCapacity {
     }
 }
 
-/// Among the tasks of one slot or node, those that wait to be scheduled, oldest first. Each is
-/// paired with its predecessor, which has been told to stop or has already ended.
+/// Finds the replacement tasks of one slot or node that are waiting to be scheduled. Returns `(new,
+/// old)` pairs, oldest first. Each `old` task has been told to stop or has already ended.
 fn successors<'a>(tasks: &[&'a Task]) -> Vec<(&'a Task, &'a Task)> {
     let waits = |task: &Task| {
-        // A new task counts only if it is not waiting for something else, such as an address.
+        // A task in the state `New` gets no reservation while it is blocked by an error, such as a
+        // lack of addresses.
         let is_allocating = task.status.state == TaskState::New && task.status.err.is_empty();
         (is_allocating || task.status.state == TaskState::Pending)
             && task.desired <= TaskState::Running

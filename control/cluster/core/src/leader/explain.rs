@@ -26,7 +26,8 @@ pub struct Fit<'a> {
     pub lacks: Vec<String>,
 }
 
-/// Evaluates every node. This scans all tasks.
+/// Explains for each node whether it can run another task of `service`. This scans all tasks in the
+/// store.
 #[must_use]
 pub fn why<'a>(store: &'a Store, service: &Service) -> Vec<Fit<'a>> {
     let mut by_node: BTreeMap<NodeId, Vec<&Task>> = BTreeMap::new();
@@ -68,7 +69,8 @@ pub fn why<'a>(store: &'a Store, service: &Service) -> Vec<Fit<'a>> {
     store.nodes.values().map(fit).collect()
 }
 
-/// The reasons that do not depend on the node's current tasks.
+/// The reasons why a node cannot run a task, whatever other tasks it runs: its state, the task's
+/// constraints and so on.
 fn static_reasons(node: &Node, spec: &TaskSpec) -> Vec<String> {
     let description = &node.description;
     let mut lacks = Vec::new();
@@ -148,7 +150,8 @@ fn ports_in_use(
     spec: &TaskSpec,
     waiting: Option<&Task>,
 ) -> Vec<String> {
-    // A waiting task may take over its predecessor's ports.
+    // A port in use is not always a conflict, because a pending task may take over the ports of the
+    // task that it replaces. So first ask the store whether the pending task would get its ports.
     let is_available = waiting
         .map(|task| store.choose_host_ports(&Claim::of(task), node.id, &Claims::new()).is_some());
     if is_available == Some(true) {
@@ -195,7 +198,8 @@ mod tests {
         web.spec.task.max_per_node = 0;
         assert_eq!(lines(&web)[1], "n2 1: ");
         web.spec.task.resources.reserved.generic.insert("gpu".to_owned(), 2);
-        // These nodes are of release 1, which has no generic resources.
+        // The test's nodes run release 1, which has no generic resources. So a task that needs GPUs
+        // must also get the reason "too old".
         let old = "its meshd is too old for this task";
         let all = format!("n3 0: its state is down; {old}; gpu: needs 2, has 0 unreserved");
         assert_eq!(lines(&web)[2], all);

@@ -1,5 +1,7 @@
-//! Global services: one task on each eligible node. All tasks are created in one transaction,
-//! because a watching client would otherwise see the service converge too early.
+//! Global services: one task on each eligible node.
+//!
+//! All tasks are created in one transaction. Otherwise a client could see only the first tasks
+//! running, and conclude that the service has converged.
 
 use mesh_types::task::TaskState;
 

@@ -1,7 +1,7 @@
-//! Jobs: in each run, every place (slot or node) runs one task to completion.
+//! Orchestrates jobs. In each run of a job, every slot or node runs one task to completion.
 //!
-//! The completed task is the record that its place is done, so the reaper keeps it until the next
-//! run. Slots count from 0, which the stock CLI relies on.
+//! The completed task is the only evidence that its slot or node is done, so it is not deleted
+//! until the next run. Slots count from 0, which the Docker CLI relies on.
 
 use mesh_types::{spec::ServiceMode, task::TaskState};
 
@@ -38,8 +38,8 @@ impl<'a> Stage<'a> {
     fn classify(service: &Service, tasks: &[&'a Task], now_ms: u64) -> Self {
         let current = occupant(tasks).filter(|task| !service.outdates(task));
         let live = current.filter(|task| !task.status.state.is_final());
-        // A task that was being replaced may still complete. Its successor is then not needed,
-        // but is not interrupted if it may have started.
+        // A task may complete while it is being replaced, which makes its replacement unnecessary.
+        // If the replacement may already have started, let it finish anyway.
         let started = live.is_some_and(|task| {
             task.desired == TaskState::Running && task.status.state >= TaskState::Assigned
         });
@@ -83,7 +83,7 @@ fn tasks_at<'p, 'a>(places: &'p Places<'a>, place: Place) -> &'p [&'a Task] {
     places.get(&place).map_or(&[], Vec::as_slice)
 }
 
-/// Starts the next run when it is due and the previous run has finished.
+/// Starts the next run of a scheduled job, once it is due and the previous run has finished.
 pub(super) fn follow_schedule(round: &mut Round<'_>, service: &Service) {
     let Some(due_ms) = service.next_run_ms(round.store) else { return };
     if round.now_ms < due_ms {
@@ -153,8 +153,10 @@ pub(super) fn replicated(
     }
 }
 
-/// Whether more nodes may join the current run. A node that joins at noon must not run a job that
-/// is scheduled for the night.
+/// Whether a global job may still start tasks on more nodes in its current run.
+///
+/// A scheduled job may not once the run has tasks. Otherwise a node that joins the cluster at noon
+/// would run a job that is scheduled for the night.
 fn admits_more_nodes(store: &Store, service: &Service) -> bool {
     !service.spec.labels.contains_key(schedule::LABEL)
         || store.tasks.of(service.id).all(|task| service.outdates(task))
@@ -183,7 +185,8 @@ pub(super) fn global(round: &mut Round<'_>, service: &Service, places: &Places<'
     }
 }
 
-/// The progress of a job's current run, counted in places (slots or nodes).
+/// The progress of a job's current run. A replicated job counts slots, and a global job counts
+/// nodes.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Default)]
 pub struct JobProgress {
     /// The number of slots or nodes in the run.
@@ -211,7 +214,8 @@ impl JobProgress {
             nodes.map(|node| (Place::Node(node.id), open && accepts(store, node, service.into())));
         let (places, mut progress) = (places(store, service.id), Self::default());
         for (place, eligible) in slots.chain(nodes) {
-            // The current time affects only the delay of a retry, so 0 will do.
+            // Pass 0 as the current time. It affects only the delay of a retry, which is not used
+            // here.
             match Stage::classify(service, tasks_at(&places, place), 0) {
                 Stage::Open if !eligible => continue,
                 Stage::Complete(_) => progress.completed += 1,

@@ -1,4 +1,4 @@
-//! Jobs, step by step.
+//! Tests how the leader runs jobs.
 
 use mesh_types::{ServiceId, spec::ServiceSpec};
 

@@ -13,11 +13,12 @@ use crate::level::Level;
 pub struct LeaderMemory {
     /// The revision that each node reports to have applied to its kernel.
     pub acked: BTreeMap<NodeId, Revision>,
-    /// Nodes that have sent no heartbeat for two seconds. The leader does not wait for their
-    /// acknowledgements.
+    /// Nodes that have sent no heartbeat for two seconds. The leader does not wait for them to
+    /// acknowledge a revision.
     pub silent: BTreeSet<NodeId>,
-    /// Whether this leader is so new that the nodes in `silent` may just have sent their heartbeats
-    /// to the previous leader. If so, it still waits for their acknowledgements.
+    /// Whether this leader was only just elected. The nodes in `silent` may then be healthy, and
+    /// have sent their heartbeats to the previous leader. So the leader still waits for their
+    /// acknowledgements.
     pub listening: bool,
     /// Raft's voters and learners, and the feature level that each reported to this leader.
     pub members: BTreeMap<NodeNumber, Level>,

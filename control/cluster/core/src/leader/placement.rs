@@ -13,7 +13,8 @@ use crate::{
     store::Store,
 };
 
-/// How long a node with a silent daemon has to reconnect and start the tasks assigned to it.
+/// How long a disconnected daemon has to reconnect before its node's unstarted tasks move to other
+/// nodes.
 const RECONNECT_TIMEOUT_MS: u64 = 7_000;
 
 impl Node {
@@ -40,7 +41,7 @@ pub(super) fn assigned_node(task: &Task) -> Option<NodeId> {
     task.node.filter(|_| counts)
 }
 
-/// What a task, or the next task of a service, needs of its node.
+/// The requirements that a node must meet to run an existing task, or a service's next task.
 #[derive(Debug, Clone, Copy)]
 pub(super) struct Needs<'a> {
     pub(super) spec: &'a TaskSpec,
@@ -73,7 +74,8 @@ impl<'a> From<&'a Service> for Needs<'a> {
 }
 
 impl Needs<'_> {
-    /// Whether a node can run the task, considering only properties that rarely change.
+    /// Whether a node meets these requirements. This checks only properties that rarely change, and
+    /// ignores the node's free capacity.
     pub(super) fn are_met_by(self, store: &Store, node: &Node) -> bool {
         node.suits(self.spec)
             && self.unreachable_network(store, node).is_none()
@@ -88,7 +90,7 @@ impl Needs<'_> {
             && !enforced_on(store, self.service, self.networks).is_empty()
     }
 
-    /// Why the node cannot give the task its IPv6 addresses.
+    /// Returns the reason if the task needs IPv6 and the node cannot provide it.
     pub(super) fn lacks_ipv6(self, store: &Store, node: &Node) -> Option<String> {
         if node.description.ipv6 {
             return None;
@@ -97,14 +99,15 @@ impl Needs<'_> {
         networks.find_map(|network| node.lacks_ipv6_for(network))
     }
 
-    /// A network of the task that the node cannot take part in.
+    /// Returns one of the task's networks that the node cannot join, if there is any.
     pub(super) fn unreachable_network<'s>(
         self,
         store: &'s Store,
         node: &Node,
     ) -> Option<&'s Network> {
-        // Finding the ingress network takes a search. The iterator is lazy, so the search runs only
-        // for the few nodes that may be unable to reach a network.
+        // Look up the ingress network lazily, because that takes a search.
+        // `Store::unreachable_network` consumes the iterator only for the few nodes that may be
+        // unable to join a network.
         let is_on_ingress =
             move |store: &&Store| self.on_ingress || store.any_routed(self.networks);
         let ingress = std::iter::once(store).filter(is_on_ingress).filter_map(Store::ingress);
@@ -125,14 +128,15 @@ pub(super) fn is_replica_on(task: &Task, service: ServiceId, node: NodeId) -> bo
         && task.desired <= TaskState::Running
 }
 
-/// Whether this many replicas on one node reach `--replicas-max-per-node`.
+/// Whether a node that already runs `replicas` tasks of a service has reached
+/// `--replicas-max-per-node`.
 pub(super) fn reaches_max_per_node(task: &TaskSpec, replicas: impl FnOnce() -> usize) -> bool {
     let max = task.max_per_node;
     max > 0 && replicas() as u64 >= max
 }
 
-/// For a node whose daemon is disconnected but whose data path still works, the time at which its
-/// unstarted tasks are moved to other nodes.
+/// When a disconnected node's unstarted tasks move to other nodes. Returns `None` unless the node's
+/// daemon is disconnected while its data path still works.
 pub(super) fn reconnect_deadline_ms(node: &Node) -> Option<u64> {
     let only_daemon_silent = node.status.state == NodeState::Disconnected && node.serves();
     Some(node.status.since_ms.filter(|_| only_daemon_silent)?.saturating_add(RECONNECT_TIMEOUT_MS))

@@ -23,8 +23,8 @@ pub(super) fn places(store: &Store, service: ServiceId) -> Places<'_> {
     places
 }
 
-/// The current task of a slot or node: the newest task whose desired state is at most `Running`,
-/// even if it has ended.
+/// The current task of a slot or node: the newest task that has not been told to stop. It may have
+/// ended on its own.
 pub(super) fn occupant<'a>(tasks: &[&'a Task]) -> Option<&'a Task> {
     tasks.iter().rev().find(|task| task.desired <= TaskState::Running).copied()
 }

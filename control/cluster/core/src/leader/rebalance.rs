@@ -27,22 +27,24 @@ enum Progress<'a> {
     Waiting(&'a Task),
     /// The move is in progress, and counts against the update policy's parallelism.
     Busy,
-    /// The new task serves, and its monitoring period has not ended.
+    /// The new task serves traffic, but is still being watched for failure during the update
+    /// policy's monitoring period.
     Monitored,
     /// The task has moved, or no longer needs to.
     Finished,
     Failed(String),
 }
 
-/// Plans the automatic rebalancing that is due. Also returns when more will be due.
+/// Plans the moves for each service whose automatic rebalancing is due. Returns the commands, and
+/// the time at which the next service is due.
 pub(super) fn start_due(store: &Store, now_ms: u64) -> (Vec<Command>, Option<u64>) {
     let idle = store.rebalances.iter().filter(|(_, it)| it.moves.is_empty());
     let times = idle.filter_map(|(id, it)| Some((store.services.get(id)?, it.due_ms?)));
     let (due, later): (Vec<_>, Vec<_>) = times
         .filter(|(service, _)| !has_unfinished_update(service))
         .partition(|(_, due_ms)| *due_ms <= now_ms);
-    // A node's arrival scheduled this rebalancing. The service's rebalancing label may have been
-    // removed since, so check it again.
+    // The rebalancing was scheduled earlier, when a node became available. The label
+    // `mesh.rebalance` may have been removed since then, so check it again.
     let labelled = due.iter().map(|(service, _)| *service).filter(|it| auto_rebalances(&it.spec));
     let mut plans = plan_moves(store, labelled);
     let commands = due.iter().map(|(service, _)| Command::Rebalance {
@@ -52,14 +54,15 @@ pub(super) fn start_due(store: &Store, now_ms: u64) -> (Vec<Command>, Option<u64
     (commands.collect(), later.iter().map(|(_, due_ms)| *due_ms).min())
 }
 
-/// Whether an update or rollback is running or paused. The service's tasks cannot be moved in
-/// either case, so a rebalancing plan made now would leave a new node empty.
+/// Whether an update or rollback is running or paused. Automatic rebalancing must wait for it: no
+/// task can move meanwhile, so a plan made now would have no moves and leave a new node empty.
 fn has_unfinished_update(service: &Service) -> bool {
     let finished = [UpdateState::Completed, UpdateState::RollbackCompleted];
     service.update.as_ref().is_some_and(|update| !finished.contains(&update.state))
 }
 
-/// Begins and ends the moves of a service.
+/// Advances a service's rebalancing: starts the next task moves, and removes finished or failed
+/// moves from the plan.
 pub(super) fn advance(round: &mut Round<'_>, service: &Service, places: &Places<'_>) {
     let Some(rebalance) = round.store.rebalances.get(&service.id) else { return };
     let end = |task, error| TaskChange::EndMove { service: service.id, task, error };
@@ -124,7 +127,7 @@ fn progress<'a>(
     }
 }
 
-/// The progress of a move whose new task exists.
+/// The progress of a task move whose replacement task has already been created.
 fn started_progress<'a>(
     round: &mut Round<'_>,
     service: &Service,
@@ -162,7 +165,8 @@ fn started_progress<'a>(
     }
 }
 
-/// Whether a period has ended. If not, the leader wakes at its end.
+/// Whether `period` has elapsed since `since_ms`. If not, schedules a call of `decide` for the end
+/// of the period.
 fn has_passed(round: &mut Round<'_>, since_ms: u64, period: Duration) -> bool {
     let end_ms = since_ms.saturating_add(u64::try_from(period.as_millis()).unwrap_or(u64::MAX));
     if round.now_ms < end_ms {

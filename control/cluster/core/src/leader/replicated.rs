@@ -56,8 +56,8 @@ pub(super) fn plan(round: &mut Round<'_>, service: &Service, places: &Places<'_>
         } else if round.is_stranded(task) && !task.status.state.is_final()
             || must_move && (is_exclusive || !serves)
         {
-            // The task serves no traffic, or must stop before its successor starts. Replace it
-            // wherever there is room.
+            // The task serves no traffic, or must stop before its successor starts. So stop it now,
+            // and let the scheduler place the successor wherever there is room.
             restart::replace(round, service, place, tasks, task, Pause::NONE);
             states.mark_moving(place);
         } else if (must_leave || is_unreachable) && !is_exclusive {
@@ -98,9 +98,11 @@ pub(super) fn plan(round: &mut Round<'_>, service: &Service, places: &Places<'_>
     update::plan(round, service, places, states);
 }
 
-/// Chooses the slots to remove when scaling down. Slots whose tasks are not running go first, the
-/// least advanced first. The rest are taken one by one from the node with the most replicas,
-/// preferring nodes whose daemons respond. Ties go to the highest slot.
+/// Chooses the slots to remove when scaling down.
+///
+/// Slots whose tasks are not running are removed first, starting with the task in the earliest
+/// state. Further slots are taken one by one from the node with the most replicas, preferring nodes
+/// whose daemons respond. In a tie, the highest slot is removed.
 fn surplus(round: &Round<'_>, slots: &BTreeMap<u64, &Task>, replicas: usize) -> Vec<u64> {
     let mut excess = slots.len().saturating_sub(replicas);
     let mut victims = Vec::with_capacity(excess);

@@ -13,7 +13,8 @@ use crate::{
     model::{Place, Service, Task},
 };
 
-/// The cap of the exponential backoff, unless the policy's own delay is longer.
+/// The maximum delay of the exponential restart backoff. A longer delay in the restart policy still
+/// applies.
 const PAUSE_MAX_MS: u64 = 5 * 60_000;
 
 /// The minimum interval between new tasks of one slot or node, even if the restart policy has no
@@ -33,7 +34,8 @@ pub(super) enum Verdict {
 pub(super) fn restart_verdict(task: &Task, now_ms: u64) -> Verdict {
     let policy = &task.spec.restart;
     if task.status.state == TaskState::Orphaned {
-        // The task was lost with its node, so it did not fail.
+        // The task did not fail: it was lost with its node. So replace it at once, whatever the
+        // restart policy says.
         return Verdict::Restart(Pause::NONE);
     }
     // Check whether the restart policy's window had expired when the task ended, not whether it has
@@ -43,7 +45,7 @@ pub(super) fn restart_verdict(task: &Task, now_ms: u64) -> Verdict {
     if should_restart { Verdict::Restart(pause_after(task, now_ms)) } else { Verdict::Done }
 }
 
-/// Whether a task gets no successor only because its restart policy's attempts are used up.
+/// Whether an ended task would be restarted, but has used up its restart policy's attempts.
 #[must_use]
 pub fn attempts_spent(task: &Task) -> bool {
     let state = task.status.state;
@@ -53,13 +55,14 @@ pub fn attempts_spent(task: &Task) -> bool {
         && restart_verdict(task, 0) == Verdict::Done
 }
 
-/// How long the successor of an ended task waits. If the task ran, this is the policy's delay, and
-/// the successor is prepared in the meantime. If the task never ran, its preparation may have been
-/// the problem. So the successor's preparation is delayed too, for twice as long as the failed task
-/// waited.
+/// How long the successor of an ended task waits before it starts.
 ///
-/// The result depends only on the task itself, so a new leader computes the same delay, however
-/// little history is left.
+/// If the ended task ran, the successor waits for the restart policy's delay, and its node prepares
+/// it in the meantime. If the task never ran, the preparation itself may have failed. The successor
+/// then waits before it is even scheduled, for twice as long as the failed task waited.
+///
+/// The result depends only on the ended task, so a new leader computes the same delay even if older
+/// tasks have been deleted.
 fn pause_after(task: &Task, now_ms: u64) -> Pause {
     let created_ms = task.meta.created_ms;
     let delay_ms = u64::try_from(task.spec.restart.delay.as_millis()).unwrap_or(u64::MAX);
@@ -90,7 +93,7 @@ pub(super) fn ran(task: &Task) -> bool {
 /// The state of a slot or node, as far as it affects the pace of an update.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(super) enum PlaceState {
-    /// Nothing to wait for.
+    /// The update need not wait for this slot or node.
     Settled,
     /// The task is starting or being replaced.
     Moving,
@@ -131,9 +134,9 @@ pub(super) fn reconcile(
             PlaceState::Moving
         }
         (false, TaskState::Running) if round.serves(task) => PlaceState::Settled,
-        // The task waits for leases, which the update may free by stopping other tasks. So it must
-        // not block the update. While an old task is still stopping, the separate `stopping` check
-        // paces the update.
+        // The new task is waiting for an address, which the update may free by stopping other old
+        // tasks. So this task must not block the update. The update is still paced, because it also
+        // waits for old tasks that are stopping (see `stopping`).
         (false, TaskState::New) if !task.status.err.is_empty() => PlaceState::Settled,
         (false, _) => PlaceState::Moving,
     }
@@ -152,7 +155,8 @@ pub(super) fn replace(
     round.create(service, place, tasks, pause, None);
 }
 
-/// Creates a successor beside a running task, which keeps running until the successor serves.
+/// Creates a task's successor without stopping the task. It keeps running until the successor
+/// serves traffic.
 pub(super) fn replace_start_first(
     round: &mut Round<'_>,
     service: &Service,
@@ -160,7 +164,7 @@ pub(super) fn replace_start_first(
     tasks: &[&Task],
     task: &Task,
 ) {
-    // An earlier failed attempt determines this attempt's delay.
+    // If an earlier replacement for this task failed, apply the restart backoff to the new one.
     let failed = last_attempt(tasks, task).filter(|failed| !service.outdates(failed));
     let pause = failed.map_or(Pause::NONE, |failed| pause_after(failed, round.now_ms));
     round.create(service, place, tasks, pause, Some(task.id));
@@ -204,9 +208,10 @@ pub(super) fn hand_over(round: &mut Round<'_>, service: &Service, old: &Task, ne
     }
 }
 
-/// Whether the new task can start only once the old task has stopped. The old task's capacity is
-/// then reserved for the new task. An old task that must leave its node is stopped even if no
-/// successor fits.
+/// Whether a start-first replacement is blocked, so that the old task must stop first.
+///
+/// If stopping the old task would make room for the new one, this reserves that capacity. If the
+/// old task must leave its node, it has to stop even if that makes no room.
 fn is_stuck(round: &mut Round<'_>, old: &Task, new: &Task) -> bool {
     // A rebalancing move is optional: if its new task cannot start, the move is cancelled and the
     // old task keeps running.
@@ -221,7 +226,8 @@ fn is_stuck(round: &mut Round<'_>, old: &Task, new: &Task) -> bool {
     }
 }
 
-/// Whether one of these tasks is stopping, on a node that can report its end.
+/// Whether any of these tasks is still stopping. Tasks on lost or disconnected nodes are ignored,
+/// because those nodes cannot report when they have stopped.
 pub(super) fn stopping(round: &Round<'_>, tasks: &[&Task]) -> bool {
     let ending = tasks.iter().filter(|task| task.desired > TaskState::Running);
     ending
@@ -258,7 +264,8 @@ pub(super) fn is_held(task: &Task) -> bool {
 /// when the task is `due` to start.
 fn explain(round: &mut Round<'_>, task: &Task, before: Option<&Task>, due: bool) {
     // Write no message on a start-first successor while a manager of release 1 could become the
-    // leader. It would take any message for a lack of capacity, and stop the old task to make room.
+    // leader. That release treats any message as a lack of capacity, and would stop the old task to
+    // make room.
     if task.replaces.is_some() && round.store.level == Level::FIRST {
         return;
     }

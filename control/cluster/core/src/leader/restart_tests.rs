@@ -16,7 +16,8 @@ use crate::{
     model::{Availability, Task},
 };
 
-/// A service with one starting task, this restart delay, and no task history.
+/// Creates a service with one starting task and the restart delay `delay`. The cluster keeps no
+/// task history.
 fn bench(delay: Duration) -> (Bench, ServiceId) {
     let mut bench = Bench::with_nodes(2);
     let cluster = bench.store.cluster.clone().unwrap();
@@ -35,7 +36,7 @@ fn newest(bench: &Bench, service: ServiceId) -> Task {
 }
 
 /// Fails the newest task with the state `end`, and returns the delay until its successor is
-/// assigned. The leader's memory is reset at every step.
+/// assigned. `LeaderMemory` is reset at every step, so the delay must survive a change of leader.
 fn pause(bench: &mut Bench, service: ServiceId, end: TaskState) -> u64 {
     bench.settle();
     let failed = newest(bench, service);
@@ -116,7 +117,8 @@ fn programs_that_exit_at_once_are_throttled_without_a_restart_delay() {
     assert_eq!(bench.running(web), 1, "a task that ran for longer restarts at once");
 }
 
-/// A node with a full disk has the fewest tasks, and would otherwise receive every retry.
+/// A task that fails before it runs must be retried on another node. Otherwise a broken node, such
+/// as one with a full disk, would get every retry because it has the fewest tasks.
 #[test]
 fn a_task_that_never_ran_is_retried_on_another_node() {
     let mut bench = Bench::with_nodes(2);

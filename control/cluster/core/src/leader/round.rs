@@ -46,7 +46,7 @@ pub(super) fn acked(store: &Store, memory: &LeaderMemory) -> Option<u64> {
     awaited.map(|node| memory.acked.get(&node.id).map_or(0, |revision| revision.get())).min()
 }
 
-/// The state of one pass through the leader's loops, that is, one call of `decide`.
+/// The working state of one call of `decide`.
 pub(super) struct Round<'a> {
     pub(super) store: &'a Store,
     pub(super) now_ms: u64,
@@ -59,7 +59,7 @@ pub(super) struct Round<'a> {
     /// The service that is being examined.
     service: ServiceId,
     follow_ups: FollowUps,
-    /// See [`acked`].
+    /// The highest revision that all responsive nodes have applied: see [`acked`].
     acked: Option<u64>,
     pub(super) memory: &'a LeaderMemory,
     /// The nodes' free capacity when `decide` was called, less what is reserved for replacement
@@ -94,7 +94,8 @@ impl<'a> Round<'a> {
         }
     }
 
-    /// Attributes the following changes and wake-ups to this service.
+    /// Sets the service that is being examined. Later changes, requeues and wake-ups apply to this
+    /// service.
     pub(super) fn select_service(&mut self, service: ServiceId) {
         self.service = service;
     }
@@ -104,8 +105,9 @@ impl<'a> Round<'a> {
         self.follow_ups.requeued.insert(self.service);
     }
 
-    /// Whether all nodes have applied a change, or the timeout has expired. If not, requeues the
-    /// service and sets a wake-up for the timeout.
+    /// Whether all nodes have applied `revision`, or `ACK_TIMEOUT_MS` has passed since `since_ms`.
+    /// If neither is true, the service is examined again in the next call of `decide`, at the
+    /// timeout at the latest.
     pub(super) fn is_applied(&mut self, revision: Revision, since_ms: u64) -> bool {
         let deadline = since_ms.saturating_add(ACK_TIMEOUT_MS);
         let is_applied =
@@ -180,7 +182,7 @@ impl<'a> Round<'a> {
         self.push(TaskChange::Create { id, service, slot, node, desired, start_at_ms, replaces });
     }
 
-    /// Whether a node cannot receive commands now.
+    /// Whether a node was removed, or its daemon is disconnected and so cannot receive commands.
     pub(super) fn is_daemon_silent(&self, node: NodeId) -> bool {
         self.store.nodes.get(&node).is_none_or(Node::is_daemon_silent)
     }
@@ -209,15 +211,15 @@ impl<'a> Round<'a> {
         task.node.is_some_and(|node| self.evicts(node, task.into()))
     }
 
-    /// Whether a task should move because most other nodes cannot reach it. It stays until a
-    /// successor serves, because it may still be serving some clients.
+    /// Whether a task should move because most other nodes cannot reach it. Some clients may still
+    /// reach it, so it keeps running until its successor serves traffic.
     pub(super) fn is_unreachable(&self, task: &Task) -> bool {
         let node = task.node.and_then(|node| self.store.nodes.get(&node));
         node.is_some_and(|node| node.status.lost && node.is_cut_off())
     }
 
-    /// Whether a task presumably serves no traffic and will not soon: its node is lost, or became
-    /// unreachable before the task ran.
+    /// Whether a task is stuck on a failed node, and so is presumed to serve no traffic. Either the
+    /// node is lost, or it became unreachable before the task started.
     pub(super) fn is_stranded(&self, task: &Task) -> bool {
         let assigned_node = task.node.filter(|_| task.status.state >= TaskState::Assigned);
         let is_absent = |node: &Node| {

@@ -1,4 +1,4 @@
-//! Tests the labels that are derived from flows.
+//! Tests the network policy labels that `policy suggest` derives from observed flows.
 
 use mesh_api::{Flow, FlowPeer, FlowViolation, SuggestedPolicy};
 use proptest::{collection::vec, prelude::*, sample::select};
@@ -6,8 +6,8 @@ use proptest::{collection::vec, prelude::*, sample::select};
 use super::*;
 use crate::policy::suggest::suggest;
 
-/// The flow peer with this name. An empty name stands for the outside addresses that a node has
-/// summed up in one flow.
+/// Builds one end of a flow from its name. An empty name stands for the external addresses that a
+/// node counted together instead of individually.
 fn peer(name: &str) -> FlowPeer {
     let kind = match name {
         "box" => Kind::Attachment,

@@ -1,10 +1,12 @@
-//! Tests the causes that a trace names: a firewall's chain, a subnet and a shared alias.
+//! Tests that a trace points out a firewall chain that dropped the packet, a destination inside the
+//! sender's own subnet, and an alias that several services share.
 
 use mesh_types::trace::FirewallDrop;
 
 use super::*;
 
-/// Describes a probe from `front.1` that only the first BPF program on its path sees.
+/// Builds the trace of a probe from `front.1`. Only the first BPF program on the path reports the
+/// probe.
 fn one_step(to: &str, kind: Kind, action: Action, firewalls: &Firewalls) -> Trace {
     let sent = packet(kind, ("172.30.0.9:40000", to), (Mac::from(endpoint(1)), Mac::GATEWAY));
     let mut steps = [event((1, 1, Place::Task), (sent, sent), action, &[])];

@@ -6,7 +6,7 @@ use serde_json::{Value, json};
 use super::{Client, STACK, cluster, create, service, with_field};
 use crate::message;
 
-/// A grant, and the path and value of a field that needs it.
+/// A test case: the grant that a spec field requires, the field's path, and the value to set.
 type Case = (&'static str, &'static str, Value);
 
 fn mount(kind: &str, source: &str, (key, value): (&str, Value)) -> Value {

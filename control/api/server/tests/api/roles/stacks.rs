@@ -1,4 +1,4 @@
-//! A deployer stays within its stacks.
+//! Tests that a user with the deployer role is confined to its own stacks.
 
 use axum::{Router, http::StatusCode};
 use mesh_control::model::UserRole;
@@ -111,8 +111,8 @@ async fn only_its_own_grant_gives_the_socket() {
     deployer.expect(403, CREATE, &reader("b")).await;
     deployer.update(403, "shop_a", "Args", json!(["other"])).await;
     deployer.update(200, "shop_a", "/Labels", json!({STACK: "shop"})).await;
-    // The label is gone, but the running task still has the API socket, so an exec in it must be
-    // refused.
+    // The service no longer has the label `mesh.api`, but its running task still has the API
+    // socket. So the deployer must not be able to exec in that task.
     deployer.expect(403, "POST /mesh/task/shop_a.1/exec", &json!({"Cmd": ["id"]})).await;
     deployer.update(403, "shop_a", LABEL, json!("read")).await;
     deployer.update(403, "shop_a", "Labels/mesh.api", json!("read")).await;

@@ -1,8 +1,9 @@
-//! Chooses the tasks to move, by the scheduler's own preferences.
+//! Chooses the tasks that rebalancing moves, using the same preferences as the scheduler.
 //!
-//! First each service is spread over the values of its placement labels, and then over the nodes.
-//! Then tasks leave the nodes with the most tasks overall, if that makes no service less even. So
-//! a returning node also gets its share of the services that have one replica.
+//! The first pass spreads each service over the values of its placement labels, and then over the
+//! nodes. The second pass moves tasks off the nodes with the most tasks overall, as long as no
+//! service ends up less evenly spread. Thanks to that pass, a node that returns empty also gets
+//! some of the single-replica services.
 
 use std::{
     cmp::Ordering,
@@ -27,10 +28,10 @@ use crate::{
     store::{Claim, Claims, Store},
 };
 
-/// The most moves of one service in one plan, which must fit into a log entry.
+/// The maximum number of moves in one service's plan. The plan must fit into one raft log entry.
 const MOVES_MAX: usize = 5_000;
 
-/// Why the tasks of a service stay where they are.
+/// Why a service cannot be rebalanced.
 #[derive(Debug, Clone, PartialEq, Eq, Error)]
 pub enum Immovable {
     #[error("only the tasks of a replicated service can move")]
@@ -109,14 +110,15 @@ fn immovable(store: &Store, service: &Service) -> Option<Immovable> {
     }
 }
 
-/// Where the tasks of one service are, after the moves so far.
+/// How one service's tasks would be distributed over the nodes after the moves planned so far.
 struct Layout<'a> {
     service: &'a Service,
-    /// For each node that accepts the service's tasks, the groups of nodes that it belongs to, as
-    /// indices into `counts`. For each placement label, a node is grouped by its value of that
-    /// label. Its last group contains only the node itself.
+    /// Maps each eligible node to its groups, as indices into `counts`.
+    ///
+    /// A node has one group for each placement label, shared with the nodes that have the same
+    /// value of that label. Its last group contains only the node itself.
     groups: BTreeMap<NodeId, Vec<usize>>,
-    /// The number of the service's tasks in each group.
+    /// The number of the service's tasks in each group of nodes (see `groups`).
     counts: Vec<usize>,
     /// The running tasks that may move, with their slots.
     movable: BTreeMap<NodeId, Vec<(u64, &'a Task)>>,
@@ -165,7 +167,8 @@ impl<'a> Layout<'a> {
         self.groups[&to].iter().for_each(|group| self.counts[*group] += 1);
     }
 
-    /// `Greater` if a move makes the service more even, and `Less` if it makes it less even.
+    /// How moving one task would change the service's spread. `Greater` means more even, and `Less`
+    /// means less even.
     fn gain(&self, from: NodeId, to: NodeId) -> Ordering {
         let pairs = self.groups[&from].iter().zip(&self.groups[&to]).filter(|(a, b)| a != b);
         let gains = pairs.map(|(from, to)| self.counts[*from].cmp(&(self.counts[*to] + 1)));
@@ -173,12 +176,14 @@ impl<'a> Layout<'a> {
     }
 }
 
-/// The use of the nodes by all services, once the moves so far have been made.
+/// The task counts, capacity and ports that the nodes would have after the moves planned so far. It
+/// covers all services.
 struct Usage<'a> {
     store: &'a Store,
     tasks: BTreeMap<NodeId, usize>,
-    /// A move takes capacity on its destination but frees none on its source. Moves can happen in
-    /// any order, so no move may rely on the room that another leaves.
+    /// The nodes' free capacity. A planned move takes capacity on its destination but frees none on
+    /// its source. Moves can happen in any order, so no move may rely on the room that another
+    /// leaves.
     capacity: FreeCapacity,
     ports: Claims,
 }

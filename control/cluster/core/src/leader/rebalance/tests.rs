@@ -1,4 +1,4 @@
-//! Which tasks move, how fast, and what a failure leaves behind.
+//! Tests rebalancing: which tasks move, how fast they move, and what happens when a move fails.
 
 use mesh_types::{
     ServiceId,
@@ -27,7 +27,7 @@ fn skewed(up: u8, nodes: u8, specs: impl IntoIterator<Item = ServiceSpec>) -> Be
     bench
 }
 
-/// Plans for all services and stores the plans. Returns the number of moves.
+/// Starts to rebalance all services. Returns the number of planned moves.
 fn start(bench: &mut Bench) -> usize {
     let mut count = 0;
     for (service, moves) in plan_moves(&bench.store, bench.store.services.values()) {
