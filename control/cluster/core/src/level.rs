@@ -64,7 +64,8 @@ use crate::{
 pub struct Level(u8);
 
 impl Level {
-    /// The level of versions that predate levels. A node that reports no level has this level.
+    /// The feature level of releases from before levels were introduced. It is assumed for a node
+    /// that reports no level.
     pub const FIRST: Self = Self(1);
     /// The level of this build. Release b079404 has level 1, and 3d94782 has level 2.
     pub const OWN: Self = Self(3);
@@ -100,20 +101,23 @@ impl Level {
         self >= Self(3)
     }
 
-    /// Whether ports may be bound to addresses and links. An older node would publish them on all
-    /// addresses.
+    /// Whether a published port may be restricted to certain addresses or interfaces. A node of an
+    /// older release would publish it on all addresses.
     pub(crate) fn has_bindings(self) -> bool {
         self >= Self(3)
     }
 
-    /// Whether network policy is enforced. An older node would leave its tasks unprotected.
+    /// Whether network policy is enforced. A node of an older release would leave its tasks
+    /// unprotected.
     pub(crate) fn has_policy(self) -> bool {
         self >= Self(3)
     }
 
-    /// Removes the records and tombstones that a node of this level could not read. An old node
-    /// could otherwise receive them: it may have been downgraded in place, or may have joined after
-    /// a feature's last use but before the tombstones expired.
+    /// Removes the records and tombstones that a node of this feature level could not read.
+    ///
+    /// Such a node cannot join while the cluster uses a newer feature. But a member may be
+    /// downgraded, or a node may join after the feature's last use, while its tombstones still
+    /// exist.
     #[must_use]
     pub fn fit_delta(self, mut delta: Delta) -> Delta {
         if !self.has_policy() {
@@ -123,12 +127,14 @@ impl Level {
         delta
     }
 
-    /// Whether ports may be SCTP. An older node could not read an update with such a record.
+    /// Whether published ports may use SCTP. A node of an older release could not decode a message
+    /// that contains such a port.
     pub(crate) fn has_sctp(self) -> bool {
         self >= Self(3)
     }
 
-    /// Whether a network may get further subnets. An older node would have no routes to them.
+    /// Whether subnets may be added to a nearly full network. A node of an older release would have
+    /// no routes to them.
     pub(crate) fn grows_networks(self) -> bool {
         self >= Self(3)
     }
@@ -183,13 +189,14 @@ pub fn next(store: &Store, members: &BTreeMap<NodeNumber, Level>) -> Option<Leve
     common.filter(|common| *common > store.level && members.keys().eq(&managers))
 }
 
-/// A feature that not every version knows: the level that introduced it, and its name for users.
+/// A feature that older releases lack. The fields are the feature level that introduced it, and its
+/// name in error messages.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
 struct Requirement(Level, &'static str);
 
 impl Command {
-    /// Adapts the command to what may be written at `level`. Newer fields are removed from nodes'
-    /// reports. The nodes report them again once the level has risen.
+    /// Adapts the command so that managers of feature level `level` can read it. Newer fields are
+    /// removed from nodes' reports. The nodes report them again once the cluster's level has risen.
     ///
     /// # Errors
     /// A user requested a feature of a higher level.
@@ -229,8 +236,9 @@ impl Command {
             Self::UpdateCluster { spec, .. } if level < Level(3) => {
                 spec.inert = InertSettings::default();
             }
-            // At these levels ports answer only on IPv4, so a binding to `0.0.0.0` is redundant and
-            // can be dropped. Other bindings are refused below.
+            // Below feature level 3, published ports answer only on IPv4. Binding them to `0.0.0.0`
+            // is therefore redundant, and the binding can be dropped. Other bindings are refused
+            // below.
             Self::Attach { spec, .. } if level < Level(3) && !spec.bindings().needs_support() => {
                 spec.interfaces.iter_mut().for_each(|interface| interface.bindings.0.clear());
             }
@@ -314,8 +322,9 @@ fn service(spec: &ServiceSpec) -> Option<Requirement> {
     let autoscale = Autoscale::from_labels(labels).map(|_| Requirement(Level(3), "--autoscale"));
     let rebalance =
         auto_rebalances(spec).then_some(Requirement(Level(3), "the label mesh.rebalance"));
-    // The labels for port bindings and network policy are checked by `Command::check`, not here. It
-    // has the store, so it can allow labels that the service already had under an older release.
+    // The labels for port bindings and network policy are left to `Command::check`. That function
+    // can read the store, so it can allow labels that the service already had under an older
+    // release.
     task(task_spec).max(job).max(deadline).max(drain).max(autoscale).max(rebalance).max(sctp(ports))
 }
 

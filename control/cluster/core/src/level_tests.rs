@@ -1,4 +1,5 @@
-//! What may be written while managers of several versions apply one log.
+//! Tests which commands and fields may enter the raft log while the managers run different
+//! releases.
 
 use mesh_types::{generic::Generic, spec::Labels, task::TaskState};
 
@@ -21,7 +22,7 @@ fn on_ssd() -> ServiceSpec {
     spec
 }
 
-/// A description that sets the fields that were added at level 2.
+/// A node description with the fields that feature level 2 introduced.
 fn level_2_description() -> NodeDescription {
     NodeDescription {
         level: Level::OWN,
@@ -117,8 +118,8 @@ fn a_task_goes_only_where_it_is_understood() {
     assert_eq!(bench.running(web), 1);
     let assigned = assignments(&bench.store, node_id(2));
     assert_eq!((assigned[0].spec.constraints.len(), assigned[0].desired), (1, TaskState::Running));
-    // The node is downgraded to an older release. It must receive only what that release can read,
-    // so it stops the task.
+    // The node is downgraded to a release that cannot read the task's spec. It must receive an
+    // empty spec, and be told to stop the task.
     report_description(&mut bench, 2, labelled);
     let assigned = assignments(&bench.store, node_id(2));
     assert_eq!(

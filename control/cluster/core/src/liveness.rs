@@ -2,11 +2,12 @@
 //! answer the nodes' probes.
 //!
 //! Nodes report at least once a second to the manager that serves their session. Other managers
-//! forward those reports to the leader. A new leader resets every node's timers, so that a change
-//! of leader declares no node dead.
+//! forward those reports to the leader. A new leader resets every node's timers, so that the
+//! election itself makes no node look dead.
 //!
-//! A distant node gets longer timeouts, because TCP takes seconds to recover from a few losses on a
-//! long path. Outbound-only nodes are checked only by encrypted probes.
+//! A node with a long round-trip time gets longer timeouts, because TCP takes seconds to recover
+//! from a few losses on a long path. Nodes that accept no connections (outbound-only nodes) are
+//! checked only by encrypted probes.
 
 mod reachability;
 
@@ -25,34 +26,37 @@ use crate::{
     timing::HEARTBEAT,
 };
 
-/// A node whose daemon is silent for this long is disconnected.
+/// A node counts as disconnected after this long without a heartbeat.
 const DAEMON_TIMEOUT: Duration = Duration::from_secs(3);
-/// A node whose data path does not answer most other nodes for this long is disconnected.
+/// A node counts as disconnected once most other nodes' probes of its tunnels have gone unanswered
+/// for this long.
 const DATA_PATH_TIMEOUT: Duration = Duration::from_secs(2);
 /// How long a new node may take to send its first heartbeat.
 const JOIN_TIMEOUT: Duration = Duration::from_secs(10);
-/// An unreachable node is declared lost after this long, if the store has no cluster settings.
+/// How long a node must be unreachable before its tasks are replaced. This is the fallback for a
+/// store without cluster settings.
 const LOST_AFTER: Duration = Duration::from_secs(15);
 
 /// The leader stops waiting for a node's acknowledgements after this long without a heartbeat.
 const SILENT_AFTER: Duration = Duration::from_secs(2);
 
-/// A node's timeouts are extended by this multiple of its extra round-trip time compared with a
-/// LAN. That is enough for TCP to retransmit a segment that is lost three times in a row.
+/// How timeouts grow with a node's distance. The round-trip time in excess of a LAN's is multiplied
+/// by this factor and added to the timeouts. That is enough for TCP to retransmit a segment that is
+/// lost three times in a row.
 const DISTANCE_FACTOR: u32 = 10;
 /// The most that a long round-trip time can add to a node's timeout.
 const EXTENSION_MAX: Duration = Duration::from_secs(5);
 
-/// The assumed age of the last heartbeat of a node that has sent none. It is too old for the node
-/// to become ready, and too recent for it to become disconnected.
+/// A node that has sent no heartbeat yet is treated as if its last one were this old. That is too
+/// old for the node to become ready, and too recent for it to become disconnected.
 const INITIAL_SILENCE: Duration = Duration::from_millis(2100);
 
 /// A gap this long between polls means that this manager itself was stalled. Heartbeats missed
 /// during the gap are then not held against the nodes.
 const STALL_THRESHOLD: Duration = Duration::from_secs(3);
 
-/// The heartbeats and probe results of all nodes. Times are [`Duration`]s since a moment an hour
-/// before the daemon's start.
+/// The heartbeats and probe results of all nodes. Times are [`Duration`]s on a clock that reads one
+/// hour when the daemon starts.
 #[derive(Debug, Default)]
 pub struct Liveness {
     last_heartbeat: BTreeMap<NodeId, Duration>,
@@ -68,19 +72,20 @@ pub struct Liveness {
     /// For each reporting node, the peers that answer its unencrypted probes but not its encrypted
     /// ones.
     clear_only: Missed,
-    /// When each cut-off node became unreachable for most other nodes.
+    /// The nodes that most other nodes cannot reach, and since when.
     cut_off_since: BTreeMap<NodeId, Duration>,
-    /// When the current cluster-wide outage began, in which most nodes are unreachable.
+    /// When most nodes became unreachable. `None` if there is no such outage now.
     outage_since: Option<Duration>,
     last_pulse: Option<Duration>,
-    /// When the timers were last reset. Silence before that time does not count.
+    /// When the nodes' timeouts last restarted, because this manager became the leader or resumed
+    /// after a stall. Heartbeats missed before then do not count.
     reset_at: Option<Duration>,
 }
 
 impl Liveness {
-    /// Advances time, and must be called at least twice a second. After a gap (a paused machine or
-    /// a stopped process) all timers are reset, because this manager could not have received any
-    /// heartbeats.
+    /// Records that this manager is running, and must be called at least twice a second. A long gap
+    /// between calls means that the machine or the process was paused and could not receive
+    /// heartbeats, so all nodes' timeouts restart.
     pub fn pulse(&mut self, now: Duration) {
         let before = self.last_pulse.replace(now);
         if before.is_some_and(|before| now.saturating_sub(before) > STALL_THRESHOLD) {
@@ -93,8 +98,9 @@ impl Liveness {
         }
     }
 
-    /// Whether the timers were reset too recently for missing heartbeats to mean anything. Other
-    /// managers forward heartbeats to a leader only after its election.
+    /// Whether it is too early to judge nodes by missing heartbeats, because this manager has just
+    /// been elected or has resumed after a stall. Other managers forward heartbeats to a leader
+    /// only after its election.
     pub fn listening(&self, now: Duration) -> bool {
         self.reset_at.is_some_and(|at| now.saturating_sub(at) < SILENT_AFTER)
     }
@@ -106,8 +112,8 @@ impl Liveness {
         *at = (*at).max(now);
     }
 
-    /// Records how much longer the round trip of a node's heartbeats to this manager takes than it
-    /// would on a LAN.
+    /// Records a node's distance from this manager: the round-trip time of its heartbeats, in
+    /// excess of a LAN's.
     pub fn set_distance(&mut self, node: NodeId, distance: Duration) {
         if distance.is_zero() {
             self.distances.remove(&node);
@@ -146,8 +152,9 @@ impl Liveness {
             | record_report(&mut self.encrypted_only, reporter, encrypted_only)
     }
 
-    /// For each node with a heartbeat within the last `window`, the peers that do not answer it,
-    /// and the peers that answer only encrypted probes. See [`Self::misses`].
+    /// The probe reports of the nodes that sent a heartbeat within the last `window`. The first
+    /// list has the peers that do not answer each node. The second has the peers that answer only
+    /// encrypted probes. See [`Self::misses`].
     pub fn missed(&self, now: Duration, window: Duration) -> (PeerReports, PeerReports) {
         let recent = self.recent(now, window);
         let collect = |missed: &Missed| {
@@ -163,10 +170,12 @@ impl Liveness {
         recent(&self.reached, now, window)
     }
 
-    /// The nodes that have sent no heartbeat for two seconds, or longer if they are distant.
+    /// The nodes that have sent no heartbeat for two seconds. A node with a long round-trip time
+    /// gets longer.
     ///
-    /// The scheduler avoids these nodes. The leader waits for their acknowledgements only just
-    /// after its election or a stall: see [`Self::listening`].
+    /// The scheduler avoids these nodes, and the leader does not wait for their acknowledgements.
+    /// The exception is a leader that has just been elected or was stalled: see
+    /// [`Self::listening`].
     pub fn silent(&self, store: &Store, now: Duration) -> BTreeSet<NodeId> {
         let is_silent = |node: &NodeId| {
             let limit = SILENT_AFTER + self.extension(node);
@@ -200,7 +209,8 @@ impl Liveness {
         record_report(&mut self.clear_only, reporter, peers);
     }
 
-    /// What these nodes reported to [`Self::reaches_clear_only`].
+    /// For each of the `reporters`, the peers that answer only its unencrypted probes, as recorded
+    /// by [`Self::reaches_clear_only`].
     #[must_use]
     pub fn clear_only(&self, reporters: &[NodeId]) -> Vec<(NodeId, Vec<NodeId>)> {
         let report_of = |reporter: &NodeId| {
@@ -357,7 +367,7 @@ impl Liveness {
     }
 }
 
-/// Lists of peers, by reporting node.
+/// Each reporting node, with the peers that it named in its probe report.
 type PeerReports = Vec<(NodeId, Vec<NodeId>)>;
 
 /// Stores a node's report. Returns whether the report changed.
@@ -392,10 +402,11 @@ fn clear_networks_are_used(store: &Store) -> bool {
 struct Paths {
     /// Most nodes are unreachable.
     most_dead: bool,
-    /// Most nodes are unreachable if unanswered unencrypted probes count too.
+    /// Whether most nodes count as unreachable when those that answer only encrypted probes are
+    /// included.
     most_encrypted_only: bool,
-    /// The unreachable nodes during an outage of most nodes. Empty until the outage has lasted for
-    /// `DATA_PATH_TIMEOUT`.
+    /// The unreachable nodes, once most of the cluster has been unreachable for
+    /// `DATA_PATH_TIMEOUT`. Empty otherwise.
     dead: BTreeSet<NodeId>,
     /// The nodes that are unreachable only for unencrypted packets.
     encrypted_only: BTreeSet<NodeId>,
@@ -416,12 +427,13 @@ enum SilentPorts {
     Both,
 }
 
-/// The observations about one node.
+/// What heartbeats and probes say about one node.
 #[derive(Debug, Clone, Copy)]
 struct Observations {
     /// The time since the daemon's last heartbeat.
     silent: Duration,
-    /// The time since the last heartbeat or the last reset of the timers, whichever is later.
+    /// Like `silent`, but it excludes any time before this manager became the leader or resumed
+    /// after a stall.
     silent_since_reset: Duration,
     /// The daemon counts as silent once `silent_since_reset` reaches this value.
     timeout: Duration,
@@ -429,8 +441,8 @@ struct Observations {
     unreached: Duration,
     /// For how long the node has been unreachable for most other nodes.
     missed: Option<Duration>,
-    /// The node may be unreachable although no reports say so: too few nodes have reported, or most
-    /// paths are dead.
+    /// The probe reports cannot show whether the node is reachable: too few nodes have reported, or
+    /// most of the cluster is unreachable.
     is_inconclusive: bool,
     /// Most nodes are unreachable, and this node is one of them.
     in_outage: bool,
@@ -442,7 +454,7 @@ struct Verdict {
     state: NodeState,
     lost: bool,
     silent: Silent,
-    /// For how long the node has been silent.
+    /// How long the node's daemon or data path has not responded.
     duration: Duration,
     in_outage: bool,
 }
@@ -497,9 +509,9 @@ impl Observations {
         let is_overdue =
             fully_silent >= lost_after || missed.is_some_and(|duration| duration >= lost_after);
         // A lost node with a silent daemon is presumed dead, so even its tasks that write files are
-        // replaced. That is safe only after the daemon has been silent for all of `lost_after`.
-        // Having been lost earlier for an unreachable data path does not shorten the wait, because
-        // such a node still runs its tasks.
+        // replaced. That is safe only after the daemon has been silent for all of `lost_after`. The
+        // full wait also applies if the node was already lost because of its data path, since such
+        // a node still runs its tasks.
         let lost = match daemon_down {
             true => {
                 before.lost && before.silent != Silent::DataPath
@@ -539,7 +551,8 @@ impl Verdict {
         };
         let outbound_only = node.is_outbound_only();
         let message = match silent {
-            // An outbound-only node accepts no connections, so its ports are not the cause.
+            // An outbound-only node accepts no connections anyway, so the message must not blame
+            // its UDP ports.
             Silent::Nothing if in_outage && outbound_only => {
                 "most nodes get no answer to encrypted probes of this outbound-only node, and no \
                  answer from one another either: nothing is moved"

@@ -1,4 +1,4 @@
-//! Nodes that fall silent, in one way or another, and come back.
+//! Tests the failure detector with nodes whose heartbeats or probe answers stop and resume.
 
 use mesh_types::{
     NetworkId, ServiceId, TaskId,
@@ -100,8 +100,8 @@ fn a_node_whose_daemon_alone_is_silent_is_not_lost() {
     assert_eq!(changes, [both(NodeState::Disconnected), both(NodeState::Down)]);
 }
 
-/// A node crashes, and a stale report that its data path answered arrives before its daemon times
-/// out. Its status must still say that both the daemon and the data path are silent.
+/// A node crashes. Before its heartbeat times out, a delayed report claims that it answered a
+/// probe. Its status must still say that both the daemon and the data path are silent.
 #[test]
 fn a_crashed_node_is_never_reported_as_answering() {
     let (mut liveness, mut store) = (Liveness::default(), store());
@@ -121,7 +121,8 @@ fn a_stalled_manager_disconnects_no_node() {
     // The manager was paused for half a minute, and polls before it receives any heartbeat. It must
     // not blame the node.
     assert_eq!(watch(&mut liveness, &mut store, &[], 32..35), []);
-    // Silence that continues after the manager has resumed does count.
+    // If heartbeats are still missing after the manager has resumed, the node must become
+    // disconnected.
     let changes = watch(&mut liveness, &mut store, &[], 35..37);
     assert_eq!(changes, [(NODE, NodeState::Disconnected, Silent::Both)]);
 }
@@ -131,7 +132,8 @@ fn a_new_leader_briefly_waits_for_silent_nodes() {
     let (mut liveness, store) = (Liveness::default(), store());
     assert!(!liveness.listening(at(9)));
     liveness.lead(&store, at(10));
-    // The node is avoided for new tasks, but its acknowledgement is waited for.
+    // The new leader has no heartbeat from the node yet. It must avoid the node for new tasks, but
+    // still wait for its acknowledgements.
     assert!(liveness.silent(&store, at(11)).contains(&NODE) && liveness.listening(at(11)));
     assert!(!liveness.listening(at(12)));
 }
@@ -205,7 +207,8 @@ fn a_node_that_most_cannot_reach_is_cut_off_despite_heartbeats() {
 /// Presuming it dead would start a second writer for each task that writes files.
 #[test]
 fn a_node_that_is_cut_off_is_not_presumed_dead_while_its_daemon_restarts() {
-    // The daemon stops just before the node is lost, or long after.
+    // Stop the daemon either just before the leader declares the node lost (at 14 s), or long after
+    // (at 40 s).
     for stop in [14, 40] {
         let mut liveness = Liveness::default();
         let (mut store, all) = three_nodes();
@@ -284,8 +287,9 @@ fn a_node_that_drops_clear_probes_is_cut_off_if_clear_networks_are_used() {
     let message = &store.nodes[&NODE].status.message;
     assert!(message.contains("UDP port 4789 of 192.0.2.7, which clear networks"), "{message}");
 
-    // If most nodes answer only encrypted probes, those reports are inconclusive, and only the node
-    // that answers nothing is cut off. A node that was already lost stays lost.
+    // Now unencrypted probes fail between all nodes, so they cannot identify a faulty node. Only
+    // `OTHERS[1]`, which fails encrypted probes too, may become disconnected. `NODE` was already
+    // lost, and must stay lost.
     for reporter in all {
         let missed =
             if reporter == OTHERS[1] { others(&all, reporter) } else { [OTHERS[1]].into() };

@@ -96,7 +96,7 @@ pub struct Cluster {
     pub next_endpoint: EndpointId,
     /// The next node number to lease. It never decreases.
     pub next_node: NodeNumber,
-    /// The next VNI to lease (wraps, skipping those in use).
+    /// The next VNI to lease. The counter wraps around, and skips VNIs that are in use.
     pub next_vni: Vni,
     /// Managers that were removed or demoted, oldest first. Their certificates stay valid for a
     /// while, but their raft messages must be rejected.
@@ -230,7 +230,7 @@ impl std::fmt::Debug for NextGossipKey {
     }
 }
 
-/// The cluster keys that a node holds, as reported by the node.
+/// Which root certificates and gossip keys a node has, as reported by the node.
 #[derive(Debug, Clone, PartialEq, Eq, Default, Serialize, Deserialize)]
 pub struct NodeKeys {
     /// The root that signed the node's certificate.
@@ -239,7 +239,7 @@ pub struct NodeKeys {
     pub trusts: BTreeSet<RootId>,
     /// The generations of the gossip key that the node can decrypt with.
     pub opens: BTreeSet<Epoch>,
-    /// The generation that the node encrypts with.
+    /// The generation of the gossip key that the node encrypts with.
     pub seals: Option<Epoch>,
 }
 
@@ -343,7 +343,8 @@ pub struct Network {
     pub subnet: IpNetwork,
     /// Chosen by the user, or the subnet's first host address.
     pub gateway: IpAddr,
-    /// The IPv6 subnet of a dual-stack network, and the IPv4 subnets by which the network grew.
+    /// The subnets besides `subnet`: the IPv6 subnet of a dual-stack network, and any IPv4 subnets
+    /// that were added when the network was nearly full.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
     pub more_subnets: Vec<Subnet>,
     /// The holder of each leased address. The map guarantees that an address has only one.
@@ -357,8 +358,9 @@ pub struct Network {
     /// The revision at which a key rotation was last requested.
     #[serde(default)]
     pub rotated: Option<Revision>,
-    /// Whether the label `mesh.policy=deny` is in effect. A label that an earlier release stored is
-    /// ignored, because the upgrade would otherwise cut the members' traffic.
+    /// Whether the label `mesh.policy=deny` is in effect. It is ignored if it was set under a
+    /// release without network policy, so that an upgrade does not suddenly block the network's
+    /// traffic.
     #[serde(default, skip_serializing_if = "std::ops::Not::not")]
     pub denies: bool,
 }
@@ -414,28 +416,30 @@ pub struct Service {
     /// an earlier release always keeps `gw0`, because its programs may refer to that name.
     #[serde(default, skip_serializing_if = "std::ops::Not::not")]
     pub gateway_as_eth0: bool,
-    /// Whether the label `mesh.publish-on` of `spec` is in effect. A value that an earlier release
-    /// stored is ignored. Any word parses as an interface name, so the upgrade could otherwise bind
-    /// the service's ports to an interface that does not exist.
+    /// Whether the label `mesh.publish-on` of `spec` is in effect. It is ignored if it was set
+    /// under a release that did not know it. Any word parses as an interface name, so an upgrade
+    /// could otherwise bind the service's ports to an interface that does not exist.
     #[serde(default, skip_serializing_if = "std::ops::Not::not")]
     pub binds: bool,
     /// Whether the label `mesh.publish-on` of `previous_spec` was in effect.
     #[serde(default, skip_serializing_if = "std::ops::Not::not")]
     pub previous_binds: bool,
-    /// Whether `spec` has policy labels that are in effect. Labels that an earlier release stored
-    /// are ignored until one is added or changed: the upgrade alone must not cut traffic.
+    /// Whether `spec` has network policy labels that are in effect. Labels that were set under a
+    /// release without network policy are ignored until the user adds or changes one, so that an
+    /// upgrade alone blocks no traffic.
     #[serde(default, skip_serializing_if = "std::ops::Not::not")]
     pub has_policy: bool,
-    /// Whether `previous_spec` has policy labels that were in effect.
+    /// Whether `previous_spec` has network policy labels that were in effect.
     #[serde(default, skip_serializing_if = "std::ops::Not::not")]
     pub previous_has_policy: bool,
-    /// The traffic directions in which an automatic rollback has removed the service's network
-    /// policy. There is no API response to carry a warning, so `status` warns until the next
-    /// update.
+    /// The traffic directions in which an automatic rollback removed the service's network policy.
+    /// Such a rollback has no API response that could warn the user, so `meshctl status` warns
+    /// until the next update.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
     pub opened_by_rollback: Vec<Direction>,
-    /// Set while the label `mesh.autoscale` is in effect. A label that an earlier release stored is
-    /// ignored until the service is updated: the upgrade alone must not remove tasks.
+    /// Set while the label `mesh.autoscale` is in effect. A label that was set under a release
+    /// without autoscaling is ignored until the service is updated, so that an upgrade alone
+    /// removes no tasks.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub autoscaling: Option<Autoscaling>,
 }
@@ -450,12 +454,12 @@ impl Service {
         }
         let is_current = |task_spec: &TaskSpec| {
             let mut wanted = self.spec.task.clone();
-            // A task that already has its image no longer needs the registry credentials.
+            // Ignore changed registry credentials if the task already has its image.
             if (TaskState::Ready..=TaskState::Running).contains(&task.status.state) {
                 wanted.container.registry_auth.clone_from(&task_spec.container.registry_auth);
             }
-            // Platforms only say where the image can run. A client may add them later for the same
-            // image, which must not replace a task that has a node.
+            // Ignore changed platforms if the task already has a node. They only say where the
+            // image can run, and a client may add them later for the same image.
             if task.status.state > TaskState::Pending {
                 wanted.platforms.clone_from(&task_spec.platforms);
             }
@@ -525,7 +529,7 @@ pub enum UpdateState {
 }
 
 impl UpdateState {
-    /// The name that users write.
+    /// The state's name in the API and the CLI.
     #[must_use]
     pub fn name(self) -> &'static str {
         match self {
@@ -567,9 +571,9 @@ pub struct Task {
     /// node.
     #[serde(deserialize_with = "crate::store::legacy_causes::deserialize")]
     pub status: TaskStatus,
-    /// When a desired state of `Ready` or `Pending` may advance to `Running`, in ms since the
-    /// epoch. The time from the task's creation until then is its restart delay. If the task fails,
-    /// its successor's delay is derived from that.
+    /// When the task's restart delay ends, in ms since the epoch. Its desired state may then
+    /// advance from `Ready` or `Pending` to `Running`. The delay begins at the task's creation. If
+    /// the task fails, its successor's delay is computed from this one.
     pub start_at_ms: Option<u64>,
     /// The states that the task went through and their times (ms), newest last. Shown by `service
     /// ps` and `doctor`.
@@ -594,9 +598,10 @@ pub struct Task {
     /// The ports that the task holds on its node, from its assignment until it has ended.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
     pub host_ports: Vec<PortSpec>,
-    /// The addresses and links that `host_ports` are bound to. Normally the service's label decides
-    /// that. Its bindings are copied here when the service changes its host ports or is removed.
-    /// Without the copy, a bound port would answer on all addresses until the task has ended.
+    /// The host addresses and interfaces that `host_ports` are bound to. Normally these are read
+    /// from the service's label `mesh.publish-on`. They are copied into this field when the service
+    /// changes its host ports or is removed. Without the copy, a bound port would answer on all
+    /// addresses until the task has ended.
     #[serde(default, skip_serializing_if = "Bindings::is_empty")]
     pub bindings: Bindings,
     /// The task's share of its node's generic resources.
@@ -633,7 +638,8 @@ pub enum Place {
 }
 
 impl Place {
-    /// Returns `None` if there is neither a slot nor a node, which no service produces.
+    /// Returns `None` if both `slot` and `node` are `None`. That never happens for a service's
+    /// task.
     #[must_use]
     pub fn new(slot: Option<u64>, node: Option<NodeId>) -> Option<Self> {
         slot.map(Self::Slot).or_else(|| node.map(Self::Node))
@@ -647,7 +653,8 @@ impl Task {
         Place::new(self.slot, self.node)
     }
 
-    /// `<service>.<slot>.<task id>`; the node id stands for the slot of a global service's task.
+    /// The task's name, `<service>.<slot>.<task id>`. For a global service, the node id replaces
+    /// the slot.
     #[must_use]
     pub fn name(&self) -> String {
         match (self.slot, self.node) {

@@ -1,8 +1,8 @@
 //! Network policy: turns the labels of services and networks into the records that nodes enforce.
 //!
-//! Rules apply to workloads. A workload is a service, or an attached container with at least one
-//! interface that is not a backend of a service. This module identifies a workload by its
-//! [`ObjectId`].
+//! Rules apply to workloads. Every service is a workload. So is a container that is attached to an
+//! overlay network, unless all its interfaces are backends of services. This module identifies a
+//! workload by its [`ObjectId`].
 
 mod index;
 pub(crate) mod labels;
@@ -47,8 +47,8 @@ pub fn record_of(store: &Store, identity: Identity) -> Option<PolicyRecord> {
     derive(store, workload, is_closed, |selector| selected_by.identities(&selector))
 }
 
-/// The sorted names of a workload's networks that have the label `mesh.policy=deny`, and so deny
-/// its connections by default.
+/// The sorted names of the networks that deny a workload's connections by default
+/// (`mesh.policy=deny`).
 #[must_use]
 pub fn closing_networks(store: &Store, identity: Identity) -> Vec<String> {
     let ids = find(store, identity).map(|it| denying_networks(store, it)).unwrap_or_default();
@@ -123,9 +123,9 @@ pub fn service_in_name(name: &str, is_network: impl Fn(&str) -> bool) -> Option<
     }
 }
 
-/// The address ranges and DNS names in a service's rules that lie inside its own networks. Such
-/// rules allow nothing, because peers on those networks are matched by workload identity, not by
-/// address.
+/// Finds the peers in a service's rules that are written as an address range or DNS name inside one
+/// of the service's own networks. Such a rule allows nothing, because peers on those networks are
+/// matched by workload identity, not by address.
 pub(crate) fn ineffective_peers(
     store: &Store,
     service: &Service,
@@ -144,7 +144,8 @@ pub(crate) fn ineffective_peers(
     BTreeSet::from_iter(peers.map(|peer| peer.to_string())).into_iter().collect()
 }
 
-/// The peers in the rules of those services whose labels pass the filter.
+/// All peers that network policy rules name. Only the rules of services whose labels pass `filter`
+/// count.
 pub(crate) fn named_peers(store: &Store, filter: impl Fn(&Labels) -> bool) -> Vec<RulePeer> {
     let ids = store.services.keys().chain(store.removed_services.keys());
     let services = ids.filter_map(|id| ServiceView::get(store, *id)).filter(|it| filter(it.labels));
@@ -152,7 +153,8 @@ pub(crate) fn named_peers(store: &Store, filter: impl Fn(&Labels) -> bool) -> Ve
     rules.flatten().flatten().map(|rule| rule.peer).collect()
 }
 
-/// The fields that policy needs of a service, or of a removed service that still has live tasks.
+/// The fields of a service that network policy reads. They can also come from a removed service
+/// that still has live tasks.
 #[derive(Clone, Copy)]
 struct ServiceView<'a> {
     name: &'a str,
@@ -181,6 +183,7 @@ impl<'a> ServiceView<'a> {
         self.labels.get(name).filter(|_| self.has_policy)
     }
 
+    /// The service's rules for one direction, or `None` if it has no label for that direction.
     /// Labels are validated before they are stored. If one still fails to parse, it allows nothing.
     fn rules(self, direction: Direction) -> Option<Vec<Rule>> {
         Some(parse_rules(self.label(direction.label())?, direction).unwrap_or_default())
@@ -209,14 +212,15 @@ fn find(store: &Store, identity: Identity) -> Option<ObjectId> {
     workloads(store).find(|workload| identity_of(*workload) == Some(identity))
 }
 
-/// Whether an attachment is a workload of its own, because at least one of its interfaces is not a
-/// backend of a service.
+/// Whether network policy treats an attached container as a workload of its own. It does unless all
+/// the container's interfaces are backends of services.
 fn is_workload(attachment: &Attachment) -> bool {
     attachment.services.len() < attachment.spec.interfaces.len()
 }
 
-/// For each network with `mesh.policy=deny` that this object is on, the workloads whose connections
-/// are therefore denied by default. Each is paired with the network.
+/// Pairs each of the object's `mesh.policy=deny` networks with the workloads that the object
+/// belongs to there. For a task, that is its service. The connections of these workloads are denied
+/// by default.
 fn closed_by(store: &Store, object: ObjectId) -> Vec<(ObjectId, NetworkId)> {
     let of_service = |id: ServiceId, joined: &[NetworkAttachment]| {
         Vec::from_iter(joined.iter().map(|it| (ObjectId::Service(id), it.network)))

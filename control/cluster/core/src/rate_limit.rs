@@ -81,8 +81,8 @@ impl<S: Ord + Copy> Allowances<S> {
         if !self.total.take(self.total_rate, now) {
             return Err(Exceeded::Total(self.total.wait(self.total_rate, now)));
         }
-        // Forget sources whose full burst is available again. That bounds the map: it holds at most
-        // as many sources as the total limit admits while one source's burst refills.
+        // Forget sources whose full burst is available again. That bounds the map: each remaining
+        // source acted recently, and the total limit caps the number of recent actions.
         self.sources.retain(|_, allowance| allowance.full_at > now);
         self.sources.entry(source).or_default().take(self.source_rate, now);
         Ok(())

@@ -7,8 +7,8 @@ use ipnetwork::IpNetwork;
 
 use crate::store::subnets::{address, span, within};
 
-/// The ranges that networks usually come from (RFC 1918, RFC 6598, RFC 4193). Routes in them are
-/// kept exact for as long as possible.
+/// The private ranges from which the cluster's subnets usually come (RFC 1918, RFC 6598, RFC 4193).
+/// Routes in these ranges are widened only if widening the public routes is not enough.
 const PRIVATE: [&str; 5] =
     ["10.0.0.0/8", "172.16.0.0/12", "192.168.0.0/16", "100.64.0.0/10", "fc00::/7"];
 /// The shortest prefix that routes are widened to. There are so few /8 networks that any set of
@@ -19,16 +19,16 @@ const PREFIX_MIN: u8 = 8;
 const PAUSE_MIN: Duration = Duration::from_secs(1);
 const PAUSE_MAX: Duration = Duration::from_secs(300);
 
-/// Spaces out the reports of a node's routes. Each report is a write to the managers' log, and on
-/// a router, or beside another container runtime, routes change all the time.
+/// Limits how often a node reports its routes, because each report is a write to the raft log.
+/// Routes change all the time on a router, or on a host that runs another container runtime.
 #[derive(Debug, Default)]
 pub struct Backoff {
     pause: Duration,
 }
 
 impl Backoff {
-    /// How long to wait after this report. `quiet` is how long the routes stayed the same after
-    /// the last pause.
+    /// How long to wait before the next report. The pause doubles while routes keep changing.
+    /// `quiet` is the time from the end of the previous pause to the change that was just reported.
     pub fn pause(&mut self, quiet: Duration) -> Duration {
         let next = if quiet >= PAUSE_MAX { PAUSE_MIN } else { self.pause * 2 };
         self.pause = next.clamp(PAUSE_MIN, PAUSE_MAX);
@@ -55,7 +55,8 @@ pub fn condensed(routes: &BTreeSet<IpNetwork>, max: usize) -> BTreeSet<IpNetwork
         while networks.len() > max && longest > PREFIX_MIN {
             longest -= 1;
             let shorten = |net: IpNetwork| {
-                // IPv6 prefixes shrink in larger steps, from 128 bits down to the same minimum.
+                // Scale the limit for IPv6: as `longest` falls from 32 to 8 bits, the IPv6 limit
+                // falls from 128 to 8.
                 let bits = if net.is_ipv4() { longest } else { (longest - 7) * 5 + 3 };
                 if include_private || !is_private(net) { widen(net, bits) } else { net }
             };
@@ -144,7 +145,7 @@ mod tests {
     #[test]
     fn a_full_routing_table_is_condensed() {
         const MAX: usize = 16_384;
-        // Scattered over public addresses, with gaps of every size.
+        // Generate /24 routes that are scattered over public addresses, with gaps of varying size.
         let scattered = (0..100_000_u32).map(|n| n.wrapping_mul(2_654_435_761) >> 8);
         let public = scattered.filter(|n| (11..100).contains(&(n >> 16)));
         let mut routes: BTreeSet<IpNetwork> =

@@ -6,7 +6,7 @@
 use chrono::DateTime;
 use croner::Cron;
 
-/// The label of a job with its cron expression, in UTC.
+/// The label that holds a job's schedule, as a cron expression in UTC.
 pub const LABEL: &str = "mesh.schedule";
 /// The maximum length of a cron expression. It is enough to list every minute and every hour.
 const BYTES_MAX: usize = 512;

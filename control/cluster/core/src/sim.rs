@@ -74,7 +74,8 @@ struct Sim {
     followers: Followers,
 }
 
-/// Receivers of the revision stream that switch between two managers, one of which lags.
+/// Simulated nodes that receive the revision stream. They switch at random between two managers,
+/// one of which lags.
 struct Followers {
     logs: [RecordLog; 2],
     /// The tasks that were sent to each node.
@@ -188,8 +189,8 @@ impl Sim {
         }
     }
 
-    /// Runs the leader's `decide` once, and checks that it stops no task to which a node may still
-    /// send new connections.
+    /// Runs the leader's `decide` once. Checks that no task is stopped while a node may still send
+    /// it new connections.
     fn round(&mut self) {
         let before = self.bench.store.clone();
         self.bench.round();
@@ -246,7 +247,7 @@ impl Sim {
                 let old = self.bench.store.services[&id].clone();
                 let mut spec = self.random_spec(old.spec.name.clone());
                 if self.rng.chance(50) {
-                    // Change only the scale.
+                    // Keep the old spec except for its mode, which holds the replica count.
                     spec = ServiceSpec { mode: spec.mode, ..old.spec };
                 }
                 let version = old.meta.version;
@@ -277,7 +278,8 @@ impl Sim {
                 self.next_node += 1;
                 let mut node = new_node(number, Role::Worker);
                 if self.rng.chance(20) {
-                    // The same machine again, under a new id.
+                    // Reuse an existing node's address, as if its machine had rejoined under a new
+                    // id.
                     node.vtep = self.bench.store.nodes[&id].vtep;
                 }
                 self.try_apply(Command::AddNode(Box::new(node)));
@@ -387,7 +389,7 @@ impl Sim {
             let count = match service.spec.mode {
                 ServiceMode::Replicated { replicas } => usize::try_from(replicas).unwrap(),
                 ServiceMode::Global => store.nodes.len(),
-                // Jobs have their own checks.
+                // `sim/jobs.rs` checks jobs.
                 ServiceMode::ReplicatedJob { .. } | ServiceMode::GlobalJob => continue,
             };
             // An update stays in progress while a task waits for capacity.
@@ -440,7 +442,8 @@ fn check_stop_first(before: &Store, after: &Store) {
     }
 }
 
-/// Checks that every lease has one holder that records it, and that ended tasks hold no leases.
+/// Checks that every lease has exactly one holder, that the holder lists the lease too, and that
+/// ended tasks hold no leases.
 fn check_leases(store: &Store) {
     let mut vnis = BTreeSet::new();
     let mut endpoints = BTreeSet::new();
@@ -537,7 +540,8 @@ fn check_capacity(store: &Store) {
     }
 }
 
-/// Whether a task waits for room that no node has.
+/// Whether a task is pending because the nodes lack resources or have reached the per-node replica
+/// limit.
 fn lacks_capacity(task: &Task) -> bool {
     task.status.state == TaskState::Pending
         && ["insufficient", "max replicas"].iter().any(|word| task.status.err.contains(word))
@@ -570,7 +574,8 @@ fn snapshot(log: &RecordLog, wanted: &BTreeSet<Scope>) -> RecordSet {
 }
 
 impl Followers {
-    /// Sends a node the changes to its tasks. Returns the scopes that the node subscribes to.
+    /// Sends a node the changes to its tasks. Returns the groups of records (scopes) that the node
+    /// now needs.
     fn send_tasks(&mut self, store: &Store, node: NodeId) -> BTreeSet<Scope> {
         let (tasks, sent) =
             self.sent.entry(node).or_insert_with(|| (NodeTasks::new(node), TaskSet::default()));
@@ -670,8 +675,8 @@ fn updates_and_drains_leave_enough_tasks_serving() {
         let drained = rng.chance(50).then(|| node_id(2 + u128::from(rng.below(3))));
         let order = if rng.chance(50) { UpdateOrder::StartFirst } else { UpdateOrder::StopFirst };
         let parallelism = 1 + rng.below(2);
-        // One daemon may be dead. Its task keeps serving, and only stop-first waits for that task's
-        // end.
+        // In half of the runs, the daemon of node 4 is dead. Its task keeps serving. A stop-first
+        // update waits for that task to end, and a start-first update does not.
         let dead_daemon = rng.chance(50).then_some(4);
         if let Some(number) = dead_daemon {
             bench.node_status(number, NodeState::Down, false);

@@ -67,7 +67,7 @@ pub use mesh_types::subnets::{self, NODE_LOCAL_GATEWAY, NODE_LOCAL_RANGE};
 pub use recovery::{Marks, Survivor};
 pub use table::{Row, Table};
 
-/// The range of ports for services that do not choose their published port.
+/// The range from which the cluster picks a published port if the service specifies none.
 pub const LEASED_PORTS: std::ops::RangeInclusive<u16> = 30_000..=32_767;
 /// The fallback range once [`LEASED_PORTS`] is used up. It lies below that range, because Linux's
 /// ephemeral ports lie above.
@@ -107,7 +107,7 @@ pub struct Store {
     /// The tasks that hold host ports, by node.
     #[serde(default, skip_serializing_if = "BTreeMap::is_empty")]
     pub host_ports: BTreeMap<NodeId, BTreeSet<TaskId>>,
-    /// The services whose tasks are about to move, are moving, or have failed to move.
+    /// The rebalancing of each service for which one is scheduled, is in progress, or has failed.
     #[serde(default, skip_serializing_if = "BTreeMap::is_empty")]
     pub rebalances: BTreeMap<ServiceId, Rebalance>,
     /// The temporary join tokens, including some that have expired or are used up.

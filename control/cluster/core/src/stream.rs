@@ -32,9 +32,9 @@ use crate::{
     store::{ObjectId, Store},
 };
 
-/// How many tombstones of removed records are kept, and how many ranges of skipped revisions. A
-/// node whose revision is older than what is kept receives all its records again, instead of only
-/// the changes.
+/// The maximum number of tombstones of removed records, and also the maximum size of
+/// `RecordLog::gaps`. A node that is further behind than this history receives all its records
+/// again, instead of only the changes.
 const TOMBSTONES_MAX: usize = 65_536;
 
 /// The records derived from a store, each with the revision of its last change, plus tombstones of
@@ -54,7 +54,8 @@ const TOMBSTONES_MAX: usize = 65_536;
 pub struct RecordLog {
     /// The store's revision at the last update.
     revision: Revision,
-    /// Removals at or before this revision are forgotten.
+    /// The log has no tombstones for this revision or earlier ones. A node that is further behind
+    /// must receive all its records again.
     floor: Revision,
     /// The cluster's feature level ([`Store::level`]) at the last update.
     level: Level,
@@ -294,8 +295,9 @@ impl RecordLog {
 /// Sorts before every other key.
 const FIRST_KEY: RecordKey = RecordKey::Node(NodeNumber::MIN);
 
-/// The changed services' tasks that have host ports. Their records must be derived again, because a
-/// label of the service says to which addresses or links those ports are bound.
+/// The tasks that have host ports and belong to a changed service. Their records must be derived
+/// again, because a label of the service says to which host addresses or interfaces those ports are
+/// bound.
 fn with_host_ports(store: &Store, changes: &BTreeSet<ObjectId>) -> Vec<TaskId> {
     let services = changes.iter().filter_map(|change| match change {
         ObjectId::Service(id) => Some(*id),
@@ -473,11 +475,11 @@ fn assigned_node(task: &Task) -> Option<NodeId> {
     task.node.filter(|_| is_live)
 }
 
-/// Tracks the tasks that were sent to one node. An update costs time only for what changed in the
-/// store.
+/// Tracks the tasks that were sent to one node. The cost of an update is proportional to the
+/// changes in the store.
 ///
-/// The set holds all tasks that the node should have, including those that it must stop. A task
-/// leaves the set once it has ended. The node keeps the task's output until the task is deleted.
+/// `assigned` holds all tasks that the node should have, including those that it must stop. A task
+/// that has ended moves to `ended`, and the node keeps its output until the task is deleted.
 #[derive(Debug)]
 pub struct NodeTasks {
     node: NodeId,
@@ -489,14 +491,14 @@ pub struct NodeTasks {
 }
 
 impl NodeTasks {
-    /// The state of a node that has been sent nothing yet.
+    /// Starts tracking a node that has not been sent any tasks yet.
     #[must_use]
     pub fn new(node: NodeId) -> Self {
         let (assigned, ended, networks) = (BTreeMap::new(), BTreeSet::new(), BTreeMap::new());
         Self { node, seen: None, assigned, ended, networks }
     }
 
-    /// The next message for the node: the full set at first, and only the changes afterwards.
+    /// The next message for the node: all its tasks at first, and only the changes afterwards.
     /// `None` if nothing changed.
     pub fn update(&mut self, store: &Store) -> Option<TaskSet> {
         let seen = self.seen.replace(store.revision);
@@ -541,7 +543,7 @@ impl NodeTasks {
         (has_changes || seen.is_none()).then_some(set)
     }
 
-    /// The full set, for a node that does not understand incremental updates.
+    /// All of the node's tasks, for a node whose release does not support incremental updates.
     #[must_use]
     pub fn full_set(&self) -> TaskSet {
         let assigned = self.assigned.values().cloned().collect();
@@ -564,8 +566,8 @@ impl NodeTasks {
         self.networks.retain(|_, count| *count > 0);
     }
 
-    /// The scopes that the node subscribes to: the cluster, the ingress network, and the networks
-    /// of its tasks and attachments.
+    /// The groups of records that the node needs: the cluster-wide records, and the records of the
+    /// ingress network and of each network that its tasks and attachments use.
     #[must_use]
     pub fn scopes(&self, store: &Store) -> BTreeSet<Scope> {
         let ingress = store.ingress().map(|network| network.id);
@@ -605,7 +607,7 @@ fn assignment(store: &Store, task: &Task) -> Option<TaskAssignment> {
         node,
         spec: if understood { spec() } else { TaskSpec::default() },
         leases: task.leases.clone(),
-        // The task keeps running until all nodes that balance to it know that it is draining.
+        // A draining task keeps running until all nodes have stopped sending it new connections.
         desired: match task.stop {
             _ if !understood => task.desired.max(TaskState::Shutdown),
             Stop::Draining { .. } => task.desired.min(TaskState::Running),
@@ -621,8 +623,8 @@ fn assignment(store: &Store, task: &Task) -> Option<TaskAssignment> {
 /// How long a task's open connections may take to end before it receives its stop signal.
 pub(crate) fn drain(store: &Store, task: &Task) -> Duration {
     match store.services.get(&task.service) {
-        // In the host's network, a task's connections cannot be distinguished from those of the
-        // host.
+        // A task in the host's network gets no time to drain, because its connections cannot be
+        // told apart from the host's own.
         Some(service) if !task.spec.host_network => {
             stop::drain_timeout(&service.spec.labels).unwrap_or(stop::DRAIN_DEFAULT)
         }

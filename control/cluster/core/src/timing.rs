@@ -1,4 +1,5 @@
-//! The control plane's intervals and timeouts, which all nodes share and the API shows.
+//! The control plane's intervals and timeouts. All nodes use the same values, and the API reports
+//! them.
 
 use std::time::Duration;
 
@@ -18,15 +19,15 @@ pub struct Timers {
     /// an election. The default is 300 ms.
     pub election_min: Duration,
     /// The maximum time that a follower waits after its leader's lease has expired before it starts
-    /// an election. It is also the length of the lease: a voter that heard from its leader within
-    /// this time votes for no other.
+    /// an election. It is also the length of that lease: a voter that has heard from its leader
+    /// within this time votes for no other candidate.
     ///
     /// The default is 550 ms. So a dead leader is replaced after 0.85–1.1 s, and a busy leader's
     /// heartbeats may be that late without causing an election.
     pub election_max: Duration,
     /// The timeout of a proposal, including retries across changes of leader. The default is 5 s.
     pub propose: Duration,
-    /// The timeout of a change of the voters. The default is 20 s.
+    /// The timeout for adding or removing raft voters. The default is 20 s.
     pub change: Duration,
 }
 

@@ -22,7 +22,7 @@ const DIGITS: &[u8; 36] = b"0123456789abcdefghijklmnopqrstuvwxyz";
 pub struct JoinToken {
     /// SHA-256 of the root certificate's DER.
     pub digest: [u8; 32],
-    /// The cluster's secret for the role.
+    /// The secret that admits a node, and decides whether it joins as a worker or as a manager.
     pub secret: [u8; 16],
 }
 
@@ -39,7 +39,7 @@ impl JoinToken {
         Self { digest: root_digest(root_der), secret }
     }
 
-    /// The id under which a token that expires is stored: half of the SHA-256 of its secret.
+    /// The id under which a temporary token is stored: the first half of the SHA-256 of its secret.
     #[must_use]
     pub fn id(&self) -> TokenId {
         let mut half = [0; 16];
@@ -141,7 +141,7 @@ impl fmt::Display for JoinToken {
     }
 }
 
-/// The secret stays out of logs.
+/// Omits the secret, so that it never appears in logs.
 impl fmt::Debug for JoinToken {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         write!(f, "JoinToken({PREFIX}{}-…)", encode(self.digest, DIGEST_DIGITS))
@@ -172,7 +172,7 @@ mod tests {
         let token = JoinToken { digest: [0xff; 32], secret: [0xff; 16] };
         let text = token.to_string();
         assert_eq!(text.len(), PREFIX.len() + 50 + 1 + 25);
-        // The secret is 2^128 - 1, written in base 36 as ids are.
+        // The suffix is the largest possible secret, 2^128 - 1, in base 36.
         assert!(text.ends_with("-f5lxx1zz5pnorynqglhzmsp33"), "{text}");
         assert!(text[..text.len() - 1].parse::<JoinToken>().is_err());
         let beyond = format!("{}4", &text[..text.len() - 1]);

@@ -33,7 +33,8 @@ use crate::{
 
 macro_rules! kinds {
     ($($kind:ident $name:literal $doc:literal;)*) => {
-        /// The kind of a warning. Its name is a metric label, and has a row in the manual.
+        /// The kind of a warning. Each kind's name is used as a metric label, and is documented in
+        /// the manual.
         #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
         pub enum Kind {
             $(#[doc = $doc] $kind,)*
@@ -137,8 +138,8 @@ impl NodeWarning {
         self.kind == Kind::PathSilent.name() || self.kind == Kind::PathLoss.name()
     }
 
-    /// Whether the warning is about a peer that is still joining, is gone, or has a more
-    /// informative warning of its own.
+    /// Whether a warning about a peer can be hidden, because the peer is still joining, is gone, or
+    /// has a more informative warning of its own.
     fn is_explained(&self, store: &Store) -> bool {
         let is_away = |peer: &Node| match self.is_about_path() {
             true => peer.status.state != NodeState::Ready || has_status_problem(peer),
@@ -159,11 +160,11 @@ pub struct Warning {
     pub service: Option<(ServiceId, String)>,
     /// The other node that the warning is about, such as a manager that `nodes` cannot reach.
     pub peer: Option<NodeId>,
-    /// The whole line.
+    /// The complete one-line message.
     pub text: String,
     /// If the warning quotes a task's error, the cause of that error.
     pub cause: Option<Cause>,
-    /// The line without the advice to run `service why`. `None` if the line has no such advice.
+    /// `text` without the advice to run `meshctl service why`. `None` if `text` has no such advice.
     pub brief: Option<String>,
 }
 
@@ -200,7 +201,8 @@ impl Own<'_> {
     }
 }
 
-/// All warnings of a cluster. `own` replaces the stored warnings of its node.
+/// All warnings of a cluster. `own` holds the local node's current warnings, which replace that
+/// node's stored ones.
 #[must_use]
 pub fn all(store: &Store, own: Option<Own<'_>>, now_ms: u64) -> Vec<Warning> {
     let mut services: Vec<_> = store.services.values().collect();
@@ -285,14 +287,15 @@ fn merge<'a>(reports: impl Iterator<Item = (NodeWarning, NodeId, &'a str)>) -> V
     grouped.into_iter().map(line).collect()
 }
 
-/// Whether the leader reports a problem with a node. A node that is still joining is not down, but
-/// has a message and so counts too.
+/// Whether a node is down or has a status message. That includes a node that is still joining,
+/// which has a message but is not down.
 fn has_status_problem(node: &Node) -> bool {
     node.is_down() || !node.status.message.is_empty()
 }
 
-/// The name or id to use for this node in a suggested command. It is the id if two nodes share the
-/// name, as after a machine has joined again, because the name would select the running node.
+/// How to refer to this node in a suggested command. That is normally its name. If two nodes share
+/// the name, as after a machine has rejoined, it is the id, because the name would select whichever
+/// node is running.
 fn command_argument(store: &Store, node: &Node) -> String {
     let is_namesake = |other: &Node| other.id != node.id && other.name() == node.name();
     match store.nodes.values().any(is_namesake) {
@@ -344,7 +347,7 @@ fn rotation(store: &Store, nodes: &[&Node]) -> Option<Warning> {
     Some(Warning { nodes, ..Warning::new(Kind::RootRotation, &text) })
 }
 
-/// `node w1`, `nodes w1, w2`.
+/// Formats node names for a message: `node w1`, or `nodes w1, w2`.
 fn named_nodes(names: &[&str]) -> String {
     format!("{} {}", if names.len() == 1 { "node" } else { "nodes" }, listed(names))
 }
@@ -360,7 +363,8 @@ pub fn listed<T: AsRef<str>>(names: &[T]) -> String {
     }
 }
 
-/// Warnings quote the output of tasks, which must neither break the line nor control a terminal.
+/// Reduces a text to one line without control characters. Warnings quote the output of tasks, which
+/// could otherwise send escape sequences to the user's terminal.
 fn one_line(text: &str) -> String {
     plain_line(text.trim())
 }

@@ -1,4 +1,5 @@
-//! A member's configuration, the protocol's timings, and the foca settings derived from them.
+//! A member's configuration and the protocol's timings. Also derives the settings of foca, the SWIM
+//! library.
 
 use std::{
     num::{NonZeroU8, NonZeroUsize},
@@ -41,15 +42,16 @@ pub struct Timings {
     /// How long a probe waits for a direct reply before other members are asked to probe. Use a
     /// high quantile of the round-trip time within a site.
     pub rtt: Duration,
-    /// How long a suspect must leave all queries unanswered before it is declared dead.
+    /// How long a suspected member has to answer before it is declared dead.
     pub suspicion: Duration,
     /// How often a suspect is asked whether it is alive. Use a small fraction of `suspicion`: with
     /// 30 % packet loss, about half of the queries get no reply.
     pub ask_every: Duration,
-    /// How often pending updates and hints are sent.
+    /// How often pending membership updates and hints (reports about endpoints and data paths) are
+    /// sent.
     pub gossip: Duration,
-    /// How often `Hello` is sent to known nodes that are not members. This bounds how long a healed
-    /// partition goes unnoticed.
+    /// How often `Hello` is sent to nodes that are in the store but are not active gossip members.
+    /// This bounds how long a healed partition goes unnoticed.
     pub hello: Duration,
     /// How often each member syncs its whole state with another member.
     pub sync: Duration,
@@ -89,8 +91,8 @@ pub(crate) fn swim_config(timings: &Timings, nodes: usize) -> foca::Config {
             .and_then(NonZeroU8::new)
             .unwrap_or(NonZeroU8::MAX),
         suspect_to_down_after: timings.suspicion,
-        // Each new instance of a daemon has a higher `Member::bump`, and so wins over the old one.
-        // Forgetting a dead instance early therefore does no harm.
+        // It is safe to forget a dead member early. A restarted daemon has a higher `Member::bump`,
+        // so it wins over any stale news of its earlier instance.
         remove_down_after: Some(Duration::from_secs(600)),
         max_packet_size: non_zero(MAX_DATAGRAM - OVERHEAD - 1),
         notify_down_members: true,

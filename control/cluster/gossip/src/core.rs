@@ -1,4 +1,5 @@
-//! The gossip state machine. It combines foca, suspicions, hints and anti-entropy.
+//! The gossip state machine. It combines SWIM (the foca crate) with extra checks of suspected
+//! members, reports about endpoints and data paths (hints), and full-state syncs.
 
 mod anti_entropy;
 mod delivery;
@@ -55,7 +56,7 @@ pub enum Reject {
     /// The message is authentic, but malformed.
     #[error("cannot decode: {0}")]
     Malformed(#[from] DecodeError),
-    /// The sender is not in the store, or not yet.
+    /// The sender is not in the store's list of nodes, perhaps because it has only just joined.
     #[error("node {0} is not known to the store")]
     UnknownNode(NodeNumber),
     /// The sender has this node's own number.
@@ -69,9 +70,9 @@ pub enum Reject {
     Refused(String),
 }
 
-/// The most nodes to which `Hello` is sent each time its timer fires.
+/// The maximum number of nodes that are sent `Hello` in each `Timings::hello` interval.
 const HELLO_FANOUT: usize = 3;
-/// The distance (network round-trip time) that is assumed for a member until it has been measured.
+/// The round-trip time that is assumed for a member until it has been measured.
 const UNKNOWN_DISTANCE: Duration = Duration::from_millis(300);
 
 /// One member's view of the membership.
@@ -227,8 +228,7 @@ impl Gossip {
         pending.into_iter().chain(fixed).flatten().min()
     }
 
-    /// Sends `Hello` to a node of which only the address is known, for as long as this node knows
-    /// no other member.
+    /// Adds a seed address. It is sent `Hello` for as long as this node knows no other member.
     pub fn announce(&mut self, now: Duration, address: SocketAddr) {
         if !self.seeds.contains(&address) {
             self.seeds.push(address);
@@ -271,10 +271,11 @@ impl Gossip {
         self.cipher.set_keys(keys);
     }
 
-    /// Announces to all members that this member leaves. The state machine then stops: drain
+    /// Tells all members that this member is leaving. The state machine then stops: drain
     /// [`poll_transmit`](Self::poll_transmit) and drop it.
     ///
-    /// foca's own way to leave is not used, because it looks like a failure once others relay it.
+    /// This does not use foca's own leave message, because members that hear it second-hand cannot
+    /// tell it from a failure.
     pub fn leave(&mut self) {
         let own = *self.swim.identity();
         let members: Vec<_> = self.members().map(|view| view.member.target()).collect();
@@ -304,8 +305,8 @@ impl Gossip {
                 Ok(())
             }
             Message::Keepalive { from, to } => {
-                // If the keep-alive is addressed to an earlier instance of this node, the sender
-                // has missed a restart. Announce the current instance to it.
+                // If the keep-alive is addressed to an identity that this node no longer has, the
+                // sender has missed a restart. Announce the current identity to it.
                 let own = *self.swim.identity();
                 if to.number == own.number && to != own {
                     self.announce_to(now, from)
@@ -376,7 +377,8 @@ impl Gossip {
         known.values().copied().fold(direct, Duration::max)
     }
 
-    /// Records the start of a probe, if foca's packet is a ping.
+    /// If `packet` is foca's ping to a distant member, extends the probe's timeout to allow for the
+    /// round-trip time.
     fn track_ping(&mut self, now: Duration, packet: &[u8]) {
         let Ok(header) = WireCodec.decode_header(packet) else { return };
         let foca::Message::Ping(number) = header.message else { return };
@@ -506,8 +508,8 @@ impl Gossip {
         }
     }
 
-    /// Carries out the effects that foca has queued. `down_event` creates the event for members
-    /// that go down in these effects; the default is `Event::Down`.
+    /// Handles the notifications, packets and timers that foca has queued. `down_event` creates the
+    /// event for each member that foca reports as down; the default is `Event::Down`.
     fn drain(&mut self, now: Duration, down_event: Option<fn(NodeNumber) -> Event>) {
         let mut rejoined = false;
         while let Some(notification) = self.effects.to_notify() {

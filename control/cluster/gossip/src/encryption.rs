@@ -32,9 +32,11 @@ pub const MAX_DATAGRAM: usize = 1400;
 const SALT_LEN: usize = 16;
 const HEADER_LEN: usize = 1 + 4 + SALT_LEN + 8;
 const TAG_LEN: usize = 16;
-/// The most senders whose derived key is cached. Each start of a node counts as a new sender.
+/// The maximum number of senders whose derived keys are cached. A node counts as a new sender after
+/// each restart.
 const MAX_SENDERS: usize = 4096;
-/// The replay window: a datagram this far or further behind the newest counter is rejected.
+/// The size of the replay window. A datagram is rejected if its counter is at least this far behind
+/// the sender's newest.
 const WINDOW: u64 = 128;
 
 /// A key that encrypts gossip.
@@ -134,7 +136,8 @@ fn wire_epoch(epoch: Epoch) -> u32 {
 fn derive(secret: &[u8; 32], salt: &[u8; SALT_LEN]) -> LessSafeKey {
     let prk = Salt::new(HKDF_SHA256, salt).extract(secret);
     let info: [&[u8]; 1] = [b"mesh gossip 1"];
-    // Expansion fails only beyond 255 hash lengths (RFC 5869 section 2.3). This key is one length.
+    // HKDF fails only if the output exceeds 255 times the hash's length (RFC 5869 section 2.3).
+    // This key is as long as one hash.
     let okm = prk.expand(&info, &CHACHA20_POLY1305).expect("32 bytes are within HKDF's limit");
     LessSafeKey::new(UnboundKey::from(okm))
 }
@@ -160,14 +163,16 @@ impl DatagramCipher {
         Self { cluster, keys, salt, send_key, counter: 0, senders: BTreeMap::new(), opened: 0 }
     }
 
-    /// Replaces the keys. Datagrams in flight are still accepted, once each, if their key remains.
+    /// Replaces the keys. For a key that stays in the keyring, datagrams in flight are still
+    /// accepted, and replays are still detected.
     pub fn set_keys(&mut self, keys: Keyring) {
         // If an epoch's key was replaced, the keys derived from the old key must leave the cache.
         let old = std::mem::replace(&mut self.keys, keys);
         self.senders.retain(|(epoch, _), _| {
             self.keys.find(*epoch).is_some_and(|key| old.find(*epoch) == Some(key))
         });
-        // The counter continues, so (salt, counter) stays unique even if an earlier key is reused.
+        // Do not reset the counter. It is the nonce, and must not repeat if an earlier key becomes
+        // the primary again.
         self.send_key = derive(&self.keys.primary.secret, &self.salt);
     }
 

@@ -1,10 +1,10 @@
-//! Extends the probe of a distant member beyond foca's probe period.
+//! Gives a distant member more time to answer a probe than foca's probe period allows.
 //!
 //! foca has one probe period for all members, and suspects a member that has not answered when the
-//! period ends. A period that suits the farthest member would slow the detection of all others. So
-//! the period stays short, and this module holds foca's timers back while a distant member's answer
-//! is outstanding. It also repeats the ping, because long paths lose more datagrams, and an
-//! indirect probe crosses four of them.
+//! period ends. A period that suits the farthest member would delay failure detection for all
+//! others. So the period stays short, and this module holds foca's timers back while a distant
+//! member's answer is outstanding. It also repeats the ping, because long paths lose more
+//! datagrams, and an indirect probe needs four datagrams to get through.
 
 use std::time::Duration;
 
@@ -21,7 +21,7 @@ const DISTANCE_FACTOR: u32 = 3;
 pub(crate) struct ExtendedProbe {
     pub(crate) target: Member,
     number: ProbeNumber,
-    /// The message that is repeated.
+    /// The encoded ping, which is sent again while its answer is overdue.
     pub(crate) ping: Vec<u8>,
     repeat_at: Duration,
     repeat_every: Duration,
@@ -52,7 +52,8 @@ impl ExtendedProbe {
         }
     }
 
-    /// Holds back a due timer if it belongs to the probe. Otherwise returns the timer.
+    /// Keeps an expired foca timer for later if it would start the indirect probe or end the probe.
+    /// Any other timer is returned, to be run now.
     pub(crate) fn hold(&mut self, timer: Timer<Member>) -> Option<Timer<Member>> {
         match timer {
             Timer::SendIndirectProbe { .. } => self.indirect = Some(timer),
@@ -94,7 +95,8 @@ impl ExtendedProbe {
         self.indirect.take()
     }
 
-    /// Releases all timers, in the order in which foca expects them.
+    /// Ends the probe. Returns the timers that were held back, in the order in which foca expects
+    /// them.
     pub(crate) fn finish(self) -> impl Iterator<Item = Timer<Member>> {
         self.indirect.into_iter().chain(self.end)
     }

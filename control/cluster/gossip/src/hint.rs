@@ -1,18 +1,19 @@
-//! Hints: a node's reports about its own endpoints and about the nodes that it watches. They arrive
-//! sooner than the same facts from the store.
+//! Hints: a node's reports about its own endpoints, and about the data paths of the nodes that it
+//! probes. Gossip delivers these facts sooner than the store does.
 //!
 //! A hint withdraws or restores a record that the receiver already has from the store. Without that
 //! record the hint has no effect, so a false or late hint never creates an endpoint.
 //!
-//! A hint's owner is not authenticated, because all members hold the same key. So code that applies
-//! an endpoint hint must check that the record's node is the hint's owner. A data path hint only
-//! makes its receivers probe that path themselves ([`probe`](crate::probe)).
+//! A hint's owner (the node that made it) is not authenticated, because all members hold the same
+//! key. So code that applies an endpoint hint must check that the endpoint is on the owner's node.
+//! A data path hint only makes its receivers probe that path themselves ([`probe`](crate::probe)).
 
 use std::{collections::BTreeMap, time::Duration};
 
 use mesh_types::{EndpointId, NodeNumber};
 
-/// The most hints stored per owner. All nodes evict the same hints, in whatever order they arrive.
+/// The maximum number of hints that are stored from one node. Beyond that, all nodes evict the same
+/// hints, regardless of the order of arrival.
 pub const MAX_PER_OWNER: usize = 1024;
 /// The number of members to which a hint is sent in each gossip interval.
 pub(crate) const FANOUT: usize = 4;
@@ -25,20 +26,20 @@ const BATCHES_MAX: usize = 4;
 /// The state of an endpoint or a data path.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash)]
 pub enum HintState {
-    /// The subject accepts traffic.
+    /// The endpoint or data path accepts traffic.
     Ready,
-    /// Existing connections continue, but the subject should get no new connections.
+    /// Existing connections continue, but the endpoint should get no new connections.
     Draining,
-    /// The subject does not answer.
+    /// The endpoint or data path does not answer.
     Dead,
 }
 
 /// What a hint is about.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash)]
 pub enum Subject {
-    /// An endpoint of the hint's owner.
+    /// An endpoint on the node that made the hint.
     Endpoint(EndpointId),
-    /// The data path of another node, which the hint's owner probes.
+    /// The data path of another node, as probed by the node that made the hint.
     DataPath(NodeNumber),
 }
 
@@ -54,8 +55,8 @@ pub struct Hint {
     pub subject: Subject,
     /// The node that made the report.
     pub owner: NodeNumber,
-    /// The hint with the higher generation wins. If the generations are equal, the worse state
-    /// wins.
+    /// Orders one node's hints about the same subject: the higher generation wins. If the
+    /// generations are equal, the worse state wins.
     pub generation: u64,
     /// The reported state.
     pub state: HintState,
@@ -71,8 +72,8 @@ struct Pending {
     due: Duration,
 }
 
-/// All hints that this node knows. Two tables that received the same hints, in any order, hold the
-/// same hints.
+/// All hints that this node knows. The contents do not depend on the order in which the hints
+/// arrived.
 #[derive(Debug, Default)]
 pub(crate) struct Hints {
     known: BTreeMap<Key, Value>,

@@ -7,20 +7,21 @@ use mesh_types::{NodeId, NodeNumber};
 /// One instance of a node's daemon. Each restart or rejoin makes a new instance.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash)]
 pub struct Member {
-    /// The key by which members are known: at most one member per number is alive.
+    /// The node's number, which identifies the member. At most one member per number is alive.
     pub number: NodeNumber,
     /// The node's id.
     pub id: NodeId,
     /// The address on which the daemon receives gossip. Behind NAT this is the public address,
     /// which outbound-only members may share.
     pub address: SocketAddr,
-    /// Orders the instances of a node: a higher value replaces a lower one. A daemon starts with
-    /// the wall clock in milliseconds, and adds one when it learns that it was declared dead.
+    /// Orders the instances of a node's daemon: a higher value replaces a lower one. A daemon sets
+    /// it to the wall-clock time in milliseconds when it starts, and adds one when it learns that
+    /// it was declared dead.
     pub bump: u64,
 }
 
 impl Member {
-    /// Returns what is needed to send to this member.
+    /// Returns the member's number and public address, as `Gossip::send` takes them.
     pub(crate) fn target(&self) -> (NodeNumber, SocketAddr) {
         (self.number, self.address)
     }

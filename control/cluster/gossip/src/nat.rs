@@ -1,12 +1,13 @@
-//! Decides where a datagram for a member goes when the cluster spans NAT.
+//! Decides where to send a member's datagrams when some members are behind NAT.
 //!
 //! A *neighbour*, a member on the same private network, gets its datagrams at its private address.
-//! An *outbound-only* member has no reachable address: a datagram reaches it only through a NAT
-//! mapping that its outgoing datagrams have opened in its router. The cost of a mapping towards
-//! every member would grow with the cluster, and a restart of the router would break all mappings.
-//! So each outbound-only member sends frequent keep-alives to only a few members, its *forwarders*.
-//! Other members send through the forwarders, unless they have just received a datagram from the
-//! member itself.
+//!
+//! An *outbound-only* member has no reachable address. A datagram reaches it only through a NAT
+//! mapping that its own outgoing datagrams have opened in its router. Keeping a mapping open to
+//! every member would cost more as the cluster grows, and a restart of the router would break them
+//! all. So each outbound-only member sends frequent keep-alives to only a few members, its
+//! *forwarders*. Other members send through the forwarders, unless they have just received a
+//! datagram from the member itself.
 
 use std::{
     collections::{BTreeMap, BTreeSet},
@@ -20,14 +21,15 @@ use crate::member::Member;
 
 /// How many members relay datagrams to each outbound-only member.
 const FORWARDERS: usize = 3;
-/// The interval of keep-alives. It is a fraction of the time for which a suspect may be silent, so
-/// a router that forgets its mappings does not cause a member to be declared dead.
+/// How often an outbound-only member sends keep-alives. This is much shorter than the suspicion
+/// timeout. So if its NAT router forgets its mappings, the member reopens them before it is
+/// declared dead.
 pub(crate) const KEEPALIVE: Duration = Duration::from_millis(250);
 /// For this long after a datagram arrives from an outbound-only member, datagrams for that member
 /// go straight to its source address, not through a forwarder.
 const FRESH_FOR: Duration = Duration::from_millis(500);
-/// The source address of an outbound-only member's last datagram is not used after this time,
-/// because the NAT mapping may be gone. Linux, for example, keeps an unanswered mapping for 30 s.
+/// How long an outbound-only member's last source address stays in use. After that, its NAT mapping
+/// may be gone. Linux, for example, keeps an unanswered mapping for 30 s.
 const EXPIRES_AFTER: Duration = Duration::from_secs(20);
 
 /// What a member knows about NAT in its cluster. The default describes a cluster without NAT.
@@ -57,7 +59,8 @@ pub(crate) struct Routes {
     /// The time of the latest datagram or timer. The age of learned source addresses is measured
     /// against it.
     pub(crate) now: Duration,
-    /// The sender and the source of the datagram that is being handled.
+    /// While a datagram is being handled, its sender and source address. Replies to an
+    /// outbound-only sender go straight to that address.
     pub(crate) reply_to: Option<(NodeNumber, SocketAddr)>,
     /// When the next keep-alives are due, if this node is outbound-only.
     pub(crate) next_keepalive: Option<Duration>,
@@ -93,8 +96,8 @@ impl Routes {
         self.topology.neighbours.get(&number).copied().unwrap_or(public)
     }
 
-    /// Returns the source address of an outbound-only node's last datagram, if that datagram has
-    /// just arrived.
+    /// Returns the source address of an outbound-only node's last datagram, if that datagram is
+    /// being handled now or arrived within `FRESH_FOR`.
     pub(crate) fn fresh_source(&self, number: NodeNumber) -> Option<SocketAddr> {
         let answered = self.reply_to.filter(|(sender, _)| *sender == number);
         answered.map(|(_, source)| source).or_else(|| self.source(number, FRESH_FOR))

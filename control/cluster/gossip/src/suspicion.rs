@@ -3,11 +3,13 @@
 //!
 //! foca declares a suspect dead if its timer expires before a higher incarnation arrives. Under
 //! packet loss that is too early, because a healthy member's refutation may be lost. So this module
-//! holds the timer back, and declares a suspect dead only if, for a whole window:
-//! - the suspect answered none of the direct queries, of which there are many per window;
-//! - no other authentic message came from the suspect;
-//! - this node was healthy itself: it was not stalled, and it received messages from other members.
-//!   If this node receives from no member for a few windows, it declares the suspect dead anyway.
+//! holds the timer back. It declares a suspect dead only if all of these hold for a whole suspicion
+//! timeout (a window):
+//! - The suspect answered none of the many queries that this node sent to it.
+//! - No other authentic message came from the suspect.
+//! - This node was healthy itself: it was not stalled, and it received messages from other members.
+//!
+//! If this node hears from no member for several windows, it declares the suspect dead anyway.
 
 use std::{collections::BTreeMap, time::Duration};
 
@@ -52,7 +54,7 @@ pub(crate) struct Suspicions {
     open: BTreeMap<NodeNumber, Suspicion>,
 }
 
-/// The facts by which suspicions are decided.
+/// What this node knows about the other members when it decides whether a suspect is dead.
 pub(crate) struct Evidence<'a> {
     /// When the last authentic message came from each member.
     pub(crate) last_received: &'a BTreeMap<NodeNumber, Duration>,
@@ -65,8 +67,9 @@ impl Suspicions {
         Self { window, ask_every, open: BTreeMap::new() }
     }
 
-    /// Takes over foca's timer for a suspect. foca schedules a timer for each failed probe. Further
-    /// timers for the same instance and incarnation are ignored while the suspicion is open.
+    /// Starts a suspicion, and holds back the foca timer that would declare the suspect dead. foca
+    /// schedules such a timer for each failed probe, so further timers for the same member and
+    /// incarnation are ignored until the suspicion ends.
     pub(crate) fn open(&mut self, now: Duration, timer: Timer<Member>, distance: Duration) {
         let Timer::ChangeSuspectToDown { member_id: member, incarnation, .. } = timer else {
             return;
@@ -151,9 +154,9 @@ impl Suspicions {
 }
 
 impl Evidence<'_> {
-    /// Returns whether there are members besides `suspect`, and none of them has sent anything
-    /// since `since`. The fault is then probably on this node. A cluster of two nodes cannot detect
-    /// this.
+    /// Whether this node has heard from none of the members other than `suspect` since `since`. The
+    /// fault is then probably its own. Always false in a cluster of two nodes, which has no such
+    /// members.
     fn is_isolated(&self, suspect: NodeNumber, since: Duration) -> bool {
         let mut others = self.active.iter().filter(|number| **number != suspect).peekable();
         others.peek().is_some()

@@ -77,7 +77,8 @@ pub(crate) fn digest(active: &BTreeSet<Member>, hints: impl Iterator<Item = Hint
         put_member(member, &mut bytes);
         context.update(&bytes);
     }
-    // Separates the two lists: no member begins with zeros, because node numbers start at 1.
+    // Separate the members from the hints with eight zero bytes. They cannot be mistaken for a
+    // member, because node numbers start at 1.
     context.update(&[0; 8]);
     for hint in hints {
         bytes.clear();
@@ -156,7 +157,7 @@ fn get_full(mut buf: &[u8]) -> Result<Option<FullState>, DecodeError> {
         0 => None,
         1 => {
             let mut full = FullState::default();
-            // The counts are untrusted, so memory is allocated only for entries that are present.
+            // The entry counts come from the peer, so do not use them to preallocate memory.
             for _ in 0..buf.try_get_u32()? {
                 full.members.push(get_update(&mut buf)?);
             }

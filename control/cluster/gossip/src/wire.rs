@@ -33,7 +33,7 @@ const FORWARDED: u8 = 18;
 pub enum Envelope {
     /// Asks the receiver to pass the message on to the node with this number.
     Forward(NodeNumber),
-    /// The message was passed on, and is never passed on again.
+    /// Another member has relayed the message. The receiver must not relay it again.
     Forwarded,
 }
 
@@ -67,8 +67,8 @@ impl Envelope {
 pub enum Message {
     /// A parsed foca packet.
     Swim(Packet),
-    /// Asks the receiver to add the sender as a member. It is sent to an address, because a joining
-    /// node knows nothing else about its peers. The reply is a SWIM announcement.
+    /// Asks the receiver to add the sender as a member. It does not name the receiver, because a
+    /// joining node knows only its peers' addresses. The reply is a SWIM announcement.
     Hello(Member),
     /// Asks a suspect to prove that it is alive. This is Lifeguard's buddy system: the suspect
     /// learns of the suspicion directly from the suspecting node, even if the gossip about it is
@@ -76,7 +76,7 @@ pub enum Message {
     Ask {
         /// The suspecting member.
         from: Member,
-        /// The suspected instance.
+        /// The suspected member.
         suspect: Member,
         /// The suspected incarnation.
         incarnation: Incarnation,
@@ -85,17 +85,17 @@ pub enum Message {
     Leaving(Member),
     /// Hints that the sender spreads: its own, and those of other nodes.
     Hints {
-        /// The sender, which need not own the hints.
+        /// The sender. The hints may have been made by other nodes.
         from: Member,
         /// At most 255 hints.
         hints: Vec<Hint>,
     },
-    /// Keeps a NAT mapping open from an outbound-only member to a member that relays datagrams to
-    /// it.
+    /// Sent by an outbound-only member to a member that relays datagrams to it. It keeps the NAT
+    /// mapping between them open.
     Keepalive {
         /// The outbound-only member.
         from: Member,
-        /// The forwarder.
+        /// The member that relays datagrams to `from`.
         to: Member,
     },
 }
@@ -228,7 +228,7 @@ impl Message {
         if buf.is_empty() { Ok(message) } else { Err(DecodeError::Long(buf.len())) }
     }
 
-    /// Makes a payload of a packet that foca encoded, by prefixing the message kind.
+    /// Turns a packet that foca encoded into a payload, by prefixing the message kind.
     #[must_use]
     pub fn swim(packet: &[u8]) -> Vec<u8> {
         let mut out = Vec::with_capacity(1 + packet.len());
@@ -261,7 +261,8 @@ impl Packet {
     fn get(buf: &mut &[u8]) -> Result<Self, DecodeError> {
         let header = get_header(buf)?;
         let mut updates = Vec::new();
-        // foca omits the count when the packet has no room for it.
+        // The packet may end after the header, because foca omits the number of updates if there is
+        // no room for it.
         if carries_updates(&header.message) && !buf.is_empty() {
             for _ in 0..buf.try_get_u16()? {
                 updates.push(get_update(buf)?);
@@ -489,7 +490,8 @@ pub(crate) mod tests {
             |(number, id, address, bump)| Member {
                 number: NodeNumber::new(number).unwrap(),
                 id: NodeId::from_bits(id),
-                // The flow label and the scope id are not encoded.
+                // Clear the IPv6 flow label and scope id, because the wire format does not carry
+                // them.
                 address: SocketAddr::new(address.ip(), address.port()),
                 bump,
             },
@@ -558,8 +560,8 @@ pub(crate) mod tests {
         fn a_truncated_message_is_refused(message in message(), at: prop::sample::Index) {
             let bytes = message.encode();
             let cut = &bytes[..at.index(bytes.len())];
-            // A truncated message must not decode, unless what was cut off is exactly the list of
-            // updates with its count.
+            // A truncated message must fail to decode. The exception is a foca packet that is cut
+            // right after its header, which is valid and has no updates.
             match (Message::decode(cut), &message) {
                 (Err(_), _) => {}
                 (Ok(Message::Swim(got)), Message::Swim(sent)) => {

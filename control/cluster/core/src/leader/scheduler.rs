@@ -27,9 +27,9 @@ use crate::{
 /// A node is ranked last once this many tasks with the same spec have failed on it within
 /// [`FAILURE_WINDOW_MS`]. Both values match Swarm's.
 ///
-/// One failure is enough if the task never ran, because each retry then costs a longer delay. A
-/// broken node, such as one with a full disk, has the fewest tasks and would otherwise get every
-/// retry.
+/// Without this rule a broken node, such as one with a full disk, would get every retry, because it
+/// has the fewest tasks. If a task failed before it ran, that one failure is enough, because the
+/// restart delay grows with each such failure.
 const FAILURES_MAX: usize = 5;
 const FAILURE_WINDOW_MS: u64 = 5 * 60 * 1000;
 
@@ -46,7 +46,8 @@ pub(super) fn plan(round: &mut Round<'_>, all: &BTreeMap<ServiceId, Places<'_>>)
     let created = std::mem::take(&mut round.created);
     let mut new: BTreeMap<ServiceId, Vec<&Task>> = BTreeMap::new();
     created.iter().for_each(|task| new.entry(task.service).or_default().push(task));
-    // Services without newly created tasks come first, because their tasks are already waiting.
+    // Schedule first the services for which this call of `decide` created no task. Their pending
+    // tasks have waited longer, so they get any free capacity first.
     let (waiting, growing): (Vec<_>, Vec<_>) =
         all.iter().partition(|(id, _)| !new.contains_key(id));
     for (service, places) in waiting.into_iter().chain(growing) {
@@ -74,12 +75,14 @@ struct NodeUsage {
     ports: Claims,
 }
 
-/// A node's sort key: whether it is ranked last, its tasks of this service, all its tasks, and its
-/// id.
+/// A node's sort key, where the lowest is the best. The fields are: whether to avoid the node (it
+/// sends no heartbeats, or the service keeps failing on it), its number of tasks of this service,
+/// its total number of tasks, and its id.
 type Rank = (bool, usize, usize, NodeId);
 
-/// A tree that groups nodes by the values of the spread labels. Its leaves hold the nodes. Without
-/// spread labels it has a single leaf.
+/// A tree that groups nodes by the labels over which a service spreads its tasks, such as zone and
+/// then rack. The leaves hold the nodes. If the service names no such label, there is a single
+/// leaf.
 struct SpreadTree<'a> {
     leaves: BTreeMap<Vec<&'a str>, BTreeSet<Rank>>,
     /// The number of the service's tasks in each subtree, keyed by the label values on its path.
@@ -302,7 +305,8 @@ fn refusal(
     if reasons.is_empty() {
         return Failure::new(cause, "no suitable node");
     }
-    // The failing constraints come after the text that clients match on.
+    // Append the failing constraints after Swarm's `no suitable node (...)`, because clients match
+    // on that text.
     let failing = failing
         .iter()
         .map(|(constraint, count)| format!("{constraint} fails on {}", nodes(*count)));

@@ -118,8 +118,8 @@ fn max_replicas_per_node_is_enforced() {
     assert_eq!(bench.running(web), 5);
 }
 
-/// A node returns while one task is waiting and another is being created. Both count against the
-/// per-node limit, so the node must get only one.
+/// A drained node becomes active again while one task is waiting and another is being created. The
+/// service allows one task per node, so the node must get only one of the two.
 #[test]
 fn max_replicas_per_node_is_enforced_on_a_returning_node() {
     let mut bench = Bench::with_nodes(2);
@@ -238,7 +238,8 @@ fn platforms_alone_replace_no_task() {
         assert_eq!((by_node(&bench, web), ids(&bench)), (before, tasks), "{mode:?}");
         let update = bench.store.services[&web].update.as_ref().map(|update| update.state);
         assert_eq!(update, Some(UpdateState::Completed));
-        // New tasks do respect the platforms.
+        // Node 1 no longer matches the image's platforms. When its task fails, it must not get a
+        // new one.
         let task = bench.live(web).into_iter().find(|task| task.node == Some(node_id(1)));
         let id = task.unwrap().id;
         bench.report(id, TaskState::Failed);
@@ -266,7 +267,7 @@ fn start_first_stops_the_old_task_if_both_do_not_fit() {
         let service = &bench.store.services[&web];
         assert_eq!(service.update.as_ref().unwrap().state, UpdateState::Completed);
         assert!(bench.live(web).iter().all(|task| !service.outdates(task)));
-        // An update that fits on no node stops no task.
+        // If the new spec fits on no node, the old tasks must keep running.
         bench.update_service(web, |spec| spec.task.resources.reserved.nano_cpus = 9 * CPU).unwrap();
         bench.run();
         assert_eq!(bench.running(web), 2);
@@ -283,7 +284,8 @@ fn an_update_keeps_freed_capacity_for_the_successor() {
         spec.update.order = order;
         let own = bench.create_service(9, spec);
         bench.run();
-        // This service has a lower id, and its task has waited longer than the update's task.
+        // `other` would normally get the freed CPUs first: it has a lower id, and its task waits
+        // longer than the new task of `own`.
         let other = bench.create_service(1, reserving("other", 1, 2, 0));
         bench.run();
         assert_eq!((bench.running(own), bench.running(other)), (1, 0));
@@ -300,8 +302,8 @@ fn an_update_keeps_freed_capacity_for_the_successor() {
     }
 }
 
-/// Each update alone fits into its old task's capacity plus the free capacity, but both together do
-/// not.
+/// Two services are updated at once, and each needs one more CPU. The node has only one free CPU,
+/// so only one update may proceed.
 #[test]
 fn two_updates_do_not_reserve_the_same_capacity() {
     let mut bench = Bench::with_nodes(1);

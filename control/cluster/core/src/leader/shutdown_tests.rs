@@ -23,8 +23,8 @@ fn announce(bench: &mut Bench, number: u128, shutting_down: bool) {
     bench.run();
 }
 
-/// Creates a service of each mode. Restarts are disabled, so no replacement task can be due to the
-/// restart policy.
+/// Creates a service of each mode. Restarts are disabled, so that a test cannot mistake a restart
+/// for a replacement caused by the shutdown.
 fn services(bench: &mut Bench) -> [ServiceId; 4] {
     let modes = [
         (1, ServiceMode::Replicated { replicas: 2 }),

@@ -1,4 +1,5 @@
-//! Lets drained tasks stop, and orphans the tasks of nodes that have been lost for a long time.
+//! Lets a draining task stop once nodes send it no new connections. Also marks tasks as orphaned
+//! when their node has been lost for 24 hours.
 
 use std::collections::BTreeMap;
 

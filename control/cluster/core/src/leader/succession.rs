@@ -64,13 +64,14 @@ pub(super) fn blocks(
     }
     let stop_first = update_order(store, old) == UpdateOrder::StopFirst;
     if !node.is_daemon_silent() {
-        // A start-first service scales up again without waiting for the tasks that it scaled down.
+        // Wait for the old task, with one exception: a start-first service that scales up does not
+        // wait for tasks that are still stopping after a scale-down.
         return stop_first || old.desired != TaskState::Remove;
     }
     // The node's daemon is unreachable, so the old task cannot be stopped. A stop-first successor
     // waits if the old task was reported as running. Without that report, the old task may never
-    // have reached the node. Then wait only if two writers could corrupt files, or if the successor
-    // is on the same node and could not start anyway.
+    // have reached the node. The successor then waits only if both tasks would write the same
+    // files, or if it is on the same node and could not start anyway.
     let same_node = successor_node == Some(node.id) && old.status.state > TaskState::Assigned;
     same_node || is_exclusive(store, old) || (stop_first && old.status.state == TaskState::Running)
 }
@@ -81,13 +82,13 @@ pub(super) fn is_exclusive(store: &Store, task: &Task) -> bool {
         && update_order(store, task) == UpdateOrder::StopFirst
 }
 
-/// If a task needs exclusive access to its files and its node is leaving the cluster, the time by
-/// which the task must have stopped.
+/// The time by which a task on a leaving node must have stopped. Only a task that needs exclusive
+/// access to its files has this deadline.
 ///
-/// A leaving node counts as lost at once, but still stops its tasks gracefully and reports when
-/// they end. The deadline allows twice the time of a graceful stop. If the node's session breaks,
-/// the node spends the first half waiting for the managers, and the second half stopping the tasks
-/// by itself.
+/// A node that leaves the cluster counts as lost at once, but still stops its tasks gracefully and
+/// reports when they end. The deadline allows twice the time of a graceful stop. If the node's
+/// session breaks, the node spends the first half waiting for the managers, and the second half
+/// stopping the tasks by itself.
 pub(super) fn leave_deadline_ms(store: &Store, task: &Task) -> Option<u64> {
     let node = node_of(store, task).filter(|node| node.status.has_left())?;
     let since_ms = node.lost_since_ms.filter(|_| is_exclusive(store, task))?;
@@ -97,8 +98,9 @@ pub(super) fn leave_deadline_ms(store: &Store, task: &Task) -> Option<u64> {
     Some(since_ms.saturating_add(limit_ms.unwrap_or(u64::MAX)))
 }
 
-/// Whether a replica's stop-first replacement is postponed because its node's daemon is silent. The
-/// replica keeps serving until the daemon answers, since its successor could not start anyway.
+/// Whether the leader postpones replacing a replica of a stop-first service, because the daemon on
+/// its node is unreachable. The successor could not start until the replica has stopped, so the
+/// replica keeps serving until the daemon answers.
 #[must_use]
 pub fn replacement_deferred(store: &Store, task: &Task) -> bool {
     let (Some(service), Some(node)) = (store.services.get(&task.service), node_of(store, task))
@@ -117,8 +119,9 @@ pub fn replacement_deferred(store: &Store, task: &Task) -> bool {
         && service.outdates(task)
 }
 
-/// The node that a task is waiting for, because the task's predecessor runs there and the daemon is
-/// silent. The wait ends when the daemon answers, or when the node is presumed dead or removed.
+/// The unreachable node that keeps a task from starting. The task's predecessor runs there, and
+/// cannot be stopped without the node's daemon. The wait ends when the daemon answers, or when the
+/// node is presumed dead or removed.
 #[must_use]
 pub fn awaited_node<'a>(store: &'a Store, task: &Task) -> Option<&'a Node> {
     if task.desired >= TaskState::Running || task.status.state.is_final() {
@@ -133,9 +136,9 @@ pub fn awaited_node<'a>(store: &'a Store, task: &Task) -> Option<&'a Node> {
     node_of(store, old).filter(|node| node.is_daemon_silent())
 }
 
-/// The task's node, if the task was scaled down but may still be writing to its files because the
-/// node's daemon is unreachable. Scaling up again creates no replacement until the task's end is
-/// reported.
+/// The node on which a scaled-down task may still be writing to its files, because the node's
+/// daemon is unreachable. If the service scales up again, the task gets no replacement until the
+/// node reports that it has ended.
 pub(crate) fn node_of_unstopped_writer<'a>(store: &'a Store, task: &Task) -> Option<&'a Node> {
     let node =
         node_of(store, task).filter(|node| node.is_daemon_silent() && !node.is_presumed_dead());

@@ -1,4 +1,4 @@
-//! Two tasks of one slot or node never run at once, unless the service asks for that.
+//! Checks that a task and its successor never run at the same time, unless the service allows it.
 
 use mesh_types::{
     ServiceId,
@@ -16,7 +16,8 @@ use crate::{
 
 const HOUR_MS: u64 = 3_600_000;
 
-/// Three nodes that understand mounts, and a running service.
+/// Starts a service in a cluster of three nodes. They run the current release, so they support
+/// mounts.
 fn running(spec: ServiceSpec) -> (Bench, ServiceId) {
     let mut bench = Bench::with_current_nodes(3);
     let id = bench.create_service(1, spec);
@@ -32,7 +33,8 @@ fn database(replicas: u64) -> ServiceSpec {
     spec
 }
 
-/// Lets time pass while tasks start as they are told, but none finishes stopping.
+/// Advances time by `ms`. Nodes start the tasks that they are told to start, but no task finishes
+/// stopping.
 fn stop_slowly(bench: &mut Bench, ms: u64) {
     for step_ms in [0, 0, ms, 0, 0] {
         bench.now_ms += step_ms;

@@ -49,7 +49,7 @@ fn tasks_spread_and_scaling_keeps_them_spread() {
     bench.update_service(web, |spec| spec.mode = replicas(3)).unwrap();
     bench.run();
     assert!(spread(&bench, web).values().all(|count| *count == 1));
-    // Slots that were scaled away keep no history.
+    // The tasks that the scale-down removed must be deleted, not kept as task history.
     assert_eq!(bench.store.tasks.len(), 3);
 }
 
@@ -371,7 +371,7 @@ fn a_huge_service_is_created_in_several_transactions() {
     assert!(bench.live(huge).iter().all(|task| task.node.is_some()));
 }
 
-/// All tasks of a service that should run, with their nodes.
+/// The service's tasks that have not ended and have not been asked to stop.
 fn wanted(bench: &Bench, id: ServiceId) -> Vec<&Task> {
     let live = bench.live(id).into_iter();
     live.filter(|task| task.desired <= TaskState::Running).collect()
@@ -396,8 +396,9 @@ fn a_draining_task_stops_once_all_nodes_have_acknowledged() {
     bench.memory.acked.insert(node_id(1), at);
     bench.settle();
     assert_eq!(assigned_state(&bench), TaskState::Running, "one of two nodes knows");
-    // Node 2 stops sending heartbeats. A new leader must still wait for its acknowledgement, but an
-    // established leader must not.
+    // Node 2 stops sending heartbeats. A newly elected leader (`listening`) cannot tell that yet,
+    // so it must wait for the node's acknowledgement. An established leader must stop the task
+    // without it.
     bench.memory.silent.insert(node_id(2));
     bench.memory.listening = true;
     bench.settle();

@@ -1,10 +1,12 @@
-//! Rolling updates: running tasks that are out of date are replaced at the pace of the policy.
+//! Rolling updates: replaces out-of-date tasks at the pace that the service's update policy sets.
 //!
-//! A place (slot or node) counts against the policy's parallelism from the moment its replacement
-//! begins until its new task serves and the policy's delay has passed. Other tasks of the service
-//! that are starting or stopping count too, so that an update never worsens an existing outage. A
-//! place whose new task failed counts only during the delay, and the failure action decides whether
-//! the update continues. A task that misses the progress deadline has also failed.
+//! The policy's parallelism limits how many places (slots, or nodes for a global service) are busy
+//! at once. A place becomes busy when its replacement begins. It stays busy until its new task
+//! serves and the policy's delay has passed. Other tasks of the service that are starting or
+//! stopping count too, so that an update never worsens an existing outage.
+//!
+//! If a new task fails or misses the progress deadline, its place is busy only during the delay.
+//! The policy's failure action decides whether the update continues.
 
 use std::collections::BTreeSet;
 
@@ -23,7 +25,8 @@ use crate::{
     model::{Place, Service, Task, UpdateFailure, UpdateState},
 };
 
-/// The slots or nodes of a service that an update has yet to change or wait for.
+/// The slots (or nodes, for a global service) in which a rolling update still has to replace a task
+/// or wait for one.
 #[derive(Debug, Default)]
 pub(super) struct PlaceStates {
     moving: BTreeSet<Place>,
@@ -37,8 +40,8 @@ impl PlaceStates {
         self.moving.insert(place);
     }
 
-    /// Records that this slot or node cannot be changed yet. It does not count against the update's
-    /// parallelism, but keeps the update from completing.
+    /// Records that the task of this slot or node cannot be replaced yet. It does not count against
+    /// the update's parallelism, but keeps the update from completing.
     pub(super) fn mark_deferred(&mut self, place: Place) {
         self.deferred.insert(place);
     }
@@ -67,8 +70,8 @@ pub(super) fn plan(
 ) {
     let Some((state, policy)) = service.active_rollout() else { return };
     for (place, tasks) in places {
-        // An update waits for a task that has no address yet only if a progress deadline limits the
-        // wait.
+        // A task in state `New` has no address yet, and may never get one. So the update waits for
+        // it only if a progress deadline limits the wait.
         let unallocated = occupant(tasks).filter(|task| task.status.state == TaskState::New);
         let awaited = unallocated.is_some_and(|task| service.deadline_ms(task).is_some());
         if awaited || restart::stopping(round, tasks) {

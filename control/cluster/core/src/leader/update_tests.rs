@@ -1,4 +1,5 @@
-//! The progress deadline, and the failed tasks that are kept for a delayed or paused update.
+//! Tests the progress deadline of updates, and that a failed task stays in the store while it
+//! delays or pauses an update.
 
 use std::time::Duration;
 
@@ -12,7 +13,7 @@ use crate::{
     model::UpdateStatus,
 };
 
-/// An update whose tasks fit on no node, with a deadline of a minute.
+/// Starts an update whose tasks fit on no node. Its progress deadline is one minute.
 fn stuck(on_failure: FailureAction, order: UpdateOrder) -> (Bench, ServiceId) {
     let mut bench = Bench::with_nodes(1);
     let web = bench.create_service(1, service("web", 2, &[]));

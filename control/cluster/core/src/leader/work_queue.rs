@@ -1,11 +1,13 @@
 //! Chooses the services that each call of `decide` examines, so that unchanged services cost
 //! nothing.
 //!
-//! A service leaves the queue once `decide` proposes no change for it and it waits for no
-//! acknowledgement, capacity or lease. It is queued again when the service or one of its tasks
-//! changes, or when its wake-up time arrives. All services are queued when a node or a cluster-wide
-//! setting changes, or when the leader resumes waiting for the acknowledgements of a node that was
-//! silent.
+//! A service leaves the queue once `decide` proposes no change for it, unless it is waiting for an
+//! acknowledgement, for capacity or for a lease. It is queued again when the service or one of its
+//! tasks changes, or when its wake-up time arrives.
+//!
+//! All services are queued when a node or a cluster-wide setting changes. That also happens when a
+//! lagging node resumes its heartbeats, because the leader must then wait for its acknowledgements
+//! again.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -28,12 +30,14 @@ pub(super) struct WorkQueue {
     /// The wake-up times of services, in ms since the epoch.
     wakes: BTreeMap<ServiceId, u64>,
     by_time: BTreeSet<(u64, ServiceId)>,
-    /// The earliest time at which a node's reconnect timeout expires. That affects all services.
+    /// The next time at which the leader gives up on a disconnected daemon, and moves its unstarted
+    /// tasks to other nodes. All services are examined then.
     reconnect_wake_ms: Option<u64>,
     pub(super) loads: NodeLoads,
 }
 
-/// The settings that affect all services, apart from the nodes.
+/// The cluster-wide settings that affect every service. If one changes, all services are examined
+/// again.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 struct SharedSettings {
     level: Level,
@@ -69,7 +73,8 @@ impl WorkQueue {
             .and_then(|(revision, _)| store.changes(revision))
             .filter(|changes| !matches!(changes.first(), Some(ObjectId::Node(_))));
         let Some(changes) = changes else {
-            // The reset also drops the state of removed services.
+            // Any service may be affected, so reset the queue and examine them all. This also drops
+            // the state of removed services.
             *self = Self {
                 seen: self.seen,
                 acked,
@@ -105,7 +110,7 @@ impl WorkQueue {
         due
     }
 
-    /// Records the result of examining these services.
+    /// Records when each of the `examined` services must be examined again.
     pub(super) fn settle(
         &mut self,
         examined: impl Iterator<Item = ServiceId>,

@@ -10,23 +10,23 @@ use mesh_types::{
 };
 use serde::{Deserialize, Serialize};
 
-/// A namespace for which its node has requested leases. Only that node creates, changes and removes
-/// the attachment. The leader's loops ignore it.
+/// A container's network namespace that joins the cluster's networks without being a task. Only its
+/// node creates, changes and removes the attachment. The leader's loops ignore it.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Attachment {
     /// Records, the data plane and the resolver treat an attachment as a task with this id.
     pub id: TaskId,
     pub node: NodeId,
-    /// The request, with all addresses filled in.
+    /// What the node requested, with the leased addresses filled in.
     pub spec: AttachmentSpec,
     /// One lease for each of `spec.interfaces`, in the same order, followed by the lease of the
     /// gateway interface `gw0`.
     pub leases: Vec<EndpointLease>,
-    /// The service that an interface is a backend of, by interface name.
+    /// Maps an interface's name to the service whose traffic it receives as a backend.
     pub services: BTreeMap<String, ServiceId>,
 }
 
-/// A node's complete request for one namespace.
+/// All the networking that a node requests for one container's network namespace.
 #[derive(Debug, Clone, PartialEq, Eq, Default, Serialize, Deserialize)]
 pub struct AttachmentSpec {
     /// The container's id in its runtime.
@@ -61,7 +61,7 @@ pub struct Interface {
     pub service: Option<String>,
     /// Ports of the node that are forwarded to the namespace.
     pub ports: Vec<PortSpec>,
-    /// The node's addresses and links on which `ports` are published.
+    /// The host addresses and interfaces on which `ports` are published.
     #[serde(default, skip_serializing_if = "Bindings::is_empty")]
     pub bindings: Bindings,
     /// The interface is not set up yet, so its service sends it no traffic.
@@ -85,7 +85,7 @@ impl Attachment {
 }
 
 impl AttachmentSpec {
-    /// The bindings of all interfaces.
+    /// The host addresses and interfaces to which any of the attachment's ports are restricted.
     #[must_use]
     pub fn bindings(&self) -> Bindings {
         Bindings(self.interfaces.iter().flat_map(|it| it.bindings.0.iter().cloned()).collect())

@@ -9,11 +9,11 @@ use serde::{Deserialize, Serialize};
 #[derive(Debug, Clone, PartialEq, Eq, Default, Serialize, Deserialize)]
 pub struct Autoscaling {
     pub last: Option<Scaled>,
-    /// A node whose measurements have been missing for a while.
+    /// A node that has stopped sending the load measurements of the service's tasks.
     pub unmeasured: Option<NodeId>,
 }
 
-/// A change of the number of replicas that the leader has decided.
+/// A decision of the autoscaler to change the number of replicas.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Scaled {
     pub from: u64,
@@ -21,12 +21,13 @@ pub struct Scaled {
     pub reason: String,
     /// The time in ms since the epoch.
     pub at_ms: u64,
-    /// The run of the service's versions that differ only by autoscaling, ending with the version
-    /// that this change wrote. A user's update may be based on any of them.
+    /// The consecutive versions of the service between which only the autoscaler made changes. This
+    /// change wrote the last of them. A user's update is accepted if it is based on any of these
+    /// versions.
     pub versions: RangeInclusive<Revision>,
 }
 
-/// A conclusion that the leader draws from its measurements.
+/// A change that the autoscaler makes to a stored service.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub enum ScalingStep {
     /// Sets the number of replicas.

@@ -2,9 +2,11 @@
 //!
 //! These addresses never leave their node, so nodes need not agree on the range. A node takes the
 //! cluster's range when it joins, keeps it, and reports it in its description. The leader leases
-//! from the range that the node reports. A node of an earlier release reports none and knows only
-//! [`NODE_LOCAL_RANGE`], so it gets addresses from there. It therefore works in any cluster, before
-//! and after its upgrade.
+//! from the range that the node reports.
+//!
+//! A node of an earlier release reports no range, and gets addresses from [`NODE_LOCAL_RANGE`], the
+//! only range that it knows. Such a node therefore works in any cluster, before and after its
+//! upgrade.
 
 use std::{
     collections::BTreeSet,
@@ -45,7 +47,8 @@ impl GatewayRange {
         }
     }
 
-    /// Chooses the range of a new cluster whose operator gave none.
+    /// Chooses the gateway range of a new cluster if the operator did not specify one. `first`
+    /// describes the cluster's first node.
     #[must_use]
     pub fn choose(spec: &ClusterSpec, first: &NodeDescription) -> Self {
         let usable = || Self::CANDIDATES.into_iter().filter(|it| it.check(spec, first).is_ok());
@@ -100,7 +103,8 @@ impl GatewayRange {
         subnets::address(address.ip(), subnets::bits(address.network()).saturating_add(1))
     }
 
-    /// Whether this is the range of releases 1 and 2, which is never written to the store.
+    /// Whether this is the fixed range that releases 1 and 2 use. That range is the default, and is
+    /// never written to the store.
     #[must_use]
     pub fn is_original(&self) -> bool {
         *self == Self::default()

@@ -1,4 +1,4 @@
-//! Grants: the exceptions that an admin makes for a deployer.
+//! Grants: permissions beyond the deployer role, which an admin gives to individual users.
 
 use std::{fmt, str::FromStr};
 
@@ -9,10 +9,11 @@ use crate::command::Rejection;
 
 /// The maximum length of a grant's value, in bytes.
 const VALUE_MAX: usize = 512;
-/// The value that stands for all values.
+/// The wildcard that matches any value, as in `network=*`.
 const ANY: &str = "*";
 
-/// One exception, written as `KIND` or `KIND=VALUE`: `host-network`, `network=proxy`.
+/// One extra permission of a deployer. It is written as `KIND` or `KIND=VALUE`, such as
+/// `host-network` or `network=proxy`.
 #[derive(Debug, Clone, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
 pub struct Grant {
     pub kind: GrantKind,
@@ -38,12 +39,13 @@ pub enum GrantKind {
     HostNetwork,
     /// Running a program directly on the node instead of in a container.
     HostPrograms,
-    /// An image that nodes may have pulled for another stack, and that could be private to that
-    /// stack.
+    /// An image that is named by its id, or that the deployer cannot pull. It could be a private
+    /// image that nodes pulled for another stack.
     Image,
-    /// A label that changes mesh's behaviour, or by which a network policy rule allows traffic.
+    /// A label that changes mesh's behaviour, or that a network policy rule matches to allow
+    /// traffic.
     Label,
-    /// A log driver that connects from the node.
+    /// A log driver that opens network connections from the node itself, outside the container.
     LogDriver,
     /// An object name or DNS name that does not belong to the deployer's stack.
     Name,
@@ -51,7 +53,7 @@ pub enum GrantKind {
     Network,
     /// A network's subnets and driver options.
     NetworkOptions,
-    /// A published port that the nodes may need themselves.
+    /// A published port at which a service could impersonate a node's own SSH, DNS or API server.
     Port,
     /// A privileged container, or less confinement than the default.
     Privileged,
@@ -91,7 +93,8 @@ impl GrantKind {
         Self::VolumeOptions,
     ];
 
-    /// The name that users write, and the placeholder of the value if the kind takes one.
+    /// The kind's name and, if it takes a value, the value's placeholder: `("bind", Some("PATH"))`
+    /// for `bind=PATH`.
     #[must_use]
     pub fn syntax(self) -> (&'static str, Option<&'static str>) {
         match self {
@@ -130,8 +133,8 @@ impl GrantKind {
 }
 
 impl Grant {
-    /// Whether this grant allows `needed`. A path does not include the paths below it, because a
-    /// task could replace one of those with a link to `/`.
+    /// Whether this grant allows `needed`. A grant for a path does not cover the paths below it,
+    /// because a task could replace one of those with a symlink to `/`.
     #[must_use]
     pub fn covers(&self, needed: &Self) -> bool {
         let is_wider = (self.kind, needed.kind) == (GrantKind::Bind, GrantKind::BindReadOnly);

@@ -41,9 +41,11 @@ impl JobRun {
         Self { iteration: self.iteration + 1, started_ms: now_ms, waits: false, since_ms: now_ms }
     }
 
-    /// The job's run after an update of its service. Without a schedule, or with `--force`, a new
-    /// run starts at once. Otherwise the job keeps its run, or, if that run is `outdated`, gets a
-    /// new run that waits for the schedule.
+    /// The job's run after an update of its service.
+    ///
+    /// A new run starts at once if the job has no schedule or the update uses `--force`. Otherwise,
+    /// if the current run is `outdated`, a new run replaces it and waits for the schedule. In all
+    /// other cases the job keeps its run.
     pub(crate) fn after_update(
         self,
         (old, new): (&ServiceSpec, &ServiceSpec),
@@ -79,9 +81,9 @@ impl Service {
         task.status.state == TaskState::Complete && !self.outdates(task)
     }
 
-    /// The spec for the service's new tasks. A job's task must not run again after it succeeded.
-    /// That is encoded in the restart policy, because a node that reaches no manager follows only
-    /// the policy.
+    /// The spec for the service's new tasks. A job's task must not run again after it has
+    /// succeeded, so the restart condition `Any` becomes `OnFailure`. A node that cannot reach a
+    /// manager restarts tasks by their restart policy alone.
     pub(crate) fn task_spec(&self) -> TaskSpec {
         let mut spec = self.spec.task.clone();
         if self.job.is_some() && spec.restart.condition == RestartCondition::Any {

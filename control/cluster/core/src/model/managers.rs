@@ -13,7 +13,7 @@ impl std::fmt::Debug for UnlockKey {
     }
 }
 
-/// A recovery: see [`crate::store::Store::recover`].
+/// A recovery from a lost quorum or from a backup: see [`crate::store::Store::recover`].
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Recovered {
     /// The first revision after the recovery. A node at a lower revision does not know of the
@@ -23,7 +23,7 @@ pub struct Recovered {
     pub at_ms: u64,
 }
 
-/// A CFSSL server.
+/// A CFSSL server that signs the nodes' certificates in place of the managers.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct ExternalCa {
     /// Where signing requests go.
@@ -33,8 +33,8 @@ pub struct ExternalCa {
     pub root: String,
 }
 
-/// Settings of Swarm that have no effect in mesh. They are stored and shown,
-/// so that a tool which compares them with what it set finds no difference. `None`: never set.
+/// Swarm settings that have no effect in mesh. They are stored and shown, so that a configuration
+/// tool reads back the values that it set. A field is `None` if it was never set.
 #[derive(Debug, Clone, PartialEq, Eq, Default, Serialize, Deserialize)]
 #[serde(default)]
 pub struct InertSettings {

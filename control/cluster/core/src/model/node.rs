@@ -37,8 +37,9 @@ pub struct Node {
 }
 
 impl Node {
-    /// The node's raft voter number. Each promotion to manager assigns a new number, because the
-    /// node replays the log from the start and must not find itself in an old set of voters.
+    /// The node's raft voter number. Each promotion to manager assigns a new number. The promoted
+    /// node replays the log from the start, and would otherwise find itself among the voters in old
+    /// membership entries.
     #[must_use]
     pub fn voter(&self) -> NodeNumber {
         self.voter.unwrap_or(self.number)
@@ -50,7 +51,8 @@ impl Node {
         self.description.is_outbound_only()
     }
 
-    /// Whether the node is unreachable or has left. Its reports are then not waited for.
+    /// Whether the node is unreachable or has left. The leader does not wait for reports from such
+    /// a node.
     #[must_use]
     pub fn is_down(&self) -> bool {
         matches!(self.status.state, NodeState::Down | NodeState::Disconnected)
@@ -102,7 +104,7 @@ pub enum Role {
 }
 
 impl Role {
-    /// The name that users write.
+    /// The role's name in the API and the CLI.
     #[must_use]
     pub fn name(self) -> &'static str {
         match self {
@@ -126,7 +128,7 @@ pub enum Availability {
 }
 
 impl Availability {
-    /// The name that users write.
+    /// The availability's name in the API and the CLI.
     #[must_use]
     pub fn name(self) -> &'static str {
         match self {
@@ -137,8 +139,8 @@ impl Availability {
     }
 }
 
-/// A node's description of itself. Managers of every version must be able to read it, so a field
-/// that may gain more values is a string.
+/// A node's description of itself. Managers of every release must be able to read it, so a field
+/// that may gain more values is a string rather than an enum.
 #[derive(Debug, Clone, PartialEq, Eq, Default, Serialize, Deserialize)]
 pub struct NodeDescription {
     /// Host name.
@@ -153,22 +155,22 @@ pub struct NodeDescription {
     pub nano_cpus: u64,
     /// Memory in bytes.
     pub memory_bytes: u64,
-    /// The host's networks and main-table routes that do not belong to mesh. Leased subnets avoid
-    /// them.
+    /// The host's networks and main-table routes that do not belong to mesh. Automatically chosen
+    /// subnets avoid them.
     pub host_routes: BTreeSet<IpNetwork>,
     /// The host's individual addresses and next hops, and its routes outside the main table. They
     /// are not in `host_routes`, because managers below feature level 3 would reject every subnet
     /// that overlaps them.
     #[serde(default, skip_serializing_if = "BTreeSet::is_empty")]
     pub extra_routes: BTreeSet<IpNetwork>,
-    /// The host's DNS servers: the first [`NodeDescription::DNS_SERVERS_MAX`]. Leased subnets avoid
-    /// them too.
+    /// The host's DNS servers, at most [`NodeDescription::DNS_SERVERS_MAX`]. Automatically chosen
+    /// subnets avoid these addresses.
     #[serde(default, skip_serializing_if = "BTreeSet::is_empty")]
     pub dns_servers: BTreeSet<IpAddr>,
     /// The address range for the gateway interfaces (`gw0`) of this node's tasks.
     #[serde(default, skip_serializing_if = "GatewayRange::is_original")]
     pub gateway_range: GatewayRange,
-    /// The cluster keys that the node holds.
+    /// Which root certificates and gossip keys the node has.
     #[serde(default)]
     pub keys: NodeKeys,
     /// The UDP port on which the node receives packets of encrypted networks.
@@ -190,8 +192,8 @@ pub struct NodeDescription {
     pub held_ports: BTreeMap<String, String>,
     #[serde(default)]
     pub generic: Generic,
-    /// Why the node cannot encrypt packets, if it cannot. Its peers see only that it does not
-    /// answer.
+    /// Why the node cannot encrypt packets, if it cannot. The node must report this itself, because
+    /// its peers see only unanswered probes.
     #[serde(default)]
     pub unsealed: Option<String>,
     /// Problems on the machine that the operator should check, each as one sentence with its
@@ -202,7 +204,7 @@ pub struct NodeDescription {
     /// The name of IPVS's network namespace, while IPVS balances the node's published ports.
     #[serde(default)]
     pub ipvs_netns: Option<String>,
-    /// The node's other current warnings, at most [`NodeWarning::MAX`].
+    /// The node's current warnings that have no field of their own, at most [`NodeWarning::MAX`].
     #[serde(default)]
     pub warnings: Vec<NodeWarning>,
     /// The node's private addresses, if it is behind NAT.
@@ -215,7 +217,7 @@ pub struct NodeDescription {
     /// node's first session replaces the description, which clears it.
     #[serde(default, skip_serializing_if = "std::ops::Not::not")]
     pub joining: bool,
-    /// An address of another node that this node's machine has too.
+    /// An address that is configured on this node's machine, but belongs to another node.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub conflict: Option<IpAddr>,
     /// Set by the node's manager while two machines report as this node: see [`crate::clones`].
@@ -243,9 +245,9 @@ impl NodeDescription {
     /// quote shell commands.
     pub const ADVICE_LENGTH_MAX: usize = 1024;
 
-    /// A pseudo-runtime that a node reports, instead of its real runtimes, while its machine shuts
-    /// down. No task requests it, so the managers move all tasks away as in a drain. Unlike a new
-    /// field, this also works with managers of level 2.
+    /// A fake runtime that a node reports, instead of its real runtimes, while its machine shuts
+    /// down. No task can run on it, so the managers move all tasks away as in a drain. A new field
+    /// would not do, because managers of feature level 2 would drop it.
     const SHUTTING_DOWN: &str = "none: shutting down";
 
     /// See [`Node::is_outbound_only`].
@@ -254,9 +256,10 @@ impl NodeDescription {
         self.nat.is_some_and(|nat| nat.outbound_only)
     }
 
-    /// Copies from `stored` whether the node is behind NAT and whether it is outbound-only, as
-    /// verified when it joined. A node may change its private addresses. But it must not later
-    /// claim to accept connections at a public address that it shares with other machines.
+    /// Keeps two facts from the `stored` description: whether the node is behind NAT, and whether
+    /// it is outbound-only. Both were verified when the node joined. A node may change its private
+    /// addresses, but it must not later claim to accept connections at a public address that it
+    /// shares with other machines.
     pub fn preserve_reachability(&mut self, stored: &Self) {
         let private =
             |old: Nat| Nat { outbound_only: old.outbound_only, ..self.nat.unwrap_or(old) };
@@ -459,14 +462,14 @@ pub enum NodeState {
     /// The node left, or has been unreachable for so long that its tasks are replaced. While
     /// `Store::level` is below 2, this is also stored in place of `Disconnected`.
     Down,
-    /// The node has a session.
+    /// The node's daemon is connected to a manager.
     Ready,
     /// The node is unreachable. Its tasks stay where they are, for now.
     Disconnected,
 }
 
 impl NodeState {
-    /// The name that users write.
+    /// The state's name in the API and the CLI.
     #[must_use]
     pub fn name(self) -> &'static str {
         match self {

@@ -1,4 +1,5 @@
-//! The progress of spreading a service's tasks over the nodes again.
+//! The stored state of rebalancing, which moves a service's tasks to spread them evenly over the
+//! nodes.
 
 use std::collections::BTreeMap;
 

@@ -1,4 +1,5 @@
-//! What network policy needs of a service after its removal.
+//! The data that is kept about a removed service, so that network policy still applies to its
+//! remaining tasks.
 
 use mesh_types::{ServiceId, spec::Labels};
 use serde::{Deserialize, Serialize};
@@ -9,7 +10,7 @@ use serde::{Deserialize, Serialize};
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct RemovedService {
     pub id: ServiceId,
-    /// A new service may have the same name.
+    /// The service's name. A service that was created since may have the same name.
     pub name: String,
     pub stack: Option<String>,
     pub labels: Labels,

@@ -5,8 +5,8 @@ use serde::{Deserialize, Serialize};
 /// A root certificate that a rotation has replaced. No node trusts it, but it is the only root that
 /// a user's Docker client knows until the user renews their credentials.
 ///
-/// Its key is kept because a chain may have only one intermediate certificate. After a further
-/// rotation, this root must therefore cross-sign the newest root directly.
+/// Its key is kept so that it can cross-sign each later root directly. Going through the roots in
+/// between is not possible, because a chain may have only one intermediate certificate.
 #[derive(Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct RetiredRoot {
     /// The certificate, PEM.

@@ -35,7 +35,8 @@ pub struct SecretSpec {
     /// The program on the leader that supplies a secret's value. If it is set, `data` is empty.
     #[serde(default)]
     pub driver: Option<String>,
-    /// `Templating.Options`. They have no effect, as in Swarm, and are stored to be shown.
+    /// Docker's `Templating.Options`. As in Swarm, they have no effect, and are only stored and
+    /// shown.
     #[serde(default, skip_serializing_if = "Labels::is_empty")]
     pub template_options: Labels,
 }

@@ -19,14 +19,15 @@ impl Service {
         awaited.then(|| since_ms.saturating_add(limit_ms))
     }
 
-    /// Whether an update in progress measures its delay from this task's failure.
+    /// Whether this task failed during the current update, and the update's delay is therefore
+    /// timed from this task.
     pub(crate) fn paced_by(&self, task: &Task) -> bool {
         self.active_rollout().is_some_and(|(_, policy)| !policy.delay.is_zero())
             && task.desired != TaskState::Remove
             && self.update_failures.iter().any(|failure| failure.task == task.id)
     }
 
-    /// The failure that paused the service's update or rollback, if it is this task's failure.
+    /// This task's failure, if that is what paused the service's update or rollback.
     #[must_use]
     pub fn paused_by(&self, task: &Task) -> Option<&UpdateFailure> {
         let state = self.update.as_ref()?.state;

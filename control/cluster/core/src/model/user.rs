@@ -22,7 +22,8 @@ pub struct User {
     pub rights: Rights,
     /// The certificates that identify the user, oldest first.
     pub certificates: Vec<UserCertificate>,
-    /// The stacks that the user was the first to deploy, each with the volumes that it created.
+    /// The stacks that the user owns by having deployed them first. Each maps to the volumes that
+    /// were created for it.
     pub owns: BTreeMap<String, BTreeSet<String>>,
 }
 
@@ -44,7 +45,8 @@ impl User {
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Rights {
     pub role: UserRole,
-    /// The stacks that the deployer is limited to. If empty, it owns the stacks that it creates.
+    /// The stacks that the deployer is limited to. If the set is empty, the deployer may create new
+    /// stacks, and then owns them.
     pub stacks: BTreeSet<String>,
     /// What the deployer's stacks may use beyond the role's allow-list.
     pub grants: BTreeSet<Grant>,
@@ -64,13 +66,13 @@ impl From<UserRole> for Rights {
     }
 }
 
-/// A user's role. Each role includes the roles before it.
+/// A user's role. Each role has all the rights of the roles that are declared before it.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
 #[serde(rename_all = "lowercase")]
 pub enum UserRole {
     /// Reads the cluster's state, without the values that may be confidential.
     Viewer,
-    /// Also manages its own stacks.
+    /// Has a viewer's rights, and manages its own stacks.
     Deployer,
     /// May do everything.
     Admin,
@@ -79,7 +81,7 @@ pub enum UserRole {
 impl UserRole {
     pub const ALL: [Self; 3] = [Self::Viewer, Self::Deployer, Self::Admin];
 
-    /// The name that users write.
+    /// The role's name in the API and the CLI.
     #[must_use]
     pub fn name(self) -> &'static str {
         match self {

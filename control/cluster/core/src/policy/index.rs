@@ -42,7 +42,7 @@ impl<K: Ord + Clone> Relation<K> {
         self.objects.get(key).into_iter().flatten().copied()
     }
 
-    /// The identities of the workloads that have a key.
+    /// The policy identities of the workloads that are related to `key`.
     pub(super) fn identities(&self, key: &K) -> BTreeSet<Identity> {
         self.objects_with(key).filter_map(identity_of).collect()
     }
@@ -56,8 +56,8 @@ pub(crate) struct PolicyIndex {
     selected_by: Relation<Selector>,
     /// The selectors that each workload's rules have looked up.
     selects: Relation<Selector>,
-    /// For each service, task and attachment on a network with `mesh.policy=deny`, the workloads
-    /// whose connections are denied by default as a result.
+    /// Maps each service, task and attachment on a `mesh.policy=deny` network to the workloads that
+    /// it belongs to. Their connections are denied by default.
     closes: Relation<ObjectId>,
     /// The workloads that were on a network with `mesh.policy=deny` when their records were last
     /// derived.
@@ -99,9 +99,9 @@ impl PolicyIndex {
             }
         }
         affected.extend(selectors.iter().flat_map(|selector| self.selects.objects_with(selector)));
-        // A workload is denied by default while its service or any of its tasks or attachments is
-        // on a `mesh.policy=deny` network. So its record changes only when the first joins or the
-        // last leaves.
+        // A workload's connections are denied by default while any of its members (the service, a
+        // task or an attachment) is on a `mesh.policy=deny` network. So its record changes only
+        // when the first member joins such a network, or the last member leaves.
         for workload in members {
             let has_changed = match self.closes.objects.contains_key(&workload) {
                 true => self.closed.insert(workload),

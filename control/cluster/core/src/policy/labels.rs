@@ -9,10 +9,11 @@ use mesh_types::{
 
 /// The policy labels of a service.
 pub(crate) const LABELS: [&str; 3] = [ALLOW_FROM, ALLOW_TO, POLICY];
-/// The maximum number of labels of one object that get a warning.
+/// The maximum number of label warnings for one service or network.
 const WARNINGS_MAX: usize = 8;
 
-/// Warnings about misspelt policy labels, and about policy labels among the container's labels.
+/// Warns about network policy labels that are misspelt, or that are set on the container instead of
+/// the service.
 #[must_use]
 pub fn label_warnings(spec: &ServiceSpec) -> Vec<String> {
     let unknown = spec.labels.keys().filter(|key| !LABELS.contains(&key.as_str()));
@@ -39,7 +40,7 @@ pub fn label_warnings(spec: &ServiceSpec) -> Vec<String> {
     misspelt.chain(misplaced).take(WARNINGS_MAX).collect()
 }
 
-/// Warnings about a network's labels that are misspelt, or that only services take.
+/// Warns about policy labels on a network that are misspelt, or that work only on services.
 pub(crate) fn network_label_warnings(labels: &Labels) -> Vec<String> {
     let ineffective = labels.keys().filter(|key| *key != POLICY && guess_intent(key).is_some());
     let warning = |key: &String| {
@@ -64,8 +65,8 @@ fn guess_intent(key: &str) -> Option<Intent> {
         text.chars().filter(char::is_ascii_alphanumeric).map(|it| it.to_ascii_lowercase()).collect()
     };
     let key = normalize(key);
-    // Other tools have labels such as `test.policy`, so fewer typos are tolerated without the
-    // prefix `mesh`.
+    // Tolerate fewer typos if the key does not start with `mesh`. Otherwise another tool's label,
+    // such as `test.policy`, would pass for a misspelt `mesh.policy`.
     let typos = if key.starts_with("mesh") { 2 } else { 1 };
     let is_meant = |label: &&str| {
         let correct = normalize(label);

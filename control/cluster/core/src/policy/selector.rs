@@ -1,5 +1,6 @@
-//! The keys by which rules find workloads. A workload lists every key that matches it, so a rule is
-//! resolved by a look-up and not by a scan.
+//! The keys by which network policy rules select services and containers. Each service or container
+//! is indexed under every key that matches it, so a rule is resolved by a look-up instead of a
+//! scan.
 
 use std::collections::BTreeSet;
 

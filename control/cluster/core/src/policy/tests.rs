@@ -1,4 +1,4 @@
-//! Policy labels from their validation to the records that a node receives.
+//! Tests network policy labels, from their validation to the records that a node receives.
 
 use mesh_types::{
     Revision, TaskId,
@@ -245,7 +245,8 @@ fn a_downgraded_node_is_sent_no_policy_and_prevents_a_rollback_to_rules() {
     assert!(bench.warnings().contains("too old for a cluster with network policy (db)"));
     let mentions = |encoded: Vec<u8>| encoded.windows(4).any(|bytes| bytes == b"olic");
     let mut from = Revision::MIN;
-    // The first delta has the record, and the second its tombstone.
+    // The first delta contains the policy record, and the second contains its tombstone. A node of
+    // feature level 2 must receive neither.
     for _ in 0..2 {
         log.update(&bench.store);
         let delta: Delta = log.delta(from, &scopes, &scopes);

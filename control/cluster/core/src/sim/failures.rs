@@ -1,5 +1,6 @@
-//! Checks that each slot or node gets new tasks at a bounded rate, whatever fails, across changes
-//! of leader and with any history limit.
+//! Checks that failing tasks are replaced at a bounded rate in each slot (or node, for a global
+//! service). The bound must hold for any kind of failure, across changes of leader, and with any
+//! task history limit.
 
 use std::{collections::BTreeMap, time::Duration};
 
@@ -14,15 +15,16 @@ use crate::{
     model::{Availability, ClusterSpec, NodeState, Task},
 };
 
-/// For tasks that fail before they run: the seconds to simulate, and the most tasks that a slot or
-/// node may get in that time. The delays are 1, 2, 4 … 256 s and then 5 minutes, and one more task
+/// The limit for tasks that fail before they run: in 3600 simulated seconds, a slot or node may get
+/// at most 21 tasks. The restart delays are 1, 2, 4 … 256 s and then 5 minutes, and one more task
 /// is waiting at the end.
 const NEVER_RUN: (u64, usize) = (3600, 21);
-/// For programs that exit at once and have no restart delay: the seconds to simulate, and the most
-/// tasks that a slot or node may get in that time. That is one task a second, and one more that is
-/// waiting.
+/// The limit for tasks that exit at once and have no restart delay: in 200 simulated seconds, a
+/// slot or node may get at most 201 tasks. That is one task a second, and one more that is waiting
+/// at the end.
 const ENDED: (u64, usize) = (200, 201);
-/// How many tasks a change of the service or of a node may add, because it resets the backoff.
+/// How many extra tasks are allowed for each change to the service or a node. Such a change resets
+/// the restart backoff.
 const EACH_CHANGE: usize = 10;
 
 struct Sim {
@@ -50,8 +52,8 @@ impl Sim {
         Self { bench, rng, web, created: BTreeMap::new() }
     }
 
-    /// Lets the leader settle, and then advances time: to the next wake-up if `idle`, otherwise
-    /// briefly.
+    /// Runs the leader until it proposes nothing more. Then advances time to the leader's next
+    /// wake-up if `idle` is set, and otherwise by up to 100 ms.
     fn lead(&mut self, idle: bool) {
         let wake_ms = self.bench.settle();
         for task in self.bench.store.tasks.values() {
@@ -123,7 +125,7 @@ fn whatever_fails_each_place_has_a_bounded_number_of_tasks() {
     for seed in seeds(SEEDS / 5) {
         let _replay = Replay(seed);
         let mut sim = Sim::new(SeededRng::new(seed));
-        // All tasks fail before they run, or all exit after starting, or both happen.
+        // The percentage of tasks that start and then exit. The others fail before they run.
         let runs = sim.rng.pick(&[0, 50, 100]).unwrap();
         let (seconds, base_limit) = if runs == 0 { NEVER_RUN } else { ENDED };
         let end_ms = sim.bench.now_ms + seconds * 1000;

@@ -19,8 +19,8 @@ use crate::{
     store::Store,
 };
 
-/// An entry as release 1 reads it, without the unknown fields. `None` if it has an unknown command
-/// or value.
+/// Simulates how release 1 reads a log entry: it drops the fields that it does not know. Returns
+/// `None` if the entry has a command or enum value that release 1 cannot decode.
 fn as_first_release(mut command: Command) -> Option<Command> {
     let drop_new = |description: &mut NodeDescription| {
         description.level = Level::default();
@@ -208,8 +208,8 @@ impl Sim {
         }
     }
 
-    /// Upgrades all managers. The cluster must reach this version's level and store the full
-    /// descriptions.
+    /// Upgrades all managers. The cluster must then reach `Level::OWN`, and store the nodes'
+    /// descriptions with all their fields.
     fn finish(&mut self) {
         let all: Vec<u8> = self.managers.keys().copied().collect();
         self.lead(1);

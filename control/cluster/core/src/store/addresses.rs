@@ -1,4 +1,5 @@
-//! The rules for nodes' addresses: who may have which, and when a node may be behind NAT.
+//! Checks nodes' addresses for conflicts, and decides whether the cluster can admit a node behind
+//! NAT.
 
 use std::net::{IpAddr, SocketAddr};
 
@@ -13,14 +14,16 @@ use crate::{
 
 impl Node {
     /// The addresses that belong to this node alone. An outbound-only node has none: it shares its
-    /// router's address with others, and no packet is attributed to it by that address.
+    /// NAT router's address with other machines, so peers never identify its packets by that
+    /// address.
     pub(crate) fn own_addresses(&self) -> impl Iterator<Item = IpAddr> {
         (!self.is_outbound_only()).then_some([self.address.ip(), self.vtep]).into_iter().flatten()
     }
 }
 
 impl Store {
-    /// Checks the addresses of a node that joins, and that all nodes can work with it.
+    /// Checks that a joining node's addresses are usable, and that its release and any NAT are
+    /// compatible with the other nodes.
     pub(super) fn check_new_addresses(&self, new: &NewNode) -> Result<(), Rejection> {
         let description = &new.description;
         match description.nat {
@@ -35,8 +38,9 @@ impl Store {
         self.check_family(new.id, new.vtep)
     }
 
-    /// Checks that all other nodes can work with node `id` behind NAT. An older node would not find
-    /// it at its private address, and could not call an outbound-only node at all.
+    /// Checks that the releases of all other nodes support node `id` being behind NAT. A node of an
+    /// older release would not try the private address, and could not call an outbound-only node at
+    /// all.
     ///
     /// # Errors
     /// The message names the nodes to upgrade.
@@ -44,7 +48,7 @@ impl Store {
         self.check_nat_with(id, nat, self.level)
     }
 
-    /// Like [`Self::check_nat`], for managers that are at `level`.
+    /// Like [`Self::check_nat`], but assumes that the managers have the feature level `level`.
     pub(super) fn check_nat_with(
         &self,
         id: NodeId,
@@ -66,8 +70,8 @@ impl Store {
         )))
     }
 
-    /// The ready node other than `id` that has this advertised or tunnel address, with that
-    /// address.
+    /// Finds a ready node, other than `id`, that already advertises `address` or has the tunnel
+    /// address `vtep`. Returns the node and the address that matched.
     #[must_use]
     pub fn holder(&self, id: NodeId, address: IpAddr, vtep: IpAddr) -> Option<(&Node, IpAddr)> {
         let ready = |node: &&Node| node.id != id && node.status.state == NodeState::Ready;
@@ -142,9 +146,9 @@ impl Store {
         networks.filter_map(|id| self.networks.get(&id)).find(|network| !network.spec.encrypted)
     }
 
-    /// Another node that shares an address with this node, and that address. Either both nodes are
-    /// stored with the address, or one has reported that its machine has the other's address. Nodes
-    /// that have left do not count.
+    /// Finds another node that has one of this node's addresses, and returns it with the address.
+    /// Either the store lists the address for both nodes, or one node has reported that its machine
+    /// has the other's address. Nodes that have left do not count.
     #[must_use]
     pub fn conflicting_node(&self, node: &Node) -> Option<(&Node, IpAddr)> {
         let owns = |owner: &Node, ip: IpAddr| owner.own_addresses().any(|own| own == ip);

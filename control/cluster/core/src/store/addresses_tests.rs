@@ -1,5 +1,5 @@
-//! Aim: nodes behind NAT are admitted only where all nodes can work with them, and get only work
-//! that they can do. Method: commands and the leader's loops on a small store.
+//! Checks that a node behind NAT can join only if all nodes support NAT, and gets only tasks that
+//! it can run. The tests apply commands and run the leader's loops on a small store.
 
 use std::collections::BTreeSet;
 
@@ -173,13 +173,15 @@ fn two_nodes_with_one_address_get_a_conflict_warning() {
         assert!(text.starts_with(start), "{text}");
         assert!(!text.contains("firewall") && !text.contains("rm -f"), "{text}");
     };
-    // Node 3 has taken the address of node 2, and gets no session for that reason.
+    // Node 3 reports that its machine has the address of node 2, and the managers refuse its
+    // session. The warning must name the conflict.
     let mut bench = Bench::with_current_nodes(3);
     bench.describe(3, |it| it.conflict = Some(vtep));
     bench.set_node_status(3, silent.clone());
     conflict(&bench);
 
-    // Node 2 was away when node 3 took its address. It may be the same machine.
+    // Node 3 takes the address of node 2 while node 2 is unreachable. Both may be the same machine,
+    // so the warning must suggest removing node 2 rather than report a conflict.
     let mut bench = Bench::with_current_nodes(3);
     bench.set_node_status(2, silent);
     bench.apply(Command::MoveNode { id: node_id(3), address: (vtep, 2377).into(), vtep }).unwrap();

@@ -1,5 +1,6 @@
-//! Attachments. A node sends the complete desired state of a namespace, and may repeat the request.
-//! Leases that already match are kept.
+//! Attaches containers that are not tasks to the cluster's networks. A node sends the complete
+//! desired state of a container's network namespace, and may repeat the request. Leases that
+//! already match are kept.
 
 use std::{
     collections::{BTreeMap, BTreeSet},
@@ -165,9 +166,9 @@ impl Store {
                             .all(|address| lease.addresses().any(|it| it.ip() == *address))
                 });
             if let Some(name) = &interface.service {
-                // An existing interface keeps its service without a new look-up by name. The
-                // service may have been removed, and that must not stop the namespace from joining
-                // other networks.
+                // An existing interface stays a backend of the same service, so do not look up the
+                // service's name again. The look-up would fail if the service has been removed, and
+                // the container could then join no further network.
                 let served = held.filter(|(existing, _)| existing.service == interface.service);
                 let service = match served.and(old).and_then(|o| o.services.get(&interface.ifname))
                 {
@@ -228,8 +229,9 @@ impl Store {
         )))
     }
 
-    /// If the ingress network cannot grow, limits attachments to half of its addresses. Otherwise
-    /// they could leave no address for the replacements of services' tasks.
+    /// If no subnet can be added to the ingress network, limits attachments to half of its
+    /// addresses. Otherwise they could take every address, and services could not replace their
+    /// tasks.
     fn check_ingress_share(&self, ingress: &Network) -> Result<(), Rejection> {
         let hosts = ingress.subnets().filter_map(|subnet| subnets::hosts(subnet.range));
         let half = hosts.map(|(first, last)| last - first + 1).sum::<u128>() / 2;
@@ -328,8 +330,8 @@ impl Store {
         )))
     }
 
-    /// The lease of an interface, with the addresses that were `requested`, and free addresses of
-    /// the network's other families.
+    /// Chooses an interface's lease. For each of the network's address families, it uses the
+    /// `requested` address if there is one, and otherwise a free address.
     fn choose_interface(
         &self,
         network: &Network,
@@ -372,7 +374,7 @@ impl Store {
 }
 
 /// The addresses that an interface asks for, at most one of each family. An IPv6 address may be in
-/// either field.
+/// either `address` or `address6`.
 fn requested_addresses(network: &Network, interface: &Interface) -> Result<Vec<IpAddr>, Rejection> {
     let name = &network.spec.name;
     let mut requested: Vec<IpAddr> =
@@ -394,7 +396,7 @@ fn requested_addresses(network: &Network, interface: &Interface) -> Result<Vec<I
     Ok(requested)
 }
 
-/// The checks that do not need the store.
+/// Validates the parts of an attachment's spec that can be checked without the store.
 fn check(spec: &AttachmentSpec) -> Result<(), Rejection> {
     let check_limit = |count: usize, max: usize, subject: &str| match count <= max {
         true => Ok(()),
@@ -414,8 +416,8 @@ fn check(spec: &AttachmentSpec) -> Result<(), Rejection> {
         check_limit(ifname.len(), 15, "characters of an interface's name")?;
         for name in aliases.iter().chain([&spec.name]) {
             check_limit(name.len(), NAME_MAX, "characters of a name")?;
-            // Any node may create attachments. A name with a dot could impersonate `web.app`, or a
-            // name outside the cluster.
+            // Reject dots in DNS names. Any node may create attachments, and could otherwise
+            // impersonate a service (`web.app`) or a host outside the cluster.
             if name.contains('.') || names::check(name).is_err() {
                 return Err(Rejection::Invalid(format!(
                     "`{name}` is not a valid name for DNS: use letters, digits, `-` and `_` \

@@ -1,6 +1,6 @@
 //! The replica count of an autoscaled service. Only the autoscaler, or a new minimum or maximum,
-//! changes it. The count in a client's spec is ignored: clients always send one, so each deployment
-//! or rollback would undo the autoscaler's decisions.
+//! changes it. The count in a client's spec is ignored. Clients always send a count, so honouring
+//! it would undo the autoscaler's decisions at each deployment or rollback.
 
 use mesh_types::{
     Revision, ServiceId,
@@ -28,7 +28,8 @@ impl Service {
         self.autoscaling.as_ref()?.last.as_ref()
     }
 
-    /// Whether an update that is based on this version overwrites no other user's change.
+    /// Whether an update may be based on `version`: since then, at most the autoscaler has changed
+    /// the service.
     pub(super) fn is_current(&self, version: Revision) -> bool {
         (self.oldest_current_version()..=self.meta.version).contains(&version)
     }

@@ -11,8 +11,8 @@ use crate::{command::Rejection, model::Holder};
 const ADDRESSES_MAX: usize = 1024;
 const NAME_MAX: usize = 255;
 
-/// The leases of a new network: its gateways, and its auxiliary addresses, which must lie in the
-/// subnets that the user `named`.
+/// The initial leases of a new network: its gateways and its auxiliary addresses. The auxiliary
+/// addresses must lie in `named`, the subnets that the user specified.
 pub(super) fn first_leases(
     spec: &NetworkSpec,
     gateways: impl Iterator<Item = IpAddr>,

@@ -1,5 +1,5 @@
-//! Where published ports answer: the bindings of services and attachments, and the cluster's
-//! `publish_ipv6`.
+//! Decides on which host addresses published ports answer. Services and attachments can restrict a
+//! port to an address or interface (a binding), and the cluster's `publish_ipv6` enables IPv6.
 
 use std::net::{IpAddr, Ipv4Addr};
 
@@ -18,8 +18,8 @@ use crate::{
     warnings::listed,
 };
 
-/// Whether a new spec asks to bind published ports to addresses or links. Merely keeping a label
-/// that an earlier release stored does not count: see [`Service::binds`].
+/// Whether a new spec asks to bind published ports to host addresses or interfaces. An unchanged
+/// label does not count if it was set under a release that ignored it: see [`Service::binds`].
 pub(crate) fn asks_for_bindings(spec: &ServiceSpec, old: Option<&Service>) -> bool {
     let label = spec.labels.get(BINDINGS_LABEL);
     label.is_some()
@@ -40,7 +40,8 @@ fn is_on_ipv6(binding: &Binding) -> bool {
 }
 
 impl Service {
-    /// The bindings that are in effect.
+    /// The host addresses and interfaces to which the label `mesh.publish-on` restricts the
+    /// service's ports. Empty if the label is not in effect.
     #[must_use]
     pub fn bindings(&self) -> Bindings {
         bindings(&self.spec, self.binds)
@@ -52,11 +53,11 @@ impl Service {
         sysctl_for_ports(&self.spec).is_some()
     }
 
-    /// The addresses and links on which the service's ports are published.
+    /// The host addresses and interfaces on which the service's ports are published.
     ///
     /// If the tasks disable IPv6, ports without a binding are restricted to IPv4, so that every
     /// node refuses IPv6 clients at once. Otherwise nodes would forward IPv6 packets to a task's
-    /// node, which alone knows that IPv6 is disabled and would drop them.
+    /// node. Only that node knows that IPv6 is disabled, and it would drop them.
     #[must_use]
     pub fn answers_at(&self) -> Bindings {
         let mut bindings = self.bindings();
@@ -86,7 +87,7 @@ impl Store {
         self.check_every_node(Level::has_bindings, &feature)
     }
 
-    /// Checks the port bindings that a spec has and `old` lacks.
+    /// Checks that the cluster supports the port bindings that `spec` adds to the `old` service.
     pub(super) fn check_bindings(
         &self,
         spec: &ServiceSpec,
@@ -102,7 +103,8 @@ impl Store {
         self.check_families(&format!("service {}", spec.name), &added)
     }
 
-    /// Checks that the ports of an attachment may be published on one address.
+    /// Checks that every node supports restricting an attachment's published ports to one host
+    /// address.
     ///
     /// # Errors
     /// A node is of an earlier release. The message names it.
@@ -110,7 +112,7 @@ impl Store {
         self.check_every_node(Level::has_bindings, "publishing on one address (hostIP)")
     }
 
-    /// Checks the port bindings that an attachment's spec has and `old` lacks.
+    /// Checks that the cluster supports the port bindings that `spec` adds to the `old` attachment.
     pub(super) fn check_attached_bindings(
         &self,
         spec: &AttachmentSpec,
@@ -136,7 +138,8 @@ impl Store {
         }
     }
 
-    /// Checks that [`ClusterSpec::publish_ipv6`] may get the value that it has in `spec`.
+    /// If `spec` turns [`ClusterSpec::publish_ipv6`] on, checks that every node supports it. If
+    /// `spec` turns it off, checks that no port is bound to an IPv6 address.
     pub(crate) fn check_publish_ipv6(&self, spec: &ClusterSpec) -> Result<(), Rejection> {
         if spec.publish_ipv6 == self.publishes_ipv6() {
             return Ok(());
@@ -167,7 +170,8 @@ impl Store {
         )))
     }
 
-    /// Where a task's host ports answer: see [`Task::bindings`].
+    /// The host addresses and interfaces on which a task's host ports answer: see
+    /// [`Task::bindings`].
     pub(crate) fn bindings_of(&self, task: &Task) -> Bindings {
         match self.services.get(&task.service) {
             Some(service) if service.spec.task.host_ports == task.spec.host_ports => {
@@ -177,7 +181,9 @@ impl Store {
         }
     }
 
-    /// Copies a service's bindings to its tasks, before its host ports change to `next`.
+    /// Copies a service's port bindings into its live tasks, before its host ports change to
+    /// `next`. The tasks keep their old ports until they end, and those ports must stay bound to
+    /// the same addresses.
     pub(super) fn copy_bindings_to_tasks(
         &mut self,
         at: ApplyContext,

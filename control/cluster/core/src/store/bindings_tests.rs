@@ -1,4 +1,5 @@
-//! Bindings and `publish_ipv6`: who may set them, and how they reach the records.
+//! Tests when the store accepts port bindings and `publish_ipv6`, and how they appear in the
+//! records that nodes receive.
 
 use mesh_types::{
     record::RecordSet,

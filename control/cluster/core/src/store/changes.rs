@@ -41,7 +41,8 @@ impl fmt::Display for ObjectId {
     }
 }
 
-/// The latest changes of a store, oldest first. Each manager has its own.
+/// The latest changes of a store, oldest first. This history is not replicated: each manager keeps
+/// its own.
 #[derive(Debug, Clone, Default)]
 pub(super) struct Changes {
     /// All changes after this revision are known. `None` if no entry has been applied since the
@@ -60,8 +61,8 @@ impl PartialEq for Changes {
 impl Eq for Changes {}
 
 impl Store {
-    /// Records the objects that the entry at the store's revision wrote. `before` is the previous
-    /// revision.
+    /// Records which objects the log entry that was just applied has written. `before` is the
+    /// store's revision before that entry.
     pub(super) fn record_changes(&mut self, before: Revision) {
         let removed_services = self.removed_services.take_touched();
         let Self {
@@ -125,7 +126,7 @@ mod tests {
         let web = bench.create_service(100, service("web", 0, &[app]));
         let changed = BTreeSet::from([ObjectId::Network(app), ObjectId::Service(web)]);
         assert_eq!(bench.store.changes(before), Some(changed.clone()));
-        // The service's VIP was leased from the network, so removing it changes both.
+        // Removing the service frees its VIP, so the network must be listed as changed too.
         let last = bench.store.revision;
         bench.apply(Command::RemoveService { id: web }).unwrap();
         assert_eq!(bench.store.changes(last), Some(changed));

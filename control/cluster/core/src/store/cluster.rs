@@ -118,7 +118,8 @@ impl Store {
         }
         check_encryption(spec)?;
         self.check_publish_ipv6(spec)?;
-        // Nodes learn the setting from the record of the ingress network.
+        // Nodes learn `publish_ipv6` from the ingress network's record, so mark that network as
+        // changed.
         let ipv6_changed = cluster.spec.publish_ipv6 != spec.publish_ipv6;
         let ingress = self.ingress().filter(|_| ipv6_changed).map(|network| network.id);
         if let Some(ingress) = ingress.and_then(|id| self.networks.get_mut(&id)) {

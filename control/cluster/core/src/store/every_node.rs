@@ -19,7 +19,7 @@ use crate::{
 pub(super) const UPGRADE: &str = "See /usr/share/doc/mesh/docs/install.md#upgrade";
 
 struct Feature {
-    /// Whether a level has the feature.
+    /// Whether a release of this feature level supports the feature.
     is_supported: fn(Level) -> bool,
     /// The feature's name in messages, where it follows "a cluster with".
     name: &'static str,
@@ -28,8 +28,8 @@ struct Feature {
 }
 
 /// The features that every node must support. A message about an outdated node names only the first
-/// feature that is in use. Network policy is first, because nothing else would reveal that it is
-/// not enforced.
+/// feature that is in use. Network policy comes first, because an unenforced policy has no other
+/// visible symptom.
 const FEATURES: [Feature; 5] = [
     Feature { is_supported: Level::has_policy, name: "network policy", users: Store::policy_users },
     Feature { is_supported: Level::has_nat, name: "nodes behind NAT", users: behind_nat },
@@ -55,7 +55,8 @@ fn grown(store: &Store) -> BTreeSet<&str> {
 
 fn with_sctp(store: &Store) -> BTreeSet<&str> {
     let services = store.services.values().filter(|service| publishes_sctp(&service.spec));
-    // A task's host ports are in its record until it has ended, even if its service has changed.
+    // Check tasks too. A task keeps its host ports until it has ended, even if its service no
+    // longer has them.
     let live = store.tasks.values().filter(|task| !task.status.state.is_final());
     let tasks = live.filter(|task| uses_sctp(&task.spec.host_ports));
     let attached = store.attachments.values().filter(|it| uses_sctp(&it.spec.ports()));
@@ -87,8 +88,8 @@ impl Store {
         present.filter(move |node| !is_supported(node.description.level))
     }
 
-    /// What must be upgraded before a feature can be used, if the managers are at `level`. The node
-    /// `except` does not count.
+    /// Tells the user which nodes to upgrade before a feature can be used. Returns `None` if it can
+    /// be used already. `level` is the managers' feature level, and the node `except` is ignored.
     pub(super) fn required_upgrade(
         &self,
         is_supported: fn(Level) -> bool,
@@ -129,8 +130,8 @@ impl Store {
         self.check_every_node(Level::has_sctp, "an SCTP port")
     }
 
-    /// Names a feature that the cluster uses but a node of this feature level lacks, and the
-    /// objects that use it.
+    /// Finds a feature that the cluster uses but a node of feature level `level` lacks. Returns its
+    /// name, followed by the objects that use it.
     pub(crate) fn unsupported_feature_in_use(&self, level: Level) -> Option<String> {
         FEATURES.iter().filter(|feature| !(feature.is_supported)(level)).find_map(|feature| {
             let users = Vec::from_iter((feature.users)(self));

@@ -1,4 +1,4 @@
-//! The addresses of a network, family by family. Choosing an address changes nothing; the caller
+//! Allocates a network's IPv4 and IPv6 addresses. Choosing an address changes nothing; the caller
 //! then leases it.
 //!
 //! Nothing here walks through addresses one by one, because an IPv6 subnet has 2^64 of them.
@@ -37,7 +37,8 @@ impl Family {
 }
 
 impl Network {
-    /// Whether tasks use their IPv6 addresses on this network outside the cluster too.
+    /// Whether this network's IPv6 addresses are routed outside the cluster, so that tasks use them
+    /// for external traffic too.
     pub(crate) fn is_routed(&self) -> bool {
         self.spec.ipv6.is_some_and(|ipv6| ipv6.routed)
     }

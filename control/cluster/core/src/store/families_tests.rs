@@ -81,7 +81,8 @@ fn tasks_and_services_hold_an_address_of_each_family() {
     remove(&mut bench, web);
     assert_eq!(held(&bench, dual), ["10.0.1.1", "fd00:0:1::1"]);
     assert_eq!(held(&bench, only), ["fd00:0:1:1::1"]);
-    // Each family has its own cursor, so neither reuses an address at once.
+    // The next service must not get the addresses that were just freed, in either family. Each
+    // family has its own search cursor to prevent that.
     bench.create_service(2, service("next", 0, &[dual]));
     assert_eq!(held(&bench, dual), ["10.0.1.1", "10.0.1.4", "fd00:0:1::1", "fd00:0:1::4"]);
 }

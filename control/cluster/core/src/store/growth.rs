@@ -1,8 +1,8 @@
 //! Adds subnets to a network before it is full, unless the user chose its IPv4 subnet.
 //!
-//! A network grows in the same transaction as the lease that brings its usage to `CROWDED_PERCENT`.
-//! If a node of an older release or a lack of free subnets prevents that, it is retried whenever
-//! the obstacle may have gone: see [`Store::grow_all`].
+//! When a lease brings a network's usage to `CROWDED_PERCENT`, the same transaction adds a subnet.
+//! That fails if a node runs an older release, or if no subnet is free. [`Store::grow_all`] tries
+//! again whenever either may have changed.
 
 use ipnetwork::IpNetwork;
 use mesh_types::{NetworkId, record::Subnet};
@@ -21,7 +21,8 @@ const CROWDED_PERCENT: u128 = 75;
 const SUBNETS_MAX: usize = 16;
 
 impl Network {
-    /// Whether the cluster chose this network's IPv4 addresses, and so may choose more.
+    /// Whether the cluster may add IPv4 subnets to this network. It may if it chose the first
+    /// subnet itself.
     pub(crate) fn is_elastic(&self) -> bool {
         self.spec.subnet.is_none() && self.subnet.is_ipv4()
     }
@@ -54,7 +55,7 @@ impl Store {
         all.into_iter().for_each(|id| self.grow(at, id));
     }
 
-    /// The subnet by which an [elastic](Network::is_elastic) network would grow now.
+    /// Chooses the next subnet to add to a network that [may grow](Network::is_elastic).
     ///
     /// # Errors
     /// Why the network cannot grow, and the remedy.
@@ -76,7 +77,8 @@ impl Store {
         })
     }
 
-    /// A free subnet as large as the network's subnets together, or else the largest free subnet.
+    /// Finds a free subnet that would double the network's size, or failing that, the largest free
+    /// subnet.
     fn find_growth_subnet(&self, network: &Network) -> Option<IpNetwork> {
         let spec = &self.cluster.as_ref()?.spec;
         let pools: Vec<IpNetwork> =

@@ -1,4 +1,5 @@
-//! When networks grow, by which subnets, and which errors they report when they cannot.
+//! Tests when a nearly full network gets another subnet, which subnet it gets, and the errors if it
+//! cannot get one.
 
 use mesh_types::{
     ServiceId, TaskId,

@@ -39,7 +39,8 @@ impl<'a> Claim<'a> {
         Self { task, spec: &task.spec }
     }
 
-    /// The request that a successor with this `spec` will make once `old` has ended.
+    /// The request that the successor of `old` will make once `old` has ended. `spec` is the
+    /// successor's spec.
     pub(crate) fn after(old: &'a Task, spec: &'a TaskSpec) -> Self {
         Self { task: old, spec }
     }
@@ -59,7 +60,8 @@ impl Task {
 }
 
 impl Service {
-    /// Whether the service's next task is on the ingress network.
+    /// Whether the service's new tasks need an interface on the ingress network for their published
+    /// ports.
     pub(crate) fn is_on_ingress(&self) -> bool {
         !self.ports.is_empty() || forwards_host_ports(&self.spec.task)
     }
@@ -70,8 +72,9 @@ fn forwards_host_ports(spec: &TaskSpec) -> bool {
 }
 
 impl Store {
-    /// The ports that a claim would get on a node, with unspecified port numbers chosen. Takes no
-    /// lease. Returns `None` if a port is in use or no free port is left.
+    /// The host ports that a task would get on a node. A free number is chosen for each port that
+    /// specifies none, but nothing is leased. Returns `None` if a port is in use or no free port is
+    /// left.
     pub(crate) fn choose_host_ports(
         &self,
         claim: &Claim<'_>,
@@ -150,7 +153,8 @@ impl Store {
         }
     }
 
-    /// Rejects host ports that are in use on every node, by the routing mesh or by the daemons.
+    /// Rejects host ports that no node could provide, because the routing mesh publishes them or
+    /// mesh itself uses them.
     pub(super) fn check_host_ports(
         &self,
         id: ServiceId,
@@ -182,9 +186,9 @@ impl Store {
         Ok(())
     }
 
-    /// A service other than `id` whose task holds this host port. A rejection names this service,
-    /// so managers of all releases must choose the same one. The task with the highest node id, and
-    /// then the highest task id, decides.
+    /// A service other than `id` whose task holds this host port. If there are several, the task
+    /// with the highest node id and then the highest task id decides. A rejection names this
+    /// service, so managers of all releases must choose the same one.
     pub(super) fn other_host_port_holder(&self, id: ServiceId, key: PortKey) -> Option<&Service> {
         let others = self.tasks.with_port(key).filter(|task| task.service != id);
         let held = others.filter_map(|task| Some((task, self.services.get(&task.service)?)));

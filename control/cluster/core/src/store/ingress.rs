@@ -1,7 +1,7 @@
-//! When the ingress network is full, tasks and attachments take the addresses of services' VIPs.
+//! Lets tasks and attachments take over services' VIPs when the ingress network is full.
 //!
-//! Clients display such a VIP for a service with published ports, but no packet is sent to it. So a
-//! service has one only while the network has addresses to spare.
+//! A service with published ports has a VIP on that network only for clients to display. No packet
+//! is sent to it, so the service can give it up.
 
 use std::net::IpAddr;
 
@@ -14,14 +14,15 @@ use crate::{
 };
 
 impl Store {
-    /// Whether a service can do without its VIP on this network. Managers below level 3 require the
-    /// VIP, and all managers must apply the log in the same way.
+    /// Whether a service can do without its VIP on this network. Only the VIP on the ingress
+    /// network is optional, and only from feature level 3. Older managers require it, and all
+    /// managers must apply the log in the same way.
     pub(crate) fn is_vip_optional(&self, network: &Network) -> bool {
         network.spec.ingress && self.level >= Level::from(3)
     }
 
-    /// An address for an interface: a free address, or else a service's VIP on the ingress network,
-    /// which carries no traffic.
+    /// Chooses a free address for an interface. If the ingress network is full, chooses a service's
+    /// VIP there instead, because such a VIP carries no traffic.
     pub(super) fn endpoint_address(&self, network: &Network, family: Family) -> Option<IpAddr> {
         let free = network.free_address(family);
         if free.is_some() || !self.is_vip_optional(network) {
@@ -31,8 +32,8 @@ impl Store {
         leases.find(|(_, holder)| matches!(holder, Holder::Vip(_))).map(|(address, _)| *address)
     }
 
-    /// Takes an address from the service that has it as its VIP, if [`Self::endpoint_address`]
-    /// chose such an address. The service keeps its version: its spec and its records are the same.
+    /// If [`Self::endpoint_address`] chose a service's VIP, takes that address away from the
+    /// service. The service keeps its version, because neither its spec nor its records change.
     pub(super) fn reclaim_vip(&mut self, network: NetworkId, address: IpAddr) {
         let holder = self.networks.get(&network).and_then(|on| on.leases.get(&address));
         let Some(Holder::Vip(service)) = holder.copied() else { return };

@@ -1,4 +1,4 @@
-//! Creates, spends and revokes the join tokens that expire.
+//! Creates, redeems and revokes temporary join tokens.
 
 use mesh_types::TokenId;
 
@@ -36,8 +36,8 @@ impl Store {
         Ok(Outcome::Done)
     }
 
-    /// Admits a node and spends one use in one transaction, so that concurrent joins at different
-    /// managers cannot exceed the token's uses.
+    /// Admits a node and counts one use of its join token. Both happen in one transaction, so that
+    /// concurrent joins at different managers cannot exceed the token's limit.
     pub(super) fn redeem_join_token(
         &mut self,
         at: ApplyContext,

@@ -10,8 +10,9 @@ use crate::{
     model::{CaRotation, NextGossipKey, NodeKeys, RootId, UnlockKey},
 };
 
-/// How long a rotation of the root waits for a node that is down. After that, the node must join
-/// again. The gossip key needs no such wait, because managers send it over TLS.
+/// How long a rotation of the root certificate waits for a node that is down. A node that misses
+/// the rotation must join again. A rotation of the gossip key does not wait, because a returning
+/// node gets the new key from a manager over TLS.
 const DOWN_NODE_TIMEOUT_MS: u64 = 60 * 60 * 1000;
 
 impl Store {
@@ -35,7 +36,8 @@ impl Store {
     }
 
     pub(super) fn finish_ca_rotation(&mut self, at: ApplyContext, id: &RootId) -> Outcome {
-        // Check again, because a node may have joined since the leader checked.
+        // Check again that all nodes use the new root, because a node may have joined since the
+        // leader proposed this command.
         if self.ca_rotated(at.now_ms) != Some(id) {
             return Outcome::Done;
         }
@@ -126,7 +128,8 @@ impl Store {
             .all(|node| done(&node.description.keys) || (skip_down && node.is_down()))
     }
 
-    /// The new root, if the old root can be dropped.
+    /// The id of the new root certificate, once the nodes have switched to it and the old root can
+    /// be dropped.
     fn ca_rotated(&self, now_ms: u64) -> Option<&RootId> {
         let rotation = self.cluster.as_ref()?.ca_rotation.as_ref()?;
         let skip_down = now_ms >= rotation.started_ms.saturating_add(DOWN_NODE_TIMEOUT_MS);
@@ -136,8 +139,9 @@ impl Store {
         self.all_have(skip_down, done).then_some(&rotation.id)
     }
 
-    /// The state of the gossip key's rotation, if it can advance: the generation that is being
-    /// replaced, and whether the new key is already used for encryption.
+    /// Returns `Some` if all live nodes are ready for the next step of the gossip key's rotation.
+    /// The first value is the generation that is being replaced. The second says whether nodes
+    /// already encrypt with the new key.
     fn gossip_step(&self) -> Option<(Epoch, bool)> {
         let keys = self.cluster.as_ref()?.gossip_keys();
         let NextGossipKey { in_use, .. } = keys.next?;

@@ -1,7 +1,9 @@
 //! Checks that all live nodes can communicate at every moment of a key rotation, and that no old
-//! key is left at the end. The tests use random histories in which nodes receive, renew and report
-//! late, go down and return, and join and leave. Rotations are restarted, and commands of former
-//! leaders arrive late.
+//! key is left at the end.
+//!
+//! The tests use random histories. Nodes receive keys, renew certificates and send reports after
+//! arbitrary delays. They also go down, return, join and leave. Rotations are restarted, and
+//! commands of former leaders arrive late.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -150,7 +152,8 @@ impl Sim {
         self.apply(Command::RotateCa { forced, rotation: Box::new(rotation) });
     }
 
-    /// Performs one of a node's own actions, which may happen in any order and with any delay.
+    /// Lets a node take a random step: receive the current keys, renew its certificate, report its
+    /// keys, or do nothing.
     fn act(&mut self, id: NodeId) {
         if !self.up(id) || self.nodes[&id].lost {
             return;
@@ -318,7 +321,7 @@ fn a_root_rotation_waits_an_hour_for_nodes_that_are_down() {
     assert!(!rotation(&sim), "a node that stays down blocks the rotation");
     let cluster = sim.bench.store.cluster.as_ref().unwrap();
     assert_eq!(cluster.ca_id, Some(new));
-    // Repeating a request with the same number does not start another rotation.
+    // Repeating a request with the same `forced` counter must not start another rotation.
     let rotation = CaRotation {
         id: root(9),
         cert_pem: String::new(),
@@ -346,7 +349,8 @@ fn a_gossip_key_is_installed_then_used_then_replaces_the_old_key() {
         sim.lead();
         sim.bench.store.cluster.as_ref().unwrap().gossip_keys()
     };
-    // A node that is down is not waited for. It receives the key when it returns.
+    // The rotation must not wait for node 3, which is down. Such a node receives the new key when
+    // it returns.
     sim.set_state(node_id(3), NodeState::Down);
     assert_eq!(
         report(&mut sim, 1, &[Epoch::MIN, second], Epoch::MIN).encryption_epoch(),

@@ -76,8 +76,9 @@ impl Store {
         networks.iter().filter_map(|it| self.networks.get(&it.network)).any(Network::is_routed)
     }
 
-    /// The IPv6 address for a task's gateway interface (`gw0`). It comes from the first of these
-    /// leases on a network whose addresses are routed outside the cluster.
+    /// The IPv6 address for a task's gateway interface (`gw0`). Some networks have IPv6 addresses
+    /// that are routed outside the cluster, and this is the task's address on the first such
+    /// network.
     pub(super) fn routed_address(&self, leases: &[EndpointLease]) -> Option<Ipv6Network> {
         let lease = leases.iter().find(|lease| {
             let network = lease.kind.network().and_then(|id| self.networks.get(&id));
@@ -103,7 +104,7 @@ impl Store {
         self.local_gateway(node, self.next_endpoint().ok_or(NO_ENDPOINT)?).map(Some)
     }
 
-    /// Chooses a free address in the node-local range for this endpoint.
+    /// Chooses a free address for a gateway interface (`gw0`) from the node's own range.
     pub(super) fn local_gateway(
         &self,
         node: NodeId,
@@ -112,8 +113,8 @@ impl Store {
         let range = self.nodes.get(&node).map(|node| node.description.gateway_range);
         let range = range.unwrap_or_default().subnet();
         let (first, last) = subnets::hosts(range).ok_or("the node-local range is empty")?;
-        // The first address is the gateway's. Endpoint ids only grow, so starting the search at the
-        // id delays the reuse of addresses.
+        // Skip the first address, which is the gateway's. Start the search at an offset given by
+        // the endpoint id. Ids only grow, so a freed address is not reused soon.
         let (first, size) = (first + 1, last - first);
         let used = self.local_gateways.get(&node);
         let address = (0..size)
@@ -189,8 +190,9 @@ impl Store {
     /// interface, and images expect that name.
     pub(super) fn name_gateway(&mut self, id: TaskId, node: NodeId) {
         let Some(task) = self.tasks.get(&id) else { return };
-        // Do not rename the interface if one of the task's sysctls refers to `gw0`. That would
-        // become an alternative name, and `/proc/sys` does not list alternative names.
+        // Do not rename the interface if one of the task's sysctls refers to `gw0`. After the
+        // rename `gw0` is only an alternative name, which does not appear in `/proc/sys`, so the
+        // sysctl could not be set.
         let mut sysctls = task.spec.container.sysctls.keys();
         let has_sysctl = sysctls.any(|key| key.split(['.', '/']).any(|it| it == GATEWAY_IFNAME));
         let renamed = task.networks.is_empty()

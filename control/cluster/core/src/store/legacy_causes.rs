@@ -2,9 +2,9 @@
 //! report only the text.
 //!
 //! That happens once, when such a status enters the store: from a node, from the log, or from a
-//! snapshot. Below level 3 the log carries no causes, so every manager derives the same causes
-//! here. The patterns are the texts of those releases and never change. They are anchored at the
-//! start, because the rest of a text may quote paths and programs.
+//! snapshot. Below level 3 the log carries no causes, so each manager derives them itself, with the
+//! same result. The patterns are the texts of those releases and never change. They match only the
+//! start of a text, because the rest may quote arbitrary paths and programs.
 
 use mesh_types::{
     Cause,
@@ -17,7 +17,7 @@ pub(super) fn fill_in(status: &mut TaskStatus) {
     status.cause = status.cause.or_else(|| classify(status));
 }
 
-/// Reads the status of a stored task.
+/// Deserialises a stored task's status, and derives its cause from the error text if it has none.
 pub(crate) fn deserialize<'de, D: Deserializer<'de>>(from: D) -> Result<TaskStatus, D::Error> {
     let mut status = TaskStatus::deserialize(from)?;
     fill_in(&mut status);

@@ -150,8 +150,8 @@ impl Store {
         })
     }
 
-    /// Advances the revision that nodes compare their keys against, which makes them rotate the
-    /// keys of an encrypted network.
+    /// Makes nodes rotate the keys of one encrypted network, or of all if `network` is `None`. It
+    /// advances the network's `rotated` revision, against which nodes compare their keys.
     pub(super) fn rotate_keys(
         &mut self,
         at: ApplyContext,
@@ -187,7 +187,8 @@ impl Store {
     }
 
     /// The address ranges that nodes may use for their tasks' gateway interfaces (`gw0`). The fixed
-    /// range of earlier releases is always included, because such a worker can join at any time.
+    /// range of earlier releases is always included, because a worker of such a release can join at
+    /// any time.
     fn gateway_ranges(&self) -> impl Iterator<Item = IpNetwork> {
         let chosen = self.cluster.as_ref().and_then(|cluster| cluster.spec.gateway_range);
         let fixed = [NODE_LOCAL_RANGE, IpNetwork::V6(ipv6::GATEWAY_RANGE)];
@@ -279,8 +280,8 @@ impl Store {
         routes.chain(servers).filter(in_pools).collect()
     }
 
-    /// The first subnet of the pools that overlaps no other network, and as little as possible of
-    /// what the nodes use.
+    /// Chooses the first subnet of the address pools that overlaps no other network. As far as
+    /// possible, it also avoids the nodes' routes, addresses and DNS servers.
     fn lease_subnet(&self, family: Family) -> Result<IpNetwork, Rejection> {
         let Some(cluster) = &self.cluster else {
             return Err(Rejection::Exhausted("there are no address pools".into()));

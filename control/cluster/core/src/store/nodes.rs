@@ -32,8 +32,8 @@ pub(super) fn node_of(at: ApplyContext, new: &NewNode, number: NodeNumber) -> No
 /// How many removed and demoted managers are remembered. Their certificates expire long before the
 /// list fills up.
 const REMOVED_MAX: usize = 1024;
-/// How long a lost node that never had a session stays in the store. A slow machine may still be
-/// starting.
+/// How long a node that was admitted but never connected stays in the store after it is declared
+/// lost. The wait allows for a slow machine that is still starting.
 const JOIN_GRACE_MS: u64 = 60_000;
 
 impl Store {
@@ -128,7 +128,9 @@ impl Store {
             let Some(node) = self.nodes.get_mut(&report.id) else { continue };
             let before = (node.status.clone(), node.description.clone());
             if let Some(status) = &report.status {
-                // A leaving node's time to stop its tasks starts now, even if it was lost before.
+                // When a node leaves, the deadline for stopping its tasks counts from
+                // `lost_since_ms`. Reset that time, so that a node that was already lost still gets
+                // the full period.
                 if resets_timer_on_leave && status.has_left() && !node.status.has_left() {
                     node.lost_since_ms = None;
                 }
@@ -192,8 +194,8 @@ impl Store {
         Ok(Outcome::Done)
     }
 
-    /// The nodes that were admitted, but never opened a session. Such a node could not report its
-    /// failed join, because the manager's response was lost or the node's daemon died.
+    /// The nodes that were admitted but never connected to a manager, because the response to their
+    /// join was lost or their daemon died. Such a node cannot report the failure itself.
     pub(crate) fn failed_joins(&self, now_ms: u64) -> impl Iterator<Item = NodeId> {
         let is_over = move |since_ms: u64| now_ms.saturating_sub(since_ms) >= JOIN_GRACE_MS;
         let joining = self.nodes.values().filter(|node| node.description.joining);
@@ -212,8 +214,8 @@ impl Store {
         }
     }
 
-    /// Whether a node is a manager, or could be a manager that this store does not know yet, since
-    /// this copy of the store may be stale.
+    /// Whether a node may be a manager. This copy of the store may be stale, so an unknown node
+    /// counts as one unless it is listed as a removed manager.
     #[must_use]
     pub fn may_be_manager(&self, id: NodeId) -> bool {
         match self.nodes.get(&id) {

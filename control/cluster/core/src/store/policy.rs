@@ -1,7 +1,7 @@
-//! When the policy labels of services and networks are in effect, and for how long.
+//! Decides when the network policy labels of services and networks are in effect, and for how long.
 //!
-//! Nothing here parses a rule, so a later release may extend the syntax and still apply the log in
-//! the same way.
+//! This module never parses a rule. So a later release can extend the rules' syntax, and its
+//! managers still apply the log exactly as this release does.
 
 use std::collections::BTreeSet;
 
@@ -19,7 +19,7 @@ use crate::{
     policy::labels::LABELS,
 };
 
-/// Whether a spec has a policy label that `old` lacks, or has with another value.
+/// Whether `spec` adds or changes a network policy label, compared with `old`.
 fn sets_label(spec: &ServiceSpec, old: Option<&Service>) -> bool {
     LABELS.into_iter().any(|label| {
         let value = spec.labels.get(label);
@@ -27,8 +27,8 @@ fn sets_label(spec: &ServiceSpec, old: Option<&Service>) -> bool {
     })
 }
 
-/// Whether a new spec asks for policy. It does not if it merely keeps labels that an earlier
-/// release stored: see [`Service::has_policy`].
+/// Whether a new spec asks for network policy. Unchanged labels do not count if they were set under
+/// a release that ignored them: see [`Service::has_policy`].
 pub(crate) fn asks_for_policy(spec: &ServiceSpec, old: Option<&Service>) -> bool {
     sets_label(spec, old.filter(|old| !old.has_policy))
 }
@@ -72,9 +72,9 @@ impl Store {
     /// Refuses a container that is on a `mesh.policy=deny` network, if another of its interfaces
     /// would escape that policy.
     ///
-    /// That happens if the other interface is a backend of a different service, because it then
-    /// follows that service's rules. Extending the denial to that service would let one container
-    /// cut off all its tasks.
+    /// An interface escapes if it is a backend of a different service, because it then follows that
+    /// service's rules. Denying that service's connections too is no solution: one container could
+    /// then cut off all of the service's tasks.
     pub(super) fn check_attached_policy(&self, new: &Attachment) -> Result<(), Rejection> {
         let denying = new.interfaces().filter_map(|(interface, lease)| {
             self.denies(lease.kind.network()?).then_some(interface)

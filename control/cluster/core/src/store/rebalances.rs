@@ -18,12 +18,13 @@ pub(crate) fn auto_rebalances(spec: &ServiceSpec) -> bool {
 }
 
 impl Store {
-    /// The node to which a task is being moved.
+    /// The node to which rebalancing is moving a task.
     pub(crate) fn destination(&self, service: ServiceId, task: TaskId) -> Option<NodeId> {
         Some(self.rebalances.get(&service)?.moves.get(&task)?.to)
     }
 
-    /// The only node that a waiting task may be assigned to.
+    /// The node that a pending task must be assigned to, if it has no choice: a global task's own
+    /// node, or the destination of a rebalancing move.
     pub(crate) fn required_node(&self, task: &Task) -> Option<NodeId> {
         task.node.or_else(|| self.destination(task.service, task.replaces?))
     }

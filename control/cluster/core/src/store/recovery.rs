@@ -1,10 +1,11 @@
 //! Recovery: turns a copy of the store into the store of a cluster with one manager.
 //!
 //! The copy may be older than what the nodes know. Nodes ignore revisions below their own, and ids
-//! must never be leased twice, so every counter jumps ahead. The jump is the higher of two
-//! estimates: the values that the reachable nodes have seen, and the values that a cluster of this
-//! age can have used. The first needs no clock. The second covers unreachable nodes, even when one
-//! backup is restored several times.
+//! must never be leased twice. So the revision and the id counters jump past the higher of two
+//! estimates:
+//! - The highest values that the reachable nodes have seen. This estimate needs no clock.
+//! - The highest values that a cluster of this age can have used. This estimate covers unreachable
+//!   nodes, even when one backup is restored several times.
 
 use std::net::{IpAddr, SocketAddr};
 
@@ -21,8 +22,8 @@ use crate::{
 /// An upper bound on a cluster's average write rate. At this rate, revisions stay exact in JSON
 /// (2^53) for 2,800 years.
 const REVISIONS_PER_MS: u64 = 100;
-/// Bounds the average rate at which a cluster leases endpoint ids. At this rate their 40 bits last
-/// 139 years.
+/// A cluster is assumed to lease, on average, at most one endpoint id in this many milliseconds. At
+/// that rate the 40-bit ids last 139 years.
 const MS_PER_ENDPOINT: u64 = 4;
 /// An extra margin for a young cluster, which may have used revisions and endpoint ids faster than
 /// `REVISIONS_PER_MS` and `MS_PER_ENDPOINT` assume.
@@ -44,7 +45,7 @@ pub struct Marks {
 }
 
 impl Marks {
-    /// The highest values in a node's records.
+    /// The highest revision and ids in the records that a node has received.
     #[must_use]
     pub fn of(records: &RecordSet) -> Self {
         Self {
@@ -154,8 +155,9 @@ impl Store {
             } else if !node.is_outbound_only()
                 && (node.vtep == vtep || node.address.ip() == address.ip())
             {
-                // This node has the surviving manager's address. It is an earlier identity of the
-                // same machine, or has lost the address to it, so mark it as having left.
+                // `other` has the surviving manager's address. Either it is an earlier identity of
+                // the same machine, or the address has been reassigned. In both cases, mark it as
+                // having left.
                 node.status = NodeStatus::left();
                 node.lost_since_ms.get_or_insert(now_ms);
             }

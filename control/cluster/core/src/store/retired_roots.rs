@@ -1,7 +1,7 @@
 //! Keeps a replaced root certificate for as long as a user of the remote API may still trust it.
 //!
-//! This needs no check of `Store::level`. Only a cluster with users keeps such roots, and every
-//! manager that supports users also supports this.
+//! This needs no check of `Store::level`. Only a cluster with users keeps replaced roots, and every
+//! release that supports users keeps them.
 
 use super::{ApplyContext, Store};
 use crate::model::RetiredRoot;
@@ -24,7 +24,7 @@ impl Store {
         self.retired_roots.truncate(RETIRED_ROOTS_MAX);
     }
 
-    /// When each valid certificate of a user expires.
+    /// The expiry times of all users' certificates that are still valid.
     fn user_expiries(&self, at: ApplyContext) -> impl Iterator<Item = u64> {
         let certificates = self.users.values().flat_map(|user| &user.certificates);
         certificates.map(|it| it.expires_ms).filter(move |expiry| *expiry > at.now_ms)

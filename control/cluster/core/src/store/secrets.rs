@@ -89,8 +89,8 @@ impl Store {
         self.services.values().filter(move |service| refers(&service.spec, id))
     }
 
-    /// The services whose previous spec refers to a secret or config, and whose unfinished update
-    /// may still roll back to that spec. Each comes with the state of its update.
+    /// The services that may still roll back to a spec that uses this secret or config, because
+    /// their update is running or paused. Each comes with the state of its update.
     pub fn may_return_to(&self, id: SecretId) -> impl Iterator<Item = (&Service, UpdateState)> {
         self.services.values().filter_map(move |service| {
             let state = service.update.as_ref()?.state;

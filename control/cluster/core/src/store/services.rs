@@ -16,8 +16,9 @@ use crate::{
     policy::{enforced_on, opened_since},
 };
 
-/// Whether a spec's port binding label and its network policy labels are applied or ignored: see
-/// [`Service::binds`] and [`Service::has_policy`].
+/// Which labels of a spec take effect. Labels for port bindings or network policy are ignored if
+/// they were set under a release without the feature: see [`Service::binds`] and
+/// [`Service::has_policy`].
 #[derive(Clone, Copy)]
 struct InEffect {
     bindings: bool,
@@ -321,7 +322,7 @@ impl Store {
         Ok(())
     }
 
-    /// Checks that every node supports the features that `spec` uses and the `old` service did not.
+    /// Checks that every node supports the features that `spec` adds to the `old` service.
     fn check_nodes(
         &self,
         spec: &ServiceSpec,

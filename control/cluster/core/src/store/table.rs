@@ -39,7 +39,8 @@ pub trait Row {
 #[derive(Debug, Clone)]
 pub struct Table<R: Row> {
     rows: BTreeMap<R::Id, R>,
-    /// An index that is rebuilt from the rows on deserialisation. It is not replicated state.
+    /// The rows' ids, sorted by [`Row::Rank`]. This index is not replicated, but rebuilt on
+    /// deserialisation.
     ranks: BTreeMap<R::Rank, R::Id>,
     /// The rows by port. This index is rebuilt on deserialisation. The id is always `Some`: it is
     /// an `Option` only so that a range search can start at `(port, None)`.
@@ -282,8 +283,8 @@ impl Table<Task> {
             .map(|(_, task)| task)
     }
 
-    /// Whether a task waits for an earlier task of the same slot (or node, in a global service) to
-    /// end.
+    /// Whether a task is waiting for a predecessor to stop. A predecessor is an earlier task of the
+    /// same slot (or node, in a global service).
     #[must_use]
     pub fn waits(&self, task: &Task) -> bool {
         let is_stopping = |other: &Task| {

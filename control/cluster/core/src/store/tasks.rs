@@ -70,7 +70,8 @@ impl Store {
                 && !task.status.state.is_final()
                 && request.replaces != Some(task.id)
         });
-        // A job's task may have completed since the leader decided to replace it.
+        // A job's task may have completed since the leader decided to replace it. The replacement
+        // would then repeat finished work, so it is not created.
         let done = service.job.is_some() && past.iter().any(|task| service.is_completed_by(task));
         // A slot (or node, in a global service) has at most one live task, plus the task that is
         // being replaced. So if the leader proposes the same creation twice, the second has no
@@ -178,7 +179,8 @@ impl Store {
         holders
     }
 
-    /// The names of one kind of resource that these tasks hold, skipping tasks that have ended.
+    /// The names of the generic resources of this `kind`, such as GPUs, that the tasks in `holders`
+    /// hold. Tasks that have ended do not count.
     fn taken(&self, kind: &str, holders: &[TaskId]) -> BTreeSet<&String> {
         let tasks = holders.iter().filter_map(|id| self.tasks.get(id));
         let live = tasks.filter(|task| !task.status.state.is_final());
@@ -320,7 +322,8 @@ impl Store {
         }
     }
 
-    /// Advances a task's observed state on behalf of the managers.
+    /// Advances a task's observed state by a decision of the managers, rather than by a report from
+    /// its node.
     fn enter(&mut self, at: ApplyContext, id: TaskId, state: TaskState, message: &str) {
         let Some(task) = self.tasks.get_mut(&id) else { return };
         task.status.state = state;

@@ -122,8 +122,9 @@ fn older_managers_get_only_main_routes_and_no_overlap() {
     bench.apply(Command::RaiseLevel(Level::from(2))).unwrap();
     let mut node = new_node(2, Role::Worker);
     node.description.dns_servers.insert("10.0.1.53".parse().unwrap());
-    // A route outside the main routing table, such as a VPN's, covers the whole address pool. Older
-    // managers do not know such routes, so it must not affect the choice of subnets.
+    // A route outside the main routing table, such as a VPN's, covers the whole address pool.
+    // Managers of older releases do not see such routes. All managers must choose the same subnets,
+    // so the route must be ignored.
     node.description.extra_routes.insert("10.0.0.0/8".parse().unwrap());
     bench.apply(Command::AddNode(Box::new(node)).fit(bench.store.level).unwrap()).unwrap();
     let app = bench.create_network(1, network("app", None));
@@ -169,7 +170,7 @@ fn gateway_and_range_lie_in_the_subnet() {
     try_create_network(&mut bench, 1, spec).unwrap();
     let id = bench.create_service(1, service("web", 15, &[network_id(1)]));
     bench.run();
-    // Sixteen addresses, all in the range: the VIP and fifteen tasks.
+    // The IP range has sixteen addresses, which is enough for the VIP and fifteen tasks.
     assert_eq!(bench.running(id), 15);
     let range: ipnetwork::IpNetwork = "10.9.0.32/28".parse().unwrap();
     for task in bench.live(id) {
@@ -215,7 +216,8 @@ fn a_published_port_has_one_owner() {
     spec.ports = vec![port(0)];
     let api = bench.create_service(2, spec.clone());
     assert_eq!(bench.store.services[&api].ports[0].published, 30_001);
-    // A leased port stays through an update, and is free again once its service is gone.
+    // An automatically chosen port number must survive an update of its service, and become free
+    // when its service is removed.
     bench.apply(Command::RemoveService { id: web }).unwrap();
     bench.update_service(api, |spec| spec.ports.push(port(8081))).unwrap();
     assert_eq!(bench.store.services[&api].ports[0].published, 30_001);
@@ -299,7 +301,8 @@ fn published_ports_have_a_virtual_address_too() {
     assert_eq!(bench.running(web), 2);
     let mut log = RecordLog::default();
     log.update(&bench.store);
-    // No traffic is balanced by the ingress VIP, so the record omits it.
+    // The VIP on the ingress network carries no traffic, so the service record that nodes receive
+    // must omit it.
     let scope = BTreeSet::from([Scope::Network(ingress)]);
     let records = log.delta(Revision::MIN, &BTreeSet::new(), &scope).upserts;
     let vips = records.iter().filter_map(|record| match record {
@@ -601,7 +604,7 @@ fn an_address_belongs_to_one_node() {
             matches!(refused, Err(Rejection::Precondition(message)) if message.contains("192.0.2"))
         );
     }
-    // The same machine may rejoin once its old node is down.
+    // Once node 2 is down, its machine may rejoin with the same address under a new id.
     bench.node_state(2, NodeState::Down);
     let mut new = new_node(9, Role::Worker);
     new.vtep = address;
@@ -620,8 +623,9 @@ fn a_worker_moves_to_an_address_that_nobody_has() {
     assert!(error_text(bench.apply(to(1, 9))).contains("is a manager"));
     bench.apply(to(2, 9)).unwrap();
     assert_eq!(bench.store.nodes[&node_id(2)].address, ([192, 0, 2, 9], 2377).into());
-    // Once node 3 is down, node 2 may take its address. The newer of two nodes with one address
-    // normally gets the record, but here node 2 must get it, because it is up.
+    // Once node 3 is down, node 2 may take its address. The revision stream has only one node
+    // record per address, normally for the newer node. In this case it must list node 2, because
+    // only node 2 is up.
     bench.node_state(3, NodeState::Down);
     bench.apply(to(2, 3)).unwrap();
     let mut log = RecordLog::default();

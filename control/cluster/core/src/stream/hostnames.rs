@@ -1,5 +1,5 @@
-//! The host names in endpoint records. Managers expand the templates themselves, so a task's name
-//! resolves before the task starts, whichever release its node runs.
+//! The tasks' host names in endpoint records. Managers expand `--hostname` templates themselves, so
+//! a task's name resolves before the task starts, whichever release its node runs.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -14,8 +14,8 @@ use crate::{
     store::{ObjectId, Store},
 };
 
-/// The expanded `--hostname` of a task. `None` if it equals the node's name: exporters often use
-/// that name, and it must still resolve to the node.
+/// The expanded `--hostname` of a task. `None` if it equals the node's name. Metrics exporters
+/// often take their node's name, and DNS must still resolve that name to the node.
 pub(crate) fn hostname(store: &Store, task: &Task, node: &Node) -> Option<String> {
     task.spec.hostname.as_ref()?;
     let (service, no_labels) = (store.services.get(&task.service), Labels::new());
@@ -36,8 +36,8 @@ pub(crate) fn hostname(store: &Store, task: &Task, node: &Node) -> Option<String
 
 /// The last seen host name and architecture of each node, which `--hostname` templates can use.
 ///
-/// Finding a node's tasks takes a scan of all tasks. Nodes change often and these values rarely, so
-/// comparing the values avoids most scans.
+/// When either changes, a scan of all tasks must find the node's tasks. Most changes to a node
+/// leave both values alone, so comparing them avoids most scans.
 #[derive(Debug, Default)]
 pub(super) struct HostnameInputs(BTreeMap<NodeId, (String, String)>);
 
@@ -89,7 +89,8 @@ mod tests {
         stream::RecordLog,
     };
 
-    /// Brings a node's records up to date on all networks, and returns their host names.
+    /// Brings a node's records up to date on all networks, and returns the host names in its
+    /// endpoint records.
     fn follow(store: &Store, log: &mut RecordLog, set: &mut RecordSet) -> Vec<String> {
         log.update(store);
         let scopes = store.networks.keys().copied().map(Scope::Network).collect();

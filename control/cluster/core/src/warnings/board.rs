@@ -1,5 +1,5 @@
-//! Produces events when warnings begin and end. A warning that is gone by the next poll produces no
-//! event.
+//! Produces events when warnings begin and end. A warning must be seen in two polls in a row, so a
+//! brief one produces no event.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -15,9 +15,9 @@ use crate::{
 #[derive(Debug, Default)]
 pub struct Board {
     polled: Option<Revision>,
-    /// The warnings by service (`None` for node warnings), each with whether its event was sent. A
-    /// service with starting tasks has an entry even without warnings, because a hung task shows
-    /// only as time passes.
+    /// The warnings by service (`None` for node warnings). The flag says whether the warning's
+    /// event was sent. A service with starting tasks has an entry even without warnings, so that
+    /// each poll checks it: a task can hang without any change to the store.
     seen: BTreeMap<Option<ServiceId>, BTreeMap<Warning, bool>>,
 }
 
@@ -52,8 +52,8 @@ impl Board {
             sources
                 .extend(store.services.values().filter(|it| it.has_policy).map(|it| Some(it.id)));
         }
-        // The warning about the DNS resolvers of older releases also depends on services and tasks,
-        // so recompute the node warnings (`None`).
+        // The warning about nodes with an outdated DNS resolver also depends on which tasks run
+        // there. So when a service changes, recompute the node warnings (the key `None`) too.
         if !sources.is_empty() && old_resolvers::exist(store) {
             sources.insert(None);
         }

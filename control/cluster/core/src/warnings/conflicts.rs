@@ -1,5 +1,6 @@
-//! Warnings about two nodes with the same address. Packets for that address reach either machine,
-//! so both seem to fail in every other way too. Those symptoms would mislead, and are not shown.
+//! Warnings about two nodes with the same address. Packets for that address may reach either
+//! machine, which triggers other warnings too, such as for unreachable peers. Those would mislead,
+//! and are not shown.
 
 use std::{
     collections::{BTreeMap, BTreeSet},
@@ -11,8 +12,8 @@ use mesh_types::NodeId;
 use super::{Kind, Warning, command_argument, has_status_problem};
 use crate::{model::Node, store::Store};
 
-/// One warning for each pair of running nodes with the same address, and for each node that runs on
-/// two machines.
+/// One warning for each pair of running nodes with the same address, and for each node whose
+/// identity is in use on two machines.
 #[must_use]
 pub fn all(store: &Store) -> Vec<Warning> {
     // Two machines with one address can both stay ready, if they have sessions with different

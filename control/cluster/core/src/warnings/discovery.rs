@@ -20,10 +20,11 @@ fn ignored_label(spec: &ServiceSpec) -> Option<String> {
     })
 }
 
-/// Warns unless Traefik uses the service's VIP, or the labels say that it should not.
+/// Warns if Traefik would send requests straight to the service's tasks instead of to its VIP. An
+/// explicit `lbswarm=false` label silences the warning.
 fn traefik(labels: &Labels, mode: EndpointMode) -> Option<String> {
     let has = |prefix: &str| labels.keys().any(|key| key.starts_with(prefix));
-    // These are the spellings of Go's `strconv.ParseBool`.
+    // Accept the same spellings of a boolean as Traefik, which uses Go's `strconv.ParseBool`.
     let flag = |name: &str| {
         let (_, value) = labels.iter().find(|(key, _)| key.eq_ignore_ascii_case(name))?;
         match value.as_str() {
@@ -36,7 +37,8 @@ fn traefik(labels: &Labels, mode: EndpointMode) -> Option<String> {
     if !flag("traefik.enable").unwrap_or_else(has_routes) {
         return None;
     }
-    // Traefik drops a service that has labels with both prefixes.
+    // Traefik ignores a service that mixes `traefik.docker.` and `traefik.swarm.` labels, so use
+    // the prefix that the service already has.
     let label =
         if has("traefik.docker.") { "traefik.docker.lbswarm" } else { "traefik.swarm.lbswarm" };
     let remedy = match (flag(label), mode) {

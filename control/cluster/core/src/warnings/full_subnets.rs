@@ -1,4 +1,4 @@
-//! Networks that run out of addresses and cannot grow.
+//! Warnings about networks that are running out of addresses and cannot get another subnet.
 
 use super::{Kind, Warning};
 use crate::{
@@ -8,8 +8,8 @@ use crate::{
 
 const FULL_PERCENT: u128 = 90;
 
-/// One warning for each family of each network. The text has no count of leases, because every
-/// change of the text is an event.
+/// Warns about each nearly full network, separately for IPv4 and IPv6. The text omits the number of
+/// used addresses, because every change of the text would produce an event.
 pub(super) fn all(store: &Store) -> Vec<Warning> {
     let mut found = Vec::new();
     for network in store.networks.values() {

@@ -1,4 +1,5 @@
-//! Shows a lossy path once, although both of its nodes report it.
+//! Reduces the warnings about packet loss between two nodes to one, although both nodes report the
+//! loss.
 
 use std::collections::{BTreeMap, BTreeSet};
 

@@ -1,5 +1,5 @@
-//! Warns about DNS names that resolve differently from docs/names.md on workers of an earlier
-//! release.
+//! Warns that some DNS names do not resolve as docs/names.md describes, because a worker runs an
+//! earlier release.
 //!
 //! Such a worker's resolver knows neither tasks' host names nor stacks. Its tasks still get the
 //! same answers as before the managers' upgrade, so the scheduler neither avoids the worker nor
@@ -24,14 +24,14 @@ fn is_old(node: &Node) -> bool {
     node.description.level.get() < LEVEL && !node.status.has_left()
 }
 
-/// Whether all managers put host names and stacks into the records, while some node's release is
-/// too old to use them.
+/// Whether some node's DNS resolver is too old to use the host names and stacks that the managers
+/// now send.
 pub(super) fn exist(store: &Store) -> bool {
     store.level >= Level::from(LEVEL) && store.nodes.values().any(is_old)
 }
 
-/// The warning that lists the nodes of earlier releases whose tasks get different DNS answers than
-/// they would on an upgraded node.
+/// Warns about nodes of earlier releases, if their tasks would get different DNS answers after an
+/// upgrade.
 pub(super) fn warning(store: &Store) -> Option<Warning> {
     if !exist(store) {
         return None;
@@ -80,9 +80,10 @@ fn live<'a>(store: &'a Store, service: &'a Service) -> impl Iterator<Item = (&'a
 /// The names whose answers depend on the resolver's release.
 #[derive(Default)]
 struct Names<'a> {
-    /// By network, the services whose tasks have host names that resolve.
+    /// For each network, the services whose tasks can be looked up by their `--hostname`.
     hosts: BTreeMap<NetworkId, Vec<&'a str>>,
-    /// By network and stack, the aliases that a service outside that stack has too.
+    /// For each network and stack, the DNS names that belong both to a service in the stack and to
+    /// a service outside it.
     shared: BTreeMap<(NetworkId, &'a str), Vec<&'a str>>,
 }
 

@@ -1,5 +1,5 @@
-//! Subnets that overlap addresses that a host uses. Tasks look for those addresses on their own
-//! network, and so cannot reach them.
+//! Warnings about subnets that overlap a host's addresses, routes or DNS servers. Tasks look for
+//! those addresses on their own network, and so cannot reach the real hosts.
 
 use std::{
     collections::{BTreeMap, BTreeSet},
@@ -16,10 +16,11 @@ use crate::{
     store::{Store, subnets::overlap},
 };
 
-/// Routes with a shorter prefix are treated as default routes. VPNs install such routes.
+/// A route with a prefix shorter than this does not count as an overlap. VPNs install such routes
+/// in place of a default route.
 const WIDEST_ROUTE: u8 = 8;
-/// The first feature level at which a task can answer a client of a published port even if the
-/// client's address lies in one of the task's subnets.
+/// The first feature level with a fix for overlapping subnets: a task can answer a client of a
+/// published port even if the client's address lies in one of the task's subnets.
 const REPLY_RULES_LEVEL: u8 = 3;
 
 /// A host's route or DNS server that overlaps a subnet.
@@ -67,7 +68,7 @@ pub fn remedy(ingress: bool) -> &'static str {
     }
 }
 
-/// The warning for a network, based on the nodes' reports.
+/// Warns if one of a network's subnets overlaps a route or DNS server that a node has reported.
 #[must_use]
 pub fn of_network(store: &Store, network: &Network) -> Option<String> {
     network.subnets().find_map(|subnet| of_subnet(store, network, subnet.range))
@@ -94,8 +95,8 @@ fn of_subnet(store: &Store, network: &Network, subnet: IpNetwork) -> Option<Stri
     ))
 }
 
-/// The warning for a node whose address range for the tasks' gateway interfaces (`gw0`) covers
-/// addresses that the host uses.
+/// Warns if a node's host uses addresses inside the range for its tasks' gateway interfaces
+/// (`gw0`).
 pub(super) fn of_gateway_range(node: &NodeDescription) -> Option<NodeWarning> {
     let range = node.gateway_range;
     let text = format!(
@@ -106,8 +107,9 @@ pub(super) fn of_gateway_range(node: &NodeDescription) -> Option<NodeWarning> {
     Some(NodeWarning::new(Kind::SubnetOverlap, &text))
 }
 
-/// The extra text for an overlap warning if some nodes run an earlier release: tasks on those nodes
-/// also cannot answer clients of published ports in the overlapping subnet.
+/// An addition to the overlap warning that names the nodes of earlier releases. Tasks on those
+/// nodes have a further problem: they cannot answer a published port's client if its address lies
+/// in the overlapping subnet.
 fn of_old_nodes(store: &Store) -> Option<String> {
     let is_old =
         |node: &&Node| node.description.level.get() < REPLY_RULES_LEVEL && !node.status.has_left();
@@ -126,7 +128,8 @@ fn of_old_nodes(store: &Store) -> Option<String> {
 /// with the service because the `docker` CLI prints warnings when it creates a service, but not
 /// when it creates a network.
 ///
-/// The networks in `before` are skipped, because checking a network scans all nodes' routes.
+/// `before` lists the networks that the service was already on. They are skipped, because checking
+/// a network scans all nodes' routes.
 #[must_use]
 pub fn of_service(store: &Store, service: &Service, before: &[NetworkId]) -> Vec<String> {
     let new = service.spec.networks.iter().filter(|it| !before.contains(&it.network));

@@ -1,4 +1,5 @@
-//! Warnings about policy labels that do not do what they seem to do.
+//! Warnings about network policy labels that are ignored or name unknown services, and about
+//! changes that lift a policy.
 
 use mesh_types::policy::{ALLOW_FROM, ALLOW_TO, DENY, Direction, POLICY};
 

@@ -1,10 +1,13 @@
-//! Nodes that are known only by a private address, in a cluster whose managers have public ones.
+//! Detects nodes that are known only by a private address, in a cluster whose managers have public
+//! addresses.
 //!
-//! This happens when a node joins at a manager's private address: the manager then sees the node's
-//! private address, and can connect back to it. Nodes at other sites have no route to that address.
-//! Even peers on the same private network drop the node's unencrypted packets if they are behind
-//! NAT: the node sends to their public addresses, so its packets arrive from its public address,
-//! which the peers do not know. To a user, both failures look like a firewall.
+//! This happens when a node joins at a manager's private address. The manager then sees the node's
+//! private address, and can connect back to it. Two failures follow, and both look like a firewall
+//! to the user:
+//! - Nodes at other sites have no route to that address.
+//! - Peers that are behind NAT on the same private network drop the node's unencrypted packets. The
+//!   node sends to their public addresses, so its packets arrive from its own public address, which
+//!   the peers do not know.
 
 use std::{
     collections::{BTreeMap, BTreeSet},
@@ -82,9 +85,9 @@ impl PrivateOnly {
         }
     }
 
-    /// Removes from `reports` the warnings about unreachable peers that are due to a node being
-    /// known only by a private address. Returns one warning for each such node instead. `reports`
-    /// pairs each warning with the node that reported it.
+    /// Replaces "peer is unreachable" warnings with their cause, where one of the two nodes is
+    /// known only by a private address. Those warnings are removed from `reports`, and one warning
+    /// is returned for each such node. `reports` pairs each warning with the node that reported it.
     pub(super) fn explain(
         &self,
         store: &Store,

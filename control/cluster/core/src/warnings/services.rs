@@ -21,14 +21,17 @@ use crate::{
 
 /// A task that has run this long is healthy, regardless of its predecessors' failures.
 const SETTLED_MS: u64 = 60_000;
-/// Once a slot or node has a running task again, its failures that are older than this are ignored.
+/// Once a slot (or node, in a global service) has a running task again, task failures older than
+/// this cause no warning.
 const RECENT_MS: u64 = 5 * 60_000;
 
-/// How long a program may take to become healthy, unless its start period is longer.
+/// A starting task's errors cause no warning for this long, or for its health check's start period
+/// if that is longer.
 const START_GRACE: Duration = Duration::from_secs(5);
 /// A starting task without a status change for this long is hung.
 const HANG_TIMEOUT: Duration = Duration::from_secs(30);
-/// The timeout for an image pull, which reports no progress while it unpacks a layer.
+/// An image pull counts as hung after this long without progress. The timeout is long because a
+/// pull reports nothing while it unpacks a layer.
 const PULL_HANG_TIMEOUT: Duration = Duration::from_secs(600);
 
 /// A service's tasks in one slot or on one node, the newest first.
@@ -59,8 +62,9 @@ pub fn of_service(store: &Store, service: &Service, now_ms: u64) -> Vec<Warning>
         held_ports::known(store, service).into_iter().map(|text| (Kind::PortHeld, text.into())),
     );
     found.extend(autoscaling(store, service).map(|text| (Kind::Autoscale, text.into())));
-    // Report a failed rebalance only if it is newer than the spec. An update reschedules all tasks,
-    // and the new spec may not allow the further rebalance that would clear the warning.
+    // Report a failed rebalance only if the spec has not changed since. An update reschedules all
+    // tasks anyway. The new spec may also rule out another rebalance, and the warning could then
+    // never be cleared.
     let rebalance = store.rebalances.get(&service.id);
     if let Some(failed) =
         rebalance.filter(|it| it.failures > 0 && it.planned > service.spec_version)
@@ -129,8 +133,8 @@ fn places(store: &Store, service: ServiceId) -> Vec<History<'_>> {
 
 fn update(service: &Service) -> Option<String> {
     let (update, name) = (service.update.as_ref()?, &service.spec.name);
-    // Only an automatic rollback discards the spec that it undoes. So a missing previous spec means
-    // that the update failed, and not that the user asked for the rollback.
+    // An automatic rollback clears `previous_spec`, whereas a manual one swaps the two specs. So a
+    // missing previous spec means that a failed update caused the rollback.
     let failed = service.previous_spec.is_none();
     let retry = "fix the cause, and update it again";
     let (summary, remedy) = match update.state {
@@ -177,8 +181,8 @@ fn is_pulling(task: &Task) -> bool {
 }
 
 /// Whether a starting task is hung. The timeout counts from the last change to any field of the
-/// task, not only to its observed state, because the managers may have only just allowed it to
-/// start.
+/// task, not just to its observed state. A task may have waited for a long time before the managers
+/// allowed it to start, and that wait must not count.
 fn is_hung(task: &Task, now_ms: u64) -> bool {
     let mut allowed = if is_pulling(task) { PULL_HANG_TIMEOUT } else { HANG_TIMEOUT };
     // Allow time for a first health check even if the spec has none: the image may define one,
@@ -213,7 +217,8 @@ fn explaining_task<'a>(tasks: &[&'a Task], now_ms: u64) -> Option<&'a Task> {
     let at = tasks.iter().position(|task| is_wanted(task))?;
     let (task, before) = (tasks[at], tasks.get(at + 1).copied());
     let status = &task.status;
-    // A task that is waiting out a restart delay only repeats its predecessor's error.
+    // A task that is waiting out a restart delay only repeats its predecessor's error, so report
+    // the predecessor instead.
     let pauses = task.desired < TaskState::Ready && before.is_some_and(has_failed);
     if has_problem(task, now_ms) && !pauses || status.state >= TaskState::Running {
         return Some(task);
@@ -236,7 +241,8 @@ fn missing(
 ) -> Option<Diagnosis> {
     let wanted = || places.iter().filter(|tasks| tasks.iter().any(|task| is_wanted(task)));
     let not_running = || wanted().filter(|tasks| !tasks.iter().any(|task| runs(store, task)));
-    // Pulling a large image takes a while, during which a new service has no other status to show.
+    // If no task has a problem, report an image pull in progress. A large image takes a while, and
+    // nothing else would explain why a new service has no running tasks.
     let pulls = || {
         let mut tasks = not_running().flatten().filter(|_| service.active_rollout().is_none());
         let status = &tasks.find(|task| is_pulling(task))?.status;
@@ -277,8 +283,8 @@ fn not_replaced(store: &Store, places: &[History<'_>]) -> Vec<Diagnosis> {
     waiting.into_iter().filter_map(describe).collect()
 }
 
-/// New tasks may have to wait for a node whose daemon does not answer to stop the old tasks. For
-/// each such node, says how many tasks wait and how to end the wait.
+/// Warns about new tasks that cannot start because their predecessors run on a node whose daemon
+/// does not answer. For each such node, says how many tasks wait and how to end the wait.
 fn waiting<'a>(
     store: &'a Store,
     service: &Service,
@@ -313,8 +319,8 @@ fn waiting<'a>(
     })
 }
 
-/// Reports problems of slots or nodes that do have a running task, since a crash loop looks healthy
-/// between crashes.
+/// Reports errors and recent crashes in the slots (or nodes) that currently have a running task.
+/// Without this, a crash loop would look healthy between crashes.
 fn failing(store: &Store, places: &[History<'_>], now_ms: u64) -> Option<Diagnosis> {
     let age = |task: &Task| now_ms.saturating_sub(task.status.since_ms);
     let (mut troubled, mut failed) = (Vec::new(), Vec::new());
@@ -332,8 +338,8 @@ fn failing(store: &Store, places: &[History<'_>], now_ms: u64) -> Option<Diagnos
             |old: &&Task| has_failed(old) && age(old) < RECENT_MS && old.spec == task.spec;
         let before: History<'_> =
             tasks[at + 1..].iter().copied().take_while(is_recent_failure).collect();
-        // A single crash may be an accident, so it takes two for a warning. A node's rejection of
-        // the task is no accident, so one is enough.
+        // A single crash may be a one-off, so a warning takes two. If the node rejected the task,
+        // one failure is enough, because a rejection does not happen by chance.
         let rejected = before.first().is_some_and(|old| old.status.state == TaskState::Rejected);
         if age(task) < SETTLED_MS && (before.len() > 1 || rejected) {
             failed.extend(before);

@@ -5,21 +5,23 @@ use std::{collections::VecDeque, time::Duration};
 
 use mesh_types::usage::Usage;
 
-/// The shortest interval between two samples that are compared.
+/// The minimum time between two samples of a task's CPU usage. A sample that comes sooner is
+/// ignored.
 const INTERVAL_MIN: Duration = Duration::from_secs(4);
-/// The interval between two samples counts as throttled if the task was paused in at least this
-/// share of its cgroup's CPU periods, and for [`PAUSED_PERCENT`] of the time. The second condition
-/// is needed because a nearly idle task runs in too few periods for the share to be meaningful.
+/// The interval between two samples counts as throttled if both conditions hold:
+/// - The task was paused in at least this percentage of its cgroup's CPU periods.
+/// - It was paused for [`PAUSED_PERCENT`] of the time. This excludes a nearly idle task, which runs
+///   in too few periods for the first percentage to be meaningful.
 const PERIODS_PERCENT: f64 = 25.0;
 const PAUSED_PERCENT: u32 = 10;
 /// How many recent sampling intervals are considered. Throttling counts as sustained once [`BEGIN`]
 /// of them are throttled.
 const INTERVALS: usize = 8;
 const BEGIN: usize = 4;
-/// Throttling has ended after this many intervals in a row without it.
+/// The throttling warning ends after this many sampling intervals in a row without throttling.
 const END: usize = 3;
-/// Each time the warning returns, the number of unthrottled intervals that ends it ([`END`])
-/// doubles, up to this many times. Otherwise a periodic load would raise and clear the warning in
+/// The warning ends after [`END`] unthrottled intervals. That number doubles each time the warning
+/// returns, at most this many times. Otherwise a periodic load would raise and clear the warning in
 /// every cycle, and each change is a write to the raft log.
 const DOUBLINGS_MAX: u32 = 5;
 
@@ -62,8 +64,9 @@ impl Throttling {
 mod tests {
     use super::*;
 
-    /// Samples a task every 5 s. In each interval it is busy (`B`), idle (`.`), runs a brief health
-    /// check (`h`), or is paused seldom but on many CPUs (`s`). Marks each warning with `!`.
+    /// Simulates a task, with one character of `intervals` for every 5 s: `B` is busy, `.` is idle,
+    /// `h` is a brief health check, and `s` is throttled rarely but on many CPUs. The result has
+    /// `!` for each interval with a warning, and `.` for the others.
     fn warnings(intervals: &str) -> String {
         let (mut throttling, mut now) = (Throttling::default(), Duration::ZERO);
         let mut usage =

@@ -19,7 +19,7 @@ use crate::{
 const JOIN_SYNC_PEERS: f64 = 3.0;
 
 /// The longest delay before a sync with a member that has just come up. That member delays its own
-/// first sync in the same way, so that its view can settle.
+/// first sync in the same way, so that it has time to learn of the other members.
 const JOIN_SYNC_DELAY: Duration = Duration::from_millis(200);
 
 impl Gossip {
@@ -91,7 +91,8 @@ impl Gossip {
         }
     }
 
-    /// Queues a sync request, to the preferred peer or else to a random member.
+    /// Queues a sync request. It goes to the member that has just come up (`sync_with`), or else to
+    /// a random member.
     pub(super) fn start_sync(&mut self) {
         let preferred = self.sync_with.take();
         let active = || self.swim.iter_members().map(|member| *member.id());
@@ -140,7 +141,8 @@ impl Gossip {
             (known.get(&member.number) == Some(&member)).then_some(suspect)
         });
         let updates: Vec<_> = updates.collect();
-        // These updates are not broadcast: most other members already know what this pair missed.
+        // Do not broadcast these updates. This node missed them, but most other members already
+        // have them.
         let outcome = self.swim.apply_many(updates.into_iter(), false, &mut self.effects);
         self.drain(now, None);
         self.merge_hints(now, full.hints);

@@ -1,4 +1,5 @@
-//! Sends datagrams along the [routes](crate::nat) to members, and learns those routes.
+//! Sends datagrams to members, either directly or [through a forwarder](crate::nat). Also learns
+//! the addresses at which members behind NAT can be reached.
 
 use std::{net::SocketAddr, time::Duration};
 
@@ -73,9 +74,10 @@ impl Gossip {
                 return Ok(());
             }
         };
-        // Learn the sender's address only from datagrams that are addressed to this instance of
-        // this node. All members share the key, so a datagram for another member or an earlier
-        // instance could be replayed here from any address. Such a datagram is still answered.
+        // Learn the sender's address only if the datagram is addressed to this node's current
+        // identity. All members share the key, so an attacker could replay a datagram from any
+        // address if it was meant for another member, or for this node before a restart. Such a
+        // datagram is still answered.
         if let (Some(source), Some(count)) = (source, encryption::counter_of(datagram))
             && message.receiver() == Some(self.swim.identity())
         {
@@ -128,7 +130,8 @@ impl Gossip {
         healthy.choose(&mut self.rng).or_else(|| others.iter().choose(&mut self.rng)).copied()
     }
 
-    /// Sends keep-alives, if they are due, to the members that relay datagrams to this node.
+    /// If this node is outbound-only, sends the keep-alives that are due. They hold its NAT
+    /// mappings open towards the members that relay datagrams to it.
     pub(super) fn send_keepalives(&mut self, now: Duration) {
         if self.routes.next_keepalive.is_none_or(|due| now < due) {
             return;
@@ -142,7 +145,8 @@ impl Gossip {
     }
 
     pub(super) fn transmit(&mut self, to: SocketAddr, payload: &[u8]) {
-        // Payloads always fit: foca's packets and mesh's own messages are limited in size.
+        // `seal` fails only for an oversized payload. That cannot happen, because foca's packets
+        // and mesh's own messages are limited in size.
         if let Some(datagram) = self.cipher.seal(payload) {
             self.transmits.push_back((to, datagram));
         }
@@ -151,8 +155,9 @@ impl Gossip {
 
 /// Wraps a payload in an envelope that asks another member to relay it to `to`.
 ///
-/// Only a foca packet can be too full for the envelope. Its last membership update is then dropped,
-/// which frees enough room. The loss is harmless, because each update is sent many times.
+/// Only a foca packet can be so large that the envelope does not fit. Its last membership update is
+/// then dropped, which frees enough room. The loss is harmless, because each update is sent many
+/// times.
 fn enveloped(to: NodeNumber, payload: &[u8]) -> Vec<u8> {
     let wrapped = Envelope::Forward(to).wrap(payload);
     if wrapped.len() + OVERHEAD > MAX_DATAGRAM

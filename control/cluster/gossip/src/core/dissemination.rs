@@ -1,4 +1,5 @@
-//! Spreads [hints](crate::hint) to other members, and merges the hints that they send.
+//! Spreads [hints](crate::hint), the nodes' reports about endpoints and data paths, and merges the
+//! hints that other members send.
 
 use std::{
     collections::{BTreeMap, BTreeSet},
@@ -36,9 +37,8 @@ impl Gossip {
         }
     }
 
-    /// Maps each node whose data path reportedly does not answer probes to the members that report
-    /// it. Only reports from active members count, because a dead node could never retract its
-    /// report.
+    /// For each node, the members that report that its data path does not answer their probes. Only
+    /// reports from active members count, because a dead node could never retract its report.
     #[must_use]
     pub fn accusations(&self) -> BTreeMap<NodeNumber, BTreeSet<NodeNumber>> {
         let own = self.swim.identity().number;
@@ -70,8 +70,8 @@ impl Gossip {
                 continue;
             }
             match hint.subject {
-                // This hint names this node as its author, so it is from before a restart or
-                // rejoin, or is forged. If it is wrong, send a correction.
+                // This node did not know the hint, yet is named as its author. So the hint is from
+                // before a restart or rejoin, or is forged. If it is wrong, send a correction.
                 Subject::DataPath(peer) if hint.owner == own => {
                     if self.silent.contains(&peer) != (hint.state == HintState::Dead) {
                         self.report_data_path(now, peer);
@@ -86,9 +86,9 @@ impl Gossip {
     fn report_data_path(&mut self, now: Duration, peer: NodeNumber) {
         let own = *self.swim.identity();
         let subject = Subject::DataPath(peer);
-        // The new hint must win over the hints that this node sent before a restart, even those
-        // that it has not received back yet. So the generation is at least `bump`, which starts
-        // from the wall clock.
+        // The new hint must win over any hint that this node sent before a restart and has
+        // forgotten. So its generation is at least `bump`, which is set from the wall clock at each
+        // start.
         let known = self.hints.generation(own.number, subject);
         let generation = known.map_or(0, |known| known.saturating_add(1)).max(own.bump);
         let state = match self.silent.contains(&peer) {
