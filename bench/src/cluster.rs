@@ -1,4 +1,5 @@
-//! Sets up mesh for a benchmark: a lab with idle tasks, in whose namespaces the workloads run.
+//! Sets up mesh for a benchmark. It starts a lab cluster with idle tasks, and the benchmark runs
+//! its clients and servers in those tasks' network namespaces.
 
 use std::{env, path::PathBuf, time::Duration};
 
@@ -14,14 +15,14 @@ use crate::{
 
 /// The port of a web server in the server's task.
 pub(crate) const HTTP_PORT: u16 = 7080;
-/// The ports of the server's task that are published.
+/// The ports that the server task's service publishes.
 pub(crate) const PORTS: [u16; 3] = [CONN_PORT, DOWNLOAD_PORT, HTTP_PORT];
-/// The node on which the client outside the cluster connects to published ports.
+/// The node that the external client connects to when it uses a published port.
 const INGRESS: &str = "m1";
 /// How long a service's task may take to start.
 const START_TIMEOUT: Duration = Duration::from_secs(20);
 
-/// Returns the port under which a port of the server is published.
+/// Returns the published port that forwards to the server's `port`.
 pub(crate) const fn published(port: u16) -> u16 {
     port + 10_000
 }
@@ -33,7 +34,7 @@ pub(crate) enum Via {
     Address,
     /// From a task, by a virtual address.
     Vip,
-    /// From outside, by a published port.
+    /// From outside the cluster, by a published port.
     PublishedPort,
 }
 
@@ -44,13 +45,13 @@ pub(crate) struct Setup<'a> {
     pub(crate) mtu: u32,
     /// Whether the tasks' network and the ingress network are unencrypted.
     pub(crate) clear: bool,
-    /// Whether client and server are behind different home routers, so that the manager relays
-    /// between them.
+    /// Whether the client and the server are behind different NAT routers, so that the manager must
+    /// relay their packets.
     pub(crate) relayed: bool,
     pub(crate) meshd_args: &'a [&'a str],
     /// More flags for `network create`.
     pub(crate) network: &'a str,
-    /// The server's ports that are published besides [`PORTS`].
+    /// Additional server ports to publish, besides [`PORTS`].
     pub(crate) more_ports: &'a [u16],
     /// The directory of `meshd` and `meshctl`. `None` means the directory of this program.
     pub(crate) programs: Option<&'a std::path::Path>,
@@ -78,7 +79,7 @@ fn own_meshctl() -> Result<PathBuf> {
 pub(crate) struct Cluster {
     lab: String,
     meshctl: PathBuf,
-    /// The manager's API.
+    /// The manager's API socket.
     socket: PathBuf,
 }
 
@@ -207,13 +208,14 @@ impl Cluster {
         Ok(self.task("second", Family::Ipv4)?.0)
     }
 
-    /// Returns the namespaces and the address with which a client reaches the server over IPv4.
+    /// Returns the client's and the server's namespaces, and the IPv4 address that the client
+    /// connects to.
     pub(crate) fn path(&self, name: &'static str, via: Via) -> Result<Path> {
         self.path_over(Family::Ipv4, name, via)
     }
 
-    /// Returns the namespaces and the address with which a client reaches the server. For IPv6, the
-    /// network must have been created with IPv6 enabled.
+    /// Returns the client's and the server's namespaces, and the address that the client connects
+    /// to. For IPv6, the network must have been created with IPv6 enabled.
     pub(crate) fn path_over(&self, family: Family, name: &'static str, via: Via) -> Result<Path> {
         let (server, own) = self.task("server", family)?;
         let (client, to) = match via {
@@ -232,7 +234,8 @@ fn items(array: &Value) -> impl Iterator<Item = &Value> {
     array.as_array().into_iter().flatten()
 }
 
-/// Returns the address of a value such as `10.0.1.2/24`, if it is of that family.
+/// Strips the prefix length from a value such as `10.0.1.2/24`. Returns `None` if the address is
+/// not of `family`.
 fn address(with_prefix: &Value, family: Family) -> Option<String> {
     let (address, _) = with_prefix.as_str()?.split_once('/')?;
     (address.contains(':') == (family == Family::Ipv6)).then(|| address.to_owned())

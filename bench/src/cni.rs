@@ -29,21 +29,23 @@ use crate::{
 };
 
 const LAB: &str = "benchn";
-/// Where Debian has its plugins.
+/// The directory in which Debian installs CNI plugins.
 const PLUGINS: &str = "/usr/lib/cni";
 const BRIDGE: &str = "bridge";
-/// The target: ADD and DEL together take at most this fraction of the time of [`BRIDGE`].
+/// The target: ADD plus DEL may take `mesh-cni` at most this fraction of the time that the
+/// [`BRIDGE`] plugin needs.
 const TARGET: f64 = 0.5;
-/// The pause before each call, so that the kernel and the daemons can finish the previous one.
+/// The pause before each plugin call, so that the kernel and the daemons can finish the work of the
+/// previous call.
 const PAUSE: Duration = Duration::from_millis(150);
 
 /// Options of the benchmark.
 #[derive(Debug, Args)]
 pub(crate) struct Cni {
-    /// Rounds; every other one runs the paths in reverse order.
+    /// The number of rounds. Every other round runs the plugin configurations in reverse order.
     #[arg(long, default_value_t = 21, value_parser = clap::value_parser!(u16).range(1..))]
     rounds: u16,
-    /// Where the table and the JSON go.
+    /// The directory for the result files (Markdown and JSON).
     #[arg(long, default_value = "bench/results")]
     out: PathBuf,
 }
@@ -121,8 +123,8 @@ fn set_up() -> Result<(Lab, Vec<Path>)> {
     let config = json!({"cniVersion": "1.0.0", "name": BRIDGE, "type": BRIDGE, "isGateway": true,
         "ipam": {"type": "host-local", "subnet": "10.88.0.0/16", "routes": [{"dst": "0.0.0.0/0"}],
             "dataDir": lab.places().state_dir("m1").join("host-local")}});
-    // The `bridge` plugin runs on the lab's client machine, which has no `meshd` that would react
-    // to the new links.
+    // Run the `bridge` plugin on the lab's client machine. On a node, `meshd` would react to the
+    // interfaces that the plugin creates.
     let mut paths = vec![Path { name: BRIDGE.into(), machine: "client", program, config }];
     for (network, encrypted) in [("clear", false), ("encrypted", true)] {
         sh(&format!(

@@ -1,8 +1,9 @@
 //! `mesh-bench dns`: compares mesh's resolver with dedicated DNS servers on lookups among ten
 //! thousand service names.
 //!
-//! dnsperf runs on one CPU, and the server runs with one worker on the other, in the same
-//! namespace. Only the servers are compared, so the port rewriting in tasks is not measured.
+//! dnsperf runs on one CPU and the server's single worker on another, in the same namespace.
+//! dnsperf queries each server's port directly, so the figures exclude the port rewriting that a
+//! task's queries go through.
 
 use std::{fmt::Write as _, fs, io::BufRead as _, path::Path};
 
@@ -17,7 +18,8 @@ use crate::{
 
 const CLIENT_CPU: usize = 0;
 const SERVER_CPU: usize = 1;
-/// The reference server for the targets. Latencies are measured at half of its throughput.
+/// The DNS server that mesh's targets are relative to. Every server's latency is measured at half
+/// of this server's maximum query rate.
 const UNBOUND: &str = "unbound";
 const NSD: &str = "nsd";
 
@@ -33,7 +35,7 @@ pub(crate) struct Dns {
     /// The number of names to serve.
     #[arg(long, default_value_t = 10_000)]
     names: usize,
-    /// Where the table and the JSON go.
+    /// The directory for the result files (Markdown and JSON).
     #[arg(long, default_value = "bench/results")]
     out: std::path::PathBuf,
 }
@@ -66,7 +68,8 @@ pub(crate) fn run(options: &Dns) -> Result<()> {
     load.verdicts.extend(Verdict::of(&load.figures, MESH, UNBOUND, 1.1));
     load.verdicts.extend(Verdict::of(&load.figures, MESH, NSD, 0.95));
 
-    // All servers get the same rate. Otherwise a faster one would be timed under a heavier load.
+    // Measure all servers' latency at the same query rate, half of unbound's maximum. Otherwise a
+    // faster server would be timed under a heavier load.
     let unbound = servers.iter().position(|server| server.name == UNBOUND);
     let half = unbound.map_or(0.0, |at| load.figures[at].median * 1e3 / 2.0) as u64;
     let mut rows = vec![load];
@@ -166,8 +169,8 @@ fn shuffled_questions(names: usize) -> String {
     text
 }
 
-/// Runs dnsperf once against a server. `timed` gives a fixed query rate, and a file that receives
-/// one line per answer.
+/// Runs dnsperf once against a server. To measure latency, pass `timed`: a fixed query rate, and a
+/// file in which dnsperf logs each answer.
 fn dnsperf(
     testbed: &Testbed,
     server: &Server,

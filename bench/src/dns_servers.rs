@@ -29,7 +29,7 @@ const NAMESPACE: &str = "mbench-dns";
 /// How long a server may take to answer for the first time.
 const START: Duration = Duration::from_secs(20);
 
-/// The server that is measured against the others.
+/// The name of mesh's resolver in the result table.
 pub(crate) const MESH: &str = "mesh";
 
 /// The servers' namespace and directory, which are removed when dropped.
@@ -50,7 +50,7 @@ impl Testbed {
     pub(crate) fn make() -> Result<Self> {
         let _ = sh(&format!("ip netns del {NAMESPACE}"));
         sh(&format!("ip netns add {NAMESPACE}"))?;
-        // The directory is in memory, because dnsperf writes a line for every timed answer.
+        // Use a tmpfs, because dnsperf logs every answer to a file while it measures latency.
         let dir = PathBuf::from(format!("/dev/shm/{NAMESPACE}-{}", std::process::id()));
         fs::create_dir_all(&dir)?;
         let testbed = Self { netns: Netns::named(NAMESPACE), dir };

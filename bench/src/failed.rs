@@ -1,4 +1,4 @@
-//! Collects the failures of a benchmark, so that the other figures are still reported.
+//! Collects failed measurements, so that a benchmark can continue and report those that succeeded.
 
 use anyhow::{Result, ensure};
 

@@ -34,39 +34,40 @@ struct Cli {
 
 #[derive(Debug, Subcommand)]
 enum Command {
-    /// The clear overlay beside raw routing and Docker's path.
+    /// Compares the unencrypted overlay with plain routing and with Docker's overlay.
     Overlay(overlay::Overlay),
-    /// The encrypted overlay beside wireguard-go and nebula.
+    /// Compares the encrypted overlay with wireguard-go and nebula.
     Encrypted(encrypted::Encrypted),
-    /// Balancing beside nftables, iptables and haproxy.
+    /// Compares load balancing with nftables, iptables and haproxy.
     Lb(lb::Lb),
-    /// The resolver beside unbound, nsd and dnsmasq.
+    /// Compares the DNS resolver with unbound, nsd and dnsmasq.
     Dns(dns::Dns),
-    /// The CNI plugin beside Debian's `bridge`.
+    /// Compares the CNI plugin with Debian's `bridge` plugin.
     Cni(cni::Cni),
-    /// Containers beside Docker's engine.
+    /// Compares running containers on mesh and on Docker's engine.
     Containers(containers::Containers),
-    /// Deployments and rolling updates beside Docker Swarm.
+    /// Compares deployments and rolling updates with Docker Swarm.
     Stacks(containers::Options),
-    /// What many tasks and many services cost.
+    /// Measures the cost of many tasks and of many services.
     Scale(containers::scale::Scale),
-    /// Records what Docker's engine answers, for the tests.
+    /// Records the responses of Docker's engine, which tests compare with mesh's.
     Record(containers::Record),
-    /// Writes through raft beside etcd's.
+    /// Compares raft writes with etcd.
     Control(control::Control),
-    /// A manager, or writers to etcd (used by `control`).
+    /// Runs a manager or the etcd writers, as a child process of the `control` benchmark.
     #[command(hide = true, subcommand)]
     ControlPart(control::Part),
-    /// The effect of failures and changes on users, each measured many times.
+    /// Measures how failures and planned changes affect clients. Each event is repeated many times.
     Trust(trust::Trust),
-    /// One event of `trust` in a lab that is up (used by the demo).
+    /// Runs one event of the `trust` benchmark in a running lab (used by the demo).
     #[command(hide = true)]
     Event(trust::One),
-    /// Builds only the reference paths and checks that they carry packets.
+    /// Builds the networks that mesh is compared with (plain routing and Docker's overlay), and
+    /// checks that they carry packets.
     Peers,
     /// Writes the tables of docs/performance.md and README.md from the results.
     Docs(docs::Docs),
-    /// One workload, inside a namespace (used by the benchmarks themselves).
+    /// Runs one traffic generator or its server. The benchmarks start this inside a namespace.
     #[command(hide = true)]
     Work(work::Work),
 }

@@ -20,28 +20,31 @@ use crate::{
 /// Options of the benchmark.
 #[derive(Debug, Args)]
 pub(crate) struct Overlay {
-    /// Rounds; every other one runs the paths in reverse order.
+    /// The number of rounds. Every other round runs the compared setups in reverse order.
     #[arg(long, default_value_t = 5)]
     rounds: usize,
     /// Seconds per measurement.
     #[arg(long, default_value_t = 2.0)]
     secs: f64,
-    /// Only measures whose name contains this, or `policy` for the cost of network policy.
+    /// Run only the measurements whose name contains this text. `policy` selects the cost of
+    /// network policy.
     #[arg(long)]
     only: Option<String>,
-    /// Measure the fallback through the VXLAN device instead.
+    /// Run meshd with --vxlan-via-device, to measure the fallback that sends packets through the
+    /// VXLAN device.
     #[arg(long)]
     via_device: bool,
     /// Also measure an earlier release or another build, whose meshd and meshctl are in DIR.
     #[arg(long, value_name = "DIR", value_parser = selection::programs)]
     baseline: Option<PathBuf>,
-    /// Where the table and the JSON go. The default is bench/results, but a run with --only just
-    /// prints its table. `--only policy` has files of its own, and saves 7 rounds or more.
+    /// The directory for the result files (Markdown and JSON). The default is bench/results.
+    /// Without --out, a run with --only just prints its table. The exception is `--only policy`
+    /// with at least 7 rounds, which saves separate files.
     #[arg(long)]
     out: Option<PathBuf>,
 }
 
-/// A workload, and the figure of its output that is reported.
+/// One measurement: the workload to run, and which figure of its output to report.
 struct Measure {
     name: &'static str,
     unit: &'static str,

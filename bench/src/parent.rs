@@ -1,5 +1,5 @@
-//! Supervises a benchmark from a parent process, so that its namespaces and daemons are removed
-//! however it ends.
+//! Supervises a benchmark from a parent process. The parent removes the benchmark's namespaces and
+//! daemons, even if the benchmark crashes or is killed.
 
 use std::{
     env,
@@ -18,14 +18,15 @@ use nix::{
 
 /// The environment variable that marks the child process.
 const CHILD: &str = "MESH_BENCH_CHILD";
-/// What shells add to the number of the signal that ended a program.
+/// When a signal kills a program, shells report this number plus the signal's as the exit status.
 const KILLED: i32 = 128;
 
-/// Runs the benchmark in a child process. It calls `clean` before and afterwards, even if a signal
-/// ends the child or interrupts the parent. In the parent it returns only with an error.
+/// Runs the benchmark in a child process. The parent calls `clean` before and afterwards, even if a
+/// signal ends the child or interrupts the parent. The parent then exits, so in the parent this
+/// function returns only on an error.
 pub(crate) fn watch(clean: fn(), run: impl FnOnce() -> Result<()>) -> Result<()> {
     if env::var_os(CHILD).is_some() {
-        // The child inherits the signals that the parent blocked.
+        // The child inherits the parent's signal mask, so unblock the signals again.
         SigSet::all().thread_unblock()?;
         prctl::set_pdeathsig(Signal::SIGKILL)?;
         return run();

@@ -35,7 +35,8 @@ impl Path {
     }
 }
 
-/// The namespaces of the reference paths, which are removed when dropped.
+/// The namespaces of the networks that mesh is compared with. They are removed when this is
+/// dropped.
 #[derive(Debug)]
 pub(crate) struct Peers {
     names: Vec<String>,
@@ -62,7 +63,8 @@ fn sysctl(name: &str, setting: &str) -> Result<()> {
 }
 
 impl Peers {
-    /// Builds the switch and all reference paths.
+    /// Builds the underlay switch and the networks that mesh is compared with: plain routing and
+    /// Docker's overlay.
     pub(crate) fn build(mtu: u32) -> Result<Self> {
         let mut peers = Self { names: Vec::new() };
         NAMESPACES.into_iter().try_for_each(|name| peers.add_namespace(name))?;
@@ -94,7 +96,7 @@ impl Peers {
         Ok(())
     }
 
-    /// One more host on the switch, with a route to the server of [`Self::raw`].
+    /// Adds a host to the switch, with a route to the server of [`Self::raw`].
     pub(crate) fn add_host(&mut self, name: &str, address: &str) -> Result<Netns> {
         self.add_namespace(name)?;
         plug(name, address, 1500)?;
@@ -170,7 +172,8 @@ fn outside(mtu: u32) -> Result<()> {
     ip("c", &format!("link set eth0 up mtu {mtu}"))?;
     ip("c", "addr add 198.51.100.7/24 dev eth0")?;
     ip("c", "route add default via 198.51.100.1")?;
-    // Take the routing mesh's path: in through the first host to the second, and back the same way.
+    // Route the external client's packets as the routing mesh would: in through the first host to
+    // the second, and back the same way.
     ip("sw", "route add 10.90.2.0/24 via 192.0.2.11")?;
     ip("r2", "route add 198.51.100.0/24 via 192.0.2.11")
 }
@@ -210,7 +213,8 @@ fn docker(node: u32, own: &str, peer: &str, inner_mtu: u32) -> Result<()> {
     for setting in ["net.bridge.bridge-nf-call-iptables=1", "net.ipv4.ip_forward=1"] {
         sysctl(&sandbox, setting)?;
     }
-    // Docker's rules: its resolver's NAT in the task, FORWARD and NAT chains on the host.
+    // Add the rules that Docker would: NAT for its embedded DNS server in the task, and FORWARD and
+    // NAT chains on the host.
     nft(&task, "add table ip nat")?;
     nft(&task, "add chain ip nat out { type nat hook output priority -100 ; }")?;
     nft(&task, "add rule ip nat out ip daddr 127.0.0.11 udp dport 53 dnat to 127.0.0.11:40000")?;

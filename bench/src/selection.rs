@@ -9,19 +9,20 @@ use crate::subject::Subject;
 
 /// The directory of the committed results.
 pub(crate) const RESULTS: &str = "bench/results";
-/// The error of a selection that matches nothing.
+/// The error message when `--only` and `--path` together select nothing.
 pub(crate) const NOTHING: &str =
     "none of these measures has one of these paths: select others, or omit --path";
-/// The least number of rounds whose median is good enough for the manual.
+/// The minimum number of rounds for results to be saved by default. With fewer, the median is too
+/// noisy to publish.
 pub(crate) const ROUNDS_MIN: u16 = 7;
 
 /// Which of a benchmark's measurements (`M`) to run, and on which setups.
 #[derive(Debug, Args)]
 pub(crate) struct Selection<M: ValueEnum + Send + Sync + 'static> {
-    /// Only these measures.
+    /// Run only these measurements.
     #[arg(long, value_enum, value_delimiter = ',', value_name = "MEASURE,...")]
     only: Vec<M>,
-    /// Only these paths.
+    /// Measure only these setups.
     #[arg(long, value_enum, value_delimiter = ',', value_name = "PATH,...")]
     path: Vec<Subject>,
     /// Also measure an earlier release or another build, whose meshd and meshctl are in DIR.
@@ -32,26 +33,27 @@ pub(crate) struct Selection<M: ValueEnum + Send + Sync + 'static> {
         required_if_eq_any = [("path", "baseline"), ("path", "baseline-clear")]
     )]
     baseline: Option<PathBuf>,
-    /// Where the table and the JSON go. The default is bench/results for a whole run of at least 7
-    /// rounds. Any other run only prints its table.
+    /// The directory for the result files (Markdown and JSON). Without --out, a complete run of at
+    /// least 7 rounds saves to bench/results, and any other run only prints its table.
     #[arg(long, value_name = "DIR")]
     out: Option<PathBuf>,
 }
 
 impl<M: ValueEnum + PartialEq + Send + Sync + 'static> Selection<M> {
-    /// Whether a measure is selected.
+    /// Whether a measurement is selected. Without `--only`, all are.
     pub(crate) fn has(&self, measure: &M) -> bool {
         self.only.is_empty() || self.only.contains(measure)
     }
 
-    /// Returns the subjects in `all` that are selected and available.
+    /// Returns the setups in `all` that `--path` selects. Setups of the earlier release are skipped
+    /// unless `--baseline` is given.
     pub(crate) fn paths(&self, all: &[Subject]) -> Vec<Subject> {
         let selected = |subject: &Subject| self.path.is_empty() || self.path.contains(subject);
         let available = |subject: &Subject| !subject.is_baseline() || self.baseline.is_some();
         all.iter().copied().filter(selected).filter(available).collect()
     }
 
-    /// Returns the directory of the earlier release.
+    /// Returns the directory with the earlier release's `meshd` and `meshctl`.
     pub(crate) fn baseline(&self) -> Option<&Path> {
         self.baseline.as_deref()
     }
@@ -61,7 +63,8 @@ impl<M: ValueEnum + PartialEq + Send + Sync + 'static> Selection<M> {
         self.out_if(self.only.is_empty(), rounds)
     }
 
-    /// Like [`Self::out`], for a result file that has only these measures.
+    /// Returns the directory for a result file that covers only `measures`, if it is to be saved.
+    /// Unlike [`Self::out`], it counts a run as complete if all of `measures` are selected.
     pub(crate) fn out_of(&self, measures: &[M], rounds: u16) -> Option<&Path> {
         self.out_if(measures.iter().all(|measure| self.has(measure)), rounds)
     }
@@ -72,7 +75,7 @@ impl<M: ValueEnum + PartialEq + Send + Sync + 'static> Selection<M> {
     }
 }
 
-/// Parses the directory of another release's programs.
+/// Parses `--baseline`: a directory that must contain `meshd` and `meshctl`.
 pub(crate) fn programs(text: &str) -> Result<PathBuf> {
     let dir = std::path::absolute(text)?;
     for program in ["meshd", "meshctl"] {

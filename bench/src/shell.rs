@@ -10,8 +10,8 @@ use std::{
 use anyhow::{Context, Result, bail, ensure};
 use serde_json::Value;
 
-/// The seconds after which a client is stopped, so that a path that loses all packets cannot block
-/// a run.
+/// The timeout for a load generator, in seconds. It keeps the benchmark from hanging on a network
+/// that loses all packets.
 const CLIENT_TIMEOUT: u32 = 120;
 
 /// Runs a command line, split at whitespace, and returns its standard output.
@@ -47,12 +47,12 @@ pub(crate) fn retry<T>(timeout: Duration, mut attempt: impl FnMut() -> Result<T>
     }
 }
 
-/// A network namespace as `nsenter --net=` takes it.
+/// The path of a network namespace, as passed to `nsenter --net=`.
 #[derive(Debug, Clone)]
 pub(crate) struct Netns(pub(crate) PathBuf);
 
 impl Netns {
-    /// A namespace that `ip netns` knows.
+    /// Refers to a namespace that was created with `ip netns add`.
     pub(crate) fn named(name: &str) -> Self {
         Self(PathBuf::from("/run/netns").join(name))
     }
@@ -66,8 +66,8 @@ impl Netns {
         sh(&self.line(rest))
     }
 
-    /// Makes the namespace's bridges plain switches, like a lab's. If `br_netfilter` is loaded, a
-    /// new namespace passes every bridged frame to netfilter, which would slow only mesh's
+    /// Stops the namespace's bridges from passing frames to netfilter, which is the default if
+    /// `br_netfilter` is loaded. mesh's labs turn it off too, so leaving it on would slow only the
     /// competitors.
     pub(crate) fn switch_without_netfilter(&self) -> Result<()> {
         self.sh("sysctl --ignore -qw net.bridge.bridge-nf-call-iptables=0").map(drop)

@@ -7,8 +7,8 @@ use clap::ValueEnum;
 
 use crate::cluster::{Cluster, Setup};
 
-/// The fraction by which a figure may be worse than the earlier release's and still count as
-/// unchanged. Two identical labs can differ by this much in one run.
+/// The tolerance for regressions: a figure may be worse than in the earlier release by this
+/// fraction. Two identical labs can differ by this much in one run.
 pub(crate) const AS_BEFORE: f64 = 0.1;
 
 /// The target for IPv6: it must reach this fraction of IPv4's speed.
@@ -25,27 +25,27 @@ pub(crate) enum Subject {
     Mesh,
     /// mesh with `encrypt_in_bpf = false`
     Process,
-    /// The programs of --baseline
+    /// The mesh release in --baseline, with its default settings
     Baseline,
-    /// mesh between two homes, through a relay
+    /// mesh between two nodes behind NAT, with a third node relaying their packets
     Relay,
-    /// mesh on clear networks
+    /// mesh on unencrypted networks
     Clear,
-    /// The programs of --baseline on clear networks
+    /// The mesh release in --baseline, on unencrypted networks
     BaselineClear,
-    /// wireguard-go from host to host (`encrypted`)
+    /// wireguard-go from host to host (`encrypted` benchmark)
     Wireguard,
-    /// nebula from host to host (`encrypted`)
+    /// nebula from host to host (`encrypted` benchmark)
     Nebula,
-    /// nftables in front of wireguard-go (`encrypted`)
+    /// nftables in front of wireguard-go (`encrypted` benchmark)
     NftablesWireguard,
-    /// nftables without encryption (`lb`)
+    /// nftables without encryption (`lb` benchmark)
     Nftables,
-    /// iptables with kube-proxy's rules (`lb`)
+    /// iptables with kube-proxy's rules (`lb` benchmark)
     Iptables,
-    /// haproxy in TCP mode (`lb`)
+    /// haproxy in TCP mode (`lb` benchmark)
     Haproxy,
-    /// Plain routing (`lb`)
+    /// Plain routing (`lb` benchmark)
     Routed,
 }
 
@@ -97,7 +97,8 @@ impl Subject {
         })
     }
 
-    /// Returns the name of its lab. Each subject has its own, so that all can be up at once.
+    /// Returns the name of the subject's lab. Each subject has its own lab, so that all can run at
+    /// once.
     pub(crate) fn lab(self, prefix: &str) -> String {
         format!("{prefix}{}", self as u8)
     }

@@ -104,14 +104,14 @@ pub(crate) struct Results {
 /// One run of a benchmark.
 #[derive(Debug)]
 pub(crate) struct Report<'a> {
-    /// The name of its files, without the extension.
+    /// The name of the result files, without the extension.
     pub(crate) stem: &'a str,
     /// The text above the table.
     pub(crate) heading: &'a str,
     /// The run's conditions other than the machine, such as the length of a sample. The manual
     /// prints them above its tables.
     pub(crate) details: &'a [String],
-    /// The heading of the column with the two failure counts.
+    /// The heading of the column that counts failures, such as `stalled / errors`.
     pub(crate) failures: &'a str,
 }
 
@@ -142,8 +142,8 @@ pub(crate) fn machine() -> String {
     )
 }
 
-/// Formats a figure with three significant digits, but at most two decimals, and with all digits
-/// before the point.
+/// Formats a figure with three significant digits, but at most two decimals. A figure of 1,000 or
+/// more keeps all its integer digits.
 pub(crate) fn number(value: f64) -> String {
     match value {
         ..9.995 => format!("{value:.2}"),

@@ -1,5 +1,6 @@
-//! Runs Docker's engine in network namespaces, alone or as a two-node swarm, from the packages that
-//! `cargo xtask bench` unpacks. It can reach only the registry that is started for it.
+//! Runs Docker's engine in network namespaces, alone or as a two-node swarm. The binaries come from
+//! the packages that `cargo xtask bench` unpacks. The only registry that Docker can reach is the
+//! one that this module starts.
 
 use std::{
     fs::{self, File},
@@ -18,11 +19,11 @@ use super::{
 };
 use crate::shell::{Netns, retry, sh};
 
-/// Where the packages are unpacked.
+/// The directory into which `cargo xtask bench` unpacks Docker's packages.
 pub(super) const PEER: &str = "target/peers/docker/package";
 const REGISTRY: &str = "127.0.0.1:5000";
 
-/// Stops the running daemons and removes their state when dropped.
+/// Running Docker engines. Dropping this stops their daemons and removes their state.
 pub(super) struct Engines {
     pair: Pair,
     /// The directory for everything that the daemons write.
@@ -31,7 +32,7 @@ pub(super) struct Engines {
 }
 
 impl Engines {
-    /// Starts one or two engines that have the image `busybox`.
+    /// Starts one or two Docker engines and loads the image `busybox` into each.
     fn start(name: &str, nodes: usize) -> Result<Self> {
         let state = PathBuf::from(format!("/var/tmp/mesh-{name}"));
         let mut engines = Self { pair: Pair::new(name)?, state, daemons: Vec::new() };
@@ -48,7 +49,7 @@ impl Engines {
         Ok(engines)
     }
 
-    /// Starts one engine outside a swarm.
+    /// Starts one Docker engine outside a swarm.
     pub(super) fn alone() -> Result<Self> {
         let engines = Self::start("bench-alone", 1)?;
         // Docker does not load `br_netfilter` by default, but a kernel may have it built in. Turn
@@ -80,7 +81,7 @@ impl Drop for Engines {
     }
 }
 
-/// The engine's version.
+/// Returns the version of `dockerd`.
 pub(super) fn version() -> Result<String> {
     let output = sh(&format!("{PEER}/usr/sbin/dockerd --version"))?;
     let version = output.split_whitespace().nth(2).context("dockerd printed no version")?;
@@ -95,7 +96,7 @@ pub(super) fn start() -> Result<Side> {
     let socket = |node| engines.socket(node);
     for (layout, name) in [(image::small()?, "busybox"), (image::large()?, image::LARGE)] {
         let to = format!("docker://{REGISTRY}/{name}");
-        // The registry may not listen yet.
+        // Retry, because the registry may not be listening yet.
         retry(TIMEOUT, || inside.sh(&image::copy(&layout, &to).join(" ")))?;
     }
     let init = json!({ "ListenAddr": "0.0.0.0:2377", "AdvertiseAddr": address });
@@ -136,7 +137,7 @@ fn daemon(state: &Path, netns: &str) -> Result<Child> {
          {state}/exec --pidfile {state}/pid",
         resolv.display()
     );
-    // `nsenter` is used because `ip netns exec` hides the cgroups.
+    // Use `nsenter`, because `ip netns exec` would hide the cgroup mounts that dockerd needs.
     Command::new("nsenter")
         .arg(format!("--net={}", Netns::named(netns).0.display()))
         .args(["unshare", "--mount", "--uts", "sh", "-c", &script])

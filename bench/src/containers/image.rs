@@ -27,7 +27,7 @@ pub(super) fn small() -> Result<PathBuf> {
     Ok(layout)
 }
 
-/// Loads `busybox` into the engine with this API socket.
+/// Loads the image `busybox` into the daemon that listens on `socket`.
 pub(super) fn load_small(socket: &Path) -> Result<()> {
     let archive = socket.with_file_name("busybox.tar");
     let (socket, file) = (socket.display(), archive.display());
@@ -36,7 +36,8 @@ pub(super) fn load_small(socket: &Path) -> Result<()> {
     Ok(fs::remove_file(&archive)?)
 }
 
-/// Returns the layout of [`LARGE`], and builds it if it is missing: four layers, 240 MB unpacked.
+/// Returns the path of the OCI layout of the image [`LARGE`], and builds it if it is missing. The
+/// image has four layers and unpacks to 240 MB.
 pub(super) fn large() -> Result<PathBuf> {
     let layout = Path::new(DIR).join(LARGE);
     if layout.exists() {
@@ -93,7 +94,8 @@ fn umoci(arguments: &[&str]) -> Result<()> {
     run(Command::new("umoci").arg("--log=error").args(arguments))
 }
 
-/// Returns the command line that copies a layout to `to`, a destination in `skopeo`'s syntax.
+/// Returns the command line that copies an OCI image layout to `to`, a destination in `skopeo`'s
+/// syntax.
 pub(super) fn copy(layout: &Path, to: &str) -> [String; 7] {
     let from = format!("oci:{}:latest", layout.display());
     ["skopeo", "--insecure-policy", "copy", "--quiet", "--dest-tls-verify=false", &from, to]

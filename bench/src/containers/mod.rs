@@ -1,9 +1,10 @@
-//! `mesh-bench containers`: compares mesh with Docker's engine on the time to start one container,
-//! the time until twenty answer, the time of a pull, and the memory per container.
+//! `mesh-bench containers`: compares mesh with Docker's engine. It times the start of one
+//! container, the start of twenty web servers, and an image pull. It also measures the memory per
+//! container.
 //!
-//! Both clusters have two nodes in namespaces of this machine, and the same images. They take turns
-//! in every round, and both are driven through their command lines, as users drive them.
-//! [`standalone`] compares two engines outside any cluster.
+//! Each cluster has two nodes in namespaces of this machine, and both have the same images. They
+//! take turns in every round, and are driven through their CLIs, as a user would drive them.
+//! [`standalone`] compares mesh and Docker on a single node outside any cluster.
 
 mod engine;
 mod image;
@@ -37,7 +38,7 @@ const TIMEOUT: Duration = Duration::from_secs(120);
 /// Options of the benchmark.
 #[derive(Debug, Args)]
 pub(crate) struct Containers {
-    /// Only this part. Each part has its own result files.
+    /// Run only this part of the benchmark. Each part has its own result files.
     #[arg(long, value_enum, value_name = "PART")]
     only: Option<Part>,
     #[command(flatten)]
@@ -48,7 +49,7 @@ pub(crate) struct Containers {
 enum Part {
     /// `docker run`, `docker compose up`, and traffic between two containers of one node.
     Standalone,
-    /// The start and the memory of services' tasks, and a pull.
+    /// The start time and memory use of services' tasks, and the time of an image pull.
     Services,
 }
 
@@ -58,7 +59,7 @@ pub(crate) struct Options {
     /// The number of rounds. Every other round runs in reverse order.
     #[arg(long, default_value_t = 5, value_parser = clap::value_parser!(u16).range(1..))]
     rounds: u16,
-    /// Where the table and the JSON go.
+    /// The directory for the result files (Markdown and JSON).
     #[arg(long, default_value = "bench/results")]
     out: PathBuf,
 }

@@ -4,16 +4,17 @@ use anyhow::Result;
 
 use crate::shell::{Netns, sh};
 
-/// The addresses of the two ends.
+/// The addresses of the two ends of the veth pair.
 pub(super) const ADDRESSES: [&str; 2] = ["10.99.0.1", "10.99.0.2"];
 
-/// The namespaces, which are removed with their processes when dropped.
+/// Two connected network namespaces. Dropping this kills their processes and removes them.
 pub(super) struct Pair {
     pub(super) names: [String; 2],
 }
 
 impl Pair {
-    /// Creates `NAME1` and `NAME2`, after removing what an earlier run may have left.
+    /// Creates the namespaces `{name}1` and `{name}2`, replacing any that an earlier run left
+    /// behind.
     pub(super) fn new(name: &str) -> Result<Self> {
         let pair = Self { names: [1, 2].map(|end| format!("{name}{end}")) };
         pair.clear();

@@ -1,5 +1,5 @@
-//! Records the API answers of Docker's engine and what its containers see, for the tests that
-//! compare mesh with it.
+//! Records how Docker's engine behaves: its API responses, and how a container looks from the
+//! inside. Tests compare mesh with these recordings.
 
 use std::{
     fs,
@@ -16,23 +16,25 @@ use super::engine;
 /// Options of `mesh-bench record`.
 #[derive(Debug, Args)]
 pub(crate) struct Record {
-    /// Where the answers of the API go.
+    /// The output file for Docker's API responses.
     #[arg(long, default_value = "tests/oracle/engine.json")]
     out: PathBuf,
-    /// Where the answers about standalone containers go.
+    /// The output file for Docker's API responses about standalone containers.
     #[arg(long, default_value = "tests/oracle/standalone.json")]
     standalone_out: PathBuf,
-    /// Where what a container sees goes.
+    /// The output file for the view from inside a container: its mounts, variables, limits and so
+    /// on.
     #[arg(long, default_value = "tests/oracle/view.json")]
     view_out: PathBuf,
-    /// Record only what a container sees.
+    /// Record only the view from inside a container, and no API responses.
     #[arg(long)]
     view_only: bool,
 }
 
 pub(crate) fn record(options: &Record) -> Result<()> {
     let engine = engine::start()?;
-    // Remove the benchmark's service and network, which would appear in the answers.
+    // Remove the service and the network that `engine::start` created, or they would appear in the
+    // recorded responses.
     engine.clear()?;
     if !options.view_only {
         write(&options.out, &oracle::ask(&engine.socket)?)?;

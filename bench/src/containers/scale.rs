@@ -19,13 +19,14 @@ const HEADING: &str = "# Scale\n\nOne manager and two workers in namespaces of t
     are `sleep` as a program of the host, on one encrypted network; each start is measured once. \
     Idle: CPU time of each node's daemon over 30 s. Services: the 50 calls of `POST \
     /services/create` up to that number, each with a VIP and no replicas.\n";
-/// How long idle daemons are measured. Even a daemon's slowest timer fires within this time.
+/// How long the CPU use of idle daemons is sampled. Even a daemon's slowest timer fires within this
+/// time.
 const IDLE: Duration = Duration::from_secs(30);
 
 /// Options of the benchmark.
 #[derive(Debug, Args)]
 pub(crate) struct Scale {
-    /// Where the table and the JSON go.
+    /// The directory for the result files (Markdown and JSON).
     #[arg(long, default_value = "bench/results")]
     out: PathBuf,
 }

@@ -1,5 +1,5 @@
-//! One of the two clusters under comparison, driven through its CLI and queried through its API.
-//! Both follow Docker's interface, so nearly all code is shared.
+//! Drives either a mesh cluster or a Docker swarm through its CLI, and queries it through its API.
+//! mesh implements Docker's interface, so nearly all code is shared.
 
 use std::{
     path::{Path, PathBuf},
@@ -15,17 +15,20 @@ use super::{MANY, TIMEOUT, image, watch};
 
 /// The name of the service with [`MANY`] tasks, and of its network.
 pub(super) const NETWORK: &str = "many";
-/// The service from whose task the benchmark connects to the other tasks.
+/// The name of a service with one idle task. The benchmark connects to other tasks from that task's
+/// network namespace.
 const PROBER: &str = "prober";
 
-/// A cluster of two nodes that have the image `busybox`, and a registry with the large image whose
-/// pull is timed.
+/// One side of the comparison: a mesh cluster or a Docker swarm. It has two nodes with the image
+/// `busybox`, and a registry that serves the large image for the timed pull.
 pub(super) struct Side {
     pub(super) name: &'static str,
     pub(super) cli: PathBuf,
-    /// The API socket of the manager, which also pulls the image and runs the single container.
+    /// The manager's API socket. The timed image pull and the timed start of one container both run
+    /// on the manager.
     pub(super) socket: PathBuf,
-    /// The CLI arguments that start one container (up to the image name), and those that remove it.
+    /// The CLI arguments that start one container. The caller appends the image and the command.
+    /// `remove` has the arguments that remove this container.
     pub(super) run: &'static str,
     pub(super) remove: &'static str,
     /// The name by which this cluster pulls the large image.
@@ -55,8 +58,8 @@ impl Side {
         Ok(tasks.filter(|task| task["ServiceID"] == id["ID"]).cloned().collect())
     }
 
-    /// Creates the network, and a task on the manager from which the benchmark connects to other
-    /// tasks.
+    /// Creates the overlay network and an idle task on the manager. The benchmark connects to other
+    /// tasks from that task's namespace.
     pub(super) fn populate(&self) -> Result<()> {
         self.run_cli(&format!("network create --driver overlay {NETWORK}"))?;
         self.run_cli(&format!(
@@ -97,11 +100,13 @@ impl Side {
         Ok(())
     }
 
-    /// Measures one round. Returns the milliseconds to start one container, to start many and to
-    /// pull, and then the MiB per container.
+    /// Measures one round. The first three results are milliseconds: to start one container, to
+    /// start [`MANY`] tasks, and to pull the large image. The fourth is the memory per container in
+    /// MiB.
     pub(super) fn measure(&self, round: usize) -> Result<[f64; 4]> {
         let ms = |time: Duration| time.as_secs_f64() * 1000.0;
-        // This argument is unique on the machine, so it identifies the container's process.
+        // No other `sleep` on this machine has this duration, so it identifies the container's
+        // process.
         let seconds = (1_000_000 + round).to_string();
         let start = || self.run_cli(&format!("{} busybox sleep {seconds}", self.run));
         let one = watch::until_runs(&seconds, start)?;

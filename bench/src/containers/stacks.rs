@@ -1,4 +1,5 @@
-//! `mesh-bench stacks`: how long a deployment and a rolling update take, beside Docker Swarm.
+//! `mesh-bench stacks`: compares how long mesh and Docker Swarm take for a stack deployment and for
+//! a rolling update.
 
 use std::{
     fs,
@@ -20,11 +21,12 @@ use super::{
 };
 use crate::table::{self, Figure, Row, Verdict};
 
-/// The number of services in the stack, and of replicas in the service that is updated.
+/// The number of services in the timed deployment. It is also the number of replicas in the timed
+/// rolling update.
 const COUNT: usize = 10;
-/// The target: both measurements take at most this fraction of Docker's time.
+/// The target: a deployment and a rolling update each take at most this fraction of Docker's time.
 const TARGET: f64 = 0.25;
-/// The pause between requests during an update.
+/// The pause between the HTTP requests that are sent to a service during its rolling update.
 const PAUSE: Duration = Duration::from_millis(10);
 const FILE: &str = "target/bench-stack.json";
 
@@ -61,7 +63,8 @@ pub(crate) fn run(options: &Options) -> Result<()> {
     report.write(Some(&options.out), rows.into())
 }
 
-/// Times a deployment in milliseconds. It sends no requests, so the count of failures is zero.
+/// Returns the milliseconds that a deployment takes, and the number of failed requests. That number
+/// is always zero, because no requests are sent during a deployment.
 fn deployment(side: &Side) -> Result<(f64, u64)> {
     let took = deploy(side, COUNT, 1, "1")?;
     remove(side)?;
@@ -80,7 +83,8 @@ fn rolling_update(side: &Side) -> Result<(f64, u64)> {
     Ok(measured)
 }
 
-/// Deploys the stack and returns the milliseconds until exactly the tasks of this version run.
+/// Deploys the stack, and returns the milliseconds until all tasks of `version` run and no task of
+/// another version does.
 fn deploy(side: &Side, services: usize, replicas: usize, version: &str) -> Result<f64> {
     let service = json!({
         "image": "busybox",
@@ -105,7 +109,7 @@ fn remove(side: &Side) -> Result<()> {
     side.until("the stack to go", || Ok(running(side)?.is_empty()))
 }
 
-/// The version of each running task of the stack.
+/// Returns the `version` label of each running task of the stack.
 fn running(side: &Side) -> Result<Vec<String>> {
     let tasks = http::call(&side.socket, "GET", "/tasks", None)?;
     let version = |task: &Value| {

@@ -1,8 +1,8 @@
-//! `mesh-bench containers --only standalone`: `docker run`, `docker compose up` and the traffic
-//! between two containers, on one node outside any cluster.
+//! `mesh-bench containers --only standalone`: measures `docker run`, `docker compose up` and the
+//! traffic between two containers, on one node outside any cluster.
 //!
-//! Both engines have their default settings, and get the same commands from the same CLI. A third
-//! figure in each row is the baseline without any engine.
+//! mesh and Docker both have their default settings, and get the same commands from the same CLI. A
+//! third figure in each row is a baseline that involves neither daemon.
 
 use std::{
     fs,
@@ -91,7 +91,8 @@ fn compose(rest: &str) -> String {
     format!("compose --file {FILE} {rest}")
 }
 
-/// Measures one row. `sample` gets an index into [`NAMES`], and `target` is as in [`Verdict::of`].
+/// Measures one row of the result table. `sample` measures the setup at the given index of
+/// [`NAMES`]. `target` bounds the ratio of mesh to Docker (see [`Verdict::of`]).
 fn row(
     options: &Options,
     [measure, unit]: [&str; 2],
@@ -142,7 +143,7 @@ fn traffic(options: &Options, [mesh, docker]: &[Client; 2]) -> Result<[Row; 2]> 
     ])
 }
 
-/// The stock CLI, pointed at one of the engines.
+/// The stock Docker CLI, pointed at the socket of either mesh or Docker.
 struct Client {
     socket: PathBuf,
 }

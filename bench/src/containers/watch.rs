@@ -1,5 +1,5 @@
-//! Detects when containers run and answer, and measures their memory, in the same way for mesh and
-//! for Docker.
+//! Detects when containers start and when they accept connections, and measures their memory. The
+//! method is the same for mesh and for Docker.
 
 use std::{
     collections::BTreeSet,
@@ -40,8 +40,8 @@ pub(super) fn until_runs(argument: &str, start: impl FnOnce() -> Result<()>) -> 
     watching.join().map_err(|_| anyhow!("the watch panicked"))?
 }
 
-/// Calls `start` and returns the time until port 80 of `count` servers accepts connections from
-/// `netns`. `poll_addresses` returns the servers' addresses that are known so far.
+/// Calls `start`, and returns the time until `count` servers have accepted a connection on port 80
+/// from `netns`. `poll_addresses` returns the server addresses known so far.
 pub(super) fn until_answer(
     count: usize,
     netns: &Path,
@@ -76,8 +76,8 @@ fn answering(addresses: Vec<String>) -> Vec<String> {
     })
 }
 
-/// Returns the memory of all processes of some programs, in MiB. It sums the proportional set size,
-/// which divides shared pages among their users.
+/// Returns the total memory of all processes that run one of `programs`, in MiB. It sums the
+/// proportional set size (PSS), so shared pages are not counted twice.
 pub(super) fn memory(programs: &[&str]) -> Result<f64> {
     let mut kib = 0.0;
     for pid in processes()? {

@@ -15,8 +15,8 @@ use super::load;
 
 /// The number of writers that share a connection.
 const EACH: usize = 8;
-/// The timeout for a write. etcd holds a write that went to a dead leader for seven seconds, but a
-/// real client would not wait that long.
+/// The timeout for a write. etcd takes seven seconds to fail a write that was forwarded to a dead
+/// leader, but a real client would not wait that long.
 const TIMEOUT: Duration = Duration::from_millis(500);
 
 /// Options of the writers.

@@ -7,7 +7,7 @@ use std::{
 
 use serde::Serialize;
 
-/// The size of a value in bytes.
+/// The size of each written value, in bytes.
 pub(super) const VALUE: usize = 256;
 
 /// The combined statistics of all writers.
@@ -26,8 +26,8 @@ pub(super) fn value(writer: usize, count: usize) -> String {
     format!("{:x<VALUE$}", format!("{writer}-{count}-"))
 }
 
-/// Runs `writers` loops for the duration `duration`. Each calls `write(writer, count)` as soon as
-/// its previous write has finished.
+/// Runs `writers` concurrent loops for `duration`. Each calls `write(writer, count)` as soon as its
+/// previous write has finished.
 pub(super) async fn drive<F, W>(writers: usize, duration: Duration, write: F) -> Seen
 where
     F: Fn(usize, usize) -> W + Send + Sync + 'static,

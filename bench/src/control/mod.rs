@@ -26,13 +26,14 @@ const ETCD: &str = "etcd";
 /// The number of writers that run while the leader is killed.
 const WRITERS: usize = 8;
 
-/// A store's write rates and median latencies, by round, and its number of failed writes.
+/// The results of one store: each round's write rate, each round's median latency, and the total of
+/// failed writes.
 type Round = (Vec<f64>, Vec<f64>, u64);
 
 /// Options of the benchmark.
 #[derive(Debug, Args)]
 pub(crate) struct Control {
-    /// Rounds of writes; every other one in reverse order.
+    /// The number of rounds of writes. Every other round runs the stores in reverse order.
     #[arg(long, default_value_t = 5)]
     rounds: usize,
     /// Seconds per measurement.
@@ -41,15 +42,15 @@ pub(crate) struct Control {
     /// How many times the leader is killed.
     #[arg(long, default_value_t = 10)]
     deaths: usize,
-    /// Where both keep their files: a directory on the disk to be measured.
+    /// The data directory for mesh and etcd. Choose one on the disk that should be measured.
     #[arg(long, default_value = "/var/tmp")]
     disk: PathBuf,
-    /// Where the table and the JSON go.
+    /// The directory for the result files (Markdown and JSON).
     #[arg(long, default_value = "bench/results")]
     out: PathBuf,
 }
 
-/// Parts of the benchmark, in processes of their own.
+/// The child processes that the `control` benchmark starts.
 #[derive(Debug, Subcommand)]
 pub(crate) enum Part {
     /// Runs one manager, which reads commands from its standard input.

@@ -47,13 +47,13 @@ const LIFE: Duration = Duration::from_secs(86_400);
 /// Options of one manager.
 #[derive(Debug, Args)]
 pub(crate) struct Node {
-    /// Its number, from 1.
+    /// The manager's number, counted from 1.
     #[arg(long)]
     number: u64,
-    /// Its directory, with its key and certificate.
+    /// The manager's state directory, which holds its key and certificate.
     #[arg(long)]
     dir: PathBuf,
-    /// Resume from the state in the directory.
+    /// Resume from the raft state in --dir.
     #[arg(long)]
     resume: bool,
 }

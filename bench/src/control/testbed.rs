@@ -22,8 +22,8 @@ const PREFIX: &str = "mbench-raft";
 pub(super) const MEMBERS: u64 = 3;
 /// The timeout for a member to start and for a store to elect a leader.
 const START: Duration = Duration::from_secs(30);
-/// The duration of a load during which the leader is killed, and the delay from its start to the
-/// kill. The delay lets the load warm up.
+/// The failover measurement writes for this long. It kills the leader `DIES_AFTER` into that time,
+/// once the writers have warmed up.
 const UNDER: Duration = Duration::from_secs(6);
 const DIES_AFTER: Duration = Duration::from_millis(1500);
 
@@ -105,10 +105,10 @@ fn inside(number: u64, program: impl AsRef<std::ffi::OsStr>) -> Command {
 pub(super) trait Store {
     /// Waits until there is a leader, and returns it.
     fn leader(&mut self) -> Result<Member>;
-    /// Runs writers against a member for the duration `duration`, and returns their statistics.
+    /// Runs writers against a member for `duration`, and returns their statistics.
     fn load(&mut self, endpoint: Member, writers: usize, duration: Duration) -> Result<Value>;
-    /// Kills the leader while writers write through a follower, and then restarts it. Returns the
-    /// writers' statistics.
+    /// Kills the leader while writers write through a follower, and then restarts the killed
+    /// member. Returns the writers' statistics.
     fn kill_leader_under(&mut self, writers: usize) -> Result<Value>;
 }
 

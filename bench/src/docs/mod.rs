@@ -17,7 +17,7 @@ use clap::Args;
 
 use crate::{containers::standalone, lb::BACKENDS_STEM, policy, selection::RESULTS};
 
-/// The pages that have tables.
+/// The pages that contain generated result tables.
 const PAGES: [&str; 2] = ["README.md", "docs/performance.md"];
 const BEGIN: &str = "<!-- bench ";
 const END: &str = "<!-- end -->";
@@ -53,9 +53,10 @@ fn read(file: &Path) -> Result<String> {
     fs::read_to_string(file).with_context(|| format!("reading {}", file.display()))
 }
 
-/// Returns the text for the marker `name`.
+/// Generates the text that follows the marker `<!-- bench NAME -->`.
 fn block(results: &Path, name: &str) -> Result<String> {
-    // Some parts of a benchmark have result files of their own.
+    // Some `--only` parts of a benchmark write a separate result file, which is missing if that
+    // part was never run.
     let part = |command| match results.join(format!("{name}.json")).exists() {
         true => tables::side_by_side(command, &results::load(results, name)?),
         false => Ok("Not measured.".into()),
@@ -72,7 +73,7 @@ fn block(results: &Path, name: &str) -> Result<String> {
     }
 }
 
-/// Replaces the text between each pair of markers.
+/// Replaces the text between each `<!-- bench NAME -->` and its `<!-- end -->` with `block(NAME)`.
 fn fill(page: &str, block: impl Fn(&str) -> Result<String>) -> Result<String> {
     let (mut out, mut lines) = (String::new(), page.lines());
     while let Some(line) = lines.next() {

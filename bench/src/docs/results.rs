@@ -1,4 +1,4 @@
-//! Reads the result files, and says what their units mean.
+//! Reads the benchmarks' result files, and decides for each unit whether more or less is better.
 
 use std::path::Path;
 
@@ -65,7 +65,7 @@ impl Better {
         }
     }
 
-    /// Returns the sign in front of a target.
+    /// Returns the comparison sign that is printed before a target value.
     pub(super) fn bound(self) -> char {
         match self {
             Self::More => '≥',

@@ -1,4 +1,5 @@
-//! The README's table: the ratios that a new reader asks for, with the default settings first.
+//! Generates the README's summary table of how mesh compares with its competitors. Rows for mesh's
+//! default settings come first.
 
 use std::path::Path;
 
@@ -92,7 +93,7 @@ const ROWS: &[([&str; 3], [&str; 4])] = &[
     ),
 ];
 
-/// Returns the table.
+/// Builds the README's table from the result files in `dir`.
 pub(super) fn table(dir: &Path) -> Result<String> {
     let mut lines = Vec::new();
     for &([title, network, peer], [benchmark, measure, path, against]) in ROWS {

@@ -6,8 +6,9 @@ use serde_json::Value;
 use super::{markdown, results::Better};
 use crate::table::{Results, Row, Verdict, median, number};
 
-/// The measured setups whose columns and targets come first, beginning with mesh's default
-/// settings. All other setups keep their order from the result file.
+/// The setups that a table lists first, starting with mesh's default settings. This order applies
+/// to columns and to targets. The remaining setups keep their order from the result file, except
+/// that mesh's setups precede competitors.
 const FIRST: [&str; 6] = [
     "mesh",
     "mesh, encrypted, worker",
@@ -22,7 +23,8 @@ fn rank(path: &str) -> (usize, bool) {
     (place.unwrap_or(FIRST.len()), !path.starts_with("mesh"))
 }
 
-/// Returns the line above a benchmark's tables.
+/// Returns the caption of a benchmark's tables: the command, the number of rounds and the
+/// conditions.
 fn source(name: &str, rounds: usize, conditions: &str) -> String {
     let rounds = if rounds > 1 { format!("{rounds} rounds") } else { "one run".to_owned() };
     let conditions = if conditions.is_empty() { String::new() } else { format!("; {conditions}") };
@@ -91,7 +93,8 @@ fn target(
     Ok(vec![row.measure.clone(), better.word(), compared, ratio, target, verdict(*met)])
 }
 
-/// Returns the table of `trust`, in which every figure is a time, a cost or a count of failures.
+/// Formats the results of the `trust` benchmark. Each figure is a time, a resource cost or a count
+/// of failures.
 pub(super) fn trust(results: &Value) -> Result<String> {
     let line = |row: &Value| {
         let format_value = |value: &Value| {
@@ -137,7 +140,8 @@ pub(super) fn trust(results: &Value) -> Result<String> {
     table().context("trust.json has an unknown format")
 }
 
-/// Returns the conditions and the table of `ipvs`, whose only result is a Markdown file.
+/// Formats the results of the `ipvs` benchmark. It writes only Markdown and no JSON, so this copies
+/// its text without the title.
 pub(super) fn ipvs(results: &str) -> Result<String> {
     let (_title, rest) = results.split_once("\n\n").context("ipvs.md has no title")?;
     Ok(format!("`cargo xtask bench ipvs`. {rest}"))

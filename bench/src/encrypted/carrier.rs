@@ -52,7 +52,8 @@ impl Carrier {
         Ok(Self::Balanced(hosts))
     }
 
-    /// Returns the namespaces and the address with which a client reaches the server.
+    /// Returns the client's and the server's namespaces, and the address that the client connects
+    /// to.
     pub(super) fn path(&self, name: &'static str, via: Via) -> Result<Path> {
         match (self, via) {
             (Self::Lab(cluster), _) => cluster.path(name, via),
@@ -67,7 +68,7 @@ impl Carrier {
         }
     }
 
-    /// Returns the PIDs of the processes that encrypt.
+    /// Returns the PIDs of mesh's packet processes, or of the competing tunnel's daemons.
     pub(super) fn processes(&self) -> Result<Vec<u32>> {
         match self {
             Self::Lab(cluster) => cluster.packet_processes(),

@@ -106,7 +106,7 @@ impl Hosts {
         format!("{PREFIX}-{}{part}", self.short)
     }
 
-    /// Returns one of the namespaces.
+    /// Returns the namespace with the name suffix `part`, one of [`PARTS`].
     pub(super) fn netns(&self, part: &str) -> Netns {
         Netns::named(&self.name(part))
     }
@@ -116,7 +116,7 @@ impl Hosts {
         self.netns(&node.to_string())
     }
 
-    /// Returns the name of the link by which a host sends into the tunnel.
+    /// Returns the name of a host's tunnel interface.
     pub(super) fn tunnel_link(&self, node: u32) -> String {
         format!("eb{}{node}t", self.short)
     }

@@ -1,5 +1,5 @@
-//! The loads of `mesh-bench encrypted`. Each has a server and a client, and one run of the client
-//! is one sample.
+//! The kinds of traffic that `mesh-bench encrypted` generates. Each has a server and a client, and
+//! one run of the client yields one sample.
 
 use std::{
     fs, thread,
@@ -22,7 +22,7 @@ use crate::{
 pub(super) const DIRECTORY: &str = "/run/mesh-bench-encrypted";
 const CLIENT_CPU: usize = 0;
 const SERVER_CPU: usize = 1;
-/// The size of the page in bytes, which is that of nginx's welcome page.
+/// The size of the page that nginx serves, in bytes. It matches nginx's default welcome page.
 const PAGE: usize = 615;
 /// The key that redis-benchmark reads.
 const KEY: &str = "key:__rand_int__";
@@ -32,7 +32,7 @@ const VALUE: usize = 100;
 /// only a request count, not a duration.
 const REDIS_REQUESTS: f64 = 30_000.0;
 
-/// The kind of traffic that is sent over a path.
+/// The kind of traffic that the client and the server exchange.
 #[derive(Debug, Clone, Copy)]
 pub(super) enum Load {
     /// A workload of `mesh-bench work`, with its arguments. It connects directly to the server's
@@ -44,11 +44,12 @@ pub(super) enum Load {
     Redis,
     /// A download through a published port.
     Download,
-    /// Nothing is sent. A sample is the CPU use of the processes that encrypt.
+    /// No traffic. A sample measures the CPU use of mesh's packet processes, or of the competing
+    /// tunnel's daemons.
     Idle,
 }
 
-/// The size of a sample.
+/// How long one sample runs, or how many bytes it transfers if it is a download.
 #[derive(Debug, Clone, Copy)]
 pub(super) struct Size {
     secs: f64,
@@ -63,7 +64,7 @@ impl Size {
     }
 }
 
-/// A load on one path. Its server runs until the session is dropped.
+/// One kind of traffic on one compared setup. Its server runs until the session is dropped.
 pub(super) struct Session<'a> {
     load: Load,
     carrier: &'a Carrier,
@@ -130,7 +131,8 @@ impl<'a> Session<'a> {
     }
 }
 
-/// Writes nginx's files, and returns its command line. It runs as a single process.
+/// Writes nginx's configuration and page, and returns the command line that runs nginx as a single
+/// process.
 fn nginx(dir: &str) -> Result<String> {
     fs::write(format!("{dir}/page"), [b'x'; PAGE])?;
     let config = format!(
@@ -173,7 +175,8 @@ fn redis_figures(report: &str) -> Result<Value> {
     Ok(json!({ "per_s": rate.with_context(|| format!("no rate of GET: {report}"))? }))
 }
 
-/// Measures the average CPU use of some processes.
+/// Measures the CPU use of `processes` for `secs` seconds. Returns the average per process, in
+/// percent of a core.
 fn idle(processes: &[u32], secs: f64) -> Result<Value> {
     ensure!(!processes.is_empty(), "no packet process runs");
     let (start, before) = (Instant::now(), cpu_secs(processes)?);
@@ -182,7 +185,7 @@ fn idle(processes: &[u32], secs: f64) -> Result<Value> {
     Ok(json!({ "percent": 100.0 * share / processes.len() as f64 }))
 }
 
-/// Returns the CPU time that some processes have used since they started.
+/// Returns the total CPU seconds that `processes` have used since they started.
 fn cpu_secs(processes: &[u32]) -> Result<f64> {
     let mut nanos = 0.0;
     for process in processes {

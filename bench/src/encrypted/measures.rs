@@ -15,14 +15,14 @@ use crate::{
     table::{Figure, Row, Verdict, median},
 };
 
-/// The name by which `--only` selects a measure.
+/// The name by which `--only` selects a measurement.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, ValueEnum)]
 pub(super) enum Name {
     /// Request and response on one connection
     Rr,
     /// HTTP through a published port, with keep-alive
     Http,
-    /// The same with a new connection for each request
+    /// HTTP through a published port, with a new connection for each request
     HttpClose,
     /// redis GET through a VIP
     Redis,
@@ -40,7 +40,7 @@ pub(super) enum Name {
     Jumbo,
 }
 
-/// A load, the setups that it runs on, and which figures of its output appear in the table.
+/// One measurement: the traffic to generate, the setups to run it on, and the figures to report.
 pub(super) struct Measure {
     pub(super) name: Name,
     pub(super) load: Load,
@@ -50,7 +50,8 @@ pub(super) struct Measure {
     pub(super) figures: &'static [Metric],
 }
 
-/// One figure of a load's output, which becomes a row of the table.
+/// One figure that a load generator reports, such as the median latency. It becomes a row of the
+/// result table.
 pub(super) struct Metric {
     pub(super) measure: &'static str,
     unit: &'static str,
@@ -63,11 +64,11 @@ pub(super) struct Metric {
 
 /// A bound on a figure: a maximum if less is better, and otherwise a minimum.
 enum Target {
-    /// A bound on the first subject's figure divided by the second's.
+    /// A bound on the ratio of two setups' figures, the first divided by the second.
     Ratio(Subject, Subject, f64),
     /// A bound on the ratio of mesh to the best competing tunnel.
     BestPeer(f64),
-    /// A maximum for mesh's figure itself.
+    /// An absolute maximum for mesh's figure.
     Absolute(f64),
 }
 
@@ -89,11 +90,12 @@ const fn less(
 
 const GBIT: (&str, &str, f64) = ("Gbit/s", "gbit_s", 1.0);
 const REQUESTS: (&str, &str, f64) = ("k/s", "per_s", 1e-3);
-/// The setups that have a load balancer, and the target for mesh's request rate through it.
+/// The setups that have a load balancer. On these, mesh must reach twice the request rate of
+/// nftables over WireGuard (`TWICE`).
 const BALANCED: &[Subject] = &[Mesh, Process, Baseline, NftablesWireguard];
 const TWICE: &[Target] = &[Target::Ratio(Mesh, NftablesWireguard, 2.0)];
 
-/// All measures, in the order of the table.
+/// All measurements, in the order of the result table.
 pub(super) const MEASURES: &[Measure] = &[
     Measure {
         name: Name::Rr,
@@ -197,8 +199,8 @@ impl Metric {
             .into_iter()
             .filter_map(|peer| Some((sign * median(&figures, peer.name())?, peer)))
             .max_by(|a, b| a.0.total_cmp(&b.0));
-        // In addition, no figure may be noticeably worse than in the earlier release
-        // (`--baseline`).
+        // Every row has one more target: mesh may be at most `AS_BEFORE` worse than the earlier
+        // release (`--baseline`).
         let as_before = [(Mesh, Baseline), (Clear, BaselineClear)]
             .map(|(now, before)| Target::Ratio(now, before, 1.0 - sign * AS_BEFORE));
         let verdicts = self.targets.iter().chain(&as_before).filter_map(|target| match *target {

@@ -32,7 +32,7 @@ const WARM_UP_TIMEOUT: Duration = Duration::from_secs(20);
 /// Options of the benchmark.
 #[derive(Debug, Args)]
 pub(crate) struct Encrypted {
-    /// Rounds; every other one runs the paths in reverse order.
+    /// The number of rounds. Every other round runs the compared setups in reverse order.
     #[arg(long, default_value_t = 7, value_parser = value_parser!(u16).range(1..=1000))]
     rounds: u16,
     /// Seconds per sample. wrk rounds them up to whole seconds, and a download is always 1 GB.
@@ -85,7 +85,7 @@ pub(crate) fn run(options: &Encrypted) -> Result<()> {
     failed.result()
 }
 
-/// The samples taken so far of one load on one setup.
+/// The samples collected so far for one measurement on one setup.
 struct Series<'a> {
     subject: Subject,
     session: Session<'a>,

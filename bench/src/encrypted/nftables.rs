@@ -19,12 +19,13 @@ use crate::{
 
 const SERVER: &str = "10.90.2.2";
 const VIP: &str = "10.96.0.10";
-/// The first host's address, at which the ports are published.
+/// The address of host 1, where the external client connects to published ports.
 const INGRESS: &str = "192.0.2.1";
 const ROUTER: &str = "192.0.2.254";
 const FORWARD: &str = "sysctl -qw net.ipv4.ip_forward=1";
 
-/// Adds the tasks, an external client and the nftables rules to two hosts that a tunnel connects.
+/// Takes two hosts that are already connected by a tunnel. Adds a task to each, an external client,
+/// and the nftables rules.
 pub(super) fn add(hosts: &Hosts, tunnel_mtu: u32) -> Result<()> {
     for (node, other) in [(1, 2), (2, 1)] {
         let (host, address) = (hosts.host(node), format!("10.90.{node}.2"));
@@ -65,7 +66,7 @@ fn rules() -> String {
     )
 }
 
-/// Returns the namespaces and the address with which a client reaches the server's task.
+/// Returns the client's and the server's namespaces, and the address that the client connects to.
 pub(super) fn path(hosts: &Hosts, name: &'static str, via: Via) -> Path {
     let (client, to) = match via {
         Via::Address => ("t1", SERVER),

@@ -15,8 +15,8 @@ pub(super) const WIREGUARD: u32 = 80;
 /// nebula's overhead per packet over IPv4 in bytes: the outer headers, its own header and the tag.
 const NEBULA: u32 = 60;
 
-/// Returns a file of the packages that `cargo xtask bench encrypted` has unpacked in the target
-/// directory.
+/// Returns the path of a file in `target/peers/tunnels`, where `cargo xtask bench encrypted`
+/// unpacks the tunnels' packages.
 fn unpacked(name: &str) -> Result<PathBuf> {
     let exe = env::current_exe()?;
     let target = exe.ancestors().nth(2).context("this program is not in a target directory")?;
@@ -29,7 +29,7 @@ fn program(name: &str) -> Result<PathBuf> {
     unpacked(&format!("package/usr/bin/{name}"))
 }
 
-/// Names the tunnels with the versions of their Debian packages.
+/// Returns the Debian package versions of wireguard-go and nebula, as text for the report.
 pub(super) fn versions() -> String {
     let versions = ["wireguard-go", "nebula"].map(|package| {
         let file = unpacked(&format!("{package}.version")).ok();

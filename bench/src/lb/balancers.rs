@@ -1,6 +1,8 @@
-//! The balancers that the routing mesh is compared with. Each has its own host, so that none pays
-//! for another's connection tracking. The same client calls them all. They forward to the same task
-//! on another host, by plain routing, with no tunnel and no netfilter on that host.
+//! The load balancers that the routing mesh is compared with. Each runs on its own host, so that
+//! none is slowed by another's connection tracking.
+//!
+//! All share one client and one backend task. They reach the backend's host by plain routing,
+//! without a tunnel, and that host has no netfilter rules.
 
 use std::{
     fs,
@@ -17,7 +19,7 @@ use crate::{
     work::CONN_PORT,
 };
 
-/// The names of the balancers and their hosts, and the last bytes of their addresses.
+/// Each balancer's name, which also names its host, and the last byte of that host's address.
 pub(super) const HOSTS: [(&str, u8); 3] =
     [(Subject::Nftables.name(), 31), (Subject::Iptables.name(), 32), (Subject::Haproxy.name(), 33)];
 
@@ -76,8 +78,8 @@ impl Balancers {
     }
 }
 
-/// Returns a ruleset with a verdict map of ports and a map from hashes to backends. Without the
-/// masquerade rule, a remote backend's replies would not return through this host.
+/// Returns an nftables ruleset that finds the service by port and picks a backend by hash. Without
+/// the masquerade rule, a remote backend's replies would not return through the balancer's host.
 fn nftables() -> String {
     format!(
         "table ip lb {{
@@ -129,9 +131,9 @@ COMMIT
     )
 }
 
-/// Returns haproxy's configuration. It runs one thread on the client's core and one on the
-/// server's, the same cores that the kernel's balancers use. Like the client, it closes connections
-/// with a reset, or `TIME_WAIT` would exhaust its ports.
+/// Returns haproxy's configuration. haproxy runs one thread on the client's core and one on the
+/// server's, because nftables and iptables work on those cores too. Like the client, it closes
+/// connections with a reset, or `TIME_WAIT` would exhaust its ports.
 fn haproxy() -> String {
     format!(
         "global

@@ -1,5 +1,5 @@
-//! Times how long a node with many services takes to write one change from a manager into its BPF
-//! maps.
+//! Times how long a node takes to apply one update from the revision stream to its BPF maps, in a
+//! cluster with many services.
 
 use std::{collections::BTreeSet, env, fs, path::PathBuf, time::Duration};
 
@@ -14,11 +14,12 @@ use meshd::{node::simulated::SimulatedNode, options::Options};
 
 use crate::table::{Figure, Row, Verdict};
 
-/// What each round removes and adds again, in the order of [`SyntheticNode::sample`].
+/// Names the two things that each round removes and adds back, in the order in which
+/// [`SyntheticNode::sample`] returns them.
 const KINDS: [&str; 2] = ["a backend", "a service with its backends"];
 const TARGET_MS: f64 = 20.0;
-/// The pause between changes that are sent as a stream. It does not divide a second evenly, so the
-/// changes drift against the daemon's timer and some coincide with it.
+/// The pause between changes that are sent in quick succession. It does not divide a second evenly,
+/// so the changes drift against the daemon's reconciliation timer and some coincide with it.
 const PAUSE: Duration = Duration::from_millis(130);
 /// The pause before an isolated change is this time multiplied by the number of services. It lets
 /// the DNS resolver finish processing the previous change.
@@ -27,7 +28,7 @@ const REST_PER_SERVICE: Duration = Duration::from_micros(153);
 /// round take seconds.
 const SINGLE_ROUNDS: u16 = 7;
 
-/// The milliseconds of each change, for each of [`KINDS`].
+/// How long each change took to apply, in milliseconds. There is one list for each of [`KINDS`].
 type Times = [Vec<f64>; 2];
 
 #[derive(Parser)]
@@ -36,7 +37,7 @@ struct Defaults {
     options: Options,
 }
 
-/// The state directory of the node of this name.
+/// Returns the state directory of the simulated node `name`.
 pub(super) fn directory(name: &str) -> PathBuf {
     env::temp_dir().join(format!("mesh-{name}"))
 }

@@ -27,13 +27,13 @@ use balancers::Balancers;
 /// Options of the benchmark.
 #[derive(Debug, Args)]
 pub(crate) struct Lb {
-    /// Rounds; every other one runs the paths in reverse order.
+    /// The number of rounds. Every other round runs the compared setups in reverse order.
     #[arg(long, default_value_t = 41, value_parser = value_parser!(u16).range(1..=1000))]
     rounds: u16,
     /// Seconds per sample. Many short samples cancel out drift in the machine's speed.
     #[arg(long, default_value_t = 0.5, value_parser = selection::seconds)]
     secs: f64,
-    /// The number of services in the clusters that measure many services.
+    /// The number of services in the measurements that simulate a large cluster.
     #[arg(long, default_value_t = 10_000, value_parser = value_parser!(u16).range(3..=16_000))]
     services: u16,
     #[command(flatten)]
@@ -49,9 +49,9 @@ enum Part {
     Cpu,
     /// The CPU time of a connection on a node that knows many backends
     Backends,
-    /// The time in which such a node follows one change
+    /// How long a node with many backends takes to apply one change
     Change,
-    /// New connections without rules, with one rule and with 10,000
+    /// New connections with no network policy, with one policy rule and with 10,000
     Policy,
 }
 
@@ -67,7 +67,8 @@ const PUBLISHED: [Subject; 9] = [
     Subject::Haproxy,
     Subject::Routed,
 ];
-/// Each target names a mesh setup, the setup to compare it with, and the minimum ratio.
+/// Each target names a mesh setup, the setup to compare it with, and the minimum ratio of their
+/// connection rates.
 const TARGETS: [(Subject, Subject, f64); 6] = [
     (Subject::Mesh, Subject::Nftables, 0.8),
     (Subject::Mesh, Subject::Baseline, BASELINE_SHARE),
@@ -77,16 +78,17 @@ const TARGETS: [(Subject, Subject, f64); 6] = [
     (Subject::Clear, Subject::BaselineClear, BASELINE_SHARE),
 ];
 
-/// The prefix of the labs' names, and the name of the lab with many services.
+/// The prefix of the labs' names. The lab with many services uses it as its whole name.
 const LAB: &str = "benchl";
-/// A subnet that is large enough for all VIPs, without and with IPv6.
+/// Flags for `network create`. The subnet is large enough for the VIPs of all services, and
+/// `DUAL_STACK` adds IPv6.
 const NETWORK: &str = "--subnet 10.99.0.0/17";
 const DUAL_STACK: &str = "--subnet 10.99.0.0/17 --ipv6";
-/// The base port of the workload's server.
+/// The first of the ports on which `mesh-bench work serve` listens.
 const SERVER: u16 = 7000;
 /// The number of clients that create services in parallel, so that their writes share a disk sync.
 const WRITERS: usize = 8;
-/// The timeout for a new path to start working.
+/// How long a newly started setup may take to carry connections.
 const TIMEOUT: Duration = Duration::from_secs(60);
 
 const OWN: &str = "the task's address";
@@ -115,8 +117,8 @@ struct Measure {
 }
 
 const RATE: Measure = Measure { figure: "per_s", scale: 1e-3, cpus: (0, 1) };
-/// Client and server share one core here. The time that two cores spend waking each other varies by
-/// more than the difference that is being measured.
+/// Measures the CPU time per connection, with client and server on one core. On two cores, the cost
+/// of waking each other would vary by more than the difference between the setups.
 const CPU: Measure = Measure { figure: "cpu_us", scale: 1.0, cpus: (0, 0) };
 
 /// Removes whatever a run may have left.
@@ -197,7 +199,8 @@ fn setup(subject: Subject, options: &Lb) -> Option<Setup<'_>> {
     Some(Setup { network, ..subject.setup(options.selection.baseline())? })
 }
 
-/// Measures connections from outside, through one host, to a task on another host.
+/// Measures connections from an external client, through a balancing host, to a task on another
+/// host.
 fn to_published_port(options: &Lb) -> Result<Option<Row>> {
     let subjects = options.selection.paths(&PUBLISHED);
     if subjects.is_empty() {
@@ -264,8 +267,8 @@ fn between_tasks(subject: Subject, options: &Lb) -> Result<Row> {
     Ok(Row { measure, unit: "µs".into(), figures, verdicts })
 }
 
-/// Measures connections through a VIP between two tasks of one node. No tunnel adds to their time,
-/// so the cost of larger tables shows more than it would between nodes.
+/// Measures how the number of backends affects connections through a VIP. Client and server are
+/// tasks on the same node, so no tunnel overhead hides the cost of larger BPF maps.
 fn among_backends(options: &Lb) -> Result<Row> {
     eprintln!("setting up a node with {} services and their backends …", options.services);
     let (alone, among) =
@@ -323,7 +326,8 @@ fn crowd(cluster: &Cluster, path: &Path, services: usize) -> Result<()> {
     })
 }
 
-/// Measures each path at its port in interleaved rounds, and returns one figure per path.
+/// Measures connections over each pair of path and destination port, in interleaved rounds. Returns
+/// one figure per pair.
 fn interleaved(measure: &Measure, paths: &[(Path, u16)], options: &Lb) -> Result<Vec<Figure>> {
     let once = |(path, port): &(Path, u16), round: u16, secs: f64| {
         let shift = if path.name == FRESH { round + 1 } else { 0 };

@@ -30,7 +30,7 @@ const CHANGE_TARGET_MS: f64 = 1000.0;
 /// The maximum number of rounds in which a rule change is timed. Each round is slow, because it
 /// waits for the nodes to delete the replaced rules.
 const CHANGE_ROUNDS: usize = 7;
-/// The timeout for a path to start working, and for rules to take effect.
+/// How long to wait for the first traffic to get through, or for new policy rules to take effect.
 const TIMEOUT: Duration = Duration::from_secs(30);
 
 /// A workload, and how it reaches the server. A UDP workload measures packets per second, and a TCP

@@ -20,21 +20,21 @@ use crate::{
     shell::retry,
 };
 
-/// The number of rules in each label of [`Rules::Many`].
+/// The number of rules that [`Rules::Many`] puts into each service's policy label.
 const MANY: usize = 10_000;
 /// The start of the address range reserved for benchmarks (RFC 2544). The filler rules, which match
 /// no traffic, use addresses from it.
 const UNUSED: Ipv4Addr = Ipv4Addr::new(198, 18, 0, 0);
 
-/// The ports of the workloads' server.
+/// The first and the last port on which `mesh-bench work serve` listens.
 const SERVED: (u16, u16) = (7000, 7005);
-/// A port that only the server's rules deny, and a port that only the client's rules deny. They lie
-/// on opposite sides of [`SERVED`], so one port range can cover the served ports and exactly one of
-/// the two.
+/// Only the server's rules deny `SERVER_DENIES`, and only the client's rules deny `CLIENT_DENIES`.
+/// The two ports lie on opposite sides of [`SERVED`], so a single port range can allow the served
+/// ports plus exactly one of them.
 const SERVER_DENIES: u16 = 6990;
 const CLIENT_DENIES: u16 = 7010;
-/// A port that [`Rules::One`] allows and [`Rules::Many`] denies, and a port for the reverse.
-/// Probing them shows which rule set both ends enforce.
+/// [`Rules::One`] allows `ONE_ALLOWS` and denies `MANY_ALLOW`, and [`Rules::Many`] does the
+/// opposite. Probing the two ports shows which rule set is in force.
 const ONE_ALLOWS: u16 = 6999;
 const MANY_ALLOW: u16 = 7020;
 /// All the ports that are probed.
@@ -42,7 +42,7 @@ pub(super) const PROBED: [u16; 4] = [ONE_ALLOWS, MANY_ALLOW, SERVER_DENIES, CLIE
 
 /// A probe that has no answer after this time counts as denied.
 const PROBE_TIMEOUT: Duration = Duration::from_millis(30);
-/// The pause between the probes that time a change.
+/// The pause between probes while timing how long new rules take to be enforced.
 const PROBE_INTERVAL: Duration = Duration::from_millis(2);
 /// A node deletes a replaced rule set within this time. Sampling waits that long, so that the
 /// deletion does not distort a sample.
@@ -101,7 +101,8 @@ impl Rules {
     }
 }
 
-/// A client and a server whose rules change. Both begin without rules.
+/// A client and a server whose network policy rules are switched between samples. Both begin
+/// without rules.
 pub(super) struct Pair<'a> {
     cluster: &'a Cluster,
     pub(super) path: Path,
@@ -122,7 +123,8 @@ impl<'a> Pair<'a> {
         if self.from_outside { published(port) } else { port }
     }
 
-    /// Gives both ends these rules, and waits until each enforces them.
+    /// Applies `rules` to the client and the server, and waits until both enforce them. A client
+    /// outside the cluster gets no rules.
     pub(super) fn switch(&mut self, rules: Rules) -> Result<()> {
         let ends: &[Direction] =
             if self.from_outside { &[Direction::Inbound] } else { &Direction::BOTH };
@@ -145,7 +147,7 @@ impl<'a> Pair<'a> {
         Ok(())
     }
 
-    /// Applies these rules to a server that allows everything, and returns the time from the
+    /// Removes all rules, and then applies `rules` to the server. Returns the time from the API
     /// request to the first denied probe.
     pub(super) fn time_to_close(&mut self, rules: Rules) -> Result<Duration> {
         self.switch(Rules::Open)?;
@@ -162,9 +164,9 @@ impl<'a> Pair<'a> {
         }
     }
 
-    /// Writes the policy label of the server's or the client's service, and returns when the
-    /// request was sent, as an `Instant`. It uses the API instead of the CLI, because the longest
-    /// label exceeds the kernel's limit for one command argument.
+    /// Writes the policy label of the server's or the client's service, and returns the time at
+    /// which the request was sent. It uses the API instead of the CLI, because the longest label
+    /// exceeds the kernel's limit for one command argument.
     fn write_label(&self, direction: Direction) -> Result<Instant> {
         let (service, peer) = match direction {
             Direction::Inbound if self.from_outside => ("server", CLIENT.to_string()),
@@ -180,7 +182,7 @@ impl<'a> Pair<'a> {
         Ok(requested)
     }
 
-    /// Whether a first packet from the client reaches a port of the server.
+    /// Whether the first packet of a new flow from the client reaches `port` on the server.
     fn reaches(&self, port: u16) -> Result<bool> {
         let Path { client, server, to, .. } = &self.path;
         let to = SocketAddr::new(to.parse()?, self.called_port(port));

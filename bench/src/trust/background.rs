@@ -15,11 +15,11 @@ use super::{
     testbed::Testbed,
 };
 
-/// How long idle daemons are watched.
+/// How long the resource use of idle daemons is sampled.
 const WATCH: Duration = Duration::from_secs(30);
 
-/// Each kind of damage: its name, a shell command that causes it on the node, and a shell command
-/// that succeeds once it is repaired.
+/// The ways in which a node's kernel state is damaged. Each entry has a name, a shell command that
+/// does the damage, and a shell command that succeeds once it is repaired.
 const HARMS: [(&str, &str, &str); 4] = [
     ("nft ruleset flushed: healed", "nft flush ruleset", "nft list ruleset | grep -q masquerade"),
     (

@@ -1,4 +1,4 @@
-//! Failures to inject: of leaders, whole nodes, links, daemons and resolvers.
+//! Injects failures of leaders, whole nodes, network links, daemons and DNS resolvers.
 
 use std::{
     thread,
@@ -22,11 +22,13 @@ use super::{
     testbed::{NOTICED, REPLICAS, Testbed, and_back, kill, last_misrouted, pause},
 };
 
-/// How long a link stays cut: long enough for all nodes to notice, but too short to move tasks.
+/// How long a node stays disconnected: long enough for all nodes to notice, but too short for its
+/// tasks to be rescheduled.
 const CUT: Duration = Duration::from_secs(3);
 const TIMEOUT: Duration = Duration::from_secs(90);
 
-/// Counts the failed requests. There is no target, as requests in flight to a dead node are lost.
+/// Counts the failed requests. The count has no target, because requests in flight to a dead node
+/// are unavoidably lost.
 fn failed(report: &Report) -> Figure {
     Figure::count("requests failed", report.failed.len(), report.requests.len())
 }

@@ -1,4 +1,5 @@
-//! The figures of an event, their targets, and their statistics over many rounds.
+//! The figures that `mesh-bench trust` measures for each event, their targets, and their statistics
+//! over many rounds.
 
 use std::fmt;
 
@@ -18,7 +19,7 @@ pub(crate) enum Unit {
     Percent,
 }
 
-/// Which of many rounds must meet a target.
+/// Whether a target applies to the median of all rounds or to the worst round.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize)]
 #[serde(rename_all = "snake_case")]
 pub(crate) enum Criterion {
@@ -36,7 +37,7 @@ pub(crate) struct Target {
     criterion: Criterion,
 }
 
-/// One figure of one event.
+/// One value that was measured during an event, such as the time to recover from a killed leader.
 #[derive(Debug, Clone, PartialEq)]
 pub(crate) struct Figure {
     what: &'static str,
@@ -53,11 +54,11 @@ impl Figure {
 
     /// A count out of the total `of`.
     pub(crate) fn count(what: &'static str, count: usize, of: usize) -> Self {
-        // A minute's requests are far too few to lose precision as `f64`.
+        // An event sends far too few requests for the cast to `f64` to lose precision.
         Self { what, value: count as f64, unit: Unit::Of(of), target: None }
     }
 
-    /// Any other figure.
+    /// A figure that is neither a time nor a count.
     pub(crate) fn other(what: &'static str, value: f64, unit: Unit) -> Self {
         Self { what, value, unit, target: None }
     }
@@ -74,7 +75,7 @@ impl Figure {
         self
     }
 
-    /// Its name.
+    /// The figure's name.
     pub(crate) fn what(&self) -> &'static str {
         self.what
     }
@@ -110,7 +111,7 @@ fn symbol(unit: Unit) -> &'static str {
     }
 }
 
-/// All rounds of one figure.
+/// A row of the result table: one figure's values from all rounds, and their statistics.
 #[derive(Debug, Clone, Serialize)]
 pub(crate) struct Row {
     event: &'static str,
@@ -121,7 +122,7 @@ pub(crate) struct Row {
     worst: f64,
     met: Option<bool>,
     rounds: Vec<f64>,
-    /// The total that the counts refer to, summed over all rounds.
+    /// For a count such as "3 of 1500 requests failed", the second number, summed over all rounds.
     of: usize,
 }
 

@@ -29,7 +29,7 @@ pub(crate) struct Trust {
     /// Only events whose name contains this.
     #[arg(long)]
     only: Option<String>,
-    /// Where the table and the JSON go.
+    /// The directory for the result files (Markdown and JSON).
     #[arg(long, default_value = "bench/results")]
     out: PathBuf,
 }
@@ -39,12 +39,13 @@ pub(crate) struct Trust {
 pub(crate) struct One {
     /// The event to run. If it is omitted, all events are listed.
     name: Option<String>,
-    /// A lab that is up, with service `web` of five tasks on network `app`, published on 8080.
+    /// The running lab to use. It must have a service `web` with five tasks on network `app`,
+    /// published on port 8080.
     #[arg(long)]
     lab: LabName,
 }
 
-/// Something that happens to a cluster.
+/// A scenario that is run and measured, such as a killed leader or a rolling update.
 struct Event {
     name: &'static str,
     /// Whether it runs only in the last round, because its result does not vary.

@@ -1,5 +1,5 @@
-//! The test bed for events: a lab cluster with service `web`, which is attached to network `app`
-//! and published on port 8080.
+//! The test bed of `mesh-bench trust`: a lab cluster with service `web`, which is attached to
+//! network `app` and published on port 8080.
 
 use std::{
     collections::BTreeSet,
@@ -23,7 +23,8 @@ pub(crate) const SERVICE: &str = "web";
 /// The service's number of tasks, one on each node of the lab.
 pub(crate) const REPLICAS: usize = 5;
 const PORT: u16 = 8080;
-/// The timeout for a small roll-out on a busy machine, including draining, or for a node's return.
+/// How long to wait for a roll-out or for a restarted node to be ready. It allows for a busy
+/// machine and for draining the old tasks.
 const TIMEOUT: Duration = Duration::from_secs(90);
 
 /// A cluster under test.
@@ -32,7 +33,7 @@ pub(crate) struct Testbed {
     pub(crate) cluster: Cluster,
 }
 
-/// A task of the service, as found on its node.
+/// A running task of the service under load.
 #[derive(Debug, Clone)]
 pub(crate) struct Spot {
     pub(crate) id: String,
@@ -104,7 +105,7 @@ impl Testbed {
         })
     }
 
-    /// Waits until exactly `count` tasks run, including any that are still shutting down.
+    /// Waits until exactly `count` tasks run. A task that is still shutting down counts as running.
     pub(crate) fn wait_for_replicas(&self, count: usize) -> Result<()> {
         self.cluster.wait_replaced(SERVICE, count, &BTreeSet::new(), TIMEOUT)
     }
@@ -135,7 +136,7 @@ impl Testbed {
         names.filter(|name| name != node).collect()
     }
 
-    /// The task on a node.
+    /// Returns the service's running task on `node`.
     pub(crate) fn spot(&self, node: &str) -> Result<Spot> {
         let tasks = self.cluster.running(SERVICE)?;
         let task = tasks.into_iter().find(|task| task.node == node);
@@ -185,8 +186,8 @@ impl Testbed {
     }
 }
 
-/// Raises the scheduling priority of this process's threads with the given name. A client that has
-/// to wait for a CPU would measure its own delays as outages.
+/// Raises the scheduling priority of this process's threads that are named `name`. A load generator
+/// that had to wait for a CPU would report its own delays as outages.
 pub(crate) fn put_first(name: &str) -> Result<()> {
     for thread in fs::read_dir("/proc/self/task").context("list threads")?.filter_map(Result::ok) {
         let is = fs::read_to_string(thread.path().join("comm")).unwrap_or_default();
@@ -219,8 +220,8 @@ pub(crate) fn kill(lab: &Lab, node: &str) -> Result<Instant> {
     Ok(begin)
 }
 
-/// This long after a node fails, the other nodes must have stopped balancing to it, but its tasks
-/// have not been rescheduled yet.
+/// The time that the other nodes get to stop balancing to a failed node. It ends before that node's
+/// tasks are rescheduled.
 pub(crate) const NOTICED: Duration = Duration::from_secs(10);
 
 /// Returns for how long after `at` requests were still sent to an unreachable backend, and prints

@@ -44,14 +44,14 @@ pub(crate) struct Work {
 
 #[derive(Debug, Subcommand)]
 enum Kind {
-    /// Serves rr (port), bulk (port + 1) and conn (port + 2), counts UDP (port + 3), and sends
-    /// downloads (port + 5), until killed.
+    /// Runs the servers of all workloads until killed: `rr` on --port, `bulk` on port + 1, `conn`
+    /// on port + 2, `udp` on port + 3 and `download` on port + 5.
     Serve {
         #[arg(long)]
         bind: IpAddr,
         #[arg(long, default_value_t = 7000)]
         port: u16,
-        /// Receive window of bulk connections, bytes.
+        /// The TCP receive window of the `bulk` workload's connections, in bytes.
         #[arg(long)]
         window: Option<usize>,
     },
@@ -64,7 +64,7 @@ enum Kind {
         #[arg(long, default_value_t = 2.0)]
         secs: f64,
     },
-    /// Request and response.
+    /// Measures the round trip of a 1-byte request and response over TCP.
     Rr {
         #[arg(long)]
         to: IpAddr,
@@ -73,7 +73,7 @@ enum Kind {
         #[arg(long, default_value_t = 2.0)]
         secs: f64,
     },
-    /// Bulk TCP.
+    /// Measures TCP throughput.
     Bulk {
         #[arg(long)]
         to: IpAddr,
@@ -86,21 +86,21 @@ enum Kind {
         #[arg(long)]
         window: Option<usize>,
     },
-    /// One download.
+    /// Times one download on a new connection.
     Download {
         #[arg(long)]
         to: IpAddr,
-        /// The exact port to connect to.
+        /// The port to connect to. This is not the server's base port: no offset is added.
         #[arg(long, default_value_t = DOWNLOAD_PORT)]
         port: u16,
         #[arg(long)]
         bytes: u64,
     },
-    /// New connections.
+    /// Measures new connections per second.
     Conn {
         #[arg(long)]
         to: IpAddr,
-        /// The exact port to connect to.
+        /// The port to connect to. This is not the server's base port: no offset is added.
         #[arg(long, default_value_t = CONN_PORT)]
         port: u16,
         #[arg(long, default_value_t = 2.0)]
@@ -313,7 +313,7 @@ fn udp(to: IpAddr, port: u16, time: Duration) -> Result<Value> {
     }))
 }
 
-/// Returns the server's count once it has stopped changing.
+/// Waits until the server's count of received datagrams stops changing, and returns it.
 fn settled_count(control: &UdpSocket) -> Result<u64> {
     let mut last = ask_count(control)?;
     for _ in 0..100 {
@@ -387,8 +387,8 @@ fn bulk(
     }))
 }
 
-/// Returns the seconds that this machine's CPUs were busy, including interrupts, because part of a
-/// tunnel's cost lies outside its own process.
+/// Returns the busy time of all CPUs in seconds, including interrupts. The whole machine is
+/// measured, because part of a tunnel's work happens outside its own process.
 fn busy_secs() -> Result<f64> {
     let stat = std::fs::read_to_string("/proc/stat").context("reading /proc/stat")?;
     let line = stat.lines().next().context("/proc/stat is empty")?;

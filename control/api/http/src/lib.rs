@@ -48,7 +48,7 @@ pub enum Error {
     /// The connection broke.
     #[error(transparent)]
     Io(io::Error),
-    /// The daemon was silent for the timeout.
+    /// A read or write blocked for longer than the client's timeout.
     #[error("no response within {0:?}")]
     Timeout(Duration),
     /// The connection closed before the response was complete.

@@ -40,7 +40,7 @@ const BOUNDS: [f64; 13] =
 /// The type of a metric.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum Kind {
-    /// A value that only increases after the daemon's start.
+    /// A value that never decreases while the daemon runs.
     Counter,
     /// A current value.
     Gauge,
@@ -306,7 +306,7 @@ mod tests {
         assert_eq!(committed, table(), "regenerate it: meshd metrics > dist/metrics.md");
     }
 
-    /// Splits an expression into words that could be names of metrics or labels.
+    /// Splits a PromQL expression into words that could be names of metrics or labels.
     fn identifiers(expression: &str) -> impl Iterator<Item = &str> {
         expression.split(|c: char| !(c.is_ascii_alphanumeric() || c == '_'))
     }

@@ -1,8 +1,9 @@
 //! The name, kind, labels and help text of every metric. Metrics that Docker also has use Docker's
-//! names and labels. Those without a counterpart in mesh are omitted rather than faked (swarmkit's
-//! `store_read_tx`, `store_lookup`, `store_batch` and `store_memory_store_lock`).
+//! names and labels. Docker's metrics that have no counterpart in mesh are omitted rather than
+//! faked (swarmkit's `store_read_tx`, `store_lookup`, `store_batch` and `store_memory_store_lock`).
 
-// Deprecated names. Only a re-export can alias a static, and `#[deprecated]` has no effect on it.
+// The `SEALED_*` names are deprecated aliases. They lack `#[deprecated]`, because only a re-export
+// can alias a static and the attribute has no effect on re-exports.
 #[doc(hidden)]
 pub use self::{
     ENCRYPTION_BYTES as SEALED_BYTES, ENCRYPTION_DROPS as SEALED_DROPS,

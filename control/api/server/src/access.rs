@@ -32,7 +32,7 @@ use super::{
 /// extension.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum Caller {
-    /// A process on the node's own socket, which has full access.
+    /// A process that connects to the node's unix socket. It has full access.
     Local {
         /// The user id from the socket's peer credentials.
         uid: Option<u32>,
@@ -64,8 +64,8 @@ fn unknown_caller() -> ApiError {
     ApiError::new(StatusCode::UNAUTHORIZED, message)
 }
 
-/// Removes from a spec's stored JSON the keys that this server ignores, such as `mounts` beside
-/// `Mounts`.
+/// Removes the keys that this server ignores from a spec's stored JSON, such as `mounts` when
+/// `Mounts` is also present.
 ///
 /// The access checks never see such a key. But an admin's client may read it as a real setting, and
 /// send that setting back in its next update, with the admin's rights.
@@ -118,7 +118,7 @@ impl Access {
         self.is_admin() || self.user().is_some_and(is_own)
     }
 
-    /// Whether the caller sees a secret or config.
+    /// Whether a secret or config is visible to the caller.
     pub(crate) fn sees(&self, secret: &Secret) -> bool {
         self.is_admin() || self.user().is_some_and(|user| rules::may_use(user, secret))
     }
@@ -140,8 +140,8 @@ impl Access {
         if self.role() < role {
             return Err(self.refusal(format!("{method} {path} needs the role {role}")));
         }
-        // A task has a viewer's rights, but may only read. A user who is a viewer may also renew
-        // its certificate.
+        // A task has the viewer role, but is limited to `GET`. The role alone would also allow
+        // renewing a certificate, which is only for users.
         if matches!(self, Self::Task) && method != "GET" {
             return Err(self.refusal(format!("{method} {path} needs a user")));
         }
@@ -169,7 +169,8 @@ impl Access {
         if self.is_admin() { Ok(()) } else { Err(self.refusal(Denial::AdminOnly(action))) }
     }
 
-    /// Fails unless the caller manages the object that has these labels.
+    /// Fails unless the caller is an admin, or a deployer who owns the object according to its
+    /// `labels`.
     pub(crate) fn check_own(
         &self,
         kind: &str,
@@ -199,13 +200,14 @@ impl Access {
         self.check(|user| rules::check_exec(store, user, task))
     }
 
-    /// Proposes a command, if the caller may.
+    /// Proposes a command to raft, after checking that the caller is allowed to issue it.
     pub(crate) async fn propose(
         &self,
         node_api: &Shared,
         mut command: Command,
     ) -> Result<Outcome, ApiError> {
-        // The user's rights may have changed during a slow upload or a wait, so read them again.
+        // The user's rights may have changed since the request began, for example during a slow
+        // upload, so read them again.
         let access = match self.user() {
             Some(user) => Self::for_caller(node_api, Some(Caller::User(user.id)))?,
             None => self.clone(),
@@ -223,7 +225,8 @@ impl Access {
             }
             images::check(&access, node_api, &command).await?;
             if let Some((claim, user)) = claim.zip(access.user()) {
-                // Validate first, so that an invalid spec does not claim a stack's name.
+                // Validate before claiming the stack, so that an invalid spec does not make the
+                // user its owner.
                 read(node_api, |store| command.check(store))??;
                 access.claim(node_api, user.id, claim).await?;
             }
@@ -231,8 +234,8 @@ impl Access {
         node_api.propose(command).await
     }
 
-    /// Records the owner of a new stack or of new volumes. The store decides between two users who
-    /// claim one stack at once.
+    /// Records the user as the owner of a new stack or of new volumes. If two users claim one stack
+    /// at once, the store accepts only one claim.
     async fn claim(&self, node_api: &Shared, id: UserId, claim: Claim) -> Result<(), ApiError> {
         let Claim { stack, volumes } = claim;
         for name in &volumes {

@@ -17,7 +17,8 @@ use super::{
 /// it.
 #[async_trait]
 pub trait Attachments: Send + Sync {
-    /// Creates an interface, and returns once it carries traffic and names resolve.
+    /// Creates an interface in a namespace, and returns once it carries traffic and DNS names
+    /// resolve.
     ///
     /// # Errors
     /// 503 if no manager responds, 507 if no address is free. A failed attempt leaves nothing
@@ -30,14 +31,14 @@ pub trait Attachments: Send + Sync {
     /// After an error the interface is still attached.
     async fn detach(self: Arc<Self>, key: AttachmentKey) -> Result<(), ApiError>;
 
-    /// Returns an interface if it is still unchanged in its namespace.
+    /// Checks that an attached interface is still configured as it was created, and returns it.
     ///
     /// # Errors
     /// 404 if the interface is not attached, 409 if it was changed.
     async fn check(&self, key: AttachmentKey) -> Result<Attached, ApiError>;
 
-    /// Checks that an interface on this network could be created now, and could be a backend of
-    /// this service.
+    /// Checks that an interface could be attached to `network` now. If `service` is given, also
+    /// checks that the interface could become one of its backends.
     ///
     /// # Errors
     /// Those of [`Attachments::attach`].

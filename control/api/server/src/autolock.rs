@@ -19,7 +19,8 @@ pub(super) fn parse(text: &str) -> Result<UnlockKey, ApiError> {
     key.map(UnlockKey).ok_or_else(ApiError::invalid_unlock_key)
 }
 
-/// Returns the unlock key that applies after an update that turns autolock `on` or off.
+/// Returns the cluster's unlock key after a swarm update, or `None` if the update leaves autolock
+/// off.
 pub(super) fn next(
     node_api: &Shared,
     current: Option<UnlockKey>,

@@ -13,13 +13,13 @@ use tokio::time::timeout;
 
 use super::{ApiError, Shared, autolock, convert::cluster, node_api::RestoreRequest};
 
-/// The maximum length of the JSON line that precedes the backup.
+/// The maximum length of the JSON line that precedes the backup in the body of a restore request.
 const LINE_BYTES_MAX: usize = 4096;
 /// How long the upload of a backup may take.
 const TIMEOUT: Duration = Duration::from_secs(300);
 
-/// `GET /mesh/swarm/backup`. A manager that cannot catch up returns its own copy of the store and
-/// marks it as stale: that copy may be all that is left of the cluster.
+/// `GET /mesh/swarm/backup`. A manager that cannot catch up with a leader still returns its own
+/// copy of the store, marked as stale. That copy may be all that is left of the cluster.
 pub(super) async fn create(State(node_api): State<Shared>) -> Result<impl IntoResponse, ApiError> {
     let stale = node_api.catch_up().await.is_err().then_some([(BACKUP_STALE, "true")]);
     Ok((stale, node_api.backup().await?))
@@ -52,7 +52,7 @@ pub(super) async fn restore(
         unlock_key: key.map(autolock::parse).transpose()?,
         backup: body.slice(end + 1..).to_vec().into(),
     };
-    // `request` has its own copy of the backup. Free this one now, because the restore needs memory
+    // `request` has its own copy of the backup. Free `body` now, because the restore needs memory
     // for two more copies of the store.
     drop(body);
     Ok(Json(node_api.restore(request).await?.to_string()))

@@ -41,7 +41,8 @@ use super::{
 pub struct Feed {
     /// The history.
     pub log: Arc<Mutex<EventLog>>,
-    /// The number of the next event. The channel closes when this node stops being a manager.
+    /// The sequence number that the next event will get. The channel closes when this node stops
+    /// being a manager.
     pub next: watch::Receiver<Number>,
 }
 
@@ -64,7 +65,7 @@ const FILTERS: [&str; 15] = [
     "task",
 ];
 
-/// What a client asked for.
+/// The filters and the time range of a `GET /events` request.
 struct Selection {
     filters: Filters,
     since_ns: Option<i64>,
@@ -96,8 +97,8 @@ pub(super) async fn stream(
     let (sender, receiver) = mpsc::channel(8);
     // As in Docker, past events are replayed if `since` or `until` is given.
     let with_history = selection.since_ns.is_some() || selection.until_ns.is_some();
-    // Fix the starting position before responding. A client that sends another request right after
-    // this response then sees all the events which that request causes.
+    // Choose the starting position in the event history before responding. Otherwise the stream
+    // could miss events caused by the client's very next request.
     let position = feed.as_ref().map_or(0, |feed| {
         feed.with_log(|log| if with_history { log.oldest() } else { log.next() })
     });
@@ -239,8 +240,9 @@ impl Selection {
     fn matches(&self, event: &Event) -> bool {
         let at_ns = nanos(event.at_ms);
         let name = event.attributes.get("name").map_or("", String::as_str);
-        // As in Docker, match a prefix of the id or name. A filter such as `service=web` excludes
-        // events about other kinds of objects, except task and warning events that name `web`.
+        // As in Docker, a filter matches a prefix of the id or name. `service=web` selects the
+        // events of that service, and also task and warning events that name it. It excludes all
+        // other events.
         let is_prefix = |wanted: &str| event.id.starts_with(wanted) || name.starts_with(wanted);
         let matches_object = |key: &str, kind: EventKind| {
             self.filters.any(key, |wanted| {
@@ -394,7 +396,8 @@ mod tests {
         assert_eq!(to_api(&event(EventKind::Node, "n")).time, 5);
     }
 
-    /// The client reads nothing while more events happen than the history holds.
+    /// The client reads nothing until the event history has overflowed. It must then get an event
+    /// that reports the loss, and its stream must end.
     #[tokio::test]
     async fn a_slow_client_gets_an_error_and_its_stream_ends() {
         let mut log = EventLog::with_capacity(4);

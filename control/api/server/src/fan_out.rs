@@ -21,7 +21,7 @@ pub(super) struct QueriedNode {
     down_reason: Option<String>,
 }
 
-/// Lists the cluster's nodes by number.
+/// Lists the nodes that have not left the cluster, sorted by node number.
 pub(super) fn nodes(store: &Store) -> Vec<QueriedNode> {
     let members = store.nodes.values().filter(|node| !node.status.has_left());
     let mut nodes: Vec<QueriedNode> = members.map(QueriedNode::new).collect();
@@ -43,8 +43,8 @@ impl QueriedNode {
         Self { id: node.id, number: node.number, name, down_reason }
     }
 
-    /// Awaits a call to this node, unless the node is down. The call returns `None` if the node's
-    /// release is too old for it.
+    /// Awaits an RPC to the queried node, with a timeout. Fails at once if the node is down. `call`
+    /// must return `None` if the node's release does not support the RPC.
     pub(super) async fn ask<T>(
         &self,
         call: impl Future<Output = Result<Option<T>, ApiError>>,

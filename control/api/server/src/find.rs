@@ -1,8 +1,8 @@
 //! Looks up objects as users name them: by id, then by exact name, then by name ignoring case, then
 //! by a prefix of the id.
 //!
-//! If several nodes have the same name, a node that is up is preferred. A machine that joins again
-//! leaves its old entry behind, in the state down.
+//! A machine that rejoins the cluster leaves its old node entry behind, in the state `down`. So if
+//! several nodes have the same name, a node that is up is preferred.
 
 use std::{fmt::Display, str::FromStr};
 
@@ -15,7 +15,7 @@ use mesh_types::{TaskId, secret::SecretKind};
 
 use super::ApiError;
 
-/// The maximum number of ids that the error for an ambiguous name or prefix lists.
+/// The maximum number of matching ids to list when a name or prefix is ambiguous.
 const LISTED_MAX: usize = 5;
 
 pub(super) fn node<'a>(store: &'a Store, needle: &str) -> Result<&'a Node, ApiError> {
@@ -99,8 +99,8 @@ fn no_task(store: &Store, needle: &str) -> ApiError {
     })
 }
 
-/// Finds the object that `needle` refers to. If several objects have exactly that name, those for
-/// which `is_preferred` is true are preferred.
+/// Finds the object that `needle` refers to. If several objects have exactly that name,
+/// `is_preferred` breaks the tie.
 fn pick<'a, T>(
     kind: &str,
     needle: &str,

@@ -15,16 +15,16 @@ use super::{Shared, read};
 
 /// How many nodes are queried concurrently.
 const CONCURRENCY: usize = 64;
-/// How long a node may take to learn of a service and to check which programs use its ports. The
-/// conflicts of slower nodes show later in `service ps` and `status`.
+/// How long to wait for a node to learn of a service and check for port conflicts. A slower node's
+/// conflicts are missing from the response, but appear later in `service ps` and `status`.
 const NODE_TIMEOUT: Duration = Duration::from_secs(3);
-/// The timeout of each single call, which limits the wait for a node that does not respond at all.
+/// The timeout of one RPC. It gives up on an unresponsive node sooner than [`NODE_TIMEOUT`] would.
 const CALL_TIMEOUT: Duration = Duration::from_secs(1);
 /// The pause between two calls to a node.
 const POLL_INTERVAL: Duration = Duration::from_millis(50);
 
-/// Returns the port warnings for a service that was just published. Queries every node that is not
-/// down.
+/// Asks every node that is not down whether a host program already uses one of the service's newly
+/// published ports. Returns the resulting warnings.
 pub(crate) async fn query_warnings(node_api: &Shared, id: ServiceId) -> Vec<String> {
     let snapshot = |store: &Store| {
         let service = store.services.get(&id).filter(|service| !service.ports.is_empty())?;
@@ -36,7 +36,8 @@ pub(crate) async fn query_warnings(node_api: &Shared, id: ServiceId) -> Vec<Stri
         let down = node.is_down();
         let query = timeout(NODE_TIMEOUT, ask_node(node_api, node.id, since));
         let held = if down { None } else { query.await.ok().flatten() };
-        // Without an answer, fall back on the node's last report, which may still be true.
+        // If the node did not answer, use the port conflicts that it last reported to the managers.
+        // They may still exist.
         (node.name().to_owned(), down, held.unwrap_or(node.description.held_ports))
     });
     let reports: Vec<(String, bool, Held)> = query.buffered(CONCURRENCY).collect().await;

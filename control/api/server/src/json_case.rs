@@ -15,8 +15,8 @@ use serde::{
 };
 use serde_json::{Map, Value};
 
-/// Changes the keys of a `T` to the case that they have in the API. If the value is not a valid
-/// `T`, the caller finds out when it deserializes the value.
+/// Rewrites the keys in `value` to the letter case of the field names of `T`. Errors are ignored
+/// here, because the caller gets them when it deserializes the value.
 pub(super) fn normalize_case<T: for<'de> Deserialize<'de>>(value: &mut Value) {
     let _: Result<T, Error> = T::deserialize(CaseNormalizer(value));
 }

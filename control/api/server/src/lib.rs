@@ -152,7 +152,7 @@ fn split_version(path: &str) -> Option<(&str, &str)> {
 fn refuse_version(version: &str) -> Option<Response> {
     let number = |text: &str| match text {
         "" => 0,
-        // A number too long to parse is too new.
+        // Treat a number that overflows as `u32::MAX`, so that the version is refused as too new.
         text => text.parse::<u32>().unwrap_or(u32::MAX),
     };
     let requested: Vec<u32> = version.split('.').map(number).collect();
@@ -192,7 +192,8 @@ async fn finish(
         .and_then(|version| refuse_version(&version.0));
     let start = Instant::now();
     let method = method_name(request.method());
-    // The metrics' label is the route's pattern, never a path that a client chose.
+    // Label the metrics with the route's pattern. With the actual path, clients could create any
+    // number of series.
     let route = request.extensions().get::<MatchedPath>().cloned();
     let (parts, body) = request.into_parts();
     let (body, unread) = unread_body::wrap(body);
@@ -224,7 +225,8 @@ async fn finish(
     response
 }
 
-/// A method's label in the metrics. Clients may invent methods, so the set is fixed.
+/// Returns the metrics label for an HTTP method. Clients may invent methods, so all others share
+/// the label `other`.
 fn method_name(method: &Method) -> &'static str {
     match method.as_str() {
         "GET" => "GET",

@@ -1,5 +1,5 @@
-//! The API's socket. It limits the number of connections, and the size and duration of request
-//! headers, so that one slow or faulty client cannot starve the others.
+//! Serves the API's unix socket. It limits the number of connections, the size of request headers
+//! and the time to send them, so that one slow or faulty client cannot starve the others.
 
 use std::{convert::Infallible, io, sync::Arc, time::Duration};
 
@@ -35,8 +35,8 @@ impl Default for Limits {
     }
 }
 
-/// A connection's permit under the connection limit. Every request has it among its extensions, so
-/// that an upgraded connection can hold the permit after the response.
+/// A connection's slot in the connection limit. Each request carries a clone as an extension, so
+/// that an upgraded connection can keep the slot after the response.
 #[derive(Debug, Clone)]
 pub(super) struct ConnectionPermit {
     _permit: Arc<OwnedSemaphorePermit>,
@@ -99,7 +99,8 @@ const LOG_RATE: Rate = Rate { burst: 5, every: Duration::from_secs(10) };
 pub(super) async fn serve(listener: UnixListener, limits: Limits, api: Api) -> io::Result<()> {
     let permits = Arc::new(Semaphore::new(limits.connections));
     let (mut logged, start) = (Allowance::default(), Instant::now());
-    // Dropping the set closes all connections together with the listener.
+    // The set owns the connections' tasks, so dropping this future closes them along with the
+    // listener.
     let mut connections = JoinSet::new();
     loop {
         let accepted = tokio::select! {

@@ -1,7 +1,7 @@
 //! `/services/{id}/logs` and `/tasks/{id}/logs`: the output of tasks from all nodes as one stream.
 //!
-//! Existing lines of all tasks are merged by timestamp. A client that follows then gets new lines
-//! as they arrive, also from tasks that are created later.
+//! The existing lines of all tasks are sent first, merged by timestamp. With `follow`, new lines
+//! are then sent as they arrive, including lines of tasks that are created later.
 
 use std::{
     collections::{BTreeMap, VecDeque},
@@ -35,7 +35,7 @@ const STDOUT: u8 = 1;
 const STDERR: u8 = 2;
 const SYSTEM_ERROR: u8 = 3;
 
-/// What a client asked for.
+/// The query parameters of a logs request.
 #[derive(Debug, Clone, Copy)]
 struct LogOptions {
     stdout: bool,
@@ -76,7 +76,7 @@ impl Target {
     }
 }
 
-/// A task that is assigned to a node, which may have output for it.
+/// A task that has been assigned to a node, and so may have logs there.
 #[derive(Debug, Clone, Copy)]
 struct PlacedTask {
     task: TaskId,
@@ -287,7 +287,7 @@ pub(super) fn frame(out: &mut BytesMut, stream: u8, payload: &[u8]) {
     out.put_slice(payload);
 }
 
-/// The output stream of some tasks of one node.
+/// A stream of log lines from one node, for one or more of its tasks.
 struct Source {
     tasks: Vec<PlacedTask>,
     output: mpsc::Receiver<LogsOutput>,
@@ -323,7 +323,7 @@ struct Collector {
 /// The progress of a task whose output is being followed.
 #[derive(Debug, Clone, Copy)]
 struct FollowState {
-    /// The earliest timestamp that the task's next line can have.
+    /// The timestamp from which to resume if the task's log stream is reopened.
     next_ns: i64,
     /// A stream for the task is open.
     open: bool,
@@ -334,7 +334,8 @@ struct FollowState {
 /// A message from one of the streams that are being followed.
 enum StreamUpdate {
     Lines(Vec<LogLine>),
-    /// A stream has ended. Holds its tasks, as they were when it was opened, and whether it failed.
+    /// A node's log stream has ended. The first field has its tasks, in their state when the stream
+    /// was opened. The second says whether the stream failed.
     End(Vec<PlacedTask>, bool),
 }
 
@@ -357,8 +358,8 @@ impl Collector {
         self.send_backlog(&mut sources, &mut next).await?;
         if self.options.follow {
             if self.options.tail.is_some() {
-                // Resume tasks that have sent no line yet from the time of this request. Otherwise
-                // reopening their streams would send the old lines that `tail` skipped.
+                // If a task has sent no line yet, set its resume point to the time of this request.
+                // Otherwise reopening its stream would send the old lines that `tail` skipped.
                 for task in sources.iter().flat_map(|source| &source.tasks) {
                     next.entry(task.task).or_insert(begun_ns.max(since_ns));
                 }
@@ -374,9 +375,9 @@ impl Collector {
         self.out.warning(&format!("{text}{}", missing.join(", "))).await
     }
 
-    /// Opens one stream per node, or several if the node has more than [`LOGS_TASKS_MAX`] tasks. A
-    /// stream that cannot be opened becomes a failed source. With `resumed` the client is already
-    /// following, so `tail` does not apply.
+    /// Opens one log stream per node, or several if the node has more than [`LOGS_TASKS_MAX`]
+    /// tasks. If a stream cannot be opened, its `Source` holds the error. `resumed` means that the
+    /// client already has the existing lines, so `tail` does not apply.
     async fn open(&self, tasks: Vec<(PlacedTask, i64)>, resumed: bool) -> Vec<Source> {
         let mut by_node: BTreeMap<NodeId, Vec<(PlacedTask, i64)>> = BTreeMap::new();
         for (task, since_ns) in tasks {

@@ -43,12 +43,13 @@ pub async fn serve(listener: TcpListener, node_api: Arc<dyn NodeApi>) {
     let router = Router::new().route("/metrics", get(scrape)).with_state(node_api);
     let permits = Arc::new(Semaphore::new(CONNECTIONS_MAX));
     loop {
-        // The semaphore is never closed.
+        // This cannot fail, because the semaphore is never closed.
         let Ok(permit) = Arc::clone(&permits).acquire_owned().await else { return };
         let stream = match listener.accept().await {
             Ok((stream, _)) => stream,
             Err(error) => {
-                // Such errors are temporary, like a lack of file descriptors.
+                // Errors of `accept`, such as a lack of file descriptors, are temporary. Wait and
+                // retry.
                 tracing::debug!(%error, "cannot accept a metrics connection");
                 tokio::time::sleep(Duration::from_millis(100)).await;
                 continue;

@@ -43,8 +43,8 @@ use super::{
 
 /// How long the removal of a network waits for its tasks to end, on top of their grace period.
 ///
-/// `docker stack rm` removes the networks right after the services, whose tasks still use them
-/// until they have ended. (Docker does not wait: it removes the network while the tasks still run.)
+/// `docker stack rm` removes the networks right after the services, while the stopping tasks are
+/// still attached. (Docker does not wait: it removes the network while the tasks still run.)
 const REMOVAL_MARGIN: Duration = Duration::from_secs(30);
 
 /// Returns this node's id if it is a manager.
@@ -60,8 +60,8 @@ fn node_networks(node_api: &Shared) -> Result<Arc<dyn Networks>, ApiError> {
     node_api.networks().ok_or_else(|| ApiError::unavailable(reason))
 }
 
-/// The networks that this node knows without the cluster's store, with their containers: its local
-/// networks and, on a worker, the overlays that it is attached to.
+/// Lists the networks that this node can show without the cluster's store, each with its
+/// containers. These are its local networks and, on a worker, the overlays that it is attached to.
 fn node_local_view(node_api: &Shared) -> Vec<api::Network> {
     let Some(networks) = node_api.networks() else { return Vec::new() };
     let mut all = Vec::from_iter(networks.local().iter().map(local_network::local));
@@ -76,7 +76,7 @@ fn node_local_view(node_api: &Shared) -> Vec<api::Network> {
 async fn find_on_node(node_api: &Shared, needle: &str) -> Option<NetworkId> {
     let (id, name) = node_api.networks()?.find(needle).ok()?;
     // If `needle` matched only as an id prefix, an overlay with exactly that name wins. Look for it
-    // in the store, because the node's records may not have the overlay yet.
+    // in the store, because the revision stream may not have delivered a new overlay yet.
     let is_prefix = name != needle && display_id(id) != needle;
     let yields = is_prefix
         && node_api.catch_up().await.is_ok()
@@ -144,8 +144,8 @@ pub(super) async fn inspect(
 ) -> Result<Json<api::Network>, ApiError> {
     let missing = || ApiError::not_found(format!("network {id} not found"));
     let scope = match params.text("scope") {
-        // Earlier releases of `meshctl` deploy a stack on the network `host` only if its scope is
-        // `swarm`, so a manager defaults to that scope.
+        // On a manager, report the network `host` with the scope `swarm` by default. Earlier
+        // releases of `meshctl` would otherwise refuse to deploy a stack on it.
         "" if id == api::HOST_NETWORK && manager(&node_api).is_some() => "swarm",
         "global" => "swarm",
         scope => scope,
@@ -355,7 +355,7 @@ pub(super) async fn prune(
     for (id, name) in unused {
         match node_api.propose(Command::RemoveNetwork { id }).await {
             Ok(_) => pruned.networks_deleted.push(name),
-            // The network came into use or was removed meanwhile.
+            // Skip a network that came into use or was removed after it was listed.
             Err(err) if [403, 404].contains(&err.status.as_u16()) => {}
             Err(err) => return Err(err),
         }

@@ -1,5 +1,5 @@
-//! The interface between the HTTP API and the rest of the daemon. Tests implement it with a store
-//! without raft.
+//! The interface between the HTTP API and the rest of the daemon. Tests implement it on a plain
+//! store, without raft.
 
 mod question;
 
@@ -63,8 +63,8 @@ pub trait NodeApi: Send + Sync + 'static {
         None
     }
 
-    /// The network namespaces of other container runtimes that are attached to overlays on this
-    /// node.
+    /// The interface through which other container runtimes attach their network namespaces to
+    /// overlays on this node.
     ///
     /// # Errors
     /// [`ApiError::not_in_swarm`].
@@ -107,8 +107,8 @@ pub trait NodeApi: Send + Sync + 'static {
     /// Prepares a rotation to the root certificate `root`, and tests it with the `external` CAs.
     /// Returns `None` if `root` already signs the cluster's certificates.
     ///
-    /// Afterwards `external` holds only the CAs that sign for `root` or for a root that is still in
-    /// use.
+    /// It also prunes `external`: a CA stays only if it signs for `root`, or for an older root that
+    /// is still in use.
     ///
     /// # Errors
     /// 400 if nodes would not get working certificates.
@@ -138,8 +138,8 @@ pub trait NodeApi: Send + Sync + 'static {
     /// Those of [`NodeApi::recall`].
     async fn backup(&self) -> Result<Vec<u8>, ApiError>;
 
-    /// Restores a backup. This node becomes the manager that made the backup, and the only manager
-    /// of its cluster.
+    /// Restores a backup. This node takes over the identity of the manager that made the backup,
+    /// and becomes the cluster's only manager.
     ///
     /// # Errors
     /// [`ApiError::already_in_swarm`]; 400 for a bad file, 401 without the right key, 409 while the
@@ -152,8 +152,8 @@ pub trait NodeApi: Send + Sync + 'static {
     /// [`ApiError::not_in_swarm`], [`ApiError::worker`], [`ApiError::no_leader`].
     fn read(&self, f: &mut dyn FnMut(&Store)) -> Result<(), ApiError>;
 
-    /// Like [`NodeApi::read`], but also works without a quorum. It serves the commands that help to
-    /// regain the quorum.
+    /// Like [`NodeApi::read`], but also works without a quorum, so the store may be stale. Commands
+    /// that diagnose or repair a lost quorum need this.
     ///
     /// # Errors
     /// [`ApiError::not_in_swarm`], [`ApiError::worker`].
@@ -184,7 +184,7 @@ pub trait NodeApi: Send + Sync + 'static {
     /// [`ApiError::already_in_swarm`]; [`ApiError::invalid_token`]; 500 when no manager answered.
     async fn join(&self, request: JoinRequest) -> Result<(), ApiError>;
 
-    /// Leaves the cluster and forgets it.
+    /// Leaves the cluster and deletes this node's state about it.
     ///
     /// # Errors
     /// [`ApiError::not_part_of_swarm`]; without `force` on a manager
@@ -216,8 +216,9 @@ pub trait NodeApi: Send + Sync + 'static {
     /// The daemon's current metrics, in the text format of [`mesh_metrics`].
     async fn metrics(&self) -> String;
 
-    /// Sends a question to a node; `None` means this node. The methods below are shorthands for
-    /// this call.
+    /// Sends a query to a node, or to this node if `node` is `None`. The answer is written to a
+    /// field of the `Question`. Methods such as [`NodeApi::task_logs`] are typed wrappers of this
+    /// call.
     ///
     /// # Errors
     /// 404 if there is no such node, 503 if it does not answer.
@@ -279,7 +280,8 @@ pub trait NodeApi: Send + Sync + 'static {
         Ok(answer)
     }
 
-    /// A node's counts of who talked to whom; `None` if its release does not keep them.
+    /// Returns a node's connection counts by source and destination, or `None` if the node's
+    /// release does not keep them.
     ///
     /// # Errors
     /// 404 if there is no such node, 503 if it does not answer.
@@ -293,7 +295,8 @@ pub trait NodeApi: Send + Sync + 'static {
         Ok(answer)
     }
 
-    /// Streams the connections that a node sees from now on; `None` if its release cannot.
+    /// Streams the connections that a node sees from now on. Returns `None` if the node's release
+    /// is too old for that.
     ///
     /// # Errors
     /// 404 if there is no such node, 503 if it does not answer.
@@ -307,7 +310,7 @@ pub trait NodeApi: Send + Sync + 'static {
         Ok(answer)
     }
 
-    /// Runs one step of a trace on a node.
+    /// Runs one step of a packet trace (`meshctl trace`) on a node.
     ///
     /// # Errors
     /// The node is too old, does not answer, or failed. The message does not name the node.
@@ -387,9 +390,11 @@ pub struct EngineFacts {
     pub ipvs_netns: Option<String>,
     /// The node's current warnings, apart from those in `advice`.
     pub warnings: Vec<NodeWarning>,
-    /// The kernel features that confine containers, in the form of `docker info`: `name=apparmor`.
+    /// The kernel features that confine containers, as `docker info` lists them, such as
+    /// `name=apparmor`.
     pub security: Vec<String>,
-    /// Whether tasks can be limited in CPU time, memory and processes.
+    /// Whether the node can enforce each kind of task limit: CPU time, memory and process count, in
+    /// that order.
     pub can_limit: [bool; 3],
     /// Whether containers can be bound to CPUs.
     pub has_cpusets: bool,
@@ -424,7 +429,8 @@ pub enum SwarmState {
     Locked,
     /// The node is in a cluster.
     Active(Membership),
-    /// The membership cannot be resumed. Holds the reason.
+    /// The node belongs to a cluster, but the daemon could not resume its membership. Holds the
+    /// reason.
     Error(String),
     /// The cluster has removed this node. The text tells the operator what to do.
     Removed(String),
@@ -493,10 +499,11 @@ pub struct Addresses {
     pub listen: Option<NodeAddress>,
     /// The managers' port.
     pub port: u16,
-    /// The advertised address. `None` means the daemon's option, else the listen address, else the
-    /// host's only address.
+    /// The advertised address. With `None`, the node uses the first of these that exists: the
+    /// address in the daemon's configuration, the listen address, or the host's only address.
     pub advertise: Option<NodeAddress>,
-    /// The tunnel endpoint. `None` means the daemon's option, else the advertised address.
+    /// The address of the tunnel endpoint. With `None`, the node uses the address in the daemon's
+    /// configuration, or else the advertised address.
     pub data_path: Option<NodeAddress>,
 }
 
@@ -512,7 +519,8 @@ pub struct InitRequest {
     pub availability_given: bool,
     /// The operator's settings, with defaults filled in.
     pub spec: ClusterSpec,
-    /// Keep the cluster that this node manages, and make this node its only manager.
+    /// `--force-new-cluster`: keep the existing cluster's state, and make this node its only
+    /// manager.
     pub force_new: bool,
     /// Turn autolock on.
     pub autolock: bool,
@@ -549,7 +557,7 @@ pub struct RestoreRequest {
     pub availability: Availability,
     /// Whether the client named an availability. If not, the one in the backup applies.
     pub availability_given: bool,
-    /// The key that a backup of a cluster with autolock needs.
+    /// The unlock key. It is needed if the cluster had autolock on when the backup was made.
     pub unlock_key: Option<UnlockKey>,
     /// The file that [`NodeApi::backup`] returned.
     pub backup: Sensitive,
@@ -582,11 +590,11 @@ pub struct JoinTokens {
 pub struct ExecRequest {
     /// Program and arguments; never empty.
     pub argv: Vec<String>,
-    /// `KEY=value`, on top of the task's own environment.
+    /// `KEY=value` entries that are added to the task's environment.
     pub env: Vec<String>,
     /// Working directory; the task's own if not given.
     pub dir: Option<String>,
-    /// The user, looked up in the container's own files; the task's user if not given.
+    /// The user to run as, looked up in the container's `/etc/passwd`. Defaults to the task's user.
     pub user: Option<String>,
     /// Run on a terminal of this size. All output then comes as [`ExecOutput::Stdout`].
     pub tty: Option<TerminalSize>,
@@ -632,7 +640,7 @@ pub enum ExecOutput {
     Stderr(Bytes),
     /// The process exited with this status (128 + n: killed by signal n).
     Exit(i32),
-    /// There will be no exit status. Holds the reason.
+    /// The session failed, so no exit status will follow. Holds the reason.
     Failed(String),
     /// The process did not start, because its program or working directory does not exist. The text
     /// says which is missing.
@@ -655,8 +663,8 @@ impl ExecOutput {
         !matches!(self, Self::Stdout(_) | Self::Stderr(_))
     }
 
-    /// The exit status that this final item stands for, by the shell's convention: 127 if the
-    /// program does not exist, 126 if it could not be run.
+    /// Converts the final item to an exit status. If the process never ran, it follows the shell's
+    /// convention: 127 if the program does not exist, and 126 for any other failure.
     #[must_use]
     pub fn status(&self) -> i32 {
         match self {
@@ -678,7 +686,8 @@ pub struct NodeStats {
     pub counters: Vec<Counter>,
     /// The revision that the node's kernel has applied; `None` if the node runs an earlier release.
     pub applied: Option<Revision>,
-    /// Published ports that host programs already use: a port like `22/tcp`, and the program.
+    /// The published ports that host programs already use. Maps a port, such as `22/tcp`, to the
+    /// program.
     pub held_ports: BTreeMap<String, String>,
 }
 

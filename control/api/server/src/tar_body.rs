@@ -61,8 +61,8 @@ impl Write for ChunkWriter {
     }
 }
 
-/// Forwards a body, and drains the rest if the receiver stops. Otherwise the client would see a
-/// broken connection instead of the response.
+/// Forwards a request's body to `sender`. If the receiver is dropped, it still reads the body to
+/// its end, or the client would see a broken connection instead of the response.
 async fn feed(mut body: BodyDataStream, sender: mpsc::Sender<io::Result<Bytes>>) {
     while let Some(chunk) = body.next().await {
         let broken = chunk.is_err();

@@ -45,7 +45,7 @@ struct ReturnOnDrop {
 impl Drop for ReturnOnDrop {
     fn drop(&mut self) {
         if let Some(sender) = self.sender.take() {
-            // After a successful response there may be no receiver.
+            // The receiver may be gone, because the body is drained only after an error response.
             let _ = sender.send(mem::take(&mut self.body));
         }
     }

@@ -28,7 +28,7 @@ fn reference(spec: &ServiceSpec) -> Option<Reference> {
     spec.task.image.parse().ok()
 }
 
-/// Checks that a deployer may use the image of the service that its command creates or updates.
+/// If `command` creates or updates a service, checks that the deployer may use the service's image.
 pub(super) async fn check(
     access: &Access,
     node_api: &Shared,

@@ -230,8 +230,8 @@ fn has_public_text(cause: Cause) -> bool {
     )
 }
 
-/// Returns why the last move of a task during rebalancing failed. The text can quote the task's
-/// error, so it is hidden unless the caller may see the service unredacted.
+/// Redacts `full`, the error of a failed rebalancing move. It can quote a task's error, so it is
+/// hidden unless the caller may see the service unredacted.
 pub(crate) fn move_error(access: &Access, store: &Store, service: &Service, full: &str) -> String {
     if full.is_empty() || access.sees_all_of(store, service.id) {
         return full.to_owned();
@@ -244,7 +244,8 @@ fn can_quote_a_task(warning_kind: &str) -> bool {
     kinds.map(Kind::name).contains(&warning_kind)
 }
 
-/// Hides the errors that warnings quote from other stacks' tasks.
+/// Redacts warnings that may quote a task's error, unless the caller may see that task's service
+/// unredacted.
 pub(crate) fn warnings(access: &Access, store: &Store, mut all: Vec<Warning>) -> Vec<Warning> {
     for warning in &mut all {
         if let Some((id, name)) = &warning.service

@@ -1,5 +1,5 @@
-//! Chooses the fields of a request's audit record. A new route that writes is recorded without an
-//! edit here, but a parameter or a field is recorded only if this file names it.
+//! Chooses the fields of a request's audit record. Routes that write are audited automatically. A
+//! query parameter or a body field is recorded only if this file names it.
 
 use std::collections::BTreeMap;
 
@@ -29,7 +29,7 @@ const UNRECORDED_POSTS: &[&str] = &[
 
 type Details = BTreeMap<String, String>;
 
-/// Whether a route's requests are recorded even if they are not refused.
+/// Whether all requests to this route are audited. On other routes, only refused requests are.
 pub(super) fn is_recorded(rule: &Rule) -> bool {
     match rule.method {
         "GET" => RECORDED_READS.contains(&rule.path),
@@ -41,7 +41,7 @@ fn path_segments(path: &str) -> impl Iterator<Item = &str> {
     path.split('/').filter(|segment| !matches!(*segment, "" | "mesh") && !segment.starts_with('{'))
 }
 
-/// The kind of a route's objects, in the singular.
+/// Returns the kind of object that a route acts on, such as `service` for `/services/{id}`.
 pub(super) fn kind(rule: &Rule) -> &'static str {
     match path_segments(rule.path).next().unwrap_or_default() {
         "status" => "status",
@@ -70,7 +70,8 @@ pub(super) fn action(rule: &Rule, needle: &str) -> String {
     format!("{} {verb}", kind(rule))
 }
 
-/// Looks up the name of the object in a request's URL path, which usually holds only its id.
+/// Looks up the name of the object that a request acts on. The URL path (`needle`) usually gives
+/// only its id.
 pub(super) fn stored_name(store: &Store, rule: &Rule, needle: &str) -> Option<String> {
     let find_secret = |kind| find::secret(store, kind, needle).ok();
     Some(match kind(rule) {
@@ -92,7 +93,8 @@ pub(super) fn stored_name(store: &Store, rule: &Rule, needle: &str) -> Option<St
 /// Returns the object's name or id as the request's URL path gives it.
 pub(super) fn name_in_path<'a>(rule: &Rule, needle: &'a str) -> &'a str {
     match (rule.method, kind(rule)) {
-        // Record nothing, because the caller may have given the secret token instead of its id.
+        // Leave the object's name empty, because the caller may have put the secret token in the
+        // URL instead of its id.
         (_, "join-token") => "",
         ("POST", "image") => needle.rsplit_once('/').map_or(needle, |(name, _verb)| name),
         _ => needle,
@@ -138,7 +140,7 @@ fn parameters(action: &str) -> &'static [&'static str] {
     }
 }
 
-/// Any body that names a new object.
+/// The `Name` field of a request body that creates an object.
 #[derive(Serialize, Deserialize)]
 #[serde(rename_all = "PascalCase")]
 struct Named {

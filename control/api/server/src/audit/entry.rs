@@ -1,4 +1,4 @@
-//! Follows one request, and records it when it ends.
+//! Collects the audit data of one request, and writes the audit record when the request ends.
 
 use std::{
     mem,
@@ -22,11 +22,13 @@ use crate::{
     routes::Rule,
 };
 
-/// Receives a request's JSON body if the handler reads it. The audit never reads a body itself.
+/// Holds a request's JSON body for the audit record. It is filled only if the handler reads the
+/// body, because the audit code never reads one itself.
 #[derive(Debug, Clone, Default)]
 pub(crate) struct CapturedBody(pub(crate) Arc<OnceLock<Body>>);
 
-/// A request in progress. It is recorded on drop, so a client cannot hide a write by disconnecting.
+/// The audit entry of a request in progress. It is written on drop, so a client cannot hide a write
+/// by disconnecting.
 pub(crate) struct Entry {
     node_api: Shared,
     rule: Rule,
@@ -95,7 +97,8 @@ impl Entry {
     fn look_up_names(&mut self) {
         let Self { node_api, rule, caller, role, needle, record, .. } = self;
         let (mut user, mut object) = (None, None);
-        // A node without a store uses the names from the request.
+        // `recall` fails on a node without a store, such as a worker. The audit record then uses
+        // the names from the request.
         let _ = node_api.recall(&mut |store| {
             if let Some(Caller::User(id)) = *caller {
                 let found = store.users.get(&id);

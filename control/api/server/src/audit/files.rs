@@ -1,4 +1,4 @@
-//! A bounded sequence of records on disk: JSON lines in a fixed number of rotated files.
+//! Stores audit records on disk, as JSON lines in a fixed number of rotated files.
 
 use std::{
     fs::{self, DirBuilder, File},
@@ -14,7 +14,7 @@ const FILES: usize = 8;
 /// The size at which a file is rotated.
 pub(super) const FILE_BYTES: u64 = 2 << 20;
 
-/// The files `NAME.0.jsonl`, which is the newest, to `NAME.7.jsonl`.
+/// A set of rotated files, from `NAME.0.jsonl` (newest) to `NAME.7.jsonl` (oldest).
 #[derive(Debug)]
 pub(super) struct Files {
     pub(super) dir: PathBuf,
@@ -34,7 +34,8 @@ impl Files {
         self.dir.join(format!("{}.{age}.jsonl", self.name))
     }
 
-    /// The file is opened for each record, so an operator may move the files away at any time.
+    /// Opens the newest file, and creates it if needed. This happens for each record, so an
+    /// operator may move the files away at any time.
     fn open_newest(&self) -> io::Result<File> {
         let mut options = File::options();
         options.read(true).append(true).create(true).mode(0o600);
@@ -58,8 +59,8 @@ impl Files {
             }
             file = self.open_newest()?;
         } else if let Some(end) = size.checked_sub(1) {
-            // A crash or a full disk may have left a partial line, which must not corrupt this
-            // record.
+            // A crash or a full disk may have left a partial line. If so, start a new line, so that
+            // this record stays parseable.
             let mut last = [0];
             file.read_exact_at(&mut last, end)?;
             if last != *b"\n" {

@@ -1,4 +1,4 @@
-//! `GET /mesh/audit`: merges the trails of all nodes.
+//! `GET /mesh/audit`: merges the audit trails of all nodes.
 
 use axum::{Json, extract::State};
 use futures::{StreamExt as _, stream};
@@ -37,7 +37,8 @@ pub(crate) async fn list(
         audit.unstored.extend((page.unstored > 0).then_some((node, page.unstored)));
     };
     let mut nodes = Ok(Vec::new());
-    // The trail may explain a lost quorum, so reading it must not need a quorum.
+    // List the nodes from this manager's own copy of the store, which needs no quorum. The audit
+    // trail may be needed to find out why the quorum was lost.
     if let Err(not_manager) = node_api.recall(&mut |store| nodes = select(store, node_filter)) {
         let name = node_api.local().engine.hostname;
         if !node_filter.is_empty() && node_filter != name {

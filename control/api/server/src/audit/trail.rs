@@ -1,4 +1,4 @@
-//! One node's trail. Records wait in bounded queues, so that no request waits for the disk.
+//! One node's audit trail. Records wait in bounded queues, so that no request waits for the disk.
 
 use std::{
     io, mem,
@@ -17,7 +17,7 @@ use tokio::{runtime::Handle, task::spawn_blocking};
 use super::files::{self, FILE_BYTES, Files};
 use crate::{AUDIT, ApiError};
 
-/// How many records of one class may wait for the disk.
+/// The maximum number of audit records per [`Class`] that are queued for writing.
 const QUEUED_MAX: usize = 4096;
 /// The maximum size of each text in a record, in bytes.
 pub(super) const TEXT_MAX: usize = 300;
@@ -29,15 +29,15 @@ const AUDIT_LIMITED: &str = "audit::limited";
 /// push out the records of another.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(super) enum Class {
-    /// Requests on the node's socket that may have had an effect.
+    /// Requests on the node's unix socket, except refused or invalid ones.
     Local,
-    /// Admins' requests that may have had an effect.
+    /// Admins' requests, except refused or invalid ones.
     Admins,
-    /// Deployers' requests that may have had an effect.
+    /// Deployers' requests, except refused or invalid ones.
     Deployers,
     /// Requests that were refused or invalid.
     Rejected,
-    /// Refused connections, and renewals of certificates, which even a viewer can ask for.
+    /// Refused connections and certificate renewals. Even a viewer can request a renewal.
     Logins,
 }
 
@@ -56,7 +56,7 @@ impl Class {
     }
 }
 
-/// The records of one class.
+/// The queue and the files for one [`Class`] of audit records.
 #[derive(Debug)]
 struct Journal {
     class: Class,
@@ -76,8 +76,8 @@ fn lock<T>(mutex: &Mutex<T>) -> MutexGuard<'_, T> {
 }
 
 impl Trail {
-    /// Continues the trail in `dir`, which is created with the first record. With `to_log`, the
-    /// daemon's log gets each record too.
+    /// Opens the audit trail in `dir`, keeping existing records. The directory is created when the
+    /// first record is written. With `to_log`, each record also goes to the daemon's log.
     #[must_use]
     pub fn new(dir: &Path, to_log: bool) -> Self {
         Self(Arc::new(Class::ALL.map(|class| Journal {
@@ -105,7 +105,7 @@ impl Trail {
         self.record(Class::Logins, record);
     }
 
-    /// Gives a record its time and result, and queues it.
+    /// Fills in an audit record's time and result, and queues it for writing.
     pub(super) fn record(&self, class: Class, mut record: AuditRecord) {
         let AuditRecord { object, reason, details, .. } = &mut record;
         details.values_mut().chain([object, reason]).for_each(shorten);
@@ -134,11 +134,12 @@ impl Trail {
     /// Writes the queued records.
     pub async fn flush(&self) {
         let trail = self.clone();
-        // This fails only if the runtime is ending.
+        // This fails only if the tokio runtime is shutting down.
         let _ = spawn_blocking(move || trail.0.iter().for_each(Journal::flush)).await;
     }
 
-    /// Searches the trail, including all requests that have been answered by now.
+    /// Searches the audit trail. Queued records are written first, so the search covers every
+    /// request that has been answered.
     ///
     /// # Errors
     /// The files cannot be read.

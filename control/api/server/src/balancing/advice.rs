@@ -111,8 +111,9 @@ fn unknown_names<'a>(store: &Store, service: &Service, weights: &'a Weights) -> 
     named.filter(|name| !names.contains(name) && !is_task(name)).collect()
 }
 
-/// Warns about nodes whose release is too old for a balancing label: their feature level is `level`
-/// or lower. `how` completes the warning's "continues to balance ...".
+/// Warns about nodes that are too old for a balancing label, meaning that their feature level is
+/// `level` or lower. `how` says how they balance instead, and follows "continues to balance" in the
+/// warning.
 fn older_nodes(store: &Store, level: Level, how: &str) -> Option<String> {
     // While the cluster is at the first feature level, the store shows every node at that level,
     // even an upgraded one. So the warning cannot name the old nodes.

@@ -1,4 +1,4 @@
-//! `GET /mesh/service/{id}/lb`: the backends of a service, and the flows that all nodes sent them.
+//! `GET /mesh/service/{id}/lb`: lists a service's backends and how many flows each has received.
 //!
 //! Each node counts only the flows that it balanced itself, so all nodes are queried. Each is
 //! queried twice, to compute the rate.
@@ -32,7 +32,7 @@ use super::{
     find, read,
 };
 
-/// The pause between a node's first response and the second request.
+/// The pause between the two samples of a node's flow counters, from which the rate is computed.
 const SAMPLE_INTERVAL: Duration = Duration::from_secs(1);
 
 /// Two consecutive samples of a node's flow counters.
@@ -42,7 +42,7 @@ struct Samples {
     now: LoadsResponse,
 }
 
-/// A backend: a task or an attachment, as the store has it.
+/// What the store knows about one backend of a service, which is a task or an attached namespace.
 struct StoredBackend {
     view: api::Backend,
     /// One endpoint for each network.

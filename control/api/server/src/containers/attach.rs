@@ -57,7 +57,7 @@ pub(crate) async fn attach(
     Ok(connection.begin(tty, move |stream| relay(stream, session, options, |_| {})))
 }
 
-/// A session without live output.
+/// Returns a session that ends at once, for an attach request that gets no live output.
 fn finished_session() -> ExecSession {
     let ((input, _), (outputs, output)) = (mpsc::channel(1), mpsc::channel(1));
     // This cannot fail, because the new channel has room for one item.

@@ -1,5 +1,5 @@
-//! Creates, renames, pauses and updates standalone containers. The containers of services' tasks
-//! allow none of these.
+//! Creates, renames, pauses and updates standalone containers. These operations are not available
+//! for a container that belongs to a service.
 
 use std::sync::Arc;
 
@@ -62,7 +62,8 @@ async fn find_referenced(node_api: &Shared, name: &str) -> Result<Container, Api
     }
 }
 
-/// Finds the image of a new container. Clients pull the image if the status is 404.
+/// Finds the image of a new container. A missing image is reported as 404, which makes clients pull
+/// it.
 fn image(node_api: &Shared, name: &str, platform: &str) -> Result<Image, ApiError> {
     let image =
         images::find(node_api, name).map_err(|missing| match name.parse::<Reference>() {

@@ -1,5 +1,5 @@
-//! The keys that detach a client from a terminal and leave the process running. The stock CLI
-//! watches for them itself, but libraries leave that to the engine.
+//! Detects the key sequence that detaches a client from a terminal and leaves the process running.
+//! The Docker CLI detects it itself, but client libraries rely on the daemon.
 
 use mesh_types::template::quoted;
 
@@ -31,7 +31,8 @@ impl DetachKeys {
         Ok(Self { keys, pending: Vec::new() })
     }
 
-    /// Returns the input to pass on to the process, and whether the detach sequence came after it.
+    /// Scans `input` for the detach sequence. Returns the bytes to pass on to the process, and
+    /// whether the sequence was found.
     pub(super) fn filter(&mut self, input: &[u8]) -> (Vec<u8>, bool) {
         let mut passed = Vec::with_capacity(input.len());
         for &byte in input {

@@ -30,7 +30,8 @@ use crate::{
 
 /// How many exec instances are remembered, including those that have ended.
 const EXECS_MAX: usize = 256;
-/// The maximum size of a command and its environment, in bytes. A shim accepts a little more.
+/// The maximum size of a command and its environment, in bytes. It is a little below the shim's own
+/// limit.
 const COMMAND_MAX: usize = 200 << 10;
 
 /// The exit status of a process that got SIGKILL.
@@ -91,12 +92,12 @@ impl Execs {
         found.ok_or_else(|| ApiError::not_found(format!("No such exec instance: {id}")))
     }
 
-    /// The name of an instance's container.
+    /// Returns the name of the container that an exec instance belongs to.
     pub(crate) fn container_name(&self, id: &str) -> Option<String> {
         self.find(id).ok().map(|exec| exec.task.name.clone())
     }
 
-    /// The ids of the instances that run in a container.
+    /// Returns the ids of the exec instances that are running in a container.
     pub(super) fn running_in(&self, task: TaskId) -> Vec<String> {
         let all = lock(&self.0);
         let in_task = all.iter().filter(|exec| exec.task.id == task);
@@ -157,7 +158,8 @@ fn not_running(container: &str) -> ApiError {
     ApiError::conflict(format!("container {container} is not running"))
 }
 
-/// A guard for a started instance. Dropping it marks the instance as killed if it has not ended.
+/// A guard for a started exec instance. Dropping it marks the instance as killed if it has not
+/// ended.
 struct Running(Arc<Exec>);
 
 impl Drop for Running {
@@ -231,7 +233,8 @@ pub(crate) async fn start(
     };
     Ok(connection.begin(options.tty, move |stream| async move {
         let exec = &running.0;
-        // From here on, errors are reported in the stream.
+        // The HTTP status has already been sent, so errors from here on are reported in the output
+        // stream.
         let session = match exec.run(&*containers).await {
             Ok(session) => session,
             Err(error) => failed_session(error.message),

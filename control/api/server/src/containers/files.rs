@@ -1,4 +1,4 @@
-//! `docker cp`, `diff` and `export`: the files of a container in any state.
+//! `docker cp`, `diff` and `export`: access to a container's files, whether or not it is running.
 
 use std::{
     collections::BTreeMap,
@@ -38,7 +38,7 @@ const CREATED_AT_START: &[&str] = &[
     "/etc",
 ];
 
-/// The mounted files of a container.
+/// A container's file system, mounted so that the daemon can access it.
 pub struct Files {
     /// The root directory. Dropping it unmounts the files, which may block.
     pub root: Box<dyn AsFd + Send>,
@@ -112,7 +112,8 @@ pub(crate) async fn write(
     tar_body::upload(request, extract).await
 }
 
-/// `GET /containers/{id}/export`: all files except those of mounts.
+/// `GET /containers/{id}/export`: archives the container's root file system, without volumes and
+/// other mounts.
 pub(crate) async fn export(
     State(node_api): State<Shared>,
     Path(id): Path<String>,
@@ -230,7 +231,7 @@ fn stat(found: &Found) -> Value {
     })
 }
 
-/// Converts a mode of stat(2) to Go's `fs.FileMode`, in which the API reports it.
+/// Converts a mode from stat(2) to Go's `fs.FileMode`, the format that Docker's API uses.
 fn go_mode(mode: u32) -> u32 {
     const DIRECTORY: u32 = 1 << 31;
     const SYMLINK: u32 = 1 << 27;

@@ -28,7 +28,8 @@ use crate::{
 /// The storage driver that is reported: Docker's name for overlayfs.
 pub(crate) const DRIVER: &str = "overlay2";
 
-/// A container's own labels, and those that Swarm adds to the containers of tasks.
+/// Returns a container's labels. For a service's task, they include the `com.docker.swarm.*` labels
+/// that Swarm would add.
 pub(super) fn labels(task: &TaskAssignment) -> Labels {
     let mut labels = task.spec.labels.clone();
     if task.standalone.is_some() {
@@ -145,7 +146,8 @@ fn image_id(container: &Container) -> String {
     container.image.as_ref().map(|image| image.id.to_string()).unwrap_or_default()
 }
 
-/// The ports that the container or its image exposes, or that its service publishes.
+/// Returns the container's ports. These are the ports that it or its image exposes, plus the ports
+/// that its service publishes.
 fn ports(container: &Container) -> BTreeSet<(u16, String)> {
     let published = container.assignment.ports.iter();
     let published = published.map(|(kind, port)| (*port, kind.to_string()));
@@ -179,7 +181,8 @@ fn host_ports(container: &Container, (target, kind): &(u16, String)) -> Vec<Sock
     mapped.collect()
 }
 
-/// The list entries for a port: one for each of its mappings, or a single one if it has none.
+/// Returns a port's entries for `docker ps`, one for each host address and port that maps to it. An
+/// unpublished port gets a single entry.
 fn listed_port(container: &Container, port: &(u16, String)) -> Vec<api::ContainerPort> {
     let listed = |public: Option<SocketAddr>| api::ContainerPort {
         ip: public.map(|socket| socket.ip().to_string()),
@@ -265,7 +268,7 @@ pub(super) fn inspected(container: &Container) -> api::Container {
     let (path, args) = container.program.argv.split_first().unzip();
     let text = |path: &Path| path.to_string_lossy().into_owned();
     let file = |name: &str| text(&container.dir.join(name));
-    // Docker shows this zero time for something that has not happened yet.
+    // Docker shows Go's zero time for a start or an exit that has not happened yet.
     let timestamp = |ms: Option<u64>| ms.map_or_else(|| "0001-01-01T00:00:00Z".to_owned(), time);
     let runs = container.runs();
     let lost = container.state() == Status::Exited && container.end.is_none();
@@ -369,7 +372,8 @@ fn security_options(privileges: &Privileges) -> Vec<String> {
 fn config(container: &Container, ports: &[String]) -> api::ContainerConfig {
     let (spec, program) = (&container.assignment.spec, &container.program);
     let entrypoint = (!spec.command.is_empty()).then(|| spec.command.clone());
-    // Everything after the service's own entry point is shown as `Cmd`.
+    // Split `argv`: the entry point from the spec, if it has one, is shown as `Entrypoint`, and the
+    // rest as `Cmd`.
     let own = entrypoint.as_ref().map_or(0, Vec::len).min(program.argv.len());
     api::ContainerConfig {
         hostname: program.hostname.clone(),
@@ -394,7 +398,8 @@ fn config(container: &Container, ports: &[String]) -> api::ContainerConfig {
     }
 }
 
-/// The size of a container's root file system: its image plus `written` bytes.
+/// The size of a container's root file system: its image's size plus the `written` bytes that the
+/// container has added.
 pub(super) fn root_size(container: &Container, written: u64) -> u64 {
     container.image.as_ref().map_or(0, |image| image.size) + written
 }

@@ -29,8 +29,8 @@ const DEFAULT_GRACE: Duration = Duration::from_secs(10);
 const KILL_TIMEOUT: Duration = Duration::from_secs(30);
 /// How often `wait` checks whether a container has been removed.
 const POLL_INTERVAL: Duration = Duration::from_millis(500);
-/// A `start` request's body of up to this many bytes, such as `null` or `{}`, is too short to hold
-/// settings and counts as empty.
+/// The longest body of a `start` request that counts as empty, in bytes. It allows `null` or `{}`,
+/// but is too short to hold settings.
 const EMPTY_BODY_MAX: u64 = 7;
 
 fn signal(params: &Params) -> Result<Option<i32>, ApiError> {
@@ -203,7 +203,7 @@ pub(crate) async fn wait(
     };
     let (containers, container) = find(&node_api, &id).await?;
     // Begin waiting before the response headers are sent. `docker run` starts the container as soon
-    // as it has them, so a quick exit could otherwise be missed.
+    // as it receives the headers, so a quick exit could otherwise be missed.
     let waiting = match container.lifecycle(&*containers) {
         Some(lifecycle) => lifecycle.wait(container.task(), until).await?,
         None => Box::pin(wait_for_task(containers, container, until)),
@@ -230,7 +230,8 @@ async fn wait_for_task(
     container: Container,
     until: Until,
 ) -> Result<i32, ApiError> {
-    // A task never runs twice, so for one that has exited, `next-exit` means its removal.
+    // A service's task never runs twice. If it has already exited, `next-exit` therefore waits for
+    // its removal.
     let awaits_removal = until == Until::Removed || (until == Until::NextExit && !container.runs());
     let code = match &container.end {
         Some(end) => Ok(end.code),

@@ -48,7 +48,7 @@ pub(crate) async fn list(
         Some(containers) if !include_stopped && !compares => containers.list_live().await?,
         _ => all(&node_api).await?,
     };
-    // The newest first.
+    // Sort the newest container first.
     found.sort_by_key(|container| {
         (std::cmp::Reverse(container.created_ms), container.assignment.id)
     });
@@ -66,7 +66,8 @@ pub(crate) async fn list(
     Ok(Json(summaries))
 }
 
-/// Lists all containers with the disk usage of their tasks, for `GET /system/df`.
+/// Lists all containers for `GET /system/df`, each with the size of its whole directory on the
+/// node.
 pub(crate) async fn usage(node_api: &Shared) -> Result<Vec<api::ContainerSummary>, ApiError> {
     let found = all(node_api).await?;
     let summaries = tokio::task::spawn_blocking(move || {

@@ -22,8 +22,8 @@ use crate::{
     request::Params,
 };
 
-/// How late a log line may arrive. The stream stays open this long past `until`, for lines that
-/// were written before `until`.
+/// The longest expected delay between a container writing a log line and its arrival here. The
+/// stream stays open this long past `until`, so that it includes lines written just before.
 const LINE_DELAY: Duration = Duration::from_millis(500);
 
 /// How lines are filtered and formatted.
@@ -60,8 +60,8 @@ pub(crate) async fn logs(
         tail: params.text("tail").parse().ok(),
         stdout,
         stderr,
-        // Follow a task even before it has started, since it will start soon. Follow a standalone
-        // container only if it runs, since it may never start.
+        // Follow a service's task even before it has started, since it will start soon. Follow a
+        // standalone container only if it is running, since it may never start.
         follow: params.flag("follow") && (found.stored.is_none() || found.runs()),
         resumed: false,
     };
@@ -109,7 +109,7 @@ async fn forward_lines(
 }
 
 impl LineFormat {
-    /// How long lines from before `until` may still arrive.
+    /// Returns how much longer to wait for lines that were written before `until`.
     fn time_left(&self) -> Duration {
         let remaining = i128::from(self.until_ns) - Timestamp::now().as_nanosecond();
         Duration::from_nanos(remaining.try_into().unwrap_or(0)) + LINE_DELAY

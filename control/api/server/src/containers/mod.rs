@@ -80,7 +80,8 @@ pub trait Containers: Send + Sync {
         self.list().await
     }
 
-    /// Lists at least the containers whose name is `needle`, or whose id begins with it.
+    /// Lists the containers whose name is `needle` or whose id begins with it. The result may
+    /// include others, so the caller must filter it.
     ///
     /// # Errors
     /// 500 if the node cannot read its records.
@@ -103,8 +104,8 @@ pub trait Containers: Send + Sync {
     /// 409 if the container is not running, or the command cannot run.
     async fn exec(&self, task: TaskId, request: ExecRequest) -> Result<ExecSession, ApiError>;
 
-    /// Attaches to the output of a container's main process, and to its input if that stays open.
-    /// Dropping the session does not stop the process.
+    /// Attaches to the output of a container's main process. It also attaches to stdin, if the
+    /// container keeps stdin open. Dropping the session does not stop the process.
     ///
     /// # Errors
     /// 409 if the container is not running.
@@ -122,8 +123,9 @@ pub trait Containers: Send + Sync {
     /// 409 if the container is not running.
     async fn signal(&self, task: TaskId, signal: i32) -> Result<(), ApiError>;
 
-    /// Sends `signal`, or else the image's stop signal, and kills the container after `grace`.
-    /// Without `grace` the container is never killed. Returns at once.
+    /// Sends `signal`, which defaults to the image's stop signal, and kills the container after
+    /// `grace`. If `grace` is `None`, the container is never killed. Returns without waiting for
+    /// the exit.
     ///
     /// # Errors
     /// 409 if the container is not running.
@@ -158,7 +160,8 @@ pub trait Containers: Send + Sync {
     /// 409 if the container is not running.
     async fn usage(&self, task: TaskId) -> Result<Usage, ApiError>;
 
-    /// Mounts the files of a container in any state, with or without its binds and volumes.
+    /// Mounts a container's root file system, whether or not it is running. `with_mounts` includes
+    /// its bind mounts and volumes.
     ///
     /// # Errors
     /// 409 if another request, such as a `docker cp`, uses the files for too long; 500 if they
@@ -190,7 +193,7 @@ pub struct Container {
     pub image: Option<Image>,
     /// The container's mounts.
     pub mounts: Vec<api::MountPoint>,
-    /// The container's log driver. With `None`, the output stays on the node.
+    /// The container's log driver. With `None`, its output is only stored on the node.
     pub log: Option<LogDriver>,
     /// The container's network interfaces.
     pub interfaces: Vec<Interface>,
@@ -210,7 +213,7 @@ pub struct Container {
 /// How a container ended.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct End {
-    /// The exit status; 128 + n: killed by signal n.
+    /// The exit status, or 128 + n if signal n killed the container.
     pub code: i32,
     /// Whether the container ran out of memory.
     pub oom: bool,
@@ -225,13 +228,13 @@ pub struct End {
 pub struct Program {
     /// The argument vector.
     pub argv: Vec<String>,
-    /// `KEY=value`.
+    /// The environment, as `KEY=value` entries.
     pub env: Vec<String>,
     /// The working directory.
     pub dir: String,
     /// The host name.
     pub hostname: String,
-    /// The user, in the image's notation. Empty means root.
+    /// The user, written as in a Dockerfile's `USER`. Empty means root.
     pub user: String,
     /// The stop signal, if the image names one.
     pub stop_signal: Option<String>,
@@ -240,7 +243,7 @@ pub struct Program {
 /// An interface of a container, and the network that it is on.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Interface {
-    /// Its addresses.
+    /// The interface's addresses.
     pub lease: EndpointLease,
     /// The network's id.
     pub network: NetworkId,
@@ -271,7 +274,8 @@ impl Container {
         matches!(self.state(), Status::Running | Status::Paused)
     }
 
-    /// Whether Docker counts the container as running, which includes the wait for a restart.
+    /// Whether Docker would count the container as running. That includes a container that is
+    /// paused or waiting to be restarted.
     fn is_up(&self) -> bool {
         self.runs() || self.state() == Status::Restarting
     }
@@ -327,7 +331,7 @@ async fn all(node_api: &Shared) -> Result<Vec<Container>, ApiError> {
     containers.list().await
 }
 
-/// Counts all containers, the running ones and the paused ones.
+/// Returns three container counts: total, running and paused.
 pub(super) async fn count(node_api: &Shared) -> (usize, usize, usize) {
     let all = all(node_api).await.unwrap_or_default();
     let count = |state| all.iter().filter(|container| container.state() == state).count();

@@ -7,22 +7,25 @@ use mesh_types::TaskId;
 
 use crate::{ApiError, node_api::ExecSession};
 
-/// The life cycle of standalone containers. The implementation records the events of each change.
+/// Operations on standalone containers. The implementation emits the Docker events for each
+/// operation.
 ///
-/// Each change runs to its end, even if its future is dropped. Every method fails with 404
-/// if the container is gone, and with 409 if the container's state does not allow the change.
+/// An operation runs to completion even if its future is dropped. Every method fails with 404 if
+/// the container is gone, and with 409 if the container's state does not allow the operation.
 #[async_trait]
 pub trait Lifecycle: Send + Sync {
     /// Creates a container without starting it. The node validates the name, or chooses one.
     async fn create(&self, name: Option<String>, spec: Spec) -> Result<TaskId, ApiError>;
 
-    /// Starts a container, and waits until its program runs. Returns `false` if it was running.
+    /// Starts a container, and waits until its program runs. Returns `false` if it was already
+    /// running.
     async fn start(&self, task: TaskId) -> Result<bool, ApiError>;
 
     /// Stops a container, and waits until it has exited. Returns `false` if it was not running.
     async fn stop(&self, task: TaskId, stop: Stop) -> Result<bool, ApiError>;
 
-    /// Stops a container if it runs, and starts it. The stop triggers no automatic removal.
+    /// Stops a container if it is running, and starts it again. The stop does not remove a `--rm`
+    /// container.
     async fn restart(&self, task: TaskId, stop: Stop) -> Result<(), ApiError>;
 
     /// Sends a signal. After SIGKILL, waits until the container has exited.
@@ -55,7 +58,7 @@ pub type Change = Box<dyn FnOnce(&mut Spec) -> Result<(), ApiError> + Send>;
 /// Resolves to a container's exit status.
 pub type Waiting = BoxFuture<'static, Result<i32, ApiError>>;
 
-/// What a client waits for.
+/// The condition that `POST /containers/{id}/wait` waits for.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum Until {
     /// The container is not running. If it is already stopped, the wait ends at once.

@@ -47,7 +47,7 @@ pub(crate) async fn stats(
     if one_shot {
         return Ok(Json(stats_json(&container, Some(&first), None)).into_response());
     }
-    // Clients compute CPU usage from two samples.
+    // Take a second sample, because clients compute CPU usage from the difference between two.
     tokio::time::sleep(SAMPLE_INTERVAL).await;
     let second = containers.usage(container.task()).await?;
     Ok(Json(stats_json(&container, Some(&second), Some(&first))).into_response())
@@ -95,7 +95,8 @@ fn stats_json(container: &Container, current: Option<&Usage>, previous: Option<&
         "memory_stats": {
             "usage": current.memory,
             "limit": current.memory_limit,
-            // Use the names of both cgroup versions, since clients look for one or the other.
+            // Report the value under both its cgroup v2 and its cgroup v1 key, since clients look
+            // for one or the other.
             "stats": {
                 "inactive_file": current.inactive_file,
                 "total_inactive_file": current.inactive_file,

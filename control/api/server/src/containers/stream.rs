@@ -1,4 +1,5 @@
-//! Connections that carry the streams of a process, in both directions.
+//! Carries a process's stdin, stdout and stderr over a client's HTTP connection, for `attach` and
+//! `exec`.
 
 use std::{
     io,
@@ -39,7 +40,8 @@ const POLL_INTERVAL: Duration = Duration::from_secs(1);
 /// closing a socket with unread data resets the connection, and the client would lose the last
 /// output.
 const DRAIN_TIMEOUT: Duration = Duration::from_secs(2);
-/// How long output is held back while the client has not read the response's headers.
+/// How long to wait for the client to read the response headers before sending it the process's
+/// output.
 const HEAD_TIMEOUT: Duration = Duration::from_secs(1);
 /// The size of a frame's header, in bytes.
 const HEADER: usize = 8;
@@ -117,9 +119,10 @@ fn has_unread_output(socket: &UnixStream) -> bool {
     result == 0 && queued > 0
 }
 
-/// The connection of a request that is about to become a stream.
+/// The HTTP connection of an `attach` or `exec` request, before it is switched to streaming.
 pub(super) struct Connection {
-    /// Present if the client asked for an upgrade. Otherwise the client gets only output.
+    /// The pending HTTP upgrade, if the client asked for one. Without an upgrade, the client
+    /// receives output but cannot send input.
     upgrade: Option<OnUpgrade>,
     /// This connection's slot in the server's connection limit, held for as long as the stream
     /// lasts.
@@ -177,7 +180,8 @@ impl Connection {
     }
 }
 
-/// The media type of a stream.
+/// Returns the `Content-Type` of an output stream. `frames` says whether stdout and stderr are
+/// multiplexed.
 pub(super) fn media(frames: bool) -> &'static str {
     if frames {
         "application/vnd.docker.multiplexed-stream"
@@ -201,7 +205,7 @@ fn chunks(
     })
 }
 
-/// Which streams a client wants, and how.
+/// Which of a process's standard streams a client attaches to, and how they are forwarded.
 #[derive(Debug, Default)]
 pub(super) struct StreamOptions {
     pub(super) stdin: bool,
@@ -211,7 +215,7 @@ pub(super) struct StreamOptions {
     pub(super) tty: bool,
     /// Whether the session ends when the client disconnects.
     pub(super) ends_with_client: bool,
-    /// Present if the process has a terminal.
+    /// The key sequence that detaches the client. It is set only if the process has a terminal.
     pub(super) detach_keys: Option<DetachKeys>,
 }
 

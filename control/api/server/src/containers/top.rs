@@ -1,4 +1,5 @@
-//! `GET /containers/{id}/top`: the lines of the host's `ps` for a container's processes.
+//! `GET /containers/{id}/top`: runs `ps` on the host, and returns the lines for the container's
+//! processes.
 
 use std::{collections::BTreeSet, process::Stdio, time::Duration};
 
@@ -26,7 +27,8 @@ pub(crate) async fn top(
     }
     let args = params.text("ps_args");
     let args = if args.trim().is_empty() { "-ef" } else { args };
-    // List the container's processes first. A process that starts before `ps` runs is left out.
+    // List the container's PIDs before running `ps`. A process that starts between the two steps is
+    // left out.
     let processes = containers.processes(container.task()).await?;
     let mut ps = Command::new("ps");
     ps.args(args.split_whitespace()).stdin(Stdio::null()).kill_on_drop(true);
@@ -43,7 +45,8 @@ pub(crate) async fn top(
     table(&String::from_utf8_lossy(&output.stdout), &processes).map(Json)
 }
 
-/// Extracts the rows of these processes. The last column takes the rest of each line.
+/// Parses the output of `ps`, keeping the rows whose PID is in `processes`. The last column takes
+/// the rest of each line.
 fn table(text: &str, processes: &BTreeSet<u32>) -> Result<api::ContainerTop, ApiError> {
     let mut lines = text.lines();
     let titles: Vec<String> =

@@ -1,4 +1,5 @@
-//! The operator's root certificate, and external CAs.
+//! Converts the cluster's CA settings: a root certificate that the operator supplies, and external
+//! CAs.
 
 use http::Uri;
 use mesh_api as api;
@@ -10,7 +11,7 @@ const PROTOCOL: &str = "cfssl";
 const SERVERS_MAX: usize = 8;
 const URL_BYTES_MAX: usize = 2048;
 
-/// `--ca-cert` and `--ca-key`.
+/// Reads the root certificate and key that the operator gave with `--ca-cert` and `--ca-key`.
 pub(crate) fn own_root(input: &api::CaConfig) -> Result<Option<OwnRoot>, ApiError> {
     match (input.signing_ca_cert.as_str(), input.signing_ca_key.as_str()) {
         ("", "") => Ok(None),
@@ -35,7 +36,8 @@ pub(super) fn first_root(input: &api::CaConfig) -> Result<Option<OwnRoot>, ApiEr
     Ok(Some(OwnRoot { cert: named.ca_cert.clone(), key: Vec::new().into() }))
 }
 
-/// `--external-ca`. The node validates the CAs' root certificates, and fills in missing ones.
+/// Converts the values of `--external-ca`. Their root certificates are not checked here: the daemon
+/// validates them later, and fills in missing ones.
 pub(super) fn external(input: &api::CaConfig) -> Result<Vec<ExternalCa>, ApiError> {
     let invalid =
         |reason: String| ApiError::bad_request(format!("invalid --external-ca: {reason}"));

@@ -26,7 +26,7 @@ const NANOS: u64 = 1_000_000_000;
 /// The interval between a node's heartbeats.
 const HEARTBEAT_NANOS: u64 = HEARTBEAT.as_secs() * NANOS;
 
-/// The response to `GET /swarm`. Without the tokens it is part of `GET /info`.
+/// Builds the response to `GET /swarm`. `GET /info` embeds the same object without the join tokens.
 pub(crate) fn swarm(cluster: &Cluster, tokens: Option<JoinTokens>) -> api::Swarm {
     let rotation = cluster.ca_rotation.as_deref();
     let mut spec = spec(&cluster.spec);
@@ -39,7 +39,8 @@ pub(crate) fn swarm(cluster: &Cluster, tokens: Option<JoinTokens>) -> api::Swarm
         created_at: time(cluster.meta.created_ms),
         updated_at: time(cluster.meta.updated_ms),
         spec,
-        // During a rotation the current root stays the trust root, and the next root is the issuer.
+        // During a CA rotation, report the old root certificate as the trust root and the new one
+        // as the issuer.
         tls_info: tls_info(
             &cluster.ca_cert_pem,
             rotation.map_or(&cluster.ca_cert_pem, |next| &next.cert_pem),
@@ -58,8 +59,9 @@ pub(crate) fn swarm(cluster: &Cluster, tokens: Option<JoinTokens>) -> api::Swarm
 
 /// Converts the cluster's settings to the API's form.
 ///
-/// Swarm's raft and dispatcher settings have no effect in mesh. They show what a client has set, or
-/// else mesh's own values. A raft tick is one heartbeat interval.
+/// Swarm's raft and dispatcher settings have no effect in mesh. Each is shown as a client last set
+/// it, or with mesh's actual value if no client has. Raft's timers are given in ticks of one
+/// heartbeat interval.
 pub(crate) fn spec(spec: &ClusterSpec) -> api::ClusterSpec {
     let (timers, inert) = (Timers::default(), &spec.inert);
     let election = timers.election_max.as_millis().div_ceil(timers.heartbeat.as_millis());
@@ -100,8 +102,9 @@ pub(crate) fn cipher_name(suite: Option<Suite>) -> &'static str {
     suite.map_or("auto", Suite::name)
 }
 
-/// Describes a trust root and an issuer. The certificates come from the store, so one that does not
-/// parse just yields empty fields.
+/// Builds `TLSInfo` from the PEM of the trusted roots and of the issuer. If the issuer does not
+/// parse, its fields stay empty. That is no error for the client, because the certificates come
+/// from the store.
 pub(crate) fn tls_info(trusted: &str, issuer: &str) -> TlsInfo {
     let mut info = TlsInfo { trust_root: trusted.to_owned(), ..TlsInfo::default() };
     let Ok((_, block)) = x509_parser::pem::parse_x509_pem(issuer.as_bytes()) else { return info };
@@ -111,7 +114,7 @@ pub(crate) fn tls_info(trusted: &str, issuer: &str) -> TlsInfo {
     info
 }
 
-/// `POST /swarm/init`. Zero values stand for this node's defaults.
+/// Converts the body of `POST /swarm/init`. A field with a zero value gets this node's default.
 pub(crate) fn init(
     request: api::SwarmInit,
     defaults: ClusterSpec,
@@ -120,8 +123,8 @@ pub(crate) fn init(
     if request.spec.ca_config.force_rotate != 0 {
         return Err(ApiError::not_implemented("ForceRotate in a new cluster"));
     }
-    // `publish_ipv6` defaults to off, for the sake of clusters that an earlier release created. New
-    // clusters turn it on.
+    // Turn `publish_ipv6` on for a new cluster. The field defaults to off, so that an upgrade does
+    // not change clusters that an earlier release created.
     let defaults = ClusterSpec { publish_ipv6: true, ..defaults };
     let mut spec = ClusterSpec { labels: request.spec.labels.clone(), ..defaults.clone() };
     // Clients send this default subnet length even if the user chose none. So only a different
@@ -186,7 +189,8 @@ pub(crate) fn init(
     })
 }
 
-/// Applies the settings that can be changed later. Omitted settings keep their values.
+/// Applies the settings that both `swarm init` and `swarm update` accept. Omitted settings keep
+/// their values.
 fn apply_settings(spec: &mut ClusterSpec, input: &api::ClusterSpec) -> Result<(), ApiError> {
     if let Some(limit) = input.orchestration.task_history_retention_limit {
         spec.task_history = u32::try_from(limit).map_err(|_| {
@@ -255,8 +259,8 @@ fn set_inert(stored: &mut ClusterSpec, input: &api::ClusterSpec) {
     set(&mut inert.heartbeat_period, |it| it.dispatcher.heartbeat_period);
 }
 
-/// `POST /swarm/update`: returns the new settings. Docker's clients send every field that they
-/// know.
+/// Applies the body of `POST /swarm/update` to `current`, and returns the new settings. Docker's
+/// clients send every field that they know, including unchanged ones.
 pub(crate) fn update(
     input: api::ClusterSpec,
     current: &ClusterSpec,
@@ -277,8 +281,8 @@ pub(crate) fn update(
     Ok(spec)
 }
 
-/// Refuses settings that mesh does not implement, unless they have Swarm's default or the value
-/// that mesh shows.
+/// Refuses Swarm settings that mesh does not implement. A value is still accepted if it equals
+/// Swarm's default or mesh's own fixed value.
 fn refuse_other_settings(spec: &api::ClusterSpec) -> Result<(), ApiError> {
     let (raft, period) = (&spec.raft, spec.dispatcher.heartbeat_period);
     let checks = [
@@ -384,7 +388,8 @@ fn node_address(flag: &str, text: &str) -> Result<(Option<NodeAddress>, Option<u
     if let Ok(ip) = host.parse::<IpAddr>() {
         return Ok((Some(NodeAddress::Ip(ip)), port));
     }
-    // IFNAMSIZ is 16 with the final zero. The kernel's dev_valid_name() forbids these characters.
+    // An interface name has at most 15 bytes, since `IFNAMSIZ` (16) includes the NUL. The kernel's
+    // `dev_valid_name()` also forbids `/`, `:` and whitespace.
     let valid = (1..16).contains(&host.len())
         && !host.contains(|c: char| c == '/' || c == ':' || c.is_whitespace());
     if valid {

@@ -1,6 +1,6 @@
 //! Converts a service's container settings between the API's form and the store's. This module
-//! rejects what the store cannot represent; [`mesh_control::command::Command::check`] later rejects
-//! what can never work.
+//! rejects only values that the store's types cannot represent.
+//! [`mesh_control::command::Command::check`] does the remaining validation later.
 
 use std::{collections::BTreeSet, net::IpAddr};
 
@@ -172,8 +172,9 @@ fn privileges_to_api(privileges: &Privileges) -> Option<api::Privileges> {
     })
 }
 
-/// Parses lines of hosts(5) without comments. Returns the entries that have an address, and
-/// separately the names mapped to `host-gateway`, which stands for the task's node.
+/// Parses extra hosts, each a line of hosts(5) without a comment. Returns two lists: the entries
+/// with an IP address, and the names mapped to `host-gateway`. That keyword stands for the task's
+/// node.
 fn hosts(lines: &[String]) -> Result<(Vec<HostEntry>, Vec<String>), ApiError> {
     let (mut entries, mut node_names) = (Vec::new(), Vec::new());
     for line in lines {

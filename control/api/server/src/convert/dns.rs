@@ -8,9 +8,9 @@ use mesh_types::spec::DnsSpec;
 
 use crate::ApiError;
 
-/// Resolvers never query more servers than this (resolv.conf(5)).
+/// The maximum number of name servers. Resolvers ignore any further ones (resolv.conf(5)).
 const SERVERS_MAX: usize = 3;
-/// Every search domain is tried for each name that is not found, so more would multiply queries.
+/// The maximum number of search domains. Each adds a query for every name that is not found.
 const SEARCH_MAX: usize = 6;
 const OPTIONS_MAX: usize = 16;
 /// The highest `ndots` that resolvers accept (resolv.conf(5)).

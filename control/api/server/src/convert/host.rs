@@ -1,5 +1,6 @@
-//! `--network host` and `--publish mode=host`. Clients list them among a service's networks and
-//! ports. The store has them in the task's spec, since a change of either needs new tasks.
+//! Converts `--network host` and `--publish mode=host`. The API lists them among a service's
+//! networks and ports. The store keeps them in the task spec instead, because changing either must
+//! replace the tasks.
 
 use mesh_api::{self as api, HOST_NETWORK};
 use mesh_types::{

@@ -14,8 +14,9 @@ use crate::ApiError;
 
 /// Reads the privileged mode and the devices that a service's labels request.
 ///
-/// If no node allows them, a new service is accepted and waits for such a node. An update that
-/// changes them is refused, because it would replace running tasks with tasks that cannot start.
+/// It may be that no node allows the requested access. A new service is then accepted, and waits
+/// for a node that does. But an update to such access is refused, because it would replace running
+/// tasks with tasks that cannot start.
 pub(super) fn from_labels(store: &Store, spec: &api::ServiceSpec) -> Result<HostAccess, ApiError> {
     let requested = HostAccess::from_labels(&spec.labels).map_err(ApiError::bad_request)?;
     let denials =
@@ -36,9 +37,9 @@ pub(super) fn from_labels(store: &Store, spec: &api::ServiceSpec) -> Result<Host
 
 /// Whether the service's tasks get the read-only API socket.
 ///
-/// If an update leaves the label unchanged, the stored decision stays. An earlier release may have
-/// stored the label without interpreting it, and such a label must neither enable the socket nor
-/// fail validation.
+/// If an update leaves the label unchanged, the service keeps its current setting. An earlier
+/// release may have stored the label without interpreting it, and such a label must neither enable
+/// the socket nor fail validation.
 pub(super) fn reads_api(store: &Store, spec: &api::ServiceSpec) -> Result<bool, ApiError> {
     let Some(value) = spec.labels.get(API_LABEL) else { return Ok(false) };
     match store.services.named(&spec.name).map(|old| &old.spec) {

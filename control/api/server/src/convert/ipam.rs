@@ -1,5 +1,5 @@
-//! The addresses of a network: the families and subnets that a client asks for, and the subnets and
-//! leases that it is shown.
+//! Converts a network's address settings (IPAM). It parses the requested address families and
+//! subnets, and reports a network's subnets and their usage.
 
 use std::{collections::BTreeMap, net::IpAddr};
 
@@ -113,7 +113,8 @@ pub(super) fn bool_option(options: &Labels, key: &str) -> Result<Option<bool>, A
     }
 }
 
-/// Sorts the values of `IPAM.Config` by family. Clients send the entries in any order.
+/// Splits the entries of `IPAM.Config` into IPv4 and IPv6 settings. Clients send the entries in any
+/// order.
 fn by_family(configs: &[api::IpamConfig]) -> Result<(Addressing, Ipv6Spec), ApiError> {
     let (mut parsed, mut ipv6) = (Addressing::default(), Ipv6Spec::default());
     for config in configs {

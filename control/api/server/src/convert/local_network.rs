@@ -1,4 +1,5 @@
-//! Converts the networks that a node knows by itself: its local networks, and a worker's overlays.
+//! Converts the networks that a node can show without asking a manager: its local networks and, on
+//! a worker, the overlays that it is attached to.
 
 use axum::http::StatusCode;
 use mesh_api as api;

@@ -5,8 +5,8 @@ use mesh_types::{container::LogDriver, logging::DRIVERS};
 
 use crate::ApiError;
 
-/// Validates a client's log driver. A driver or option that no node supports is refused by name.
-/// `field` names the driver's field in the request.
+/// Validates a client's log driver. An unsupported driver or option is refused with an error that
+/// names it. `field` is the request's field that holds the driver.
 pub(super) fn log_driver(
     field: &str,
     input: Option<&api::DriverConfig>,
@@ -15,7 +15,8 @@ pub(super) fn log_driver(
         return Ok(None);
     };
     let driver = LogDriver { name: input.name.clone(), options: input.options.clone() };
-    // A Compose file may give options without a driver. They apply to the node's default driver.
+    // A Compose file may give options without a driver. They apply to each node's default driver,
+    // which is not known here, so accept them if any driver does.
     let checked = if driver.name.is_empty() {
         let check_with = |name: &str| LogDriver { name: name.to_owned(), ..driver.clone() }.check();
         DRIVERS

@@ -1,5 +1,5 @@
-//! Converts between the API's objects and the store's. The conversions are written out, because the
-//! two sets of types change at different speeds.
+//! Converts between the API's objects and the store's. They are separate types with explicit
+//! conversions, because the API and the store evolve at different rates.
 
 pub(super) mod bindings;
 pub(crate) mod ca;

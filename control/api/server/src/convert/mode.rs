@@ -48,7 +48,8 @@ pub(super) fn mode(spec: &api::ServiceSpec) -> Result<ServiceMode, ApiError> {
     Ok(mode)
 }
 
-/// The bounds and the last decision of an autoscaled service.
+/// Reports an autoscaled service's minimum and maximum replicas, and the autoscaler's last
+/// decision.
 pub(super) fn autoscale_status(service: &Service) -> Option<api::AutoscaleStatus> {
     let settings = service.autoscale()?;
     let last_decision = service.last_scaled().map(|last| api::AutoscaleDecision {

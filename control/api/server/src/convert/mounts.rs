@@ -1,5 +1,6 @@
-//! Converts mounts between the API's form and the store's. This module rejects what the store
-//! cannot represent; [`mesh_control::command::Command::check`] later rejects what can never work.
+//! Converts mounts between the API's form and the store's. This module rejects only values that the
+//! store's types cannot represent. [`mesh_control::command::Command::check`] does the remaining
+//! validation later.
 
 use mesh_api as api;
 use mesh_types::container::{Mount, MountSource};
@@ -52,7 +53,8 @@ fn mount(input: &api::Mount) -> Result<Mount, ApiError> {
 
 fn bind(input: &api::Mount) -> Result<MountSource, &'static str> {
     let options = input.bind_options.clone().unwrap_or_default();
-    // Read-only mounts are recursive by default, so this option only needs validation.
+    // Read-only mounts are already recursive by default, so `ReadOnlyForceRecursive` is only
+    // checked for contradictions.
     if options.read_only_force_recursive {
         if !input.read_only {
             return Err("ReadOnlyForceRecursive requires ReadOnly");

@@ -27,7 +27,7 @@ pub(super) const VNI_OPTION: &str = "com.docker.network.driver.overlay.vxlanid_l
 /// The driver option that turns encryption on or off.
 pub(super) const ENCRYPTED_OPTION: &str = "encrypted";
 
-/// Docker's names of networks that exist on every engine.
+/// The network names that Docker reserves for its predefined networks.
 pub(crate) const PREDEFINED: [&str; 4] = ["bridge", "host", "none", "default"];
 
 /// Returns the error for a service that tries to join one of Docker's predefined networks, such as
@@ -72,8 +72,9 @@ pub(crate) fn network(network: &Network) -> api::Network {
     }
 }
 
-/// A network as `network inspect` sees it: with the tasks on this node, the nodes on the network,
-/// and with `verbose` all its services and tasks.
+/// Converts a network for `network inspect`. The result lists this node's tasks on the network, and
+/// all nodes that take part in it. `verbose` adds the network's services and their tasks on every
+/// node.
 pub(crate) fn inspected(
     store: &Store,
     found: &Network,
@@ -95,8 +96,9 @@ pub(crate) fn inspected(
         view.containers.insert(task.id.container_id(), container(task.name(), lease));
     }
     let mut nodes: Vec<NodeId> = attached.iter().filter_map(|(task, _)| task.node).collect();
-    // Tasks are listed only for this node, but attachments (such as CNI containers) are listed for
-    // all nodes, because they have no cluster-wide list like `GET /tasks`.
+    // List the attachments (such as CNI containers) of all nodes, although tasks are listed only
+    // for this node. Other nodes' tasks appear in `GET /tasks`, but attachments have no such
+    // cluster-wide list.
     for (attachment, _, lease) in store.attached_to(found.id) {
         let mut id = attachment.spec.container.clone();
         if view.containers.contains_key(&id) {
@@ -137,7 +139,7 @@ fn services(
     attached: &[(&Task, &EndpointLease)],
 ) -> BTreeMap<String, api::NetworkService> {
     let mut services = BTreeMap::new();
-    // The leases are sorted, so a service's IPv4 VIP comes first.
+    // `leases` is sorted by address, so each service's IPv4 VIP comes before its IPv6 VIP.
     let mut vips: BTreeMap<ServiceId, Vec<IpAddr>> = BTreeMap::new();
     for (address, holder) in &network.leases {
         if let Holder::Vip(service) = holder {

@@ -90,8 +90,8 @@ fn description(node: &Node, cluster: Option<&Cluster>) -> api::NodeDescription {
     }
 }
 
-/// The roots that a node trusts and the issuer of its certificate, as the node reported them. A
-/// node that has not reported yet is shown with the cluster's current root.
+/// Returns the root certificates that a node trusts and the issuer of its own certificate, as the
+/// node reported them. A node that has not reported yet is shown with the cluster's current root.
 fn tls_info(keys: &NodeKeys, cluster: &Cluster) -> api::TlsInfo {
     let current = cluster.ca_cert_pem.as_str();
     let next = cluster.ca_rotation.as_deref();

@@ -37,7 +37,8 @@ pub(super) fn resources(input: Option<&api::ResourceRequirements>) -> Result<Res
     })
 }
 
-/// How many generic resources of each kind a task needs. Specific ones are assigned later.
+/// Returns how many generic resources of each kind, such as GPUs, a task needs. Which units it gets
+/// is decided when it is scheduled.
 fn generic_counts(input: &[api::GenericResource]) -> Result<BTreeMap<String, u64>, ApiError> {
     let mut all = BTreeMap::new();
     for resource in input {

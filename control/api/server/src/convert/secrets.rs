@@ -1,6 +1,6 @@
-//! Converts secrets and configs between the API's form and the store's. This module rejects what
-//! the store cannot represent; [`mesh_control::command::Command::check`] later rejects what can
-//! never work.
+//! Converts secrets and configs between the API's form and the store's. This module rejects only
+//! values that the store's types cannot represent. [`mesh_control::command::Command::check`] does
+//! the remaining validation later.
 
 use mesh_api as api;
 use mesh_control::{

@@ -77,7 +77,8 @@ pub(crate) fn raw_spec(spec: &ServiceSpec) -> Value {
     serde_json::to_value(rebuilt).unwrap_or_default()
 }
 
-/// Removes nulls, and fills in the fields that clients assume are present.
+/// Removes nulls from a service's stored JSON, and fills in the fields that clients assume are
+/// present.
 ///
 /// Missing fields of update policies come from `spec`, not from the defaults: the service may have
 /// been created by an older release, which had a different default parallelism.
@@ -134,7 +135,8 @@ fn endpoint_spec(spec: &ServiceSpec) -> api::EndpointSpec {
     api::EndpointSpec { mode: mode.into(), ports: ports(&spec.ports, spec, &Bindings::default()) }
 }
 
-/// The given ports of the routing mesh, followed by the spec's host ports.
+/// Converts a service's published ports: first `ingress_ports`, which the routing mesh serves, and
+/// then the spec's `mode=host` ports.
 fn ports(ingress_ports: &[PortSpec], spec: &ServiceSpec, bindings: &Bindings) -> Vec<api::Port> {
     let host_ports = host::ports(&spec.task.host_ports, bindings);
     ingress_ports.iter().map(|it| port(it, bindings)).chain(host_ports).collect()
@@ -237,8 +239,8 @@ fn insert_defaults(spec: &mut Value) {
     ];
     let job = ["ReplicatedJob", "GlobalJob"].iter().any(|mode| spec["Mode"][mode].is_object());
     for (parent, key, default) in defaults {
-        // Give a job no update or rollback policy. The client would send it back in its next
-        // update, which would then be refused.
+        // Skip the default update and rollback policies for a job. Jobs may not have them, so a
+        // client that sent the spec back in an update would be refused.
         if job && ["UpdateConfig", "RollbackConfig"].contains(&key) {
             continue;
         }

@@ -1,6 +1,6 @@
-//! Converts a service spec from the client's JSON to the store's form. Features that are not
-//! implemented are refused by name, never ignored. Zero values and explicit defaults are accepted,
-//! since clients always send them.
+//! Converts a service spec from the client's JSON to the store's form. An unimplemented feature is
+//! never ignored: it is refused with an error that names it. Zero values and explicit defaults are
+//! accepted, since clients always send them.
 
 use std::time::Duration;
 
@@ -202,8 +202,8 @@ fn task_spec(
             Runtime::Oci => placement.platforms.into_iter().map(platform).collect(),
         },
         container: Container {
-            // Drop `NONE` for a host process: it only disables an image's health check, and a host
-            // process has no image.
+            // Drop the health check `NONE` for a host process. It only disables an image's health
+            // check, and a host process has no image.
             health: health.filter(|health| runtime == Runtime::Oci || health.test != ["NONE"]),
             log: log_driver::log_driver(
                 "TaskTemplate: LogDriver",
@@ -259,7 +259,8 @@ fn attachment(store: &Store, target: api::NetworkTarget) -> Result<NetworkAttach
     }
     match find::network(store, name) {
         Ok(network) => Ok(NetworkAttachment { network: network.id, aliases: target.aliases }),
-        // Docker returns 500 for an unknown network in a spec, though a plain look-up returns 404.
+        // Match Docker, which returns 500 for an unknown network in a service spec, although `GET
+        // /networks/{id}` returns 404.
         Err(err) if err.status == StatusCode::NOT_FOUND => {
             Err(network::predefined_error(name).unwrap_or_else(|| ApiError::internal(err.message)))
         }

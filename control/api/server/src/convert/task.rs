@@ -13,11 +13,11 @@ use mesh_types::{
 use super::{container, health, host, ipam, log_driver, resources, time, version};
 
 /// Whether a task matches its service's current spec. Clients that wait for an update count only
-/// such tasks. After a rollback, they include the old tasks that the update never replaced.
+/// such tasks. After a rollback, old tasks that the update never replaced match again.
 pub(crate) fn up_to_date(store: &Store, task: &Task) -> bool {
-    // A job's task that was told to stop but has not ended, as on a lost node, must not count.
-    // Docker's CLI judges each slot of a job by its least advanced task, and would wait for this
-    // one for ever.
+    // Exclude a job's task that was told to stop but has not ended, for example because its node is
+    // lost. Docker's CLI judges each slot of a job by its least advanced task, so it would wait for
+    // this task for ever.
     let is_abandoned = task.iteration.is_some()
         && task.desired > TaskState::Running
         && !task.status.state.is_final();
@@ -27,9 +27,9 @@ pub(crate) fn up_to_date(store: &Store, task: &Task) -> bool {
 
 /// A task's desired state as Docker would show it.
 ///
-/// A task that has ended is shown as at least `Shutdown`: Docker sets that at once, whereas mesh
-/// waits until the task is replaced. States before `Ready` are shown as `Ready`, the earliest
-/// desired state in Docker.
+/// A task that has ended is shown as `Shutdown` or a later state. Docker sets that as soon as the
+/// task ends, whereas mesh waits until the task is replaced. States before `Ready` are shown as
+/// `Ready`, the earliest desired state in Docker.
 pub(crate) fn desired(task: &Task) -> TaskState {
     let floor = if task.status.state.is_final() { TaskState::Shutdown } else { TaskState::Ready };
     task.desired.max(floor)
@@ -88,8 +88,9 @@ fn status(store: &Store, task: &Task) -> api::TaskStatus {
     }
 }
 
-/// A task's error text. It also says why the managers are holding the task back, or that it paused
-/// an update, because `service ps` has no other column for that.
+/// Returns the text for the `ERROR` column of `service ps`. Besides the task's own error, it says
+/// why the task's start or replacement is delayed, and whether its failure paused an update. No
+/// other column could show that.
 fn error(store: &Store, task: &Task) -> String {
     let status = &task.status;
     let waits =

@@ -10,7 +10,8 @@ use mesh_types::spec::{FailureAction, ServiceMode, UpdateOrder, UpdatePolicy};
 use super::time;
 use crate::ApiError;
 
-/// Converts `UpdateConfig` or `RollbackConfig`; `prefix` is the prefix of the flags that set it.
+/// Converts `UpdateConfig` or `RollbackConfig`. `prefix` is `update` or `rollback`, for naming the
+/// CLI's flags in errors.
 ///
 /// Omitted fields, and a `Monitor` of zero, get Swarm's defaults. The exception is `Parallelism`,
 /// which Go clients always send, even as zero. If it is missing it is read as 0, which means all
@@ -63,8 +64,8 @@ pub(crate) fn policy(
     })
 }
 
-/// The progress deadline of updates and rollbacks. It is a label of the service, because Docker's
-/// clients drop the fields that they do not know.
+/// Reads the progress deadline of updates and rollbacks from the service's labels. It is a label
+/// and not a field, because Docker's clients drop fields that they do not know.
 pub(super) fn deadline(labels: &api::Map, mode: ServiceMode) -> Result<Option<Duration>, ApiError> {
     const LABEL: &str = "mesh.progress-deadline";
     let Some(text) = labels.get(LABEL) else { return Ok(None) };

@@ -1,4 +1,5 @@
-//! Finds services by their network aliases, and checks that each alias leads to one service.
+//! Finds services by their network aliases, and checks that each alias resolves to only one
+//! service.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -28,8 +29,8 @@ pub(super) fn services<'a>(
     let stack = caller.and_then(|caller| caller.spec.stack());
     let rank = |it: &Service| (has_alias(it, caller), stack.is_some() && it.spec.stack() == stack);
     let best = owners.iter().map(|it| rank(it)).max();
-    // An alias takes precedence over an id prefix. As in DNS, an alias in the caller's stack also
-    // takes precedence over a service's name.
+    // An alias takes precedence over an id prefix. As in mesh's DNS, an alias in the calling
+    // service's stack also takes precedence over a service's name.
     let is_exact = |it: &&Service| {
         it.id.to_string() == name
             || (it.spec.name.eq_ignore_ascii_case(name) && best != Some((true, true)))
@@ -80,7 +81,8 @@ pub(super) fn check(store: &Store, is_selected: impl Fn(&str) -> bool) -> Vec<Fi
     findings.collect()
 }
 
-/// Evaluates one name on one network. Returns `None` if no service uses the name as an alias.
+/// Checks whether a name resolves unambiguously on one network. Returns `None` if no service uses
+/// the name as an alias.
 fn evaluate(alias: &str, network: &str, owners: &Owners<'_>) -> Option<Finding> {
     let to = format!("{alias} ({network})");
     let mut owners = owners.clone();

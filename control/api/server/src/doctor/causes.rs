@@ -1,6 +1,6 @@
-//! Attributes the doctor's failed test connections to faults that its report already lists. A fault
-//! explains a failure only if it lies on the connection's path and would produce the observed
-//! outcome.
+//! Explains the failed test connections of `meshctl doctor` by faults that its other checks have
+//! found. A fault explains a failure only if it lies on the connection's path and would produce the
+//! observed outcome.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -10,11 +10,11 @@ use mesh_types::{NodeId, ServiceId, TaskId, doctor::Outcome};
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
 pub(super) struct Callee {
     pub(super) service: ServiceId,
-    /// The task that is called, or `None` if a load balancer chooses it.
+    /// The task that the connection goes to, or `None` if a load balancer chooses it.
     pub(super) task: Option<TaskId>,
     /// The TCP port in the task.
     pub(super) port: Option<u16>,
-    /// The node whose published port is called.
+    /// The node that the connection enters through, if it goes to a published port.
     pub(super) entry: Option<NodeId>,
 }
 
@@ -24,7 +24,8 @@ impl Callee {
     }
 }
 
-/// The faults that the report already lists as failures.
+/// The faults that the doctor's other checks have already reported. They may explain why a test
+/// connection failed.
 #[derive(Debug, Default)]
 pub(super) struct Causes {
     /// The nodes that answered neither the doctor's RPC nor other nodes' tunnel probes.
@@ -33,13 +34,13 @@ pub(super) struct Causes {
     pub(super) running: BTreeMap<ServiceId, usize>,
     /// The services without a ready task.
     pub(super) unready: BTreeSet<ServiceId>,
-    /// The nodes that have no working path to any task of a service.
+    /// Pairs of a node and a service, where the node's tunnels reach none of the service's tasks.
     pub(super) cut_off: BTreeSet<(NodeId, ServiceId)>,
-    /// The ports of running tasks on which nothing listens.
+    /// The ports on which a running task should listen but does not.
     pub(super) closed: Vec<Callee>,
-    /// The ports of running tasks that refuse IPv6.
+    /// The ports on which a running task listens with IPv4 only.
     pub(super) ipv4_only: Vec<Callee>,
-    /// The ports of running tasks whose accept queue is full.
+    /// The ports on which a running task's accept queue is full.
     pub(super) full: Vec<Callee>,
 }
 

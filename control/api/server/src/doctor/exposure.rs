@@ -69,7 +69,7 @@ pub(crate) fn publishes_ipv6(store: &Store) -> bool {
 /// The addresses and interfaces on which one published port accepts traffic.
 #[derive(Debug, Clone)]
 pub(crate) struct Exposure {
-    /// The addresses and links that the port is bound to. Empty means all of them.
+    /// The addresses and interfaces that the port is restricted to. Empty means no restriction.
     places: Vec<Place>,
     publish_ipv6: bool,
 }
@@ -89,7 +89,8 @@ impl Exposure {
         self.places.is_empty() || self.places.iter().any(allows)
     }
 
-    /// Whether the port may answer at any address of this family.
+    /// Whether the port can be published on at least one address of this family, given its label
+    /// and the cluster's settings.
     pub(crate) fn has(&self, family: Family) -> bool {
         self.bindings_allow(family) && (family == Family::V4 || self.publish_ipv6)
     }
@@ -101,7 +102,8 @@ impl Exposure {
                 || self.places.contains(&Place::Address(family.unspecified())))
     }
 
-    /// Whether the port answers at this address, regardless of the link that a client arrives on.
+    /// Whether the port accepts traffic to this address, whichever interface the traffic arrives
+    /// on.
     pub(crate) fn answers_at(&self, address: IpAddr) -> bool {
         let family = Family::of(address);
         let is_named = self.places.contains(&Place::Address(address))
@@ -109,12 +111,12 @@ impl Exposure {
         self.covers(family) || (self.has(family) && is_named)
     }
 
-    /// Whether the port is bound to the link with this name.
+    /// Whether `mesh.publish-on` lists the interface `link` for this port.
     pub(crate) fn names_link(&self, link: &str) -> bool {
         self.places.iter().any(|place| matches!(place, Place::Link(name) if name == link))
     }
 
-    /// Formats the addresses and links that the port is bound to.
+    /// Formats the addresses and interfaces that the port is restricted to.
     pub(crate) fn places(&self) -> String {
         listed(&self.places)
     }

@@ -18,7 +18,7 @@ use super::{
 
 pub(super) type Ports = BTreeSet<(Protocol, u16)>;
 
-/// Whether IPv6 clients are sent to a port.
+/// Whether a task's port receives IPv6 clients, and whether they could use IPv4 instead.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
 enum Ipv6 {
     Unused,
@@ -38,7 +38,7 @@ impl Ipv6 {
     }
 }
 
-/// What the clients of a service expect of its tasks.
+/// The ports and address families on which a service's tasks must listen to serve their clients.
 pub(super) struct Expected {
     /// The ports on which a task must listen. If this is empty, listening on any port is enough.
     pub(super) declared: Ports,
@@ -50,7 +50,8 @@ pub(super) struct Expected {
 }
 
 impl Expected {
-    /// `port` is the TCP port that the user asked about.
+    /// Works out where the service's tasks must listen. `port` is the TCP port that the user asked
+    /// the doctor to check, if any.
     pub(super) fn new(
         store: &Store,
         service: &Service,
@@ -83,8 +84,8 @@ impl Expected {
         self.targets.get(&port).map_or(self.networks, |published| self.networks.max(*published))
     }
 
-    /// Reports an accept queue that did not empty. It is a failure if the queue is full and clients
-    /// are expected to use the port, and otherwise a warning.
+    /// Reports an accept queue that never emptied while the node watched it. A full queue on a port
+    /// that clients use is a failure. Any other case is a warning.
     pub(super) fn evaluate_queue(&self, task: &str, queue: AcceptQueue) -> Finding {
         let AcceptQueue { port, backlog, .. } = queue;
         let is_used = self.declared.is_empty() || self.declared.contains(&(Protocol::Tcp, port));
@@ -97,7 +98,7 @@ impl Expected {
         finding("listen", ("", task), result, detail)
     }
 
-    /// Evaluates the sockets of one task.
+    /// Checks one task's listening sockets against the expected ports and address families.
     pub(super) fn evaluate(&self, task: &str, all: &[(Protocol, SocketAddr)]) -> Finding {
         let ends = ("", task);
         let declared = self.declared.iter().filter(|(protocol, _)| *protocol != Protocol::Sctp);

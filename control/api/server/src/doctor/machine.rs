@@ -18,8 +18,9 @@ use crate::node_api::KnownManager;
 /// The largest acceptable clock skew, in milliseconds.
 const SKEW_MS: i64 = 1000;
 
-/// Turns the nodes' checks of themselves into findings. `down` lists the nodes that are already
-/// reported as failed. A failure to reach one of those is marked as a consequence (`secondary`).
+/// Turns each node's checks of its own host into findings. `down` lists the nodes that are already
+/// reported as failed. A failure to reach such a node is marked `secondary`, meaning that another
+/// finding explains it.
 pub(super) fn evaluate(
     answers: &Responses,
     managers: &[KnownManager],
@@ -73,8 +74,8 @@ pub(super) fn evaluate(
     findings
 }
 
-/// Compares each clock with the median of all clocks, provided that a majority agrees with the
-/// median.
+/// Reports each node whose clock differs from the median of all nodes' clocks. If no majority
+/// agrees with the median, it reports only the spread and blames no node.
 fn clocks<'a>(answers: impl Iterator<Item = &'a NodeResponse>) -> Vec<Finding> {
     // Estimate each clock's offset as NTP does (RFC 5905 section 8). The error is at most half the
     // round-trip time.
@@ -126,8 +127,8 @@ fn name_server(outcome: &Outcome) -> (Verdict, String) {
         Outcome::Resolved(_) | Outcome::Answered(_) | Outcome::Listeners(_) => {
             (Verdict::Ok, "it answers".to_owned())
         }
-        // Only a warning: a healthy server that serves just its own zone also rejects a query for
-        // the root zone.
+        // The DNS server rejected the test query, which asks for the root zone. That is only a
+        // warning, because a healthy server that serves just its own zone does so too.
         Outcome::Denied(code) => (
             Verdict::Warning,
             format!(
@@ -141,8 +142,9 @@ fn name_server(outcome: &Outcome) -> (Verdict, String) {
     }
 }
 
-/// Whether the link to the node's IPv6 gateway has no IPv4 address. Such a node needs no IPv4
-/// default route. Other links do not count, because a local bridge may have IPv4 on any host.
+/// Whether the interface that leads to the node's IPv6 gateway has no IPv4 address. Such a node
+/// needs no IPv4 default route. Other interfaces are ignored, because even an IPv6-only host may
+/// have IPv4 on a local bridge.
 fn is_ipv6_only(gateway: Option<&Gateway<Ipv6Addr>>, addresses: &[NodeAddress]) -> bool {
     let is_ipv4 = |it: &NodeAddress| matches!(it.ip, IpAddr::V4(ip) if !ip.is_link_local());
     gateway.is_some_and(|out| !addresses.iter().any(|it| it.link == out.link && is_ipv4(it)))
@@ -201,8 +203,8 @@ mod tests {
 
     use super::*;
 
-    /// Returns the findings that are not OK. Each node is given as its clock's offset and the delay
-    /// of its call, in ms.
+    /// Runs the clock check and returns its problems. Each node is a pair: its clock's offset, and
+    /// the delay of the RPC to it, both in ms.
     fn clock_problems(nodes: &[(i64, u64)]) -> Vec<String> {
         let responses = nodes.iter().enumerate().map(|(number, (skew, delay))| {
             let began = (1_000_000 + delay).saturating_add_signed(*skew);

@@ -1,6 +1,6 @@
 //! `/mesh/doctor`: runs checks on the nodes, and evaluates the results. [`paths`] and [`machine`]
-//! cover the whole cluster, [`service`] covers one service, and [`ports`] and [`tasks`] are used
-//! for both. [`causes`] marks the failures that another failure causes.
+//! check the whole cluster, [`service`] checks one service, and [`ports`] and [`tasks`] are used in
+//! both cases. [`causes`] marks failures that are only consequences of another failure.
 
 pub(crate) mod addresses;
 pub(crate) mod aliases;
@@ -46,7 +46,8 @@ use super::{
 const CONCURRENCY: usize = 64;
 /// The maximum number of services whose tasks one request inspects.
 const SERVICES_MAX: usize = 8;
-/// The order of the checks in the response: a failure often explains those after it.
+/// The order of the checks in the response. Basic checks come first, because their failures often
+/// explain later ones.
 const ORDER: [&str; 17] = [
     "node", "manager", "clock", "path", "loss", "mtu", "dns", "way out", "host", "alias", "task",
     "cpu", "listen", "name", "policy", "call", "port",
@@ -69,7 +70,8 @@ fn note(check: &str, ends: (&str, &str), detail: &str) -> Finding {
     Finding { note: true, ..finding(check, ends, Verdict::Ok, format!("note: {detail}")) }
 }
 
-/// A node's response, and this node's clock before and after the call, in ms since the epoch.
+/// A node's response to the doctor's RPC. `call_ms` holds the calling node's clock before and after
+/// the RPC, in ms since the epoch.
 struct NodeResponse {
     name: String,
     answer: DoctorResponse,
@@ -93,12 +95,14 @@ pub(super) async fn diagnose(
     Ok(Json(findings))
 }
 
-/// Whether a node's daemon can be called.
+/// Whether an RPC to the node is worth trying: the node is up, or is only cut off from the
+/// managers.
 fn is_callable(node: &Node) -> bool {
     !node.is_down() || node.is_cut_off()
 }
 
-/// Reads the store even without a quorum, since the doctor may explain why there is none.
+/// Reads this manager's copy of the store, which may be stale. The doctor must work without a
+/// quorum, since it may be run to find out why the quorum is lost.
 fn read_stale<T>(node_api: &Shared, reader: impl Fn(&Store) -> T) -> Result<T, ApiError> {
     let mut result = None;
     node_api.recall(&mut |store| result = Some(reader(store)))?;
@@ -178,8 +182,8 @@ async fn cluster(node_api: &Shared) -> Result<Vec<Finding>, ApiError> {
     Ok(findings)
 }
 
-/// Inspects the services whose published ports have failed, and returns the failures found in their
-/// tasks.
+/// Finds the services whose published ports failed a test connection. Inspects their tasks, and
+/// returns the faults found there.
 async fn faults_behind_ports(
     node_api: &Shared,
     results: &PlanResults,
@@ -211,7 +215,7 @@ async fn faults_behind_ports(
 /// What the nodes reported after running a [`Plan`]'s checks.
 #[derive(Default)]
 struct PlanResults {
-    /// The findings that need no evaluation.
+    /// Findings that are already final, unlike the raw outcomes in `tried`.
     findings: Vec<Finding>,
     answers: Responses,
     tried: Vec<(Step, Outcome)>,
@@ -279,7 +283,8 @@ async fn run(
             }
         };
         results.findings.push(finding("node", ("", &name), result, detail));
-        // Report this node's steps as skipped, so that their targets do not appear to have passed.
+        // Report the steps that the node could not run as skipped, so that they do not appear to
+        // have passed.
         results
             .tried
             .extend(steps.into_iter().map(|step| (step, Outcome::Untried(reason.to_owned()))));

@@ -1,5 +1,5 @@
-//! Evaluates the tunnel between each pair of nodes, from the reports of both: whether it works in
-//! each direction, and its MTU.
+//! Checks the tunnel between each pair of nodes, using the reports from both ends. It evaluates
+//! each direction, and the path MTU.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -12,8 +12,8 @@ use mesh_types::{
 
 use super::{Responses, finding, plan::listed, tasks::runs};
 
-/// ESP pads packets to a multiple of four bytes, so a path MTU that was measured with encrypted
-/// probes alone may be too low by this many bytes.
+/// The tolerance when comparing path MTUs, in bytes. ESP pads packets to a multiple of four bytes,
+/// so encrypted probes may underestimate a path MTU by this much.
 const PADDING: u32 = 3;
 /// The message for two outbound-only nodes that cannot reach each other. Opening a port would not
 /// help, because neither accepts inbound traffic.
@@ -53,8 +53,8 @@ pub(super) fn is_unreachable(answers: &Responses, node: NodeId) -> bool {
     tunnels.peek().is_some() && tunnels.all(|tunnel| tunnel.state != TunnelState::Answered)
 }
 
-/// Returns the (node, service) pairs for which the node's ingress tunnel reaches none of the
-/// service's running tasks.
+/// Returns each pair of a node and a service where the node cannot reach any of the service's
+/// running tasks over the ingress network.
 pub(super) fn cut_off(
     store: &Store,
     answers: &Responses,
@@ -103,7 +103,7 @@ pub(super) fn evaluate(
     for (id, response) in answers {
         let (Some(own), name) = (facts.get(id), &response.name) else { continue };
         let mut working = 0;
-        // One row for all peers with the same cause.
+        // Group the unreachable peers by cause, so that each cause yields one finding.
         let mut causes: BTreeMap<(String, bool), Vec<&str>> = BTreeMap::new();
         for path in own.paths.iter().filter(|path| !excluded.contains(&path.peer)) {
             let reverse = paths.get(&(path.peer, *id));
@@ -176,8 +176,8 @@ fn cause(from: &str, tunnel: &TunnelFacts, reverse: Option<&TunnelFacts>) -> Opt
     })
 }
 
-/// Evaluates the MTU of a node's link and of its paths to other nodes. If a path is limited by the
-/// peer's link, that is reported for the peer and not here.
+/// Checks the MTU of a node's interface against its path MTUs to other nodes. If the peer's
+/// interface limits a path, the finding is reported for the peer instead.
 fn mtu_findings(
     (id, name): (NodeId, &str),
     own: &NodeFacts,
@@ -278,14 +278,15 @@ mod tests {
                 let cause = cause("m1", forward, reverse).unwrap();
                 assert!(cause.contains(expected), "{cause}");
             };
-        // The packets of m1 are lost: m1 receives the peer's probes, but the peer receives none.
+        // m1 receives the peer's probes, but the peer receives none of m1's. Only the direction
+        // from m1 must be reported.
         let (receiving, not_receiving) =
             (tunnel(TunnelState::Silent, true), tunnel(TunnelState::Silent, false));
         assert_cause(&receiving, Some(&not_receiving), "lost on the way");
         assert_eq!(cause("w1", &not_receiving, Some(&receiving)), None);
         assert_cause(&not_receiving, Some(&not_receiving), "lost on the way");
-        // m1's probes are lost, but its answers to the peer's probes arrive. That is possible
-        // because answers go to a different port, and m1's probes must still be reported as lost.
+        // m1's probes are lost, but its answers to the peer's probes arrive, since answers go to a
+        // different port. m1's probes must still be reported as lost.
         assert_cause(&receiving, Some(&tunnel(TunnelState::Answered, false)), "lost on the way");
         assert_cause(
             &receiving,

@@ -1,4 +1,4 @@
-//! The checks to run, grouped by the node that runs them, and the evaluation of their outcomes.
+//! Groups the doctor's checks by the node that runs them, and turns their outcomes into findings.
 
 use std::{
     collections::{BTreeMap, BTreeSet},
@@ -19,7 +19,7 @@ use super::{
 /// The note for a dual-stack port that refuses IPv6 connections.
 const FALLS_BACK: &str = "refused at once, so IPv6 clients fall back to IPv4. A task listens on \
     IPv4 alone or has no IPv6, or a firewall rejects it. To serve both, make the program bind [::]";
-/// The advice for a failed call whose cause no other check has found.
+/// Advice for a failed test connection, shown if no other check has found the cause.
 const TRACE_REFUSAL: &str = "`meshctl trace FROM TO` shows who refuses it";
 const TRACE_SILENCE: &str = "`meshctl trace FROM TO` shows where the packet ends";
 const TRY_PATHS: &str = "`meshctl doctor` checks the paths, and `meshctl trace` follows one packet";
@@ -27,7 +27,7 @@ const TRY_PATHS: &str = "`meshctl doctor` checks the paths, and `meshctl trace` 
 /// The checks to run, and the findings that are known without running any.
 #[derive(Default)]
 pub(super) struct Plan {
-    /// Each node's name and steps.
+    /// Each node's name, and the checks that it is to run.
     pub(super) nodes: BTreeMap<NodeId, (String, Vec<Step>)>,
     pub(super) findings: Vec<Finding>,
 }
@@ -41,8 +41,9 @@ pub(super) struct Step {
     pub(super) tolerance: Tolerance,
 }
 
-/// Which bad outcomes of a check do not count as failures. Only IPv6 connections whose clients can
-/// fall back to IPv4 have any tolerance. Each variant tolerates more than the one before it.
+/// Which bad outcomes of a check are tolerated instead of failing it. Each variant tolerates more
+/// than the one before it. Only IPv6 connections get any tolerance, and only if clients can fall
+/// back to IPv4.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
 pub(super) enum Tolerance {
     None,
@@ -56,11 +57,11 @@ pub(super) enum Tolerance {
     NoRoute,
 }
 
-/// What a step tests.
+/// What one of the doctor's checks tests.
 pub(super) enum Purpose {
     /// A published port. If the connection goes to a node's VTEP address, the field is that node.
     Port(Option<NodeId>),
-    /// A service's virtual address, or one of its tasks.
+    /// A connection or ping to a service's VIP, or to one of its tasks.
     Call,
     /// The service's name, which must resolve to these addresses. An empty list allows any address.
     Name(Vec<IpAddr>),

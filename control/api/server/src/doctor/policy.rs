@@ -26,7 +26,8 @@ fn call(client: Remote<'_>, server: ServiceId, port: Option<u16>) -> Connection<
     Connection::new(client, tasks_of(server), port.map(|port| (Protocol::Tcp, port)))
 }
 
-/// Whether one service may call any of these TCP ports of another, or ping it.
+/// Whether network policy lets the service `from` ping the service `to`, or connect to at least one
+/// of its TCP `ports`.
 pub(super) fn may_call(
     workloads: &Workloads,
     from: ServiceId,
@@ -37,8 +38,8 @@ pub(super) fn may_call(
     ports.any(|port| call(tasks_of(from), to, port).denial(workloads).is_none())
 }
 
-/// Reports how network policy treats the calls that the user asked about. A client seldom needs all
-/// ports of a server, so the check fails only if it may call none.
+/// Reports whether network policy lets the service `from` connect to each of the `ports` of `to`. A
+/// client seldom needs all ports of a server, so the check fails only if everything is denied.
 pub(super) fn check_pair(
     workloads: &Workloads,
     (from, to): (ServiceId, ServiceId),
@@ -64,7 +65,8 @@ pub(super) fn check_pair(
     }
 }
 
-/// Replaces each step that network policy denies with a skipped finding that names the rule.
+/// Removes the planned test connections that network policy would deny. Each is reported as
+/// skipped, with the rule that denies it.
 pub(super) fn skip_denied(store: &Store, workloads: &Workloads, plan: &mut Plan) {
     for (node, (_, steps)) in &mut plan.nodes {
         steps.retain(|step| {
@@ -78,8 +80,8 @@ pub(super) fn skip_denied(store: &Store, workloads: &Workloads, plan: &mut Plan)
     }
 }
 
-/// Returns the check's name in the report, and the source of its connection as the server's network
-/// policy sees it.
+/// For a planned test connection, returns two things: the check's name in the report, and the
+/// client as the server's network policy would see it.
 fn client_of(store: &Store, node: NodeId, step: &Step) -> Option<(&'static str, Remote<'static>)> {
     let target = match (&step.purpose, &step.tried.what) {
         (Purpose::Port(_), CheckKind::Connect(to)) => to.ip(),

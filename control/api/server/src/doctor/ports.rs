@@ -33,8 +33,9 @@ fn is_present(node: &Node) -> bool {
     is_callable(node) && !node.status.has_left()
 }
 
-/// The nodes that must be asked for their addresses before these services' published ports can be
-/// tested. Empty if every test can use an IPv4 VTEP address, which the store already has.
+/// Returns the nodes that must report their addresses before these services' published ports can be
+/// tested. The list is empty if every test can use an IPv4 VTEP address, which the store already
+/// has.
 pub(super) fn nodes_to_ask<'a>(
     store: &Store,
     services: impl IntoIterator<Item = &'a Service>,
@@ -60,7 +61,7 @@ pub(super) struct Planner<'a> {
     /// The nodes for which an IPv6 connection from another node is already planned. One per node is
     /// enough, and more would slow the doctor down if they time out.
     called: BTreeSet<NodeId>,
-    /// Whether the plan already says that the cluster does not publish on IPv6.
+    /// Whether the plan already has the finding that the cluster does not publish ports on IPv6.
     reported_ipv6_off: bool,
 }
 
@@ -70,13 +71,13 @@ struct Site<'a> {
     port: PortSpec,
     exposure: Exposure,
     node: &'a Node,
-    /// The node that connects to the port: the one after `node` in the planner's list of nodes, or
-    /// `node` itself if there is no other.
+    /// The node that makes the test connection. It is the next node after `node` in the planner's
+    /// list, or `node` itself if there is no other.
     caller: &'a Node,
 }
 
 impl<'a> Planner<'a> {
-    /// The nodes in `excluded` are left out.
+    /// Creates a planner that skips the nodes in `excluded`.
     pub(super) fn new(
         store: &'a Store,
         excluded: &BTreeSet<NodeId>,
@@ -93,7 +94,7 @@ impl<'a> Planner<'a> {
         }
     }
 
-    /// Plans the calls to a service's ports.
+    /// Plans the test connections to a service's published ports.
     pub(super) fn add(&mut self, service: &Service, plan: &mut Plan) {
         let (store, mode) = (self.store, service.spec.mode);
         let is_off = mode.is_job() || matches!(mode, ServiceMode::Replicated { replicas: 0 });
@@ -192,14 +193,15 @@ impl Site<'_> {
         format!("{}:{published}/{protocol} ({}{suffix})", self.node.name(), self.service.spec.name)
     }
 
-    /// If the port cannot be tested over either IPv4 or IPv6, returns the verdict and the reason.
+    /// Returns a verdict and a reason if no test connection should be made to this port, over
+    /// either address family.
     fn untried(&self) -> Option<(Verdict, String)> {
         let PortSpec { published, protocol, .. } = self.port;
         let held = self.node.description.held_ports.get(&format!("{published}/{protocol}"));
         let is_nowhere = !Family::ALL.into_iter().any(|family| self.exposure.has(family));
         Some(match (held, protocol) {
-            // A host program holds the port. A test connection would reach that program, and
-            // wrongly pass.
+            // A program on the host already listens on the port. A test connection would reach that
+            // program, and wrongly pass.
             (Some(program), _) => (
                 Verdict::Failed,
                 format!("{program} had the port first: stop it there, and publish the port again"),

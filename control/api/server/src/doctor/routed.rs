@@ -12,8 +12,8 @@ use mesh_types::{
 
 use super::{Responses, finding};
 
-/// Warns about each node that has no IPv6 default route, although one of its tasks uses its own
-/// IPv6 address outside the cluster.
+/// Warns about each node that runs a task on a routed (NAT-free IPv6) network but has no IPv6
+/// default route. The task cannot answer clients outside the cluster.
 pub(super) fn evaluate(store: &Store, answers: &Responses) -> Vec<Finding> {
     let warning = |(node, user): (NodeId, &str)| {
         let response = answers.get(&node)?;
@@ -27,11 +27,11 @@ pub(super) fn evaluate(store: &Store, answers: &Responses) -> Vec<Finding> {
     users(store).into_iter().filter_map(warning).collect()
 }
 
-/// Finds the nodes that have a service's task or an attachment on a routed (NAT-free IPv6) network,
-/// and gives one such name for each node.
+/// Finds the nodes that have a task or an attachment on a routed (NAT-free IPv6) network. Maps each
+/// node to the name of one such service or attachment, for the warning.
 fn users(store: &Store) -> BTreeMap<NodeId, &str> {
-    // A task's gateway interface (`gw0`) has a leased IPv6 address only if the task uses that
-    // address outside the cluster, that is, on a routed network.
+    // Recognise a routed (NAT-free IPv6) network by the task's gateway interface, `gw0`. Only on
+    // such a network does that interface have a leased IPv6 address.
     let is_routed = |lease: &EndpointLease| {
         !matches!(lease.kind, InterfaceKind::Overlay { .. }) && lease.address6.is_some()
     };

@@ -1,5 +1,5 @@
-//! Checks one service end to end: whether its tasks run and listen, its name resolves for its
-//! callers, and its VIP, tasks and published ports answer.
+//! Checks one service end to end. Its tasks must run and listen, and its name must resolve in
+//! client tasks. Its VIP, tasks and published ports must accept connections.
 
 use std::{
     collections::BTreeSet,
@@ -32,13 +32,13 @@ use super::{
 };
 use crate::{ApiError, Shared, policy::workloads::Workloads, request::Params};
 
-/// The maximum number of tasks on each network from which test connections are made. Each is on a
+/// The maximum number of client tasks per network that make test connections. Each runs on a
 /// different node.
 const CALLERS_MAX: usize = 8;
 /// The maximum number of a service's ports that get test connections.
 const PORTS_MAX: usize = 4;
 
-/// The ports that callers connect to.
+/// The service's ports that get test connections.
 struct TargetPorts {
     ports: Vec<u16>,
     /// The ports on which some task listens with IPv4 alone.
@@ -111,7 +111,8 @@ fn is_on(task: &Task, network: NetworkId) -> bool {
     task.networks.iter().any(|attached| attached.network == network)
 }
 
-/// Plans calls from tasks on each of the service's networks, and calls to its published ports.
+/// Plans the test connections to a service: from tasks on each of its networks, and to its
+/// published ports.
 fn calls(
     store: &Store,
     service: &Service,
@@ -152,8 +153,8 @@ fn calls(
             is_selected && runs(task) && is_on(task, network.id) && has_callable_node(store, task)
         });
         let mut callers: Vec<_> = callers.collect();
-        // Prefer to connect from tasks that network policy allows, and among those from tasks of
-        // other services.
+        // Choose the client tasks. Prefer tasks that network policy allows to connect, and then
+        // tasks that belong to another service.
         callers.sort_by_cached_key(|task| {
             let may_call = policy::may_call(&workloads, task.service, service.id, &targets.ports);
             (!may_call, task.service == service.id, task.node, task.slot)
@@ -184,7 +185,8 @@ fn calls(
 }
 
 impl TargetPorts {
-    /// On a dual-stack network, a task that listens on IPv4 alone may refuse IPv6 calls.
+    /// Tolerates a refused IPv6 connection if a task listens on that port with IPv4 only, and the
+    /// network is dual-stack. Clients can then fall back to IPv4.
     fn tolerance(&self, network: &Network, what: &CheckKind) -> Tolerance {
         let is_refused = matches!(what, CheckKind::Connect(SocketAddr::V6(to))
             if self.ipv4_only.contains(&(Protocol::Tcp, to.port())));
@@ -229,7 +231,7 @@ fn calls_on(
             let callee = Callee { port: Some(to.port()), ..callee };
             calls.push((CheckKind::Connect(to), format!("{to} ({task})"), callee, Purpose::Call));
         }
-        // Without a TCP port, a ping tests the path.
+        // If there is no TCP port to connect to, ping the task to test that it is reachable.
         if targets.is_empty() {
             calls.push((
                 CheckKind::ping(address),

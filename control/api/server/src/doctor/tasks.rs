@@ -1,4 +1,4 @@
-//! Checks a service's tasks without calling them: their states, sockets and accept queues.
+//! Checks the states, sockets and accept queues of a service's tasks, without connecting to them.
 
 use std::collections::BTreeSet;
 
@@ -55,7 +55,8 @@ pub(super) async fn inspect(node_api: &Shared, service: &Service) -> Result<Insp
 }
 
 impl Inspection {
-    /// Adds each fault that fails a check to `causes`.
+    /// Turns the nodes' reports into findings. It also adds each fault to `causes`, so that the
+    /// fault can explain failed test connections.
     pub(super) fn evaluate(
         self,
         service: &Service,
@@ -81,8 +82,9 @@ impl Inspection {
             };
             let mut rows = vec![expected.evaluate(to, sockets)];
             if rows.iter().any(|row| row.result == Verdict::Failed) {
-                // A task stays in the state `Starting` until it listens on its published ports. So
-                // if it listens nowhere, mark the finding about its state as a consequence of that.
+                // A task stays in the state `Starting` until it listens on its published ports. If
+                // it listens on no port, that is the real fault, so mark the finding about its
+                // state as `secondary`.
                 if !is_running && open.is_empty() {
                     let own =
                         all.findings.iter_mut().filter(|it| it.check == "task" && it.to == *to);
@@ -110,7 +112,7 @@ impl Inspection {
     }
 }
 
-/// A task's name as `service ps` shows it, and its node.
+/// Names a task and its node for a finding, such as `web.1 on w1`.
 pub(super) fn label(store: &Store, task: &Task) -> String {
     let slot = task.slot.map(|slot| format!(".{slot}")).unwrap_or_default();
     let node = task.node.map(|node| format!(" on {}", store.node_name(node))).unwrap_or_default();
@@ -121,7 +123,7 @@ pub(super) fn runs(task: &Task) -> bool {
     task.desired == TaskState::Running && task.status.state == TaskState::Running
 }
 
-/// Whether the task's node can be called.
+/// Whether the task has a node that may answer an RPC.
 pub(super) fn has_callable_node(store: &Store, task: &Task) -> bool {
     task.node.and_then(|node| store.nodes.get(&node)).is_some_and(is_callable)
 }
@@ -132,7 +134,7 @@ pub(super) fn add(store: &Store, plan: &mut Plan, task: &Task, step: Step) {
     }
 }
 
-/// The error of a task's predecessor, while the task waits out its restart delay.
+/// If the task is waiting out a restart delay, returns the error of the task that it replaces.
 fn last_failure<'a>(store: &'a Store, task: &Task) -> Option<&'a str> {
     if task.desired == TaskState::Running || !task.status.err.is_empty() {
         return None;
@@ -144,7 +146,8 @@ fn last_failure<'a>(store: &'a Store, task: &Task) -> Option<&'a str> {
     Some(last.status.err.as_str()).filter(|error| !error.is_empty())
 }
 
-/// Reports the state of the tasks, and plans to list the sockets of those that have a process.
+/// Adds findings about the states of a service's tasks. For each task that has a process, also
+/// plans a check that lists its listening sockets.
 fn plan(store: &Store, service: &Service) -> Plan {
     let (mut plan, name) = (Plan::default(), &service.spec.name);
     let wanted = store.tasks.of(service.id).filter(|task| task.desired <= TaskState::Running);
@@ -181,8 +184,8 @@ fn plan(store: &Store, service: &Service) -> Plan {
         }));
         let row = finding("task", ("", &to), result, detail);
         plan.findings.push(Finding { secondary: silent.is_some(), ..row });
-        // Inspect starting tasks too: a task that listens on the wrong port may be stuck in that
-        // state.
+        // Inspect starting tasks too: a task that listens on the wrong port may be stuck in
+        // `Starting`.
         let has_process = matches!(status.state, TaskState::Starting | TaskState::Running);
         if has_process && task.spec.host_network {
             let reason = "it is on the host's network, where its sockets cannot be distinguished \

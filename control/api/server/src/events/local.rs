@@ -20,7 +20,7 @@ const HISTORY_MAX: usize = 1024;
 #[derive(Debug)]
 pub struct LocalEvents {
     history: Mutex<VecDeque<Arc<api::Event>>>,
-    /// The number of the next event.
+    /// The sequence number that the next event will get.
     next: watch::Sender<u64>,
 }
 
@@ -41,7 +41,7 @@ impl LocalEvents {
         let is_container = kind == "container";
         let event = api::Event {
             kind: kind.to_owned(),
-            // Old clients read these three fields.
+            // Old Docker clients read `status`, `id` and `from` instead of `action` and `actor`.
             status: action.clone(),
             id: id.clone(),
             from: attributes.get("image").filter(|_| is_container).cloned().unwrap_or_default(),
@@ -56,7 +56,8 @@ impl LocalEvents {
             history.pop_front();
         }
         history.push_back(Arc::new(event));
-        // Increment under the lock, so that a reader of the number always finds the event.
+        // Increment `next` while the history is locked, so that readers always see the two in
+        // agreement.
         self.next.send_modify(|next| *next += 1);
     }
 
@@ -77,19 +78,19 @@ impl LocalEvents {
         self.history().iter().cloned().collect()
     }
 
-    /// Subscribes to the number of the next event.
+    /// Returns a receiver of the next event's sequence number, which changes with each new event.
     pub(super) fn watch(&self) -> watch::Receiver<u64> {
         self.next.subscribe()
     }
 
-    /// The number of the oldest remembered event.
+    /// The sequence number of the oldest event in the history.
     pub(super) fn oldest(&self) -> u64 {
         let history = self.history();
         *self.next.borrow() - history.len() as u64
     }
 
-    /// Returns the events from number `position` on. If some of them are already forgotten, returns
-    /// their count as the error.
+    /// Returns the events from sequence number `position` on. If some have already dropped out of
+    /// the history, the error says how many.
     pub(super) fn since(&self, position: u64) -> Result<Vec<Arc<api::Event>>, u64> {
         let history = self.history();
         let oldest = *self.next.borrow() - history.len() as u64;

@@ -51,7 +51,7 @@ const RETRY_INTERVAL: Duration = Duration::from_secs(2);
 /// because the node logs each call that it refuses.
 const OLD_RETRY_INTERVAL: Duration = Duration::from_secs(60);
 
-/// A node, and the result of calling it.
+/// A node, and the result of opening its stream of connections.
 type CallResult = (QueriedNode, Result<ConnectionStream, UncountedNode>);
 
 /// `GET /mesh/flows/follow`.
@@ -94,11 +94,13 @@ struct Follower {
     request: ConnectionsRequest,
     peers: Peers,
     calls: FuturesUnordered<BoxFuture<'static, CallResult>>,
-    /// Each node's batches, and then `None` for the end of its stream.
+    /// The merged streams of all nodes. Each yields batches of connections, and finally `None` to
+    /// mark its end.
     streams: SelectAll<BoxStream<'static, (Arc<QueriedNode>, Option<ConnectionBatch>)>>,
     /// The nodes whose stream is open or being opened.
     active: BTreeSet<NodeId>,
-    /// The nodes that were reported as missing, and the earliest time for the next call to each.
+    /// The nodes whose failure has been reported to the client, each with the earliest time for a
+    /// retry.
     missing: BTreeMap<NodeId, Instant>,
 }
 
@@ -129,7 +131,8 @@ impl Follower {
         }
     }
 
-    /// Calls all nodes. The first event names all those that answered.
+    /// Opens a stream from every node, and returns the initial events for the client. The first
+    /// event lists the nodes that answered.
     async fn start(&mut self) -> Vec<FlowEvent> {
         // This fails only if the node is no longer a manager. The next periodic retry then fails
         // too, and ends the stream.
@@ -146,7 +149,8 @@ impl Follower {
         events
     }
 
-    /// Calls the nodes that have no stream. This needs no quorum, but fails on a demoted manager.
+    /// Starts opening a stream from each node that has none. This needs no quorum, but fails if
+    /// this node is no longer a manager.
     fn call_nodes(&mut self) -> Result<(), ApiError> {
         let mut nodes = Vec::new();
         self.node_api.recall(&mut |store| nodes = fan_out::nodes(store))?;
@@ -182,8 +186,8 @@ impl Follower {
     fn describe(&mut self, node: &QueriedNode, batch: &ConnectionBatch) -> Vec<FlowEvent> {
         let peers = &mut self.peers;
         if !batch.connections.iter().flat_map(|it| workloads(&it.key)).all(|it| peers.has(it)) {
-            // Reload the names from the store. If that fails, the names in the node's batch are
-            // used.
+            // Reload the workloads' names if the store has changed. If it cannot be read, the names
+            // that the node sent with the batch are used.
             let _ = self.node_api.recall(&mut |store| {
                 if store.revision != peers.revision {
                     *peers = Peers::from_store(store);

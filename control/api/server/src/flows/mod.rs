@@ -1,5 +1,5 @@
-//! `GET /mesh/flows`: who talks to whom. Each connection is counted on only one node, so the
-//! response is the sum of all nodes' reports.
+//! `GET /mesh/flows`: counts the connections between each source and destination. Each connection
+//! is counted on only one node, so the response is the sum of all nodes' reports.
 
 pub(super) mod follow;
 mod peers;
@@ -27,14 +27,14 @@ use super::{
 
 /// How many nodes are asked at a time. This bounds the memory that their reports take.
 const CALLS_MAX: usize = 128;
-/// No service or attachment has a longer name.
+/// The maximum length of the name of a service or an attachment.
 const NAME_MAX: usize = 255;
 
 /// The parameters of `GET /mesh/flows`. The default asks for everything.
 #[derive(Clone, Copy, Default)]
 pub(crate) struct Query<'a> {
     pub(crate) service: &'a str,
-    /// In Unix seconds.
+    /// The start of the reported period, in Unix seconds.
     pub(crate) since: &'a str,
     /// Selects only the flows that violate network policy, whether they were denied or let through
     /// in audit mode.
@@ -93,9 +93,11 @@ pub(crate) async fn collect(node_api: Shared, query: Query<'_>) -> Result<Flows,
     Ok(answer)
 }
 
-/// Keeps only the flows that violate network policy. The nodes cannot filter this themselves: one
-/// node may count a flow's violations while another counts its allowed connections, which would
-/// then be lost.
+/// Keeps only the flows that violate network policy.
+///
+/// This must happen after the nodes' reports are summed. One node may count a flow's violations
+/// while another counts its allowed connections, so filtering on each node would lose the allowed
+/// ones.
 fn retain_violations(answer: &mut Flows, lacks_rules: bool) {
     answer.flows.retain(|flow| !flow.forbidden_by.is_empty());
     answer.empty = match () {

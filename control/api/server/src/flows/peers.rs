@@ -1,4 +1,5 @@
-//! Names the ends of a flow: from the store, or else from what the reporting node remembers.
+//! Finds names for a flow's source and destination. They come from the store if it has them, and
+//! otherwise from the node that reported the flow.
 
 use std::{collections::BTreeMap, net::IpAddr};
 
@@ -14,7 +15,8 @@ use mesh_types::{
 
 use crate::{convert, fan_out::QueriedNode};
 
-/// The services, attachments and nodes of one revision of the store.
+/// A lookup table for naming the ends of flows. It holds the services, attachments and nodes of one
+/// revision of the store.
 pub(super) struct Peers {
     pub(super) revision: Revision,
     workloads: BTreeMap<Identity, FlowPeer>,
@@ -22,8 +24,8 @@ pub(super) struct Peers {
     /// other machines may share its public or private address.
     nodes: BTreeMap<NodeId, FlowPeer>,
     advertised: BTreeMap<IpAddr, NodeId>,
-    /// Maps the further addresses that nodes have reported, beyond those in `advertised`, to their
-    /// nodes. `None` means that several nodes have the address, as with Docker's 172.17.0.1.
+    /// The owner of each address that nodes have reported as their own. This supplements
+    /// `advertised`. `None` means that several nodes have the address, as with Docker's 172.17.0.1.
     reported: BTreeMap<IpAddr, Option<NodeId>>,
 }
 

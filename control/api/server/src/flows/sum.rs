@@ -13,13 +13,13 @@ use mesh_types::{
 use super::peers::{Peers, forbidding_label};
 use crate::{convert, fan_out::QueriedNode};
 
-/// The maximum number of flows in a response that network policy allows. Flows that violate the
-/// policy have a separate limit of the same size.
+/// The maximum number of allowed flows in a response. Flows that violate network policy have a
+/// separate limit of the same size.
 const FLOWS_MAX: usize = 100_000;
 
 type Key = ([FlowPeer; 2], Option<u16>, Protocol);
 
-/// The sum of the reports so far.
+/// The running sum of the nodes' flow reports.
 #[derive(Default)]
 pub(super) struct Sum {
     flows: BTreeMap<Key, FlowTotals>,
@@ -65,8 +65,8 @@ impl Sum {
         self.nodes.push(FlowNode { node: node.name.clone(), watched, covered, unlisted });
     }
 
-    /// Returns the total to which a row of a node's report is added. Returns `None` if the flow is
-    /// new and [`FLOWS_MAX`] is reached.
+    /// Returns the running total for a flow, and creates it if needed. Returns `None` if the flow
+    /// is new and [`FLOWS_MAX`] is reached.
     fn total_mut(&mut self, mut key: Key, violation: Option<Violation>) -> Option<&mut Total> {
         let added = &mut self.added[usize::from(violation.is_some())];
         // Once half the limit is used, merge new external addresses into one unnamed peer. That

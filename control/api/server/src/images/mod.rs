@@ -154,7 +154,7 @@ fn name_matches(name: &str, pattern: &str) -> bool {
     forms(name).iter().any(|form| matches(form.as_bytes(), pattern.as_bytes()))
 }
 
-/// Returns a name in full, without its digest, and without its digest and tag.
+/// Returns three forms of an image name: `repo:tag@digest` as given, `repo:tag`, and `repo`.
 pub(super) fn forms(name: &str) -> [&str; 3] {
     let (path, _) = name.split_once('@').unwrap_or((name, ""));
     let repository = match path.rsplit_once(':') {
@@ -249,7 +249,7 @@ fn history(image: &Image) -> Vec<api::ImageHistory> {
         }
     });
     let mut steps: Vec<_> = steps.collect();
-    // Some builders record no history for their layers.
+    // Some image builders record no history. Add a placeholder entry for each layer that has none.
     steps.extend(sizes.map(|size| api::ImageHistory {
         id: "<missing>".to_owned(),
         size: *size,
@@ -338,7 +338,7 @@ pub(super) async fn prune(
     for image in before.iter().filter(|image| !uses.contains_key(&image.id)) {
         match images.remove(&image.id.to_string(), true).await {
             Ok(removed) => deletions.extend(removed.into_iter().map(deleted)),
-            // The image came into use or was removed meanwhile.
+            // Skip an image that came into use or was removed after it was listed.
             Err(StoreError::Remove(_)) => {}
             Err(error) => return Err(error.into()),
         }

@@ -27,7 +27,8 @@ use crate::tar_body;
 const PROGRESS_INTERVAL: Duration = Duration::from_millis(100);
 /// How many lines are buffered for a slow reader.
 const BUFFERED_MAX: usize = 8;
-/// The maximum number of attempts to pull an image that is removed during the pull.
+/// The maximum number of attempts per pull. A pull is repeated if the image is removed
+/// concurrently.
 const PULLS_MAX: usize = 3;
 
 impl From<PullError> for ApiError {
@@ -86,8 +87,8 @@ fn push_status(state: LayerState) -> &'static str {
     }
 }
 
-/// Returns a progress line for each layer whose state has changed since `before`, and one for a
-/// new retry.
+/// Returns a progress line for each layer whose state has changed since `before`. Adds a line if a
+/// retry has begun since then.
 fn progress_lines(before: &Progress, now: &Progress, status_text: StatusText) -> Vec<Value> {
     let changed = now.layers.iter().enumerate().filter(|(index, layer)| {
         before.layers.get(*index).is_none_or(|before| before.state != layer.state)
@@ -106,9 +107,11 @@ fn progress_lines(before: &Progress, now: &Progress, status_text: StatusText) ->
         .collect()
 }
 
-/// Runs `work` and streams its progress. An error before the first progress becomes the HTTP
-/// status. A slow client misses updates and never blocks the work, since others may wait for the
-/// same image. If the client disconnects, the work is cancelled.
+/// Runs a pull or push (`work`) and streams its progress. An error before the first progress update
+/// becomes the HTTP status.
+///
+/// A slow client misses updates instead of blocking the work, since other requests may be waiting
+/// for the same image. If the client disconnects, the work is cancelled.
 async fn stream_progress(
     first: Value,
     mut progress: watch::Receiver<Progress>,
@@ -192,7 +195,8 @@ pub(in super::super) async fn create(
         "" => Platform::of_this_machine(),
         text => text.parse().map_err(|error| ApiError::bad_request(format!("{error}")))?,
     };
-    // As in Docker, invalid credentials still allow a pull of a public image.
+    // As in Docker, ignore a malformed credentials header, so that a public image can still be
+    // pulled.
     let credentials = credentials(&headers).unwrap_or_default();
     let id = image_ref.digest().map(|digest| digest.to_string());
     let id = id.or(image_ref.tag().map(str::to_owned));
@@ -355,7 +359,8 @@ mod tests {
         assert_eq!(progress_lines(&now, &now, pull_status), Vec::<Value>::new());
     }
 
-    /// The image has so many layers that the client's buffer of lines soon fills up.
+    /// The image has more layers than the buffer of progress lines can hold, and the client is not
+    /// reading. The pull must finish anyway.
     #[tokio::test]
     async fn a_slow_client_does_not_block_the_work() {
         let (publisher, progress) = watch::channel(Progress::default());

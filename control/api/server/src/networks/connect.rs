@@ -46,7 +46,8 @@ pub(crate) fn join(network: &str, config: &api::EndpointConfig) -> Result<Join, 
     })
 }
 
-/// Reads `CONTAINER[:ALIAS]`, or `/CONTAINER:/OWNER/ALIAS` as Docker shows a link.
+/// Parses a `--link` value: `CONTAINER[:ALIAS]`, or the form `/CONTAINER:/OWNER/ALIAS` that `docker
+/// inspect` shows.
 fn link(text: &str) -> Result<Link, ApiError> {
     let (container, alias) = text.split_once(':').unwrap_or((text, text));
     let [container, alias] = [container, alias].map(|it| it.rsplit('/').next().unwrap_or(it));
@@ -87,7 +88,8 @@ pub(crate) async fn disconnect(
     let networks = node_networks(&node_api)?;
     let join = match networks.find(&network) {
         Ok((id, name)) => Join { id: Some(id), ..Join::to(name) },
-        // A stopped container may still name a network that was removed.
+        // A stopped container may still refer to a network that was removed, so allow disconnecting
+        // it by name.
         Err(NetworkError::NotFound(_)) => Join::to(network),
         Err(error) => return Err(error.into()),
     };
@@ -95,7 +97,8 @@ pub(crate) async fn disconnect(
     complete(networks.disconnect(task, join)).await
 }
 
-/// Completes a change even if the client hangs up.
+/// Runs a connect or disconnect in its own tokio task, so that it completes even if the client
+/// hangs up.
 async fn complete(
     change: impl Future<Output = Result<(), ApiError>> + Send + 'static,
 ) -> Result<StatusCode, ApiError> {
@@ -133,7 +136,8 @@ async fn standalone(
     ))
 }
 
-/// The service of a task on any node.
+/// Looks up `needle` among the tasks of the whole cluster, and returns the name of that task's
+/// service.
 fn service_of(store: &Store, needle: &str) -> Option<String> {
     let has_id = |task: &&Task| !needle.is_empty() && task.id.container_id().starts_with(needle);
     let task = find::task(store, needle).ok().or_else(|| store.tasks.values().find(has_id))?;

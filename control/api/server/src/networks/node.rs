@@ -13,7 +13,7 @@ use mesh_types::{
 
 use crate::ApiError;
 
-/// A node's local networks, and the networks of its standalone containers.
+/// Manages a node's local networks, and connects its standalone containers to networks.
 #[async_trait]
 pub trait Networks: Send + Sync {
     /// Lists the local networks.
@@ -22,13 +22,14 @@ pub trait Networks: Send + Sync {
     /// Lists the overlays that this node takes part in.
     fn overlays(&self) -> Vec<Overlay>;
 
-    /// The id and the name of the local network or overlay that a user means.
+    /// Looks up a local network or an overlay by name, id or id prefix. Returns its id and name.
     ///
     /// # Errors
     /// No network matches, or several do.
     fn find(&self, needle: &str) -> Result<(NetworkId, String), NetworkError>;
 
-    /// Waits briefly until this node has a new overlay's record, so that a container can join it.
+    /// Waits briefly for the revision stream to deliver a new overlay to this node, so that a
+    /// container can join it.
     async fn wait_for_overlay(&self, id: NetworkId);
 
     /// Creates a local network.
@@ -62,7 +63,8 @@ pub trait Networks: Send + Sync {
 pub struct LocalNetwork {
     /// The network.
     pub network: Network,
-    /// Each container with its name and lease. There are no leases on `host` and `none`.
+    /// Each container's id, name and leased addresses. Containers on the networks `host` and `none`
+    /// have no lease.
     pub containers: Vec<(TaskId, String, Option<EndpointLease>)>,
 }
 
@@ -90,7 +92,7 @@ pub struct Overlay {
 }
 
 impl Overlay {
-    /// Lists the ingress network, and the networks with an endpoint on a node.
+    /// Lists the ingress network, and the overlays that have an endpoint on `node`.
     #[must_use]
     pub fn all_on(node: NodeId, records: &RecordSet) -> Vec<Self> {
         let number = records.nodes.values().find(|it| it.id == node).map(|it| it.number);

@@ -1,4 +1,4 @@
-//! The filters `id` and `name` of a list of networks, which are regular expressions.
+//! Matches the filters `id` and `name` of `GET /networks`, whose values are regular expressions.
 //!
 //! Even a short expression can take a tenth of a second to compile, and any task with the read-only
 //! API socket can send one. So each is compiled once per request, before the store is locked.

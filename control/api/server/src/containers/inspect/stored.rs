@@ -44,7 +44,7 @@ pub(super) fn networks(
     stored.spec.networking.joins.iter().map(to_entry).collect()
 }
 
-/// The node's addresses and ports that lead to one port of the container.
+/// Returns the host addresses and ports on which the container's port `target` is published.
 pub(super) fn host_ports(stored: &Container, target: u16, protocol: &str) -> Vec<SocketAddr> {
     let any = IpAddr::V4(Ipv4Addr::UNSPECIFIED);
     (stored.leased.ports.iter())
@@ -53,22 +53,23 @@ pub(super) fn host_ports(stored: &Container, target: u16, protocol: &str) -> Vec
         .collect()
 }
 
-/// Copies the settings of the create request into the `docker inspect` output, in the notation that
-/// the client used. Tools such as Ansible compare them with what they would send, and replace a
-/// container that differs.
+/// Copies the settings of the create request into the `docker inspect` output, exactly as the
+/// client wrote them. Tools such as Ansible compare that output with their own settings, and
+/// recreate the container if anything differs.
 pub(crate) fn add_request(view: &mut Value, request: &Value) {
     let log = view["HostConfig"]["LogConfig"].take();
     for (key, value) in request.as_object().into_iter().flatten() {
         match key.as_str() {
             "HostConfig" => view[key] = value.clone(),
-            // Keep the effective values of these fields. Unlike the request, they include the
-            // defaults of the node and the image.
+            // Do not overwrite these fields from the request. `view` has their effective values,
+            // which include the defaults of the node and the image.
             "Hostname" | "Healthcheck" | "StopSignal" => {}
             _ => view["Config"][key] = value.clone(),
         }
     }
     view["HostConfig"]["LogConfig"] = log;
-    // Many scripts read the addresses on the default network from these older fields.
+    // Repeat the addresses on the network `bridge` at the top level of `NetworkSettings`. Many
+    // scripts still read those legacy fields.
     let settings = &mut view["NetworkSettings"];
     let bridge = settings["Networks"].get("bridge").cloned().unwrap_or_default();
     for key in ["IPAddress", "Gateway", "GlobalIPv6Address", "IPv6Gateway", "MacAddress"] {

@@ -1,4 +1,4 @@
-//! Converts what a container may use of its node: security options, devices and namespaces.
+//! Converts a container's access to its host: security options, devices and shared namespaces.
 
 use base64::prelude::{BASE64_STANDARD, Engine as _};
 use mesh_api as api;
@@ -82,7 +82,8 @@ pub(super) fn host_access(host: &api::HostSettings) -> Result<HostAccess, ApiErr
     })
 }
 
-/// The devices of a request. `--gpus` means the CDI devices that NVIDIA's toolkit describes.
+/// Converts a device request to CDI (Container Device Interface) names. `--gpus` maps to the names
+/// that NVIDIA's toolkit defines.
 fn cdi_names(request: &api::DeviceRequest) -> Result<Vec<String>, ApiError> {
     if !request.options.is_empty() {
         return Err(ApiError::not_implemented("--gpus options (DeviceRequests.Options)"));

@@ -1,4 +1,5 @@
-//! Fills in what a request leaves to its image or to the engine. `docker inspect` shows the result.
+//! Fills in the settings that a create request omits, from the image or from Docker's defaults.
+//! `docker inspect` shows the result.
 
 use std::{collections::BTreeSet, path::Path};
 

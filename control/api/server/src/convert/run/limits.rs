@@ -39,8 +39,8 @@ pub(super) fn set(task: &mut TaskSpec, host: &api::HostSettings) -> Result<(), A
     Ok(())
 }
 
-/// Converts `--memory-swap`, which is memory plus swap, to the swap alone, which is what a task's
-/// spec stores.
+/// Converts `--memory-swap` to the amount of swap. The flag gives memory plus swap, but a task's
+/// spec stores only the swap.
 fn swap_bytes(memory: u64, sum: i64) -> Result<Option<i64>, ApiError> {
     match (memory, sum, sum.saturating_sub_unsigned(memory)) {
         (_, 0, _) | (0, -1, _) => Ok(None),

@@ -1,6 +1,8 @@
 //! Converts the request of `docker run` to the spec of a standalone container. Settings that
-//! services have too go through the same conversions and checks. A setting that mesh lacks is
-//! refused by name, unless it has its zero value, which clients always send.
+//! services also have share their conversions and checks.
+//!
+//! An unsupported setting is refused with an error that names it. Its zero value is accepted,
+//! because clients send that for every unset field.
 
 mod access;
 mod defaults;
@@ -50,7 +52,7 @@ const UPDATABLE: [&str; 12] = [
     "RestartPolicy",
 ];
 
-/// What a new container takes from other containers.
+/// The namespaces and mounts that a new container shares with existing containers.
 #[derive(Debug, Default)]
 pub(crate) struct Context {
     /// `--network container:X`.
@@ -80,8 +82,8 @@ pub(crate) fn container(
     context: Context,
 ) -> Result<(Spec, Vec<String>), ApiError> {
     let Context { network_of, pid_of, inherited } = context;
-    // Collect the mounts before `apply_image` merges the image's volumes into the request. The
-    // executor mounts those volumes itself.
+    // Collect the mounts before `apply_image` merges the image's volumes into the request. Those
+    // volumes must stay out of the list, because the executor mounts them itself.
     let mounts = storage::mounts(&input, inherited)?;
     defaults::apply_image(&mut input, image);
     defaults::apply_engine(&mut input.host_config);
@@ -128,7 +130,8 @@ pub(crate) fn update(spec: &mut Spec, body: Value) -> Result<(), ApiError> {
     Ok(())
 }
 
-/// Sets the limits and the restart policy, and validates the result.
+/// Sets what `docker update` can change, which is the resource limits and the restart policy. Then
+/// validates the spec.
 fn set_updatable(spec: &mut Spec, host: &api::HostSettings) -> Result<(), ApiError> {
     spec.restart = restart_policy(&host.restart_policy)?;
     if spec.auto_remove && spec.restart != RestartPolicy::No {
@@ -199,8 +202,8 @@ fn task(
     if host.uts_mode == "host" && !input.hostname.is_empty() {
         return Err(conflicting("--hostname", "--uts host"));
     }
-    // Refuse templates here. Standalone containers never expand them, but the validation that is
-    // shared with services would accept them.
+    // Refuse `{{...}}` templates here. Standalone containers never expand them, but the validation
+    // that is shared with services would accept them.
     let paths = mounts.iter().flat_map(|mount| [&mount.source, &mount.target]);
     if let Some(text) = paths.chain([&input.hostname]).find(|text| text.contains("{{")) {
         return Err(ApiError::bad_request(format!(

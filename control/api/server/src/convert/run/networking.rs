@@ -48,13 +48,14 @@ fn name(network: &str) -> &str {
     if ["", "default"].contains(&network) { "bridge" } else { network }
 }
 
-/// Whether a container on this network has no interface of its own.
+/// Whether this is the network `host` or `none`. A container on either has no interface of its own,
+/// and cannot join other networks.
 fn is_exclusive(network: &str) -> bool {
     [api::HOST_NETWORK, "none"].contains(&network)
 }
 
-/// With `--network container:NAME`, refuses the settings that only the container that owns the
-/// network namespace may have, such as `--publish`.
+/// Refuses settings that conflict with `--network container:NAME`, such as `--publish`. Only the
+/// container that owns the network namespace may have them.
 fn check_shared(
     input: &api::ContainerCreate,
     networks: &api::NetworkingConfig,

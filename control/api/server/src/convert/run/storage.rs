@@ -9,7 +9,8 @@ use super::Context;
 use crate::ApiError;
 
 impl Context {
-    /// Adds the binds and volumes of another container. `mode` is `ro` or `rw`.
+    /// Adds another container's bind mounts and volumes, for `--volumes-from`. `mode` is `ro` or
+    /// `rw`.
     pub(crate) fn inherit(
         &mut self,
         mounts: Vec<api::MountPoint>,
@@ -31,8 +32,8 @@ impl Context {
     }
 }
 
-/// All mounts that a request asks for. Inherited mounts, and after them anonymous volumes, take
-/// only the paths that are still free.
+/// Returns all mounts that a request asks for. If several have the same target path, an explicit
+/// mount wins over `--volumes-from`, which wins over an anonymous volume.
 pub(super) fn mounts(
     input: &api::ContainerCreate,
     inherited: Vec<api::Mount>,

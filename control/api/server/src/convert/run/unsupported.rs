@@ -39,7 +39,8 @@ const FIELDS: &[(&str, &str, &[&str])] = &[
     ("/Shell", "a shell for health checks", &[]),
 ];
 
-/// Fails with the flag and the field of the first setting that mesh lacks.
+/// Fails if the request uses a setting that mesh does not support. The error names the CLI flag and
+/// the JSON field.
 pub(super) fn refuse(body: &Value) -> Result<(), ApiError> {
     for (path, flag, supported) in FIELDS {
         let Some(value) = json_case::find(body, path).filter(|value| !is_empty(value)) else {
