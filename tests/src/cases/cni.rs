@@ -302,7 +302,7 @@ fn bad_requests_leave_nothing(c: &Cluster) -> Result<()> {
     refused(two.call("ADD", &json!({"name": "closed"}), &[])?, 7, "--attachable")?;
     refused(two.call("ADD", &json!({"service": "web"}), &[])?, 7, "service web not found")?;
     refused(two.call("ADD", PLAIN, &[("CNI_IFNAME", "lo")])?, 101, "has an interface lo")?;
-    refused(two.call("ADD", PLAIN, &[("CNI_NETNS", &one.netns())])?, 101, "container one's")?;
+    refused(two.call("ADD", PLAIN, &[("CNI_NETNS", &one.netns())])?, 101, "to container one")?;
     for netns in ["/run/netns/nosuch", "/proc/self/ns/net", "/proc/self/ns/uts", "/proc"] {
         refused(two.call("ADD", PLAIN, &[("CNI_NETNS", netns)])?, 4, "CNI_NETNS")?;
     }
