@@ -153,13 +153,16 @@ mod tests {
         let describe = |state, lost| NodeStatus { state, lost, ..status.clone() }.describe();
         assert_eq!(
             describe(NodeState::Down, true),
-            "silent (its tasks are replaced on other nodes, if any can run them)"
+            "silent (lost: its tasks are replaced where another node can take them)"
         );
-        assert_eq!(describe(NodeState::Down, false), "silent (its tasks are not being replaced)");
+        assert_eq!(
+            describe(NodeState::Down, false),
+            "silent (not lost: its tasks stay where they are)"
+        );
         assert_eq!(describe(NodeState::Ready, false), "silent");
         assert_eq!(
             NodeStatus { state: NodeState::Disconnected, since_ms, ..status }.describe(),
-            "silent, since 2026-11-20T23:51:13Z (its tasks are not being replaced)"
+            "silent, since 2026-11-20T23:51:13Z (not lost: its tasks stay where they are)"
         );
     }
 }

@@ -416,10 +416,10 @@ impl NodeStatus {
         let since = self.since_ms.map(|ms| format!("{lead} since {}", crate::schedule::utc(ms)));
         let tasks = match (self.state, self.lost) {
             (NodeState::Down | NodeState::Disconnected, true) => {
-                " (its tasks are replaced on other nodes, if any can run them)"
+                " (lost: its tasks are replaced where another node can take them)"
             }
             (NodeState::Down | NodeState::Disconnected, false) => {
-                " (its tasks are not being replaced)"
+                " (not lost: its tasks stay where they are)"
             }
             (NodeState::Ready | NodeState::Unknown, _) => "",
         };

@@ -222,7 +222,7 @@ fn unreplaced_tasks_of_a_lost_node_are_reported() {
     bench.now_ms += 10_000;
     bench.settle();
     let lines = texts(&bench);
-    assert!(lines[0].starts_with("node n2 is down: silent (its tasks are replaced"), "{lines:?}");
+    assert!(lines[0].starts_with("node n2 is down: silent (lost: its tasks"), "{lines:?}");
     let stuck = "service web: 1 task of node n2 is not replaced: no suitable node";
     assert!(lines.iter().any(|line| line.starts_with(stuck)), "{lines:?}");
 }
