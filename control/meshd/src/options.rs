@@ -488,7 +488,7 @@ fn directories(text: &str) -> Result<List, String> {
     Ok(dirs)
 }
 
-/// Subnets that other subnets are leased from.
+/// The address pools from which networks get their subnets.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Pools(pub Vec<IpNetwork>);
 
@@ -529,14 +529,15 @@ pub enum Balancer {
     Ipvs,
 }
 
-/// The longest path of a unix socket: `sun_path` of unix(7), less its NUL.
+/// The longest path of a unix socket: the size of `sun_path` in unix(7), minus the final NUL.
 const SOCKET_PATH_MAX: usize = 107;
-/// The longest name of a link: `IFNAMSIZ` of netdevice(7), less its NUL.
+/// The longest name of a network interface: `IFNAMSIZ` in netdevice(7), minus the final NUL.
 const LINK_NAME_MAX: usize = 15;
 /// The limits that managers enforce on a node's labels: see `NodeDescription::check`.
 const LABELS_MAX: usize = 60;
 const LABEL_BYTES_MAX: usize = 256;
-/// The limit of a DNS label, since node names are used alongside DNS names.
+/// The maximum length of a DNS label. It applies to node names, since they are used alongside DNS
+/// names.
 const NODE_NAME_MAX: usize = 63;
 
 fn absolute(text: &str) -> Result<PathBuf, String> {
@@ -707,7 +708,7 @@ impl Options {
         self.state_dir.join("tasks")
     }
 
-    /// Where the output of tasks is, in Docker's layout.
+    /// The directory with the tasks' log files, laid out like `/var/lib/docker/containers`.
     #[must_use]
     pub fn logs_dir(&self) -> PathBuf {
         self.state_dir.join("containers")
@@ -735,7 +736,8 @@ impl Options {
     #[must_use]
     pub fn cgroup(&self) -> PathBuf {
         self.cgroup_parent.clone().unwrap_or_else(|| {
-            // Hybrid hosts have cgroup2 beside the v1 controllers.
+            // Hosts that use both cgroup versions mount cgroup2 at `unified`, beside the v1
+            // controllers.
             let hybrid = Path::new("/sys/fs/cgroup/unified");
             let root = if hybrid.exists() { hybrid } else { Path::new("/sys/fs/cgroup") };
             root.join("mesh")

@@ -107,7 +107,8 @@ pub fn notify(state: &str) {
     }
 }
 
-/// Restarts the daemon. Under systemd it exits with a failure, and otherwise it executes itself.
+/// Restarts the daemon. Under systemd it exits with a failure, so that systemd restarts it.
+/// Otherwise it replaces itself through `exec`.
 pub fn restart() -> ! {
     if env::var_os("NOTIFY_SOCKET").is_none() {
         let exec = |program| Command::new(program).args(env::args_os().skip(1)).exec();
@@ -161,7 +162,8 @@ mod tests {
         fs::remove_file(path).unwrap();
     }
 
-    /// Needs root. Only root and the group may use the socket.
+    /// Only root and the given group may use the socket. The test is skipped unless it runs as
+    /// root.
     #[tokio::test]
     async fn the_socket_is_for_root_and_one_group() {
         use std::os::unix::fs::MetadataExt as _;

@@ -20,8 +20,9 @@ use tokio::{
 
 use crate::options::Options;
 
-/// Tells the daemon that the machine shuts down. A daemon that is still starting, or of an older
-/// release, is killed by it and leaves its tasks running.
+/// The signal that tells the daemon that the machine is shutting down. A daemon that is still
+/// starting, or is of an older release, has no handler for it. That daemon dies and leaves its
+/// tasks running.
 pub const SIGNAL: Signal = Signal::SIGPWR;
 
 /// The interval between checks that the daemon still runs.
@@ -71,7 +72,7 @@ async fn stop_daemon(socket: &Path) -> Result<()> {
     }
 }
 
-/// Waits for the first byte of an answer. Returns the process that sent it.
+/// Calls `/_ping`, waits for the first byte of the response, and returns the process that sent it.
 async fn ping(socket: &Path) -> io::Result<Option<Pid>> {
     let mut stream = UnixStream::connect(socket).await?;
     stream.write_all(b"GET /_ping HTTP/1.0\r\n\r\n").await?;

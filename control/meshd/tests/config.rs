@@ -67,7 +67,8 @@ fn flags_override_variables_which_override_the_file() {
     assert_eq!(setting(&settings, "vxlan_via_device"), expected);
     assert_eq!(setting(&settings, "state_dir"), owned("/var/lib/mesh", "default", "-"));
     assert_eq!(setting(&settings, "uplink"), owned("-", "default", "-"));
-    // The table format, with the file given as an argument.
+    // The default table output must also show the file and line. This time the file is given as an
+    // argument.
     let (_, out, _) = meshd(&["config", "check", path], &[]);
     let row = out.lines().find(|line| line.starts_with("conntrack_entries ")).unwrap();
     let cells: Vec<_> = row.split_whitespace().collect();
@@ -141,7 +142,7 @@ fn errors_are_reported_and_the_daemon_does_not_start() {
     let (status, _, err) = meshd(&["--config", "/nonexistent.toml"], &[]);
     assert_eq!(status, Some(1));
     assert!(err.contains("cannot read the configuration /nonexistent.toml"), "{err}");
-    // A conflict among the merged options is reported with its source.
+    // When a flag conflicts with the file, the error must say where the offending option was set.
     let file = File::new("families", "advertise_addr = '10.0.0.1'\n");
     let args = ["config", "check", file.0.to_str().unwrap(), "--data-path-addr", "fd00::1"];
     let (status, _, err) = meshd(&args, &[]);
@@ -152,7 +153,8 @@ fn errors_are_reported_and_the_daemon_does_not_start() {
     assert!(status == Some(1) && err.contains("no group `no-such-group`"), "{err}");
 }
 
-/// Needs root. `config check` looks the group up as the daemon does.
+/// `config check` looks up the socket's group as the daemon does, so it can test a system without
+/// `/etc/group`. The test is skipped unless it runs as root.
 #[test]
 fn a_root_without_etc_group_has_no_groups() {
     if !nix::unistd::geteuid().is_root() {
@@ -174,8 +176,8 @@ fn dist(name: &str) -> PathBuf {
     Path::new(env!("CARGO_MANIFEST_DIR")).join("../../dist").join(name)
 }
 
-/// This meshd has every flag that the unit passes. If systemd is installed, it must accept the unit
-/// without a warning.
+/// meshd must know every flag that `meshd.service` passes to it. If systemd is installed,
+/// `systemd-analyze verify` must also accept the unit without a warning.
 #[test]
 fn the_systemd_unit_is_valid() {
     let unit = fs::read_to_string(dist("meshd.service")).unwrap();

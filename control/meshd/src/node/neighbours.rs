@@ -58,7 +58,7 @@ fn persist(dir: &Path, found: &Found) -> anyhow::Result<()> {
 /// other at their private addresses.
 pub(super) struct Finder {
     core: Mutex<Neighbours>,
-    /// Signals a change of `core` from outside of [`Self::run`].
+    /// Wakes [`Self::run`] when another method has changed `core`.
     changed: Notify,
     nat: watch::Receiver<Arc<NatView>>,
     client: RpcClient,
@@ -92,7 +92,7 @@ impl Finder {
         // Refresh the list of nodes, since the caller's record may have arrived only a moment ago.
         self.read_nodes();
         // The call must come from the caller's private address. Any other source means that NAT is
-        // in between, and the tunnels would drop the caller's packets.
+        // in between, so the overlay tunnels would drop the caller's packets.
         let trial = self.core().trial_of(from).filter(|trial| trial.private == remote);
         let Some(trial) = trial else { return NeighbourResponse { near: false } };
         if request.reverse || trial.neighbour {
@@ -146,7 +146,8 @@ impl Finder {
         }
     }
 
-    /// Runs until aborted. It also passes changes of the managers on to the RPC client.
+    /// Makes the test calls that are due and publishes the neighbours that they find, until
+    /// aborted. It also updates the RPC client when the list of managers changes.
     pub(super) async fn run(
         self: Arc<Self>,
         records: Arc<Records>,

@@ -99,7 +99,7 @@ impl Request for TraceRequest {
     }
 }
 
-/// A node of the cluster, as a manager calls it.
+/// What a manager needs in order to call another node.
 pub(super) struct Peer {
     pub(super) name: String,
     pub(super) client: RpcClient,

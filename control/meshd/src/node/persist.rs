@@ -51,15 +51,16 @@ pub(crate) struct Settings {
     pub(crate) overruled: BTreeSet<IpAddr>,
     /// VXLAN's UDP port in this cluster.
     pub(crate) data_path_port: u16,
-    /// The range of `gw0` on this node. It stays as it was at the join, since tasks outlive meshd.
+    /// The address range of the tasks' `gw0` interfaces on this node. It is fixed when the node
+    /// joins, since running tasks keep their addresses across restarts of meshd.
     #[serde(default)]
     pub(crate) gateway_range: GatewayRange,
     /// The cluster's settings for encrypted networks.
     #[serde(default)]
     pub(crate) encryption: Encryption,
-    /// Whether published ports answer on all links when `publish_on` is not set. This is false on
-    /// nodes that joined under a release that used only the underlay's link, so that an upgrade
-    /// exposes nothing new.
+    /// Whether published ports answer on all host interfaces when `publish_on` is not set. Older
+    /// releases used only the underlay interface. This is false on nodes that joined under such a
+    /// release, so that an upgrade exposes nothing new.
     #[serde(default)]
     pub(crate) publishes_everywhere: bool,
     /// Whether published ports also answer at the addresses of `local` routes, on a macvlan's
@@ -76,24 +77,27 @@ pub(crate) struct Settings {
     pub(crate) roots: Vec<String>,
     /// The last known managers.
     pub(crate) managers: Vec<ManagerAddress>,
-    /// Whether a manager reported that this node was removed. A removed manager's own store never
-    /// learns this, and after a restart there may be no manager to ask.
+    /// Whether a manager reported that this node was removed. This is persisted because a removed
+    /// manager's own store never learns of the removal, and after a restart there may be no other
+    /// manager to ask.
     #[serde(default)]
     pub(crate) removed: bool,
 }
 
 impl Settings {
-    /// The address of this machine at which connections and gossip arrive. Sockets bind this one.
+    /// The address that the sockets for connections and gossip bind. Behind NAT, it is the private
+    /// address.
     pub(crate) fn local_address(&self) -> IpAddr {
         self.nat.map_or(self.address.ip(), |nat| nat.address)
     }
 
-    /// The address of this machine at which tunnels end.
+    /// The address of this machine's tunnel endpoint. Behind NAT, it is the private address.
     pub(crate) fn local_vtep(&self) -> IpAddr {
         self.nat.map_or(self.vtep, |nat| nat.vtep)
     }
 
-    /// Replaces the local addresses. Advertised addresses that NAT does not translate change too.
+    /// Replaces the local addresses. Each advertised address changes with its local address, unless
+    /// NAT translates it.
     pub(crate) fn set_local(&mut self, address: IpAddr, vtep: IpAddr) {
         let Some(nat) = &mut self.nat else {
             self.address.set_ip(address);
@@ -159,9 +163,11 @@ pub(crate) fn stage_settings(dir: &Path, settings: &Settings) -> Result<()> {
     save(dir, STAGED, &serde_json::to_vec_pretty(settings)?)
 }
 
-/// Puts the settings that a recovery staged into effect if the recovery was committed, and deletes
-/// them otherwise. It was committed if they list a manager with the number `voter`, which comes
-/// from the saved identity.
+/// Resolves the settings that a cluster recovery has staged: they take effect if the recovery was
+/// committed, and are deleted otherwise.
+///
+/// `voter` comes from the saved identity. The recovery was committed if the staged settings list a
+/// manager with that number.
 pub(crate) fn settle(dir: &Path, voter: NodeNumber) -> Result<()> {
     let path = dir.join(STAGED);
     let settle = || {
@@ -192,7 +198,8 @@ pub(crate) fn records(dir: &Path) -> RecordSet {
             return RecordSet::default();
         }
     };
-    // A crash may have truncated the last delta. A manager sends it again.
+    // Stop at a delta that does not parse. A crash may have truncated the last delta, and a manager
+    // will send it again.
     while let Ok(delta) = rmp_serde::from_read::<_, Delta>(&mut bytes) {
         records.apply(delta);
     }

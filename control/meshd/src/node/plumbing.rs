@@ -1,5 +1,6 @@
-//! Plugs tasks in: hands their interfaces to the data plane, updates the resolver, and waits until
-//! both serve the task. The hooks are called before and after.
+//! Connects tasks to their networks: hands their interfaces to the data plane, updates the
+//! resolver, and waits until both serve the task. The operator's hooks run before and after these
+//! steps.
 
 use std::{
     net::{IpAddr, Ipv4Addr},
@@ -31,7 +32,7 @@ use crate::options::Options;
 const RESOLVER_TIMEOUT: Duration = Duration::from_secs(10);
 /// How long to wait for the records of a task's networks, which come with the assignment.
 const RECORDS_TIMEOUT: Duration = Duration::from_secs(10);
-/// How long plugging in and unplugging may take, without the hooks.
+/// How long attaching or detaching a task may take, not counting the operator's hooks.
 const PLUG_TIMEOUT: Duration = Duration::from_secs(30);
 
 /// Connects tasks to the data plane and the resolver.
@@ -63,8 +64,9 @@ async fn check_host_ports(running: &Running, task: &TaskAssignment) -> Result<()
         let endpoints = keys.filter_map(|key| version.records.endpoints.get(&key));
         let mut ports: Vec<_> = endpoints.flat_map(|it| &it.host_ports).copied().collect();
         if !ports.is_empty() {
-            // A container's port that a cluster service also publishes is reported as in use, by
-            // that container. This blocks only the service, so leave such ports out of the check.
+            // If a cluster service publishes the same port as a standalone container, the data
+            // plane reports the port as in use. The container keeps the port and only the service
+            // is blocked, so leave such ports out of the check.
             let own = mesh_dataplane::held_by_containers(&version.records);
             ports.retain(|port| !own.contains_key(&port.key()));
         }
@@ -152,7 +154,8 @@ impl Plumber for Plumbing {
 
     async fn attach(&self, task: &TaskAssignment, netns: &Path) -> Result<()> {
         if !has_interfaces(task) {
-            // A running container may have been disconnected from its last network.
+            // A running container may have been disconnected from its last network. In that case,
+            // remove its old interfaces.
             return if self.network.names.has(task.id) {
                 self.detach(task.id).await
             } else {
@@ -180,8 +183,8 @@ impl Plumber for Plumbing {
         let plugged = async {
             dataplane.attach(task.id, netns.to_owned(), interfaces).await?;
             if let Some((_, encryptor)) = encrypted {
-                // Wait until the encryption backend knows the task's endpoint, so that the task's
-                // first packets do not get there earlier.
+                // Wait until the encryption backend knows the task's endpoint. Otherwise the task's
+                // first packets could reach the backend before it can handle them.
                 let mut installed = encryptor.installed();
                 let known = installed.wait_for(|installed| *installed >= records.revision);
                 let known = timeout(RECORDS_TIMEOUT, known).await;
@@ -189,8 +192,8 @@ impl Plumber for Plumbing {
             }
             Ok(())
         };
-        // This can run concurrently: the resolver listens on `lo`, which exists before the
-        // interfaces.
+        // Set up the resolver concurrently with the interfaces. It listens on the task's `lo`,
+        // which already exists.
         let resolver_ready = async {
             self.network.names.add(task, netns);
             self.network.push_names();

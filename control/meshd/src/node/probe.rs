@@ -39,11 +39,13 @@ pub(super) const VERDICT_TIMEOUT: Duration = Duration::from_secs(4);
 /// A handle to the running probes, which stop when it is dropped.
 #[derive(Debug)]
 pub(crate) struct Handle {
-    /// Peers whose endpoints get no new flows.
+    /// Peers that have failed their probes, so that the load balancers send no new flows to their
+    /// endpoints.
     pub(crate) withdrawn: watch::Receiver<BTreeSet<NodeNumber>>,
     /// Peers that answered recently.
     pub(crate) reached: watch::Receiver<BTreeSet<NodeNumber>>,
-    /// Peers that this node monitors and finds silent. Gossip reports them to the other nodes.
+    /// Peers that this node monitors and that do not answer its probes. Gossip reports them to the
+    /// other nodes.
     pub(crate) silent: watch::Receiver<BTreeSet<NodeNumber>>,
     /// The distance of each peer that has answered, estimated from its round-trip times.
     pub(crate) distances: watch::Receiver<Distances>,
@@ -69,8 +71,8 @@ impl Drop for Handle {
     }
 }
 
-/// Starts probing from this node's tunnel endpoint. It probes nodes from the records, including
-/// those that other nodes report as silent.
+/// Starts probing the peers in `records` from this node's tunnel endpoint. `accusations` names the
+/// peers that other nodes report as silent, so that this node probes them too.
 pub(crate) fn start(
     own: NodeNumber,
     limits: Limits,
@@ -160,15 +162,16 @@ impl Driver {
                 // Handle received replies before overdue timers.
                 biased;
                 received = self.socket.recv_from(&mut buffer) => {
-                    // This is an ICMP error for an earlier probe, and the missing reply already
-                    // shows the loss.
+                    // Ignore a receive error. It is an ICMP error for an earlier probe, whose
+                    // missing reply already counts as a loss.
                     let Ok((length, from)) = received else { continue };
                     let reply = decode_reply(&buffer[..length]);
                     if let Some((peer, nonce)) = reply.filter(|_| from.port() == self.port) {
                         list::PROBES.count(&["in"]);
                         self.answered = clock::monotonic();
                         self.probes.answered(self.answered, peer, from.ip(), nonce);
-                        // Most replies come from healthy peers, and change nothing.
+                        // Most replies come from peers that are already known to be healthy, and
+                        // leave nothing new to publish.
                         if !self.is_healthy(peer) {
                             self.publish();
                         }
@@ -184,7 +187,8 @@ impl Driver {
                     self.probes.set_nodes(&nodes);
                     self.apply_accusations();
                 }
-                // This channel closes when gossip stops, which means that the node is leaving.
+                // Ignore a closed channel. It closes when gossip stops, which means that the node
+                // is leaving the cluster.
                 Ok(()) = self.accusations.changed() => self.apply_accusations(),
                 () = sleep(due) => self.tick(),
             }
@@ -197,7 +201,8 @@ impl Driver {
         self.publish();
     }
 
-    /// Whether a peer was last published as reached, and as neither withdrawn nor silent.
+    /// Whether the last published results list a peer in `reached`, and in neither `withdrawn` nor
+    /// `silent`.
     fn is_healthy(&self, peer: NodeNumber) -> bool {
         let within = |set: &watch::Sender<BTreeSet<NodeNumber>>| set.borrow().contains(&peer);
         within(&self.reached_tx) && !within(&self.withdrawn_tx) && !within(&self.silent_tx)
@@ -224,7 +229,7 @@ impl Driver {
         for (number, vtep, nonce) in probes {
             list::PROBES.count(&["out"]);
             let datagram = encode_request(self.own, number, nonce);
-            // A full queue or a missing route has the same effect as a lost probe.
+            // Ignore send errors: a full queue or a missing route counts as a lost probe.
             let _ = self.socket.try_send_to(&datagram, SocketAddr::new(vtep, self.port));
         }
         self.publish();

@@ -117,7 +117,8 @@ async fn read(
                 _ => {}
             },
             status = child.wait(), if capture == Capture::Everything => {
-                // Drain the pipe directly: the runtime may not have noticed the last output yet.
+                // Read the rest of the pipe without tokio, which may not have noticed the program's
+                // last output yet.
                 let remaining = output_pipe.limit();
                 let rest = output_pipe.into_inner().into_nonblocking_fd().map_err(RunError::Read)?;
                 let mut rest = io::Read::take(io::PipeReader::from(rest), remaining);

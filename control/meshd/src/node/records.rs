@@ -63,7 +63,8 @@ impl NatView {
         })
     }
 
-    /// Returns what gossip needs to know.
+    /// Returns, for gossip, which nodes accept no connections and which are reachable at their
+    /// private addresses.
     pub(super) fn topology(&self) -> Topology {
         let outbound_only = self.nodes.values().filter(|node| node.is_outbound_only());
         let gossip =
@@ -115,9 +116,9 @@ impl NatView {
     }
 }
 
-/// From this many endpoints on, a pass over all of them takes milliseconds.
+/// The number of endpoints at which iterating over all of them starts to take milliseconds.
 const MANY_ENDPOINTS: usize = 2000;
-/// See [`batch_changes`].
+/// How long [`batch_changes`] sleeps for each endpoint in the records.
 const BATCH_PER_ENDPOINT: Duration = Duration::from_micros(2);
 
 /// Runs `pass`, a computation over `endpoints` endpoints. If they are many, it runs on a
@@ -147,10 +148,12 @@ pub(super) async fn batch_changes(records: &watch::Receiver<Arc<RecordSet>>) {
     }
 }
 
-/// Publishes the localized records, and keeps the RPC client's directory in step with them.
+/// Publishes the localized records, in which each node has the address at which this node reaches
+/// it. Also keeps the RPC client's directory of nodes in step with them.
 pub(super) struct Records {
     own: (NodeId, NodeNumber),
-    /// Its lock also orders all changes of `nat` and of the directory.
+    /// The published records. Their lock also serializes all changes to `nat` and to the RPC
+    /// client's directory.
     localized: Versions,
     nat: watch::Sender<Arc<NatView>>,
     settings: watch::Receiver<Arc<Settings>>,
@@ -165,8 +168,8 @@ impl Records {
         settings: watch::Receiver<Arc<Settings>>,
         client: RpcClient,
     ) -> Self {
-        // The settings are newer than the persisted record if an address has changed, and a manager
-        // needs its current private address to reach itself.
+        // Update this node's own record from the settings, which are newer if an address has
+        // changed. A manager needs its current private address to reach itself.
         let now = Arc::clone(&settings.borrow());
         let record = records.nodes.get_mut(&own.1);
         if let Some(record) = record.filter(|record| record.nat.or(now.nat).is_some()) {
@@ -242,7 +245,7 @@ impl Records {
         });
     }
 
-    /// Gives the RPC client the managers of the current settings.
+    /// Passes the list of managers from the current settings to the RPC client.
     pub(super) fn settings_changed(&self) {
         self.localized.locked(|| self.set_directory());
     }

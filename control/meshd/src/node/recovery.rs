@@ -51,7 +51,7 @@ const QUORUM_TIMEOUT: Duration = Duration::from_secs(10);
 /// may have died too recently for them to notice.
 const SURVEY_INTERVAL: Duration = Duration::from_millis(500);
 
-/// The node's intended state after the recovery.
+/// The node's intended state after the cluster recovery.
 #[derive(Clone, Copy)]
 struct Plan<'a> {
     /// The node's former identity. `None` when restoring a backup.
@@ -84,7 +84,8 @@ impl<'a> Plan<'a> {
         }
     }
 
-    /// Uses the addresses that the operator gave, or else the former ones if this machine has them.
+    /// Uses the addresses that the operator gave. For any that were not given, it keeps the node's
+    /// former address if this machine still has it.
     fn with_addresses(
         self,
         options: &Options,
@@ -99,7 +100,8 @@ impl<'a> Plan<'a> {
         let ip = advertise.or(local.map(|_| old.address.ip()));
         let ip = ip.map_or_else(advertise::default_address, Ok)?;
         if !old.address.ip().is_loopback() {
-            // The cluster's other nodes will be redirected to this address.
+            // The cluster's other nodes will be redirected to this address, so they must be able to
+            // reach it.
             advertise::ensure_reachable(ip)?;
         }
         let separate_vtep =
@@ -117,8 +119,8 @@ impl<'a> Plan<'a> {
         Ok(Self { survivor, listen: listen.or(self.listen.map(listen_address)), ..self })
     }
 
-    /// Returns a certificate and key for the recovered manager. A backup contains no certificate,
-    /// and the certificate in a copied state directory may have expired.
+    /// Returns a certificate and key for the recovered manager. A new certificate may be needed,
+    /// since a backup contains none, and the one in a copied state directory may have expired.
     ///
     /// An external CA is asked only as a last resort, since it may be gone and cannot be
     /// reconfigured without a quorum.
@@ -249,7 +251,8 @@ impl<'a> Plan<'a> {
         Ok(survey)
     }
 
-    /// Prepares a recovery from a copy of the state. Fails if nodes still follow a working manager.
+    /// Prepares a recovery from a store that may be outdated, such as a backup. Fails if any node
+    /// still has a working manager.
     async fn prepare_copy(self, store: Store, own: Marks) -> Result<Prepared, MembershipError> {
         let began = Instant::now();
         loop {
@@ -272,9 +275,9 @@ impl<'a> Plan<'a> {
     }
 }
 
-/// Skips a random number of node numbers and VNIs, so that two restores of one backup are unlikely
-/// to lease the same values while the nodes are unreachable. The ranges of these ids are too small
-/// to derive a fresh start from the clock.
+/// Skips a random number of node numbers and VNIs. Two restores of one backup are then unlikely to
+/// allocate the same values, even if the nodes cannot be asked which values are taken. These ids
+/// have too few bits to derive a starting value from the clock.
 fn skip_random_ids(store: &Store, seen: Marks) -> Marks {
     let Some(cluster) = &store.cluster else { return seen };
     let gap = rand::random_range(0..1_u64 << 14);
@@ -283,7 +286,7 @@ fn skip_random_ids(store: &Store, seen: Marks) -> Marks {
     seen.merge(Marks { node, vni, ..Marks::default() })
 }
 
-/// What the nodes answered.
+/// What the cluster's nodes reported when they were asked before a recovery.
 #[derive(Default)]
 struct Survey {
     seen: Marks,
@@ -398,7 +401,8 @@ impl Node {
         Ok(member.identity().node)
     }
 
-    /// Recovers a manager that could not start, usually from another machine's state directory.
+    /// Recovers the cluster from the on-disk store of a manager that could not start. Usually its
+    /// state directory was copied from another machine.
     async fn force_new_from_disk(&self, request: &InitRequest) -> Result<(), MembershipError> {
         let (machine, options) = (&self.machine, &self.machine.options);
         let old = machine.load_identity().map_err(failed)?;

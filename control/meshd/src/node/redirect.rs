@@ -32,25 +32,26 @@ use crate::{
     tls::Expect,
 };
 
-/// How long a node may take to answer, and the pause before the nodes are called again.
+/// How long a node may take to answer. Also used as the pause before the nodes are called again.
 const CALL_TIMEOUT: Duration = Duration::from_secs(2);
 /// The maximum number of concurrent calls.
 const CALLS_MAX: usize = 128;
-/// For this long after a recovery, the store may still list nodes as ready that have sent no
-/// heartbeat since.
+/// For this long after a recovery, the store may still list a node as ready although it has sent no
+/// heartbeat since the recovery.
 const FRESH_MS: u64 = 5000;
 /// A manager that was silent for this long does not count as working.
 pub(super) const MANAGER_SILENCE_MAX: Duration = HEARTBEAT.saturating_mul(2);
 
-/// The part of a node's session that a recovering manager's calls use, to read what the node has
-/// seen and to point it at new managers.
+/// The session state that is needed to answer a manager that recovers the cluster. That manager
+/// asks what this node has seen, and points the node at the new managers.
 pub(super) struct ManagerTracker {
     pub(super) received: watch::Receiver<Revision>,
     pub(super) records: watch::Receiver<Arc<RecordSet>>,
     pub(super) settings: watch::Receiver<Arc<Settings>>,
     /// The source and time of the last update from a manager with a quorum.
     pub(super) last_update: Mutex<Option<(SocketAddr, Instant)>>,
-    /// The latest recovery. The session switches to its managers.
+    /// The latest announcement of a cluster recovery. The session switches to the managers that it
+    /// lists.
     pub(super) redirect: watch::Sender<RecoveryRequest>,
 }
 
@@ -90,8 +91,8 @@ pub(super) fn target(node: &Node) -> (NodeId, SocketAddr) {
     (node.id, SocketAddr::new(node.address.ip(), GOSSIP_PORT))
 }
 
-/// Describes how `own`, which may have no records, reaches the nodes of a store. It has not tested
-/// their private addresses, so it tries every private address that could work before the public
+/// Builds the RPC directory for node `own` from a store, since that node may have no records yet.
+/// No private address has been tested, so each plausible private address is tried before the public
 /// one.
 pub(super) fn directory(store: &Store, own: NodeId) -> Directory {
     let behind_nat = |node: &Node| {
@@ -119,7 +120,7 @@ pub(super) async fn call_all(
     let call = |(node, address)| async move {
         let answer =
             client.call(address, Expect::Node(node), Route::Recovery, request, CALL_TIMEOUT).await;
-        // Otherwise a connection to every node would stay open.
+        // Close the connection, or one would stay open to every node.
         client.forget(address);
         (node, answer)
     };

@@ -34,8 +34,9 @@ impl Member {
         replaced || identity.renewal_due(SystemTime::now())
     }
 
-    /// Generates a key and has a manager sign it. Returns the new identity, with the role that the
-    /// store records, and the autolock state that the node must adopt if it was promoted.
+    /// Generates a key and has a manager sign it. The returned identity has the role that the store
+    /// records for this node. The returned `Lock` is the autolock state, which the node must adopt
+    /// if it was promoted.
     pub(super) async fn request_certificate(
         &self,
         identity: &Identity,
@@ -75,8 +76,8 @@ impl Member {
         Ok((new, answer.unlock_key.into()))
     }
 
-    /// Adopts the root certificates that the managers trust. This must precede any call to a
-    /// manager.
+    /// Adopts the root certificates that the managers trust. Do this before calling a manager,
+    /// whose certificate may already come from a new root.
     pub(super) fn adopt_roots(&self, identity: Arc<Identity>) -> Result<Arc<Identity>> {
         let ca_pem = self.settings.borrow().roots.concat();
         if ca_pem.is_empty() || ca_pem == identity.ca_pem {

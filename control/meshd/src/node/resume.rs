@@ -1,6 +1,6 @@
-//! Resumes the membership in the state directory. An obstacle may be temporary, such as a link that
-//! is still coming up, a port that another program holds, or a full disk. So the attempt is
-//! repeated until it succeeds or the operator makes the node leave.
+//! Resumes the cluster membership that is saved in the state directory. An obstacle may be
+//! temporary, such as an interface that is not up yet, a port that another program has bound, or a
+//! full disk. So the attempt is repeated until it succeeds or the operator makes the node leave.
 
 use std::{
     sync::{Arc, Weak},
@@ -15,7 +15,7 @@ use mesh_types::error_chain;
 /// The first and the longest delay between attempts.
 const PAUSE: (Duration, Duration) = (Duration::from_secs(1), Duration::from_secs(15));
 
-/// Makes one attempt. `waited` is the time since the first attempt.
+/// Tries once to resume the membership. `waited` is the time since the first attempt.
 async fn try_resume(machine: &Machine, waited: Duration) -> Result<Arc<Member>> {
     let dir = &machine.options.state_dir;
     let identity = machine.load_identity()?;
@@ -29,8 +29,8 @@ async fn try_resume(machine: &Machine, waited: Duration) -> Result<Arc<Member>> 
     Member::start(machine, identity, settings, None).await
 }
 
-/// Makes one attempt and returns the node's new state. A failure does not end the daemon, but
-/// becomes a state that `docker info` shows.
+/// Tries once to resume the membership, and returns the node's new state. A failure does not end
+/// the daemon, but becomes a state that `docker info` shows.
 pub(super) async fn attempt(machine: &Machine, waited: Duration) -> State {
     match try_resume(machine, waited).await {
         Ok(member) => State::Active(member),

@@ -40,7 +40,8 @@ const RESTART_DELAY: (Duration, Duration) = (Duration::from_secs(1), Duration::f
 /// If a store ran for this long, its next stop counts as a new failure and resets the backoff.
 const STABLE_RUN: Duration = Duration::from_secs(60);
 
-/// The parts that only a manager has. Dropping them stops the manager.
+/// The store, background loops and RPC server that only a manager runs. Dropping them stops the
+/// manager.
 pub(super) struct ManagerParts {
     pub(super) manager: Arc<Manager>,
     pub(super) run: tokio::task::AbortHandle,
@@ -92,9 +93,11 @@ fn stopped(manager: &Manager) -> Option<String> {
     failed.or_else(|| manager.is_closed().then(|| "a recovery stopped it".to_owned()))
 }
 
-/// Restarts a manager's store whenever it stops, as after a full disk or a raft failure, until the
-/// member is gone. The node's other parts keep running meanwhile. This also keeps a removed manager
-/// out of elections, since no leader tells its store that it was removed.
+/// Restarts a manager's store whenever it stops, for example after a full disk or a raft failure.
+/// The rest of the node keeps running meanwhile. Returns once the `Member` is dropped.
+///
+/// This loop also keeps a removed manager out of elections, since no leader tells that manager's
+/// store about the removal.
 pub(super) async fn supervise_store(member: Weak<Member>) {
     let (mut pause, mut last_attempt, mut logged) =
         (RESTART_DELAY.0, None::<Instant>, String::new());
@@ -130,9 +133,10 @@ pub(super) async fn supervise_store(member: Weak<Member>) {
     }
 }
 
-/// Keeps the role and the certificate up to date, until the member is gone.
+/// Keeps the role and the certificate up to date, until the `Member` is dropped.
 pub(super) async fn run(member: Weak<Member>, mut settings: watch::Receiver<Arc<Settings>>) {
-    // Check soon after a start, since a crash may have interrupted a change.
+    // Make the first check soon, since a crash may have interrupted a change of role or
+    // certificate.
     let mut delay = RETRY;
     loop {
         if let Ok(Err(_)) = tokio::time::timeout(delay, settings.changed()).await {
@@ -163,7 +167,8 @@ pub(super) async fn run(member: Weak<Member>, mut settings: watch::Receiver<Arc<
 }
 
 impl Member {
-    /// Takes the role that the list of managers gives this node, and renews the certificate if due.
+    /// Promotes or demotes this node to match the list of managers, and renews its certificate if
+    /// that is due.
     async fn reconcile_role(&self) -> Result<()> {
         let leaving = self.leaving.lock().await;
         if *leaving || self.identity().is_locked() {
@@ -233,7 +238,8 @@ impl Member {
         let server = RpcServer::bind(listening, ServerTls::new(&new)?, handler).await?;
         let client = self.client.clone();
         let raft = member::start_raft(&self.options, &new, address, &client, false).await?;
-        // The store must exist on disk before the identity that requires it.
+        // Save the identity only now that the store exists on disk, since a manager without a store
+        // refuses to start.
         if let Err(error) = new.save(&self.options.state_dir) {
             raft.shutdown().await;
             return Err(error).context("persisting the manager's identity");

@@ -99,7 +99,7 @@ const TASK_STATES: [TaskState; 14] = [
 impl Node {
     /// Collects the current values, and returns all metrics as text.
     pub(super) async fn scrape(&self) -> String {
-        // A concurrent scrape would clear the values that this one has collected.
+        // Run one scrape at a time, since each begins by clearing the collected values.
         let _scraping = self.scraping.lock().await;
         COLLECTED.iter().for_each(|metric| metric.clear());
         list::BUILD.set(&[self.machine.facts.version.as_str()], 1);
@@ -225,7 +225,8 @@ fn collect_path(path: &PathReport) {
 }
 
 impl Member {
-    /// Collects the metrics of the member's parts.
+    /// Collects the metrics that only a cluster member has, such as those of its warnings, probes
+    /// and data plane.
     fn collect_metrics(&self) {
         list::DNS_UP.set(&[], u64::from(self.resolver.status().borrow().is_some()));
         let own = self.warnings.borrow().clone();

@@ -1,8 +1,8 @@
 //! The DNS search list that the resolver applies for a task.
 //!
-//! The list is read from the task's own `resolv.conf`, which outlasts the daemon. So a task keeps
-//! the list that it was created with, and a task that an earlier release created gets none of the
-//! node's search domains.
+//! The list is read from the task's own `resolv.conf`, which survives restarts of the daemon. So a
+//! task keeps the list that it was created with. If an earlier release created the task, its file
+//! has none of the node's search domains.
 
 use std::{fs::File, io::Read as _, path::Path};
 
@@ -13,8 +13,8 @@ use mesh_types::TaskId;
 /// file.
 const BYTES_MAX: u64 = 4096;
 
-/// Returns a task's search domains. A namespace that another runtime attached through CNI has no
-/// task directory, and so has none.
+/// Returns a task's search domains. The list is empty for a namespace that another runtime attached
+/// through CNI, since that has no task directory.
 pub(super) fn of_task(tasks_dir: &Path, task: TaskId) -> Vec<String> {
     let path = TaskDir::new(tasks_dir.join(task.to_string())).etc().join("resolv.conf");
     let mut text = String::new();
@@ -24,8 +24,8 @@ pub(super) fn of_task(tasks_dir: &Path, task: TaskId) -> Vec<String> {
     }
 }
 
-/// Returns the search list if the file has `ndots:0`. With any other value, every C library applies
-/// the search list itself.
+/// Returns the search list of a `resolv.conf` that has `ndots:0`, since some C libraries then skip
+/// the list. With any other value, every C library applies the list itself, so nothing is returned.
 fn domains(text: &str) -> Vec<String> {
     let values = |key: &str| {
         let line = text.lines().rev().find_map(|line| line.strip_prefix(key));

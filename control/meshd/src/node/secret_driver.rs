@@ -1,8 +1,8 @@
 //! Fetches secrets from external stores. The leader runs a driver program for them, and no value
 //! enters the cluster's store.
 //!
-//! A driver may take longer than a call between nodes may. So the driver runs in the background,
-//! and the node polls until the answer is ready.
+//! A driver may run for longer than the timeout of a call between nodes. So it runs in the
+//! background, and the requesting node polls until the answer is ready.
 
 mod protocol;
 
@@ -26,7 +26,7 @@ use self::protocol::{Answer, Scope};
 use super::program::{self, Capture, OUTPUT_MAX, RunError};
 use crate::rpc::messages::{SecretChunk, SecretResponse};
 
-/// A program that takes longer is killed.
+/// How long a driver may run before it is killed.
 const RUN_TIMEOUT: Duration = Duration::from_secs(30);
 /// How long a task waits for a driver's answer. This includes the time in the queue, so that all
 /// tasks queued behind a hung driver fail together instead of one by one.

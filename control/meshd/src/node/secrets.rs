@@ -1,5 +1,6 @@
 //! Delivers secrets and configs from managers to nodes. They travel separately from the tasks'
-//! assignments, which are persisted, and go only to a node that is to run a task that uses them.
+//! assignments, because nodes write assignments to disk. A node gets only the secrets and configs
+//! that its own tasks use.
 
 use std::{net::SocketAddr, sync::Arc, time::Duration};
 

@@ -57,7 +57,8 @@ const PAUSE: (Duration, Duration) = (Duration::from_millis(100), Duration::from_
 /// restore from a newer backup brings it back.
 const PAUSE_WHEN_REMOVED: Duration = Duration::from_secs(60);
 
-/// Distinguishes this daemon from one that runs on a copy of its state directory.
+/// A random id that distinguishes this daemon from another daemon running on a copy of its state
+/// directory.
 static DAEMON_ID: LazyLock<u64> = LazyLock::new(rand::random);
 
 /// The state and the channels of a session.
@@ -92,16 +93,16 @@ pub(crate) struct Session {
     pub(super) manager_tracker: Arc<ManagerTracker>,
     /// Records the results of calls to managers, from which warnings are derived.
     pub(super) contact: Arc<Contact>,
-    /// Receives the names of services.
+    /// The DNS resolver, to which the session passes the names of services.
     pub(super) resolver: Arc<Resolver>,
 }
 
 /// The combined results of probing the peers' data paths.
 #[derive(Debug, Clone, PartialEq, Eq, Default)]
 pub(crate) struct DataPaths {
-    /// Peers that answer in the clear or encrypted.
+    /// Peers that answer unencrypted or encrypted probes.
     pub(crate) reached: BTreeSet<NodeNumber>,
-    /// Peers that do not answer on a path on which they should.
+    /// Peers that do not answer probes on a path that is required to work.
     pub(crate) missed: BTreeSet<NodeNumber>,
     /// Peers that answer only encrypted probes. The managers decide whether that matters, since
     /// they know whether unencrypted networks are in use.
@@ -118,7 +119,8 @@ pub(crate) struct Answers {
 }
 
 impl DataPaths {
-    /// Combines both paths. `encrypted.missed` lists only peers that need an encrypted path.
+    /// Combines the results of unencrypted and encrypted probes. `encrypted.missed` lists only
+    /// peers that need an encrypted path.
     pub(crate) fn combine(clear: &Answers, encrypted: &Answers) -> Self {
         let missed = &(&clear.missed - &encrypted.reached) | &encrypted.missed;
         Self {
@@ -131,7 +133,8 @@ impl DataPaths {
 }
 
 impl Session {
-    /// Runs until aborted.
+    /// Maintains a session with a manager until aborted, and switches managers after a cluster
+    /// recovery.
     pub(crate) async fn run(mut self) {
         let mut redirects = self.manager_tracker.redirect.subscribe();
         if self.is_removed() {
@@ -149,9 +152,10 @@ impl Session {
         }
     }
 
-    /// Tries one manager after the other, for ever.
+    /// Runs a session with one manager, and moves to the next manager whenever the session ends.
+    /// Never returns.
     async fn follow(&mut self) {
-        // This cannot fail, since the member holds the sender for longer than this runs.
+        // The wait cannot fail, since the `Member` that owns the sender outlives the session.
         let _ = self.identity.wait_for(|identity| !identity.is_locked()).await;
         let (mut pause, mut log_limit) = (PAUSE.0, Allowance::default());
         loop {
@@ -211,8 +215,8 @@ impl Session {
         self.settings.borrow().removed
     }
 
-    /// Stops the tasks of a removed node, since the cluster now leases their addresses to others.
-    /// Everything else stays until the operator makes the node leave.
+    /// Stops the tasks of a removed node, since the cluster may now lease their addresses to other
+    /// tasks. The node's other state stays until the operator runs `swarm leave`.
     fn end_as_removed(&self) {
         tracing::error!(
             node = %self.node,
@@ -250,8 +254,8 @@ impl Session {
         };
         let reports = tokio::spawn(async move { reporter.run().await });
         let _abort = AbortOnDrop(reports.abort_handle());
-        // This manager accepts the node, so clear the `removed` flag, which managers with an
-        // outdated store may have caused.
+        // This manager accepts the node, so clear the `removed` flag. A manager with an outdated
+        // store may have wrongly reported the node as removed.
         self.change_settings(|settings| settings.removed = false);
         self.contact.session(None);
         tracing::info!(address = %manager, "session");
@@ -262,13 +266,15 @@ impl Session {
                 update = tokio::time::timeout(silence, updates.next()) => {
                     update.context("the manager is silent")??
                 }
-                // Reconnect now, since a connection is closed when its certificate expires.
+                // Reconnect with the renewed certificate, since this connection would be closed
+                // when the old one expires.
                 () = renewed(&mut identity, &opened_with) => return Ok(()),
             };
             let Some(update) = update else { return Ok(()) };
             let undecided = update.undecided;
             self.apply(update);
-            // A manager without a quorum cannot replace tasks that end on this node.
+            // Tell the agent whether the manager has a quorum. Without one, the manager cannot
+            // replace tasks that end on this node.
             self.agent.set_managed(!undecided);
             self.manager_tracker.managed_by((!undecided).then_some(manager));
             if !undecided {
@@ -359,8 +365,8 @@ impl Session {
     }
 }
 
-/// Orders the managers to try: this node first if it is a manager, then the others in an order that
-/// differs between nodes, which spreads the workers.
+/// Orders the managers to try. This node comes first if it is a manager. The order of the rest
+/// differs between nodes, which spreads the workers across the managers.
 pub(super) fn candidates(managers: &[ManagerAddress], node: NodeId) -> Vec<SocketAddr> {
     let mut managers = managers.to_vec();
     let spread = |m: &ManagerAddress| m.node.bits() ^ node.bits();
@@ -394,10 +400,12 @@ fn is_refused(error: &anyhow::Error) -> bool {
 /// Whether a handshake failed because one side does not trust the other's root.
 ///
 /// Decides by text: under TLS 1.3 a server's alert arrives after the handshake, through h2, which
-/// keeps only the text of an IO error. The texts are taken from rustls, so it may reword them.
+/// keeps only the text of an IO error. The expected texts are generated by rustls, so the check
+/// still works if rustls rewords them.
 fn is_root_mismatch(error: &str) -> bool {
     use rustls::{AlertDescription, CertificateError, Error};
-    // All roots of one cluster have the same name, so the usual failure is a bad signature.
+    // All roots of one cluster have the same subject name, so a wrong root usually shows as a bad
+    // signature, not as an unknown issuer.
     let known = [
         Error::AlertReceived(AlertDescription::UnknownCA),
         Error::AlertReceived(AlertDescription::DecryptError),
@@ -441,10 +449,11 @@ impl Reporter {
         numbers.iter().filter_map(|number| Some(records.nodes.get(number)?.id)).collect()
     }
 
-    /// Returns the revision to acknowledge. Once the kernel has applied all records, that is the
-    /// latest revision received.
+    /// Returns the revision to acknowledge. If the kernel has applied all records, this is the
+    /// latest revision received, since the revisions in between changed no record.
     fn acked(&mut self) -> Revision {
-        // Read `received` first: records that arrive after this are not in the kernel yet.
+        // Read `received` first. If it were read last, it could cover a delta that arrived
+        // meanwhile and is not in the kernel yet.
         let received = *self.received.borrow_and_update();
         let applied = *self.applied.borrow_and_update();
         if applied >= self.records.borrow().revision { received.max(applied) } else { applied }

@@ -11,9 +11,10 @@ use super::{Node, State, manager::Manager, member::Member};
 /// Once the store has not changed for this long, the replacement of this node's tasks counts as
 /// finished.
 const STORE_QUIET: Duration = Duration::from_millis(500);
-/// The longest wait for the store to stop changing, and then for a new leader.
+/// The timeout of each of a manager's two waits at shutdown: for the store to stop changing, and
+/// for a new leader.
 const MANAGER_TIMEOUT: Duration = Duration::from_secs(3);
-/// The longest delay of the daemon's exit.
+/// How long each cleanup step may delay the daemon's exit.
 const STOP_TIMEOUT: Duration = Duration::from_secs(10);
 
 impl Node {

@@ -16,7 +16,7 @@ use crate::{
     tls,
 };
 
-/// The profile of an external CA that signs other roots.
+/// The signing profile with which an external CA is asked to cross-sign a new root.
 const CROSS_PROFILE: &str = "CA";
 
 /// A root, and the means to sign with it.
@@ -27,7 +27,8 @@ pub(super) struct Signer<'a> {
     pub(super) caller: Option<&'a Identity>,
 }
 
-/// A node's key, and its signing request (PEM) unless the node is of an older version.
+/// A node's public key and its signing request in PEM. Nodes of older releases send no signing
+/// request.
 pub(super) type Applicant<'a> = (&'a PublicKey, Option<&'a str>);
 
 /// Returns the root that currently signs: the new one during a rotation.

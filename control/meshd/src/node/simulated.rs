@@ -35,10 +35,11 @@ use super::{
 };
 use crate::{dns_process::Resolver, options::Options};
 
-/// A delta that is not applied after this time has failed.
+/// How long the data plane may take to apply a delta.
 const APPLY_TIMEOUT: Duration = Duration::from_secs(120);
 
-/// The node. It needs a multi-threaded runtime whose threads are in the node's network namespace.
+/// A node with simulated managers and peers. It needs a multi-threaded runtime whose threads are in
+/// the node's network namespace.
 pub struct SimulatedNode {
     records: Versions,
     persisted: PersistedRecords,
@@ -86,7 +87,7 @@ impl SimulatedNode {
         Ok(Self { records, persisted, dataplane, resolver, _consumers: consumers })
     }
 
-    /// Plugs in a task.
+    /// Attaches a task's network namespace to the data plane.
     ///
     /// # Errors
     /// The data plane refuses the interface.

@@ -19,8 +19,8 @@ use crate::rpc::CallError;
 /// A trace expires this long after its last step. This covers two step timeouts, since the manager
 /// may wait twice for other nodes before it sends this node's next step.
 const LEASE: Duration = Duration::from_secs(2 * STEP_TIMEOUT.as_secs() + 2);
-/// A trace expires this long after its first step. In that step the other nodes load the tracing
-/// BPF programs, which may be slow.
+/// A trace expires if its second step does not follow within this time. During the first step the
+/// other nodes load the tracing BPF programs, which may be slow.
 const FIRST_LEASE: Duration = Duration::from_secs(BEGIN_TIMEOUT.as_secs() + 5);
 /// The maximum length of a trace's title, in bytes.
 const TITLE_MAX: usize = 512;
@@ -176,11 +176,11 @@ async fn begin(dataplane: &Handle) -> Result<Tap> {
 
 /// Has the data plane restore the normal BPF programs, in its next reconciliation or a later one.
 async fn end(dataplane: &Handle) {
-    // A data plane that has stopped has no programs to restore.
+    // Ignore the error of a stopped data plane, which has no BPF programs to restore.
     let _ = dataplane.with_engine(|engine| engine.set_traced(None)).await;
 }
 
-/// Runs a step on the manager that directs the trace.
+/// Runs a step on this node, which is the manager that directs the trace.
 pub(super) async fn ask_self(member: &Member, request: TraceRequest) -> Result<TraceResponse> {
     let limit = request.step.timeout();
     let done = timeout(limit, member.handler.tracer.serve(&member.dataplane, request)).await;
@@ -195,7 +195,7 @@ pub(super) async fn ask(peer: &Peer, request: &TraceRequest) -> Result<TraceResp
     peer.ask(request).await.map_err(|error| match error {
         CallError::Refused(refusal) if refusal.is_unknown_route() => anyhow!(TOO_OLD),
         CallError::Refused(refusal) => anyhow!(refusal.message),
-        // The TLS library's message for this adds nothing useful.
+        // Leave out the TLS library's error text, which adds nothing useful.
         CallError::Broken { .. } => anyhow!("the connection to its meshd broke"),
         CallError::Timeout { .. } => anyhow!(TOO_SLOW),
         other => anyhow!("it does not answer: {other}"),

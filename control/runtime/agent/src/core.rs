@@ -64,7 +64,7 @@ enum Process {
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 enum Attached {
     No,
-    /// An attach was attempted, or the state is unknown because meshd restarted.
+    /// The task may be attached: an attach was attempted, or meshd has restarted and does not know.
     Maybe,
     Yes,
 }
@@ -95,14 +95,14 @@ enum Source {
 #[derive(Debug)]
 struct Task {
     source: Source,
-    /// `None` if the task was found on disk without an assignment. A task that has left the node's
-    /// set keeps its last assignment, with `Remove` as the desired state, so that it is stopped
-    /// with its service's settings.
+    /// `None` if the task was found on disk without an assignment. A task that is no longer
+    /// assigned keeps its last assignment, with `Remove` as the desired state, so that it is
+    /// stopped with its service's settings.
     assignment: Option<TaskAssignment>,
     /// The assignment for a standalone container's next start, which waits until the current run
     /// has ended.
     next_run: Option<Box<TaskAssignment>>,
-    /// The task is in the node's assigned set.
+    /// The task is currently assigned to this node.
     is_assigned: bool,
     /// The task has ended, and the managers want its output retained.
     retains_output: bool,
@@ -135,7 +135,8 @@ struct Task {
     draining: Option<Polls>,
     /// The task is no longer wanted and is being stopped.
     stopping: bool,
-    /// The task is stopped for the machine's shutdown, and has not been restarted since.
+    /// The task is being stopped, or was stopped, for the machine's shutdown. Cleared when it
+    /// starts again.
     interrupted: bool,
     /// The stop request has been sent.
     stop_sent: bool,
@@ -185,7 +186,7 @@ impl Task {
         }
     }
 
-    /// The desired state, unless that state is past `Running`.
+    /// The desired state, or `None` if the task has no assignment or is meant to stop.
     fn wanted(&self) -> Option<TaskState> {
         let desired = self.assignment.as_ref()?.desired;
         (desired <= TaskState::Running).then_some(desired)
@@ -235,7 +236,8 @@ impl Task {
         }
     }
 
-    /// Accepts a status, unless it moves backwards, follows a final state or changes nothing.
+    /// Sets the task's status. The new status is ignored if it has an earlier state, if it changes
+    /// nothing, or if the current state is final.
     fn report(&mut self, mut status: TaskStatus) {
         status.clean();
         let unchanged =
@@ -252,8 +254,8 @@ pub(super) struct Core {
     tasks: BTreeMap<TaskId, Task>,
     actions: VecDeque<Action>,
     /// The managers have sent the complete set of this node's tasks. Until then, tasks without an
-    /// assignment are left alone, since they may still be assigned to this node and only the state
-    /// file may have been lost.
+    /// assignment are left alone: the state file may have been lost, and they may still be assigned
+    /// to this node.
     assigned: bool,
     /// The sources of tasks (the cluster, the local store) that are not ready yet. No step runs for
     /// their tasks.
@@ -262,7 +264,7 @@ pub(super) struct Core {
     /// count as a change.
     changed: BTreeSet<TaskId>,
     managers: Managers,
-    /// The machine shuts down: running tasks are stopped, and none is started.
+    /// The machine is shutting down, so running tasks are stopped and no task is started.
     shutting_down: bool,
     removed_writers: RemovedWriters,
 }
@@ -273,7 +275,8 @@ pub(super) enum Managers {
     /// The managers receive the statuses and decide about restarts.
     #[default]
     Reachable,
-    /// The managers are unreachable, perhaps only briefly. Ended tasks wait.
+    /// The managers are unreachable, perhaps only briefly, so this node does not restart ended
+    /// tasks yet.
     Lost,
     /// The managers have been unreachable for a while. This node restarts ended tasks itself.
     Unreachable,
@@ -287,7 +290,7 @@ impl Core {
         self.assign(now_ms, Source::Cluster, set);
     }
 
-    /// As [`Self::handle_assign`], for the local store.
+    /// Handles assignments from the local store: first the complete set, then changes to it.
     pub(super) fn handle_assign_local(&mut self, now_ms: u64, set: TaskSet) {
         if set.gone.is_none() {
             self.held.remove(&Source::Local);
@@ -295,7 +298,8 @@ impl Core {
         self.assign(now_ms, Source::Local, set);
     }
 
-    /// Resumes the cluster's tasks, since the node's membership is ready.
+    /// Resumes running steps for the cluster's tasks, now that the node has joined or has resumed
+    /// its membership.
     pub(super) fn handle_join(&mut self, now_ms: u64) {
         self.held.remove(&Source::Cluster);
         self.advance_all(now_ms);
@@ -339,8 +343,8 @@ impl Core {
             if let Some(container) = assignment.take_if(|_| source == Source::Local) {
                 task.assign_run(container);
             } else if let Some(mut assignment) = assignment {
-                // Keep the old service labels. The assignment of a removed service's task has none,
-                // but the templates in its mounts may still need them.
+                // Keep the old service labels. Once a service is removed, its tasks' assignments
+                // carry no labels, but the templates in their mounts may still need them.
                 if let Some(old) = task.assignment.take()
                     && assignment.desired == TaskState::Remove
                 {
@@ -437,7 +441,8 @@ impl Core {
         self.tasks.get(&id).is_some_and(Task::is_standalone)
     }
 
-    /// Returns the tasks that may need to be persisted or published since the last call.
+    /// Returns the tasks that have changed since the last call, so that the driver can persist and
+    /// publish them.
     pub(super) fn take_changed(&mut self) -> BTreeSet<TaskId> {
         std::mem::take(&mut self.changed)
     }

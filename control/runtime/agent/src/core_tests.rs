@@ -206,7 +206,7 @@ fn an_ended_tasks_output_is_retained_while_managers_list_it() {
     single.core.handle_full_set(4, Vec::new(), &ended);
     assert!(steps(&mut single.core).is_empty());
     assert_eq!(single.core.leaving(), 0, "an ended task does not count as leaving");
-    // A restarted daemon finds the task.
+    // A restarted daemon finds the ended task on disk, and must also keep its output.
     let found = vec![(single.id, FoundState::Exited(exit(3)))];
     let mut again = Core::restore(5, single.core.all_persisted(), found);
     again.handle_full_set(6, Vec::new(), &ended);
@@ -343,7 +343,7 @@ fn a_restarted_daemon_adopts_a_running_task() {
     let found = |state| vec![(TaskId::from_bits(1), state)];
     let running = FoundState::Running { netns: netns(), pid: 42 };
     let mut core = Core::restore(9, persisted.clone(), found(running.clone()));
-    // The task is attached and watched again, but not started.
+    // The running task must be attached and watched again, but not started a second time.
     assert_eq!(steps(&mut core), ["watch", "attach"]);
     core.handle_outcome(9, single.id, Outcome::Failed("no map".into()));
     let status = core.assigned_tasks().next().unwrap().status;
@@ -573,7 +573,8 @@ fn draining_is_bounded() {
     single.assert_status(TaskState::Shutdown, "shutdown", "");
 }
 
-/// A busy server has a different number of connections at each poll.
+/// A busy server has a different number of connections at each poll, but its status must change at
+/// most once a second.
 #[test]
 fn draining_is_reported_once_a_second() {
     let mut single = running_server();
@@ -641,7 +642,8 @@ fn without_managers_the_node_restarts_a_task() {
         assert_eq!(single.status().pid, Some(43));
         assert_eq!(steps(&mut single.core), ["watch"]);
     }
-    // Once the managers are back, they replace the task.
+    // Once the managers are back, the node must report the next exit instead of restarting the
+    // task.
     single.core.handle_managers(6, Managers::Reachable);
     single.core.handle_outcome(6, single.id, Outcome::Ended(exit(1)));
     single.step("detach", Outcome::Done);
@@ -759,7 +761,8 @@ fn an_image_is_fetched_before_the_task_is_prepared() {
     single.assert_status(TaskState::Rejected, "preparing", "no such image");
     assert_eq!(single.status().cause, Some(Cause::ImageNotFound));
 
-    // A task that is shut down during the fetch has not failed.
+    // A task that is shut down during its fetch must end as `Shutdown`, although the cancelled
+    // fetch reports a failure.
     let mut single = new();
     assigned(&mut single.core, TaskState::Shutdown);
     single.core.handle_outcome(2, web.id, Outcome::Failed("not wanted".into()));

@@ -35,10 +35,10 @@ pub(super) enum Input {
     AssignLocal(TaskSet),
     Join,
     Leave,
-    /// The cluster's tasks are gone. The channel is signalled when the state file has no trace of
-    /// them.
+    /// Erases the cluster's removed tasks from the state file. The channel is signalled when that
+    /// is done.
     Purge(oneshot::Sender<()>),
-    /// The machine shuts down. The channel is signalled when every task has stopped.
+    /// The machine is shutting down. The channel is signalled when every task has stopped.
     ShutDown(oneshot::Sender<()>),
     Outcome(TaskId, Outcome),
     Managers(Managers),
@@ -49,7 +49,8 @@ pub(super) enum Input {
 pub struct Agent;
 
 impl Agent {
-    /// Adopts the running tasks, resumes the saved assignments, and serves the handle.
+    /// Starts the agent and returns its handle. The agent adopts the running tasks, and resumes the
+    /// saved assignments.
     ///
     /// # Errors
     /// When the persisted assignments cannot be read or the running tasks cannot be listed. Nothing
@@ -112,14 +113,14 @@ impl Agent {
             sync_at: None,
             is_leaving: false,
             shut_down: None,
-            // Weak, so that the driver ends with the last handle.
+            // Keep only a weak sender, so that the driver ends when the last handle is dropped.
             inputs: inputs.downgrade(),
             publisher,
         };
         driver.flush_changes().await;
         tokio::spawn(driver.run(receiver));
-        // There is no session with a manager yet. That is harmless, since the agent restarts tasks
-        // itself only after a longer time without one.
+        // Start as having no session with a manager. This triggers no restarts yet, since the agent
+        // restarts tasks itself only after `UNREACHABLE_AFTER` without a session.
         let (managed, changes) = watch::channel(false);
         let (member, membership) = watch::channel(false);
         tokio::spawn(report_while_member(membership, changes, inputs.downgrade()));
@@ -138,10 +139,11 @@ struct Driver {
     runner: Arc<StepRunner>,
     core: Core,
     state_file: Arc<Mutex<StateFile>>,
-    /// When the written changes are synced, if any of them must survive a power cut.
+    /// When the state file is due to be synced. `None` if no unsynced change has to survive a power
+    /// cut.
     sync_at: Option<tokio::time::Instant>,
-    /// The node is leaving. A session that is being aborted may still send assignments, which are
-    /// ignored.
+    /// The node is leaving the cluster. Its session with a manager may still deliver assignments
+    /// before it ends, and these are ignored.
     is_leaving: bool,
     /// Signalled when a shutdown has stopped every task.
     shut_down: Option<oneshot::Sender<()>>,
@@ -161,8 +163,9 @@ impl Driver {
                     self.spawn(action);
                 }
             }
-            // Only the steps in `waiting` wait for the sync. The other steps already run: a power
-            // cut that loses the unsynced state would end their tasks anyway.
+            // Only the steps in `waiting` wait for the state file's sync. The other steps are
+            // already running. That is safe, since a power cut that loses the unsynced state also
+            // ends their tasks.
             let is_urgent = !waiting.is_empty() || self.shut_down.is_some();
             if self.sync_at.take_if(|at| is_urgent || *at <= tokio::time::Instant::now()).is_some()
             {
@@ -179,7 +182,7 @@ impl Driver {
             let Ok(received) = received else { continue };
             let Some(input) = received else { return };
             self.handle(input).await;
-            // Batch the queued inputs into the same write.
+            // Handle all queued inputs now, so that one write to the state file covers them.
             while let Ok(input) = receiver.try_recv() {
                 self.handle(input).await;
             }
@@ -259,7 +262,8 @@ impl Driver {
         let inputs = self.inputs.clone();
         tokio::spawn(async move {
             let began = Instant::now();
-            // Even a zero sleep takes a millisecond, and starting a task takes several steps.
+            // Skip a sleep of zero. In tokio it would still take a millisecond, which adds up over
+            // the steps of a task's start.
             if !action.after.is_zero() {
                 sleep(action.after).await;
             }
@@ -280,8 +284,8 @@ impl Driver {
     async fn persist(&mut self, changed: &BTreeSet<TaskId>) {
         let change = |task: &TaskId| Change { task: *task, persisted: self.core.persisted(*task) };
         let changes = changed.iter().map(change).collect();
-        // Check the view and the core: a removed container is only in the view, and a new container
-        // only in the core.
+        // Ask both the core and the runner, which reads the last published view. A new container is
+        // only in the core, and a removed one only in that view.
         let is_standalone =
             |task: &TaskId| self.core.is_standalone(*task) || self.runner.is_standalone(*task);
         let delay = if changed.iter().all(is_standalone) { SYNC_DELAY } else { Duration::ZERO };

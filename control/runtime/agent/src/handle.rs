@@ -36,9 +36,9 @@ impl AgentHandle {
         self.member.send_replace(true);
     }
 
-    /// Sets whether this node has a session with a manager that follows a leader. After a while
-    /// without one, the agent restarts ended tasks by their restart policies, until there is a
-    /// session again.
+    /// Sets whether this node has a session with a manager that has a quorum. After a while without
+    /// such a session, the agent itself restarts ended tasks according to their restart policies.
+    /// It stops doing so once there is a session again.
     pub fn set_managed(&self, managed: bool) {
         self.managed.send_if_modified(|old| std::mem::replace(old, managed) != managed);
     }
@@ -46,7 +46,7 @@ impl AgentHandle {
     /// Gives the agent this node's tasks, or changes to them. A task that is no longer assigned is
     /// stopped and removed. The output of ended tasks is retained.
     pub fn assign(&self, set: TaskSet) {
-        // The driver lives as long as a handle does.
+        // The send cannot fail, since the driver lives as long as any handle does.
         let _ = self.inputs.send(Input::Assign(set));
     }
 
@@ -92,7 +92,7 @@ impl AgentHandle {
     pub async fn released(&self, limit: Duration) {
         let mut view = self.view.clone();
         let released = view.wait_for(|view| view.is_released());
-        // `stop_all` stops the tasks that remain after the timeout.
+        // Ignore a timeout, since `stop_all` later stops the tasks that remain.
         let _ = timeout(limit, released).await;
     }
 

@@ -33,7 +33,7 @@ pub(super) async fn run(executor: &dyn Executor, task: TaskId, check: Check) -> 
     CheckReport { pid, after: Duration::ZERO, took: began.elapsed(), result }
 }
 
-/// Dropping the future kills the check.
+/// Runs the check's command, and returns its exit status. Dropping the future kills the command.
 async fn attempt(
     executor: &dyn Executor,
     task: TaskId,

@@ -52,7 +52,7 @@ const STATE_FILE: &str = "agent.json";
 pub struct AgentConfig {
     /// The directory in which the assignments are persisted, as `agent.json`.
     pub state_dir: PathBuf,
-    /// `MESH_NODE` of the tasks.
+    /// The node's name, which tasks get in the environment variable `MESH_NODE`.
     pub node_name: String,
     /// The directory of meshctl, which is prepended to the tasks' PATH.
     pub path_dir: Option<PathBuf>,
@@ -60,15 +60,16 @@ pub struct AgentConfig {
     pub resolv_conf: String,
     /// The source of the tasks' secrets and configs.
     pub payloads: Arc<dyn SecretSource>,
-    /// The timeout of a step, so that no task hangs in a state without a reason.
+    /// The timeout of a step, so that a hung step gives its task an error instead of stalling it
+    /// silently.
     pub step_timeout: Duration,
 }
 
 impl AgentConfig {
     /// The default [`AgentConfig::step_timeout`].
     pub const STEP_TIMEOUT: Duration = Duration::from_secs(30);
-    /// The default `resolv.conf`: the node's resolver, with names tried as they are before the
-    /// search list.
+    /// The default `resolv.conf`. It points at the node's resolver, and `ndots:0` makes clients try
+    /// a name as given before they append search domains.
     pub const RESOLV_CONF: &str = "nameserver 127.0.0.11\noptions ndots:0\n";
 
     fn file(&self) -> PathBuf {

@@ -7,7 +7,8 @@ use mesh_types::spec::RestartPolicy;
 pub(super) struct Restarts {
     /// The total number of restarts.
     times: u64,
-    /// The times, in milliseconds, of the restarts that the policy still counts.
+    /// The times, in milliseconds, of the restarts that still count towards the restart policy's
+    /// limit.
     recent: Vec<u64>,
 }
 
@@ -15,7 +16,7 @@ impl Restarts {
     pub(super) fn count(&mut self, policy: &RestartPolicy, now_ms: u64) {
         self.times = self.times.saturating_add(1);
         self.recent.retain(|at| counts(policy, *at, now_ms));
-        // Without a limit nothing needs to be remembered.
+        // The times are needed only if the policy limits the number of restarts.
         if policy.limit().is_some() {
             self.recent.push(now_ms);
         }

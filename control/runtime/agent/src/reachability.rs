@@ -9,10 +9,10 @@ use tokio::{
 
 use super::{Input, core::Managers};
 
-/// Without a session for this long, the node restarts its tasks itself.
+/// After this long without a session with a manager, the node restarts its ended tasks itself.
 pub(super) const UNREACHABLE_AFTER: Duration = Duration::from_secs(5);
 
-/// Runs [`report_reachability`] from each time that the node joins a cluster until it leaves.
+/// Runs [`report_reachability`] whenever the node is in a cluster.
 pub(super) async fn report_while_member(
     mut member: watch::Receiver<bool>,
     managed: watch::Receiver<bool>,
@@ -26,8 +26,9 @@ pub(super) async fn report_while_member(
     }
 }
 
-/// Reports to the core whether managers are reachable: `Lost` and `Reachable` immediately,
-/// `Unreachable` after a delay. They count as lost from the join until a manager answers.
+/// Reports to the core whether managers are reachable. `Lost` and `Reachable` are reported
+/// immediately, and `Unreachable` after a delay. After a join, the managers count as `Lost` until
+/// one answers.
 async fn report_reachability(
     mut managed: watch::Receiver<bool>,
     inputs: mpsc::WeakUnboundedSender<Input>,

@@ -38,7 +38,8 @@ impl StatusFeed {
         self.confirmed.extend(statuses);
     }
 
-    /// Forgets all confirmations, for a manager that may not have the statuses.
+    /// Forgets all confirmations, so that every status is reported again to a manager that may lack
+    /// it.
     pub fn restart(&mut self) {
         self.confirmed.clear();
     }

@@ -2,7 +2,7 @@
 
 use mesh_types::spec::DnsSpec;
 
-/// The node's own file.
+/// The node's own `resolv.conf`.
 pub(super) const NODE_FILE: &str = "/etc/resolv.conf";
 
 /// Combines the name servers of `base` with the node's search list and options. The service's own
@@ -18,8 +18,8 @@ pub(super) fn resolv_conf(base: &str, node_file: &str, dns: &DnsSpec) -> String 
         text.push_str(&format!("search {}\n", search.join(" ")));
     }
     let mut options = own_or(&dns.options, node.options);
-    // Default to `ndots:0`, which tries a name as it is before the search list, so that cluster
-    // names take precedence.
+    // Default to `ndots:0`, so that cluster names take precedence: a name is tried as given before
+    // search domains are appended.
     if !options.iter().any(|option| option.starts_with("ndots:")) {
         options.push("ndots:0");
     }
@@ -65,7 +65,7 @@ mod tests {
     use super::*;
     use crate::AgentConfig;
 
-    /// The file after its `nameserver` line.
+    /// Builds a task's `resolv.conf`, and returns the text after its `nameserver` line.
     fn settings(node_file: &str, search: &[&str], options: &[&str]) -> String {
         let strings = |strings: &[&str]| strings.iter().map(|word| (*word).to_owned()).collect();
         let servers = vec!["192.0.2.1".parse().unwrap()];

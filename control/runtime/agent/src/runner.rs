@@ -26,7 +26,8 @@ use super::{
 
 /// How often a pull reports progress. Each report is a write to the raft log.
 const PROGRESS_INTERVAL: Duration = Duration::from_secs(5);
-/// The delay before retrying a watch that failed although the task has not ended.
+/// The delay before the agent waits for a task's exit again, if the wait failed while the task was
+/// still running.
 const WATCH_RETRY: Duration = Duration::from_secs(1);
 /// The most tasks that are removed concurrently. Each removal occupies a thread.
 pub(super) const REMOVALS_MAX: usize = 8;
@@ -51,7 +52,7 @@ impl StepRunner {
         }
         if let Step::Poll { netns, connections } = step {
             let plumber = Arc::clone(&self.plumber);
-            // The process may exit at any time, and then has no sockets.
+            // Treat an error as having no sockets, since the process may have exited just now.
             let poll = move || plumber.sockets(&netns, connections).unwrap_or_default();
             let polled = tokio::task::spawn_blocking(poll).await;
             return Outcome::Polled(polled.unwrap_or_default(), Duration::ZERO);

@@ -178,9 +178,10 @@ fn expand_templates(
 /// Builds the lookup function for templates. As in Swarm, variables are found by name, and secrets
 /// and configs by their target (their file name in the service).
 ///
-/// Anybody may read the errors, so they quote a target only if it appears literally in `public`,
-/// the text of a config's template. A computed target could be a secret's value, and text from a
-/// secret's template could be mistaken for that secret's value.
+/// Anybody may read the errors, so they must not reveal a secret. They quote a target only if it
+/// appears literally in `public`, the text of a config's template. A computed target is not quoted,
+/// since it could be a secret's value. Nor is text from a secret's template, which could be
+/// mistaken for that secret's value.
 fn template_lookup(
     task: &TaskAssignment,
     contents: &Arc<Contents>,
@@ -287,7 +288,7 @@ mod tests {
         assert_eq!(actual, expected);
         assert_eq!((files[0].uid, files[0].gid, files[0].mode), (5, 6, 0o400));
 
-        // A restart of the task needs no manager.
+        // With no manager reachable, a restart of the task must get its secrets from the cache.
         source.set(None);
         secrets.fetch(&source, &task, NODE, |_| ()).await.unwrap();
         secrets.forget(task.id);

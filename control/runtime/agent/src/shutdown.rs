@@ -18,7 +18,8 @@ use super::{
 
 /// How long tasks keep serving while the managers start their replacements.
 const REPLACE_TIMEOUT: Duration = Duration::from_secs(15);
-/// Added to a task's own timeouts, for SIGKILL and the detach. Only a hung task takes this long.
+/// The time allowed for SIGKILL and the detach, on top of a task's drain timeout and grace period.
+/// Only a hung task takes this long.
 const KILL_TIMEOUT: Duration = Duration::from_secs(60);
 /// How long the managers may take to confirm that tasks have ended.
 const REPORT_TIMEOUT: Duration = Duration::from_secs(5);
@@ -33,8 +34,8 @@ impl AgentHandle {
         self.wait_for_managers(REPLACE_TIMEOUT, is_wanted).await;
     }
 
-    /// Drains and stops every task that still runs, and starts none from now on. Tasks that the
-    /// managers have not ended start again with the next agent.
+    /// Drains and stops every task that still runs, and starts no more tasks. When the daemon next
+    /// starts, it restarts the tasks that the managers still want.
     ///
     /// # Errors
     /// When a task outlives its drain timeout, its grace period and SIGKILL.
@@ -56,8 +57,8 @@ impl AgentHandle {
         Ok(())
     }
 
-    /// Waits until no assigned task is `pending`, for at most `limit`, and only while the node has
-    /// managers.
+    /// Waits until `pending` is false for all of the cluster's assigned tasks. Gives up after
+    /// `limit`, or when the managers are unreachable.
     async fn wait_for_managers(&self, limit: Duration, pending: impl Fn(&TaskView) -> bool) {
         if !*self.member.borrow() {
             return;
@@ -77,16 +78,16 @@ impl AgentHandle {
     }
 }
 
-/// Whether a task was stopped for the machine's shutdown by its shim or by
-/// [`stop_remaining_tasks`], and not by the agent.
+/// Whether a task's directory marks it as stopped for the machine's shutdown. The task's shim and
+/// [`stop_remaining_tasks`] set this mark, but the agent does not.
 pub(super) fn is_interrupted(executor: &dyn Executor, task: TaskId) -> bool {
     executor.files(task).is_some_and(|dir| dir.is_interrupted())
 }
 
-/// Stops the tasks that still run when there is no agent, and returns their number.
+/// Stops the tasks that still run when no daemon is running, and returns their number.
 ///
-/// Each task gets its stop signal and grace period, and this waits until all have ended. They start
-/// again with the next agent. Shims of every release understand the stop request.
+/// Each task gets its stop signal and grace period, and this waits until all have ended. The daemon
+/// restarts them at its next start. Shims of every release understand the stop request.
 ///
 /// # Errors
 /// When the tasks cannot be listed.

@@ -97,7 +97,7 @@ impl Sockets {
             ("udp", Protocol::Udp),
             ("udp6", Protocol::Udp),
         ] {
-            // A machine without IPv6 has no such files.
+            // A machine without IPv6 has no `tcp6` or `udp6` file.
             match read_table(process, name)? {
                 Some(table) => sockets.add(&table, protocol),
                 None if name.ends_with('6') => {}
@@ -165,7 +165,8 @@ impl Sockets {
     }
 }
 
-/// Reads a file in `net` of a process's directory in `/proc`. Returns `None` if it is missing.
+/// Reads `/proc/PID/net/NAME`, where `process` is `/proc/PID`. Returns `None` if the file is
+/// missing.
 fn read_table(process: &Path, name: &str) -> io::Result<Option<String>> {
     match std::fs::read_to_string(process.join("net").join(name)) {
         Err(error) if error.kind() == io::ErrorKind::NotFound => Ok(None),
@@ -299,7 +300,8 @@ mod tests {
    1: 00000000000000000000000001000000:1F90 0:0 0A 0
    2: 0000000000000000FFFF00000500000A:01BB 0:0 01 0
 ";
-        // The first line is the task's resolver.
+        // The first line is the task's resolver on a loopback address, which must not count as a
+        // listener.
         let udp = "   0: 0B00007F:0035 00000000:0000 07 00000000:00000000
    1: 00000000:0007 00000000:0000 07 00000000:00000000
 ";

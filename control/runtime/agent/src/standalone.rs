@@ -1,4 +1,4 @@
-//! The local store's side of the agent: containers that belong to no service.
+//! The agent's interface for the local store, which manages the standalone containers.
 
 use std::sync::Arc;
 
@@ -27,8 +27,8 @@ impl AgentHandle {
         let _ = self.inputs.send(Input::AssignLocal(set));
     }
 
-    /// Waits until a running container has the interfaces of `leases`, or has ended. The caller has
-    /// assigned these leases, and assigns no others meanwhile.
+    /// Waits until a running container has the interfaces for `leases`, or has ended. The caller
+    /// must have assigned these leases, and must not assign others during the wait.
     ///
     /// # Errors
     /// Why the attach failed. The agent retries it until the leases change.

@@ -63,8 +63,9 @@ impl StateFile {
         }
         let mut lines = Vec::new();
         // A power cut ends every task, whatever its state. So only three facts need a sync: which
-        // tasks are assigned, which have started, and which were stopped by a shutdown. Tasks that
-        // were stopped that way, or never started, start after the boot.
+        // tasks are assigned, which have started, and which were stopped for the machine's
+        // shutdown. They decide what starts after the boot: the tasks that never started, and those
+        // that the shutdown stopped.
         let has_started = |persisted: &PersistedTask| persisted.status.state >= TaskState::Starting;
         let mut needs_sync = false;
         for change in changes {
@@ -129,7 +130,7 @@ fn read(path: &Path, bytes: &[u8]) -> anyhow::Result<BTreeMap<TaskId, PersistedT
         match change {
             Ok(Change { task, persisted: Some(persisted) }) => drop(tasks.insert(task, persisted)),
             Ok(Change { task, persisted: None }) => drop(tasks.remove(&task)),
-            // A crash truncated the line.
+            // A crash truncated this line. Keep the changes before it.
             Err(error) => {
                 tracing::warn!(path = %path.display(), %error, "the latest task changes are lost");
                 break;

@@ -42,7 +42,7 @@ struct Fake {
     context: Mutex<Option<TaskContext>>,
     /// The environment of the last task that was prepared.
     env: Mutex<Vec<String>>,
-    /// That task's user-defined `/etc/hosts` entries.
+    /// The user-defined `/etc/hosts` entries of the last task that was prepared.
     hosts: Mutex<Vec<HostEntry>>,
     changed: Notify,
     refuse_to_attach: AtomicBool,
@@ -426,7 +426,8 @@ async fn a_restarted_agent_continues_without_a_manager() {
     drop(handle);
     let handle = fixture.start().await;
     fixture.wait_for_state(&handle, TaskState::Running).await;
-    // The task is attached and watched again. The managers decide what follows its exit.
+    // The restarted agent must attach the task again and notice its exit. A manager is reachable
+    // now, so the agent must not restart the task.
     handle.set_managed(true);
     fixture.fake.end(fixture.task.id, 0);
     fixture.wait_for_state(&handle, TaskState::Complete).await;
@@ -491,7 +492,7 @@ async fn an_image_is_fetched_for_as_long_as_the_task_is_wanted() {
     handle.assign(full_set(fixture.task.clone()));
     let status = fixture.wait_for_state(&handle, TaskState::Preparing).await;
     assert_eq!(status.message, "pulling web:1");
-    // The task is shut down while the registry does not answer.
+    // A task must be able to shut down while its image pull hangs.
     let ending = TaskAssignment { desired: TaskState::Shutdown, ..fixture.task.clone() };
     handle.assign(full_set(ending));
     fixture.wait_for_state(&handle, TaskState::Shutdown).await;

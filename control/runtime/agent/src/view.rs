@@ -24,7 +24,8 @@ pub struct TaskView {
     pub netns: Option<PathBuf>,
     /// The task's health, if it has a health check.
     pub health: Option<Health>,
-    /// The result of attaching a standalone container's current leases, once there is one.
+    /// The result of attaching a standalone container with its current leases. `None` until that
+    /// attach has finished.
     pub attached: Option<Result<(), Failure>>,
 }
 

@@ -133,7 +133,8 @@ pub(crate) fn profile(privileges: &Privileges) -> Result<Option<String>, String>
         Some(name) if [DEFAULT, DOCKER_DEFAULT].contains(&name.as_str()) => {
             load().map(|()| Some(DEFAULT.to_owned()))
         }
-        // Check this here, since the container may exit before it can report the error.
+        // Check for a missing profile in advance, since the container may exit before it can report
+        // that error.
         Some(name) if profiles().is_ok_and(|profiles| is_missing(&profiles, name)) => {
             Err(missing_message(name))
         }
@@ -161,7 +162,8 @@ pub(crate) fn confine_program(profile: &str) -> Result<(), String> {
     set_profile(open("exec")?, "exec", profile)
 }
 
-/// Opens the file that [`confine_now`] writes to. A seccomp filter may forbid opening it later.
+/// Opens the file that [`confine_now`] writes to. This is a separate step, since a seccomp filter
+/// may forbid opening the file later.
 pub(crate) fn open_current() -> Result<File, String> {
     open("current")
 }

@@ -49,8 +49,8 @@ pub(crate) struct Conn {
 impl Conn {
     pub(crate) async fn open(dir: &TaskDir) -> io::Result<Self> {
         let (_dir_fd, path) = dir.socket()?;
-        // This never blocks: a full backlog is an error. That is acceptable because the shim's loop
-        // accepts connections promptly.
+        // If the socket's backlog is full, this fails instead of waiting. That is acceptable
+        // because the shim accepts connections promptly.
         let stream = UnixStream::connect(path).await?;
         Ok(Self { stream: BufReader::new(stream), line: Vec::new() })
     }
@@ -145,8 +145,8 @@ impl ExecControl for Process {
     }
 }
 
-/// Returns a handle to signal and wait for the process of the exec or attach that was requested on
-/// `conn`.
+/// Wraps a connection on which an exec or attach was requested. The returned handle can signal the
+/// process and wait for its exit.
 pub(crate) fn control(task: TaskId, conn: Conn) -> Box<dyn ExecControl> {
     Box::new(Process { task, conn, exit_code: None })
 }
@@ -198,7 +198,7 @@ pub(crate) async fn exec(task: TaskId, dir: &TaskDir, spec: ExecSpec) -> io::Res
     })
 }
 
-/// Connects to a task's own program.
+/// Attaches to the standard streams of a task's main process.
 pub(crate) async fn attach(task: TaskId, dir: &TaskDir) -> io::Result<ExecSession> {
     let (local, remote) = StdUnixStream::pair()?;
     let (stdout_reader, stdout) = pipe2(OFlag::O_CLOEXEC)?;
@@ -249,7 +249,7 @@ fn readerless_pipe() -> io::Result<pipe::Sender> {
     pipe::Sender::from_owned_fd(pipe2(OFlag::O_CLOEXEC)?.1)
 }
 
-/// Converts a shim's refusal to run a command or to resize a terminal.
+/// Converts a shim's error response to an exec or resize request into an `ExecutorError`.
 pub(crate) fn refusal(message: String, cause: Option<Cause>) -> ExecutorError {
     let failure = match cause {
         Some(cause) => Failure::new(cause, message),

@@ -77,13 +77,13 @@ impl TaskDir {
         &self.0
     }
 
-    /// The contract's version.
+    /// The file that holds the version of the contract between meshd and the shim.
     #[must_use]
     pub fn version(&self) -> PathBuf {
         self.0.join("version")
     }
 
-    /// What to run.
+    /// The file that holds the [`ShimSpec`].
     #[must_use]
     pub fn spec(&self) -> PathBuf {
         self.0.join("spec.json")
@@ -113,7 +113,8 @@ impl TaskDir {
         self.0.join("exit.json")
     }
 
-    /// Records that the task is stopped because the machine shuts down, and did not exit by itself.
+    /// Records that the task is being stopped for the machine's shutdown, and did not exit by
+    /// itself.
     ///
     /// # Errors
     /// File system errors.
@@ -143,13 +144,13 @@ impl TaskDir {
         self.0.join("shim.log")
     }
 
-    /// The task's output, newest part.
+    /// The task's current log file.
     #[must_use]
     pub fn log(&self) -> PathBuf {
         self.0.join("log.json")
     }
 
-    /// The task's output, the part before [`Self::log`].
+    /// The task's previous log file, with the output from before [`Self::log`].
     #[must_use]
     pub fn log_old(&self) -> PathBuf {
         self.0.join("log.json.1")
@@ -252,7 +253,8 @@ pub struct ShimSpec {
     pub dir: Option<PathBuf>,
     /// Host name.
     pub hostname: String,
-    /// The task's cgroup (v2): the shim lives in `shim` below it, the task in `task`.
+    /// The task's cgroup (v2). The shim runs in its child cgroup `shim`, and the task's processes
+    /// in its child cgroup `task`.
     pub cgroup: PathBuf,
     /// The task's cgroups on version 1 hierarchies, which enforce its limits and account for its
     /// usage. The shim is in none of them.
@@ -269,14 +271,16 @@ pub struct ShimSpec {
     /// The task stays in the node's network namespace.
     #[serde(default, skip_serializing_if = "std::ops::Not::not")]
     pub host_network: bool,
-    /// The node's API socket, to which [`TaskDir::api_socket`] leads if the container mounts it.
+    /// The node's API socket. If the container mounts [`TaskDir::api_socket`], the shim relays its
+    /// connections to this path.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub api: Option<PathBuf>,
     /// Whether `api` is the daemon's socket for read-only access. Each connection to that socket
     /// begins with the task's id, as 16 big-endian bytes.
     #[serde(default, skip_serializing_if = "std::ops::Not::not")]
     pub reads_api: bool,
-    /// The directory in which the task's output is linked in Docker's layout.
+    /// The directory that gets hard links to the task's log files, under the names that Docker
+    /// uses.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub log_links: Option<PathBuf>,
     /// How the shim stops the task when the shim itself gets SIGTERM.
@@ -310,7 +314,7 @@ pub struct StandaloneSpec {
 /// How a service wants its tasks to be stopped.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
 pub struct StopPolicy {
-    /// The stop signal. `None`: the image's, else SIGTERM.
+    /// The stop signal. Defaults to the image's stop signal, or to SIGTERM if the image has none.
     pub signal: Option<i32>,
     /// The time between that signal and SIGKILL.
     pub grace: Duration,
@@ -492,7 +496,8 @@ pub enum Request {
     },
     /// Send SIGKILL to all of the task's processes. Answered at once with [`Response::Status`].
     Kill,
-    /// Send a signal to the process of this connection's `exec`, or else to the task.
+    /// Send a signal to the process that this connection started with `exec`. On any other
+    /// connection, the signal goes to the task.
     Signal {
         /// The signal's number.
         signal: i32,
@@ -521,7 +526,8 @@ pub enum Request {
         env: Vec<String>,
         /// The working directory. Defaults to the task's.
         dir: Option<PathBuf>,
-        /// The user, resolved by the container's own files. Defaults to the task's user.
+        /// The user, which is looked up in the container's `/etc/passwd`. Defaults to the task's
+        /// user.
         #[serde(default)]
         user: Option<String>,
         /// The columns and rows of a terminal to run on. In that case only one descriptor is sent
@@ -567,7 +573,7 @@ pub enum Response {
     Error {
         /// The reason, for the user.
         message: String,
-        /// The reason, for programs. Shims of older releases send none: see [`crate::legacy`].
+        /// The machine-readable cause. Shims of older releases send none: see [`crate::legacy`].
         #[serde(default, skip_serializing_if = "Option::is_none")]
         cause: Option<Cause>,
     },

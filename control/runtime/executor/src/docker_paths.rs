@@ -1,4 +1,5 @@
-//! Paths of Docker's engine that common stacks mount, and their counterparts on this node.
+//! Maps the Docker paths that stacks commonly bind-mount, such as `docker.sock`, to their
+//! counterparts on this node.
 
 use std::{
     fs,
@@ -33,8 +34,8 @@ impl DockerPaths {
         socket.with_added_extension("ro")
     }
 
-    /// The path to mount when a task binds `source`, which must contain no `..`. `None` means
-    /// `source` itself.
+    /// Returns the path to mount in place of a task's bind source, or `None` to mount `source`
+    /// itself. `source` must contain no `..`.
     ///
     /// # Errors
     /// A message for the user.
@@ -44,8 +45,8 @@ impl DockerPaths {
         }
         let (replacement, subpath) = match source.strip_prefix(LOGS) {
             Ok(subpath) => (&self.logs, subpath),
-            // Replace Docker's volume directory only if the node has none. An existing directory
-            // must stay reachable, since its data may have to be migrated.
+            // Substitute mesh's volume directory only if Docker's does not exist on this node. If
+            // it exists, it must stay reachable, since its data may have to be migrated.
             Err(_) if source == Path::new(VOLUMES) && !source.exists() => {
                 (&self.volumes, Path::new(""))
             }

@@ -43,7 +43,8 @@ impl PendingClients {
         self.0.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
-    /// Opens a session that is silent until [`Self::connect`].
+    /// Opens a client's attach session. It carries no output until [`Self::connect`] hands it to
+    /// the shim.
     pub(crate) fn add(&self, task: TaskId, with_stdin: bool) -> io::Result<ExecSession> {
         let (stdin_writer, stdin) = pipe::pipe()?;
         let (stdout_reader, stdout) = pipe2(OFlag::O_CLOEXEC)?;

@@ -19,7 +19,7 @@ pub struct Image {
     pub layers: Vec<PathBuf>,
 }
 
-/// The images of a node, as far as tasks need them.
+/// The operations on a node's image store that running tasks requires.
 #[async_trait]
 pub trait Images: Send + Sync {
     /// Pulls a task's image if the node lacks it, and reports progress. The image cannot be removed

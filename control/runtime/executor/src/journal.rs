@@ -49,8 +49,8 @@ impl Journal {
         let bytes = snapshot()?;
         write_atomic(&self.path, &bytes)?;
         let file = OpenOptions::new().append(true).open(&self.path)?;
-        // Allow as many bytes of changes as the snapshot has before the next rewrite. This keeps
-        // the file's size proportional to the snapshot's.
+        // Rewrite the file again once the appended changes outgrow the snapshot. This keeps the
+        // file's size proportional to the snapshot's.
         self.open = Some((file, bytes.len().max(CHANGES_BYTES)));
         Ok(())
     }

@@ -1,6 +1,7 @@
-//! Finds the cause in the errors of shims and nodes of older releases, which send only a text.
+//! Derives an error's cause from its text, since shims and nodes of older releases send only the
+//! text.
 //!
-//! The patterns are the texts of those releases, so they never change.
+//! The patterns match what those releases send, so they must never change.
 
 use mesh_types::{Cause, Failure};
 

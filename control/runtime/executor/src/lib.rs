@@ -80,8 +80,8 @@ pub use sys::trim_heap;
 /// Runs the tasks of one runtime. Every call is idempotent.
 #[async_trait]
 pub trait Executor: Send + Sync {
-    /// Pulls the task's image, unless the node has it. There is no time limit; `progress` has the
-    /// latest report.
+    /// Pulls the task's image, unless the node has it. There is no time limit. Progress messages
+    /// are sent to `progress`.
     ///
     /// # Errors
     /// [`ExecutorError::Fetch`] or [`ExecutorError::Failed`]; try again later.
@@ -94,9 +94,10 @@ pub trait Executor: Send + Sync {
     }
 
     /// Creates the task's network namespace and everything else that its start needs, but runs
-    /// nothing yet. The output and anonymous volumes of an earlier run are retained, and the rest
-    /// of that run is removed, except a standalone container's writable layer. The task's image
-    /// must have been fetched.
+    /// nothing yet. The task's image must have been fetched.
+    ///
+    /// If the task ran before, it keeps its output and anonymous volumes. A standalone container
+    /// also keeps its writable layer. Everything else from that run is removed.
     ///
     /// # Errors
     /// [`ExecutorError::Prepare`], [`ExecutorError::Io`], and [`ExecutorError::Failed`] for a mount
@@ -113,9 +114,9 @@ pub trait Executor: Send + Sync {
     /// [`ExecutorError::Start`] with the reason for the user; the task has ended then.
     async fn start(&self, task: TaskId) -> Result<u32, ExecutorError>;
 
-    /// Sends `signal` now, which defaults to the image's stop signal and then to SIGTERM. Sends
-    /// SIGKILL to the task's remaining processes after `grace`. Returns immediately; use
-    /// [`Self::wait`] to wait for the exit.
+    /// Sends `signal` now, and SIGKILL to the task's remaining processes after `grace`. `signal`
+    /// defaults to the image's stop signal, or to SIGTERM if the image has none. Returns
+    /// immediately; use [`Self::wait`] to wait for the exit.
     ///
     /// # Errors
     /// [`ExecutorError::Lost`] if there is nothing to stop any more.
@@ -145,7 +146,7 @@ pub trait Executor: Send + Sync {
     /// [`ExecutorError::Io`], after which the call can be retried.
     async fn remove(&self, task: TaskId) -> Result<(), ExecutorError>;
 
-    /// The tasks that exist, after a restart of meshd.
+    /// Lists the tasks that exist on this node, so that a restarted meshd can adopt them.
     ///
     /// # Errors
     /// [`ExecutorError::Io`].
@@ -227,7 +228,8 @@ pub trait Executor: Send + Sync {
     }
 
     /// Attaches to a standalone container's output, and to its input if `stdin` is set. If the
-    /// container is not running, the session gets the next run from its first byte.
+    /// container is not running, the session waits for its next start, and misses none of that
+    /// output.
     ///
     /// # Errors
     /// [`ExecutorError::Io`], also if too many clients wait for the start.

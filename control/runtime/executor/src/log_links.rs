@@ -30,7 +30,7 @@ pub(crate) fn remove(dir: &Path) -> io::Result<()> {
         opened => opened?,
     };
     for name in names {
-        // If a link remains, removing the directory fails and reports the error.
+        // Ignore errors: if a link remains, removing the directory fails and reports that.
         let _ = unlinkat(&dir_fd, name, AtFlags::empty());
     }
     fs::remove_dir(dir)

@@ -10,7 +10,8 @@ use rustix::fs::{XattrFlags, fgetxattr, fsetxattr};
 
 const ATTRIBUTE: &str = "user.mesh.lines_before";
 
-/// Call this before writing the first line, since readers fetch the position once they find a line.
+/// Records how many lines the task wrote before this file. Call this before writing the file's
+/// first line, since readers fetch the number as soon as they find a line.
 pub(crate) fn set(file: &File, lines_before: u64) {
     // Ignore errors. On a file system without extended attributes, readers can still warn that
     // lines may be missing, but cannot say how many.

@@ -13,8 +13,8 @@ use serde::Deserialize;
 
 use crate::log_position;
 
-/// The longest entry that a shim writes, with room for JSON escapes. Longer lines are not from a
-/// shim.
+/// The longest entry that a shim writes, with room for JSON escapes. A longer line cannot be a
+/// valid entry.
 const LINE_BYTES_MAX: usize = 256 * 1024;
 
 /// One line of output, or a part of a long one.
@@ -59,7 +59,7 @@ pub struct LogReader {
     filter: LogFilter,
     /// The files to read, in order. Only the last one may still grow.
     files: VecDeque<Source>,
-    /// The position of the next line in all of the task's output, if it is known.
+    /// The number of lines that the task wrote before the next line to read, if that is known.
     position: Option<u64>,
     /// Lines that were rotated away unread. A notice about them precedes the next entry.
     gap: Option<Gap>,
@@ -190,7 +190,8 @@ impl LogReader {
         }
     }
 
-    /// Counts the entries, using positional reads that leave the file offsets unchanged.
+    /// Counts the entries in the open log files. It uses positional reads, which leave the file
+    /// offsets unchanged.
     fn entries(&self) -> io::Result<u64> {
         let mut count: u64 = 0;
         for Source { file, .. } in &self.files {
@@ -224,7 +225,8 @@ impl LogReader {
             let read = (&source.file).take(32 * 1024).read_to_end(&mut chunk)?;
             if read == 0 {
                 if self.files.len() > 1 {
-                    // A partial line at the end of a rotated file will never be completed.
+                    // Move on to the next file. Discard a partial last line, since a rotated file
+                    // will never complete it.
                     self.files.pop_front();
                     self.pending.clear();
                 } else if !self.follow()? {
@@ -243,7 +245,8 @@ impl LogReader {
         Ok(entries)
     }
 
-    /// Notes the gap, if any, between what was read and a file that begins at `position`.
+    /// Records whether lines were rotated away unread before a new file. `position` is the number
+    /// of lines that the task wrote before that file.
     fn begin_file(&mut self, position: Option<u64>, may_follow_gap: bool) {
         let gap = match (self.position, position) {
             (Some(read), Some(next)) => (next > read).then(|| Gap::Lines(next - read)),
@@ -368,7 +371,8 @@ impl<Id: Copy + PartialEq> MergedLogs<Id> {
         self.readers.is_empty()
     }
 
-    /// As [`LogReader::read`].
+    /// Reads the available entries of all tasks, oldest first, up to about `bytes_max` bytes. See
+    /// [`LogReader::read`].
     ///
     /// # Errors
     /// File system errors.
@@ -424,11 +428,13 @@ mod tests {
             [self.0.join("log.json.1"), self.0.join("log.json")]
         }
 
-        /// Appends entries at these seconds. Every third entry is from standard error.
+        /// Appends one entry for each timestamp in `seconds`. Every third entry is from standard
+        /// error.
         fn write(&self, seconds: std::ops::Range<i64>) {
             let [_, current] = self.paths();
             let mut file = fs::OpenOptions::new().append(true).create(true).open(current).unwrap();
-            // The entry of second N is line N of the output.
+            // The entry with timestamp N is line N of the output, so the first timestamp is also
+            // the file's position.
             if self.1 && file.metadata().unwrap().len() == 0 {
                 log_position::set(&file, seconds.start.unsigned_abs());
             }

@@ -1,4 +1,4 @@
-//! A task's metadata, read from its directory, so that it is available to any later daemon.
+//! A task's metadata. It is read from the task's directory, so it survives restarts of the daemon.
 
 use std::{fs, io, path::Path, time::UNIX_EPOCH};
 

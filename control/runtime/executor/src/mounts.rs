@@ -85,7 +85,8 @@ pub(crate) fn writes_volume(dir: &TaskDir) -> Option<bool> {
     Some(writable.any(|mount| matches!(mount.source, ContainerMountSource::Volume { .. })))
 }
 
-/// Mounts the task's API socket at Docker's path. It comes last, so that no other mount hides it.
+/// Mounts the task's API socket at the usual path of `docker.sock`. This mount comes last, so that
+/// no other mount hides it.
 pub(crate) fn add_api_socket(mounts: &mut Vec<ContainerMount>, dir: &TaskDir) {
     let target = PathBuf::from(DOCKER_SOCKETS[0]);
     let source = ContainerMountSource::Bind {
@@ -147,7 +148,8 @@ fn has_template(mount: &Mount) -> bool {
     texts.any(|text| text.contains("{{"))
 }
 
-/// The task's mounts, plus anonymous volumes for the other paths that its image declares.
+/// The task's mounts, plus an anonymous volume for each of the image's `VOLUME` paths that has no
+/// mount yet.
 fn requested_mounts(mounts: &[Mount], image: &Image) -> Vec<Mount> {
     let mut requested = mounts.to_vec();
     let mut targets: BTreeSet<PathBuf> =
@@ -166,7 +168,7 @@ fn requested_mounts(mounts: &[Mount], image: &Image) -> Vec<Mount> {
             requested.push(Mount { target, read_only: false, source });
         }
     }
-    // Otherwise an outer mount would hide the mounts inside it.
+    // Sort the outermost mounts first, since an outer mount would hide earlier mounts inside it.
     requested.sort_by_key(|mount| normalize(&mount.target).components().count());
     requested
 }
@@ -223,8 +225,8 @@ fn prepare_mount(
             let volumes = volumes.ok_or("this node has no volume store")?;
             let volume =
                 volumes.take(new_volume(&mount.source), user).map_err(|error| error.to_string())?;
-            // `plain` lists the volumes that the task may use only if they have no mount options.
-            // The volume is marked as in use by now, so nobody can replace it after this check.
+            // The task may use the volumes in `plain` only if they have no mount options. This
+            // volume is already marked as in use, so nobody can replace it after the check.
             if !volume.options.is_empty() && plain.contains(&volume.name) {
                 return Err(format!(
                     "volume {} has mount options on this node, so a deployer needs a grant for it: \

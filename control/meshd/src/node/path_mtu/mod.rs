@@ -38,11 +38,11 @@ use crate::{
 const SEARCH_TIMEOUT: Duration = Duration::from_secs(6);
 /// The timeout of a call to a peer, which may measure the path MTU before it answers.
 const CALL_TIMEOUT: Duration = Duration::from_secs(8);
-/// How long measurements must be stable before they are evaluated. The clear and the encrypted
-/// results arrive at different times.
+/// How long measurements must be stable before they are evaluated, since the results for
+/// unencrypted and encrypted paths arrive at different times.
 const SETTLE_TIME: Duration = Duration::from_millis(400);
-/// The intervals between calls to peers: the first while there is a warning, the second while a
-/// path MTU is low without a warning.
+/// How often peers are asked for their link MTUs. The first interval applies while there is a
+/// warning. The second applies while a path MTU is low but causes no warning.
 const RECHECK_INTERVALS: (Duration, Duration) = (Duration::from_secs(5), Duration::from_secs(60));
 
 /// A request to search for the path MTU to some peers, with a channel that signals completion.
@@ -60,7 +60,7 @@ pub(crate) struct MtuDiscovery {
 }
 
 impl MtuDiscovery {
-    /// Returns the handle, and the future that the caller must run for it.
+    /// Returns the handle, and a future that does the measuring. The caller must run that future.
     pub(super) fn new(inputs: Inputs, client: RpcClient) -> (Self, impl Future<Output = ()>) {
         let (searches, requests) = mpsc::channel(16);
         let (measured_tx, measured) = watch::channel(Measured::empty(*inputs.mtu.borrow()));
@@ -111,7 +111,7 @@ pub(super) fn is_on_vpn(ip: IpAddr) -> bool {
     })
 }
 
-/// Keeps the warnings up to date. While no path MTU is low, this makes no periodic calls.
+/// Keeps the MTU warnings up to date. It calls peers periodically only while a path MTU is low.
 async fn explain(
     (own, vtep): (NodeNumber, IpAddr),
     mut measured: watch::Receiver<Measured>,

@@ -34,17 +34,17 @@ pub(crate) struct Inputs {
     /// This node's tunnel endpoint, with VXLAN's port.
     pub(crate) tunnel: SocketAddr,
     pub(crate) records: watch::Receiver<Arc<RecordSet>>,
-    /// Peers that answer small probes in the clear.
+    /// Peers that answer the small, unencrypted liveness probes.
     pub(crate) reached: watch::Receiver<BTreeSet<NodeNumber>>,
     pub(crate) distances: watch::Receiver<Distances>,
     /// The MTU of the underlay.
     pub(crate) mtu: watch::Receiver<Mtu>,
-    /// A packet count. A change means that unencrypted networks may be sending traffic to other
-    /// nodes.
+    /// A packet count that serves as a sign of activity: when it changes, unencrypted networks may
+    /// be sending traffic to other nodes.
     pub(crate) traffic: watch::Receiver<u64>,
     pub(crate) encryptor: Arc<Encryptor>,
-    /// Tells the data plane the MTU of each unencrypted path that carries less than this node's
-    /// underlay link allows.
+    /// Tells the data plane the unencrypted path MTUs that are lower than the MTU of this node's
+    /// underlay interface.
     pub(crate) limits: watch::Sender<BTreeMap<NodeNumber, Mtu>>,
 }
 
@@ -60,7 +60,7 @@ struct Driver {
     measured: watch::Sender<Measured>,
 }
 
-/// Probes until it is dropped.
+/// Sends MTU probes and publishes the results, until the future is dropped.
 pub(super) async fn run(
     inputs: Inputs,
     mut requests: mpsc::Receiver<Search>,
@@ -158,7 +158,7 @@ impl Driver {
                 continue;
             };
             let datagram = padded_request(own, peer, nonce, size.get() as usize);
-            // A full queue or an oversized datagram has the same effect as a lost probe.
+            // Ignore send errors: a full queue or an oversized datagram counts as a lost probe.
             let _ = socket.try_send_to(&datagram, SocketAddr::new(node.vtep, tunnel.port()));
         }
         self.publish();

@@ -1,9 +1,10 @@
-//! The cluster's records and the local store's as one set, for the data plane and the resolver.
+//! Merges the cluster's records and the local store's records into one set, for the data plane and
+//! the resolver.
 //!
-//! The set is built when it is read, so a reader never lags behind a source. That matters because
-//! each source publishes a task's records, rules included, before it assigns the task. Without
-//! local records the cluster's set is passed on as it is. With them, the cost is proportional to
-//! the change.
+//! Each source publishes a task's records, including its network policy rules, before it assigns
+//! the task. The merged set is built when it is read, so that it never lags behind a source and
+//! keeps that guarantee. Without local records, the cluster's set is passed on unchanged. With
+//! them, the cost of merging is proportional to the change.
 
 use std::{
     collections::BTreeSet,
@@ -78,10 +79,10 @@ pub(crate) struct AllRecords {
     /// they are merged.
     node: NodeNumber,
     cluster: watch::Receiver<Arc<RecordSet>>,
-    /// `None` outside a cluster.
+    /// Which cluster records have changed recently. `None` outside a cluster.
     history: Option<History>,
     local: watch::Receiver<LocalRecords>,
-    /// `None` while there are no local records.
+    /// The cached result of the last merge. `None` while there are no local records to merge.
     merged: Arc<Mutex<Option<(Version, Versions)>>>,
 }
 

@@ -34,8 +34,8 @@ pub(crate) struct History(Arc<Mutex<Keys>>);
 struct Keys {
     /// Each key, with the revision that the records had before its delta.
     keys: VecDeque<(Revision, RecordKey)>,
-    /// The latest revision whose following changes are no longer all in `keys`. The history can
-    /// answer only for later revisions.
+    /// The history is incomplete up to and including this revision. It can list only the changes
+    /// since a later revision.
     forgotten: Option<Revision>,
 }
 
@@ -73,7 +73,7 @@ struct Spare {
 }
 
 impl Spare {
-    /// Returns records that equal `current`.
+    /// Applies the deltas that this version has missed, so that the result equals `current`.
     fn catch_up(self, current: &RecordSet) -> RecordSet {
         let mut records = Arc::unwrap_or_clone(self.records);
         self.missed.into_iter().for_each(|delta| records.apply(Arc::unwrap_or_clone(delta)));
@@ -125,7 +125,8 @@ impl Versions {
 
     /// Publishes a new version. `edit` must apply `delta`, and may change nodes and neighbours too.
     pub(crate) fn modify(&self, delta: Option<Delta>, edit: impl FnOnce(&mut RecordSet)) {
-        // Freeing a version is slow, so that waits until the readers have the new one.
+        // Freeing a version is slow, so discarded versions are dropped only after the new version
+        // is published.
         let mut discarded = Vec::new();
         self.current.send_modify(|current| {
             let mut spares = lock(&self.spares);

@@ -56,7 +56,7 @@ impl ServerConfigs {
         names.extend(inputs.addresses.map(|address| address.to_string()));
         names.push(node.machine.facts.hostname.clone());
         names.extend(local.is_loopback().then(|| "localhost".to_owned()));
-        // A node's name need not be a valid host name.
+        // Drop the names that are not valid host names, since a node may have such a name.
         names.retain(|name| ServerName::try_from(name.as_str()).is_ok());
         names.dedup();
         let now = SystemTime::now();

@@ -57,7 +57,8 @@ impl<T: Send + 'static> PendingHandshakes<T> {
     }
 }
 
-/// An IPv6 host can use any address of its /64, so that prefix counts as one source.
+/// The key under which a client's connections are counted. An IPv6 host can use any address of its
+/// /64, so that prefix counts as one source.
 fn source(address: IpAddr) -> IpAddr {
     match address.to_canonical() {
         IpAddr::V6(v6) => Ipv6Addr::from_bits(v6.to_bits() & (u128::MAX << 64)).into(),

@@ -1,8 +1,8 @@
 //! The remote API: mutual TLS on `api_addr`, served while this node is a manager.
 //!
-//! A new connection is one of the pending [`handshakes`] until its certificate is found in the
-//! store. It then becomes a [`session`], which ends when the user's rights do. [`certificates`]
-//! signs for the listener, and [`issuer`] for users.
+//! A new connection stays among the pending [`handshakes`] until its certificate is found in the
+//! store. It then becomes a [`session`], which ends when the user's login is no longer valid.
+//! [`certificates`] signs the server's certificates, and [`issuer`] signs the users' certificates.
 
 mod certificates;
 mod handshakes;
@@ -35,7 +35,8 @@ use crate::pki;
 const LOGIN_TIMEOUT: Duration = Duration::from_secs(10);
 const SESSIONS_MAX: usize = 2048;
 const SESSIONS_PER_USER: usize = 256;
-/// The silence after which TCP probes a client, so that a vanished client's sessions end.
+/// The idle time after which TCP sends keepalive probes, so that the sessions of a vanished client
+/// end.
 const KEEPALIVE_SECS: u32 = 60;
 /// The rate limit for log messages about refused connections.
 const LOG_RATE: Rate = Rate { burst: 5, every: Duration::from_secs(10) };
@@ -83,7 +84,8 @@ impl RemoteApi {
                 accepted = self.0.accept() => match accepted {
                     Ok((stream, address)) => server.start_handshake(stream, address),
                     Err(error) => {
-                        // The usual cause is a lack of file descriptors, which takes time to pass.
+                        // The usual cause is a lack of file descriptors, so pause instead of
+                        // retrying at once.
                         tracing::warn!(%error, "cannot accept connections to the remote API");
                         tokio::time::sleep(Duration::from_millis(100)).await;
                     }
@@ -195,7 +197,7 @@ async fn log_in(node: Arc<Node>, config: Arc<ServerConfig>, tcp: TcpStream) -> i
     Ok(Outcome::Checked(Box::new(stream), login))
 }
 
-/// Answers with an error. The request is not parsed, because its sender may be anybody.
+/// Answers with an error. The request is not parsed, because its sender is not trusted.
 async fn refuse(mut stream: Stream, error: ApiError) -> io::Result<Outcome> {
     let ApiError { status, message, cause, .. } = error;
     let body = serde_json::to_string(&ErrorBody { message, cause })?;
@@ -204,11 +206,13 @@ async fn refuse(mut stream: Stream, error: ApiError) -> io::Result<Outcome> {
          Connection: close\r\n\r\n",
         body.len()
     );
-    // Clients discard a response that comes before their request.
+    // Wait for the request's first byte, since clients discard a response that arrives before they
+    // have sent a request.
     stream.read_u8().await?;
     stream.write_all((head + &body).as_bytes()).await?;
     stream.shutdown().await?;
-    // Closing with unread data would reset the connection, and could lose the response.
+    // Discard the rest of the request. Closing with unread data would reset the connection, and
+    // could lose the response.
     tokio::io::copy(&mut stream, &mut tokio::io::sink()).await?;
     Ok(Outcome::Closed)
 }

@@ -141,7 +141,8 @@ async fn relay(
         () = permitted_input => return,
         _ = io::copy(&mut from_api, &mut to_client) => {}
     }
-    // Closing with unread input would reset the connection, and could lose the last output.
+    // Discard the client's remaining input. Closing with unread data would reset the connection,
+    // and could lose the last output.
     let close = async {
         to_client.shutdown().await?;
         io::copy(&mut from_client, &mut io::sink()).await

@@ -13,7 +13,7 @@ use serde::Deserialize;
 use serde_json::json;
 use zeroize::Zeroizing;
 
-/// The maximum number of characters of a driver's error in the task's error.
+/// How many characters of a driver's error message are quoted in the task's error.
 const ERROR_MAX: usize = 512;
 
 /// Identifies the tasks that may share one value from a secret driver.

@@ -1,8 +1,9 @@
 //! The containers' records on disk: one file per container, with one line of JSON per version.
 //!
-//! The last whole line counts. Appending cannot harm the earlier lines, so a change needs a sync
-//! only if the change itself must survive a power cut. Removing a container needs no free space,
-//! and leaves nothing of its environment behind. All functions block.
+//! The last complete line is the current version. Appending cannot harm the earlier lines, so a
+//! change needs a sync only if the change itself must survive a power cut. Removing a container
+//! needs no free space, and leaves no copy of its environment variables behind. All functions
+//! block.
 
 use std::{
     collections::BTreeSet,
@@ -16,7 +17,7 @@ use mesh_local::Container;
 use mesh_types::TaskId;
 
 const EXTENSION: &str = "jsonl";
-/// A file with about this many versions is replaced by its latest version.
+/// Once a file has about this many versions, it is rewritten with only the latest.
 const VERSIONS_MAX: u64 = 16;
 
 /// The directory of the records. It is created with the first container.
@@ -59,8 +60,8 @@ impl Disk {
         }
         for id in expected {
             let container = damaged(&self.path(id), id, "the file is missing or empty");
-            // Ignore a failure to write the placeholder, since the next daemon then creates it
-            // again.
+            // Ignore a failure to write the placeholder, since the daemon creates it again at its
+            // next start.
             let _ = self.create(&container);
             containers.push(container);
         }
@@ -102,7 +103,7 @@ impl Disk {
     }
 }
 
-/// The file that [`write_atomic`] renames.
+/// The temporary file that [`write_atomic`] writes and then renames to `path`.
 fn temporary(path: &Path) -> PathBuf {
     path.with_added_extension("new")
 }
@@ -114,7 +115,8 @@ fn read(path: &Path, id: TaskId) -> Option<Container> {
         Ok(bytes) => bytes,
         Err(error) => return Some(damaged(path, id, &error.to_string())),
     };
-    // A power cut leaves a file that was never synced empty or full of zeros. Discard such a file.
+    // After a power cut, a file that was never synced can be empty or full of zeros. Discard such a
+    // file.
     if bytes.iter().all(|byte| *byte == 0) {
         let _ = fs::remove_file(path);
         return None;

@@ -19,7 +19,8 @@ pub(crate) enum ContainerError {
     Network(#[from] NetworkError),
     #[error(transparent)]
     Executor(#[from] ExecutorError),
-    /// The CLI takes its exit status from the text of `reason`.
+    /// The container could not be started. The CLI derives its exit status from the text of
+    /// `reason`.
     #[error("cannot start container {name}: {reason}")]
     NotStarted { name: String, reason: String, code: i32 },
     #[error("cannot change the container's interfaces: {0}")]

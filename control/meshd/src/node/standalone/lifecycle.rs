@@ -1,7 +1,7 @@
-//! The requests of a container's life cycle. Callers must run each request to completion.
+//! Handles the requests of a container's life cycle. Callers must not cancel these futures.
 //!
-//! No request holds the container's lock while it waits for the program, so a kill can overtake a
-//! slow start or a stop with a long timeout.
+//! No request holds the container's lock while it waits for the container's process. So a kill can
+//! overtake a slow start, or a stop with a long timeout.
 
 use std::time::Duration;
 
@@ -13,9 +13,10 @@ use tokio::time::timeout;
 use super::{ContainerError, Edit, Slot, Standalone, on_disk};
 use crate::node::clock::wall_ms;
 
-/// How long a killed container may take to exit and to be unplugged.
+/// How long a killed container may take to exit and to be detached from its networks.
 const KILL_TIMEOUT: Duration = Duration::from_secs(60);
-/// How long a stop waits for a start in progress. Interrupting the start fails its request.
+/// How long a stop waits for a start in progress. After that it interrupts the start, which makes
+/// the start request fail.
 const START_TIMEOUT: Duration = Duration::from_secs(5);
 /// How long a client waits for a removal. The removal itself goes on.
 const REMOVE_TIMEOUT: Duration = Duration::from_secs(120);
@@ -42,8 +43,8 @@ impl Standalone {
         Ok(id)
     }
 
-    /// Creates a container's files, and then its record. After a crash in between, the next daemon
-    /// removes the files, since they have no record.
+    /// Creates a container's files, and then its record. If the daemon crashes in between, it
+    /// removes the files at its next start, since they have no record.
     async fn create_files(&self, container: &Container) -> Result<()> {
         self.engine.agent().create(&container.assignment()).await?;
         let record = container.clone();
@@ -106,8 +107,8 @@ impl Standalone {
     pub(super) async fn stop_container(&self, slot: &Slot, stop: Stop) -> Result<bool> {
         let has_stopped = self.end_run(slot, stop).await?;
         if has_stopped {
-            // Take the container's lock, so that `stop` comes after the exit's own events, such as
-            // `die`.
+            // Take the container's lock, so that the `stop` event follows the events of the exit,
+            // such as `die`.
             self.emit(&slot.edit().await.draft, "stop", []);
         }
         // Wait until a `--rm` container is gone, since scripts reuse its name right after stopping
@@ -175,7 +176,8 @@ impl Standalone {
         Ok(())
     }
 
-    /// `force` kills the container first, and `volumes` removes its anonymous volumes.
+    /// Removes a container. `force` kills it first, and `volumes` also removes its anonymous
+    /// volumes.
     pub(super) async fn remove_container(
         &self,
         slot: &Slot,

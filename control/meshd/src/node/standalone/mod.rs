@@ -111,7 +111,8 @@ impl Standalone {
         Ok(standalone)
     }
 
-    /// Starts no container from now on. Restarts that become due happen after the boot.
+    /// Stops starting containers, because the machine is shutting down. Restarts that become due
+    /// happen after the next boot.
     pub(super) fn shut_down(&self) {
         self.shutting_down.store(true, Ordering::Relaxed);
     }
@@ -209,7 +210,8 @@ fn expected_containers(agent: &AgentHandle) -> BTreeSet<TaskId> {
         .collect()
 }
 
-/// Updates each stored container's state by whether it has survived the daemon's restart.
+/// Updates each stored container's state, depending on whether it is still running after the
+/// daemon's restart.
 async fn recover(agent: &AgentHandle, containers: &mut [Container]) -> anyhow::Result<()> {
     let (view, executor) = (agent.snapshot(), agent.executor());
     let known = view.tasks.iter().filter(|(_, task)| task.netns.is_some());

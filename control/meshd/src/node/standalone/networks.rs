@@ -45,7 +45,8 @@ pub(crate) struct Networks {
 }
 
 impl Networks {
-    /// Reads the networks, and gives the engine the records of the leases that are `held`.
+    /// Reads the local networks, and gives their records to the node's engine. `held` lists the
+    /// leases that the containers already have.
     pub(super) fn open(
         options: &Options,
         engine: Arc<Engine>,
@@ -156,7 +157,8 @@ impl Networks {
         self.events.record("network", action, local::display_id(id), attributes);
     }
 
-    /// Runs a change of the files on a thread, where a client that hangs up cannot interrupt it.
+    /// Changes the networks' files on a blocking thread, so that a client that hangs up cannot
+    /// interrupt the change.
     async fn write<T: Send + 'static>(
         self: &Arc<Self>,
         change: impl FnOnce(&Self) -> Result<T, NetworkError> + Send + 'static,
@@ -226,7 +228,8 @@ fn not_resumed() -> NetworkError {
     )
 }
 
-/// The node's current state.
+/// The current state of the host and the cluster, against which local subnets and ports are
+/// checked.
 struct Host<'a> {
     engine: &'a Engine,
     cluster: Arc<RecordSet>,
@@ -251,8 +254,8 @@ impl Surroundings for Host<'_> {
 
     fn routes(&self) -> Vec<IpNetwork> {
         let routes = self.engine.host_routes();
-        // Local subnets must also avoid the DNS servers and the other nodes. The host may reach
-        // those by its default route, so no specific route need cover them.
+        // Local subnets must not contain a DNS server or another node either. The host may reach
+        // these through its default route, so checking the specific routes is not enough.
         let nodes = self.cluster.nodes.values().flat_map(|node| [node.address, node.vtep]);
         let peers = host_networks::dns_servers().into_iter().chain(nodes).map(IpNetwork::from);
         let own = routes.main.into_iter().chain(routes.extra).chain(self.engine.gateway_range());

@@ -19,7 +19,8 @@ use crate::node::attachments::Attached;
 /// comparison retries the steps that failed.
 const COMPARE_EVERY: Duration = Duration::from_secs(30);
 
-/// The request to the managers, or `None` if the container is on no overlay.
+/// Builds the request for a container's overlay leases, or returns `None` if it is on no overlay
+/// network.
 pub(super) fn spec(task: TaskId, plan: &Plan) -> Option<AttachmentSpec> {
     let Plan { leased, needs_gateway } = plan;
     let interface = |join: &Join| Interface {
@@ -77,8 +78,8 @@ async fn compare(store: &Arc<Standalone>, attached: &Attached) {
     let unused = Vec::from_iter(leased.keys().copied().filter(|task| !held.contains_key(task)));
     join_all(unused.into_iter().map(|task| store.networks.release_overlays(task))).await;
     for (task, leases) in held {
-        // Skip a container that a reboot has stopped, which holds its leases until the agent
-        // reports the exit. Renewing them would fail without a manager, and would disconnect the
+        // Skip a container that a reboot has stopped. It holds its leases only until the agent
+        // reports its exit. If no manager is reachable, renewing them would fail and disconnect the
         // container from its overlays for good.
         let keeps_running = store
             .slot(task)

@@ -1,5 +1,5 @@
-//! The requests that change a container's name, limits or networks, also while it runs. A change
-//! that fails is undone. Callers must run each request to completion.
+//! The requests that change a container's name, limits or networks, even while it runs. A change
+//! that fails is undone. Callers must not cancel these futures.
 
 use std::sync::Arc;
 

@@ -7,10 +7,11 @@ use tokio::sync::{Mutex, MutexGuard, watch};
 
 use super::ContainerError;
 
-/// A container. Readers never wait for a change in progress.
+/// A container's state in memory. Readers get the last published version, and never wait for a
+/// change in progress.
 pub(super) struct Slot {
     pub(super) latest: watch::Sender<Arc<Container>>,
-    /// Set when nothing is left of the container, not even its name.
+    /// Set once the container is completely removed and its name is free.
     pub(super) removed: watch::Sender<bool>,
     changing: Mutex<()>,
 }
@@ -37,7 +38,8 @@ impl Slot {
         Edit { slot: self, draft: Container::clone(&self.get()), _changing: changing }
     }
 
-    /// Like [`Self::edit`], but first waits for a start in progress, which could miss the change.
+    /// Like [`Self::edit`], but first waits until the container has finished starting, since a
+    /// start in progress could miss the edit.
     ///
     /// # Errors
     /// The container is being removed.
@@ -53,7 +55,7 @@ impl Slot {
         }
     }
 
-    /// Waits for a version that meets the condition, or else for the removal.
+    /// Waits until the container meets the condition or is removed.
     pub(super) async fn until(&self, condition: impl Fn(&Container) -> bool) -> Arc<Container> {
         let mut latest = self.latest.subscribe();
         let matching =

@@ -1,6 +1,6 @@
 //! Handles what happens to a container without a request: it starts running or exits, its restart
-//! policy applies, and its removal completes. Each container has one supervisor, which acts on the
-//! stored state alone, and so continues where an earlier daemon stopped.
+//! policy applies, and its removal completes. Each container has one supervisor. It acts only on
+//! the stored state, so it can continue after a restart of the daemon.
 
 use std::sync::Arc;
 
@@ -16,7 +16,8 @@ use super::{Slot, Standalone, on_disk};
 type Verdict = Option<(u64, HealthStatus)>;
 
 impl Standalone {
-    /// Returns when the container is gone.
+    /// Handles a container's status reports, restarts and removal. Returns once the container is
+    /// removed.
     pub(super) async fn supervise(&self, slot: &Slot) {
         let mut latest = slot.latest.subscribe();
         let mut reported =

@@ -33,16 +33,16 @@ use crate::{
     },
 };
 
-/// The maximum number of open requests across all tasks. They fit into the streams of one
-/// connection to a manager.
+/// The maximum number of open requests across all tasks. It stays within the HTTP/2 stream limit of
+/// one connection to a manager.
 const REQUESTS_MAX: usize = 240;
 /// A manager that takes longer to accept a request is skipped.
 const CALL_TIMEOUT: Duration = Duration::from_secs(4);
 /// How long a request is retried. This outlasts an election.
 const RETRY_FOR: Duration = Duration::from_secs(10);
 const RETRY_PAUSE: Duration = Duration::from_millis(250);
-/// A response that its task does not read for this long is cut. Unread data fills the flow control
-/// window that all tasks of the node share.
+/// A response is aborted if its task does not read it for this long. Unread data would otherwise
+/// fill the HTTP/2 flow control window that all tasks of the node share.
 const STALL_TIMEOUT: Duration = Duration::from_secs(5);
 
 type Body = StreamBody<BoxStream<'static, io::Result<Frame<Bytes>>>>;
@@ -165,8 +165,8 @@ fn read_ahead(
     receiver
 }
 
-/// A response that was cut ends with an error, so that its client cannot mistake it for a complete
-/// one.
+/// Builds a response's body from its parts. A truncated body ends with an error, so that the client
+/// cannot mistake it for a complete one.
 fn body(mut parts: mpsc::Receiver<TaskApiOutput>) -> Body {
     let frames = stream::poll_fn(move |context| {
         parts.poll_recv(context).map(|part| match part {

@@ -33,7 +33,8 @@ use self::forward::Forwarder;
 use super::Node;
 use crate::service;
 
-/// The API with which a manager answers tasks. The reference is weak, since the API holds the node.
+/// The API with which a manager answers tasks. The reference is weak to avoid a cycle, since the
+/// API holds the node.
 pub(super) type ApiSlot = Arc<OnceLock<Weak<Api>>>;
 
 /// The listener behind the read-only sockets of this node's tasks.
@@ -79,7 +80,8 @@ impl TaskApi {
                         connections.spawn(serve_connection(Arc::clone(&forwarder), stream));
                     }
                     Err(error) => {
-                        // The usual cause is a lack of file descriptors, which takes time to pass.
+                        // The usual cause is a lack of file descriptors, so pause instead of
+                        // retrying at once.
                         tracing::warn!(%error, "cannot accept tasks' connections to the API");
                         sleep(Duration::from_millis(100)).await;
                     }
@@ -130,7 +132,7 @@ mod tests {
         for length in 105..=107 {
             assert!(bind(length).listener.is_none(), "{length}");
         }
-        // Only root may set the socket's group.
+        // Binding sets the socket's group, so this part of the test needs root.
         if nix::unistd::geteuid().is_root() {
             let api = bind(104);
             UnixStream::connect(&api.path).await.unwrap();

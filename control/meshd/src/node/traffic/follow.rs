@@ -1,5 +1,6 @@
-//! Streams individual connections to managers. All streams ("followers") share one subscription to
-//! the kernel's events, and the BPF programs stop producing events when the last stream ends.
+//! Streams an event for each new connection to the managers that ask. All streams ("followers")
+//! share one subscription to the kernel's events, and the BPF programs stop producing events when
+//! the last stream ends.
 
 use std::{
     sync::{Arc, MutexGuard, PoisonError},
@@ -39,7 +40,8 @@ struct Follower {
 }
 
 impl Follower {
-    /// Queues the selected events. It never waits, so a slow follower does not delay the others.
+    /// Queues the events that match this follower's request. It never waits, so a slow follower
+    /// does not delay the others.
     fn send(&mut self, events: &[Connection], lost: u64, names: &Names) {
         let ConnectionsRequest { selector, violations_only } = &self.request;
         let selected = (events.iter())

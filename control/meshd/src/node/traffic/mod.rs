@@ -31,8 +31,8 @@ use super::{
     records::AllRecords,
 };
 
-/// Idle counters and unused workload names are removed once in this many periodic readings of the
-/// counters.
+/// The interval, in periodic readings of the counters, at which idle counters and unused workload
+/// names are removed.
 const CLEAN_EVERY: u64 = 6;
 /// How long after [`expect_probes`] the test connections of `doctor` and `trace` may begin.
 const PROBE_WINDOW: Duration = Duration::from_secs(60);
@@ -43,7 +43,7 @@ const LEARN_PAUSE: (Duration, u32) = (Duration::from_millis(250), 200);
 /// Keeps the coming test connections of `doctor` or `trace` out of the flow history. Otherwise
 /// network policy rules would be suggested for them.
 pub(super) async fn expect_probes(dataplane: &dataplane::Handle) {
-    // A data plane that has stopped counts nothing.
+    // Ignore the error of a stopped data plane, which counts no connections anyway.
     let _ = dataplane.with_engine(|engine| engine.traffic().expect_probes(PROBE_WINDOW)).await;
 }
 

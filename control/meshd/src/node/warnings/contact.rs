@@ -20,16 +20,15 @@ use crate::{
 
 /// The timeout for connecting to a manager. It allows for the loss of the first packet.
 const CONNECT_TIMEOUT: Duration = Duration::from_millis(1500);
-/// The ports of the managers with which this node has no session are tested once in this many
-/// polls.
+/// How often, in polls, this node tests the ports of the managers other than its session's manager.
 const TRY_EVERY: u64 = 4;
 /// In large clusters each node tests the managers' ports less often, so that a manager gets about
 /// this many connection attempts per poll from all nodes together.
 const ATTEMPTS_PER_POLL: u64 = 10;
 /// The largest tolerated difference between clocks.
 const SKEW_MS: u64 = 2000;
-/// How long a comparison with a manager's clock stays valid. The session's manager is called every
-/// second, which refreshes the comparison.
+/// How long a comparison with a manager's clock stays valid. The node calls its current manager
+/// every second, which refreshes the comparison.
 const SKEW_TTL: Duration = Duration::from_secs(3);
 
 /// The results of this node's calls to managers.
@@ -40,7 +39,8 @@ pub(in crate::node) struct Contact(Mutex<ContactState>);
 struct ContactState {
     session: Option<String>,
     renewal: Option<String>,
-    /// How many milliseconds this node's clock is ahead of each manager's, if beyond the tolerance.
+    /// How many milliseconds this node's clock is ahead of each manager's, and when that was
+    /// measured. Only differences above `SKEW_MS` are listed.
     skews: BTreeMap<SocketAddr, (i64, Instant)>,
 }
 
@@ -59,7 +59,8 @@ impl Contact {
         self.lock().renewal = failure;
     }
 
-    /// Compares clocks with a manager that was called at `sent_ms`. Older versions send no time.
+    /// Compares clocks with a manager that was called at `sent_ms`. `manager_ms` is the time in its
+    /// response, which older releases do not send.
     pub(in crate::node) fn compare(
         &self,
         manager: SocketAddr,
@@ -74,9 +75,9 @@ impl Contact {
     }
 }
 
-/// Returns a lower bound on how far this clock is ahead (negative: behind), if beyond the
-/// tolerance. The other clock was read between request and response, so a slow response is never
-/// mistaken for a wrong clock.
+/// Returns a lower bound on how far this node's clock is ahead of a manager's (negative if behind),
+/// or `None` if that is within `SKEW_MS`. The manager may have read its clock at any time between
+/// request and response, so a slow response is never mistaken for a wrong clock.
 fn skew(sent_ms: u64, manager_ms: u64, answered_ms: u64) -> Option<i64> {
     let (ahead, behind) =
         (sent_ms.saturating_sub(manager_ms), manager_ms.saturating_sub(answered_ms));

@@ -9,7 +9,7 @@ use mesh_types::{TaskId, task::TaskState, usage::UsageRequest};
 use super::Finding;
 use crate::node::{clock, containers::usage_of, member::Member};
 
-/// The tasks' usage is read once in this many polls.
+/// The interval, in polls, at which the tasks' CPU usage is read.
 const READ_EVERY: u64 = 5;
 
 /// The recent throttling of the tasks that have a CPU limit, and the latest findings.

@@ -31,9 +31,9 @@ use crate::{
     pki,
 };
 
-/// Disks and the kernel's tables are read once in this many polls.
+/// The interval, in polls, at which the usage of disks and kernel tables is read.
 const READ_EVERY: u64 = 3;
-/// A disk is nearly full if less than this, and less than 5 % of its size, is free.
+/// A disk is nearly full if its free space is below both this many bytes and 5 % of its size.
 const DISK_FREE: u64 = 1 << 30;
 /// How long before its expiry a root certificate gets a warning. Replacing it needs an operator.
 const ROOT_NOTICE: Duration = Duration::from_secs(30 * 24 * 3600);
@@ -48,7 +48,8 @@ pub(super) struct Machine {
     /// subnets.
     networks: Vec<(String, IpNetwork, bool)>,
     overlapping: Vec<Finding>,
-    /// An identity, with the expiry times of its certificate and of its last root.
+    /// The cached expiry times of this node's certificate and of the last root in its trust list,
+    /// with the identity that they were read from.
     expiries: Option<(Arc<Identity>, Option<SystemTime>, Option<SystemTime>)>,
 }
 
@@ -169,7 +170,8 @@ fn bpf_refused(refusal: &Refusal) -> Finding {
     Finding::new(Kind::BpfPath, 1, "", &text)
 }
 
-/// Checks each file system once, and names it by the first of these directories that is on it.
+/// Checks the free space of the file systems that hold `dirs`. If directories share a file system,
+/// the warning names only the first.
 fn disks(dirs: &[PathBuf]) -> Vec<Finding> {
     let mut seen = BTreeSet::new();
     let check = |dir: &PathBuf| {

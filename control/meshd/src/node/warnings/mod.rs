@@ -35,8 +35,7 @@ use crate::gossip::update;
 const POLL_INTERVAL: Duration = Duration::from_secs(1);
 /// The text of a warning stays unchanged for this many polls.
 const STABLE_POLLS: u64 = 30;
-/// Warnings about peers are sent to the managers again once in this many polls, even if they are
-/// unchanged.
+/// The interval, in polls, at which unchanged warnings about peers are sent to the managers again.
 const REPEAT_EVERY: u64 = 4;
 
 /// A problem that one poll found.
@@ -105,14 +104,14 @@ impl ActiveFindings {
 pub(super) struct WarningSinks {
     /// The node's name.
     pub(super) name: String,
-    /// For this node's API.
+    /// Publishes the warnings to this node's API.
     pub(super) own: watch::Sender<Vec<NodeWarning>>,
-    /// For the managers.
+    /// Sends the warnings to the managers, as part of the node's description.
     pub(super) description: watch::Sender<NodeDescription>,
     pub(super) events: Arc<LocalEvents>,
 }
 
-/// Polls for problems until the member is gone.
+/// Polls for problems until the `Member` is dropped.
 pub(super) async fn run(member: Weak<Member>, sinks: WarningSinks) {
     let mut active = ActiveFindings::default();
     let mut managers = contact::Managers::default();

@@ -10,11 +10,11 @@ use mesh_types::{
 use super::Finding;
 use crate::node::{encryption::Obstacle, member::Member};
 
-/// For how many polls a path must fail before it gets a warning. This gives the leader time to
-/// detect a node that no peer reaches, and to give that more useful warning first.
+/// For how many polls a path must fail before this node warns about it. If no node can reach the
+/// peer, this delay lets the leader report that first, which is more useful.
 const POLLS: u64 = 5;
-/// The most peers whose paths this node warns about. A node that cannot reach more peers than this
-/// is itself cut off, which the leader reports.
+/// The maximum number of peers whose paths this node warns about. If more peers are unreachable,
+/// this node itself is cut off, which the leader reports.
 const PEERS_MAX: usize = 8;
 
 /// Finds the paths that do not answer.
@@ -64,9 +64,9 @@ pub(super) fn silent(member: &Member, records: &RecordSet) -> Vec<Finding> {
     peers.filter_map(|number| silent(records.nodes.get(number)?)).take(PEERS_MAX).collect()
 }
 
-/// Finds the paths that keep losing packets. The warning's text omits the loss rate, so that it
-/// causes no further writes to the raft log, and so that all nodes' warnings about one peer can be
-/// shown as one line.
+/// Finds the paths that keep losing packets. The warning omits the loss rate, since each change of
+/// its text is a write to the raft log. Identical texts also let all nodes' warnings about one peer
+/// be shown as one line.
 pub(super) fn lossy(member: &Member, records: &RecordSet) -> Vec<Finding> {
     let (encrypted, clear) = (member.encryptor.lossy(), member.probes.lossy.borrow().clone());
     let finding = |number: &NodeNumber| {

@@ -19,8 +19,9 @@ use crate::node::{containers::usage_of, member::Member};
 
 /// The minimum number of polls before a task without findings is inspected again.
 const REVISIT_AFTER: u64 = 5;
-/// The most tasks that one poll inspects: first the limit for tasks last found without problems,
-/// then the limit for all other tasks. This keeps the cost independent of the number of tasks.
+/// How many tasks one poll inspects at most, which keeps its cost independent of the number of
+/// tasks. The first limit is for tasks that had no problem at their last inspection. The second is
+/// for all other tasks.
 const VISITS: (usize, usize) = (4, 16);
 /// A task counts as rate-limited for this many polls after one of its DNS queries was dropped.
 const LIMITED: u64 = 5;

@@ -150,8 +150,8 @@ impl Health {
         Some(summary)
     }
 
-    /// The part that must survive a restart of meshd. Successes are too frequent to be worth a disk
-    /// write each.
+    /// The part of the health state that must survive a restart of meshd. Successful checks are
+    /// left out, since they are too frequent to be worth a disk write each.
     pub(super) fn persisted(&self) -> Self {
         if self.status == HealthStatus::Starting {
             // Checks are too frequent during the start to persist each one, so keep only the
@@ -246,8 +246,9 @@ mod tests {
             let unhealthy = fail_until_unhealthy(health, took);
             let docker = start_period.max(interval) + took + (interval + took) * (retries - 1);
             prop_assert!(unhealthy >= docker, "{unhealthy:?} < {docker:?}");
-            // Allow each retry to be late, since one of the extra start-up checks may still be
-            // running when a check that counts towards the retry limit is due.
+            // Allow each retry to be late. Unlike Docker, the agent runs extra checks during
+            // start-up, and such a check can delay the next one that counts towards the retry
+            // limit.
             let late = (interval.min(start_interval) + took) * retries;
             prop_assert!(unhealthy <= docker + late, "{unhealthy:?} > {docker:?} + {late:?}");
         }

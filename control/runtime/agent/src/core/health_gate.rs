@@ -4,7 +4,8 @@
 use super::*;
 
 impl Task {
-    /// Whether the task has this health status, and the agent acts on its health.
+    /// Whether the task has this health status. Always false for a standalone container, whose
+    /// health the agent does not act on.
     pub(super) fn has_health(&self, status: HealthStatus) -> bool {
         !self.is_standalone() && self.health.as_ref().is_some_and(|health| health.status == status)
     }

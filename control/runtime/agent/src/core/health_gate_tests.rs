@@ -40,7 +40,8 @@ impl OneTask {
     }
 
     fn report_check(&mut self, pid: Option<u32>, after: Duration, exit_code: i32) {
-        // A check's output must not reach a terminal unfiltered.
+        // Include escape sequences in the check's output. They must be filtered out before it
+        // reaches a user's terminal.
         let output = "\x1b[2J\x1b[31mno\r\nanswer\x1b[0m\n".to_owned();
         let result = HealthResult { start_ms: 1, end_ms: 2, exit_code, output };
         let report = CheckReport { pid, after, took: Duration::ZERO, result };

@@ -1,4 +1,5 @@
-//! Random histories of a node whose steps may fail and whose daemon may exit at any time.
+//! Tests the agent's core with random sequences of events, in which steps may fail and the daemon
+//! may exit at any time.
 
 use super::*;
 
@@ -89,8 +90,8 @@ impl World {
             real.run_step(&action.step)
         } else {
             real.detach_failed |= action.step == Step::Detach;
-            // Even a failed fetch may leave the task holding its image, if it failed later, on the
-            // volumes.
+            // Even a failed fetch may leave the task holding its image: it may have pulled the
+            // image, and then failed to set up the volumes.
             real.held |= matches!(action.step, Step::Fetch(_));
             if action.step == Step::Start {
                 // The shim records the failed start and exits.
@@ -108,7 +109,7 @@ impl World {
         // Drop the steps in progress. In reality they might still complete, but other random
         // histories cover that case by restarting just after the step.
         self.pending.clear();
-        // A task whose files are found holds its image again.
+        // After a restart, a task holds a reference to its image only if its files are found.
         self.real.values_mut().for_each(|real| real.held = real.found().is_some());
         let found = self.real.iter().filter_map(|(id, real)| Some((*id, real.found()?))).collect();
         self.core = Core::restore(self.now, self.core.all_persisted(), found);
@@ -228,7 +229,7 @@ impl SimulatedTask {
             }
             Step::Remove => {
                 assert!(!self.running, "removed while running");
-                // The image stays on the node.
+                // Removing a task leaves its image on the node, so keep `fetched`.
                 let Self { fetched, attached, starts, .. } = *self;
                 *self = Self { fetched, attached, starts, ..Self::default() };
                 Outcome::Done

@@ -10,14 +10,14 @@
 use super::*;
 
 impl Core {
-    /// Handles the machine's shutdown: stops every running task, and starts no other.
+    /// Handles the machine's shutdown: stops every running task, and starts no more tasks.
     pub(crate) fn handle_shutdown(&mut self, now_ms: u64) {
         self.shutting_down = true;
         self.advance_all(now_ms);
     }
 
-    /// Whether the machine shuts down and every task has stopped. Tasks whose source (the cluster
-    /// or the local store) is not ready are ignored.
+    /// Whether the machine is shutting down and every task has stopped. Tasks whose source (the
+    /// cluster or the local store) is not ready are ignored.
     pub(crate) fn is_shut_down(&self) -> bool {
         let stopped = |task: &Task| match (task.process, task.busy) {
             (Process::Running, _) | (_, Some(StepKind::Start)) => false,
@@ -34,7 +34,8 @@ impl Core {
 }
 
 impl Task {
-    /// Marks a running task to be stopped, unless it is being stopped for another reason.
+    /// Marks a running task to be stopped for the machine's shutdown, unless it is already being
+    /// stopped for another reason.
     pub(super) fn interrupt(&mut self, now_ms: u64) {
         let ends_anyway = self.wanted().is_none() || self.has_health(HealthStatus::Unhealthy);
         if self.process == Process::Running && !ends_anyway && !self.interrupted {
@@ -72,9 +73,9 @@ impl Task {
         self.attached == Attached::No && (self.resumes() || restarts)
     }
 
-    /// Handles an exit after the task's shim received SIGTERM. Unless the machine shuts down, this
-    /// is a failure whatever the exit status: a job that exits with 0 on its stop signal has not
-    /// done its work.
+    /// Handles an exit after the task's shim received SIGTERM. Unless the machine is shutting down,
+    /// this is a failure whatever the exit status: a job that exits with 0 on its stop signal has
+    /// not done its work.
     pub(super) fn terminated(&mut self, now_ms: u64, exit: &Exit) {
         self.stop_sent = true;
         self.ended(now_ms, exit);

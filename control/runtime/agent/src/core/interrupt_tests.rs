@@ -1,4 +1,4 @@
-//! The core while its machine shuts down, and after the boot.
+//! Tests of the agent's core during the machine's shutdown, and after the next boot.
 
 use super::*;
 

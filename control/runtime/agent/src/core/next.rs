@@ -5,9 +5,9 @@ use super::*;
 impl Core {
     /// Whether a step must wait until the state file is synced.
     ///
-    /// Only the start of a task that must not run twice waits, so that a power cut cannot erase the
-    /// fact that it ran. Other service tasks would be restarted after a power cut anyway, and the
-    /// local store records the starts of standalone containers.
+    /// If a task must not run twice, its start waits, so that a power cut cannot erase the fact
+    /// that it ran. No other step waits: other service tasks would be restarted after a power cut
+    /// anyway, and the local store records the starts of standalone containers.
     pub(crate) fn waits_for_disk(&self, action: &Action) -> bool {
         let assignment = self.tasks.get(&action.task).and_then(|task| task.assignment.as_ref());
         let runs_once = |task: &TaskAssignment| {
@@ -91,8 +91,8 @@ impl Task {
         let wanted = self.wanted().filter(|_| self.end.is_none() && !self.status.state.is_final());
         let Some(desired) = wanted else {
             if self.ran_before {
-                // The program has not restarted yet, so only the shim needs stopping. Keep the
-                // earlier run's files, as after any other exit.
+                // The task was prepared for a restart, but its program has not started, so only the
+                // shim needs stopping. Keep the earlier run's files, as after any other exit.
                 self.process = Process::Ended;
                 return Some((StepKind::Stop, Step::Stop { signal: None, grace: Duration::ZERO }));
             }

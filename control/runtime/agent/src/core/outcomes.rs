@@ -77,13 +77,13 @@ impl Task {
                 self.end = Some(final_status(now_ms, TaskState::Failed, "starting", Some(failure)));
             }
             StepKind::Pause => {}
-            // Go on to drain and stop the task. The failed redirect affects only new connections
-            // from nodes whose daemon is down.
+            // Redirecting new connections has failed, but drain and stop the task anyway. Only
+            // nodes whose daemon is down still send it new connections.
             StepKind::Close => self.closed = true,
             // If the sockets cannot be polled, stop waiting for them.
             StepKind::Poll => self.polled(now_ms, &Sockets::default(), Duration::MAX),
-            // These steps are retried: an existing task must be attached, stopped, detached and
-            // removed.
+            // The remaining steps are retried until they succeed, since a task that already exists
+            // cannot be abandoned.
             StepKind::Attach => {
                 self.record_attach(Err(failure.clone()));
                 self.record_failure(busy, with_context(Cause::Network, "network"));
@@ -109,8 +109,8 @@ impl Task {
         self.report_error(failure);
     }
 
-    /// The delay before this step: a poll interval, the restart delay, or the backoff after a
-    /// failure. Otherwise there is none.
+    /// The delay before a step: the poll interval for a poll, the restart delay for a pause, a
+    /// backoff for a step that has just failed, and otherwise zero.
     pub(super) fn step_delay(&self, step: StepKind) -> Duration {
         match self.failed {
             _ if step == StepKind::Poll => self.poll_delay(),

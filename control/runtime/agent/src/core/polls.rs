@@ -22,8 +22,9 @@ pub(super) const POLL_OPENING_MAX: Duration = Duration::from_millis(25);
 pub(super) const POLL_DRAINING: Duration = Duration::from_millis(100);
 /// The interval between polls of a draining task that has no connections left.
 ///
-/// It is short because each step of a rolling update waits this long. It only has to cover queued
-/// packets: all nodes stopped sending the task new connections one manager round trip ago.
+/// It is short because each step of a rolling update waits this long. It only has to cover packets
+/// that are still queued: the leader asks for the drain after the nodes have confirmed that they
+/// send the task no new connections.
 pub(super) const POLL_QUIET: Duration = Duration::from_millis(25);
 /// The number of consecutive polls that must find no connection before a drain ends. One is not
 /// enough, since a new connection's packets may still be in flight.
@@ -53,7 +54,7 @@ impl Task {
     }
 
     /// How long to wait for the task to listen. A task without ports or overlay networks has no
-    /// clients to wait for.
+    /// clients, so there is no wait.
     fn listen_timeout(&self) -> Duration {
         let Some(assignment) = &self.assignment else { return Duration::ZERO };
         let overlay = |kind| matches!(kind, InterfaceKind::Overlay { .. });
@@ -100,7 +101,8 @@ impl Task {
         let first = !std::mem::replace(&mut polls.has_polled, true);
         let before = polls.waited;
         polls.waited = polls.waited.saturating_add(took);
-        // Report at most once a second: each status is written to disk here and to the raft log.
+        // Report at most once a second, since each status is written to this node's state file and
+        // to the raft log.
         let should_report = first || before.as_secs() != polls.waited.as_secs();
         if self.draining.is_some() {
             self.polled_draining(now_ms, sockets.open(), should_report);

@@ -6,8 +6,8 @@
 use super::*;
 
 impl Task {
-    /// Takes a standalone container's assignment. An assignment that starts the container again is
-    /// queued until the current run has ended, so the status always belongs to the run in
+    /// Applies a standalone container's new assignment. An assignment that starts the container
+    /// again is queued until the current run has ended, so the status always belongs to the run in
     /// `self.assignment`.
     pub(super) fn assign_run(&mut self, mut assignment: TaskAssignment) {
         self.mark_standalone();
@@ -61,7 +61,8 @@ impl Task {
         self.last_attach = self.attaching.take().map(|leases| (leases, result));
     }
 
-    /// The result of attaching the container's current leases, once there is one.
+    /// The result of attaching the container with its current leases. `None` until that attach has
+    /// finished.
     pub(super) fn attach_result(&self) -> Option<&Result<(), Failure>> {
         let (leases, result) = self.last_attach.as_ref()?;
         (*leases == self.assignment.as_ref()?.leases).then_some(result)

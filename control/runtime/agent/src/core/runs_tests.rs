@@ -1,5 +1,5 @@
-//! Tests of standalone containers, and of how the agent keeps the cluster's tasks and the local
-//! store's apart.
+//! Tests of standalone containers, and of how the agent keeps them separate from the cluster's
+//! tasks.
 
 use mesh_types::{EndpointId, standalone::Standalone};
 

@@ -43,7 +43,8 @@ pub(crate) enum Step {
     Detach,
     /// Kills the task's remaining processes and removes its files.
     Remove,
-    /// Does nothing. The action's delay is the restart delay.
+    /// Waits for the task's restart delay. The step itself does nothing, since the wait is the
+    /// action's `after`.
     Pause,
 }
 

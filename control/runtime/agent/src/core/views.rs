@@ -1,4 +1,5 @@
-//! The rest of the daemon's view of the tasks, and the changes that it is notified of.
+//! Builds the view of the tasks that the rest of the daemon reads, and decides which changes wake
+//! its watchers.
 
 use super::*;
 

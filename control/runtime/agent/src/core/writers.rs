@@ -1,10 +1,11 @@
 //! Prevents a task from starting while a removed task of another service still writes to its volume
 //! or bind source.
 //!
-//! The managers sequence the old and new tasks of one service. But they treat a service that is
-//! renamed, or removed and created again, as unrelated to the old one, so the node must do it. The
-//! new task is prepared while it waits, as in a stop-first update. The wait needs no timeout, since
-//! the old task is killed after its drain timeout and its grace period.
+//! Within one service, the managers decide when a new task may start after an old one. But to them,
+//! a service that is renamed, or removed and created again, is unrelated to the old service. In
+//! that case the node must order the tasks. The new task is prepared while it waits, as in a
+//! stop-first update. The wait needs no timeout, since the old task is killed after its drain
+//! timeout and its grace period.
 
 use std::{
     fmt,
@@ -19,8 +20,8 @@ use mesh_types::{
 
 use super::*;
 
-/// The node's values for mount templates. All compared tasks are on this node, so a
-/// placeholder serves for its name.
+/// The node's values for expanding mount templates. Mounts are compared only between tasks of this
+/// node, so a placeholder can stand in for the node's name.
 const THIS_NODE: NodeFacts<'static> =
     NodeFacts { hostname: "{{.Node.Hostname}}", architecture: std::env::consts::ARCH };
 

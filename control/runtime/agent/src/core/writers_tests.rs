@@ -1,4 +1,4 @@
-//! A new service's task beside a removed task that writes to the same files.
+//! Tests that a new service's task waits for a removed task that still writes to the same files.
 
 use mesh_types::{
     ServiceId,
@@ -43,7 +43,8 @@ fn writer(number: u128, desired: TaskState, mount: Mount) -> TaskAssignment {
     assignment
 }
 
-/// Task 1 runs as `old`, and `new` is assigned and prepared. The steps of task 1 are discarded.
+/// Returns a core in which task 1 runs with the assignment `old`, and the task `new` is prepared
+/// and attached. The pending steps of task 1 are discarded.
 fn prepare_alongside(old: TaskAssignment, new: TaskAssignment) -> Core {
     let (mut core, id) = (OneTask::running().core, new.id);
     core.handle_full_set(4, vec![old, new], &BTreeSet::new());
@@ -53,7 +54,8 @@ fn prepare_alongside(old: TaskAssignment, new: TaskAssignment) -> Core {
     core
 }
 
-/// Task 2 waits for task 1.
+/// Returns a core in which task 2 cannot start, because the removed task 1 still writes to its
+/// volume.
 fn waiting() -> Core {
     let old = writer(1, TaskState::Remove, volume("data"));
     let mut core = prepare_alongside(old, writer(2, TaskState::Running, volume("data")));

@@ -6,10 +6,10 @@ use mesh_types::Protocol;
 
 use super::{LocalEnd, Sockets, read_table};
 
-/// The state of a listening socket, in the column `SST` of `eps`.
+/// The state of a listening socket, in the column `SST` of `/proc/net/sctp/eps`.
 const LISTENING: &str = "10";
-/// The first state after the handshake, in the column `ST` of `assocs`. The states of a shutdown
-/// follow it.
+/// SCTP's established state, in the column `ST` of `/proc/net/sctp/assocs`. The shutdown states
+/// have higher numbers.
 const ESTABLISHED: u8 = 3;
 
 impl Sockets {
@@ -35,7 +35,7 @@ impl Sockets {
     }
 
     fn add_associations(&mut self, table: &str) {
-        // An association has one row for each address of its peer.
+        // Deduplicate by id, since an association has one row for each address of its peer.
         let mut ports = BTreeMap::new();
         for row in rows(table) {
             let [_, _, _, _, state, _, id, _, _, _, _, port, ..] = row[..] else { continue };

@@ -3,7 +3,8 @@
 //! The first move waits for an RCU grace period of 10 to 20 ms, but moves that follow within that
 //! time do not (see `cgroup_threadgroup_rwsem` and `rcu_sync_enter` in the kernel). A container's
 //! processes are moved twice during its creation. So while tasks are about to start, the daemon
-//! repeatedly moves itself into the cgroup that it is already in.
+//! repeatedly moves itself into the cgroup that it is already in. The container's moves then always
+//! follow a recent move, and do not wait.
 
 use std::{
     fs,
@@ -18,8 +19,8 @@ use std::{
 /// The interval between the daemon's moves into its own cgroup. It is shorter than any RCU grace
 /// period.
 const INTERVAL: Duration = Duration::from_millis(2);
-/// How long the daemon keeps moving itself once a task is about to start. If a task takes longer to
-/// create, one more RCU grace period hardly matters.
+/// How long the daemon keeps repeating its dummy cgroup move once a task is about to start. If a
+/// task takes longer to create, one more RCU grace period hardly matters.
 const ACTIVE_FOR: Duration = Duration::from_millis(100);
 
 /// Keeps cgroup moves fast while tasks are starting.
@@ -27,7 +28,7 @@ const ACTIVE_FOR: Duration = Duration::from_millis(100);
 pub(crate) struct FastMoves {
     /// The `cgroup.procs` file of the daemon's own cgroup.
     procs: PathBuf,
-    /// When the thread stops. `None` while it is not running.
+    /// When the thread that repeats the dummy cgroup moves stops. `None` while it is not running.
     until: Mutex<Option<Instant>>,
 }
 
@@ -44,7 +45,7 @@ impl FastMoves {
         self.until.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
-    /// Called when a task is about to start.
+    /// Keeps cgroup moves fast for the next `ACTIVE_FOR`. Called when a task is about to start.
     pub(crate) fn begin(self: &Arc<Self>) {
         if self.until().replace(Instant::now() + ACTIVE_FOR).is_none() {
             let moves = Arc::clone(self);
@@ -55,8 +56,8 @@ impl FastMoves {
         }
     }
 
-    /// Whether the daemon is still in its original cgroup. It may have been moved, or /proc may
-    /// show the path as seen from another cgroup namespace.
+    /// Whether the daemon really is in the cgroup of `self.procs`. It may have been moved, or
+    /// `/proc` may have shown the path as seen from another cgroup namespace.
     fn is_in_own_cgroup(&self) -> bool {
         let own_pid = process::id().to_string();
         fs::read_to_string(&self.procs).is_ok_and(|pids| pids.lines().any(|pid| pid == own_pid))

@@ -13,8 +13,9 @@ use crate::contract::ShimSpec;
 
 /// The open `cgroup.procs` files of a task's cgroups.
 ///
-/// They are opened early, while the host's cgroups are still visible. The task joins them only late
-/// in its setup, which would take half a minute under a limit of a thousandth of a CPU.
+/// They are opened early, while the host's cgroups are still visible. The task joins them only
+/// late, so that its CPU limit does not slow down its setup. Under a limit of 0.001 CPUs, the setup
+/// would take half a minute.
 pub(crate) struct Cgroups(Vec<(PathBuf, File)>);
 
 impl Cgroups {

@@ -21,15 +21,16 @@ use super::{Cgroup, tuning};
 
 /// The period of a CPU quota, in microseconds. This is the kernel's default.
 pub(super) const PERIOD_US: u64 = 100_000;
-/// The smallest quota that the kernel accepts. A very small CPU limit therefore needs the longest
-/// period.
+/// The smallest CPU quota that the kernel accepts. A very small CPU limit reaches it only with the
+/// longest period, `PERIOD_US_MAX`.
 const QUOTA_US_MIN: u64 = 1_000;
 const PERIOD_US_MAX: u64 = 1_000_000;
-/// The controllers that statistics need; CPU time is accounted without one. Each gets its own
-/// write, because the kernel refuses a whole write if it lacks one of the controllers.
+/// The controllers that statistics need. CPU time is accounted without a controller. They are
+/// enabled one at a time, because the kernel refuses a whole write if it lacks any controller in
+/// it.
 const ACCOUNTING: [&str; 2] = ["+io", "+memory"];
-/// Further controllers that language runtimes read on version 2. The JVM ignores every limit if one
-/// of them is missing.
+/// The controllers that language runtimes read on cgroup v2, in addition to those in `ACCOUNTING`.
+/// The JVM ignores all limits if one of these controllers is missing.
 const READ_BY_RUNTIMES: [&str; 3] = ["+cpu", "+cpuset", "+pids"];
 /// The controllers that language runtimes read on cgroup v1, in addition to those that enforce
 /// limits.
@@ -64,7 +65,7 @@ impl Controller {
     }
 }
 
-/// Where a machine has its controllers.
+/// A machine's cgroup hierarchies, and which controllers each of them has.
 #[derive(Debug, Clone, PartialEq, Eq, Default)]
 pub struct Hierarchies {
     /// Where the cgroup2 hierarchy is mounted.
@@ -136,7 +137,7 @@ impl Hierarchies {
         &self.unified
     }
 
-    /// Reads proc_pid_mountinfo(5).
+    /// Finds the cgroup mounts in the text of `/proc/self/mountinfo`: see proc_pid_mountinfo(5).
     fn parse(mounts: &str, parent: &Path) -> Self {
         let mut hierarchies = Self::default();
         for line in mounts.lines() {
@@ -175,7 +176,8 @@ impl Hierarchies {
         hierarchies
     }
 
-    /// Whether tasks can be limited in CPU time, memory and processes here.
+    /// Whether this machine can limit a task's CPU time, memory and number of processes, in that
+    /// order.
     #[must_use]
     pub fn can_limit(&self) -> [bool; 3] {
         Controller::ALL.map(|controller| {
@@ -183,7 +185,7 @@ impl Hierarchies {
         })
     }
 
-    /// Whether containers can be bound to CPUs and NUMA nodes here.
+    /// Whether this machine can pin containers to CPUs and NUMA nodes.
     #[must_use]
     pub fn has_cpusets(&self) -> bool {
         let cpuset = Controller::Cpuset;
@@ -217,8 +219,10 @@ impl Hierarchies {
     }
 
     /// Gives a task every controller that language runtimes read, even those that do not limit it.
-    /// Returns the v1 cgroups that the task must join for that. Skips controllers that this machine
-    /// refuses, and any v1 cgroup that would keep a `real_time` task from real-time scheduling.
+    /// Returns the v1 cgroups that the task must join for that.
+    ///
+    /// Controllers that this machine refuses are skipped. If `real_time` is set, v1 cgroups that
+    /// would prevent real-time scheduling are skipped too.
     pub(crate) fn add_controllers(&self, cgroup: &Path, real_time: bool) -> Vec<PathBuf> {
         if self.version() == 1 {
             let Ok(relative) = cgroup.strip_prefix(&self.unified) else { return Vec::new() };
@@ -312,7 +316,7 @@ type File = (&'static str, String, bool);
 /// A limit's controller, its name for messages, its files on cgroup v2, and its files on cgroup v1.
 pub(super) type Limit = (Controller, &'static str, Vec<File>, Vec<File>);
 
-/// The limits that are set.
+/// Lists the cgroup files and values for each limit that is set.
 fn files(limits: &Limits, swap: Swap) -> Vec<Limit> {
     let required = |name, value: String| (name, value, false);
     let mut all = Vec::new();
@@ -434,10 +438,10 @@ fn create_twin(root: &Path, relative: &Path) -> io::Result<PathBuf> {
                 && let Ok(available) = fs::read_to_string(parent.join(file))
                 && available != current
             {
-                // Refresh the list in the tasks' parent cgroup, since the kernel adds a CPU that
-                // comes online only to the root cpuset. Cgroups above the tasks' parent may belong
-                // to the operator, and stay unchanged. If the write is refused, the old list still
-                // works.
+                // Refresh the CPU or memory node list of the tasks' parent cgroup. When a CPU comes
+                // online, the kernel adds it only to the root cpuset. Cgroups above the tasks'
+                // parent may belong to the operator, so they stay unchanged. If the write is
+                // refused, the old list still works.
                 let _ = set(&child.join(file), &available);
             }
         }

@@ -4,14 +4,15 @@ use mesh_types::resources::Tuning;
 
 use super::limits::{Controller, Limit, PERIOD_US};
 
-/// The cgroup files for the requested settings. On cgroup v2, weights and reservations are also
-/// written to the parent of the task's leaf cgroup, since those parents are the siblings that
-/// compete with each other.
+/// The cgroup files for the requested settings.
+///
+/// On cgroup v2, weights and reservations apply only among sibling cgroups. So they are written
+/// both to the task's leaf cgroup and to its parent, whose siblings belong to the other tasks.
 pub(super) fn files(tuning: &Tuning) -> Vec<Limit> {
     let file = |name, value: &dyn ToString| (name, value.to_string(), false);
     let mut all = Vec::new();
     if tuning.cpu_shares > 0 {
-        // The kernel's range.
+        // Clamp the shares to the range that the kernel accepts.
         let shares = tuning.cpu_shares.clamp(2, 1 << 18);
         let v2 = ["../cpu.weight", "cpu.weight"].map(|name| file(name, &weight(shares)));
         all.push((Controller::Cpu, "--cpu-shares", v2.into(), vec![file("cpu.shares", &shares)]));

@@ -26,7 +26,8 @@ impl Cgroup {
         unshare(CloneFlags::CLONE_NEWCGROUP)
             .map_err(|error| format!("cannot create a cgroup namespace: {error}"))?;
         let twins = hierarchies_of_twins(&membership, self.path().file_name());
-        // A security module may forbid these mounts, and most programs run well without them.
+        // Ignore a failure: a security module may forbid these mounts, and most programs run well
+        // without them.
         let _ = mount_all(&twins, flags);
         Ok(())
     }
@@ -42,9 +43,9 @@ impl Cgroup {
     }
 }
 
-/// Parses `/proc/self/cgroup`, and returns the controllers of each version 1 hierarchy on which the
-/// process is in a cgroup called `name`. On the other hierarchies the process is in the daemon's
-/// cgroup, which the task must not see.
+/// Finds the v1 hierarchies on which the task has its own cgroup, called `name`, and returns their
+/// controllers. `membership` is the text of `/proc/self/cgroup`. On the other hierarchies the task
+/// is in the daemon's cgroup, which it must not see.
 fn hierarchies_of_twins<'a>(membership: &'a str, name: Option<&OsStr>) -> Vec<&'a str> {
     let twin_controllers = |line: &'a str| {
         let (controllers, path) = line.split_once(':')?.1.split_once(':')?;
@@ -68,7 +69,8 @@ fn mount_all(hierarchies: &[&str], flags: MsFlags) -> io::Result<()> {
         let target = root.join(controllers.trim_start_matches("name="));
         fs::create_dir(&target)?;
         attach("cgroup", &target, flags, Some(controllers))?;
-        // `cpu,cpuacct` is also found as `cpu` and as `cpuacct`.
+        // Link each controller's name to a combined hierarchy, such as `cpu` and `cpuacct` to
+        // `cpu,cpuacct`.
         for alias in controllers.split(',').filter(|alias| alias != controllers) {
             symlink(controllers, root.join(alias))?;
         }

@@ -65,7 +65,7 @@ pub(super) struct DeviceNode {
     gid: Option<u32>,
 }
 
-/// A mount that is made before the hooks run.
+/// A mount that a CDI device needs. It is made before the CDI hooks run.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "camelCase")]
 pub(crate) struct Mount {
@@ -77,7 +77,7 @@ pub(crate) struct Mount {
     pub(crate) options: Vec<String>,
 }
 
-/// A program of the node that runs while the container is created.
+/// A CDI hook: a host program that runs while the container is created.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub(crate) struct Hook {
     #[serde(rename = "hookName")]

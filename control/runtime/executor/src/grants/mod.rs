@@ -133,7 +133,7 @@ fn is_below_dev(path: &Path) -> bool {
         && path.components().all(|part| part != Component::ParentDir)
 }
 
-/// Follows symbolic links, such as those in `/dev/serial/by-id`.
+/// Reads a device's metadata. It follows symbolic links, such as those in `/dev/serial/by-id`.
 fn metadata(source: &Path) -> Result<Metadata, String> {
     fs::metadata(source)
         .map_err(|error| format!("cannot find device {} on this node: {error}", source.display()))

@@ -1,4 +1,4 @@
-//! Converts the YAML that programs generate to JSON values. Aliases are not supported.
+//! Converts machine-generated YAML, as in CDI files, to JSON values. Aliases are not supported.
 
 use saphyr_parser::{Event, Parser, ScalarStyle, StrInput};
 use serde_json::{Map, Value};
@@ -18,7 +18,8 @@ struct Reader<'a> {
 }
 
 impl Reader<'_> {
-    /// The next value below `key`, or `None` at the end of the enclosing collection.
+    /// Reads the next value, or returns `None` at the end of the enclosing collection. `key` is the
+    /// mapping key that the value belongs to.
     fn value(&mut self, key: &str, depth: usize) -> Result<Option<Value>, String> {
         let Some(next) = self.events.next() else { return Ok(None) };
         let (event, span) = next.map_err(|error| error.to_string())?;

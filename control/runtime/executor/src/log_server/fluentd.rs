@@ -4,7 +4,8 @@ use std::collections::BTreeMap;
 
 use super::{Message, Writer};
 
-/// `[tag, time, record]`.
+/// Encodes a message as the array `[tag, time, record]`. With `exact`, the time includes
+/// nanoseconds.
 pub(super) fn event(writer: &Writer, exact: bool, message: &Message) -> Vec<u8> {
     let mut out = vec![0x93];
     text(&mut out, writer.tag.as_bytes());
@@ -40,7 +41,7 @@ pub(super) fn event(writer: &Writer, exact: bool, message: &Message) -> Vec<u8> 
             ("partial_last", last.as_bytes()),
         ]);
     }
-    // A map with a 16-bit length, which is more than a record ever needs.
+    // Encode the record as a MessagePack map with a 16-bit length, which is enough for any record.
     let length = u16::try_from(record.len()).unwrap_or(u16::MAX);
     out.push(0xde);
     out.extend(length.to_be_bytes());

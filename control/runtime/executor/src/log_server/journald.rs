@@ -4,7 +4,8 @@ use std::collections::BTreeMap;
 
 use super::{Message, Writer};
 
-/// One datagram. `ordinal` counts the entries of this run of the task, from 1.
+/// Encodes a journal entry as one datagram. `ordinal` numbers the entries since the task's latest
+/// start, from 1.
 pub(super) fn entry(writer: &Writer, ordinal: u64, message: &Message) -> Vec<u8> {
     let standard = [
         ("CONTAINER_ID", writer.id.chars().take(12).collect()),

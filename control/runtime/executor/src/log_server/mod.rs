@@ -47,12 +47,14 @@ pub struct Writer {
     pub node: String,
     /// When the task was created, in milliseconds since the Unix epoch.
     pub created_ms: u64,
-    /// The labels and variables that the log options select, and driver-specific fields.
+    /// Extra fields of each record: the labels and environment variables that the log options
+    /// select, plus any driver-specific fields.
     pub attributes: Labels,
 }
 
 impl Writer {
-    /// 64 hexadecimal digits, like Docker's random ids. They differ by task, run and `number`.
+    /// Builds an id of 64 hexadecimal digits, which looks like one of Docker's random ids. Each
+    /// combination of task, run and `number` gets a different id.
     fn unique_id(&self, number: u64) -> String {
         format!("{:0<32.32}{:016x}{number:016x}", self.id, self.created_ms)
     }
@@ -137,10 +139,10 @@ pub(crate) fn writer(
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub(crate) struct Message {
     pub(crate) stderr: bool,
-    /// `None` for a whole line.
+    /// Which part of a split line this is. `None` for a whole line.
     pub(crate) part: Option<Part>,
     pub(crate) at: Timestamp,
-    /// Without its newline.
+    /// The text, without its newline.
     pub(crate) text: Vec<u8>,
 }
 
@@ -164,7 +166,7 @@ impl Part {
 }
 
 impl Message {
-    /// The syslog severity: error or informational.
+    /// The syslog severity: error for standard error, and informational for standard output.
     fn severity(&self) -> u8 {
         if self.stderr { 3 } else { 6 }
     }
@@ -210,7 +212,8 @@ impl Sink {
         let packets = self.packets(message)?;
         let Some(connection) = &mut self.connection else { return Ok(()) };
         let mut sent = packets.iter().try_for_each(|packet| connection.send(packet));
-        // Over UDP this error refers to an earlier packet, and delivery is never confirmed anyway.
+        // Over UDP, `ConnectionRefused` refers to an earlier packet, so send this message again.
+        // Ignore a second failure, since UDP never confirms delivery anyway.
         if let (Err(error), Connection::Udp(_)) = (&sent, &*connection)
             && error.kind() == io::ErrorKind::ConnectionRefused
         {

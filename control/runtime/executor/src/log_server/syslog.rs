@@ -4,7 +4,8 @@ use jiff::tz::{Offset, TimeZone};
 
 use super::{Message, SyslogFormat, Writer};
 
-/// Formats `<priority>` and the rest of the line. The final newline delimits it on a stream.
+/// Formats a message as a syslog line. It ends with a newline, which separates messages on a stream
+/// socket.
 pub(super) fn line(
     writer: &Writer,
     facility: u8,

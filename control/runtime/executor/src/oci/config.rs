@@ -1,7 +1,8 @@
 //! Builds a container's `config.json` for the OCI runtime specification, with Docker's defaults.
 //!
-//! Other code handles the network namespace (the shim's own), cgroups and limits, the user,
-//! capabilities and the system call filter ([`super::confine`]), and sysctls ([`super::sysctl`]).
+//! The file leaves out what other code sets up. The container inherits the shim's network
+//! namespace, and gets its cgroups and limits separately. [`super::confine`] sets the user, the
+//! capabilities and the system call filter, and [`super::sysctl`] sets the sysctls.
 
 use std::{collections::BTreeMap, fs, path::Path};
 
@@ -32,12 +33,13 @@ const MASKED: &[&str] = &[
 /// The files in `/etc` that are generated for each task.
 pub(super) const OWN_FILES: &[&str] = &["resolv.conf", "hostname", "hosts"];
 
-/// Paths in `/proc` through which a process could change the machine.
+/// Paths in `/proc` through which a process could change the host's settings.
 const READ_ONLY: &[&str] =
     &["/proc/bus", "/proc/fs", "/proc/irq", "/proc/sys", "/proc/sysrq-trigger"];
 
-/// Returns the file's content. `root` is where the container's files are mounted. `staging` is the
-/// cgroup in which the container is created, as libcontainer sees it.
+/// Returns the content of `config.json`. `root` is where the container's files are mounted.
+/// `staging` is the path by which libcontainer finds the temporary cgroup for creating the
+/// container.
 pub(super) fn config(
     dir: &TaskDir,
     spec: &ShimSpec,

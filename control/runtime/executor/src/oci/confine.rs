@@ -105,9 +105,9 @@ impl Confinement {
     pub(crate) fn apply(&self) -> Result<(), String> {
         let (uid, gid) = (Uid::from_raw(self.user.uid), Gid::from_raw(self.user.gid));
         umask(Mode::from_bits_truncate(0o022));
-        // Write the score even if it is the default of 0, since this process may have inherited a
-        // lower score from the daemon. If it inherited a higher score, lowering it needs a
-        // privilege, so a failure to set 0 is ignored.
+        // Write the OOM score even if it is the default of 0, since this process may have inherited
+        // a lower score from the daemon. A failure to set 0 is ignored, since lowering a higher
+        // inherited score needs a privilege.
         let adjusted = fs::write("/proc/self/oom_score_adj", self.oom_score_adj.to_string());
         if self.oom_score_adj != 0 {
             let failed = |error| format!("cannot set oom_score_adj: {error}");
@@ -129,9 +129,9 @@ impl Confinement {
         if self.no_new_privileges {
             set_no_new_privs().map_err(|error| format!("cannot set no_new_privs: {error}"))?;
         }
-        // Load the seccomp filter now, because that needs a capability that the container may not
-        // get. This process still has it: capabilities outside the bounding set are lost only at
-        // the change of user or at execve.
+        // Load the seccomp filter before changing the user. Loading it needs `CAP_SYS_ADMIN`, which
+        // the container may not get. This process still has that capability, since those outside
+        // the bounding set are lost only at the change of user or at `execve`.
         if !self.filter.is_empty() {
             sys::install_seccomp_filter(&self.filter)
                 .map_err(|error| format!("cannot load the system call filter: {error}"))?;
@@ -226,12 +226,13 @@ pub(crate) fn allows_real_time(container: &ContainerSpec) -> bool {
 /// Stands for every capability.
 const ALL: &str = "ALL";
 
-/// Sets a limit of the calling process by Docker's name for it.
+/// Sets a resource limit of the calling process. `name` is the name in Docker's `--ulimit`, such as
+/// `nofile`.
 fn limit_resource(name: &str, limit: Ulimit) -> Result<(), String> {
     let Some(resource) = resource(name) else { return Err(format!("unknown ulimit {name}")) };
     let [soft, hard] = [limit.soft, limit.hard].map(|value| value.unwrap_or(RLIM_INFINITY));
     setrlimit(resource, soft, hard).map_err(|error| match (error, resource) {
-        // This limit has a system-wide maximum, which binds root too.
+        // `nofile` has a system-wide maximum, `fs.nr_open`, which even root cannot exceed.
         (Errno::EPERM, Resource::RLIMIT_NOFILE) => {
             let max = fs::read_to_string("/proc/sys/fs/nr_open").unwrap_or_default();
             match (max.trim().parse::<u64>(), getrlimit(resource)) {
@@ -286,7 +287,8 @@ fn chown_streams(uid: Uid) -> io::Result<()> {
             continue;
         }
         match fchown(stream, Some(uid), None) {
-            // Some files have no changeable owner. Ownership then does not restrict access to them.
+            // Ignore files whose owner cannot be changed. Ownership does not restrict access to
+            // such files.
             Ok(()) | Err(Errno::EINVAL | Errno::EPERM | Errno::EROFS) => {}
             Err(error) => return Err(error.into()),
         }

@@ -1,7 +1,7 @@
 //! Builds the eBPF program that decides which devices a container's cgroup may use.
 //!
-//! Version 2 of cgroups has no files for this. The program stays attached for as long as the cgroup
-//! exists, even after the process that loaded it has exited.
+//! Cgroup v2 has no control files for devices, so a program is the only way. It stays attached for
+//! as long as the cgroup exists, even after the process that loaded it has exited.
 
 use mesh_types::host_access::{DeviceAccess, DeviceKind, DeviceRule};
 
@@ -40,7 +40,8 @@ const SHIFT_RIGHT_32: u8 = 0x74;
 const IF_NOT_EQUAL: u8 = 0x55;
 const EXIT: u8 = 0x95;
 
-// Registers: 0 is the return value, and 1 is the context.
+// The registers that the program uses. Register 0 is reserved for the return value, and register 1
+// for the context.
 const KIND: u8 = 2;
 const ACCESS: u8 = 3;
 const MAJOR: u8 = 4;
@@ -70,8 +71,9 @@ fn forbidden(access: DeviceAccess) -> i32 {
 }
 
 fn compile(rules: impl Iterator<Item = DeviceRule>) -> Vec<Instruction> {
-    // `struct bpf_cgroup_dev_ctx`: the access in the upper half of a word, the kind in the lower
-    // one (1 for a block device, 2 for a character device), then major and minor number.
+    // Load the fields of `struct bpf_cgroup_dev_ctx`. Its first word has the requested access in
+    // the upper half, and the device kind in the lower half (1 for block, 2 for character). The
+    // major and minor numbers follow.
     let mut program = vec![
         instruction(LOAD_WORD, KIND, 1, 0, 0),
         instruction(MOVE_32, ACCESS, KIND, 0, 0),

@@ -65,7 +65,7 @@ const CGROUPS: &str = "/sys/fs/cgroup";
 pub(crate) struct CreatedContainer {
     container: Container,
     pub(crate) pid: Pid,
-    /// Applied to the processes of an `exec`.
+    /// The container's confinement, kept so that `exec` processes get it too.
     pub(crate) confinement: Confinement,
     /// The environment of the container's program.
     pub(crate) env: Vec<String>,
@@ -73,8 +73,9 @@ pub(crate) struct CreatedContainer {
     failure: fs::File,
 }
 
-/// Lets every user of the container listen on any port and send pings, as Docker does, since the
-/// network namespace is the container's own. The calling process must be in that namespace.
+/// Lets every user of the container listen on any port and send pings, as Docker does. That is safe
+/// because the network namespace is the container's own. The calling process must be in that
+/// namespace.
 pub(crate) fn set_network_defaults() -> io::Result<()> {
     for (name, value) in [("ip_unprivileged_port_start", "0"), ("ping_group_range", "0 2147483647")]
     {
@@ -96,8 +97,8 @@ pub(crate) fn create(
     secrets: &SecretFiles,
     mut stdio: Stdio,
 ) -> Result<CreatedContainer, String> {
-    // Open the sources while still in the host's mount namespace, since some mounts must share
-    // propagation with the host's.
+    // Open the mount sources while still in the host's mount namespace, since mounts with
+    // propagation must stay connected to the host's mounts.
     let mut mounts = Mounts::open(&container.mounts, dir)?;
     unshare_mounts().map_err(|error| format!("cannot create a mount namespace: {error}"))?;
     secrets.attach(dir)?;
@@ -186,11 +187,12 @@ fn unshare_mounts() -> nix::Result<()> {
 
 /// Calls `create` with a temporary cgroup in which libcontainer may create the container.
 ///
-/// libcontainer always moves the container into a cgroup, and kills everything in that cgroup when
-/// it fails, so it must not share a cgroup with anything else. It looks for cgroups only in
-/// `/sys/fs/cgroup`, so the task's subtree is mounted there meanwhile, which hides all other
-/// cgroups. The temporary cgroup also keeps the cost of the creation from counting against the
-/// container's limits.
+/// libcontainer always moves the container into a cgroup, and kills everything in that cgroup if
+/// the creation fails. So nothing else may be in that cgroup. A temporary cgroup also keeps the
+/// cost of the creation from counting against the container's limits.
+///
+/// libcontainer looks for cgroups only in `/sys/fs/cgroup`. So the task's subtree is mounted there
+/// during the call, which hides all other cgroups.
 fn in_staging_cgroup<T>(
     cgroup: &Cgroup,
     create: impl FnOnce(&str) -> Result<T, String>,
@@ -231,7 +233,7 @@ fn reopen_null_input() -> io::Result<()> {
     Ok(())
 }
 
-/// Shows the terminal of the calling process as `/dev/console`, where init systems write.
+/// Mounts the calling process's terminal at `/dev/console`, where init systems write their output.
 fn mount_console() -> io::Result<()> {
     const CONSOLE: &str = "/dev/console";
     let none: Option<&str> = None;
@@ -298,11 +300,10 @@ impl Executor for FirstProcess {
         exec_program(argv, env, self.0.failure.as_fd(), prepare)
     }
 
-    /// Only sets the parent-death signal. There is nothing to validate, since the program is looked
-    /// up at exec.
+    /// Sets the parent-death signal, and validates nothing, since the program is looked up at exec.
     ///
     /// libcontainer calls this in the container's first process, just before that process waits for
-    /// the start. Without the signal, it would wait for ever if the shim died.
+    /// the start. Without the signal, the process would wait for ever if the shim died.
     fn validate(&self, _: &Spec) -> Result<(), ExecutorValidationError> {
         sys::die_with_parent();
         Ok(())

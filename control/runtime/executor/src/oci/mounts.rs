@@ -60,7 +60,8 @@ enum Need {
 }
 
 impl Mounts {
-    /// Opens the sources on the host, as the calling process sees it.
+    /// Opens the mounts' sources, whose paths are resolved in the calling process's mount
+    /// namespace.
     ///
     /// # Errors
     /// A message for the user.
@@ -128,8 +129,8 @@ impl Mounts {
         needed.into_iter().try_for_each(|entry| entry.create_mount_point(files))
     }
 
-    /// Attaches the required mounts below `files`, for a thread that has not changed its root to
-    /// the container's.
+    /// Attaches the required mounts below the container's root directory, `files`. This is for a
+    /// thread that accesses the container's files from outside, without changing its own root.
     ///
     /// # Errors
     /// A message for the user.

@@ -56,8 +56,8 @@ fn mount_with_options(dir: &TaskDir, layers: &[PathBuf], extra: &str) -> Result<
         // An earlier `volatile` mount leaves this directory behind, and the kernel refuses to mount
         // the overlay again while it exists.
         crate::remove_tree(&work.join("work/incompat"))?;
-        // Name the layers by descriptor: the options are limited to one page, and some characters
-        // in paths are special.
+        // Name the layers as `/proc/self/fd/N`. Their real paths could exceed the one page that
+        // mount options may take, or contain separators such as `:` and `,`.
         let open_by_fd = |path: &PathBuf| -> io::Result<(File, String)> {
             let file = OpenOptions::new().read(true).custom_flags(libc::O_PATH).open(path);
             let file = file.map_err(|error| {
@@ -103,7 +103,8 @@ impl Rootfs {
         let failed =
             |error: &dyn std::fmt::Display| format!("cannot read the image's {path}: {error}");
         let Ok(handle) = self.root.resolve(path) else { return Ok(String::new()) };
-        // An image may have a device there, and opening a device may have side effects on the host.
+        // Check the file's type before opening it. The image may have a device at this path, and
+        // opening that could have side effects on the host.
         let stat = fstat(&handle).map_err(|error| failed(&error))?;
         if stat.st_mode & libc::S_IFMT != libc::S_IFREG {
             return Err(failed(&"not a regular file"));
@@ -125,7 +126,7 @@ impl Rootfs {
     /// Removes a dangling symbolic link, since nothing could be mounted on it.
     pub(super) fn remove_dangling(&self, path: &str) {
         if self.root.resolve(path).is_err() {
-            // Usually the path does not exist at all.
+            // Ignore errors, since usually nothing exists at this path.
             let _ = self.root.remove_file(path);
         }
     }
@@ -157,7 +158,7 @@ impl Rootfs {
     /// Resolves a path whose symbolic links may dangle. Callers create the missing target and leave
     /// the links in place, as runc does.
     fn follow(&self, path: &Path) -> PathBuf {
-        /// The kernel's limit.
+        /// The kernel's limit on symbolic links in one path lookup.
         const LINKS_MAX: usize = 40;
         let parts = |path: &Path| -> Vec<OsString> {
             path.components().rev().map(|part| part.as_os_str().to_owned()).collect()
@@ -216,8 +217,8 @@ impl Rootfs {
     }
 }
 
-/// Describes a pathrs error. The error's own message names only the function that failed, so the
-/// kernel's reason is taken from its `source`.
+/// Describes a pathrs error by the kernel's reason or the error's sources, since its own message
+/// names only the function that failed.
 fn reason(error: &pathrs::error::Error) -> String {
     match error.kind() {
         pathrs::error::ErrorKind::OsError(Some(code)) => {

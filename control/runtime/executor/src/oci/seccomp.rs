@@ -13,7 +13,8 @@ use libc::{
     SECCOMP_RET_ALLOW, SECCOMP_RET_ERRNO, SECCOMP_RET_KILL_PROCESS, seccomp_data, sock_filter,
 };
 
-/// Calls that need a capability. If a call is listed under two capabilities, either is enough.
+/// System calls that need a capability. If a call is listed under two capabilities, either is
+/// enough.
 const PRIVILEGED: &[(Capability, &str)] = &[
     (Capability::CAP_BPF, "bpf"),
     (Capability::CAP_DAC_READ_SEARCH, "open_by_handle_at"),
@@ -37,9 +38,9 @@ const PRIVILEGED: &[(Capability, &str)] = &[
     (Capability::CAP_SYSLOG, "syslog"),
 ];
 
-/// Calls that are always refused. Keys, swap, kexec and NUMA nodes affect the whole machine, and
-/// io_uring and userfaultfd have been used to escape containers. The rest are so old that only
-/// their 32-bit versions still do anything.
+/// System calls that are always refused. The calls for keyrings, swap, kexec and NUMA page
+/// migration affect the whole machine. `io_uring` and `userfaultfd` have been used to escape
+/// containers. The rest are so old that only their 32-bit versions still do anything.
 const REFUSED: &str = "\
     add_key keyctl request_key kexec_file_load kexec_load migrate_pages move_pages pivot_root \
     swapoff swapon io_uring_enter io_uring_register io_uring_setup userfaultfd uprobe \
@@ -49,9 +50,9 @@ const REFUSED: &str = "\
     sysfs tuxcall ulimit uselib ustat vm86 vm86old vserver \
     pciconfig_iobase pciconfig_read pciconfig_write";
 
-/// The newest call that this list knows, removexattrat. Newer calls return ENOSYS, so that programs
-/// fall back as on an older kernel. The same holds for the x32 calls, whose numbers are much higher
-/// and which distributions disable.
+/// The number of the newest system call that the filter knows, `removexattrat`. Newer calls return
+/// ENOSYS, so that programs fall back as on an older kernel. The x32 calls have much higher
+/// numbers, so they return ENOSYS too. Distributions disable them anyway.
 const NEWEST: u32 = 466;
 
 /// The private system calls of 32-bit Arm, whose numbers lie outside the regular table. C libraries
@@ -67,7 +68,7 @@ const ARM_PRIVATE: [(u32, Option<&str>); 6] = [
 /// `AUDIT_ARCH_ARM`.
 const ARM: u32 = 0x4000_0028;
 
-/// An instruction set, with the names of its calls.
+/// An instruction set, with the names of its system calls.
 struct Abi {
     /// `AUDIT_ARCH_*` of linux/audit.h.
     arch: u32,
@@ -111,11 +112,11 @@ enum Verdict {
     },
 }
 
-/// Calls that are allowed with some arguments only.
+/// The verdict for a system call that is safe only with some arguments. `None` for all other calls.
 fn by_argument(name: &str) -> Option<Verdict> {
     let all = u32::MAX;
     Some(match name {
-        // No new namespaces.
+        // Allow `clone` only without the flags that create namespaces.
         "clone" => Verdict::ByFirstArgument { mask: 0x7e02_0000, one_of: true, values: &[0] },
         // `clone3` passes its flags in memory, which a filter cannot read. ENOSYS makes the C
         // library fall back to `clone`.
@@ -126,7 +127,8 @@ fn by_argument(name: &str) -> Option<Verdict> {
             let values = &[0, 0x8, 0x2_0000, 0x2_0008, 0xffff_ffff];
             Verdict::ByFirstArgument { mask: all, one_of: true, values }
         }
-        // AF_ALG exposes much of the kernel, and AF_VSOCK reaches the hypervisor.
+        // Refuse `AF_ALG` (38), which exposes much of the kernel, and `AF_VSOCK` (40), which
+        // reaches the hypervisor.
         "socket" => Verdict::ByFirstArgument { mask: all, one_of: false, values: &[38, 40] },
         _ => return None,
     })
@@ -158,7 +160,8 @@ pub(crate) fn compile(caps: &CapsHashSet) -> Vec<sock_filter> {
     program(|abi| ranges(abi, &named), &|verdict: &Verdict| decide(*verdict))
 }
 
-/// A filter that looks each call up in a table of its instruction set.
+/// Builds a filter that selects the table for the caller's instruction set, and then looks up the
+/// system call's number in it.
 fn program<V>(
     ranges: impl Fn(&Abi) -> Vec<(u32, V)>,
     decide: &impl Fn(&V) -> Vec<sock_filter>,
@@ -185,14 +188,15 @@ fn ranges(abi: &Abi, named: &HashMap<&str, bool>) -> Vec<(u32, Verdict)> {
     ranges
 }
 
-/// A binary search for the call's number.
+/// Emits a binary search of `ranges` for the system call's number.
 fn search<V>(ranges: &[(u32, V)], decide: &impl Fn(&V) -> Vec<sock_filter>) -> Vec<sock_filter> {
     if let [(_, verdict)] = ranges {
         return decide(verdict);
     }
     let (low, high) = ranges.split_at(ranges.len() / 2);
     let (first, low) = (high[0].0, search(low, decide));
-    // A conditional jump skips at most 255 instructions, so an unconditional jump follows it.
+    // Skip the code for the lower half with an unconditional jump, since a conditional jump skips
+    // at most 255 instructions.
     let mut code = vec![branch(BPF_JGE, first, 0), statement(BPF_JMP | BPF_JA, low.len() as u32)];
     code.extend(low);
     code.extend(search(high, decide));
@@ -325,7 +329,7 @@ mod tests {
     fn unknown_calls_return_enosys() {
         let program = compile(&CapsHashSet::new());
         assert!(program.len() < 4096, "too long for the kernel: {}", program.len());
-        // A gap in the numbers, numbers after the newest call, and x32 calls.
+        // An unassigned number, numbers after the newest call, and x32 calls must all get ENOSYS.
         for number in [400, NEWEST + 1, 5000, 0x4000_0000, u32::MAX] {
             assert_eq!(run_filter(&program, NATIVE, number, 0), ENOSYS, "{number}");
         }

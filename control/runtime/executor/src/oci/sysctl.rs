@@ -17,8 +17,9 @@ use crate::contract::ContainerSpec;
 
 /// The sysctls to set, and a handle to the shim's `/proc/sys`.
 ///
-/// The container's own `/proc/sys` is read-only. The shim's works instead, because a sysctl file
-/// applies to the namespaces of the process that opens it.
+/// The container's own `/proc/sys` is read-only, so the container writes through the shim's mount
+/// instead. That works because a sysctl file applies to the namespaces of the process that opens
+/// it.
 pub(super) struct Sysctls {
     root: File,
     values: BTreeMap<String, String>,

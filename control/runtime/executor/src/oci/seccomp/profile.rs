@@ -12,8 +12,8 @@ use super::{Abi, program, statement};
 
 /// The kernel's limit on the length of a filter.
 const INSTRUCTIONS_MAX: usize = 4096;
-/// A placeholder for the jump that is taken when a rule does not match, until its distance is
-/// known.
+/// A placeholder for the offset of the jump that skips a rule that does not match. It is replaced
+/// once the rule's length is known.
 const ELSE: u8 = u8::MAX;
 
 /// The first call number of the x32 ABI.
@@ -141,7 +141,7 @@ fn decide(steps: &[Step<'_>], default: u32) -> Vec<sock_filter> {
 fn test(argument: &Argument) -> Vec<sock_filter> {
     let Argument { index, value, value_two, op } = *argument;
     let at = std::mem::offset_of!(seccomp_data, args) as u32 + 8 * index;
-    // Both supported architectures are little-endian.
+    // The lower half comes first, since both supported architectures are little-endian.
     let (low, high) = (load(at), load(at + 4));
     let [value_low, value_high] = halves(value);
     let jump = |test, k, jt, jf| sock_filter { code: (BPF_JMP | test | BPF_K) as u16, jt, jf, k };
