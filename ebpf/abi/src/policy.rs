@@ -1,8 +1,9 @@
-//! The maps of network policy.
+//! The BPF maps that enforce network policy.
 //!
-//! A workload's rules form a *rule set*, whose id is a hash of its entries. So the entries of an id
-//! never change: user space writes a new set, switches [`Policy::rules`] to it, and removes the old
-//! set once no program can still be reading it. The programs cache verdicts by that id.
+//! The rules of a workload (a service or an attached container) form a *rule set*. A set's id is a
+//! hash of its entries, so a set is never edited in place, and the BPF programs can cache verdicts
+//! by its id. To change the rules, user space writes a new set and points [`Policy::rules`] at it.
+//! It removes the old set once no program can still be reading it.
 
 use core::mem::size_of;
 
@@ -15,9 +16,9 @@ pub const POLICIES: &str = "POLICIES";
 pub const RULES: &str = "POLICY_RULES";
 /// hash: ifindex `u32` of a veth with policy rules -> the id `i32` of its task's network namespace.
 pub const NAMESPACES: &str = "POLICY_NETNS";
-/// LRU hash: [`ResolvedKey`] -> [`Resolved`]. The resolver writes it.
+/// LRU hash: [`ResolvedKey`] -> [`Resolved`]. The DNS resolver process writes it.
 pub const RESOLVED: &str = "POLICY_RESOLVED";
-/// LRU hash: [`ConnectionKey`] -> [`Connection`], for TCP. The programs write it.
+/// LRU hash: [`ConnectionKey`] -> [`Connection`], for TCP. The BPF programs write it.
 pub const STREAMS: &str = "POLICY_STREAMS";
 /// LRU hash: [`ConnectionKey`] -> [`Connection`], for all protocols but TCP. It is separate from
 /// [`STREAMS`] so that many short TCP connections cannot evict its entries.
@@ -40,7 +41,7 @@ pub const DATAGRAMS_CAPACITY: u32 = 1 << 16;
 pub const INBOUND: u8 = 1;
 /// Connections that the workload opens.
 pub const OUTBOUND: u8 = 2;
-/// Forbidden connections are counted, but pass.
+/// Audit mode: connections that the rules forbid are counted but not dropped.
 pub const AUDIT: u8 = 4;
 
 /// Value of [`POLICIES`].
@@ -77,9 +78,10 @@ pub struct RuleKey {
 }
 
 impl RuleKey {
-    /// The length of the prefix that matches every peer of a direction.
+    /// The key prefix length, in bits, that matches every peer in one direction.
     pub const ANY_BITS: u32 = 32 + 64;
-    /// The length of the prefix that matches every peer of a kind, or all protocols of a port set.
+    /// The key prefix length, in bits, up to and including `kind`. In a peer's key it matches every
+    /// peer of that kind. In a port's key it matches every protocol and port.
     pub const KIND_BITS: u32 = Self::ANY_BITS + 64;
     /// The length of the prefix that matches all ports of a protocol. The prefix for a single port
     /// is 16 bits longer.
@@ -116,15 +118,15 @@ pub const fn port_words(protocol: u8, port_be: u16) -> Words {
 pub struct ResolvedKey {
     /// The workload's identity.
     pub workload: u64,
-    /// The address. IPv4 is mapped.
+    /// The address, with IPv4 in IPv4-mapped form.
     pub address: Words,
 }
 
-/// Value of [`RESOLVED`]: the names in the workload's rules that have resolved to the address.
-/// Unused slots come last, and are zero.
+/// Value of [`RESOLVED`]: the DNS names that resolved to the key's address. Only names that appear
+/// in the workload's rules are listed. Unused slots come last, and are zero.
 pub type Resolved = [Name; 8];
 
-/// A DNS name or wildcard from a policy rule that has resolved to an address.
+/// Records that a DNS name or wildcard from a policy rule has resolved to an address.
 #[repr(C)]
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Default)]
 pub struct Name {

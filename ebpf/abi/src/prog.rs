@@ -1,32 +1,38 @@
-//! Names of the programs in the object.
+//! Names of the BPF programs in `mesh.bpf.o`.
 
 /// Ingress of a task veth's host side: handles the packets that the task sends.
 pub const FROM_TASK: &str = "from_task";
 /// Egress of the host side of a task's gateway interface (`gw0`), if the task has policy rules:
 /// filters the packets that the host sends or routes to the task.
 pub const TO_TASK: &str = "to_task";
-/// Ingress of the underlay link: tunnels and the routing mesh.
+/// Ingress of the underlay interface: handles tunnel packets from other nodes, and clients' packets
+/// to published ports.
 pub const FROM_UPLINK: &str = "from_uplink";
 /// Ingress of the VXLAN device: handles the tunnel packets that [`FROM_UPLINK`] did not decapsulate
 /// itself, such as fragments and the routing mesh's GSO replies.
 pub const FROM_VXLAN: &str = "from_vxlan";
-/// Ingress of the encrypted link: handles decrypted frames.
+/// Ingress of the encrypted link (the device that carries encrypted networks): handles decrypted
+/// frames.
 pub const FROM_SEALED: &str = "from_sealed";
-/// Egress of the encrypted link, if it is a VXLAN device: sets the tunnel key of probes.
+/// Egress of the encrypted link when it is a VXLAN device: sets the tunnel metadata
+/// (`bpf_tunnel_key`) on outgoing data path probes.
 pub const TO_SEALED: &str = "to_sealed";
-/// Egress of the encrypted link, if it is a TAP: encrypts single packets (the
-/// [BPF path](super::esp)), and passes all others to the packet process.
+/// Egress of the encrypted link when it is a TAP: encrypts isolated packets in BPF (the [BPF
+/// path](super::esp)), and leaves bulk traffic to the packet process.
 pub const TO_TAP: &str = "to_tap";
 /// Never attached: [tests](super::esp::cipher_test) run the cipher through it.
 pub const CIPHER_TEST: &str = "cipher_test";
-/// Egress of the underlay link: records host flows whose source port is published. With kernel
-/// encryption it also drops packets that should have been encrypted.
+/// Egress of the underlay interface: records flows that the host opens from a published port, so
+/// that their replies reach the host. If the kernel does the encryption, it also drops packets that
+/// should have been encrypted but were not.
 pub const TO_UPLINK: &str = "to_uplink";
-/// Ingress of a link without Ethernet headers: probes and the routing mesh.
+/// Ingress of an interface without Ethernet headers: handles data path probes, and clients' packets
+/// to published ports.
 pub const FROM_BARE: &str = "from_bare";
 /// Egress of a link without Ethernet headers: does the same as [`TO_UPLINK`].
 pub const TO_BARE: &str = "to_bare";
-/// Ingress of the link to IPVS: handles packets for which IPVS has chosen a backend.
+/// Ingress of the interface that leads to IPVS's network namespace: handles packets for which IPVS
+/// has chosen a backend.
 pub const FROM_IPVS: &str = "from_ipvs";
 /// Egress of a task's `lo`: translates port 53 to the resolver's port, and back in replies.
 pub const TASK_LO: &str = "task_lo";

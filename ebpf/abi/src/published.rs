@@ -19,7 +19,7 @@ pub struct RangeKey {
     pub addr: Addr,
 }
 
-/// Key of [`map::PUBLISHED`]: a port on every node.
+/// Key of [`map::PUBLISHED`]: a published port and its protocol.
 #[repr(C)]
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash)]
 pub struct PublishedKey {
@@ -51,7 +51,8 @@ pub const PUBLISHED_OUTSIDE: u16 = 2;
 /// The service is scaled to zero ([`SERVICE_IDLE`]). Packets are left to the host's stack, which
 /// refuses clients as on any closed port.
 pub const PUBLISHED_IDLE: u16 = 4;
-/// IPVS chooses the backend for external IPv4 clients, provided that [`map::IPVS`] names a link.
+/// IPVS chooses the backend for external IPv4 clients. This takes effect only if [`map::IPVS`]
+/// holds the interface that leads to IPVS.
 pub const PUBLISHED_IPVS: u16 = 8;
 /// The port answers on IPv6 too.
 pub const PUBLISHED_IPV6: u16 = 16;
@@ -74,8 +75,8 @@ pub struct BindingKey {
 /// The capacity of [`map::SHARED_PORTS`].
 pub const SHARED_PORTS_CAPACITY: u32 = 8192;
 
-/// The MAC of the IPVS end of the link between the host and the network namespace in which IPVS
-/// runs.
+/// IPVS runs in its own network namespace. This is the MAC of that namespace's interface towards
+/// the host.
 pub const IPVS_MAC: [u8; 6] = [0x0a, 0, 0, 0, 0, 0];
 
 /// The global variable that holds the cookie of the node's network namespace (`SO_NETNS_COOKIE`).

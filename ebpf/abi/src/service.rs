@@ -8,9 +8,9 @@ use crate::{Endpoint, map};
 #[repr(C)]
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct Service {
-    /// The offset of the service's table in [`map::MAGLEV`].
+    /// The offset of the service's backend table in [`map::MAGLEV`].
     pub maglev_offset: u32,
-    /// The length of the service's table, or 0 if it has no backend.
+    /// The length of the service's backend table, or 0 if it has no backend.
     pub maglev_len: u32,
     /// The service's first VIP (unused for a published port).
     pub vip: Addr,
@@ -77,8 +77,9 @@ pub struct Affinity {
 #[repr(C)]
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Default)]
 pub struct Load {
-    /// Established flows that have not closed. This includes idle flows that user space has
-    /// removed, so subtract the count in [`map::EXPIRED`] to get the load.
+    /// The number of flows that became established and have not closed. It still includes idle
+    /// flows that user space has removed, so subtract the count in [`map::EXPIRED`] to get the
+    /// load.
     pub open: u64,
     /// All flows assigned so far.
     pub total: u64,

@@ -42,13 +42,13 @@ pub struct Address {
 }
 
 impl Address {
-    /// The address with this number.
+    /// Converts a 128-bit integer to an address.
     #[must_use]
     pub const fn from_bits(bits: u128) -> Self {
         Self { high: (bits >> 64) as u64, low: bits as u64 }
     }
 
-    /// The address's number.
+    /// Converts the address to a 128-bit integer.
     #[must_use]
     pub const fn to_bits(self) -> u128 {
         (self.high as u128) << 64 | self.low as u128
@@ -98,7 +98,7 @@ impl End {
 pub struct Event {
     /// The packet's arrival time (CLOCK_MONOTONIC, nanoseconds).
     pub at_ns: u64,
-    /// The program: `AT_*`.
+    /// The BPF program that handled the packet, as an `AT_*` constant.
     pub place: u32,
     /// The link that the program ran on.
     pub ifindex: u32,
@@ -110,7 +110,8 @@ pub struct Event {
     pub before: Headers,
     /// The headers after the program ran.
     pub after: Headers,
-    /// The increase of each [`Counter`] during the run, which shows what the program decided.
+    /// How much each [`Counter`] increased while the program handled this packet. This shows what
+    /// the program decided.
     pub counted: [u8; Counter::CAPACITY as usize],
 }
 /// `from_task`.
@@ -160,10 +161,11 @@ pub struct Headers {
     pub sport: u16,
     /// The destination port, or an echo reply's identifier.
     pub dport: u16,
-    /// The sequence number of TCP or of an echo; SCTP's initiate tag; the MTU that an ICMP error
-    /// names.
+    /// Depending on the packet: the TCP or ICMP echo sequence number, SCTP's initiate tag, or the
+    /// MTU in an ICMP error.
     pub sequence: u32,
-    /// IPv4's identification, or the low bits of IPv6's flow label. No translation changes them.
+    /// IPv4's identification, or the low bits of IPv6's flow label. Address translation leaves both
+    /// unchanged.
     pub id: u16,
     /// The length of the IP packet with its header.
     pub length: u16,

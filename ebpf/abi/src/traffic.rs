@@ -1,8 +1,8 @@
-//! The maps in which the programs count connections by their peers and port.
+//! The maps in which the BPF programs count connections, grouped by client, server and port.
 
 use core::mem::size_of;
 
-/// hash: [`Key`] -> [`Counts`]. The programs write it, and user space removes idle entries.
+/// hash: [`Key`] -> [`Counts`]. The BPF programs write it, and user space removes idle entries.
 pub const COUNTS: &str = "TRAFFIC";
 /// hash: [`Key`] -> [`Counts`], for connections that network policy forbids ([`Key::violation`]).
 /// They have their own table and limits, so that allowed connections never crowd them out.
@@ -27,15 +27,16 @@ pub const RECENT_SETS: u32 = 1 << 14;
 /// The capacity of [`EVENTS`].
 pub const EVENTS_CAPACITY: u32 = 1024;
 
-/// The maximum number of ports that are counted separately for one pair of peers. It is also the
-/// maximum number of entries for addresses outside the cluster, per workload and direction.
+/// The number of entries that one quota allows. A client-server pair may have this many entries for
+/// individual ports. A workload may have this many entries per direction for addresses outside the
+/// cluster.
 pub const QUOTA: u64 = 64;
-/// How many ports of each pair of peers get an entry without being charged to the shared budget
-/// [`state::EXTRA_PORTS`].
+/// How many ports of each client-server pair get an entry for free. Further ports are charged to
+/// the shared budget [`state::EXTRA_PORTS`].
 pub const RESERVED_PORTS: u64 = 4;
-/// The limit of both [`state::ADDRESSES`] and [`state::EXTRA_PORTS`]. Each is a quarter of the
-/// table, so even during scans and floods, half remains for the first [`RESERVED_PORTS`] ports of
-/// each pair of peers.
+/// The limit on each of [`state::ADDRESSES`] and [`state::EXTRA_PORTS`]: a quarter of [`CAPACITY`].
+/// Scans and floods can therefore fill only half of the table. The other half remains for the first
+/// [`RESERVED_PORTS`] ports of each client-server pair.
 pub const POOL: u64 = CAPACITY as u64 / 4;
 
 /// The TOS byte of the test connections that `doctor` and `trace` open: DSCP 3, from the pool for
@@ -49,16 +50,17 @@ pub mod state {
     pub const SINCE_NS: u32 = 0;
     /// Until when the BPF programs queue events: CLOCK_MONOTONIC, nanoseconds.
     pub const LISTEN_UNTIL_NS: u32 = 1;
-    /// The number of entries whose peer is an address outside the cluster.
+    /// The number of entries in `COUNTS` whose peer is an address outside the cluster.
     pub const ADDRESSES: u32 = 2;
-    /// The number of entries that pairs of peers have beyond their first `RESERVED_PORTS` ports.
+    /// The number of entries in `COUNTS` for ports beyond the first `RESERVED_PORTS` of each
+    /// client-server pair.
     pub const EXTRA_PORTS: u32 = 3;
     /// Like [`ADDRESSES`], but for the table of connections that network policy forbids.
     pub const VIOLATION_ADDRESSES: u32 = 4;
     /// Like [`EXTRA_PORTS`], but for the table of connections that network policy forbids.
     pub const VIOLATION_PORTS: u32 = 5;
-    /// Until when connections with `PROBE_TOS` are left out of the counts, because the daemon
-    /// expects test connections. Afterwards that TOS has no effect.
+    /// Until this time, the daemon expects test connections, so connections marked with `PROBE_TOS`
+    /// are not counted. Afterwards they are counted like any other.
     pub const PROBES_UNTIL_NS: u32 = 6;
     /// Connections that were counted without their address or port, because a quota was used up.
     /// The counters from this index on change often, so they have a cache line of their own.
@@ -67,7 +69,7 @@ pub mod state {
     pub const OVERFLOW: u32 = 9;
     /// Events that found the queue full.
     pub const LOST_EVENTS: u32 = 10;
-    /// The number of entries.
+    /// The length of the `STATE` array.
     pub const LEN: u32 = 16;
 }
 
@@ -90,8 +92,8 @@ pub struct Key {
     /// 1 if `workload` is the client, and otherwise 0.
     pub outbound: u8,
     /// The [direction](crate::policy::INBOUND) whose policy rules forbid the connection, or 0 if it
-    /// is allowed. In audit mode, [`AUDIT`](crate::policy::AUDIT) is set too. The connection then
-    /// passes, so it is also counted under the key that has 0 here.
+    /// is allowed. In audit mode, [`AUDIT`](crate::policy::AUDIT) is set too. Such a connection is
+    /// not dropped, so it is counted a second time as an allowed one.
     pub violation: u8,
     /// IP protocol number.
     pub protocol: u16,
@@ -143,7 +145,8 @@ pub struct Counts {
 #[repr(C)]
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct Event {
-    /// The connection's full key, even if a quota made it count without its address or port.
+    /// The connection's full key. It has the address and port even if they were left out of the
+    /// counts because a quota was used up.
     pub key: Key,
     /// CLOCK_MONOTONIC, nanoseconds.
     pub at_ns: u64,

@@ -1,5 +1,5 @@
-//! Addresses as map keys hold them: 16 bytes, IPv4 mapped (RFC 4291 section 2.5.5.2). An IPv4
-//! address from a packet is a `u32` in network order.
+//! Addresses in the form that BPF maps use: 16 bytes, with IPv4 in IPv4-mapped form (RFC 4291
+//! section 2.5.5.2). An IPv4 address read from a packet is a `u32` in network order.
 
 use mesh_ebpf_abi::{Addr, Subnet};
 
@@ -12,7 +12,8 @@ pub const fn wide(v4: u32) -> Addr {
     (0xffff << 32 | low).to_be_bytes()
 }
 
-/// The four words of an address. Written out so that no compare becomes a call to `memcmp`.
+/// Splits an address into four words. Comparing words instead of byte arrays keeps LLVM from
+/// calling `memcmp`.
 #[inline(always)]
 #[must_use]
 pub const fn words(addr: &Addr) -> [u32; 4] {

@@ -46,8 +46,8 @@ pub const fn source_hash(src: u32) -> u32 {
     hash::flow(&Tuple { src, dst: 0, sport_be: 0, dport_be: 0, protocol: 0 })
 }
 
-/// Whether an established entry counts towards its backend's load. Only the forward entry of a flow
-/// that this node balanced counts.
+/// Whether an entry of an established flow counts towards its backend's load. Only the
+/// client-to-backend entry counts, and only on the node that chose the backend.
 #[inline(always)]
 #[must_use]
 pub const fn is_counted(kind: u8, state: u16) -> bool {

@@ -107,7 +107,7 @@ mod tests {
 
     use super::*;
 
-    /// RFC 1071, done the slow way.
+    /// The reference implementation: the checksum of RFC 1071, computed over all bytes.
     fn model(bytes: &[u8]) -> u16 {
         let mut sum = 0u64;
         for pair in bytes.chunks(2) {

@@ -25,13 +25,13 @@ use crate::{
 pub const HEADERS: usize = Ipv4Header::LEN + UdpHeader::LEN + 16;
 /// The length of the UDP and VXLAN headers that precede the frame in the encrypted payload.
 pub const TUNNEL: usize = UdpHeader::LEN + VxlanHeader::LEN;
-/// The length of the tag.
+/// The length of the authentication tag.
 pub const TAG: usize = 16;
 /// The length of the fields "pad length" and "next header".
 const TRAILER: usize = 2;
 /// The maximum padding that a node sends.
 const PADDING_MAX: usize = 3;
-/// Linux's default, which the packet process's sockets have too.
+/// The outer TTL. It is Linux's default, so it matches the packets that the packet process sends.
 const TTL: u8 = 64;
 
 /// The length of the encrypted payload (the *text*) that carries a frame.
@@ -48,8 +48,8 @@ pub const fn packet_len(text_len: usize) -> usize {
     text_len.wrapping_add(HEADERS + TAG)
 }
 
-/// The outer headers. As in the packet process, DF is set and the TOS is 0. The UDP checksum is 0
-/// (RFC 3948 section 2.1).
+/// Builds the outer IPv4 and UDP headers. DF is set and the TOS is 0, to match the packets that the
+/// packet process sends. The UDP checksum is 0 (RFC 3948 section 2.1).
 #[inline(always)]
 #[must_use]
 pub const fn outer(src: u32, to: Destination, text_len: usize) -> (Ipv4Header, UdpHeader) {
@@ -195,7 +195,8 @@ const fn is_probe(eth: &EthHeader) -> bool {
     eth.ethertype_be == probe::ETHERTYPE.to_be()
 }
 
-/// Returns the VNI of an outgoing frame and the node that it goes to. `endpoint` looks up an id.
+/// Returns the VNI and the destination node of an outgoing frame. The callback `endpoint` looks up
+/// an endpoint by its id.
 #[inline(always)]
 pub fn route<'a>(
     config: &Config,
@@ -252,8 +253,8 @@ pub fn admit<'a>(
         }
         mac::MESH_RETURN => {
             check_source(ingress && src.kind() == mac::MESH_FORWARD)?;
-            // Accept an unknown backend, because it may be newer than this node's records. A known
-            // backend must be on the sending node.
+            // Accept a reply from an unknown backend, because this node may not have heard of a new
+            // task yet. A known backend must be on the sending node.
             check_source(
                 location(endpoint(src.id())).is_none_or(|location| location == (vni, sender)),
             )?;

@@ -1,4 +1,5 @@
-//! Tests of ESP's headers and guards, against byte-by-byte models.
+//! Tests ESP's headers against reference packets that are built byte by byte, and tests which
+//! frames a peer may send.
 
 use std::vec::Vec;
 
@@ -7,7 +8,7 @@ use proptest::prelude::*;
 use super::*;
 
 const PEER: Destination = Destination { address_be: 7, port_be: 8, local_port_be: 9 };
-/// The node that sends to `PEER`, as `PEER` sees it: the ports are swapped.
+/// The sending node from `PEER`'s point of view, so its local and remote ports are swapped.
 const SENDER: Destination = Destination { address_be: 6, port_be: 9, local_port_be: 8 };
 
 /// Builds an ESP plaintext as RFC 4303 lays it out.

@@ -25,7 +25,7 @@ pub trait Address: Copy + PartialEq {
     /// The ICMP type of an echo request.
     const ECHO: u8;
 
-    /// The address in the form that maps hold.
+    /// Converts the address to the 16-byte form that BPF maps use.
     fn wide(self) -> Addr;
 
     /// The inverse of [`Self::wide`]. It takes its argument by value because the compiler then
@@ -38,8 +38,8 @@ pub trait Address: Copy + PartialEq {
     /// The source address of this family that a task may use on the veth, or [`Self::NONE`].
     fn of_port(port: &Port) -> Self;
 
-    /// The 32 bits that stand for the address in hashes. This function must never change, because
-    /// nodes of different releases must choose the same backend.
+    /// Reduces the address to 32 bits, as input for flow hashes. This function must never change,
+    /// because nodes of different releases must choose the same backend.
     fn digest(self) -> u32;
 
     /// The sum of the address's 16-bit words, for checksums.
@@ -135,7 +135,8 @@ impl V6 {
         Self { prefix_be: bits as u64, interface_be: (bits >> 64) as u64 }
     }
 
-    /// The address that stands for a node when it connects to its own published port at `::1`.
+    /// The address that replaces `::1` when a node connects to its own published port over
+    /// loopback.
     #[inline(always)]
     #[must_use]
     pub const fn of_node(node: u64) -> Self {
@@ -157,9 +158,9 @@ impl V6 {
         u64::from_be(self.prefix_be) >> 54 == 0xfe80 >> 6
     }
 
-    /// Whether the address is in `::/64`, which holds the unspecified, the loopback and the
-    /// IPv4-mapped addresses. No packet on a link may have such an address (RFC 4291 section 2.5).
-    /// A mapped one would match the entries of IPv4 in the maps.
+    /// Whether the address is in `::/64`, which holds the unspecified, loopback and IPv4-mapped
+    /// addresses. They must not appear on the wire (RFC 4291 section 2.5). An IPv6 packet with a
+    /// mapped address would wrongly match IPv4 entries in the BPF maps.
     #[inline(always)]
     #[must_use]
     pub const fn is_reserved(self) -> bool {
@@ -197,7 +198,8 @@ impl Address for V6 {
 
     #[inline(always)]
     fn digest(self) -> u32 {
-        // 2^64 divided by the golden ratio. A product's high bits depend on all bits of a factor.
+        // 2^64 divided by the golden ratio. Multiplying by it mixes all input bits into the
+        // product's high bits.
         const ODD: u64 = 0x9e37_79b9_7f4a_7c15;
         let prefix = u64::from_be(self.prefix_be).wrapping_mul(ODD).rotate_left(32);
         ((prefix ^ u64::from_be(self.interface_be)).wrapping_mul(ODD) >> 32) as u32
@@ -244,7 +246,8 @@ mod tests {
         assert!(V6::of_node(5).is_gateway() && !v6("fd7c:91e3:5b26:1::5").is_gateway());
     }
 
-    /// Nodes of different releases must choose the same backend for a client.
+    /// The digest must never change, or nodes of different releases would choose different backends
+    /// for one client.
     #[test]
     fn the_digest_is_fixed() {
         assert_eq!(v6("2001:db8:2::7").digest(), 458_994_760);

@@ -86,8 +86,8 @@ const fn key_between<A>(src: Addr, dst: Addr, kind: u8, vni: u32, tuple: &Tuple<
     }
 }
 
-/// Returns the value that replaces the VNI in the key of a [`FLOW_STATE_SCOPED`] flow with this
-/// ingress node.
+/// Encodes an ingress node's number for the `vni` field of a flow key. This tells apart flows that
+/// have the same tuple but entered at different nodes ([`FLOW_STATE_SCOPED`]).
 #[inline(always)]
 #[must_use]
 pub const fn scope(node: u64) -> u32 {
@@ -96,24 +96,26 @@ pub const fn scope(node: u64) -> u32 {
 }
 
 /// Clears a key's addresses so that it matches all replies to a broadcast or multicast request.
-/// Each responder uses its own address, and the host may not have an address yet.
+/// Neither address is predictable: any host may reply, and the requester may have no address yet,
+/// as in DHCP.
 #[inline(always)]
 pub const fn to_group(key: &mut FlowKey) {
     key.src = wide(0);
     key.dst = wide(0);
 }
 
-/// Whether a segment to a published port can be a reply to one of the host's flows. A plain SYN
-/// cannot, because it opens a connection.
+/// Whether a segment to a published port may be a reply on a connection that the host opened from
+/// that port. A plain SYN is never a reply.
 #[inline(always)]
 #[must_use]
 pub const fn may_answer(flags: u8) -> bool {
     flags & (TCP_SYN | TCP_ACK | TCP_RST) != TCP_SYN
 }
 
-/// The key of the other direction's entry; `None` if the flow has one entry only.
+/// Returns the key of the flow's entry for the opposite direction (its *partner*), or `None` if the
+/// flow has only one entry.
 ///
-/// For entries that the programs write, the partner's partner is the entry again.
+/// For every entry that the BPF programs write, the partner's partner is the original entry.
 #[inline(always)]
 #[must_use]
 pub const fn partner(key: &FlowKey, value: &FlowValue) -> Option<FlowKey> {
@@ -170,7 +172,8 @@ pub const fn write_partner_of(
             out.sport_be = value.client_port_be;
             out.dport_be = value.port_be;
         }
-        // For a connection to the client's own node, the node's address replaces the client's.
+        // The client connected to a published port on its own node. Its source was translated to
+        // the node's address, so replies have that address at both ends.
         FLOW_SELF => {
             out.kind = FLOW_SELF_REPLY;
             out.src = copy(value.addr);
@@ -218,8 +221,8 @@ pub const fn called_address(key: &FlowKey, value: &FlowValue) -> Addr {
 #[inline(always)]
 #[must_use]
 pub const fn called(key: &FlowKey, value: &FlowValue) -> u32 {
-    // An entry written by an older release has 0 in `node`. Its client connected to the reply's
-    // source address.
+    // Older releases did not store the original destination, and left `node` at 0. For their
+    // entries it equals the reply's source address.
     if value.node != 0 { value.node as u32 } else { low(&key.src) }
 }
 
@@ -259,7 +262,8 @@ pub const fn write_partner_value_of(
     out.endpoint = value.endpoint;
     out.node = value.node;
     out.last_ns = value.last_ns;
-    // Both entries of a hairpin flow are forward entries, with the ports swapped.
+    // In a hairpin flow, a task is its own backend. Both entries are then of the forward kind, and
+    // differ in the order of their ports.
     if reply || value.state & FLOW_STATE_HAIRPIN != 0 {
         out.port_be = key.sport_be;
         out.client_port_be = key.dport_be;
@@ -274,7 +278,8 @@ pub const fn write_partner_value_of(
     out.pad = 0;
 }
 
-/// Whether two entries of one key belong to the same flow.
+/// Whether two values for the same key describe the same flow: the same backend and the same
+/// translation.
 #[inline(always)]
 #[must_use]
 pub const fn is_same(a: &FlowValue, b: &FlowValue) -> bool {
@@ -301,7 +306,7 @@ pub const fn is_answered(state: u16) -> bool {
     state & (FLOW_STATE_REPLIED | FLOW_STATE_FIN_REPLY | FLOW_STATE_RESET) != 0
 }
 
-/// Whether this is the reply entry of a hairpin flow.
+/// Whether this is the reply entry of a hairpin flow, in which a task is its own backend.
 #[inline(always)]
 #[must_use]
 pub const fn is_hairpin_reply(state: u16) -> bool {
@@ -433,14 +438,14 @@ pub const fn unestablished(state: u16, reply: bool, flags: u8) -> Step {
     Step::CheckPartner
 }
 
-/// Returns an entry's next state after a client's packet, on a node that relays the flow. `None`
-/// means the same as [`Step::Restart`].
+/// Returns a relayed flow's next state after a client's packet. `None` means that the packet starts
+/// a new flow ([`Step::Restart`]).
 ///
-/// A node relays a flow if the ingress node chose a backend here that is gone or stopping, and the
-/// replacement is on a third node. Replies bypass the relaying node, so it infers them: a client
-/// that keeps sending must have received a reply, and the client's FIN counts for both sides. After
-/// the FIN, the entry lasts as long as packets arrive. It stays in the LRU table `FLOWS_NEW`, so it
-/// needs no garbage collection.
+/// This node relays a flow if the ingress node sent it to a local backend that is gone or stopping,
+/// and the replacement backend is on a third node. Replies bypass this node, so it infers them: a
+/// client that keeps sending must have received a reply, and the client's FIN counts for both
+/// sides. After the FIN, the entry lasts as long as packets arrive. It stays in the LRU table
+/// `FLOWS_NEW`, so it needs no garbage collection.
 #[inline(always)]
 #[must_use]
 pub const fn relayed(state: u16, flags: u8) -> Option<u16> {
@@ -465,9 +470,9 @@ pub const fn restarts(state: u16, flags: u8) -> bool {
     flags & (TCP_SYN | TCP_ACK | TCP_RST) == TCP_SYN && state & ENDING != 0
 }
 
-/// Whether a backend's SYN-ACK belongs to a different connection than this ended flow. A SYN to the
-/// VIP would have replaced the flow, so the client must have connected directly to the backend from
-/// the same port.
+/// Whether the packet is a SYN-ACK on a flow that has already ended, and so belongs to another
+/// connection. A new SYN to the VIP would have replaced the flow, so the client must have reused
+/// its port to connect directly to the backend.
 #[inline(always)]
 #[must_use]
 pub const fn answers_another(state: u16, flags: u8) -> bool {
@@ -481,9 +486,9 @@ pub const fn is_stale(now_ns: u64, value: &FlowValue) -> bool {
     now_ns.saturating_sub(value.last_ns) >= REFRESH_NS
 }
 
-/// Whether an entry in the table of unestablished flows (`FLOWS_NEW`) has timed out. A flow that
-/// both sides use gets the established timeout, because it stays in this table only if the
-/// established table is full.
+/// Whether an entry in the table of unestablished flows (`FLOWS_NEW`) has timed out. An open flow
+/// that has seen a reply gets the longer timeout of established flows, because it has to stay in
+/// `FLOWS_NEW` when `FLOWS` is full.
 #[inline(always)]
 #[must_use]
 pub const fn is_forgotten(now_ns: u64, protocol: u8, value: &FlowValue) -> bool {

@@ -13,7 +13,7 @@ const ACK: u8 = TCP_ACK;
 const FIN: u8 = TCP_FIN | TCP_ACK;
 const RST: u8 = TCP_RST;
 
-/// A flow's first entry, as the programs make it.
+/// Generates a flow's client-to-backend entry, as the BPF programs would create it.
 fn forward() -> impl Strategy<Value = (FlowKey, FlowValue)> {
     let tuple = (any::<[u32; 3]>(), any::<[u16; 4]>(), any::<bool>(), 0u8..4, any::<(u64, u64)>());
     tuple.prop_map(
@@ -33,8 +33,8 @@ fn forward() -> impl Strategy<Value = (FlowKey, FlowValue)> {
                 2 => (FLOW_SELF, backend, dport_be, remapped),
                 _ => (FLOW_VIP, client, dport_be, sport_be),
             };
-            // `FLOW_SELF` stores the original destination, which may differ from the node's
-            // address, as 127.0.0.1 does.
+            // A `FLOW_SELF` entry uses `node` to store the address that the client connected to.
+            // That need not be the node's address: it may be 127.0.0.1, for example.
             let node = if which == 2 { service.max(1).into() } else { node };
             let tuple = Tuple { dst: if which == 2 { service.max(1) } else { service }, ..tuple };
             let value = FlowValue {
@@ -68,9 +68,9 @@ proptest! {
         prop_assert!(value.state & FLOW_STATE_HAIRPIN_REPLY == 0);
     }
 
-    /// A scoped flow has its ingress node in the forward key. The reply key must not have it,
-    /// because the backend's packets do not identify that node. Two scoped flows with different
-    /// ingress nodes are different flows.
+    /// With `FLOW_STATE_SCOPED`, the forward key includes the ingress node, so equal tuples from
+    /// different ingress nodes are different flows. The reply key must omit that node, because the
+    /// backend's packets do not identify it.
     #[test]
     fn a_scoped_flow_has_partners_too((key, plain) in forward(), other: u64) {
         let plain = FlowValue { state: 0, ..plain };
@@ -90,7 +90,8 @@ proptest! {
     #[test]
     fn replies_are_those_of_the_translated_packet((key, value) in forward()) {
         prop_assume!(key.kind != FLOW_SELF && value.state == 0);
-        // What the backend sees is (client, client port) to (backend, its port).
+        // The backend receives packets from the client's address and translated port, so the reply
+        // key must be the reverse of that tuple.
         let reply = partner(&key, &value).unwrap();
         prop_assert_eq!((reply.src, reply.sport_be), (value.addr, value.port_be));
         prop_assert_eq!((reply.dst, reply.dport_be), (key.src, value.client_port_be));
@@ -184,7 +185,7 @@ proptest! {
     }
 }
 
-/// Both entries of a flow, updated as the programs update them.
+/// A model of a flow's two entries. It applies each `Step` as the BPF programs do.
 #[derive(Default)]
 struct Model {
     established: bool,
@@ -247,8 +248,8 @@ fn a_connection_from_syn_to_the_last_ack() {
     assert_eq!(flow.packet(false, SYN), Step::Restart);
 }
 
-/// A RST from either side, in any state, starts to end the flow. The flow recovers if both sides
-/// keep sending, and a SYN may start a new flow at once.
+/// A RST from either side, in any state, makes the flow unestablished but does not remove it. The
+/// flow recovers if both sides keep sending, and a SYN may start a new flow at once.
 #[test]
 fn a_reset_ends_a_flow_unless_traffic_continues() {
     for established in [false, true] {
@@ -299,7 +300,8 @@ fn a_single_entry_flow_is_promoted_after_a_reply() {
     assert_eq!(unestablished(replied | CLOSED, false, ACK), Step::Keep);
 }
 
-/// A node that rebalanced a flow to another node sees only the client's packets.
+/// A node that passes a flow on to a backend on another node never sees the replies. The client's
+/// packets alone must keep its entry alive.
 #[test]
 fn a_relayed_flow_lasts_while_its_client_sends() {
     let open = relayed(FLOW_STATE_ALONE, TCP_SYN).unwrap();
@@ -339,7 +341,7 @@ fn restarts_agrees_with_the_state_machine() {
     }
 }
 
-/// A state that a flow opened by the host can have.
+/// Generates the possible states of a flow that the host opened.
 fn host_state() -> impl Strategy<Value = u16> {
     (0u16..8, any::<bool>()).prop_map(|(state, reset)| {
         state | FLOW_STATE_ALONE | if reset { FLOW_STATE_RESET } else { 0 }
@@ -347,8 +349,8 @@ fn host_state() -> impl Strategy<Value = u16> {
 }
 
 proptest! {
-    /// No incoming packet, not even a RST, removes a host flow, so later replies still reach the
-    /// host. Only the host's own SYN after a close restarts the flow.
+    /// A flow that the host opened must survive any incoming packet, even a RST, so that later
+    /// replies still reach the host. Only the host's own SYN after a close restarts the flow.
     #[test]
     fn no_incoming_packet_ends_a_host_flow(state in host_state(), is_established: bool, flags: u8) {
         prop_assert_ne!(step(is_established, state, true, flags), Step::Restart);

@@ -1,7 +1,7 @@
 //! Anti-spoofing and isolation checks for packets from tasks and from tunnels.
 //!
-//! A `const fn` cannot call the methods of [`Address`]. So a check of an address is `const` for
-//! IPv4, and has a generic form whose name ends in `_any`.
+//! Each address check has two versions: a `const fn` for IPv4, and a generic function whose name
+//! ends in `_any`. They are separate because a `const fn` cannot call the methods of [`Address`].
 
 use mesh_ebpf_abi::{Addr, Config, Counter, EP_ENCRYPTED, Endpoint, Port};
 
@@ -21,8 +21,8 @@ pub const fn source_mac(port: &Port, source: Mac) -> Result<(), Counter> {
     }
 }
 
-/// Whether a packet's address equals the interface's address. An interface without an address of
-/// the family has the unspecified address in the maps, which must match nothing.
+/// Whether a packet's address equals the interface's address. If the interface has no address of
+/// this family, `own` is all zeros, and must not match a packet whose address is zero too.
 #[inline(always)]
 fn is_own<A: Address>(own: A, found: A) -> bool {
     own == found && own != A::NONE
@@ -315,8 +315,8 @@ mod tests {
             prop_assert!(owner_by_node(&encrypted, vni, a, node).is_err());
         }
 
-        /// The clear tunnel rejects encrypted endpoints, and the encrypted tunnel rejects clear
-        /// endpoints.
+        /// An endpoint of an encrypted network must not send through the unencrypted tunnel, and
+        /// vice versa.
         #[test]
         fn each_tunnel_rejects_endpoints_of_the_other(
             vni: u32,
@@ -372,7 +372,8 @@ mod tests {
         }
     }
 
-    /// These checks must stay `const fn`, because releases 1 and 2 export them as such.
+    /// The checks called below must stay `const fn`, because that is part of this crate's public
+    /// API in releases 1 and 2.
     const _: () = {
         let (clear, encrypted) =
             (endpoint(1, 5, 7), Endpoint { flags: EP_ENCRYPTED, ..endpoint(1, 5, 7) });

@@ -88,8 +88,9 @@ mod tests {
     }
     const GOLDEN: u32 = 3_754_163_246;
 
-    /// Consecutive ports and hosts, as clients use them, fill a small table evenly: chi-square of
-    /// 64 slots stays below the 0.999 quantile of 63 degrees of freedom (103.4) in most trials.
+    /// Clients use consecutive ports and addresses, and their flows must still spread evenly over
+    /// 64 slots. For nearly all hosts, chi-square must stay below 103.4, the 0.999 quantile for 63
+    /// degrees of freedom.
     #[test]
     fn consecutive_flows_spread_evenly() {
         let mut bad = 0;

@@ -24,7 +24,7 @@ pub const FRAGMENTATION_NEEDED: u8 = 4;
 
 /// How many bytes of the packet an error quotes: its IP header and 8 more (RFC 792).
 pub const QUOTE: usize = 28;
-/// Length of the IP packet of an error.
+/// The length of an ICMP error, including its IP header.
 pub const ERROR_LEN: u16 = 20 + 8 + 28;
 
 /// Whether this ICMP type is an error about another packet.

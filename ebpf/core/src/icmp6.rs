@@ -12,7 +12,7 @@ use crate::{
 pub const UNREACHABLE: u8 = 1;
 /// Packet too big.
 pub const TOO_BIG: u8 = 2;
-/// Parameter problem, which is the last type of error.
+/// Parameter problem, the highest type number that counts as an error.
 const PARAMETER_PROBLEM: u8 = 4;
 /// Echo request.
 pub const ECHO: u8 = 128;
@@ -35,7 +35,8 @@ pub const QUOTE: usize = 56;
 pub const ERROR_LEN: u16 = 8 + 56;
 /// The length of a neighbour advertisement without its IP header.
 pub const ADVERTISEMENT_LEN: u16 = 8 + 16 + 8;
-/// The hop limit that proves that a neighbour's message has passed no router.
+/// The hop limit of neighbour discovery messages. Any router would lower it, so it proves that the
+/// sender is on the link.
 pub const NEIGHBOUR_HOPS: u8 = 255;
 
 /// Whether this ICMPv6 type is an error about another packet.
@@ -53,8 +54,8 @@ fn with_checksum(mut header: IcmpHeader, src: V6, dst: V6, len: u16, body: u32) 
     header
 }
 
-/// The header of an error that quotes [`QUOTE`] bytes, whose sum is `quote`. `mtu` is 0 unless the
-/// type is [`TOO_BIG`].
+/// Builds the header of an ICMPv6 error. `quote` is the one's complement sum of the [`QUOTE`]
+/// quoted bytes. `mtu` is 0 unless the type is [`TOO_BIG`].
 #[inline(always)]
 #[must_use]
 pub fn error(src: V6, dst: V6, [kind, code]: [u8; 2], mtu: u16, quote: u32) -> IcmpHeader {
@@ -62,8 +63,9 @@ pub fn error(src: V6, dst: V6, [kind, code]: [u8; 2], mtu: u16, quote: u32) -> I
     with_checksum(header, src, dst, ERROR_LEN, quote)
 }
 
-/// The header and the option of an advertisement that `target` has this MAC. The message is the
-/// header, the target and the option, and its source is the target.
+/// Builds a neighbour advertisement that resolves `target` to `mac`, and returns its ICMPv6 header
+/// and its link-layer address option. The caller must put `target` between the two, and use it as
+/// the source address.
 #[inline(always)]
 #[must_use]
 pub fn advertisement(target: V6, requester: V6, mac: Mac) -> (IcmpHeader, [u16; 4]) {

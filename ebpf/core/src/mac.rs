@@ -8,26 +8,27 @@ pub struct Mac(pub u64);
 const ID_BITS: u32 = 40;
 const ID_MASK: u64 = (1 << ID_BITS) - 1;
 
-/// The kind of an endpoint's MAC. With id 0 it is the gateway's MAC.
+/// The first byte of an endpoint's MAC. Endpoint id 0 stands for the gateway.
 pub const ENDPOINT: u8 = 0x02;
-/// The kind of a routing mesh frame from the node that the client connected to (the ingress node)
-/// to a backend's gateway interface (`gw0`).
+/// The first MAC byte of a routing mesh frame to a backend. The frame goes from the node that the
+/// client connected to (the ingress node) to the backend's gateway interface (`gw0`).
 pub const MESH_FORWARD: u8 = 0x06;
-/// The kind of a routing mesh frame from the backend's node back to the ingress node.
+/// The first MAC byte of a routing mesh reply, which goes from the backend's node back to the
+/// ingress node.
 pub const MESH_RETURN: u8 = 0x0a;
 /// Replaces [`MESH_FORWARD`] in a decrypted frame whose sender is not the ingress node, so that the
 /// frame is not passed on again. It appears only on the packet process's TAP, never on the wire.
 pub const MESH_RELAYED: u8 = 0x0e;
-/// The kind of a placeholder frame that a BPF program sends to its own node, to release a stored
-/// fragment that arrived before its datagram's first fragment. The other bits give the stored
-/// fragment's position. It never appears on the wire.
+/// The first MAC byte of a placeholder frame that releases a stored fragment. A fragment is stored
+/// if it arrives before its datagram's first fragment. The rest of the MAC gives the stored
+/// fragment's position. A BPF program sends this frame to its own node, never on the wire.
 pub const REPLAY: u8 = 0x12;
-/// The kind of a frame that a BPF program sends to its own node while it fragments a tunnel packet,
-/// so that the next fragment gets sent. It never appears on the wire.
+/// The first MAC byte of a frame that triggers the next fragment of an oversized tunnel packet. A
+/// BPF program sends this frame to its own node, never on the wire.
 pub const REMAINDER: u8 = 0x16;
-/// The kind of a frame that a BPF program sends to its own node, to deliver a packet from the host
-/// that exceeds the MTU of a task's link. The other bits hold that link's index, and the frame's
-/// source is the task's MAC. It never appears on the wire.
+/// The first MAC byte of a frame that carries a host packet too large for the MTU of a task's veth.
+/// The rest of the MAC holds the veth's ifindex, and the frame's source is the task's MAC. A BPF
+/// program sends this frame to its own node, never on the wire.
 pub const DETOUR: u8 = 0x1a;
 
 impl Mac {
@@ -67,7 +68,7 @@ impl Mac {
         (self.0 >> ID_BITS) as u8
     }
 
-    /// The other 40 bits.
+    /// The 40 bits after the first byte, usually an endpoint id or a node number.
     #[inline(always)]
     #[must_use]
     pub const fn id(self) -> u64 {

@@ -29,9 +29,10 @@ pub const BULK_HOLD_NS: u64 = 2_000_000;
 /// there. This keeps a burst in order. It is less than a round trip through both nodes' packet
 /// processes, so a flow of requests and responses returns to the BPF path.
 pub const SMALL_HOLD_NS: u64 = 50_000;
-/// A packet counts as *dense* (sent back to back) if it comes this soon after its predecessor was
-/// encrypted. A program that sends in a loop is quicker than this, even if a virtual link delivers
-/// each packet on the sender's CPU. A round trip through both nodes' packet processes is slower.
+/// A packet counts as *dense* (sent back to back) if it comes within this time after the previous
+/// packet was encrypted. An application that sends in a loop stays below this gap, even if a
+/// virtual link makes its CPU deliver each packet too. Request-response traffic through both nodes'
+/// packet processes stays above it.
 pub const DENSE_GAP_NS: u64 = 50_000;
 /// This many back-to-back packets make a burst, which is cheaper to encrypt in batches in the
 /// packet process. TCP's initial window of ten segments stays below this number.
@@ -39,9 +40,9 @@ pub const BURST_RUN: u32 = 16;
 /// How long a flow keeps using the packet process after a burst. This gives the processes at both
 /// ends time to wake up.
 pub const BURST_HOLD_NS: u64 = 250_000;
-/// This many back-to-back packets make a stream. A flow of requests that wait for their responses
-/// never gets this far: it moves to the packet process at [`BURST_RUN`], and the slower round trip
-/// there ends the run.
+/// This many back-to-back packets make a stream. Request-response traffic never reaches this count:
+/// it moves to the packet process at [`BURST_RUN`], where round trips are too slow to count as back
+/// to back.
 pub const STREAM_RUN: u32 = 24;
 /// How long a flow keeps using the packet process once it counts as a stream. A sender pauses when
 /// it serves other flows or is preempted. If the flow returned to the BPF path at each pause, few
@@ -64,7 +65,8 @@ pub enum Path {
     Process,
 }
 
-/// What is known of the frames that a flow has sent before.
+/// Whether a flow's earlier frames have reached the peer. If they have, a frame that is encrypted
+/// in BPF cannot overtake them.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum Earlier {
     /// The sender's TCP socket has an acknowledgement for all earlier data.
@@ -112,7 +114,8 @@ pub const fn extended(held_until: u64, now: u64, hold: u64) -> u64 {
     if until > held_until { until } else { held_until }
 }
 
-/// What a sender remembers of the flows with one hash. Times are those of `CLOCK_MONOTONIC`.
+/// The sender's state for choosing between BPF and the packet process. Flows whose hashes collide
+/// share a bucket. Times are from `CLOCK_MONOTONIC`.
 #[repr(C)]
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Default)]
 pub struct Bucket {
@@ -128,7 +131,7 @@ pub struct Bucket {
 }
 
 impl Bucket {
-    /// Records a frame for which [`is_bulk`] is true. `ack` is as in [`Self::small`].
+    /// Records a frame for which [`is_bulk`] is true. `ack` is TCP's acknowledgement number, or 0.
     #[inline(always)]
     pub const fn bulk(&mut self, now: u64, ack: u32) {
         self.ack = ack;

@@ -19,7 +19,8 @@ const EPHEMERAL: u16 = 32_768;
 
 /// How a packet relates to a connection.
 pub mod relation {
-    /// A SYN or an echo request. It opens a connection, whatever is tracked for its ports.
+    /// A SYN or an echo request. It opens a new connection, even if one with the same ports is
+    /// already tracked.
     pub const OPENS: u32 = 0;
     /// The packet belongs to a tracked connection if there is one, and otherwise opens one.
     pub const CONTINUES: u32 = 1;
@@ -51,7 +52,8 @@ pub const fn relation<A: Address>(protocol: u8, is_parsed: bool, tcp_flags: u8, 
     }
 }
 
-/// Whether a tracked connection has ended. A TCP entry lasts until a SYN replaces it.
+/// Whether a tracked connection has timed out. TCP entries never do: they last until a SYN replaces
+/// them.
 #[inline(always)]
 #[must_use]
 pub const fn has_expired(protocol: u8, last_ns: u64, now_ns: u64) -> bool {

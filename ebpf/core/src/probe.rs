@@ -17,9 +17,10 @@ pub const REQUEST: u8 = 1;
 /// A reply.
 pub const REPLY: u8 = 2;
 const MAGIC: [u16; 2] = [0x6d73_u16.to_be(), 0x6850_u16.to_be()];
-/// The version.
+/// The version of the probe format.
 pub const VERSION: u8 = 1;
-/// UDP header and payload: VXLAN, Ethernet, and 32 bytes. Padding may follow.
+/// A probe's minimum UDP length: the UDP, VXLAN and Ethernet headers, and the 32-byte probe.
+/// Padding may follow.
 const UDP_LEN: u16 = 8 + 8 + 14 + 32;
 /// The TTL of a reply, whatever TTL the request arrived with.
 pub const TTL: u8 = 64;
@@ -148,7 +149,8 @@ mod tests {
             prop_assert_eq!(validate(&good, own, other).is_ok(), other == sender);
             let mut bad = good;
             bad[at] ^= 1 << bit;
-            // Reserved VXLAN and probe bits are ignored, and the caller checks the EtherType.
+            // Flipping a bit must invalidate the probe, with two exceptions: reserved bits are
+            // ignored, and the EtherType is left to the caller of `check`.
             let ignored = (at < 4 && (at, bit) != (0, 3)) || [7, 20, 21, 28, 29].contains(&at);
             prop_assert_eq!(validate(&bad, own, sender).is_ok(), ignored);
         }

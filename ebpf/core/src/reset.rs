@@ -39,8 +39,8 @@ pub const fn ip_header(src: u32, dst: u32) -> Ipv4Header {
     ip
 }
 
-/// The reset for a segment, without its checksum. Its sequence number is the one that the sender
-/// expects next, and the only one that it accepts (RFC 5961 section 3.2).
+/// Builds the reset that answers `segment`, without a checksum. Its sequence number is the
+/// segment's acknowledgement number, because the peer accepts no other (RFC 5961 section 3.2).
 #[inline(always)]
 #[must_use]
 pub const fn tcp_header(segment: &TcpHeader) -> TcpHeader {
@@ -57,7 +57,7 @@ pub const fn tcp_header(segment: &TcpHeader) -> TcpHeader {
     }
 }
 
-/// The reset for a SYN, which acknowledges it (RFC 9293 section 3.10.7.1).
+/// Builds the RST-ACK that refuses a SYN (RFC 9293 section 3.10.7.1).
 #[inline(always)]
 #[must_use]
 pub const fn refusal(syn: &TcpHeader) -> TcpHeader {
@@ -65,8 +65,9 @@ pub const fn refusal(syn: &TcpHeader) -> TcpHeader {
     TcpHeader { seq_be: 0, ack_be, flags: TCP_RST | TCP_ACK, ..tcp_header(syn) }
 }
 
-/// The two sums that make a reset's TCP checksum: of the pseudo-header, and of the TCP header. They
-/// stay apart because a packet whose checksum is offloaded carries only the first.
+/// Returns the two parts of a reset's TCP checksum: the pseudo-header's sum and the TCP header's
+/// sum. They are separate because, with checksum offload, the packet carries only the
+/// pseudo-header's sum.
 #[inline(always)]
 #[must_use]
 pub fn sums_between<A: Address>(src: A, dst: A, reset: &TcpHeader) -> (u16, u16) {
@@ -79,7 +80,7 @@ pub fn sums_between<A: Address>(src: A, dst: A, reset: &TcpHeader) -> (u16, u16)
     (fold(pseudo), fold(header))
 }
 
-/// [`sums_between`] the addresses of an IPv4 header.
+/// Calls [`sums_between`] with the addresses from an IPv4 header.
 #[inline(always)]
 #[must_use]
 pub fn sums(ip: &Ipv4Header, reset: &TcpHeader) -> (u16, u16) {

@@ -24,7 +24,7 @@ pub const SCTP_INIT_ACK: u8 = 2;
 pub const SCTP_ABORT: u8 = 6;
 
 const ETHERNET: u32 = 14;
-/// VXLAN's first word: a VNI follows (RFC 7348 section 5).
+/// The first word of a VXLAN header, with only the "VNI is valid" flag set (RFC 7348 section 5).
 const VXLAN_FLAGS: u32 = 0x0800_0000;
 /// The second word of an ARP request: the address lengths 6 and 4, and the operation 1 (RFC 826).
 const ARP_REQUEST: u32 = 0x0604_0001;
@@ -75,8 +75,8 @@ struct Payload {
     more: u16,
 }
 
-/// Finds the payload of the IP packet at `ip`. Of IPv6's extension headers, only a fragment header
-/// after the fixed header is skipped.
+/// Finds the payload of the IP packet at offset `ip`. For IPv6, it skips a fragment header that
+/// directly follows the fixed header, but no other extension header.
 #[inline(always)]
 fn payload(frame: &impl Frame, ip: u32) -> Payload {
     let (first, second) = (frame.word(ip), word(frame, ip, 4));
@@ -154,8 +154,9 @@ pub fn read(frame: &impl Frame, ethernet: bool, port: u16, headers: &mut Headers
     }
 }
 
-/// Returns the offset of the inner Ethernet header, or 0 unless this is VXLAN that carries IP. The
-/// first fragment of a tunnel packet holds all the headers that are read.
+/// Returns the offset of the inner Ethernet header if the frame is VXLAN that carries IP, and
+/// otherwise 0. This also works on the first fragment of a tunnel packet, which has all the
+/// headers.
 #[inline(always)]
 fn inner(frame: &impl Frame, ethernet: bool, port: u16) -> u32 {
     if ethernet && !is_ip(ethertype(frame, 0)) {
@@ -269,7 +270,7 @@ mod tests {
         number: u16,
         ethertype: u16,
         icmp: u8,
-        /// The types of a request and of a reply.
+        /// The ICMP types of an echo request and an echo reply.
         echo: [u8; 2],
         /// The type and code of the error that names an MTU.
         too_big: [u8; 2],
@@ -300,7 +301,8 @@ mod tests {
     const PORTS: [u8; 4] = [0x9c, 0x40, 0, 80];
 
     impl Version {
-        /// A packet from the client to the server, whose header says that it has 60 bytes.
+        /// Builds a packet from the client to the server. Its IP header always claims a total
+        /// length of 60 bytes.
         fn ip(self, protocol: u8, rest: &[u8]) -> Vec<u8> {
             let [src, dst] = [self.client, self.server].map(|it| it.to_bits().to_be_bytes());
             if self.number == 6 {

@@ -32,9 +32,10 @@ pub mod packet {
     pub const PROBE: u32 = 64;
 }
 
-/// The bits that say which counters to increment. They are combined with the direction of the
-/// connection's first packet, or with both directions if that is unknown. A report with only
-/// direction bits just updates the time at which the connection was last seen.
+/// The bits that `track` returns to say which counters to increment.
+///
+/// A result also has the direction bit of the connection's first packet, or both direction bits if
+/// that is unknown. A result with only direction bits just updates the connection's last-seen time.
 pub mod report {
     /// The connection is new.
     pub const OPENED: u32 = 4;
@@ -59,7 +60,7 @@ const SECOND: u32 = 1 << 12;
 /// Added to the age of every cache slot. Another CPU may have stored a timestamp slightly later
 /// than this CPU's `now`, and the age would otherwise underflow.
 const SKEW: u32 = SECOND;
-/// The age of a cache slot at which a packet updates the connection's last-seen time.
+/// Once a cache slot is this old, the next packet updates the connection's last-seen time.
 const REFRESH: u32 = SKEW + SECOND;
 /// How old a cache slot must be before a packet other than a SYN may evict it. Without this limit,
 /// five active connections in one four-slot set would evict each other with every packet.
@@ -70,7 +71,7 @@ const EXPIRED: u32 = SKEW + 168 * SECOND;
 /// One set of the cache. A connection may be in any of its slots.
 pub type Set = [u64; 4];
 
-/// The bits of [`packet`] that follow from a transport header.
+/// Derives the [`packet`] bits from the protocol and the TCP flags.
 #[inline(always)]
 #[must_use]
 pub const fn classify(protocol: u8, tcp_flags: u8) -> u32 {
@@ -110,8 +111,8 @@ pub const fn set_of(fingerprint: u64, packet: u32) -> u32 {
     ((packet & (TCP | EXTERNAL)) / TCP).wrapping_mul(QUARTER) | (fingerprint as u32 % QUARTER)
 }
 
-/// Records a packet in its set. Returns the bits of [`report`], or 0 if there is nothing to count.
-/// Most packets write nothing, so CPUs can share the set's cache line.
+/// Records a packet in its connection's cache set. Returns the [`report`] bits, or 0 if there is
+/// nothing to count. Most packets cause no write, so CPUs do not contend for the cache line.
 #[inline(always)]
 pub fn track(set: &mut Set, fingerprint: u64, packet: u32, now_ns: u64) -> u32 {
     let (tag, now) = (fingerprint >> 32 | 1, (now_ns >> 18) as u32 & !FLAGS);
@@ -156,7 +157,7 @@ const fn open(packet: u32) -> (u32, u32) {
     (packet & DIRECTIONS | uncounted, packet & DIRECTIONS | report::OPENED)
 }
 
-/// The flags of a known connection after a packet, and what to report.
+/// Applies a packet to a cached connection. Returns the slot's new flags and the [`report`] bits.
 #[inline(always)]
 const fn advance(flags: u32, age: u32, packet: u32) -> (u32, u32) {
     let (direction, is_tcp) = (flags & DIRECTIONS, packet & TCP != 0);

@@ -15,8 +15,9 @@ const RST: u32 = classify(PROTOCOL_TCP, TCP_RST | TCP_ACK);
 const DATAGRAM: u32 = classify(17, 0);
 const MS: u64 = 1_000_000;
 
-/// Each step is a time in milliseconds, a packet, and the expected report. The steps run a second
-/// time across the moment at which a slot's time wraps.
+/// Feeds packets to `track` and checks each result. A step is a time in milliseconds, a packet, and
+/// the expected report. The steps run twice: from time 0, and from just before the cache's
+/// timestamps wrap around.
 #[track_caller]
 fn assert_reports(steps: &[(u64, u32, u32)]) {
     for start in [0, (1 << 50) - 500 * MS] {
@@ -112,7 +113,8 @@ fn consecutive_ports_spread_over_their_own_quarter() {
     };
     let quarters: Vec<_> = [0, TCP, EXTERNAL, TCP | EXTERNAL].map(sets).into();
     for (nth, sets) in (0..).zip(quarters) {
-        // Random choices would hit 2,589 of the 4,096 sets.
+        // A perfectly random hash would hit about 2,589 of the 4,096 sets. This one must come
+        // close.
         assert!(sets.len() > 2500, "{}", sets.len());
         assert!(sets.iter().all(|set| set / (RECENT_SETS / 4) == nth));
     }

@@ -1,7 +1,7 @@
-//! The headers that we read and write, laid out as on the wire.
+//! The packet headers that the BPF programs read and write, laid out as on the wire.
 //!
-//! Fields hold the bytes as they are in the packet: those named `*_be`, and addresses, are in
-//! network order. Checksums are independent of byte order (RFC 1071 section 2 B).
+//! Addresses, and fields named `*_be`, are in network order. Checksums are independent of byte
+//! order (RFC 1071 section 2 B).
 
 /// Conversion of one field from and to its bytes.
 trait Field: Sized {
@@ -91,7 +91,7 @@ headers! {
         version_ihl: u8,
         /// DSCP and ECN.
         tos: u8,
-        /// Header and payload, bytes.
+        /// The length of the header and the payload, in bytes.
         total_len_be: u16,
         /// Identification.
         id_be: u16,
@@ -134,7 +134,7 @@ headers! {
         /// Identifies the datagram.
         id: u32,
     }
-    /// The ports that begin TCP, UDP and SCTP.
+    /// The source and destination ports at the start of a TCP, UDP or SCTP header.
     Ports, 4 {
         /// Source.
         sport_be: u16,
@@ -147,9 +147,9 @@ headers! {
         sport_be: u16,
         /// Destination port.
         dport_be: u16,
-        /// Header and payload, bytes.
+        /// The length of the header and the payload, in bytes.
         len_be: u16,
-        /// Checksum; 0: none (IPv4 only).
+        /// The checksum. Over IPv4, 0 means that there is none.
         checksum: u16,
     }
     /// TCP without options (RFC 9293 section 3.1).
@@ -162,7 +162,7 @@ headers! {
         seq_be: u32,
         /// Acknowledgement number.
         ack_be: u32,
-        /// Header length in words of 4 bytes, in the upper half.
+        /// The upper four bits hold the header's length, in 4-byte words.
         data_offset: u8,
         /// `TCP_*`.
         flags: u8,
@@ -206,7 +206,7 @@ headers! {
     }
     /// ARP for IPv4 over Ethernet (RFC 826).
     ArpPacket, 28 {
-        /// Hardware: 1.
+        /// The hardware type: 1 for Ethernet.
         hardware_be: u16,
         /// The protocol type: IPv4's EtherType.
         protocol_be: u16,
@@ -258,8 +258,8 @@ pub const fn has_ports(protocol: u8) -> bool {
     matches!(protocol, PROTOCOL_TCP | PROTOCOL_UDP | PROTOCOL_SCTP)
 }
 
-/// Whether a protocol number is that of an IPv6 extension header that may hide a transport header:
-/// hop-by-hop options, routing, fragment, authentication or destination options.
+/// Whether `protocol` is an IPv6 extension header that may precede a transport header: hop-by-hop
+/// options, routing, fragment, authentication or destination options.
 #[inline(always)]
 #[must_use]
 pub const fn is_extension(protocol: u8) -> bool {
@@ -277,7 +277,7 @@ pub const TCP_ACK: u8 = 0x10;
 
 /// IPv4: don't fragment.
 pub const IPV4_DF: u16 = 0x4000;
-/// IPv4: more fragments, or the offset.
+/// IPv4: the mask of the "more fragments" flag and the fragment offset.
 const IPV4_FRAGMENT: u16 = 0x3fff;
 /// IPv4: more fragments follow.
 pub const IPV4_MORE: u16 = 0x2000;
@@ -309,7 +309,7 @@ impl Ipv4Header {
         ((self.version_ihl & 0x0f) as u16).wrapping_mul(4)
     }
 
-    /// Whether the packet is a fragment, which may be the first.
+    /// Whether the packet is a fragment. A datagram's first fragment counts too.
     #[inline(always)]
     #[must_use]
     pub const fn is_fragment(&self) -> bool {
@@ -355,7 +355,8 @@ mod tests {
     use super::*;
 
     proptest! {
-        /// Reading and writing are inverse, and short input is refused, whatever the bytes.
+        /// For any bytes, parsing and then encoding a header returns the same bytes. Parsing fails
+        /// only if the input is too short.
         #[test]
         fn headers_round_trip(bytes in proptest::collection::vec(any::<u8>(), 0..64)) {
             macro_rules! check {

@@ -114,7 +114,8 @@ pub fn opened(endpoint: &u64) {
 #[inline(always)]
 pub fn closed(endpoint: &u64) {
     let Some(load) = LOADS.get_ptr_mut(endpoint) else { return };
-    // The flow may be older than the entry, so the count may be 0 already.
+    // The count may already be 0, because the flow may be older than the `LOADS` entry.
+    //
     // SAFETY: RCU keeps the entry alive for the program's run.
     unsafe {
         if (*load).open != 0 {

@@ -74,7 +74,7 @@ fn check_bind<A: Address>(ctx: &SockAddrContext, address: A) -> i32 {
     if protocol == UDP && (is_set(ctx, SO_REUSEADDR) || is_set(ctx, SO_REUSEPORT)) {
         return ALLOWED;
     }
-    // SAFETY: takes a plain number.
+    // SAFETY: the helper takes only an integer.
     unsafe { bpf::bpf_set_retval(-IN_USE) };
     REFUSED
 }
@@ -105,7 +105,8 @@ fn port_of(ctx: &SockAddrContext) -> (u8, u16) {
     (protocol as u8, port as u16)
 }
 
-/// Whether a host process bound the port first on IPv6, and so may bind it again after a restart.
+/// Whether a host process bound the port on IPv6 before it was published. The port then stays with
+/// the host on IPv6, so that the process can bind it again after a restart.
 #[inline(always)]
 fn is_hosts_on_v6(ctx: &SockAddrContext) -> bool {
     let (protocol, port_be) = port_of(ctx);

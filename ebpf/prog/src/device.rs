@@ -19,7 +19,8 @@ const TUNNEL_V6: u64 = 1;
 /// `-EPROTO` instead.
 const NO_KEY: i64 = -22;
 
-/// Tells a device to send the packet to this VTEP. Over IPv4 an `oversized` packet is fragmented.
+/// Sets the tunnel key so that a VXLAN device sends the packet to `vtep`. Over IPv4, the kernel may
+/// fragment an `oversized` packet.
 #[inline(always)]
 pub fn send_to(
     ctx: &TcContext,
@@ -40,7 +41,7 @@ pub fn send_to(
     if done == 0 { Err(Counter::DropHelper) } else { Ok(()) }
 }
 
-/// The flags of [`set_tunnel_key`].
+/// The flags for [`set_tunnel_key`]: DF is set unless the packet needs fragmenting.
 #[inline(always)]
 pub fn flags(oversized: bool) -> u64 {
     if oversized { 0 } else { BPF_F_DONT_FRAGMENT }
@@ -52,10 +53,11 @@ pub fn flags(oversized: bool) -> u64 {
 pub enum Source {
     /// The sender has been recorded in the [`Frame`].
     Known,
-    /// The sender is not a node of the cluster, or used the other address family.
+    /// The sender is not a node of the cluster, or its address family differs from this node's
+    /// underlay.
     Stranger,
-    /// A BPF program of this node redirected the packet here. It has no tunnel key, so it did not
-    /// come from a tunnel.
+    /// A BPF program on this node redirected the packet to the device. The packet has no tunnel
+    /// key, so it cannot have come from another node.
     Program,
 }
 
@@ -76,7 +78,7 @@ pub fn source(ctx: &TcContext, config: &Config, frame: &mut Frame, resolve: u32)
     }
     (frame.vni, frame.vtep, frame.node, frame.tos) = (key.id, 0, 0, 0);
     if !over_v6 {
-        // An IPv4 address is the first word, in host order.
+        // The kernel stores an IPv4 sender in the first word of `remote`, in host order.
         let vtep = u32::from_be_bytes([key.remote[0], key.remote[1], key.remote[2], key.remote[3]]);
         if resolve == 0 {
             frame.vtep = vtep;
@@ -95,8 +97,8 @@ pub fn set_tunnel_key(ctx: &TcContext, vni: u32, vtep: u32, local: u32, flags: u
     let mut key = MaybeUninit::<TunnelKey>::uninit();
     let at: *mut u32 = key.as_mut_ptr().cast();
     let ttl = u32::from_ne_bytes([0, 64, 0, 0]);
-    // SAFETY: these are the key's eleven words. Volatile, since LLVM would clear those that are
-    // zero with a call to `memset`. The key lives across the call, and its size is given.
+    // SAFETY: the writes fill the key's eleven words. The key outlives the call, which is given its
+    // size. The writes are volatile so that LLVM does not merge the zeros into a `memset` call.
     let result = unsafe {
         at.write_volatile(vni);
         at.add(1).write_volatile(u32::from_be(vtep));
@@ -149,7 +151,8 @@ fn set_tunnel_key_v6(ctx: &TcContext, vni: u32, vtep: &Addr, local: &Addr) -> u3
     u32::from(result == 0)
 }
 
-/// `struct bpf_tunnel_key` of include/uapi/linux/bpf.h, with the source address that 6.0 added.
+/// `struct bpf_tunnel_key` from include/uapi/linux/bpf.h, including the source address that Linux
+/// 6.0 added.
 #[repr(C)]
 struct TunnelKey {
     id: u32,

@@ -44,9 +44,11 @@ pub const ENCAP_V6: usize = ENCAP_LEN_V6 as usize;
 /// the packet process, which can fragment the outer packet.
 pub const OVERSIZED: u32 = 0x6d66;
 
-/// The largest frame that fits one outer packet, with the headers of ESP and of a relay.
+/// The largest frame that fits in one outer IP packet. It leaves room for ESP's headers, and for
+/// the extra header needed to pass through a relay node.
 const FRAME_MAX: u32 = 65_535 - 160;
-/// The flags of `bpf_skb_adjust_room` for all outer headers but IP.
+/// The `bpf_skb_adjust_room` flags for a UDP tunnel that carries Ethernet. Callers add the flag for
+/// the outer IP version.
 const UDP_TUNNEL: u64 = BPF_F_ADJ_ROOM_ENCAP_L4_UDP as u64
     | BPF_F_ADJ_ROOM_ENCAP_L2_ETH as u64
     | BPF_F_ADJ_ROOM_FIXED_GSO as u64
@@ -66,7 +68,8 @@ pub struct Way {
     /// The destination node's number if the packet is to be encrypted, and otherwise 0.
     pub encrypted: u64,
     pub vni: u32,
-    /// Over IPv4, the other node's VTEP. Over IPv6 it is looked up when it is needed.
+    /// The destination node's VTEP on an IPv4 underlay. An IPv6 VTEP is not stored here, but looked
+    /// up when the packet is sent.
     pub vtep: u32,
     /// Over IPv4, the next hop on the uplink. If it is 0, the VXLAN device sends by the host's
     /// routes.
@@ -167,7 +170,8 @@ impl Way {
     pub fn copy_from(&mut self, other: &Self) {
         let (to, from) = ((&raw mut *self).cast::<u64>(), (&raw const *other).cast::<u64>());
         for word in 0..size_of::<Self>() / 8 {
-            // SAFETY: both are aligned to eight, and lie in maps, where padding is initialised.
+            // SAFETY: both structs are aligned to eight bytes. They live in BPF maps, so even their
+            // padding is initialised.
             unsafe { to.add(word).write_volatile(from.add(word).read_volatile()) };
         }
     }
@@ -231,14 +235,14 @@ pub fn encapsulate(ctx: &TcContext, config: &Config, way: &Way) -> Verdict {
     }
     let local = u32::narrow(config.vtep);
     if way.vtep == local {
-        // The endpoint is local, but its link does not exist yet or has been removed.
+        // The endpoint is on this node, but its veth does not exist yet or has been removed.
         return Err(Counter::DropNoEndpoint);
     }
     if way.vtep == 0 {
         return Err(Counter::DropNoNode);
     }
     if way.vni == 0 {
-        // This is a routing mesh frame, but the ingress network is encrypted or missing.
+        // This is a routing mesh frame, and there is no unencrypted ingress network to carry it.
         return Err(Counter::DropClear);
     }
     if oversized || way.next_hop == 0 || needs_device(config, way) {
@@ -283,8 +287,8 @@ fn to_neighbour<A: Family>(ctx: &TcContext, config: &Config, next_hop: A) -> Ver
     Ok(REDIRECT)
 }
 
-/// Over IPv6, the VTEP and the next hop of the frame's receiver. An endpoint on an encrypted
-/// network has neither.
+/// Looks up the destination node's VTEP and the next hop towards it, on an IPv6 underlay. The maps
+/// hold neither for an endpoint of an encrypted network.
 #[inline(always)]
 pub fn receiver_v6(config: &Config, way: &Way) -> Result<(&'static Addr, V6, V6), Counter> {
     let (field, vtep, next_hop) = if way.dst.kind() == mac::MESH_RETURN {
@@ -320,7 +324,8 @@ fn encapsulate_v6(ctx: &TcContext, config: &Config, way: &Way, oversized: bool) 
     to_neighbour(ctx, config, next_hop)
 }
 
-/// Writes the outer IPv6 header, and from `at` on the headers of UDP, VXLAN and the inner frame.
+/// Writes the outer IPv6 header. Then writes the UDP, VXLAN and inner Ethernet headers at offset
+/// `at`.
 #[inline(always)]
 pub fn write_v6(
     ctx: &TcContext,
@@ -347,7 +352,7 @@ pub fn write_v6(
 #[inline(always)]
 fn seal(ctx: &TcContext, config: &Config, way: &Way, oversized: bool) -> Verdict {
     if way.encrypted == config.node {
-        // The endpoint is local, but its link does not exist yet or has been removed.
+        // The endpoint is on this node, but its veth does not exist yet or has been removed.
         return Err(Counter::DropNoEndpoint);
     }
     write(ctx, 0, way.ethernet())?;

@@ -1,4 +1,5 @@
-//! ICMP errors about flows of published ports: they are translated, and follow their flows.
+//! Translates ICMP errors about connections to published ports, and forwards them to the
+//! connection's backend or client.
 
 use aya_ebpf::programs::TcContext;
 use mesh_ebpf_abi::{Config, Counter, FLOW_MESH, FLOW_MESH_REPLY};
@@ -21,8 +22,8 @@ use crate::{
     translate::{self, End},
 };
 
-/// Forwards an external ICMP error about a published port's reply. Returns `None` if the error is
-/// about anything else. The IP header is at `AT`.
+/// Handles an ICMP error from outside the cluster. If it quotes a reply from a published port, it
+/// is forwarded to the backend. Otherwise returns `None`. The IP header is at `AT`.
 #[inline(always)]
 pub fn from_client<A: Family, const AT: usize>(
     ctx: &TcContext,

@@ -16,7 +16,8 @@ const FOUND: i32 = 0;
 const NO_NEIGHBOUR: i32 = 7;
 /// The route is of the type `unreachable`.
 pub const UNREACHABLE: i32 = 2;
-/// No route forwards the packet: it is for this host or a group, or there is no route at all.
+/// No route forwards the packet: it is for this host, is broadcast or multicast, or has no route at
+/// all.
 pub const NOT_FORWARDED: i32 = 4;
 /// Forwarding is disabled on the assumed ingress link, so nothing was looked up.
 pub const FORWARDING_OFF: i32 = 5;
@@ -37,7 +38,7 @@ impl NextHop {
     }
 }
 
-/// An address as the kernel's unions of both families hold it.
+/// Lays an address out for the kernel's IPv4/IPv6 unions: four words, of which IPv4 uses the first.
 #[inline(always)]
 pub fn words<A: Family>(addr: A) -> [u32; 4] {
     let V6 { prefix_be: prefix, interface_be: interface } = V6::narrow(addr.wide());
@@ -56,7 +57,7 @@ pub struct Route {
     /// The egress link, even if the neighbour is not resolved yet. Without a route, this is the
     /// ingress link.
     pub link: u32,
-    /// Valid with [`TOO_BIG`].
+    /// The route's MTU. It is valid only if `result` is [`TOO_BIG`].
     pub mtu: u16,
 }
 
@@ -67,12 +68,13 @@ struct Parameters {
     protocol: u8,
     sport_be: u16,
     dport_be: u16,
-    /// The helper puts the MTU here.
+    /// On input, the packet's length. On output, the route's MTU.
     len: u16,
     link: u32,
     tos: u32,
     src: [u32; 4],
-    /// The helper puts the next hop here, and its family into `family`.
+    /// On input, the packet's destination. On output, the next hop, whose address family the helper
+    /// stores in `family`.
     dst: [u32; 4],
     link_layer: [u32; 4],
 }
@@ -89,8 +91,8 @@ impl Parameters {
         len: u16,
     ) -> &mut Self {
         let all = room.as_mut_ptr().cast::<u32>();
-        // SAFETY: all words are written, and any value is valid. Volatile, or LLVM would call
-        // `memset`.
+        // SAFETY: all words are written, and any value is valid. The writes are volatile so that
+        // LLVM does not call `memset`.
         let this = unsafe {
             for word in 0..size_of::<Self>() / 4 {
                 all.add(word).write_volatile(0);

@@ -1,6 +1,8 @@
-//! Interfaces with a user-specified MAC. That MAC appears only inside their own namespace, because
-//! everywhere else a MAC identifies an endpoint. Packets of other interfaces reach this code only
-//! if they would be dropped anyway.
+//! Supports task interfaces with a user-specified MAC.
+//!
+//! The overlay needs MACs that encode an endpoint id, so the user's MAC is translated as frames
+//! leave and enter the task's namespace. Other interfaces pay nothing: their packets reach this
+//! code only if they would be dropped anyway.
 
 use aya_ebpf::programs::TcContext;
 use mesh_ebpf_abi::Port;
@@ -29,8 +31,8 @@ pub fn outward(ctx: &TcContext, port: &Port) -> u32 {
     1
 }
 
-/// Does the reverse of [`outward`], on the task's own interface. ARP replies need no change,
-/// because they go to the MAC in the request.
+/// Replaces an incoming frame's destination with the user-specified MAC. This runs on the task's
+/// end of the veth. ARP replies need no change, because they go to the MAC in the request.
 #[inline(always)]
 pub fn inward(ctx: &TcContext) -> i32 {
     let is_ip = |eth: &EthHeader| eth.ethertype_be != ETHERTYPE_ARP.to_be();

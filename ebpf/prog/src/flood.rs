@@ -51,7 +51,8 @@ fn try_copy<A: Family>(ctx: &TcContext, ip: &Ip<A>, vni: u32) -> u32 {
         }
         key.addr = A::of_endpoint(peer).wide();
         if peer.vni == vni && peer.flags & EP_FILTERED == 0 {
-            // SAFETY: takes the context and plain numbers. The copy waits in the CPU's backlog.
+            // SAFETY: the helper takes only the context and integers. It queues the copy in the
+            // CPU's backlog.
             unsafe { bpf::bpf_clone_redirect(skb(ctx), peer.ifindex, 0) };
         }
     }

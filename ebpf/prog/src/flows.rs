@@ -26,7 +26,7 @@ const ANY: u64 = 0;
 /// `-EEXIST`.
 const EXISTS: i32 = -17;
 
-/// An entry that was found.
+/// A handle to an entry in one of the two flow tables.
 #[derive(Clone, Copy)]
 pub struct Entry {
     at: *mut FlowValue,
@@ -52,7 +52,7 @@ pub fn find(key: &FlowKey, now_ns: u64) -> Option<Entry> {
 }
 
 impl Entry {
-    /// The flow's decision (its backend and translation) and its state.
+    /// The flow's backend, translation and state.
     #[inline(always)]
     pub fn value(&self) -> &FlowValue {
         // SAFETY: RCU keeps the entry's memory alive for the program's run. It may be written
@@ -70,14 +70,16 @@ impl Entry {
             // nearly the same time, so any may win.
             unsafe { (*self.at).last_ns = now_ns };
         }
-        // Nearly every packet ends here.
+        // The fast path, which nearly every packet takes: an established flow whose state does not
+        // change.
         if self.established && !flow::changes_state(flags) {
             return true;
         }
         self.transition(key, u32::from(flags) | if reply { REPLY } else { 0 }) != 0
     }
 
-    /// Like [`Entry::advance`], for a client's packet on a node that does not see the replies.
+    /// Like [`Entry::advance`], for a flow that this node passes on to a third node. Only the
+    /// client's packets come through this node, so replies are inferred.
     #[inline(always)]
     pub fn relay(&self, flags: u8, now_ns: u64) -> bool {
         let value = self.value();
@@ -149,11 +151,11 @@ extern "C" fn flow_reroute(key: *mut FlowKey, value: *mut FlowValue, node: u64) 
     1
 }
 
-/// An event bit, above the TCP flags: the flow is to be removed.
+/// A bit of `flow_transition`'s `event`, whose low byte holds the TCP flags: remove the flow.
 const FORGET: u32 = 1 << 8;
-/// An event bit: the packet is a reply.
+/// A bit of `flow_transition`'s `event`: the packet is a reply.
 const REPLY: u32 = 1 << 9;
-/// An event bit: the entry is in the established table.
+/// A bit of `flow_transition`'s `event`: the entry is in the table of established flows.
 const ESTABLISHED: u32 = 1 << 10;
 
 /// The slow path of [`Entry::advance`], as a [global](crate::global) function. Returns 0 if the
@@ -266,7 +268,8 @@ fn establish(key: &FlowKey, value: &Flow) -> bool {
     matches!(entered, Ok(()) | Err(EXISTS))
 }
 
-/// Removes an established entry, of which `value` is a copy.
+/// Removes an entry from the table of established flows, and lowers its backend's load if the entry
+/// counted towards it. `value` is a copy of the entry.
 #[inline(always)]
 fn retire(key: &FlowKey, value: &FlowValue) {
     if established::remove(key) && is_counted(key.kind, value.state) {
@@ -359,7 +362,8 @@ pub fn create<const KIND: u8>(
     let Scratch { own, partner, value, no_load, .. } = &mut *claim;
     fill(&mut own.base);
     (own.started_ns, value.started_ns) = (own.base.last_ns, own.base.last_ns);
-    // Not an `Option`: LLVM would save the undefined half of a `None`, which the verifier refuses.
+    // Use a null pointer instead of an `Option`. LLVM would spill the uninitialised payload of a
+    // `None` to the stack, which the verifier rejects.
     let before = lru::get(key).unwrap_or(core::ptr::null_mut());
     // SAFETY: RCU keeps the entry alive for the program's run, and it holds only integers.
     if let Some(before) = unsafe { before.as_ref() } {
@@ -421,16 +425,16 @@ pub fn note(key: &FlowKey, now_ns: u64) {
         state: FLOW_STATE_ALONE,
         pad: 0,
     };
-    // A full `FLOWS_NEW` evicts an old entry. If the insertion still fails, the flow's next packet
-    // retries.
+    // Ignore a failure: the flow's next packet tries again. A full `FLOWS_NEW` is no obstacle,
+    // because it evicts an old entry.
     insert(key, own);
 }
 
-/// Whether no other live flow uses this key.
+/// Whether a new flow may take this key, because no other live flow uses it.
 ///
-/// A flow that was reset may resume, so its entry lasts for minutes. In the second half of the
-/// attempts to find a port, such an entry counts as free. Otherwise a busy client would run out of
-/// ports.
+/// A flow that was reset may resume, so its entry lasts for minutes, and such entries could use up
+/// a busy client's ports. They therefore count as free once half of the `PORT_ATTEMPTS` have
+/// failed.
 #[inline(always)]
 fn is_free(key: &FlowKey, value: &FlowValue, now_ns: u64, attempt: u32) -> bool {
     find(key, now_ns).is_none_or(|entry| {
@@ -449,7 +453,8 @@ fn copy(from: &FlowValue, to: &mut FlowValue) {
     *to = FlowValue { addr, endpoint, node, last_ns, port_be, client_port_be, state, pad };
 }
 
-/// How many ports are tried for a client before its packet is dropped. The client will retry.
+/// How many source ports a new flow tries if they collide with other flows. After that its packet
+/// is dropped, and the client will retry.
 const PORT_ATTEMPTS: u32 = 4;
 
 /// Scratch space for the entries that a program is writing.
@@ -457,9 +462,10 @@ const PORT_ATTEMPTS: u32 = 4;
 pub struct Scratch {
     partner: FlowKey,
     pad: u32,
-    /// The reserved fields of `value` and `own` are never written.
+    /// A buffer for building an entry. Its reserved fields are never written, so they stay zero.
+    /// The same holds for `own`.
     value: Flow,
     own: Flow,
-    /// Never written, and so always zero.
+    /// The initial value of a new `LOADS` entry. It is never written, so it stays zero.
     no_load: Load,
 }

@@ -49,7 +49,7 @@ const RING: usize = 1 << 20;
 /// The largest fragment that can be stored for later. To send it, a packet must grow to its size,
 /// and the kernel does not let BPF grow a packet much beyond this.
 const HELD_MAX: usize = 1 << 14;
-/// Positions in the ring count units of this many bytes.
+/// Positions in the ring buffer `HELD_FRAGMENTS` are measured in units of this many bytes.
 const UNIT: usize = 8;
 
 #[map]
@@ -73,7 +73,8 @@ struct Key {
 impl Key {
     const WORDS: usize = size_of::<Self>() / 8;
 
-    /// Copies the key to an entry. Volatile, so that it is written before the entry's other fields.
+    /// Stores this key as the entry's `owner`. The writes are volatile so that they happen before
+    /// the entry's other fields change.
     #[inline(always)]
     fn write_to(&self, entry: *mut Entry) {
         for word in 0..Self::WORDS {
@@ -83,7 +84,8 @@ impl Key {
         }
     }
 
-    /// Whether an entry still belongs to this key.
+    /// Whether the entry still belongs to this key. The LRU map may have reused its memory for
+    /// another datagram.
     #[inline(always)]
     fn owns(&self, entry: *mut Entry) -> bool {
         // SAFETY: RCU keeps the entry alive, and it starts with a key, which consists of whole
@@ -104,7 +106,7 @@ impl Key {
 #[derive(Clone, Copy)]
 #[repr(C)]
 pub struct Origin {
-    /// The node that sent the fragment through a tunnel, or that node's IPv4 VTEP.
+    /// For a fragment from a tunnel, the sending node's number or IPv4 VTEP.
     pub node: u64,
     /// The frame's source MAC.
     pub mac: u64,
@@ -116,8 +118,8 @@ struct Entry {
     /// The entry's key. `FRAGMENTS` is an LRU map, and may give this memory to another datagram
     /// while a BPF program still reads it. Readers check this field to detect that.
     owner: Key,
-    /// When the fragment at offset 0 passed. While it is missing, when the earliest of the other
-    /// fragments arrived.
+    /// The start of the timeout. It is set when the entry is created, and again when the fragment
+    /// at offset 0 passes.
     since_ns: u64,
     /// The head of the list of fragments that wait for the first fragment, as a position in
     /// `HELD_FRAGMENTS`. 0 if none waits.
@@ -169,7 +171,8 @@ pub struct Datagram {
     key: Key,
     /// The length of the fragment's payload.
     len: u32,
-    /// For the last fragment, the length of the datagram's payload. Otherwise 0.
+    /// If this is the datagram's final fragment, the length of the whole datagram's payload.
+    /// Otherwise 0.
     end: u32,
     /// The offset of the IP header.
     at: u32,
@@ -188,9 +191,9 @@ pub mod role {
     pub const FIRST: u32 = 1;
     /// A fragment other than the first, which must wait for the first fragment's verdict.
     pub const LATER: u32 = 2;
-    /// A fragment other than the first, which may be for the host. If it arrives before the first,
-    /// a copy is stored and it also goes to the stack. So the host's own traffic never depends on
-    /// `HELD_FRAGMENTS`.
+    /// Like `LATER`, but the datagram may be for the host itself. If this fragment arrives before
+    /// the first, it is both stored and passed to the host's stack. So the host's own traffic never
+    /// depends on `HELD_FRAGMENTS`.
     pub const LATER_OR_HOSTS: u32 = 3;
     pub const REPLAYED: u32 = 4;
 }
@@ -229,7 +232,8 @@ fn entry(datagram: &mut Datagram) -> Option<*mut Entry> {
         let _ = FRAGMENTS.remove(&datagram.key);
     }
     datagram.blank.since_ns = now;
-    // If another CPU wins the race, its entry is used.
+    // The insertion fails if another CPU has just created the entry. The look-up below then finds
+    // that entry.
     let _ = FRAGMENTS.insert(&datagram.key, &datagram.blank, NO_EXIST);
     FRAGMENTS.get_ptr_mut(&datagram.key)
 }
@@ -259,8 +263,9 @@ fn record<A: Family>(skb: *mut __sk_buff, Work { way, datagram, ip, .. }: &mut W
     // SAFETY: RCU keeps the entry alive for the program's run, and it holds only integers.
     settle(unsafe { &mut *entry });
     // SAFETY: RCU keeps the entry's memory alive for the program's run, and all its fields are
-    // integers. The exchanges are barriers. So a CPU that sees `exit` also sees the fields written
-    // before it, and a CPU that adds a fragment to `held` after it is emptied here sees `exit`.
+    // integers. The atomic exchanges are barriers, which gives two guarantees. A CPU that sees the
+    // new `exit` also sees the fields written before it. A CPU that stores a fragment after `held`
+    // was emptied also sees the new `exit`.
     let held = unsafe {
         ((*entry).src, (*entry).dst) = (ip.tuple.src.wide(), ip.tuple.dst.wide());
         (*entry).way.copy_from(way);
@@ -299,7 +304,8 @@ fn try_follow<A: Family>(ctx: &TcContext, Work { way, datagram, ip, .. }: &mut W
             count(Counter::FragmentHeld);
             return Ok(if may_be_hosts { PASS } else { TC_ACT_SHOT as i32 });
         }
-        // The other CPU may send the stored copy too, so do not count these bytes twice.
+        // The CPU that handles the first fragment may send the stored copy too, so do not count
+        // these bytes twice.
         datagram.len = 0;
     }
     // SAFETY: RCU keeps the entry alive for the program's run, and it holds only integers.
@@ -342,7 +348,8 @@ fn try_follow<A: Family>(ctx: &TcContext, Work { way, datagram, ip, .. }: &mut W
     }
 }
 
-/// The record at a position. The first position is 1, so that 0 can mean "none".
+/// Returns the stored fragment at a position in the ring buffer. Positions start at 1, so that 0
+/// can mean "none".
 #[inline(always)]
 fn held_at(ring: *mut Ring, position: u32) -> *mut Held {
     let offset = opaque(opaque(position.wrapping_sub(1) as usize * UNIT) & (RING - UNIT));
@@ -350,7 +357,8 @@ fn held_at(ring: *mut Ring, position: u32) -> *mut Held {
     unsafe { (&raw mut (*ring).bytes).cast::<u8>().add(offset).cast() }
 }
 
-/// Whether the record at a position has not been overwritten yet.
+/// Whether the stored fragment at `position` is still intact, because the ring buffer has not yet
+/// wrapped around to it.
 #[inline(always)]
 fn is_intact(ring: *mut Ring, position: u32) -> bool {
     // SAFETY: the ring lives as long as the map. Adding 0 reads the field behind a barrier.
@@ -359,14 +367,15 @@ fn is_intact(ring: *mut Ring, position: u32) -> bool {
     (used as u32).wrapping_sub(position) < (RING / UNIT) as u32
 }
 
-/// A length from 1 to [`HELD_MAX`], in the form in which the verifier accepts it for a helper.
+/// Masks `len` so that the verifier can see that it is between 1 and [`HELD_MAX`], and accepts it
+/// as a BPF helper's size argument.
 #[inline(always)]
 fn bounded(len: u32) -> u32 {
     opaque(opaque(opaque(len.wrapping_sub(1) as usize) & (HELD_MAX - 1)) + 1) as u32
 }
 
-/// Copies the fragment to the ring, and puts it at the head of its datagram's list. Returns 0 on
-/// failure.
+/// Stores a fragment in `HELD_FRAGMENTS` to wait for its datagram's first fragment. It becomes the
+/// head of the datagram's list. Returns 0 on failure.
 #[inline(never)]
 fn hold(skb: *mut __sk_buff, datagram: &Datagram, entry: *mut Entry) -> u32 {
     let Some(ring) = HELD_FRAGMENTS.get_ptr_mut(0) else { return 0 };
@@ -432,7 +441,8 @@ fn try_replay<A: Family>(ctx: &TcContext, Work { datagram, ip, .. }: &mut Work<A
         return None;
     }
     let origin = Origin { node: load!((*held).origin.node), mac: load!((*held).origin.mac) };
-    // The copy is valid only if no other program has begun to overwrite the record meanwhile.
+    // Another CPU may have overwritten this part of the ring buffer during the copy. If so, discard
+    // the copy.
     if !is_intact(ring, position) {
         return None;
     }

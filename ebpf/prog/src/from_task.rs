@@ -27,7 +27,8 @@ use crate::{
 #[inline(always)]
 pub fn run<A: Family>(ctx: &TcContext, Work { ip, way, datagram, .. }: &mut Work<A>) -> Verdict {
     let port = get!(PORTS, &ifindex(ctx)).ok_or(Counter::DropNoEndpoint)?;
-    // A VLAN tag would survive encapsulation, and select a VLAN on the underlay.
+    // Drop tagged frames. The tag would survive encapsulation, and let the task choose a VLAN on
+    // the underlay.
     if vlan(ctx).is_some() {
         return Err(Counter::DropEtherType);
     }
@@ -52,8 +53,9 @@ pub fn run<A: Family>(ctx: &TcContext, Work { ip, way, datagram, .. }: &mut Work
         return Err(Counter::DropMulticast);
     }
     if dst.kind() == mac::DETOUR && port.flags & PORT_LOCAL != 0 {
-        // `to_peer` sent this frame here, to deliver a packet from the host that exceeds the link's
-        // MTU. A container that forges such a frame reaches only itself.
+        // This is a packet from the host that exceeds the veth's MTU. `to_peer` redirected it to
+        // this ingress hook, from which it can be delivered anyway. A container that forges such a
+        // frame reaches only itself.
         translate::ethernet(ctx, Mac::new(mac::ENDPOINT, port.endpoint), Mac::GATEWAY)?;
         return to_peer(ctx, config()?, ifindex(ctx));
     }

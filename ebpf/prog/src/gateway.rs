@@ -52,8 +52,9 @@ pub fn from_gateway<A: Family>(
                     addr: A::narrow(value.addr),
                     port_be: value.port_be,
                     client_port_be: value.client_port_be,
-                    // On a local network the ingress node is always this node. Ignore the stored
-                    // number, which is stale if the node has since joined a cluster.
+                    // On a local (single-node) network, the ingress node is always this node.
+                    // Ignore the node number in the flow entry, which is stale if the node has
+                    // since joined a cluster.
                     node: if port.flags & PORT_LOCAL == 0 { value.node } else { config.node },
                 };
                 entry.advance(key, true, flags, now);
@@ -104,8 +105,9 @@ pub fn from_gateway<A: Family>(
     Ok(PASS)
 }
 
-/// Whether a packet is for a port that is reserved for traffic between nodes. After masquerading it
-/// would appear to come from this node, so a task could forge frames from any other local task.
+/// Whether a task's packet is for a port that is reserved for traffic between nodes. Such packets
+/// must be dropped. After masquerading they would appear to come from this node, so a task could
+/// forge tunnel frames from any other local task.
 #[inline(always)]
 fn is_node_port<A: Family>(config: &Config, ip: &Ip<A>) -> bool {
     // A node that is not in a cluster has no VXLAN port, and reserves no ports.
@@ -120,7 +122,8 @@ fn is_node_port<A: Family>(config: &Config, ip: &Ip<A>) -> bool {
         return true;
     }
     let suspect = match ip.tuple.protocol {
-        // IP options hide the ports, and no legitimate packet to a node has options.
+        // IP options hide the ports, so assume a reserved port. No legitimate packet to a node has
+        // options.
         PROTOCOL_TCP | PROTOCOL_UDP if hidden => true,
         PROTOCOL_UDP if port == config.vxlan_port_be || port == config.esp_port_be => true,
         PROTOCOL_UDP if port == ENCRYPTED_VXLAN_PORT.to_be() => true,
@@ -211,8 +214,8 @@ pub fn leave<A: Family>(ctx: &TcContext, config: &Config, ip: &mut Ip<A>) -> Ver
     to_peer(ctx, config, endpoint.ifindex)
 }
 
-/// Handles a packet from a local task, or from this host (`endpoint` 0), to a published port at
-/// this node's address `node`.
+/// Handles a packet that a local task or this host sends to one of this node's published ports.
+/// `endpoint` is the task's endpoint id, or 0 for the host. `node` is this node's address.
 #[inline(always)]
 pub fn from_here<A: Family>(
     ctx: &TcContext,
@@ -253,14 +256,14 @@ pub fn from_here<A: Family>(
 struct Caller {
     /// The endpoint id of the client's gateway interface (`gw0`), or 0 if the client is the host.
     endpoint: u64,
-    /// The node's address, in the form that maps hold.
+    /// The node's address, with IPv4 in IPv4-mapped form.
     node: V6,
 }
 
 global! {
-    /// Creates a flow that translates the client's source to the node's address and a free port, so
-    /// that replies come back here even if the client is its own backend. Returns that port in
-    /// network order, or 0 on failure.
+    /// Creates a flow that translates the client's source to the node's address and a free port.
+    /// Replies then pass through the BPF programs even if the client is its own backend. Returns
+    /// that port in network order, or 0 on failure.
     fn call_self(ctx, key: &mut FlowKey, caller: &mut Caller; hash: u32)
     = try_call_self as call_self4, call_self6
 }

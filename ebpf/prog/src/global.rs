@@ -30,9 +30,12 @@ pub fn copy(key: &FlowKey) -> FlowKey {
     FlowKey { src: V6::narrow(key.src).wide(), dst: V6::narrow(key.dst).wide(), ..*key }
 }
 
-/// Defines a global function for each family, and a generic function that calls the right one.
-/// `$body` is a generic function with the same arguments: the context, references that may name the
-/// family as `A`, and numbers. It must return 0 on failure.
+/// Defines two BPF global functions, for IPv4 and IPv6, and a generic wrapper that calls the right
+/// one.
+///
+/// `$body` is the generic implementation, and must return 0 on failure. Its arguments are the
+/// context, then any references, then any integers. The references' types may use `A` for the
+/// address family.
 macro_rules! global {
     (
         $(#[$doc:meta])*

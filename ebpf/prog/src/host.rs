@@ -82,7 +82,8 @@ pub fn leaves<A: Family, const AT: usize>(
     note(&mut key, u32::from(group), u32::from(flags));
 }
 
-/// Records the flow with this key, whose packet has these TCP flags.
+/// Creates or updates the entry for a flow that the host opened. `flags` are the packet's TCP
+/// flags. `group` is nonzero for broadcast and multicast.
 #[inline(never)]
 fn note(key: &mut FlowKey, group: u32, flags: u32) {
     let (now, flags) = (flows::now(), flags as u8);
@@ -136,7 +137,8 @@ fn is_answer<A: Family>(skb: *mut __sk_buff, key: &mut FlowKey, flags: u32) -> u
         return 1;
     }
     if tcp {
-        // The socket may have connected before the port was published or the programs were loaded.
+        // No flow is recorded, so look for a connected socket. It may have connected before the
+        // port was published or the BPF programs were loaded.
         let state = socket::<A>(skb, key);
         return u32::from(state < 32 && CONNECTED >> state & 1 != 0);
     }
@@ -165,7 +167,7 @@ pub fn socket_in<A: Family>(skb: *mut __sk_buff, tuple: &Tuple<A>, netns: u64) -
     if tuple.protocol == PROTOCOL_SCTP {
         return 0;
     }
-    // `struct bpf_sock_tuple`, whose size selects the family.
+    // Build a `struct bpf_sock_tuple`. The kernel infers the address family from its size.
     let ([a, b, c, d], [e, f, g, h]) = (fib::words(tuple.src), fib::words(tuple.dst));
     let ports = u32::from(tuple.dport_be) << 16 | u32::from(tuple.sport_be);
     let (mut long, mut short) = ([a, b, c, d, e, f, g, h, ports], [a, e, ports]);

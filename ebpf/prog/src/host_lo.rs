@@ -53,8 +53,9 @@ pub fn own<A: Address>(config: &Config) -> A {
     A::narrow(if A::IS_V6 { V6::of_node(config.node).wide() } else { config.own.wide() })
 }
 
-/// Returns the node address that stands for `called`, the destination that the host connected to.
-/// Returns the unspecified address if the published port does not answer at `called`.
+/// Maps `called`, the address that the host connected to, to an address of this node. Only a
+/// loopback address changes. Returns the unspecified address if the published port does not answer
+/// at `called`.
 #[inline(always)]
 fn address<A: Family>(ctx: &TcContext, config: &Config, published: &Published, called: A) -> A {
     if called.is_loopback() {

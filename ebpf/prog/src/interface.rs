@@ -1,9 +1,9 @@
-//! What happens to a packet at a task's interface: the [rules](crate::policy) are applied, and the
-//! connection is [counted](crate::traffic).
+//! Applies [network policy](crate::policy) to packets at a task's interface, and
+//! [counts](crate::traffic) their connections.
 //!
-//! The programs call [`sent`] before they translate a task's packet, and [`received`] after they
-//! have translated a packet for a task. So both directions of a connection show the same addresses
-//! and ports.
+//! The BPF programs call [`sent`] before they translate a packet from a task, and [`received`]
+//! after they translate a packet to a task. So both calls see a connection's addresses and ports as
+//! the task does.
 
 use aya_ebpf::programs::TcContext;
 use mesh_ebpf_abi::{Counter, EP_FILTERED, Endpoint, PORT_FILTERED, Port};
@@ -16,8 +16,9 @@ use crate::{
     traffic::observe,
 };
 
-/// The kinds of peer that a task's connection can have. Each constant also holds the directions in
-/// which this end counts connections, so that no connection is counted twice.
+/// The kinds of peer that a task's connection can have. Each constant also says whether the task's
+/// interface counts inbound connections, outbound ones or both. That keeps a connection from being
+/// counted at both ends.
 pub mod peer {
     use super::{DIRECTIONS, EXTERNAL, INBOUND, OUTBOUND};
 
@@ -44,8 +45,8 @@ pub mod peer {
     /// The bits that say which direction's policy rules forbid the connection. They become
     /// `Key::violation` when it is counted.
     pub const VIOLATION: u32 = 7 << VIOLATION_SHIFT;
-    /// The BPF programs refuse the connection. No ifindex has this bit, so the two can share a
-    /// word.
+    /// The BPF programs refuse the connection. No ifindex has this bit set, so the flag can be ORed
+    /// into an ifindex.
     pub const IS_REFUSED: u32 = 1 << 31;
 
     /// An endpoint of an overlay network.
@@ -66,7 +67,7 @@ pub mod peer {
     /// A published port without a backend, for a client outside the cluster.
     pub const EMPTY_PORT: u32 = OWN_PORT | IS_REFUSED;
 
-    /// The directions in which connections with this peer are counted here.
+    /// The directions in which the task's interface counts connections with this kind of peer.
     #[inline(always)]
     pub const fn counted(peer: u32) -> u32 {
         (peer >> COUNTED_SHIFT) & DIRECTIONS
@@ -170,7 +171,8 @@ pub fn refused_at_port<A: Family>(ctx: &TcContext, ip: &mut Ip<A>) {
     observe(ctx, ip, place(NO_LINK, OUTBOUND | peer::EMPTY_PORT), 0, 0);
 }
 
-/// Packs a link, a direction and a [`peer`], because a BPF function has only five arguments.
+/// Packs an ifindex, a direction and a [`peer`] into one integer, because a BPF function can take
+/// only five arguments.
 #[inline(always)]
 pub fn place(link: u32, bits: u32) -> u64 {
     u64::from(link) << 32 | u64::from(bits)

@@ -27,13 +27,14 @@ use crate::{
 /// costs no BPF stack.
 #[repr(C)]
 pub struct Work<A> {
-    /// Valid for a packet that arrived through a tunnel.
+    /// How the packet arrived. Valid only if it came through a tunnel.
     pub frame: Frame,
-    /// Valid once the verdict is [`TUNNEL`](crate::packet::TUNNEL).
+    /// Where to tunnel the packet. Valid once the verdict is [`TUNNEL`](crate::packet::TUNNEL).
     pub way: Way,
-    /// Valid for a fragment.
+    /// The fragment tracking state. Valid only if the packet is a fragment.
     pub datagram: Datagram,
-    /// Valid once the packet is parsed. It comes last because its size depends on the family.
+    /// The packet's headers, once they are parsed. This field comes last because its size depends
+    /// on the address family.
     pub ip: Ip<A>,
 }
 
@@ -42,7 +43,8 @@ impl Work<V6> {
     #[inline(always)]
     pub fn of<A: Family>(&mut self) -> &mut Work<A> {
         const { assert!(size_of::<Work<A>>() <= size_of::<Self>()) };
-        // SAFETY: the result is no larger and no more aligned, and it holds only integers.
+        // SAFETY: `Work<A>` is no larger than `Self`, needs no stricter alignment, and holds only
+        // integers.
         unsafe { &mut *(&raw mut *self).cast() }
     }
 }
@@ -58,13 +60,15 @@ pub struct Ip<A> {
     pub tcp_flags: u8,
     /// ICMP's type and code; 0 for other protocols.
     pub icmp: [u8; 2],
-    /// The constants of [`shape`].
+    /// A combination of the flags in [`shape`].
     pub shape: u16,
     /// Bytes of IP and transport headers.
     pub headers: u16,
-    /// The connection at an [`interface`](crate::interface), with the task's end as its source.
+    /// The connection as the task sees it at its [`interface`](crate::interface). The source is
+    /// always the task's end, whichever way the packet travels.
     pub observed: Tuple<A>,
-    /// Valid while and after [`policy`](crate::policy) filters the packet.
+    /// The state and result of the network [`policy`](crate::policy) check. Valid once that check
+    /// has begun.
     pub check: Check,
     /// The original destination of a connection from this host or its tasks to a published port.
     pub called: A,
@@ -74,8 +78,8 @@ pub struct Ip<A> {
 
 /// The bits of [`Ip::shape`].
 pub mod shape {
-    /// Ports, flags and type were read. Otherwise the protocol is unknown, or options or extension
-    /// headers hide the transport header, or the packet is a later fragment.
+    /// The transport header was parsed. This bit is clear for an unknown protocol, for a packet
+    /// with IP options or extension headers, and for any fragment but the first.
     pub const TRANSPORT: u16 = 1;
     /// The sender wants an error instead of fragmentation.
     pub const DONT_FRAGMENT: u16 = 2;
@@ -106,7 +110,7 @@ impl<A: Family> Ip<A> {
         self.slot.write(flow::key_any(kind, vni, &icmp::reversed(&self.tuple)))
     }
 
-    /// Records that the packet now goes back to its sender.
+    /// Swaps the parsed source and destination, for a packet that is being turned into a reply.
     #[inline(always)]
     pub fn reverse(&mut self) {
         let Tuple { src, dst, sport_be, dport_be, .. } = self.tuple;
@@ -136,7 +140,8 @@ impl<A: Family> Ip<A> {
         self.tuple.protocol == A::ICMP && A::is_error(self.icmp[0]) && !self.is_fragment()
     }
 
-    /// Records the IP header of a packet that has `headers` bytes before its transport header.
+    /// Stores the fields of the IP header, and clears the transport fields. `headers` is the number
+    /// of bytes before the transport header.
     #[inline(always)]
     pub fn begin(&mut self, src: A, dst: A, protocol: u8, tos: u8, shape: u16, headers: u16) {
         let none = zero();
@@ -172,7 +177,8 @@ impl<A: Family> Ip<A> {
 pub struct Head<A> {
     /// The ports are the first four bytes after the IP header, whatever the protocol.
     pub tuple: Tuple<A>,
-    /// [`shape::MORE`] and [`shape::LATER`], and [`shape::TRANSPORT`] if the ports were read.
+    /// The fragment flags [`shape::MORE`] and [`shape::LATER`]. [`shape::TRANSPORT`] is set too if
+    /// the ports were read.
     pub shape: u16,
 }
 
@@ -186,8 +192,8 @@ pub struct Piece {
     pub len: u32,
 }
 
-/// An address family, with its operations on packets. Unless an offset is given, the packet begins
-/// with an Ethernet header, and has been parsed.
+/// The packet operations of an address family. A method without an `offset` argument expects a
+/// packet that begins with an Ethernet header and has been parsed.
 pub trait Family: Address {
     /// How many bytes must be linear for parsing, counted from the IP header.
     const PARSED: usize =
@@ -204,7 +210,7 @@ pub trait Family: Address {
     /// Reads the addresses and ports of the packet at `offset`.
     fn head(ctx: &TcContext, offset: usize) -> Option<Head<Self>>;
 
-    /// Reads the position of the fragment at `offset`.
+    /// Reads a fragment's position in its datagram. Its IP header is at `offset`.
     fn piece(ctx: &TcContext, offset: usize) -> Option<Piece>;
 
     /// Rewrites an address and a port, with the checksums. Returns 0 on failure.
@@ -216,7 +222,7 @@ pub trait Family: Address {
     /// Translates an ICMP error and the packet that it quotes.
     fn translate_error(ctx: &TcContext, change: &Change<Self>) -> Option<()>;
 
-    /// Turns the packet into the ICMP error about it, from its destination to its source.
+    /// Rewrites the packet into an ICMP error that quotes it and goes back to its sender.
     fn write_error(ctx: &TcContext, refusal: Refusal, mtu: u16) -> Option<()>;
 
     /// Writes the IP header of a packet that carries only a TCP header.
@@ -225,6 +231,7 @@ pub trait Family: Address {
     /// Turns an echo request into a reply, except for its addresses.
     fn write_echo_reply(ctx: &TcContext) -> Option<()>;
 
-    /// Copies a congestion mark of the tunnel's outer header, if the packet can take one.
+    /// Copies an ECN congestion mark from the tunnel's outer header, if the inner packet is
+    /// ECN-capable.
     fn mark_congestion(ctx: &TcContext, outer_tos: u8) -> Option<()>;
 }

@@ -28,7 +28,8 @@ use crate::{
     translate::{self, End},
 };
 
-/// The fixed header (RFC 8200 section 3), with addresses that fit registers.
+/// The fixed IPv6 header (RFC 8200 section 3). Its addresses are pairs of `u64`, which LLVM can
+/// keep in registers.
 #[repr(C)]
 pub struct Header {
     pub class_and_label_be: u32,

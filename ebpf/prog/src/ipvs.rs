@@ -55,8 +55,9 @@ pub fn from_ipvs<A: Family>(ctx: &TcContext, Work { ip, way, .. }: &mut Work<A>)
     }
     let dst = Mac::from_words(eth.dst);
     if dst.kind() != mac::MESH_FORWARD {
-        // IPVS has no backend or no table, so its namespace rejected the packet. Forwarding the
-        // reset would end connections that can continue once the table is restored.
+        // The frame names no backend, so it is a rejection from IPVS's namespace: IPVS has no
+        // backend, or has lost its configuration. Drop it, because a reset would end connections
+        // that can continue once IPVS is configured again.
         return Err(Counter::DropNoBackend);
     }
     ip.parse(ctx, L3)?;

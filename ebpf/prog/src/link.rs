@@ -47,7 +47,8 @@ fn is_of<A: Family, const AT: usize>(ctx: &TcContext) -> bool {
     read::<EthHeader>(ctx, 0).is_some_and(|eth| carries::<A>(&eth))
 }
 
-/// The first step at ingress. It answers probes, and separates tunnel packets from all others.
+/// The first step at the ingress of a host interface. It answers other nodes' data path probes, and
+/// separates VXLAN packets from all others.
 #[inline(always)]
 pub fn sort<const AT: usize>(ctx: &TcContext, frame: &mut Frame) -> Verdict {
     // Only IP packets to this host's MAC concern mesh. A tagged frame belongs to a VLAN link,
@@ -88,9 +89,10 @@ fn sort_as<A: Family, const AT: usize>(ctx: &TcContext, frame: &mut Frame) -> Ve
             crate::probe::reflect::<AT>(ctx, config)
         };
     }
-    // These cases are left to the VXLAN device. A packet from a link other than the uplink then
-    // passes the host's reverse path filter and firewall. Also, a VPN may have merged several
-    // datagrams into one packet, which only the kernel's UDP stack can split.
+    // Let the kernel's VXLAN device decapsulate, unless the packet came by an Ethernet uplink and
+    // `CONFIG_VIA_DEVICE` is off. That way, packets from other interfaces pass the host's reverse
+    // path filter and firewall. Also, a VPN may have merged several datagrams into one packet,
+    // which only the kernel's UDP stack can split.
     if AT == L3_DEVICE
         || ifindex(ctx) != config.uplink_ifindex
         || config.flags & CONFIG_VIA_DEVICE != 0
@@ -193,14 +195,15 @@ fn is_node<A: Family>(address: A) -> bool {
     get!(VTEPS, &address.wide()).is_some()
 }
 
-/// Drops packets that could reach a VXLAN device in a form that no node sends.
+/// Drops packets that might reach a VXLAN device but cannot be genuine tunnel traffic: the port is
+/// hidden, encryption is missing, or the destination is not the VTEP.
 #[inline(always)]
 fn check_tunnel_ports<A: Family>(
     config: &Config,
     Head { tuple, shape }: &Head<A>,
 ) -> Result<(), Counter> {
-    // IPsec's authentication header also hides the port. It is allowed, because a task whose
-    // packets are masqueraded cannot produce a valid one.
+    // An extension header could hide a VXLAN packet that a task has forged. IPsec's authentication
+    // header is exempt, because a masqueraded task cannot produce a valid one.
     let is_extended = A::IS_V6 && is_extension(tuple.protocol) && tuple.protocol != PROTOCOL_AH;
     if tuple.protocol != PROTOCOL_UDP && !is_extended || shape & shape::LATER != 0 {
         return Ok(());

@@ -72,8 +72,8 @@ fn try_ask<A: Family>(ctx: &TcContext, &mut [src, dst]: &mut [A; 2], link: u32) 
     if result == FORWARDING_OFF
         && let Ok(config) = config()
     {
-        // The look-up needs a link with forwarding enabled. The uplink always has it, because
-        // replies to tasks arrive there.
+        // The route look-up needs an input link with forwarding enabled, so use the uplink. It
+        // always forwards, because replies to tasks arrive there.
         result = fib::lookup(skb, config.uplink_ifindex, src, dst, 0).result;
     }
     u32::from(result == NOT_FORWARDED || (listed && result == FORWARDING_OFF))

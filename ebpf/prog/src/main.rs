@@ -1,8 +1,9 @@
-//! The BPF programs of the data plane: thin wrappers around `mesh-ebpf-core`. See `../README.md`
-//! for what each does with a packet, look-up by look-up.
+//! The BPF programs of the data plane: thin wrappers around `mesh-ebpf-core`. `../README.md`
+//! describes what each does with a packet, and which map look-ups that takes.
 //!
-//! They use only features of Linux 6.1: no kfuncs, no later helpers. Loops are bounded, calls are
-//! few. Each step is compiled once for each address family, and a program chooses between the two.
+//! They use only features of Linux 6.1: no kfuncs, and no later helpers. All loops are bounded, and
+//! calls are few. A program is a sequence of functions called steps. Each step is compiled for both
+//! IPv4 and IPv6, and the program calls the version that matches the packet.
 
 #![no_std]
 #![no_main]
@@ -205,7 +206,8 @@ fn encode(verdict: Verdict) -> i32 {
         Err(reason) => DROP + reason as i32,
     }
 }
-/// The base of the codes for drops. Negative codes would collide with [`packet::PASS`].
+/// A drop is encoded as this value plus its `Counter`. Negative codes would collide with
+/// [`packet::PASS`].
 const DROP: i32 = 0x1000;
 
 /// Converts an encoded verdict to a tc action, and counts drops.

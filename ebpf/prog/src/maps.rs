@@ -86,7 +86,7 @@ pub static SCRATCH: PerCpuArray<Slots<Scratch>> = PerCpuArray::with_max_entries(
 /// `BPF_NOEXIST`: an insertion fails if the key exists.
 pub const NO_EXIST: u64 = 1;
 
-/// A look-up whose result is only read.
+/// Looks up a key in a BPF map, and returns a shared reference to the value.
 macro_rules! get {
     ($map:expr, $key:expr) => {
         // SAFETY: RCU keeps the entry alive for the program's run. A reader can see a half-updated
@@ -97,8 +97,8 @@ macro_rules! get {
 }
 pub(crate) use get;
 
-/// Reads a field that others may write at any time, or that the compiler must not keep in a
-/// register.
+/// A volatile read. Use it if another CPU or user space may write the field at any time, or if the
+/// compiler must not keep it in a register.
 macro_rules! load {
     ($place:expr) => {
         // SAFETY: the field is an aligned integer in a map's entry, whose memory lives at least

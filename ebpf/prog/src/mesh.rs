@@ -39,7 +39,7 @@ use crate::{
     tunnel::{DIRECT, ENCRYPTED, Frame, sender},
 };
 
-/// Where a flow goes.
+/// The backend that a flow goes to, and the flow's translated ports.
 #[repr(C)]
 pub struct Target {
     /// The backend's endpoint id, or 0 if there is none.
@@ -104,8 +104,8 @@ pub fn ingress<A: Family, const FROM: u8>(
         }
         return ipvs::divert(ctx, config, link);
     }
-    // A known flow keeps its backend whatever IPVS chose, so that it survives the loss of IPVS's
-    // table and a change of balancer.
+    // A known flow keeps its backend, whatever IPVS chose. So it survives if IPVS loses its state,
+    // or if the node switches between IPVS and BPF balancing.
     let (request, key) = PortRequest::of(config, ip, config.node);
     let mut target = follow::<false>(&request, key, config.node, 0);
     let known = target.endpoint != 0;
@@ -122,7 +122,8 @@ pub fn ingress<A: Family, const FROM: u8>(
     }
     count(Counter::MeshIn);
     if !known {
-        // IPVS's table lags slightly behind the maps, so its choice may be stale.
+        // IPVS is updated slightly later than the BPF maps, so check that the backend it chose
+        // still takes new flows.
         let serves = |it: &Endpoint| it.flags & (EP_WITHDRAWN | EP_CLOSED) == 0;
         let holds = FROM == FROM_IPVS && get!(ENDPOINTS, &chosen).is_some_and(serves);
         let mut arrival = request.arrival(published, config.node, if holds { chosen } else { 0 });
@@ -215,12 +216,13 @@ impl PortRequest {
     }
 }
 
-/// Returns the backend of a known flow, unless the flow must be balanced again.
+/// Returns the backend of a known flow, or no backend if the flow must be balanced again.
 ///
-/// That is needed if the backend is unknown, is the endpoint `gone`, or is unreachable
-/// (`EP_WITHDRAWN`) and has never replied. `RELAYED` means that this node has rebalanced the flow
-/// for another node, so replies from remote backends bypass this node. `node` is the packet's
-/// ingress node.
+/// A flow is balanced again if its backend no longer exists or is the endpoint `gone`. It is also
+/// balanced again if the backend is unreachable (`EP_WITHDRAWN`) and has never replied.
+///
+/// `node` is the packet's ingress node. `RELAYED` means that this node replaces a backend that the
+/// ingress node chose. Replies from a remote replacement bypass this node.
 #[inline(always)]
 fn follow<const RELAYED: bool>(
     request: &PortRequest,
@@ -348,7 +350,8 @@ fn deliver<A: Family>(
     to_peer(ctx, config, endpoint.ifindex)
 }
 
-/// Whether `vni` is the ingress network's, and that network uses the kind of tunnel in `VIA`.
+/// Whether `vni` is the ingress network's VNI. The frame must also have arrived encrypted (`VIA`)
+/// exactly if that network is encrypted.
 #[inline(always)]
 const fn is_ingress<const VIA: u8>(config: &Config, vni: u32) -> bool {
     let ingress = if VIA == ENCRYPTED { config.sealed_ingress_vni } else { config.ingress_vni };
@@ -367,8 +370,8 @@ pub fn forwarded<A: Family, const VIA: u8>(
 ) -> Verdict {
     let sender = sender::<VIA>(frame)?;
     let src = Mac::from_words(frame.eth.src);
-    // The source MAC names the ingress node. `sender` is a different node if that node has
-    // rebalanced the packet to this backend.
+    // The source MAC names the ingress node. It is usually also the `sender`, unless an
+    // intermediate node has passed the packet on because its own backend was gone or stopping.
     let node = src.id();
     let first = if sender == 0 { dst.kind() == mac::MESH_FORWARD } else { node == sender };
     if src.kind() != mac::MESH_RETURN || (!first && get!(NODES, &node).is_none()) {
@@ -422,7 +425,8 @@ pub fn forwarded<A: Family, const VIA: u8>(
     if let Some(entry) = flows::find(key, request.now) {
         target = Target::of(entry.value());
         if target.endpoint != id {
-            // The ingress node has chosen another backend, and its choice takes precedence.
+            // The flow entry names a different backend than the frame does. The ingress node's
+            // choice wins, so replace the entry.
             entry.forget(key);
             target.endpoint = 0;
         } else {
@@ -481,9 +485,10 @@ fn relay<A: Family>(
     let (request, key) = PortRequest::of(config, ip, ingress.id());
     let mut target = follow::<true>(&request, key, ingress.id(), gone);
     if target.endpoint == 0 {
-        // An IPv6 packet may have been sent to a removed task's own address on a routed network.
-        // The ingress node has then not checked the port's bindings, so accept only a port that is
-        // published on all IPv6 addresses.
+        // An IPv6 packet may have been addressed to a removed task's externally routed address
+        // instead of to a published port. In that case the ingress node has not checked at which
+        // addresses the port answers. So accept only a port that is published on all IPv6
+        // addresses.
         let published = get!(PUBLISHED, &request.port).filter(|it| {
             !A::IS_V6 || it.flags & (PUBLISHED_IPV6 | PUBLISHED_BOUND6) == PUBLISHED_IPV6
         })?;

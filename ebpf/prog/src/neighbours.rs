@@ -1,4 +1,4 @@
-//! ARP and IPv6 neighbour discovery, answered in place.
+//! Answers tasks' ARP requests and IPv6 neighbour solicitations, by rewriting each into its reply.
 
 use aya_ebpf::{bindings::TC_ACT_SHOT, programs::TcContext};
 use mesh_ebpf_abi::{ADDR_ENDPOINT, AddrKey, Counter, PORT_GATEWAY, PORT_LOCAL, Port};
@@ -69,8 +69,8 @@ pub fn answer_arp(ctx: &TcContext, port: &Port) -> Verdict {
 const ROUTER_SOLICITATION: u8 = 133;
 const NEIGHBOUR_ADVERTISEMENT: u8 = 136;
 
-/// Whether an IPv6 packet is a neighbour solicitation, or a message that the task's kernel
-/// multicasts on its own from the unspecified or a link-local address.
+/// Whether an IPv6 packet belongs to neighbour discovery. All neighbour solicitations do. So do the
+/// multicasts that a task's kernel sends by itself from `::` or a link-local address.
 #[inline(always)]
 pub fn is_discovery(ctx: &TcContext) -> bool {
     let Some(ip) = ip_header(ctx, L3) else { return false };
@@ -90,7 +90,7 @@ pub fn answer_discovery(ctx: &TcContext, port: &Port) -> i32 {
     encode(try_answer(ctx, port))
 }
 
-/// A solicitation, or an advertisement without its option.
+/// The fixed part of a neighbour solicitation or advertisement, without options.
 #[repr(C)]
 struct Message {
     ip: Header,
@@ -102,8 +102,8 @@ struct Message {
 fn try_answer(ctx: &TcContext, port: &Port) -> Verdict {
     let ip = ip_header(ctx, L3).ok_or(Counter::DropMalformed)?;
     let asker = ip.src;
-    // A solicitation without a source address is duplicate address detection. Addresses are unique
-    // here, so it needs no answer.
+    // A solicitation from `::` is duplicate address detection. mesh never assigns an address twice,
+    // so it needs no answer.
     if ip.next_header != PROTOCOL_ICMPV6
         || read(ctx, L4_V6) != Some(icmp6::SOLICITATION)
         || asker == V6::NONE

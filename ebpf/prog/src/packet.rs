@@ -24,13 +24,13 @@ pub type Verdict = Result<i32, Counter>;
 /// Passes the packet to the link's other programs and filters, and then to the stack. `TCX_NEXT`
 /// has the same value. `TC_ACT_OK` would skip the filters after ours, such as an operator's.
 pub const PASS: i32 = TC_ACT_UNSPEC;
-/// A redirecting helper was called. Those helpers fail only for flags that we never pass, so this
-/// constant is returned instead of their result. Otherwise the verifier would assume that the
-/// result could equal any next-step verdict, such as [`TUNNEL`].
+/// The verdict after a call to a redirect helper. Those helpers fail only for flags that we never
+/// pass, so their result is ignored. If it were returned, the verifier would have to assume that it
+/// could be any verdict, such as [`TUNNEL`].
 pub const REDIRECT: i32 = TC_ACT_REDIRECT as i32;
-/// The next step sends the packet into the tunnel that [`Way`](crate::encap::Way) describes.
-/// Returning a step as a verdict gives it a single call site, so it costs stack and verifier work
-/// only once.
+/// A verdict that asks the program's entry point to tunnel the packet as its
+/// [`Way`](crate::encap::Way) describes. Encapsulation then has a single call site, so it costs
+/// stack and verifier work only once.
 pub const TUNNEL: i32 = 0x100;
 /// The next step sends the packet out of the cluster by the host's routes.
 pub const ROUTE: i32 = 0x101;
@@ -62,7 +62,8 @@ pub const INGRESS: u64 = 1;
 /// Returns `value`, but hides it from the optimiser.
 #[inline(always)]
 pub fn opaque(mut value: usize) -> usize {
-    // SAFETY: moves a register to itself. An empty template would make invalid line information.
+    // SAFETY: the instruction only moves a register to itself. An empty `asm!` would produce
+    // invalid line information in the BPF object.
     unsafe { asm!("{0} = {0}", inout(reg) value, options(nomem, nostack)) };
     value
 }
@@ -74,9 +75,9 @@ pub fn zero() -> u64 {
     opaque(0) as u64
 }
 
-/// Makes the compiler write a value in a map now, and read it again when it is next used. The
-/// verifier does not track maps' contents, so it can merge the branches that produced the value
-/// into one state.
+/// A compiler barrier for a value in a map: pending writes happen now, and the next use reads it
+/// again. This saves verifier work. The verifier does not track the contents of maps, so it can
+/// merge all branches that produced the value.
 #[inline(always)]
 pub fn settle<T>(value: &mut T) {
     // SAFETY: only moves a register to itself. The compiler must assume that the statement reads
@@ -99,8 +100,9 @@ pub fn header<T>(ctx: &TcContext, offset: usize) -> Option<*mut T> {
 /// Reads the header at `offset`.
 #[inline(always)]
 pub fn read<T: Copy>(ctx: &TcContext, offset: usize) -> Option<T> {
-    // SAFETY: within the packet, as just checked; any bytes are valid for a header of integers. BPF
-    // has no alignment of its own to respect, and the verifier rejects what the machine cannot do.
+    // SAFETY: `header` has checked the packet bounds, and any bytes are valid for a header of
+    // integers. The pointer may be unaligned. BPF itself allows that, and the verifier rejects the
+    // program if the CPU does not.
     header(ctx, offset).map(|at: *mut T| unsafe { *at })
 }
 
@@ -125,7 +127,7 @@ pub const BY_FRAGMENTS: u32 = 0xffff;
 pub fn pull(ctx: &TcContext, len: usize) {
     if ctx.data() + len > ctx.data_end() && segment(ctx) != BY_FRAGMENTS {
         let len = (len as u32).min(ctx.len());
-        // If this fails, the later read of the header fails.
+        // Ignore an error, because the caller notices it when it reads the header.
         let _ = ctx.pull_data(len);
     }
 }
@@ -135,7 +137,7 @@ pub fn pull(ctx: &TcContext, len: usize) {
 #[inline(always)]
 pub fn pull_for_head<A: Address>(ctx: &TcContext, offset: usize) {
     pull(ctx, offset + A::HEADER + UdpHeader::LEN);
-    // The next header's number is the seventh byte.
+    // Offset 6 is IPv6's "next header" field.
     if A::IS_V6 && read(ctx, offset + 6) == Some(PROTOCOL_FRAGMENT) {
         pull(ctx, offset + A::HEADER + FragmentHeader::LEN + UdpHeader::LEN);
     }
@@ -165,8 +167,8 @@ pub fn ifindex(ctx: &TcContext) -> u32 {
     index as u32
 }
 
-/// The VLAN tag that the packet came with, which the kernel takes off a frame before any program
-/// sees it (`skb_vlan_untag`) and puts back on wherever the packet leaves.
+/// The packet's VLAN id, if it is tagged. The tag is only in the metadata: the kernel removes it
+/// from the frame before BPF runs (`skb_vlan_untag`), and puts it back when the packet leaves.
 #[inline(always)]
 pub fn vlan(ctx: &TcContext) -> Option<u32> {
     // SAFETY: the context is valid for the program's run.
@@ -284,8 +286,9 @@ pub fn to_ingress(ifindex: u32) -> Verdict {
     Ok(REDIRECT)
 }
 
-/// Queues a copy of the frame, addressed to `dst`, for the program on the VXLAN device. A program
-/// can send only one packet by a redirect, so this is how it gets to run again for the next packet.
+/// Queues a copy of the frame at the ingress of this node's VXLAN device, with the destination MAC
+/// `dst`. A BPF program can redirect only one packet per run, so the copy triggers another run to
+/// send the next packet.
 #[inline(always)]
 pub fn send_to_self(ctx: &TcContext, config: &Config, dst: Mac) -> Option<()> {
     let before: [u16; 3] = read(ctx, 0)?;
@@ -296,14 +299,15 @@ pub fn send_to_self(ctx: &TcContext, config: &Config, dst: Mac) -> Option<()> {
     write(ctx, 0, before).ok().filter(|()| result == 0)
 }
 
-/// Puts an Ethernet header before a packet that has none. The mesh's own links have one.
+/// Prepends an Ethernet header to a packet from an L3 device, because mesh's veths and tunnels need
+/// one.
 #[inline(always)]
 pub fn add_ethernet<A: Address>(ctx: &TcContext) -> Result<(), Counter> {
     // SAFETY: takes the context and plain numbers.
     if unsafe { bpf::bpf_skb_change_head(skb(ctx), EthHeader::LEN as u32, 0) } != 0 {
         return Err(Counter::DropHelper);
     }
-    // The helper has cleared the addresses.
+    // The helper has zeroed the MACs, so only the EtherType is left to write.
     write(ctx, L3 - 2, A::ETHERTYPE.to_be())
 }
 
@@ -320,7 +324,7 @@ pub fn turn_ethernet(ctx: &TcContext) -> Option<()> {
     write(ctx, 0, EthHeader { dst: eth.src, src: eth.dst, ..eth }).ok()
 }
 
-/// The first headers of a tunnel's packet over IPv4.
+/// The outer IPv4 and UDP headers of a tunnel packet.
 #[derive(Clone, Copy)]
 #[repr(C)]
 pub struct Outer {

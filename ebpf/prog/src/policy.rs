@@ -65,7 +65,8 @@ impl Check {
 }
 
 global! {
-    /// Decides on a packet, and counts its connection. Returns 0 if the packet is denied.
+    /// Checks a packet against network policy, and counts its connection. Returns 0 if the packet
+    /// is denied.
     pub fn filter(ctx, ip: &mut Ip<A>; place: u64, own: u64, other: u64)
     = try_filter as policy_filter4, policy_filter6
 }
@@ -128,7 +129,8 @@ fn read_connection<A: Family>(skb: *mut aya_ebpf::bindings::__sk_buff, ip: &mut 
     }
 }
 
-/// Applies the rules of the interface's own task.
+/// Applies the policy rules of the task that owns this interface, and stores the result in
+/// `check.violation`.
 #[inline(always)]
 fn decide<A: Family>(ip: &mut Ip<A>) {
     let Ip { check, observed, .. } = ip;
@@ -188,7 +190,8 @@ fn decide_at_own_port<A: Family>(ctx: &TcContext, ip: &mut Ip<A>) {
     let Ip { check, observed, .. } = ip;
     check.violation = 0;
 
-    // The client's rule may name the address and the port that it calls, or the service.
+    // Either of two outbound rules can allow the client. First try the address and published port
+    // that it connected to, then the service and its target port.
     let query = &mut check.query;
     (query.workload, query.peer, query.direction) = (check.own, zero(), OUTBOUND);
     query.also = if check.relation == relation::OPENS { 0 } else { also::EXPIRED_NAMES };

@@ -103,7 +103,7 @@ fn answer<const AT: usize>(ctx: &TcContext, own: u64) -> Result<(), Counter> {
     sum_reply(ctx, AT + Ipv4Header::LEN + CHECKSUM)
 }
 
-/// The first headers of a tunnel's packet over IPv6.
+/// The outer IPv6 and UDP headers of a tunnel packet.
 #[repr(C)]
 struct OuterV6 {
     ip: Header,

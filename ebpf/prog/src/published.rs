@@ -47,15 +47,16 @@ pub fn is_bound<A: Address>(published: &Published) -> bool {
     published.flags & if A::IS_V6 { PUBLISHED_BOUND6 } else { PUBLISHED_BOUND4 } != 0
 }
 
-/// Whether a port has a binding for this address and link.
+/// Whether a port that is restricted to certain addresses answers at `address`, for a client that
+/// arrives by `link`.
 #[inline(always)]
 pub fn is_bound_to<A: Address>(port: PublishedKey, address: A, link: u32) -> bool {
     get!(BINDINGS, &BindingKey { addr: address.wide(), port })
         .is_some_and(|only| *only == 0 || link == 0 || *only == link)
 }
 
-/// The service and the target port behind a published port at one of this node's addresses. The
-/// result has no flags.
+/// Returns the service and the target port that a published port leads to at the local address
+/// `address`. The result's `flags` are always 0.
 #[inline(always)]
 pub fn owner<A: Address>(protocol: u8, port_be: u16, address: A) -> Option<Published> {
     let V6 { prefix_be, interface_be } = V6::narrow(address.wide());
@@ -64,7 +65,8 @@ pub fn owner<A: Address>(protocol: u8, port_be: u16, address: A) -> Option<Publi
     (found != 0).then_some(Published { service, target_be, flags: 0 })
 }
 
-/// Packs the result of [`owner`], as a [global](crate::global) function. Returns 0 for none.
+/// Implements [`owner`] as a [global](crate::global) function, with the result packed into one
+/// integer. Returns 0 if the port is not published.
 #[inline(never)]
 #[unsafe(no_mangle)]
 extern "C" fn port_owner(prefix_be: u64, interface_be: u64, protocol: u32, port_be: u32) -> u64 {

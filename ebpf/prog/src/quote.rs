@@ -1,4 +1,5 @@
-//! ICMP errors about translated flows: the packet that they quote, and its translation.
+//! Reads and rewrites the packet that an ICMP error quotes, for errors about flows whose addresses
+//! are translated.
 
 use aya_ebpf::programs::TcContext;
 use mesh_ebpf_abi::FlowValue;
@@ -15,7 +16,8 @@ use crate::{
     translate::End,
 };
 
-/// The tuple of the quoted packet, if that has ports. The error's IP header is at `offset`.
+/// Returns the tuple of the packet that an ICMP error quotes, or `None` if its protocol has no
+/// ports. The error's own IP header is at `offset`.
 #[inline(always)]
 pub fn read<A: Family>(ctx: &TcContext, offset: usize) -> Option<Tuple<A>> {
     quoted::<A>(ctx, offset).filter(|tuple| has_ports(tuple.protocol))
@@ -46,22 +48,22 @@ pub struct Change<A> {
     /// Whether the service is the error's source or its destination. In the quoted packet it is the
     /// opposite end.
     pub end: End,
-    /// The service's new address.
+    /// The address to write at the service's end.
     pub addr: A,
-    /// The service's new port.
+    /// The port to write at the service's end.
     pub port_be: u16,
     pub client_port_be: u16,
 }
 
 impl<A: Family> Change<A> {
-    /// The change for an error about the flow that has this entry.
+    /// Derives an ICMP error's translation from the entry of the flow that it quotes.
     #[inline(always)]
     pub fn of(end: End, flow: &FlowValue) -> Self {
         let FlowValue { port_be, client_port_be, .. } = *flow;
         Self { end, addr: A::narrow(flow.addr), port_be, client_port_be }
     }
 
-    /// Rewrites the quoted ports, and the error's checksum for them.
+    /// Rewrites the ports of the quoted packet, and updates the ICMP checksum to match.
     #[inline(always)]
     pub fn apply_ports(&self, icmp: &mut IcmpHeader, ports: &mut Ports) {
         let (sport_be, dport_be) = match self.end {

@@ -41,12 +41,13 @@ pub fn oversize<A: Family>(
     if encap::fits(ctx, ip.headers, mtu) {
         return None;
     }
-    // A "too big" error must not be sent in two cases. An IPv6 sender never goes below the minimum
-    // MTU, so an error would not help. And an error on `lo` would lower the MTU for all of the
-    // host's traffic to itself.
+    // Two kinds of packet must be fragmented instead of answered with "too big". One is IPv6 within
+    // the minimum MTU, because its sender will not go any lower. The other is any packet from `lo`,
+    // where an error would lower the MTU for all of the host's traffic to itself.
     let must_carry =
         ifindex(ctx) == LOOPBACK || A::IS_V6 && encap::fits(ctx, ip.headers, icmp6::MTU_MIN);
-    // Linux does not fragment a VXLAN device's packets over IPv6.
+    // Fragmenting is impossible with kernel encryption on an IPv6 underlay. That uses a VXLAN
+    // device, whose packets Linux does not fragment over IPv6.
     let can_carry =
         !(encrypted && config.flags & CONFIG_ENCRYPTED_DEVICE != 0 && guard::is_over_v6(config));
     if can_carry && (must_carry || !ip.is(shape::DONT_FRAGMENT)) {
@@ -70,7 +71,7 @@ pub fn too_big<A: Family>(ctx: &TcContext, ip: &mut Ip<A>, mtu: u32) -> Result<(
     Ok(())
 }
 
-/// Turns a packet into the ICMP error about it. The caller sends it.
+/// Rewrites a packet into an ICMP error that quotes it. The caller sends the error.
 #[inline(always)]
 pub fn error<A: Family>(
     ctx: &TcContext,

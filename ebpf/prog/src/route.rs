@@ -1,5 +1,5 @@
-//! Sends packets out of the cluster by the host's routes: the replies of published ports, and the
-//! packets of routed networks.
+//! Sends packets out of the cluster by the host's routes. These are replies from published ports,
+//! and packets from tasks' externally routed IPv6 addresses.
 
 use aya_ebpf::{bindings::__sk_buff, helpers::generated as bpf, programs::TcContext};
 use mesh_ebpf_abi::{Config, Counter};
@@ -16,8 +16,8 @@ use crate::{
 /// Marks a result of [`link_to`] as an MTU. No link index has this bit, since an index is a
 /// positive `int`.
 const LOW_MTU: u32 = 1 << 31;
-/// What [`link_to`] returns if there is no route for a packet that a task on a routed network sends
-/// from its own IPv6 address.
+/// The result of [`link_to`] if a task sends from its externally routed IPv6 address, but the host
+/// has no route to the destination.
 const UNROUTABLE: u32 = LOW_MTU;
 
 /// Sends a packet to its client.
@@ -44,7 +44,7 @@ pub fn to_client<A: Family>(
     let link = link_to(skb(ctx), config, ip, len);
     if link & LOW_MTU == 0 {
         host::mark(ctx);
-        // SAFETY: without parameters the kernel looks the next hop up itself.
+        // SAFETY: the helper accepts a null next hop, and then looks it up itself.
         unsafe { bpf::bpf_redirect_neigh(link, core::ptr::null_mut(), 0, 0) };
         return Ok(REDIRECT);
     }
@@ -58,8 +58,9 @@ pub fn to_client<A: Family>(
         return routed::deliver(ctx, config, ip, way, id);
     }
     let verdict = errors::from_client::<A, L3>(ctx, config, ip, way);
-    // A packet that came out of a tunnel may still have its encapsulation flags, which only the
-    // VXLAN device clears.
+    // If the ICMP error must go to another node, let the VXLAN device encapsulate it. The packet
+    // came out of a tunnel, so it may still have encapsulation flags, which only that device
+    // clears.
     way.by_device = 1;
     verdict.unwrap_or(Err(Counter::DropTooBig))
 }

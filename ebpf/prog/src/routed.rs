@@ -25,7 +25,8 @@ use crate::{
     translate,
 };
 
-/// The endpoint id of the task interface (`gw0`) that has this address of a routed network.
+/// Looks up an externally routed IPv6 address. Returns the endpoint id of the task interface
+/// (`gw0`) that has it.
 #[inline(always)]
 pub fn owner<A: Family>(config: &Config, address: A) -> Option<u64> {
     if !A::IS_V6 || config.flags & CONFIG_ROUTED == 0 {
@@ -51,9 +52,9 @@ pub fn pass_hop(ctx: &TcContext) -> Result<(), Counter> {
     if is_local(ip.src) || is_local(ip.dst) {
         return Err(Counter::DropIpv6);
     }
-    // A packet for a task that has just gone may be rebalanced to a backend of a published port.
-    // There, equal addresses mark a local client and would bypass network policy: see
-    // `mesh::ingress`.
+    // Drop a packet whose source equals its destination. If its task has just gone, it may be
+    // passed to a backend of a published port. That code takes equal addresses to mean a local
+    // client, and skips network policy: see `mesh::ingress`.
     if { ip.src } == { ip.dst } {
         return Err(Counter::DropSourceAddr);
     }
@@ -61,7 +62,8 @@ pub fn pass_hop(ctx: &TcContext) -> Result<(), Counter> {
         return Err(Counter::DropTtl);
     }
     ip.hop_limit -= 1;
-    // The hop limit is the second byte of its word.
+    // Subtract the decrement from the kernel's packet checksum. The hop limit is the second byte of
+    // its 16-bit word.
     ipv6::add_to_sum(ctx, !u16::from_ne_bytes([0, 1]));
     Ok(())
 }

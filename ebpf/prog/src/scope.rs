@@ -1,7 +1,7 @@
-//! Flows to an address that several nodes have, each behind its own NAT.
+//! Keeps flows apart when nodes behind different NATs have the same private address.
 //!
 //! A flow to a published port is keyed only by its addresses and ports, so that it can move to
-//! another ingress node. But clients in two homes may both be 192.168.1.10, and connect to
+//! another ingress node. But clients on two home networks may both be 192.168.1.10, and connect to
 //! 192.168.1.5 from the same port. The backend's node then adds the ingress node to the second
 //! flow's key.
 
@@ -22,7 +22,8 @@ pub fn apply<'a>(config: &Config, key: &'a mut FlowKey, node: u64) -> &'a mut Fl
     key
 }
 
-/// Returns the VNI for the flow's key, as a [global](crate::global) function.
+/// Returns the value for the key's `vni` field. It encodes the ingress node if that is needed to
+/// tell this flow from another. This is a [global](crate::global) function.
 #[inline(never)]
 #[unsafe(no_mangle)]
 extern "C" fn flow_scope(key: *mut FlowKey, node: u64) -> u32 {

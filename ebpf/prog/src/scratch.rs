@@ -1,14 +1,14 @@
-//! Per-CPU storage for data that does not fit on the stack, whose 512 bytes a chain of calls
-//! shares.
+//! Per-CPU storage for data that does not fit on the BPF stack, which has only 512 bytes for a
+//! whole call chain.
 //!
-//! One program at a time runs on a CPU: tc hooks run with bottom halves disabled, also at egress,
-//! and a redirect happens only after the program has returned. A copy that a program sends to its
-//! own node waits in the backlog too. But a real-time kernel may preempt such a section, and the
-//! test runs of older kernels can be interrupted. So a CPU has several slots, and a program takes
-//! one that is free.
+//! Normally a CPU runs one BPF program at a time. tc hooks run with bottom halves disabled, even at
+//! egress. A redirect happens only after the program has returned, and a packet that a program
+//! clones to its own node waits in the backlog. But a real-time kernel may preempt a program, and
+//! older kernels may interrupt `BPF_PROG_TEST_RUN`. So each CPU has several slots, and a program
+//! claims a free one.
 //!
-//! A slot keeps what its last user left there. It holds no pointers: the verifier would forget what
-//! they point to.
+//! A slot is not cleared between uses. It must hold no pointers, because the verifier would forget
+//! what they point to.
 
 use core::{
     intrinsics::{AtomicOrdering::SeqCst, atomic_or},
@@ -50,14 +50,16 @@ pub fn claim_atomically<T>(map: &PerCpuArray<Slots<T>>) -> Option<Claim<T>> {
 fn take<T, const ATOMIC: bool>(map: &PerCpuArray<Slots<T>>) -> Option<Claim<T>> {
     let slots = map.get_ptr_mut(0)?;
     // SAFETY: the entry lives as long as the map, no other CPU uses it, and the index is below 4.
-    // The `taken` flags are aligned as `T` is. Without `ATOMIC`, testing and setting a flag are
-    // separate steps, because an atomic operation would slow every packet. A program that
-    // interrupts between them frees its slot before this program resumes, unless it is preempted
-    // too.
+    // The `taken` flags have `T`'s alignment.
+    //
+    // Without `ATOMIC`, a flag is tested and set in separate steps, because an atomic operation
+    // would slow every packet. Another program may interrupt between the steps and take the same
+    // slot. It frees the slot before this program resumes, unless it is itself preempted.
     unsafe {
         let marks = (&raw mut (*slots).taken).cast::<u8>();
         let is_taken = |index| usize::from(marks.add(index).read_volatile());
-        // This has no branch, or the verifier would walk the program again for each slot.
+        // Find the first free slot without branching, or the verifier would walk the rest of the
+        // program once per slot.
         let one = is_taken(0);
         let two = one & is_taken(1);
         let three = two & is_taken(2);

@@ -41,13 +41,14 @@ use crate::{
 const PAYLOAD: usize = L4_V6 + FragmentHeader::LEN;
 /// The length of a fragment's payload. Fragments have IPv6's minimum MTU, so they fit every path.
 const CHUNK: usize = icmp6::MTU_MIN as usize - V6::HEADER - FragmentHeader::LEN;
-/// How many bytes are summed at a time.
+/// How many bytes each `bpf_csum_diff` call sums when an offloaded checksum is computed.
 const BLOCK: usize = 256;
 /// The most blocks that are summed to finish an offloaded checksum. This is enough for a jumbo
 /// frame.
 const BLOCKS: usize = 36;
 
-/// Sends the first fragment of the tunnel packet for an inner frame. Returns an encoded verdict.
+/// Encapsulates an oversized frame, and sends the first fragment of the result. Returns an encoded
+/// verdict.
 #[inline(always)]
 pub fn begin(skb: *mut __sk_buff, way: &Way) -> i32 {
     if segment(&TcContext::new(skb)) != 0 || finish_checksum(skb) == 0 {
@@ -59,7 +60,8 @@ pub fn begin(skb: *mut __sk_buff, way: &Way) -> i32 {
     }
 }
 
-/// Sends the next fragment from the copy of a packet. Returns an encoded verdict.
+/// Sends the next fragment. `skb` is the copy that was queued when the previous fragment was sent.
+/// Returns an encoded verdict.
 #[inline(always)]
 pub fn resume(skb: *mut __sk_buff) -> i32 {
     if advance(skb) == 0 { encode(Err(Counter::DropHelper)) } else { send(skb) }
@@ -100,7 +102,8 @@ fn cancel(skb: *mut __sk_buff, past: u32) -> u32 {
     u32::from(offload::cancel(skb, past) != 0 && ctx.store(L3, &first, 0).is_ok())
 }
 
-/// The checksum of the packet from `start` on, which is never 0. Returns 0 on failure.
+/// Computes the checksum of the packet from offset `start` to its end. A valid result is never 0,
+/// so 0 means failure.
 #[inline(never)]
 fn finished(skb: *mut __sk_buff, start: u32) -> u32 {
     let mut block = core::mem::MaybeUninit::<[u64; BLOCK / 8]>::uninit();
@@ -117,7 +120,8 @@ fn finished(skb: *mut __sk_buff, start: u32) -> u32 {
             .into();
         }
         let len = opaque(opaque(rest.min(BLOCK) - 1) & (BLOCK - 1)) + 1;
-        // SAFETY: all words are within the block. Volatile, or LLVM would call `memset`.
+        // SAFETY: all words are within the block. The writes are volatile so that LLVM does not
+        // call `memset`.
         unsafe {
             (0..BLOCK / 8).for_each(|word| block.add(word).write_volatile(0));
             if bpf::bpf_skb_load_bytes(skb.cast(), at, block.cast(), len as u32) != 0 {
@@ -131,7 +135,8 @@ fn finished(skb: *mut __sk_buff, start: u32) -> u32 {
     0
 }
 
-/// Encapsulates the frame as a single oversized fragment. Returns 0, or an encoded drop.
+/// Adds the outer headers, including an IPv6 fragment header, but does not split the packet yet.
+/// Returns 0, or an encoded drop.
 #[inline(never)]
 fn wrap(skb: *mut __sk_buff, way: &Way) -> i32 {
     let ctx = &TcContext::new(skb);
@@ -158,7 +163,8 @@ fn wrap(skb: *mut __sk_buff, way: &Way) -> i32 {
     encode(wrap())
 }
 
-/// Removes the payload that the last fragment has carried. Returns 0 on failure.
+/// Removes the bytes that the previous fragment carried, and advances the fragment offset. Returns
+/// 0 on failure.
 #[inline(never)]
 fn advance(skb: *mut __sk_buff) -> u32 {
     let ctx = &TcContext::new(skb);
@@ -193,7 +199,7 @@ fn send_fragment(ctx: &TcContext, config: &Config) -> Verdict {
     (ip.next_header, ip.payload_len_be) = (PROTOCOL_FRAGMENT, len.to_be());
     let link = fib::lookup(ctx.skb.skb, config.uplink_ifindex, ip.src, ip.dst, 0).link;
     host::mark(ctx);
-    // SAFETY: without parameters the kernel looks the next hop up itself.
+    // SAFETY: the helper accepts a null next hop, and then looks it up itself.
     unsafe { bpf::bpf_redirect_neigh(link, core::ptr::null_mut(), 0, 0) };
     Ok(REDIRECT)
 }

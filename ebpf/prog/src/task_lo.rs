@@ -16,7 +16,8 @@ const DNS: u16 = 53;
 
 pub fn run(ctx: &TcContext) -> Verdict {
     pull(ctx, L3 + u32::PARSED);
-    // Any other packet can pass unchecked, because it never leaves the task's loopback.
+    // Only DNS over IPv4 is translated. Everything else can pass unchecked, because it never leaves
+    // the task's loopback.
     let head = read::<EthHeader>(ctx, 0).filter(carries::<u32>).and_then(|_| u32::head(ctx, L3));
     let Some(Head { tuple, shape: shape::TRANSPORT }) = head else { return Ok(PASS) };
     let (end, port) = if !matches!(tuple.protocol, PROTOCOL_TCP | PROTOCOL_UDP) {

@@ -20,8 +20,8 @@ fn arrived_by(ctx: &TcContext) -> u32 {
     unsafe { (*skb(ctx)).ingress_ifindex }
 }
 
-/// Whether another of our BPF programs has sent the packet: `from_task` as its answer to the task,
-/// or `host_lo` after it has applied network policy.
+/// Whether one of mesh's BPF programs sent the packet, so that it needs no policy check. It is then
+/// an answer that `from_task` generated, or a packet that `host_lo` has already checked.
 #[inline(always)]
 pub fn is_from_program(ctx: &TcContext) -> bool {
     arrived_by(ctx) == ifindex(ctx) || arrived_by(ctx) == 0 && host::is_marked(ctx)

@@ -40,7 +40,8 @@ static TRACE_SCRATCH: PerCpuArray<Event> = PerCpuArray::with_max_entries(PLACES,
 /// The `place` of an event whose packet is not traced.
 const UNWANTED: u32 = 0;
 
-/// Evaluates a program's action at a hook (`AT_*`), and reports it if the packet is traced.
+/// Runs `$action`, the body of the program at the hook `$place` (`AT_*`). During a trace, it also
+/// reports what happened to a matching packet.
 macro_rules! traced {
     ($ctx:expr, $place:ident, $action:expr) => {{
         let (skb, place) = ($ctx.skb.skb, mesh_ebpf_abi::trace::$place);
@@ -86,8 +87,9 @@ pub fn before(skb: *mut __sk_buff, place: u32) {
 /// `tc_index` of a frame that a traced program has decrypted.
 const DECRYPTED: u32 = 0x6d64;
 
-/// Makes the frame's event at `from_sealed` show [`Counter::BpfDecrypted`]. The program that
-/// decrypted it reports nothing, because no filter matches an encrypted packet.
+/// Marks a frame as decrypted in BPF, so that its trace event at `from_sealed` shows
+/// [`Counter::BpfDecrypted`]. The decrypting program cannot report this itself, because the trace
+/// filter never matches an encrypted packet.
 #[inline(always)]
 pub fn mark_decrypted(skb: *mut __sk_buff) {
     if TRACING.load() != 0 {

@@ -58,7 +58,7 @@ struct Sighting {
     peer: u32,
     /// The bits of [`report`].
     report: u32,
-    /// The directions in which this end counts the connection.
+    /// The directions (inbound, outbound) in which this interface counts connections.
     counted: u32,
     /// The connection, with the end at this interface as its source. IPv4 addresses are in their
     /// IPv4-mapped form.
@@ -159,7 +159,8 @@ fn is_port_unreachable<A: Family>(ip: &Ip<A>) -> bool {
     ip.is(shape::TRANSPORT) && ip.is_error() && ip.icmp == expected
 }
 
-/// A [global](crate::global) function for both families: see [`traffic::track`].
+/// Calls [`traffic::track`] on the connection's cache set. IPv4 and IPv6 share this
+/// [global](crate::global) function.
 #[inline(never)]
 #[unsafe(no_mangle)]
 extern "C" fn traffic_track(fingerprint: u64, packet: u32) -> u32 {
@@ -172,8 +173,8 @@ extern "C" fn traffic_track(fingerprint: u64, packet: u32) -> u32 {
     traffic::track(unsafe { &mut *set }, fingerprint, packet, now)
 }
 
-/// Prepares the update for a connection that was opened in this direction. Returns 0 if there is
-/// none to make.
+/// Fills in `sighting.update`, assuming that the connection was opened in `direction`. Returns 0 if
+/// there is nothing to count for that direction.
 #[inline(never)]
 fn describe(sighting: &mut Sighting, direction: u32) -> u32 {
     if sighting.report & sighting.counted & direction == 0 {

@@ -19,14 +19,14 @@ use crate::{
 pub const TCP_CHECKSUM: usize = 16;
 pub const UDP_CHECKSUM: usize = 6;
 
-/// Which end of a packet.
+/// Selects a packet's source or its destination.
 #[derive(Clone, Copy, PartialEq, Eq)]
 pub enum End {
     Source,
     Destination,
 }
 
-/// Rewrites one end of a packet that [has ports](Ip::has_ports).
+/// Rewrites the source or destination address and port of a packet that [has ports](Ip::has_ports).
 #[inline(always)]
 pub fn end<A: Family>(
     ctx: &TcContext,
@@ -69,7 +69,8 @@ pub fn update_checksum(
     from_port: u16,
     port_be: u16,
 ) -> u32 {
-    // SCTP's CRC has no pseudo-header, but a new port would need it computed again.
+    // SCTP's CRC does not cover the addresses, so it needs no update. A changed port would require
+    // recomputing it, so that case fails.
     if protocol == PROTOCOL_SCTP {
         return u32::from(from_port == port_be);
     }
@@ -77,9 +78,9 @@ pub fn update_checksum(
         PROTOCOL_TCP => (at + TCP_CHECKSUM, 0),
         _ => (at + UDP_CHECKSUM, u64::from(BPF_F_MARK_MANGLED_0)),
     };
-    // Only the kernel knows whether the checksum is offloaded. The address is part of the
-    // pseudo-header, but the port is not: using `BPF_F_PSEUDO_HDR` for the port would corrupt a
-    // received packet's checksum state.
+    // Use the helper, because only the kernel knows whether the checksum is offloaded. The address
+    // and the port need separate calls, because only the address is in the pseudo-header.
+    // `BPF_F_PSEUDO_HDR` for the port would corrupt a received packet's checksum state.
     let pseudo = flags | u64::from(BPF_F_PSEUDO_HDR) | 4;
     if ctx.l4_csum_replace(offset, 0, difference.into(), pseudo).is_err() {
         return 0;

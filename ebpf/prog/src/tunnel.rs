@@ -38,9 +38,10 @@ pub struct Frame {
     pub eth: EthHeader,
     /// The frame's VNI.
     ///
-    /// Frames from the packet process's TAP carry none. For them this is the ingress network's VNI,
-    /// or 0 if that network is not encrypted. Decryption has already checked that routing mesh
-    /// frames had that VNI, and other frames use their endpoint's VNI instead.
+    /// Frames from the packet process's TAP carry no VNI. This field is then set to the ingress
+    /// network's VNI, or to 0 if that network is not encrypted. That is right for routing mesh
+    /// frames, whose VNI was checked during decryption. All other frames use their endpoint's VNI
+    /// instead.
     pub vni: u32,
     /// The outer source address of an unencrypted frame over IPv4.
     pub vtep: u32,
@@ -146,8 +147,9 @@ fn receive<A: Family, const VIA: u8>(
         if VIA == DIRECT {
             return Ok(PASS);
         }
-        // Identify the sender. Only one of `node` and `vtep` is set. The top bit marks unencrypted
-        // frames, so that their fragments never match fragments whose source MAC has been verified.
+        // Identify the sender. At most one of `node` and `vtep` is set. The top bit marks
+        // unencrypted frames, so that a forged unencrypted fragment cannot join a datagram that
+        // arrived encrypted.
         let node = frame.node | u64::from(frame.vtep) | u64::from(VIA == DEVICE) << 63;
         let origin = Origin { node, mac: Mac::from_words(frame.eth.src).0 };
         if let Some(verdict) = fragments::arrive(ctx, L3, ip, datagram, origin, role::LATER) {
@@ -243,8 +245,9 @@ fn is_stranger(vtep: u32) -> u32 {
     u32::from(get!(VTEPS, &addr::wide(vtep)).is_none())
 }
 
-/// Sets the tunnel key of probes that leave by the encrypted link's VXLAN device. This node's own
-/// probes come from a socket and have no key, and reflected probes still have their inbound key.
+/// Sets the tunnel metadata of data path probes that leave by the encrypted link's VXLAN device.
+/// The daemon's probes come from a socket and have none. Replies to other nodes' probes still have
+/// the request's metadata.
 #[inline(always)]
 pub fn to_sealed(ctx: &TcContext) -> Verdict {
     let Some(eth) = read::<EthHeader>(ctx, 0) else { return Err(Counter::DropMalformed) };

@@ -1,3 +1,4 @@
-//! Never built: a package needs a target. See `Cargo.toml` for its purpose.
+//! This file is never built. It exists because Cargo requires every package to have a target.
+//! `Cargo.toml` explains what the package is for.
 
 fn main() {}

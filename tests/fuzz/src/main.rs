@@ -23,7 +23,7 @@ libfuzzer_sys::fuzz_target!(
     init: {
         LazyLock::force(&TARGET);
         if let Some(directory) = std::env::var_os("MESH_FUZZ_SEEDS") {
-            // A new target has no corpus yet.
+            // Ignore a read error, because a newly added target has no corpus file yet.
             let corpus = TARGET.corpus().unwrap_or_default();
             for (n, seed) in (TARGET.seeds)().into_iter().chain(corpus).enumerate() {
                 let path = Path::new(&directory).join(format!("seed-{n}"));

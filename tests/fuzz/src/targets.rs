@@ -93,8 +93,8 @@ fn keys() -> Keyring {
 const CLUSTER: ClusterId = ClusterId::from_bits(5);
 const MEMBERS: std::ops::RangeInclusive<u64> = 1..=3;
 
-/// Feeds a member with raw datagrams, correctly encrypted datagrams and sync requests. No input may
-/// add a member that the store does not list.
+/// Feeds a gossip node with raw datagrams, correctly encrypted datagrams and sync requests. No
+/// input may make it accept a member that is not in its expected list.
 fn gossip(data: &[u8]) {
     let identity = member(1);
     let config = Config { identity, cluster: CLUSTER, keys: keys(), timings: Timings::LAN };
@@ -126,7 +126,7 @@ fn gossip(data: &[u8]) {
     }
 }
 
-/// Records the messages that three members exchange.
+/// Runs three gossip nodes, and returns the messages that they exchange as seeds.
 fn gossip_seeds() -> Vec<Vec<u8>> {
     let mut now = Duration::from_secs(1);
     let mut all: Vec<_> = MEMBERS
@@ -230,7 +230,8 @@ fn config(data: &[u8]) {
     }
 }
 
-/// Returns the settings of the example configuration, uncommented: each alone, and all together.
+/// Builds seeds from the settings in the example `meshd.toml`, with their `#` removed: one seed per
+/// setting, and one with all of them.
 fn config_seeds() -> Vec<Vec<u8>> {
     let example = include_str!("../../../dist/meshd.toml");
     let keys = example.lines().filter_map(|line| line.strip_prefix("#").or(Some(line)));
@@ -259,14 +260,15 @@ fn text(data: &[u8]) {
 fn bindings(text: &str) {
     let Ok(bindings) = text.parse::<Bindings>() else { return };
     let written = bindings.to_string();
-    // Only bindings to addresses must round-trip. A binding to a link named `a` with target port 80
-    // is printed as `a::80`, which parses as an IPv6 address.
+    // Check the round trip only if every port is bound to an address. Interface names can be
+    // ambiguous: the interface `a` with target port 80 prints as `a::80`, which parses as an IPv6
+    // address.
     if bindings.0.iter().all(|binding| matches!(binding.place, Place::Address(_))) {
         assert_eq!(written.parse(), Ok(bindings), "{written}");
     }
 }
 
-/// Each line is a label and its value.
+/// Fuzzes the parser of load balancing labels. Each input line is `label=value`.
 fn balancing(text: &str) {
     let pairs = text.lines().filter_map(|line| line.split_once('='));
     let labels = pairs.map(|(key, value)| (key.to_owned(), value.to_owned())).collect();
@@ -298,7 +300,8 @@ fn index() -> &'static Index {
 }
 
 fn dns_query(data: &[u8]) {
-    // The first two tasks are attached to a network, and the third is unknown.
+    // Send the query as each of three tasks. Tasks 1000 and 1001 are attached to a network, and
+    // task 7 is unknown to the resolver.
     for task in [1000, 1001, 7].map(TaskId::from_bits) {
         mesh_dns::fuzz::query(index(), task, data);
     }
@@ -340,7 +343,8 @@ fn upstream_seeds() -> Vec<Vec<u8>> {
     vec![join_parts(&[query, reply])]
 }
 
-/// Rules that are accepted must mean the same once printed, and an error must be printable.
+/// Fuzzes the parser of network policy rules. Valid rules must survive printing and parsing again.
+/// Error messages must contain no control characters.
 fn rules(data: &[u8]) {
     let text = String::from_utf8_lossy(data);
     for direction in Direction::BOTH {

@@ -34,8 +34,8 @@ pub enum Action<V> {
     },
 }
 
-/// An operation that took effect, or may have. An operation that is known to have neither changed
-/// nor returned anything, such as a rejected request, does not belong in a history.
+/// An operation that took effect, or may have. Leave out operations that certainly had no effect
+/// and returned no value, such as rejected requests.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Operation<V> {
     /// The time of the call. Times are logical: they count the recorder's events.

@@ -21,7 +21,8 @@ impl<V> Default for Recorder<V> {
 }
 
 impl<V> Recorder<V> {
-    /// Call this just before an operation starts. Pass the returned time to the methods below.
+    /// Call this just before an operation starts. Pass the returned time to [`Self::answered`] or
+    /// [`Self::unanswered`].
     pub fn call(&self) -> u64 {
         self.events.fetch_add(1, Ordering::SeqCst)
     }

@@ -1,4 +1,5 @@
-//! The search for an order that explains a history.
+//! Searches for a linearization: a sequential order of a history's operations that is consistent
+//! with their timing and results.
 
 use std::{
     collections::HashSet,
@@ -17,7 +18,7 @@ const SHOWN_MAX: usize = 40;
 /// Why a history is rejected.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub enum Unexplained {
-    /// No order explains the history. The text shows the operations at which the search failed.
+    /// The history is not linearizable. The text shows the operations at which the search failed.
     Impossible(String),
     /// Too many orders are possible to try all of them: record shorter histories or fewer clients.
     GaveUp,
@@ -78,7 +79,7 @@ enum Event {
     Answer(usize),
 }
 
-/// A bit set of the operations that are already placed in the order.
+/// A bit set of the operations that the search has linearized so far.
 #[derive(Debug, Clone, PartialEq, Eq, Hash)]
 struct Placed(Vec<u64>);
 
@@ -97,14 +98,16 @@ impl Placed {
     }
 }
 
-/// The search state. The calls and responses that are not yet placed form a linked list in time
-/// order. An operation may be placed next if its call precedes the first response in the list.
+/// The state of the search for a linearization. The calls and responses of the remaining operations
+/// form a linked list in time order. An operation may be linearized next if its call precedes the
+/// first response in that list.
 struct Search<'a, V> {
     operations: &'a [&'a Operation<V>],
     events: Vec<Event>,
     /// The position of each operation's response in `events`.
     answer_of: Vec<Option<usize>>,
-    /// The list's links, by position in `events`. One extra position is the sentinel of the list.
+    /// The linked list of remaining events: for each index in `events`, the index of the next. One
+    /// extra index is the list's sentinel.
     next: Vec<usize>,
     previous: Vec<usize>,
     placed: Placed,
@@ -148,7 +151,8 @@ impl<'a, V: Clone + Eq + Hash + Debug> Search<'a, V> {
         self.previous[next] = previous;
     }
 
-    /// Undoes the last [`Self::unlink`] that is not undone yet.
+    /// Puts an event back into the list. Calls must come in the reverse order of the
+    /// [`Self::unlink`] calls that they undo.
     fn relink(&mut self, position: usize) {
         let (previous, next) = (self.previous[position], self.next[position]);
         self.next[previous] = position;
@@ -157,7 +161,8 @@ impl<'a, V: Clone + Eq + Hash + Debug> Search<'a, V> {
 
     fn run(mut self) -> Result<(), Unexplained> {
         let mut required = self.answer_of.iter().flatten().count();
-        // For backtracking: the position of each placed call, and the register's value before it.
+        // The backtracking stack. For each linearized operation, it holds the position of its call
+        // and the register's previous value.
         let mut path: Vec<(usize, V)> = Vec::new();
         let mut visited: HashSet<(Placed, V)> = HashSet::new();
         let mut furthest: (usize, Placed, V, usize) =
@@ -207,7 +212,8 @@ impl<'a, V: Clone + Eq + Hash + Debug> Search<'a, V> {
         Ok(())
     }
 
-    /// Describes the point at which the longest attempt got stuck.
+    /// Builds the error message from the longest partial linearization, and lists the operations
+    /// that could not follow it.
     fn describe_failure(&self, furthest: &(usize, Placed, V, usize)) -> String {
         let (count, placed, value, stuck) = furthest;
         let mut message = format!(

@@ -20,14 +20,15 @@ use nix::{
 
 /// The largest packet that is captured whole. It allows for GSO packets, not yet segmented.
 const PACKET_MAX: usize = 256 << 10;
-/// The size of the socket's receive buffer in bytes. It holds packets while we write.
+/// The size of the socket's receive buffer in bytes. It holds the packets that arrive while earlier
+/// ones are written to the output.
 const RECEIVE_BUFFER: usize = 16 << 20;
 /// LINKTYPE_ETHERNET.
 pub(crate) const ETHERNET: u32 = 1;
 /// LINKTYPE_RAW: IP packets without a header before them.
 pub(crate) const RAW: u32 = 101;
 
-/// The header of a pcap file with microseconds, as draft-ietf-opsawg-pcap specifies it.
+/// The header of a pcap file with microsecond timestamps (draft-ietf-opsawg-pcap).
 fn header(link_type: u32) -> [u8; 24] {
     let mut out = [0; 24];
     out[..4].copy_from_slice(&0xa1b2_c3d4_u32.to_le_bytes());
@@ -38,11 +39,11 @@ fn header(link_type: u32) -> [u8; 24] {
     out
 }
 
-/// The header of one packet.
+/// The pcap record header that precedes each packet.
 fn packet_header(time: SystemTime, length: usize) -> [u8; 16] {
     let time = time.duration_since(UNIX_EPOCH).unwrap_or_default();
     let length = u32::try_from(length).unwrap_or(u32::MAX);
-    // Seconds are unsigned in the format, and last until 2106.
+    // pcap stores the seconds as a `u32`, which is enough until 2106.
     let seconds = u32::try_from(time.as_secs()).unwrap_or(u32::MAX);
     let mut out = [0; 16];
     for (field, value) in [seconds, time.subsec_micros(), length, length].into_iter().enumerate() {
@@ -51,8 +52,8 @@ fn packet_header(time: SystemTime, length: usize) -> [u8; 16] {
     out
 }
 
-/// Captures on `link` of the calling thread's namespace until `stop` is readable, or the reader of
-/// `out` is gone.
+/// Writes the packets of `link` to `out` as pcap. The link must be in the calling thread's
+/// namespace. Returns when `stop` becomes readable, or when the reader closes `out`.
 pub(crate) fn run(
     link: &str,
     link_type: u32,
@@ -95,7 +96,8 @@ fn write_all(
             other => other?,
         };
         let stopped = ready[1].any().unwrap_or(true);
-        // Drain the socket even after a stop: these packets arrived before it.
+        // Drain the socket even if `stop` has fired, so that packets that arrived earlier are not
+        // lost.
         loop {
             let socket = packets.as_fd().as_raw_fd();
             match recvfrom::<LinkAddr>(socket, &mut buffer) {

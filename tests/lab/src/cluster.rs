@@ -35,9 +35,11 @@ fn advertised_address(record: &Record, node: &Member) -> IpAddr {
 /// A request to create or join a cluster, with the addresses that a user would have to type.
 fn request(record: &Record, node: &Member, joins: bool) -> Value {
     let (advertise, listen) = match record.layout.shape(&node.name) {
-        // A cloud's public address is on none of the node's links, so the daemon cannot detect it.
+        // Behind a cloud's NAT, the public address is on none of the node's interfaces. The daemon
+        // cannot detect it, so pass it explicitly.
         Shape::Nat(_) => (node.address.to_string(), record.layout.local_address(node)),
-        // The node has two links, and no manager's address from which to infer the right one.
+        // The node has two interfaces. A joining node picks the one that leads to the manager, but
+        // the first node must be told which address to advertise.
         Shape::Flat if !joins => {
             (advertised_address(record, node).to_string(), Ipv4Addr::UNSPECIFIED)
         }
@@ -118,7 +120,8 @@ pub(crate) fn remove(places: &Places, manager: &Member, node: &Member, active: b
     let mut last_error = String::new();
     let removed =
         wait_for(&format!("{} to remove {}", manager.name, node.name), READY_TIMEOUT, || {
-            // While the quorum changes there may be no majority for a moment.
+            // Retry after an error, because the quorum may be lost briefly while the set of
+            // managers changes.
             if let Err(e) = http::call(&places.socket(&manager.name), "DELETE", &path, None) {
                 last_error = error_chain(&e);
             }
@@ -134,12 +137,13 @@ fn id_of(places: &Places, manager: &Member, name: &str) -> Result<Option<String>
     Ok(node.and_then(|entry| entry["ID"].as_str()).map(str::to_owned))
 }
 
-/// Waits until `first` lists every one of `nodes` as ready, managers as reachable.
+/// Waits until the manager `first` lists all `nodes` as ready. Those that are managers must also be
+/// listed as reachable.
 pub(crate) fn wait_until_ready(places: &Places, first: &Member, nodes: &[Member]) -> Result<()> {
     let socket = places.socket(&first.name);
     let mut waiting: Vec<_> = nodes.iter().map(|node| &node.name).collect();
     let waited = wait_for("all nodes to be Ready", READY_TIMEOUT, || {
-        // While managers are added there may be no majority for a moment.
+        // Retry after an error, because the quorum may be lost briefly while managers join.
         let Ok(listed) = http::call(&socket, "GET", "/nodes", None) else { return Ok(false) };
         waiting = nodes.iter().filter(|node| !is_ready(&listed, node)).map(|n| &n.name).collect();
         Ok(waiting.is_empty())

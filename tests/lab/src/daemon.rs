@@ -49,7 +49,7 @@ pub(crate) fn pid(places: &Places, node: &str) -> Option<Pid> {
     live_pid(&pid_file(places, node), &places.cgroup_of(node))
 }
 
-/// Starts a node's daemon inside its machine, without waiting for it.
+/// Starts a node's daemon in the node's namespaces and cgroup, without waiting for it to come up.
 pub(crate) fn spawn(
     record: &Record,
     lab: &LabName,
@@ -69,12 +69,12 @@ pub(crate) fn spawn(
         .process_group(0)
         .spawn()
         .with_context(|| format!("start {}", record.meshctl.display()))?;
-    // The child enters the machine and then executes meshd, so its pid is the daemon's.
+    // The child enters the node's namespaces and then execs `meshd`, so its pid is the daemon's.
     host::write_atomically(&pid_file(places, node), &child.id().to_string())
 }
 
-/// Builds the command line of a node's daemon. It names no address and no link, because an
-/// installed daemon has to detect those too.
+/// Builds the command line of a node's daemon. It passes no address or interface, so that the
+/// daemon must detect them as in a real installation.
 pub(crate) fn command(
     record: &Record,
     places: &Places,
@@ -101,12 +101,12 @@ pub(crate) fn command(
         .args(["--conntrack-entries", CONNTRACK_ENTRIES])
         .args(record.meshd_args.iter().filter(|arg| !own.iter().any(|own| overrides(own, arg))))
         .args(own)
-        // A lab must not run the host's hooks either. This is a variable because the daemon of an
-        // earlier release would refuse an unknown flag.
+        // Keep the lab from running hooks that are installed on this host. Use an environment
+        // variable, because a daemon of an older release would refuse an unknown flag.
         .env("MESH_HOOKS_DIR", places.hooks_dir(&node.name))
         .env_remove("MESH_HOST")
         .env_remove("DOCKER_HOST");
-    // The lab's registry cannot be reached through this host's proxy.
+    // Remove the host's proxy settings, because a proxy could not reach the lab's image registry.
     for name in ["HTTP_PROXY", "HTTPS_PROXY", "NO_PROXY"] {
         meshd.env_remove(name).env_remove(name.to_lowercase()).env_remove(format!("MESH_{name}"));
     }

@@ -21,7 +21,7 @@ use crate::{faults, host::Places, lab::Record, links, machine, tools, topology::
 
 /// The most packets that are held back in one direction. Further packets are dropped.
 const DELAYED_MAX: usize = 100_000;
-/// Packets that may wait for the process to read them.
+/// The TAP device's queue length: how many packets may wait for the delaying process to read them.
 const QUEUE: usize = 10_000;
 
 /// A packet, and the time at which to send it.
@@ -31,13 +31,14 @@ fn device(link: &str) -> String {
     format!("late-{link}")
 }
 
-/// Ends the delay of a link in the calling thread's namespace, if it has one.
+/// Stops delaying `link` by deleting its TAP device, if there is one. The link must be in the
+/// calling thread's namespace.
 pub(crate) fn remove(link: &str) {
     let _ = tools::ip(&format!("link del dev {}", device(link)));
 }
 
-/// Delays the packets of a node's link as the lab's record specifies, until the TAP devices are
-/// removed. Prints `ready` once packets are being delayed, or else the error in one line.
+/// Delays the packets of a node's link by the amount in `lab.json`, until the TAP devices are
+/// removed. Prints `ready` once packets are being delayed, or else a one-line error.
 ///
 /// # Errors
 /// When the devices or the filters cannot be created.
@@ -78,11 +79,12 @@ pub(crate) struct End {
     link: PacketSocket,
 }
 
-/// Diverts all packets sent on a link of the calling thread's namespace to a new device.
+/// Creates a TUN or TAP device, and redirects all of `link`'s outgoing packets to it. The link must
+/// be in the calling thread's namespace.
 pub(crate) fn divert(link: &str, kind: libc::c_int) -> Result<End> {
     let name = device(link);
     let device = vpn::tun_or_tap(&name, kind)?;
-    // Without an address, the device sends no packets of its own.
+    // Disable IPv6, so that the device gets no link-local address and sends no packets of its own.
     tools::sysctls(&[(&format!("ipv6/conf/{name}/disable_ipv6"), "1")])?;
     tools::ip(&format!("link set dev {name} txqueuelen {QUEUE} up"))?;
     tools::tc(&["qdisc", "add", "dev", link, "root", "handle", "1:", "htb"])?;
@@ -93,9 +95,9 @@ pub(crate) fn divert(link: &str, kind: libc::c_int) -> Result<End> {
     Ok(End { device, link: open_behind_hooks(link).context("open a packet socket")? })
 }
 
-/// Opens a socket whose packets skip the link's tc filter and its egress BPF programs. Those
-/// programs have already seen each packet before its delay, and would mistake a task's re-sent
-/// reply for the host's own packet.
+/// Opens the socket that sends delayed packets. It bypasses the link's tc filter and egress BPF
+/// programs, which saw each packet before its delay. On a second pass, those programs would mistake
+/// a task's reply for a packet from the host.
 #[expect(unsafe_code, reason = "nix does not wrap PACKET_QDISC_BYPASS")]
 fn open_behind_hooks(link: &str) -> Result<PacketSocket> {
     /// See packet(7).
@@ -111,7 +113,8 @@ fn open_behind_hooks(link: &str) -> Result<PacketSocket> {
     Ok(socket)
 }
 
-/// As with netem, delays are spread evenly around the mean, so jitter reorders packets.
+/// A delay that is uniformly distributed within `jitter` of `mean`. As with netem, jitter can
+/// reorder packets.
 #[derive(Debug, Clone, Copy)]
 struct Delay {
     mean: Duration,
@@ -125,7 +128,8 @@ impl Delay {
     }
 }
 
-/// Reads packets until the device is gone.
+/// Reads packets from the device, and queues each with the time at which it is due. Returns when
+/// the device is deleted.
 fn read(mut device: &File, delay: Delay, sender: &SyncSender<DelayedPacket>) {
     let (hasher, mut buffer) = (RandomState::new(), vec![0; 1 << 16]);
     for count in 0..u64::MAX {
@@ -140,7 +144,7 @@ fn read(mut device: &File, delay: Delay, sender: &SyncSender<DelayedPacket>) {
     }
 }
 
-/// Sends each packet when it is due, until no more can come.
+/// Sends each packet when it is due, until the channel closes.
 fn send(link: &PacketSocket, packets: &Receiver<DelayedPacket>) {
     let mut queue: BTreeMap<(Instant, u64), Vec<u8>> = BTreeMap::new();
     for count in 0..u64::MAX {

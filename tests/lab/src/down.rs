@@ -64,7 +64,8 @@ pub fn down(name: &LabName) -> Result<bool> {
     Ok(existed)
 }
 
-/// Removes a machine's processes, links, namespace, pins and cgroup. Its state directory stays.
+/// Removes a simulated machine's processes, links, namespace, BPF pins and cgroup. Its state
+/// directory stays.
 pub(crate) fn remove_machine(name: &LabName, places: &Places, member: &str) -> Result<()> {
     let cgroup = places.cgroup_of(member);
     machine::kill_cgroup(&cgroup)?;
@@ -106,7 +107,7 @@ fn has_resources(name: &LabName, places: &Places) -> Result<bool> {
     Ok(dirs.iter().any(|dir| dir.exists()) || !existing_members(name, places)?.is_empty())
 }
 
-/// Labs that have left files on this machine.
+/// Lists the labs that have files on this host.
 ///
 /// # Errors
 /// When the directories cannot be listed.

@@ -1,16 +1,16 @@
 //! Faults that are injected into a lab's underlay: partitions and impaired links.
 //!
-//! One value in the lab's record describes all faults. Packets are dropped by an nftables table of
-//! the bridge family in the router's namespace, which is rebuilt from that value in one
-//! transaction. The switch sees every frame of every node, including ARP and VXLAN. Rules match
-//! ports by name, so a node that crashes and comes back is still cut off.
+//! One `Faults` value in `lab.json` describes them all. Packets are dropped by an nftables table on
+//! the underlay switch, which is a bridge in the router's namespace. The table is rebuilt from that
+//! value in one transaction. The switch sees every frame of its nodes, including ARP and VXLAN.
+//! Rules match switch ports by name, so a node that crashes and comes back is still cut off.
 //!
-//! Packets are delayed by a queueing discipline at each end of the node's link. Both disappear with
-//! the link, and are set again when it returns. Without netem, a process delays the packets (see
-//! [`delay`]).
+//! Packets are delayed by a qdisc at each end of the node's link. Both disappear with the link, and
+//! are added again when it is recreated. If the kernel lacks netem, a helper process delays the
+//! packets (see [`delay`]).
 //!
 //! A node behind the router, a VPN or NAT has no port on the switch. Its packets are dropped at the
-//! far end of its own link, by rules that match the other machine's address.
+//! far end of its own link, by rules that match the address of the machine that it is cut off from.
 
 use std::{collections::BTreeMap, fs::File, str::FromStr, time::Duration};
 
@@ -29,13 +29,14 @@ use crate::{
 const TABLE: &str = "mesh-lab-faults";
 /// The burst that a rate limit allows, in bytes. It has room for two jumbo frames.
 const BURST: u32 = 32 << 10;
-/// How long a packet may wait for its turn at a limited rate.
+/// How long a packet may queue on a rate-limited link (`tbf`'s `latency`).
 const LATENCY: &str = "50ms";
 /// The queue limit of a delayed link: one second's worth at 100,000 packets per second.
 const DELAYED_MAX: &str = "100000";
 /// The default number of segments in a GSO packet (the kernel's `GSO_MAX_SEGS`).
 const GSO_SEGMENTS_DEFAULT: &str = "65535";
-/// An impaired link gets one segment at a time, so that each fault hits one packet on the wire.
+/// `gso_max_segs` of an impaired link. It turns GSO off, so that a fault hits one packet instead of
+/// a whole batch of segments.
 const GSO_SEGMENTS_IMPAIRED: &str = "1";
 
 /// A share of packets in parts per million, parsed from text such as `5%`.
@@ -120,7 +121,7 @@ impl Impairment {
         delay.is_some() || jitter.is_some() || reorder.is_some() || duplicate.is_some()
     }
 
-    /// Whether a process must delay the packets, because the kernel cannot.
+    /// Whether a helper process must delay the packets, because the kernel lacks netem.
     pub(crate) fn needs_process(&self) -> bool {
         let Self { loss: _, delay, jitter: _, reorder, duplicate, rate } = self;
         let delay_alone = reorder.is_none() && duplicate.is_none() && rate.is_none();
@@ -159,8 +160,8 @@ impl Impairment {
         Ok(())
     }
 
-    /// The tc arguments for the queueing discipline at each end of the link. Loss is not among
-    /// them, because the nftables table drops packets.
+    /// The tc arguments for the qdisc at each end of the link. They omit packet loss, which
+    /// nftables rules implement instead.
     fn discipline(&self) -> Option<String> {
         let Self { loss: _, delay, jitter, reorder, duplicate, rate } = self;
         if !self.needs_netem() {
@@ -290,7 +291,8 @@ impl Faults {
                 add(source, "prerouting", format!("iifname {from:?} ip daddr {to} drop"));
                 continue;
             }
-            // Traffic of the router and of the client passes the bridge's input and output hooks.
+            // The router and the client have no port on the switch, so their traffic passes the
+            // bridge's input and output hooks instead of its forward hook.
             match (from, to) {
                 ("router", to) => add(source, "output", format!("oifname {to:?} drop")),
                 (from, "router") => add(source, "input", format!("iifname {from:?} drop")),
@@ -307,8 +309,8 @@ impl Faults {
         }
         for (node, impairment) in impaired {
             if let Some(Share(loss)) = impairment.loss {
-                // nft refuses a bound outside the generator's range, which `<` would need for a
-                // loss of 100 %.
+                // Use `<= loss - 1` instead of `< loss`. At 100 %, `loss` is outside `numgen`'s
+                // range, and nft would refuse the rule.
                 let random_drop = match loss {
                     0 => continue,
                     _ => format!("numgen random mod {} <= {} drop", Share::ALL, loss - 1),
@@ -384,13 +386,15 @@ pub(crate) fn ends<'a>(
     Ok([(machine::open_netns(lab, node)?, place.link()), (far_end, node)])
 }
 
-/// The namespace and the family of the table that sees all packets of a node's link.
+/// Returns where the drop rules for a node at `place` belong: the namespace at the far end of its
+/// link, and the nftables family.
 fn table_of(place: Place) -> (String, &'static str) {
     let switched = matches!(place, Place::Flat | Place::Site(..));
     (place.far_end(), if switched { "bridge" } else { "inet" })
 }
 
-/// The addresses by which a node that is attached at `place` sees `machine`, as an nft set.
+/// Returns `machine`'s addresses as an nft set, from the viewpoint of a node at `place`. A private
+/// address is included only if both are behind the same NAT.
 fn addresses(layout: &Layout, machine: &str, place: Place) -> String {
     let client = [CLIENT, vpn::CLIENT];
     let mut all = match machine {

@@ -1,5 +1,8 @@
-//! The host that labs share: the paths of their files, cgroups, pins and namespaces, and the mounts
-//! that the first lab may have to create and the last lab removes.
+//! What all labs on a host share.
+//!
+//! This module defines the paths of their files, cgroups, BPF pins and namespaces. It also manages
+//! the mounts that they need: the first lab creates any that are missing, and the last lab removes
+//! them.
 
 use std::{
     fs::{self, File},
@@ -18,13 +21,13 @@ use nix::{
 
 use crate::topology::LabName;
 
-/// Sockets, process ids and the record of each lab.
+/// Holds each lab's sockets, pid files and description (`lab.json`).
 pub const RUN_DIR: &str = "/run/mesh-lab";
 /// State directories and logs of each lab.
 pub const STATE_DIR: &str = "/var/lib/mesh-lab";
 /// The directory in which `ip netns` finds named namespaces.
 pub const NETNS_DIR: &str = "/run/netns";
-/// Where the host's bpffs belongs.
+/// The mount point of the host's bpffs.
 pub const BPFFS: &str = "/sys/fs/bpf";
 
 /// Files that a kernel with CONFIG_BPF_PRELOAD puts into every bpffs. They do not mean that the
@@ -36,7 +39,7 @@ const POLL_INTERVAL: Duration = Duration::from_millis(5);
 /// The directories of one lab.
 #[derive(Debug, Clone)]
 pub struct Places {
-    /// Sockets, process ids, the lab's record: `/run/mesh-lab/LAB`.
+    /// `/run/mesh-lab/LAB`, which holds the sockets, the pid files and `lab.json`.
     pub run: PathBuf,
     /// State directories and logs: `/var/lib/mesh-lab/LAB`.
     pub state: PathBuf,
@@ -109,7 +112,7 @@ impl Places {
         self.cgroup_of(member).join("system")
     }
 
-    /// The pins of a node's daemon.
+    /// The bpffs directory in which a node's daemon pins its programs and maps.
     #[must_use]
     pub fn pins_of(&self, node: &str) -> PathBuf {
         self.pins.join(node)
@@ -122,7 +125,8 @@ pub fn netns_path(netns: &str) -> PathBuf {
     Path::new(NETNS_DIR).join(netns)
 }
 
-/// Where cgroup2 is mounted: `/sys/fs/cgroup`, or `/sys/fs/cgroup/unified` beside version 1.
+/// Returns cgroup2's mount point. That is usually `/sys/fs/cgroup`, or `/sys/fs/cgroup/unified` on
+/// a host that also has cgroup v1.
 ///
 /// # Errors
 /// When it is not mounted.
@@ -134,7 +138,7 @@ pub fn cgroup_root() -> Result<PathBuf> {
     Ok(found.point)
 }
 
-/// Returns the cgroups of the same path as `cgroup` in the version 1 hierarchies. On a hybrid host,
+/// Returns the counterparts of `cgroup` in the cgroup v1 hierarchies. On a host with both versions,
 /// daemons set their tasks' limits there.
 pub(crate) fn v1_cgroups(cgroup: &Path) -> Result<Vec<PathBuf>> {
     let root = cgroup_root()?;
@@ -156,7 +160,8 @@ pub(crate) fn mounts() -> Result<Vec<Mount>> {
     Ok(text.lines().filter_map(parse_mount).collect())
 }
 
-/// proc(5): `36 35 98:0 /root /point options [tags…] - type source super-options`.
+/// Parses a mountinfo line, which looks like `36 35 98:0 /root /point options [tags…] - type source
+/// super-options` (proc(5)).
 fn parse_mount(line: &str) -> Option<Mount> {
     let (left, right) = line.split_once(" - ")?;
     let point = left.split(' ').nth(4)?;
@@ -215,7 +220,7 @@ impl DirLock {
         }
     }
 
-    /// As [`Self::wait`], but `None` when another process holds it.
+    /// Like [`Self::wait`], but returns `None` at once if another process holds the lock.
     pub(crate) fn try_lock(dir: &Path) -> Result<Option<Self>> {
         loop {
             fs::create_dir_all(dir).with_context(|| format!("create {}", dir.display()))?;
@@ -262,8 +267,8 @@ pub(crate) fn prepare_mounts() -> Result<()> {
     }
     let netns_dir = Path::new(NETNS_DIR);
     if !mounts()?.iter().any(|m| m.point == netns_dir) {
-        // As `ip netns` does: a shared mount, so that removing a namespace's name here removes it
-        // in every mount namespace that has a copy, and the namespace can end.
+        // Make the directory a shared mount, as `ip netns` does. Unmounting a network namespace
+        // then propagates to all mount namespaces, whose copies would otherwise keep it alive.
         if !netns_dir.exists() {
             fs::write(marker("netns"), "").context("record the netns directory")?;
             fs::create_dir_all(netns_dir).with_context(|| format!("create {NETNS_DIR}"))?;

@@ -1,6 +1,6 @@
-//! The init process of a machine. It creates the machine's namespaces, sets up its files and
-//! mounts, and keeps them alive. On the client it also runs the servers that simulate the outside
-//! world.
+//! The init process of a lab's simulated machine. It creates the machine's namespaces, sets up its
+//! files and mounts, and keeps them alive. On the machine named `client`, it also runs the servers
+//! that simulate the internet.
 
 use std::{
     fs,
@@ -66,8 +66,11 @@ fn set_up(lab: &LabName, name: &str) -> Result<Option<Outside>> {
     (machine.role == Role::Client).then(Outside::bind).transpose()
 }
 
-/// Turns off duplicate address detection, which would keep IPv6 addresses unusable for a second
-/// although a lab has no duplicates. Only the router forwards, whatever the host's own setting is.
+/// Sets a machine's network sysctls.
+///
+/// Duplicate address detection is turned off: a lab has no duplicates, and it would delay each IPv6
+/// address by a second. Forwarding is enabled only on the router, whatever the host's own setting
+/// is.
 fn set_sysctls(role: Role) -> Result<()> {
     let mut settings = vec![
         ("ipv6/conf/all/accept_dad", "0"),
@@ -85,9 +88,9 @@ fn set_sysctls(role: Role) -> Result<()> {
 /// Gives the machine its own `/etc/hostname`, `hosts` and `resolv.conf`.
 fn set_files(places: &Places, machine: &Member, record: &Record) -> Result<()> {
     let none = None::<&str>;
-    // With slave propagation, mounts made here stay invisible to the host, while the host's
-    // unmounts apply here too. Otherwise this machine would keep the namespaces of other labs
-    // alive.
+    // With slave propagation, this machine's mounts stay invisible to the host, but the host's
+    // unmounts still reach the machine. Otherwise its copy of `/run/netns` would keep other labs'
+    // namespaces alive.
     mount(none, "/", none, MsFlags::MS_SLAVE | MsFlags::MS_REC, none)
         .context("isolate mounts from the host's")?;
     let servers = record.topology.families.select((CLIENT, CLIENT6)).take(1);
@@ -130,8 +133,8 @@ pub(crate) fn update_hosts(places: &Places, record: &Record) -> Result<()> {
     Ok(())
 }
 
-/// Mounts a sysfs that shows this machine's links, and keeps the host's cgroups, bpffs and security
-/// modules below it.
+/// Mounts a fresh sysfs, so that `/sys` shows this machine's interfaces. The host's cgroup, bpffs
+/// and securityfs mounts stay visible below it.
 fn remount_sys() -> Result<()> {
     let none = None::<&str>;
     let cgroup = host::cgroup_root()?;

@@ -31,15 +31,16 @@ use crate::{
 /// The options of `lab up`.
 #[derive(Debug, Clone)]
 pub struct UpOptions {
-    /// How many machines, and the underlay's MTU.
+    /// The number of machines, and the underlay's settings such as its MTU.
     pub topology: Topology,
     /// Whether to form a cluster, or leave that to the user.
     pub cluster: bool,
-    /// The `meshctl` that runs the machines. `meshd` must be in the same directory.
+    /// The `meshctl` binary that runs as each machine's init process. `meshd` must be in the same
+    /// directory.
     pub meshctl: PathBuf,
-    /// Arguments added to every daemon's own.
+    /// Extra command-line arguments for every node's daemon.
     pub meshd_args: Vec<String>,
-    /// Whether the nodes have a registry, which is their mirror for docker.io.
+    /// Whether to run an image registry, which the nodes use as their mirror for docker.io.
     pub registry: bool,
 }
 
@@ -111,7 +112,8 @@ impl Lab {
     /// the common switch.
     ///
     /// # Errors
-    /// Also when the shapes name an unknown node, or put a manager where a node cannot call it.
+    /// As [`Self::up`]. It also fails if `shapes` names an unknown node, or puts a manager where
+    /// some node cannot reach it.
     pub fn up_shaped(
         name: &LabName,
         options: UpOptions,
@@ -259,7 +261,7 @@ impl Lab {
         self.record.topology
     }
 
-    /// Rereads the record, because another process may have added or removed nodes.
+    /// Rereads `lab.json`, because another process may have added or removed nodes.
     fn current_record(&self) -> Record {
         Record::read(&self.places).unwrap_or_else(|_| self.record.clone())
     }
@@ -289,10 +291,10 @@ impl Lab {
             .ok_or_else(|| anyhow!("lab {} has no machine {name:?}; it has {list}", self.name))
     }
 
-    /// A machine with a daemon, by name.
+    /// Looks up a node (a machine that runs a daemon) by name.
     ///
     /// # Errors
-    /// When the lab has no such node, or it is client or router.
+    /// When the lab has no such machine, or the machine is the client or the router.
     pub fn node(&self, name: &str) -> Result<Member> {
         let member = self.member(name)?;
         ensure!(member.role.is_node(), "{name} is not a node of the cluster: it runs no daemon");
@@ -307,7 +309,8 @@ impl Lab {
         Ok(self.current_record().layout.shape(&self.node(node)?.name))
     }
 
-    /// The address on a node's own link: the private one, if it is behind NAT.
+    /// The address that is configured on a node's interface. Behind NAT, this is its private
+    /// address.
     ///
     /// # Errors
     /// When there is no such node.
@@ -315,7 +318,8 @@ impl Lab {
         Ok(self.current_record().layout.local_address(&self.node(node)?))
     }
 
-    /// The addresses at which others reach a machine's first link, one of each family that it has.
+    /// The addresses at which other machines reach a machine's primary interface, one for each IP
+    /// version that the lab uses.
     #[must_use]
     pub fn addresses(&self, member: &Member) -> Vec<IpAddr> {
         self.record.topology.families.select((member.address, member.address6)).collect()
@@ -369,7 +373,7 @@ impl Lab {
         links::on_thread_in(&netns, work)
     }
 
-    /// The `meshctl` that runs this lab's machines.
+    /// The `meshctl` binary that runs as the init process of this lab's machines.
     #[must_use]
     pub fn meshctl(&self) -> &Path {
         &self.record.meshctl

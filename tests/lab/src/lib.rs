@@ -1,16 +1,18 @@
-//! Labs: whole clusters on one machine, every node a network namespace with a `meshd` of its own.
+//! Labs: whole clusters on one host. Each node is a network namespace with its own `meshd`.
 //!
-//! A *machine* is a cgroup, an init process that holds its network, mount and UTS namespaces, and
-//! one link to the router's namespace, where a bridge is the underlay switch. Nodes, the client
-//! outside the cluster and the router are all machines; nodes also run a daemon. Nothing of a lab
-//! lives in the host's own namespaces: links are created in the router's namespace and moved from
-//! there, so a lab that dies half-way leaves no link behind.
+//! A lab consists of simulated *machines*: the nodes, a router, and a client outside the cluster. A
+//! machine has a cgroup, and an init process that holds its network, mount and UTS namespaces. It
+//! is linked to the router's namespace, where a bridge acts as the underlay switch. Only nodes run
+//! a daemon.
+//!
+//! A lab puts nothing into the host's own namespaces. Links are created in the router's namespace
+//! and moved from there, so a lab that dies half-way leaves no link behind.
 //!
 //! A node's [`Shape`] says how it is attached. A *flat* node is directly on the switch. Any other
 //! node is behind the router, or behind the NAT gateway of a private network (a *site*).
 //!
-//! Every resource of a lab is named after the lab. `down` finds resources by name and not through
-//! the lab's record, so it also removes a lab whose `up` was killed.
+//! Every resource of a lab is named after the lab. `down` finds resources by name and does not need
+//! `lab.json`, so it can also remove a lab whose `up` was killed.
 //!
 //! Read [`topology`] for names and addresses, then [`Lab`].
 

@@ -1,6 +1,8 @@
-//! The links of a lab: a bridge in the router's namespace as underlay switch, one veth from it to
-//! each node, one from the router to the client. A port has the name of the node that it leads to.
-//! The nodes' second link is made in the same way, by a switch of its own.
+//! The network links of a lab.
+//!
+//! A bridge in the router's namespace is the underlay switch. A veth connects it to each node's
+//! `eth0`, and the switch port is named after that node. A second bridge connects the nodes' `eth1`
+//! in the same way. One more veth connects the router to the client.
 
 use std::{
     fs::File,
@@ -31,14 +33,14 @@ pub(crate) const SWITCH_SYSCTLS: [(&str, &str); 3] = [
     ("bridge/bridge-nf-call-ip6tables", "0"),
     ("bridge/bridge-nf-call-arptables", "0"),
 ];
-/// The switch of the nodes' second link.
+/// The bridge that connects the nodes' second interfaces (`eth1`).
 const SECOND_SWITCH: &str = "second";
-/// A machine's own link.
+/// A machine's primary interface.
 pub(crate) const UPLINK: &str = "eth0";
-/// A node's second link.
+/// A node's second interface, which is on a separate switch and subnet.
 const SECOND: &str = "eth1";
 
-/// The port that leads to a node's second link.
+/// The name of the switch port that leads to a node's `eth1`.
 fn second_port(node: &str) -> String {
     format!("{node}-{SECOND}")
 }
@@ -72,7 +74,8 @@ fn inside<T: Send, F: Future<Output = Result<T>>>(
     })
 }
 
-/// Creates both switches, and assigns the router's addresses on them.
+/// Creates the two bridges, for the nodes' `eth0` and `eth1`, and gives the router its addresses on
+/// each.
 pub(crate) fn set_up_router(router: &File, families: Families) -> Result<()> {
     inside(router, async |handle| {
         loopback_up(&handle).await?;
@@ -88,7 +91,8 @@ pub(crate) fn set_up_router(router: &File, families: Families) -> Result<()> {
     })
 }
 
-/// Creates a machine's link, from the router's namespace to `netns`, and addresses both ends.
+/// Creates the veth from the router's namespace to a machine's namespace `netns`, and assigns the
+/// addresses.
 pub(crate) fn connect(
     router: &File,
     member: &Member,
@@ -96,7 +100,8 @@ pub(crate) fn connect(
     topology: &Topology,
 ) -> Result<()> {
     let (client, families) = (member.role == Role::Client, topology.families);
-    // Only the underlay has the lab's MTU: the world outside is an ordinary Ethernet.
+    // The lab's MTU applies only to the underlay. The client stands for the internet, so it gets
+    // the standard 1500.
     let mtu = if client { 1500 } else { topology.mtu };
     inside(router, async |handle| {
         let far_end = LinkMessageBuilder::<LinkUnspec>::new()
@@ -130,7 +135,7 @@ pub(crate) fn connect(
     inside(netns, async |handle| set_up_end(&handle, member, families).await)
 }
 
-/// Creates a node's second link, an ordinary Ethernet.
+/// Creates a node's second interface, `eth1`. It keeps the default MTU, whatever the underlay's is.
 fn connect_second(router: &File, member: &Member, netns: &File, families: Families) -> Result<()> {
     inside(router, async |handle| {
         let far_end = LinkMessageBuilder::<LinkUnspec>::new()

@@ -27,7 +27,8 @@ use crate::{
 /// How long a machine's init may take to set itself up.
 const BOOT_TIMEOUT: Duration = Duration::from_secs(20);
 
-/// Starts a machine: cgroup, init, and the name of its network namespace.
+/// Starts a machine: creates its cgroup, spawns its init process, and names its network namespace
+/// for `ip netns`.
 pub(crate) fn boot(meshctl: &Path, lab: &LabName, places: &Places, member: &str) -> Result<()> {
     let cgroup = places.system_cgroup(member);
     fs::create_dir_all(&cgroup).with_context(|| format!("create cgroup {}", cgroup.display()))?;
@@ -59,15 +60,16 @@ pub(crate) fn start_helper(
         BufReader::new(stdout).read_line(&mut line).context("read from the machine's helper")?;
     }
     if line.trim() != "ready" {
-        // Any other line is the helper's error. If it printed nothing, only its exit status is
-        // known.
+        // A line other than `ready` is the helper's error message. Report the exit status too, in
+        // case it printed nothing.
         let status = helper.wait().context("wait for the machine's helper")?;
         bail!("machine {member} does not come up: {} ({status})", line.trim());
     }
     Ok(helper.id())
 }
 
-/// Creates a network namespace that only its name keeps alive.
+/// Creates a named network namespace without any process. Its bind mount in `/run/netns` keeps it
+/// alive.
 pub(crate) fn create_netns(netns: &str) -> Result<()> {
     crate::links::probe(|| name_netns(netns, "/proc/thread-self/ns/net"))
 }
@@ -87,7 +89,8 @@ fn name_netns(netns: &str, source: &str) -> Result<()> {
 pub(crate) fn remove_netns_name(netns: &str) -> Result<()> {
     let path = netns_path(netns);
     match umount2(&path, MntFlags::MNT_DETACH) {
-        // EINVAL: the file is there but `up` died before it was mounted.
+        // `EINVAL` means that the file is not a mount point, because `lab up` died between creating
+        // and mounting it.
         Ok(()) | Err(Errno::EINVAL) => {}
         Err(Errno::ENOENT) => return Ok(()),
         Err(e) => return Err(e).with_context(|| format!("unmount {}", path.display())),
@@ -125,7 +128,8 @@ pub(crate) fn live_pid(file: &Path, cgroup: &Path) -> Option<Pid> {
         .lines()
         .filter_map(|line| line.strip_prefix("0::/"))
         .any(|path| Path::new(path).starts_with(relative));
-    // The main thread may be a zombie while other threads still hold the process's sockets.
+    // A zombie main thread does not mean that the process is gone: other threads may still hold its
+    // sockets.
     let threads = fs::read_dir(format!("/proc/{pid}/task")).map_or(0, Iterator::count);
     (in_cgroup && (threads > 1 || !matches!(state, 'Z' | 'X'))).then(|| Pid::from_raw(pid))
 }
@@ -137,7 +141,8 @@ pub(crate) fn kill_cgroup(cgroup: &Path) -> Result<()> {
     }
     let events = cgroup.join("cgroup.events");
     wait_for(&format!("the exit of all processes in {}", cgroup.display()), BOOT_TIMEOUT, || {
-        // Kill again at each poll: an init whose `up` was killed may join the cgroup late.
+        // Kill again at each poll. If `lab up` was killed, an init process that it spawned may
+        // still be about to join the cgroup.
         kill(cgroup)?;
         let text = fs::read_to_string(&events).unwrap_or_default();
         Ok(!text.lines().any(|line| line == "populated 1"))
@@ -149,7 +154,8 @@ fn kill(cgroup: &Path) -> Result<()> {
     fs::write(&file, "1").with_context(|| format!("write {}", file.display()))
 }
 
-/// Removes an empty cgroup and those below it, also on version 1 hierarchies beside it.
+/// Removes an empty cgroup and its descendants, and their counterparts in any cgroup v1
+/// hierarchies.
 pub(crate) fn remove_cgroup(cgroup: &Path) -> Result<()> {
     remove_tree(cgroup)?;
     host::v1_cgroups(cgroup)?.iter().try_for_each(|v1_cgroup| remove_tree(v1_cgroup))
@@ -162,14 +168,15 @@ fn remove_tree(cgroup: &Path) -> Result<()> {
             remove_tree(&child)?;
         }
     }
-    // A cgroup stays busy for a moment after its last process (cgroup-v2, "populated").
+    // Retry, because a cgroup stays busy for a moment after its last process has exited (cgroup-v2,
+    // "populated").
     wait_for(&format!("cgroup {} to be free", cgroup.display()), BOOT_TIMEOUT, || {
         match fs::remove_dir(cgroup) {
             Ok(()) => Ok(true),
             Err(e) if e.kind() == std::io::ErrorKind::NotFound => Ok(true),
             Err(e) if e.kind() == std::io::ErrorKind::ResourceBusy => {
-                // A process may have joined since the last kill. Version 1 has no `cgroup.kill`, so
-                // errors are ignored.
+                // Kill again, because a process may have joined since the last kill. Ignore errors,
+                // because cgroup v1 has no `cgroup.kill`.
                 let _ = kill(cgroup);
                 Ok(false)
             }
@@ -207,8 +214,8 @@ pub fn enter(lab: &LabName, places: &Places, member: &str) -> Result<()> {
         setns(&file, flag).with_context(|| format!("enter the namespaces of {member}"))?;
     }
     if let Some(working_dir) = working_dir {
-        // Joining a mount namespace resets the working directory to `/`. Restore it if it exists
-        // here.
+        // Joining a mount namespace resets the working directory to `/`. Restore it if it exists in
+        // that namespace.
         let _ = std::env::set_current_dir(working_dir);
     }
     Ok(())

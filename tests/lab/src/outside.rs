@@ -21,18 +21,19 @@ use serde_json::json;
 
 use crate::topology::{CLIENT, CLIENT6};
 
-/// The zone served.
+/// The DNS zone that the lab's simulated internet serves.
 pub const ZONE: &str = "example.test";
 /// The number of addresses of `many.example.test`: so many that the answer needs TCP.
 pub const MANY: u8 = 40;
-/// A connection that is silent for so long is closed.
+/// How long a connection may be idle before it is closed.
 const IDLE_MAX: Duration = Duration::from_secs(30);
 /// RFC 1035 section 4.2.1: the largest answer by UDP without EDNS.
 const UDP_MAX: usize = 512;
 
 type Server = Box<dyn FnOnce() -> io::Result<()> + Send>;
 
-/// The bound sockets; [`Self::serve`] answers on them.
+/// The listening sockets of the simulated internet's DNS, HTTP and echo servers. [`Self::serve`]
+/// answers on them.
 #[derive(Debug)]
 pub struct Outside {
     dns: UdpSocket,
@@ -107,7 +108,8 @@ fn each_datagram(
 ) -> io::Result<()> {
     let mut buffer = [0; 65536];
     loop {
-        // An ICMP error for an earlier reply is reported here, and must not stop the server.
+        // Ignore errors: `recv_from` may report an ICMP error about an earlier reply, which must
+        // not stop the server.
         let Ok((length, from)) = socket.recv_from(&mut buffer) else { continue };
         if let Some(answer) = answer(&buffer[..length], from) {
             let _ = socket.send_to(&answer, from);
@@ -201,7 +203,7 @@ fn addresses(name: &str) -> Option<Vec<IpAddr>> {
 }
 
 struct Question {
-    /// In lower case, no dot at the end.
+    /// The queried name, in lower case and without a trailing dot.
     name: String,
     kind: u16,
     /// Where the question ends in the query.
@@ -275,7 +277,8 @@ pub fn answer(query: &[u8], size_max: usize) -> Option<Vec<u8>> {
     Some(out)
 }
 
-/// The records of one type among a name's addresses, each named by a pointer to the question.
+/// Encodes a DNS record for each address in `all` that matches the query type. Each record's name
+/// is a compression pointer to the question.
 fn matching(all: &[IpAddr], query_kind: u16) -> Vec<Vec<u8>> {
     let mut records = Vec::new();
     for address in all {
@@ -295,7 +298,7 @@ fn record(name: &[u8], kind: u16, data: &[u8]) -> Vec<u8> {
     let mut out = name.to_vec();
     out.extend(kind.to_be_bytes());
     out.extend([0, 1, 0, 0, 0, 60]);
-    // The length always fits, since the longest data is this zone's SOA.
+    // The length always fits in a `u16`, because no record here is longer than the zone's SOA.
     out.extend(u16::try_from(data.len()).unwrap_or(u16::MAX).to_be_bytes());
     out.extend(data);
     out
@@ -319,8 +322,8 @@ fn soa() -> Vec<u8> {
     record(&zone, kind::SOA, &data)
 }
 
-/// Connects to the echo server and returns its first line, which names the client's address. It
-/// serves tests and demos outside labs.
+/// Connects to the echo server and returns its first line, which reports the source address that
+/// the server saw. Tests and demos can use this without a lab.
 ///
 /// # Errors
 /// When the server does not answer.

@@ -18,13 +18,14 @@ use crate::packet::opaque;
 
 const CHACHA_BLOCK: usize = 64;
 const POLY_BLOCK: usize = 16;
-/// A mask that bounds an offset or a length for the verifier, and changes no valid value. A
-/// comparison would not do: older verifiers forget its result when the compiler copies the
-/// register.
+/// A mask that proves to the verifier that an offset or length is in bounds. It leaves valid values
+/// unchanged. A comparison would not work, because older verifiers lose the bound when the compiler
+/// copies the register.
 const MASK: usize = 2047;
 const _: () = assert!(TEXT_MAX + 128 < MASK && TEXT_MAX.is_multiple_of(CHACHA_BLOCK));
 
-/// A length from 1 to 2,048, in the form in which the verifier accepts it as a helper's argument.
+/// Masks `len` so that the verifier can see that it is between 1 and 2,048, and accepts it as a BPF
+/// helper's size argument.
 #[inline(always)]
 pub fn helper_len(len: usize) -> u32 {
     opaque(opaque(opaque(len.wrapping_sub(1)) & MASK) + 1) as u32
@@ -48,22 +49,24 @@ impl Text {
         self.0.as_mut_ptr().cast()
     }
 
-    /// Reads the words at any offset.
+    /// Reads `N` words at `offset`, which need not be aligned.
     #[inline(always)]
     pub fn read<const N: usize>(&mut self, offset: usize) -> [u64; N] {
         let at = self.at(offset).cast::<u64>();
-        // SAFETY: within the buffer for up to eight words. See `packet::read` about alignment.
-        // Volatile, or LLVM would copy byte by byte.
+        // SAFETY: `at` leaves room for eight words in the buffer. `packet::read` explains why
+        // unaligned access is allowed. The reads are volatile so that LLVM does not copy byte by
+        // byte.
         core::array::from_fn(|word| unsafe { at.add(word).read_volatile() })
     }
 
-    /// Writes words at any offset.
+    /// Writes `N` words at `offset`, which need not be aligned.
     #[inline(always)]
     pub fn write<const N: usize>(&mut self, offset: usize, words: [u64; N]) {
         let at = self.at(offset).cast::<u64>();
         for (index, word) in words.into_iter().enumerate() {
-            // SAFETY: within the buffer for up to eight words. See `packet::read` about alignment.
-            // Volatile, or LLVM would copy byte by byte.
+            // SAFETY: `at` leaves room for eight words in the buffer. `packet::read` explains why
+            // unaligned access is allowed. The writes are volatile so that LLVM does not copy byte
+            // by byte.
             unsafe { at.add(index).write_volatile(word) };
         }
     }
@@ -77,11 +80,11 @@ pub struct Key([u8; 32]);
 #[repr(C)]
 pub struct State {
     keys: Keys,
-    /// A block for Poly1305 that is not part of the text.
+    /// A buffer for Poly1305 input other than the ciphertext: the additional data or the lengths.
     block: [u64; 2],
     /// The tag that [`State::finish`] computed.
     tag: [u64; 2],
-    /// The length of the text, which is at most [`TEXT_MAX`].
+    /// The length of the plaintext or ciphertext, at most [`TEXT_MAX`].
     pub len: usize,
     /// The nonce's bytes.
     pub nonce: [u32; 3],
@@ -115,7 +118,8 @@ impl State {
         aead_poly_block(&mut self.keys, &self.block);
     }
 
-    /// Authenticates [`State::len`] bytes, and overwrites the 16 that follow them.
+    /// Feeds the first [`State::len`] bytes of `text` to Poly1305. The next 16 bytes are
+    /// overwritten with zero padding.
     #[inline(always)]
     pub fn absorb(&mut self, text: &mut Text) {
         aead_absorb(self, text);
@@ -130,7 +134,8 @@ impl State {
         aead_erase(self);
     }
 
-    /// Checks the tag that follows the text. Only if it is right, decrypts and returns true.
+    /// Verifies the tag that follows the ciphertext. If it is valid, decrypts in place and returns
+    /// `true`.
     #[inline(always)]
     pub fn decrypt(&mut self, aad_len: usize, text: &mut Text) -> bool {
         let received = text.read(load!(self.len));
@@ -178,8 +183,8 @@ fn aead_chacha_block(state: &mut State) {
 fn aead_poly_init(state: &mut State) {
     let Keys { stream, s, poly, .. } = &mut state.keys;
     *s = [stream[2], stream[3]];
-    // SAFETY: the four words are 32 bytes, and `Poly1305` is nothing but its 14 words. These are
-    // written one by one and volatile, or LLVM would call `memset` for those that are zero.
+    // SAFETY: the four words are 32 bytes, and `Poly1305` consists of exactly 14 words. The writes
+    // are volatile so that LLVM does not merge the zeros into a `memset` call.
     unsafe {
         let key: [u8; 32] = transmute([stream[0], stream[1], 0, 0]);
         let words: [u32; 14] = transmute(Poly1305::new(&key.into()));
@@ -204,8 +209,8 @@ fn aead_poly_finish(state: &mut State) {
     let poly = unsafe { state.keys.poly.assume_init_read() };
     let h = u128::from_le_bytes(poly.finalize().into());
     let ([s0, s1], h0, h1) = (state.keys.s, h as u64, (h >> 64) as u64);
-    // Words of 32 bits are added in registers of 64. The compiler must not see that a sum's high
-    // half is a carry, or it would compile it to a jump.
+    // Add 32 bits at a time in 64-bit registers, so that each carry lands in the high half.
+    // `opaque` hides this from the compiler, which would otherwise branch on the secret carry.
     let add = |a: u64, b: u64, below: u64| {
         opaque(opaque(a as u32 as usize) + b as u32 as usize + (below >> 32) as usize) as u64
     };
@@ -222,8 +227,8 @@ fn aead_compare(state: &State, low: u64, high: u64) -> usize {
     opaque((state.tag[0] ^ low) as usize) | opaque((state.tag[1] ^ high) as usize)
 }
 
-/// Calls `each` with the offset of each block of the text. The offset is opaque, so the compiler
-/// neither unrolls the loop nor replaces its constant bound, on which the verifier relies.
+/// Calls `each` with the offset of every block of the message. The verifier needs the loop's
+/// constant bound, so `opaque` keeps the compiler from removing that bound or unrolling the loop.
 #[inline(always)]
 fn blocks(state: &mut State, size: usize, mut each: impl FnMut(&mut State, usize)) {
     let mut offset = opaque(0);

@@ -20,7 +20,8 @@ pub fn run(skb: *mut __sk_buff) -> u32 {
     }
     fetch(skb, buffer, AAD);
     buffer.cipher.absorb(&mut buffer.text);
-    // After the swap, `cipher.len` is the text's length and `frame_len` is the additional data's.
+    // After the swap, `cipher.len` is the length of the message, and `frame_len` is the length of
+    // the additional data.
     core::mem::swap(&mut buffer.cipher.len, &mut buffer.frame_len);
     fetch(skb, buffer, AAD + load!(buffer.frame_len));
     let aad_len = load!(buffer.frame_len);
@@ -65,7 +66,8 @@ fn begin(skb: *mut __sk_buff, buffer: &mut Buffer) -> u32 {
     1
 }
 
-/// Loads the text from `offset`, and the packet's tag after it.
+/// Copies `cipher.len` bytes from `offset` in the packet to `buffer.text`, and appends the packet's
+/// authentication tag.
 #[inline(never)]
 fn fetch(skb: *mut __sk_buff, buffer: &mut Buffer, offset: usize) {
     let len = load!(buffer.cipher.len);
@@ -80,7 +82,7 @@ fn fetch(skb: *mut __sk_buff, buffer: &mut Buffer, offset: usize) {
     }
 }
 
-/// Stores the text in its place in the packet.
+/// Writes the cipher's output over its input in the packet.
 #[inline(never)]
 fn store(skb: *mut __sk_buff, buffer: &mut Buffer) {
     let (offset, len) = (AAD + load!(buffer.frame_len), load!(buffer.cipher.len));

@@ -1,11 +1,11 @@
-//! The BPF path: single packets of encrypted networks are encrypted and decrypted here, and all
-//! others by the packet process. `mesh_ebpf_abi::esp` describes the maps that the two share.
+//! The BPF path: encrypts and decrypts isolated packets in BPF, while bulk traffic goes to the
+//! packet process. `mesh_ebpf_abi::esp` describes the maps that the two share.
 //!
-//! A packet is copied to a [`Buffer`], worked on there, and stored back.
+//! A packet is copied to a [`Buffer`], processed there, and copied back.
 //!
-//! The verifier of Linux 6.1 walks every iteration of the cipher's loops, and walks them again for
-//! each state in which it reaches them. So each stage is a function of its own that leaves its
-//! results in the buffer, whose content the verifier does not track.
+//! The verifier of Linux 6.1 walks every iteration of the cipher's loops, once for each state in
+//! which it reaches them. To keep those states few, each stage is a separate function that leaves
+//! its results in the buffer, whose contents the verifier does not track.
 
 mod cipher;
 pub mod cipher_test;
@@ -30,7 +30,7 @@ use mesh_ebpf_core::{
 use self::cipher::{State, Text};
 use crate::{fib::NextHop, maps::load, scratch::Slots};
 
-/// Not 0 if the BPF path is on; set by the loader.
+/// Nonzero if the BPF programs may encrypt and decrypt packets themselves. The loader sets it.
 #[unsafe(no_mangle)]
 static ESP_ENABLED: Global<u64> = Global::new(0);
 
@@ -45,13 +45,15 @@ static ESP_BUCKETS: Array<Bucket> = Array::with_max_entries(BUCKETS, 0);
 #[map]
 static ESP_SCRATCH: PerCpuArray<Slots<Buffer>> = PerCpuArray::with_max_entries(1, 0);
 
-/// Whether the BPF path is on. The verifier knows the answer, and removes the other branch.
+/// Whether encryption in BPF is enabled. This is a load-time constant, so the verifier removes the
+/// branch that is not taken.
 #[inline(always)]
 pub fn is_enabled() -> bool {
     ESP_ENABLED.load() != 0
 }
 
-/// One packet, and the state that the stages share.
+/// A copy of one packet, and the state that is passed between the stages of its encryption or
+/// decryption.
 #[repr(C)]
 struct Buffer {
     cipher: State,
@@ -59,7 +61,8 @@ struct Buffer {
     frame_len: usize,
     /// The index in [`ESP_PEERS`].
     peer: u32,
-    /// The index in [`Peer::outbound`], or in [`ESP_INBOUND`].
+    /// The packet's SA: an index into [`Peer::outbound`] when sending, and into [`ESP_INBOUND`]
+    /// when receiving.
     sa: u32,
     /// The inner frame's network.
     vni: u32,
@@ -67,13 +70,14 @@ struct Buffer {
     checksum_at: u32,
     /// Sending: the offset in the frame of the first byte that the unfinished checksum covers.
     transport_at: u32,
-    /// Keeps the headers aligned to eight.
+    /// Padding that aligns `headers` to eight bytes.
     unused: u32,
     /// Sending: the link by which the packet leaves.
     link: u32,
-    /// Sending: the neighbour on that link.
+    /// Sending: the next hop on the outgoing link.
     next_hop: NextHop,
-    /// With `text`, which follows without a gap, this is the packet as on the wire.
+    /// The outer headers. `text` follows them without a gap, so together they form the packet as it
+    /// is on the wire.
     headers: Headers,
     text: Text,
 }
@@ -81,7 +85,7 @@ struct Buffer {
 /// The unencrypted headers that precede the ciphertext.
 #[repr(C)]
 struct Headers {
-    /// Aligns the fields from `ip` on.
+    /// Padding that aligns `ip` and the fields after it.
     unused: [u16; 3],
     eth: EthHeader,
     ip: Ipv4Header,

@@ -20,12 +20,12 @@ const ETHERTYPE: usize = L3 - 2;
 /// The maximum number of bytes that `bpf_csum_diff` takes in Linux 6.1.
 const CHUNK: usize = 512;
 
-/// Returns 0 if the frame has no checksum left for a device to finish. Returns 1 if it has one, or
-/// if the test fails.
+/// Returns 1 if the frame's checksum is offloaded and still unfinished, or if that cannot be
+/// determined. Otherwise returns 0.
 ///
-/// The test asks `bpf_l4_csum_replace` to change a field, which it leaves alone if the packet's
-/// checksum is unfinished. The helper accepts any field. The EtherType is used because it is never
-/// 0 or 0xffff, so the inverse change restores it exactly.
+/// To find out, this asks `bpf_l4_csum_replace` to change a field. The helper leaves the field
+/// alone exactly if the checksum is unfinished. Any field would work. The EtherType is used because
+/// it is never 0 or 0xffff, so the inverse change restores it exactly.
 #[inline(never)]
 pub fn is_pending(skb: *mut __sk_buff) -> u32 {
     let ctx = TcContext::new(skb);
@@ -37,12 +37,12 @@ pub fn is_pending(skb: *mut __sk_buff) -> u32 {
     u32::from(before == after || ctx.l4_csum_replace(ETHERTYPE, 1, 0, 2).is_err())
 }
 
-/// Cancels the packet's checksum offload, which destroys `past` bytes from the IP header on.
-/// Returns 0 if the offload remains, as it does if the checksummed data starts beyond those bytes.
+/// Cancels the packet's checksum offload, at the cost of destroying the first `past` bytes of the
+/// IP packet. Returns 0 on failure, for example if the checksummed data starts after those bytes.
 ///
-/// The kernel cancels the offload when the bytes at which that data starts are removed. The same
-/// number of bytes is then inserted again, so that the transport header's offset stays where
-/// drivers and helpers expect it.
+/// The kernel cancels the offload when the start of the checksummed data is removed from the
+/// packet. So this removes `past` bytes, and then inserts as many again, to keep the transport
+/// header's offset where drivers and helpers expect it.
 #[inline(never)]
 pub fn cancel(skb: *mut __sk_buff, past: u32) -> u32 {
     let ctx = TcContext::new(skb);

@@ -35,7 +35,7 @@ use crate::{
     scratch, trace,
 };
 
-/// What a stage returns, in place of an encoded verdict, if the next stage is to run.
+/// A decryption stage returns this instead of a verdict to let the next stage run.
 const NEXT: i32 = 0;
 /// An invalid index of [`ESP_INBOUND`], which means that no SA was found.
 const NO_SA: u32 = u32::MAX;
@@ -55,7 +55,7 @@ pub fn or_pass<A: Family>(config: &Config, Head { tuple, shape }: &Head<A>) -> V
     Ok(if esp { DECRYPT } else { PASS })
 }
 
-/// Returns an encoded verdict. `at` is the offset of the IP header.
+/// Tries to decrypt the packet whose IP header is at offset `at`. Returns an encoded verdict.
 #[inline(always)]
 pub fn run(skb: *mut __sk_buff, at: usize) -> i32 {
     let sa = find(skb, at);
@@ -105,7 +105,8 @@ fn sender(buffer: &Buffer) -> Result<*mut Peer, Counter> {
     ESP_PEERS.get_ptr_mut(load!(buffer.peer)).ok_or(Counter::DropHelper)
 }
 
-/// The word of the replay window that records the packet, and the packet's sequence number.
+/// Returns a pointer to the replay window word that covers this packet. The second value is the
+/// packet's sequence number.
 #[inline(always)]
 fn window_of(sa: *mut Inbound, buffer: &Buffer) -> (*mut u64, u32) {
     let sequence = u32::from_be(load!(buffer.headers.sequence_be));
@@ -125,7 +126,8 @@ fn try_copy(ctx: &TcContext, at: usize, buffer: &mut Buffer) -> Verdict {
     let (skb, config, sa) = (ctx.skb.skb, config()?, inbound(buffer)?);
     let to = (&raw mut buffer.headers).cast::<u8>();
     let to = to.wrapping_add(core::mem::offset_of!(super::Headers, ip)).cast();
-    // SAFETY: these are the fields from `ip` to the end of the headers.
+    // SAFETY: `to` points at `headers.ip`, and `esp::HEADERS` bytes reach exactly to the end of
+    // `headers`.
     if unsafe { bpf::bpf_skb_load_bytes(skb.cast(), at as u32, to, esp::HEADERS as u32) } != 0
         || config.sealed_ifindex == 0
         || config.flags & CONFIG_ENCRYPTED_DEVICE != 0
@@ -140,16 +142,17 @@ fn try_copy(ctx: &TcContext, at: usize, buffer: &mut Buffer) -> Verdict {
     buffer.peer = load!((*sa).peer);
     let peer = sender(buffer)?;
     let from = Destination::decode(load!((*peer).destination));
-    // Leave a packet from an unexpected address to the packet process, which follows peers that
-    // move. Do not divert the SA's later packets too (`hold`): anyone who has seen the SPI could
-    // then stop BPF from decrypting for this SA.
+    // If the source address is unexpected, the peer may have moved, which only the packet process
+    // handles. Pass it this packet, but do not call `hold` to divert later packets too. Otherwise
+    // anyone who has seen the SPI could turn off decryption in BPF for this SA.
     if !esp::is_from(&buffer.headers.ip, &buffer.headers.udp, from) {
         return Ok(PASS);
     }
     let present = (ctx.len() as usize).wrapping_sub(at);
     let len = esp::received(&buffer.headers.ip, &buffer.headers.udp, present, from);
-    // Leave malformed, merged and VLAN-tagged packets to the packet process. `from_sealed` would
-    // refuse a frame with a tag, even a priority-only tag.
+    // The packet process handles packets that are malformed, merged by GRO, or VLAN-tagged. If a
+    // tagged packet were decrypted here, `from_sealed` would refuse it, even if the tag only sets a
+    // priority.
     let Some(len) = len.filter(|_| segment(ctx) == 0 && vlan(ctx).is_none()) else {
         hold(sa, BULK_HOLD_NS);
         return Ok(PASS);
@@ -174,8 +177,8 @@ fn try_copy(ctx: &TcContext, at: usize, buffer: &mut Buffer) -> Verdict {
     Ok(if copied { NEXT } else { PASS })
 }
 
-/// Leaves the SA's packets to the packet process for this long, so that they do not overtake the
-/// packet that is being passed to it now.
+/// Diverts this SA's packets to the packet process for the given time. If BPF decrypted them, they
+/// could overtake the current packet, which is going to that process.
 #[inline(always)]
 fn hold(sa: *mut Inbound, nanoseconds: u64) {
     let held_until = load!((*sa).held_until_ns);
@@ -204,7 +207,7 @@ fn is_held(sa: *mut Inbound) -> bool {
     false
 }
 
-/// Checks the tag, and decrypts the text in the buffer.
+/// Verifies the authentication tag, and decrypts `buffer.text` in place.
 #[inline(never)]
 fn decrypt(buffer: &mut Buffer) -> i32 {
     encode(inbound(buffer).and_then(|sa| {
@@ -240,7 +243,7 @@ fn try_accept(buffer: &mut Buffer) -> Verdict {
         Content::Invalid => (0, 0),
     };
     let (config, peer) = (config()?, sender(buffer)?);
-    // An authentic packet enters the window even if its content is then refused.
+    // Record every authentic packet in the replay window, even if its content is refused below.
     if record(buffer) == 0 {
         add!((*peer).replayed, 1);
         return Err(Counter::DropEspReplay);
@@ -259,8 +262,8 @@ fn try_accept(buffer: &mut Buffer) -> Verdict {
     Ok(NEXT)
 }
 
-/// Records the packet in the replay window. Returns 0 if it is there already, or if other CPUs won
-/// every attempt.
+/// Records the packet in the replay window. Returns 0 if it is a replay, or if every
+/// compare-and-swap attempt lost a race with another CPU.
 #[inline(never)]
 fn record(buffer: &Buffer) -> u32 {
     let Ok(sa) = inbound(buffer) else { return 0 };
@@ -282,7 +285,8 @@ fn record(buffer: &Buffer) -> u32 {
     0
 }
 
-/// Replaces the packet with its frame, and hands that to `from_sealed`.
+/// Replaces the ESP packet with the decrypted frame, and redirects it to the TAP's ingress program,
+/// `from_sealed`.
 #[inline(never)]
 fn deliver(skb: *mut __sk_buff, at: usize, buffer: &mut Buffer) -> i32 {
     encode(try_deliver(&TcContext::new(skb), at, buffer))

@@ -1,8 +1,9 @@
-//! `to_tap`: encrypts single frames on their way to the packet process's TAP.
+//! `to_tap`: intercepts isolated frames on their way to the packet process's TAP, and encrypts them
+//! in BPF.
 //!
-//! A frame that cannot be encrypted here goes to the packet process unchanged. Encryption works on
-//! a copy of the frame. Once that copy has been modified, the original cannot be restored, so every
-//! failure drops the packet, which may still hold clear text.
+//! A frame that BPF cannot encrypt goes on to the packet process unchanged. Encryption works on a
+//! copy of the frame, which is also the only backup. Once that copy has been modified, any failure
+//! must drop the packet, because it may still hold plaintext.
 
 use core::intrinsics::{AtomicOrdering::SeqCst, atomic_xadd};
 
@@ -84,10 +85,11 @@ pub fn to_tap(ctx: &TcContext) -> Verdict {
     } as i32)
 }
 
-/// Passes a frame that is not encrypted here to the packet process.
+/// Passes a frame to the packet process, because BPF will not encrypt it.
 ///
-/// A probe that tests encryption in BPF is discarded instead, because an answer would wrongly show
-/// that it works. The probe's sender notices the loss, so it is not counted as a drop.
+/// The exception is a probe that tests encryption in BPF. It is discarded, because an answer would
+/// wrongly show that BPF had encrypted it. Its sender notices the loss, so it is not counted as a
+/// drop.
 #[inline(never)]
 fn decline(skb: *mut __sk_buff) -> i32 {
     if tests_path(&TcContext::new(skb)) {
@@ -97,9 +99,9 @@ fn decline(skb: *mut __sk_buff) -> i32 {
     PASS
 }
 
-/// Passes a frame to the packet process, and sends the rest of its flow there for a while too. Use
-/// this if later frames could be encrypted here and overtake it, as when only this frame exceeds
-/// the route's MTU.
+/// Passes a frame to the packet process, and diverts the rest of its flow there for a while, to
+/// keep the flow in order. Use this if BPF could still encrypt later frames, for example if only
+/// this frame exceeds the route's MTU.
 #[inline(never)]
 fn divert(skb: *mut __sk_buff) -> i32 {
     if let Some(bucket) = bucket(skb) {
@@ -117,7 +119,7 @@ fn bucket(skb: *mut __sk_buff) -> Option<*mut Bucket> {
     ESP_BUCKETS.get_ptr_mut(unsafe { (*skb).hash } % BUCKETS)
 }
 
-/// Whether the frame is a probe that tests the BPF path.
+/// Whether the frame is a probe that tests encryption in BPF.
 #[inline(always)]
 fn tests_path(ctx: &TcContext) -> bool {
     // SAFETY: the context is valid for the program's run.
@@ -136,7 +138,8 @@ fn suits(skb: *mut __sk_buff) -> u32 {
     if !bulk && vlan(ctx).is_some() {
         return 0;
     }
-    // No `Option`s: LLVM would save the undefined half of a `None`, which the verifier refuses.
+    // Avoid `Option` here. LLVM would spill the uninitialised payload of a `None` to the stack,
+    // which the verifier rejects.
     let (mut ack, mut seq_be, mut is_tcp) = (0, 0, false);
     let mut is_pure_ack = |(tcp, len): (&TcpHeader, u16)| {
         (ack, seq_be, is_tcp) = (tcp.ack_be, tcp.seq_be, true);
@@ -212,7 +215,8 @@ fn tcp_over_v6(ctx: &TcContext) -> Option<(&'static TcpHeader, u16)> {
     Some((unsafe { &*header(ctx, L4_V6)? }, u16::from_be(ip.payload_len_be)))
 }
 
-/// Finds the frame's peer and SA, and writes the outer headers. Returns 0 if there are none.
+/// Finds the frame's destination node and SA, and builds the outer headers in `buffer`. Returns 0
+/// if there is no usable SA for that node.
 #[inline(never)]
 fn address(skb: *mut __sk_buff, buffer: &mut Buffer) -> u32 {
     u32::from(try_address(&TcContext::new(skb), buffer).is_some())
@@ -241,7 +245,8 @@ fn try_address(ctx: &TcContext, buffer: &mut Buffer) -> Option<()> {
     let headers = &mut buffer.headers;
     (headers.ip, headers.udp) =
         esp::outer(addr::low(&config.vtep), Destination::decode(destination), buffer.cipher.len);
-    // The kernel replaces this header, or removes it for a link that has none.
+    // These MACs are placeholders. The kernel replaces the Ethernet header, or removes it if the
+    // outgoing link has none.
     headers.eth = tunnel::ethernet(Mac::GATEWAY, Mac::GATEWAY);
     Some(())
 }
@@ -255,7 +260,8 @@ fn outbound(peer: *mut Peer, buffer: &Buffer) -> *mut Outbound {
     unsafe { (&raw mut (*peer).outbound).cast::<Outbound>().add(index) }
 }
 
-/// Finds the link and the next hop. Returns 0 if no plain route carries the packet.
+/// Looks up the outgoing link and the next hop in the host's routes. Returns 0 if no route forwards
+/// the encrypted packet, or if it exceeds the route's MTU.
 #[inline(never)]
 fn fib_route(skb: *mut __sk_buff, buffer: &mut Buffer) -> u32 {
     let Ok(config) = config() else { return 0 };
@@ -307,8 +313,8 @@ fn wire_len(buffer: &Buffer) -> usize {
 }
 
 /// Cancels the frame's checksum offload. Returns 0 if the checksummed data starts beyond the first
-/// transport header, as in a tunnel packet from a virtual machine. Such a frame must go to the
-/// packet process, because BPF cannot read that offset.
+/// transport header, as in a tunnel packet from a virtual machine. BPF cannot find out where that
+/// data starts, so such a frame must go to the packet process.
 #[inline(never)]
 fn cancel_checksum(skb: *mut __sk_buff, buffer: &Buffer) -> u32 {
     let past = if load!(buffer.transport_at) == L4 as u32 {
@@ -377,7 +383,8 @@ fn encrypt(buffer: &mut Buffer) -> u32 {
     1
 }
 
-/// Overwrites the whole packet, and counts it for its peer. Returns 0 on failure.
+/// Overwrites the packet with the finished ESP packet from `buffer`, and updates the peer's
+/// transmit counters. Returns 0 on failure.
 #[inline(never)]
 fn store(skb: *mut __sk_buff, buffer: &mut Buffer) -> u32 {
     let len = helper_len(wire_len(buffer));

@@ -75,9 +75,9 @@ macro_rules! table {
             /// Removes an entry. Returns `false` if there was none.
             #[inline(always)]
             pub fn remove(key: &FlowKey) -> bool {
-                // Remove the entry from the old table first. After the daemon has copied an entry
-                // to the new table, it checks the old table again. So either the daemon sees that
-                // the entry is gone, or its copy is removed here.
+                // Remove from the old table first, because the daemon may be copying this entry to
+                // the new table right now. It checks the old table again after each copy. So either
+                // the daemon sees that the entry is gone, or its copy is removed here.
                 if is_migrating() && $old.remove(key).is_ok() {
                     let _ = $new.remove(key);
                     return true;

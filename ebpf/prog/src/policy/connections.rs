@@ -1,7 +1,8 @@
 //! Tracks which end opened each connection, at the interfaces of tasks with network policy.
 //!
-//! A TCP connection without an entry is older than the task's first rule, or was evicted. Its
-//! direction is then read from the task's sockets, so neither case cuts an allowed connection.
+//! A TCP connection may have no entry, because it is older than the task's first rule or was
+//! evicted. Its direction is then inferred from the task's sockets, so an allowed connection is not
+//! cut.
 
 use aya_ebpf::{
     bindings::{__sk_buff, BPF_F_NO_PREALLOC, BPF_TCP_LISTEN},
@@ -39,16 +40,16 @@ static POLICY_DGRAMS: Table = Table::with_max_entries(DATAGRAMS_CAPACITY, 0);
 static POLICY_NETNS: HashMap<u32, i32> =
     HashMap::with_max_entries(POLICIES_CAPACITY, BPF_F_NO_PREALLOC);
 
-/// How the direction of a connection is known. A table entry is written for `PACKET`, `SOCKET` and
-/// `OLD_ENTRY`.
+/// How a connection's direction was determined. For `PACKET`, `SOCKET` and `OLD_ENTRY`, the
+/// direction is then stored in `POLICY_STREAMS` or `POLICY_DGRAMS`.
 pub mod source {
     /// The packet opens the connection.
     pub const PACKET: u32 = 0;
     /// The task has a socket for the connection.
     pub const SOCKET: u32 = 1;
-    /// The connection has an entry, whose time is due to be updated.
+    /// The connection is already tracked, but its timestamp needs refreshing.
     pub const OLD_ENTRY: u32 = 2;
-    /// The connection has an entry.
+    /// The connection is already tracked, and its timestamp is recent.
     pub const ENTRY: u32 = 3;
     /// The connection is to a published port, so it is always inbound and needs no entry. External
     /// clients therefore cannot evict other connections' entries.
@@ -97,14 +98,16 @@ fn read_sockets<A: Family>(skb: *mut __sk_buff, ip: &mut Ip<A>) {
     if matches!(socket(skb, ip, ip.observed.dport_be.into()), 0 | BPF_TCP_LISTEN) {
         return;
     }
-    // No connection comes from port 0, so that look-up can only find a listener.
+    // Look again with peer port 0. No connection has that port, so only a listening socket can
+    // match.
     let has_listener = socket(skb, ip, 0) == BPF_TCP_LISTEN;
     let (own, peer) = (u16::from_be(ip.observed.sport_be), u16::from_be(ip.observed.dport_be));
     ip.check.query.direction = direction_of_socket(has_listener, own, peer).into();
     (ip.check.query.also, ip.check.source) = (also::EXPIRED_NAMES, source::SOCKET);
 }
 
-/// The state of the task's socket that would receive a segment from this port of the peer, or 0.
+/// Returns the TCP state of the task's socket for the peer's port `port_be`, or 0 if no socket
+/// matches.
 #[inline(never)]
 fn socket<A: Family>(skb: *mut __sk_buff, ip: &Ip<A>, port_be: u32) -> u32 {
     let Some(&netns) = get!(POLICY_NETNS, &{ ip.check.link }) else { return 0 };
@@ -114,7 +117,8 @@ fn socket<A: Family>(skb: *mut __sk_buff, ip: &Ip<A>, port_be: u32) -> u32 {
     host::socket_in(skb, &arriving, netns)
 }
 
-/// Records the connection of a packet that the rules have decided on.
+/// After the policy check, stores the connection's direction for its later packets, if that is
+/// needed.
 #[inline(always)]
 pub fn remember<A: Family>(ip: &Ip<A>) {
     if ip.check.source < source::ENTRY
@@ -152,7 +156,7 @@ fn write_entry<A: Family>(ip: &Ip<A>) {
         return;
     }
     let table = if key.protocol == PROTOCOL_TCP.into() { &POLICY_STREAMS } else { &POLICY_DGRAMS };
-    // The connection's next packet tries again after a failure.
+    // Ignore a failure, because the connection's next packet tries again.
     let _ = table.insert(&key, &value, 0);
     // Look the new entry up once, because a full LRU map first evicts the entries that were never
     // looked up.

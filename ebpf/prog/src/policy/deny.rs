@@ -38,7 +38,7 @@ const DETOUR_TIMEOUT: u32 = 8;
 #[map]
 static POLICY_DETOURS: Array<[u32; 2]> = Array::with_max_entries(DETOURS, 0);
 
-/// Drops or answers the packet that [`filter`](super::filter) has denied.
+/// Drops a packet that [`filter`](super::filter) has denied, or turns it into a TCP reset.
 #[inline(always)]
 pub fn run<A: Family>(ctx: &TcContext, Work { ip, .. }: &mut Work<A>) -> Verdict {
     let (bits, link) = (ip.check.bits, ip.check.link);
@@ -87,14 +87,16 @@ pub fn needs_device<A: Family>(endpoint: &Endpoint, ip: &Ip<A>) -> bool {
     endpoint.flags & EP_FILTERED != 0 && policy_has_detour(tag(endpoint.ifindex, ip)) != 0
 }
 
-/// Like [`needs_device`], for a backend's reply to a client on this node. The client's link is not
-/// known yet, so the detour holds for all such clients of the published port.
+/// Like [`needs_device`], for a backend's reply to a client on this node. The client's interface is
+/// not known yet, so one denied connection sends this port's replies to all local clients through
+/// the VXLAN device.
 #[inline(always)]
 pub fn reply_needs_device<A: Family>(ip: &Ip<A>) -> bool {
     ip.tuple.src == ip.tuple.dst && policy_has_detour(tag(NO_LINK, ip)) != 0
 }
 
-/// Returns 1 if this tag has an active detour. This is a [global](crate::global) function.
+/// Returns 1 if the connection with this tag has an unexpired entry in `POLICY_DETOURS`. This is a
+/// [global](crate::global) function.
 #[inline(never)]
 #[unsafe(no_mangle)]
 extern "C" fn policy_has_detour(tag: u32) -> u32 {
@@ -102,7 +104,8 @@ extern "C" fn policy_has_detour(tag: u32) -> u32 {
     u32::from(detour.is_some_and(|&[of, deadline]| of == tag && now() < deadline))
 }
 
-/// Identifies a connection, both before and after the translation of its packet.
+/// Identifies a connection in `POLICY_DETOURS`. It uses only the ifindex and the source port, so it
+/// is the same before and after the packet's addresses are translated.
 #[inline(always)]
 fn tag<A: Family>(link: u32, ip: &Ip<A>) -> u32 {
     link << 16 | u32::from(u16::from_be(ip.tuple.sport_be))

@@ -38,12 +38,12 @@ static POLICY_RULES: LpmTrie<Prefix, u64> = LpmTrie::with_max_entries(RULES_CAPA
 #[map]
 static POLICY_RESOLVED: LruHashMap<ResolvedKey, Resolved> =
     LruHashMap::with_max_entries(RESOLVED_CAPACITY, 0);
-/// The arguments of recent calls of [`policy_allows`] that found a rule. So the cost of a packet
-/// does not depend on the number of rules.
+/// Caches the arguments of recent [`policy_allows`] calls that found a matching rule. With it, the
+/// cost per packet does not depend on the number of rules.
 #[map]
 static POLICY_CACHE: PerCpuArray<[u64; 4]> = PerCpuArray::with_max_entries(1 << CACHE_BITS, 0);
 
-/// A connection, as the rules of one end see it.
+/// A connection to check against the rules of one of its two ends.
 #[repr(C)]
 pub struct Query {
     /// The identity of the end whose rules apply.
@@ -157,8 +157,11 @@ fn has_name(query: &mut Query) -> bool {
     false
 }
 
-/// A [global](crate::global) function that returns 0 unless a rule set allows a peer. From its
-/// lowest byte on, `rest` has the direction, the peer's kind, and the port.
+/// Returns 1 if the rule set `rules` allows a peer and port, and otherwise 0. This is a
+/// [global](crate::global) function.
+///
+/// `first` and `second` are the peer's `RuleKey::value`. `rest` packs the direction into byte 0,
+/// the peer's kind into byte 1, and the protocol and port above them.
 #[inline(never)]
 #[unsafe(no_mangle)]
 extern "C" fn policy_allows(rules: u64, first: u64, second: u64, rest: u64) -> u32 {
@@ -181,7 +184,8 @@ extern "C" fn policy_allows(rules: u64, first: u64, second: u64, rest: u64) -> u
     if longest_match(&key).is_none() {
         return 0;
     }
-    // A program that preempts this one must not match a half-written entry.
+    // Invalidate the entry first and set its first word last, so that a program that preempts this
+    // one cannot match a half-written entry.
     *a = 0;
     settle(a);
     (*b, *c, *d) = (first, second, rest);

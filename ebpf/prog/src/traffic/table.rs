@@ -38,7 +38,8 @@ static TRAFFIC_EVENTS: Queue<Event> = Queue::with_max_entries(EVENTS_CAPACITY, 0
 /// A change to the counts.
 #[repr(C)]
 pub struct Update {
-    /// If the connection is neither new nor refused, only the time last seen changes.
+    /// The connection to count. If it is neither new nor refused, only its last-seen time is
+    /// updated.
     pub event: Event,
     /// 1 if it is unknown which end is the server. The update then does not fall back to the
     /// catch-all entry with port 0, because that entry would match even a wrong guess.
@@ -78,8 +79,8 @@ pub fn apply(update: &mut Update) {
     }
 }
 
-/// A [global](crate::global) function that adds an event to the entry of its key. Only a new
-/// connection creates the entry. Returns 0 if there is none.
+/// Adds an event to the counts for its key. A missing entry is created only for a new connection.
+/// Returns 0 if there is still no entry. This is a [global](crate::global) function.
 #[inline(never)]
 #[unsafe(no_mangle)]
 extern "C" fn traffic_count(event: *mut Event) -> u32 {

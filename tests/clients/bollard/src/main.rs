@@ -1,5 +1,5 @@
-//! Drives the node at `DOCKER_HOST` with bollard. Its models are typed, so a single value that
-//! Docker would not send fails a whole response.
+//! Tests the node at `DOCKER_HOST` with bollard, a Rust Docker client. bollard parses responses
+//! into strict types, so one value that Docker would not send makes the whole call fail.
 
 use std::env;
 
@@ -62,7 +62,8 @@ fn words(words: &[&str]) -> Vec<String> {
     words.iter().map(|&word| word.to_owned()).collect()
 }
 
-/// Creates a container whose settings fill the optional parts of the models, and returns its id.
+/// Creates a container and returns its id. It has a health check, a port, a volume and a network,
+/// so that bollard must parse those optional fields in responses.
 async fn create(docker: &Docker) -> Result<String> {
     let image = Some("busybox:latest".to_owned());
     let pull = CreateImageOptions { from_image: image.clone(), ..Default::default() };

@@ -106,8 +106,8 @@ fn the_message_shows_where_it_fails() {
     );
 }
 
-/// Generates a linearizable history: each operation takes effect at one moment, which is widened to
-/// an interval. Some responses are lost.
+/// Generates a linearizable history. The operations take effect one after another, and each gets a
+/// random call time before its effect and a response time after it. Some responses are lost.
 fn random(rng: &mut SeededRng, count: u32) -> Vec<Operation<u32>> {
     let mut value = 0;
     let mut history = Vec::new();
@@ -136,7 +136,8 @@ fn random_histories_pass_and_stale_reads_fail() {
         let mut rng = SeededRng::new(seed);
         let mut history = random(&mut rng, 120);
         assert_eq!(check(0, &history), Ok(()), "seed {seed}");
-        // After a later write, a read of an earlier value must be rejected.
+        // Append a write, and then a read that returns an older value. The checker must reject that
+        // stale read.
         let last = history.iter().rev().find_map(|operation| match operation.action {
             Read(value) => Some(value),
             _ => None,

@@ -26,7 +26,8 @@ impl Lab {
     /// Like [`Self::add_node`], but `shape` says how the node is attached to the underlay.
     ///
     /// # Errors
-    /// Also when this machine or the lab's underlay cannot give a node that shape.
+    /// As [`Self::add_node`]. It also fails if the host or the lab's underlay does not support
+    /// `shape`.
     pub fn add_shaped_node(
         &self,
         role: Role,

@@ -40,20 +40,20 @@ impl NodeState {
 /// One machine in `lab ps`. The field names appear in its output, so they must not change.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Row {
-    /// Its name and hostname.
+    /// The machine's name, which is also its hostname.
     pub name: String,
-    /// Its role in the lab.
+    /// The machine's role in the lab.
     pub role: Role,
-    /// The IPv4 address at which others see it; `0.0.0.0` in a lab without IPv4.
+    /// The IPv4 address at which other machines reach this one, or `0.0.0.0` in a lab without IPv4.
     pub address: Ipv4Addr,
-    /// Its IPv6 address; `::` for a node that is not directly on the underlay switch, and in a lab
-    /// without IPv6.
+    /// The machine's IPv6 address. It is `::` in a lab without IPv6, and for a node that is not
+    /// directly on the underlay switch.
     pub address6: Ipv6Addr,
-    /// Its network namespace.
+    /// The name of the machine's network namespace.
     pub netns: String,
     /// The daemon's pid, if it is running. The client and the router have none.
     pub pid: Option<i32>,
-    /// Its current state.
+    /// The machine's current state.
     pub state: NodeState,
     /// The API's socket; none for client and router.
     pub socket: Option<PathBuf>,

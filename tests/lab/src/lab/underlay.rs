@@ -34,17 +34,18 @@ impl Lab {
     }
 
     /// Makes the home router in front of a node forget its NAT mappings, as a restart would. The
-    /// next packet of each flow leaves from another port.
+    /// next packet of each flow gets a new public port.
     ///
     /// # Errors
-    /// When there is no such node, or it is in no home.
+    /// When there is no such node, or it is not behind a home router.
     pub fn forget_ports(&self, node: &str) -> Result<()> {
         let _lock = DirLock::wait(&self.places.run)?;
         site::flush_conntrack(&self.name, self.home_of(node)?)
     }
 
-    /// Gives the home router in front of a node another public address, and returns it. Nothing
-    /// answers at the old one. A second change goes back to the first address, with other ports.
+    /// Changes the public address of the home router in front of a node, and returns the new
+    /// address. The old address stops answering. A second call restores the first address, but not
+    /// its NAT port mappings.
     ///
     /// # Errors
     /// As [`Self::forget_ports`].
@@ -93,7 +94,7 @@ impl Lab {
         self.apply_faults(&record)
     }
 
-    /// Installs the record's drop rules, and persists the record.
+    /// Installs the nftables drop rules for `record.faults`, and saves `record` to `lab.json`.
     pub(super) fn apply_faults(&self, record: &Record) -> Result<()> {
         record.faults.apply(&self.name, &record.layout)?;
         record.write(&self.places)
@@ -116,7 +117,8 @@ impl Lab {
         self.start_delay(&record.faults, &node.name)
     }
 
-    /// Starts the process that delays a node's link, if it needs one. It reads the lab's record.
+    /// Starts a helper process to delay a node's link, if the link has a delay and the kernel lacks
+    /// netem. The helper reads the delay from `lab.json`, so save that first.
     pub(super) fn start_delay(&self, faults: &Faults, node: &str) -> Result<()> {
         if faults.impaired.get(node).is_some_and(Impairment::needs_process) {
             machine::start_helper(&self.record.meshctl, &self.name, &self.places, "delay", node)?;
