@@ -1,10 +1,11 @@
 //! Restricts a reconciliation to the part of the desired state that a change affects.
 //!
-//! The map entries of a service on one network (a group) depend only on the records of that service
-//! and of its endpoints. So [`desired`] runs on only the changed groups, once with the old input
-//! and once with the new. Both results also contain all objects of the node and of its tasks. A
-//! difference that may affect any group, such as a changed node or network, yields no [`Change`],
-//! and the caller recomputes the full state.
+//! A *group* is a service on one network. Its BPF map entries depend only on the records of that
+//! service and of its endpoints. So [`desired`] runs on only the changed groups, once with the old
+//! input and once with the new. Both results also contain all objects of the node and of its tasks.
+//!
+//! Some differences, such as a changed node or network, may affect every group. They yield no
+//! [`Change`], and the caller recomputes the full state.
 
 use std::{
     cmp::Ordering,
@@ -28,9 +29,9 @@ use crate::{
     tables::{Form, TableCache, Tables},
 };
 
-/// A [`Change`] computes each changed group (a service on one network) twice: before and after.
-/// Computing the full state once is faster if the changed groups exceed both this number and a
-/// third of all groups.
+/// The full state is recomputed if more than this many services have changed, and they are also
+/// more than a third of all. A service counts once for each of its networks. That is faster than a
+/// [`Change`], which computes each changed service twice: before and after.
 const GROUPS_THRESHOLD: usize = 100;
 
 /// The part of the desired state that a change concerns.
@@ -45,16 +46,16 @@ pub struct Change {
 }
 
 impl Change {
-    /// The BPF maps that are not read in full for a change. Only the [affected
-    /// entries](Self::entries) are read.
+    /// The BPF maps from which an incremental update reads only the [affected
+    /// entries](Self::entries), instead of all.
     pub const MAPS: [MapId; 5] =
         [MapId::Addresses, MapId::Endpoints, MapId::Services, MapId::Published, MapId::Bindings];
 
     /// Finds what differs between two inputs. Returns `None` if the caller must recompute the full
     /// state, for example because the difference is not limited to certain services.
     ///
-    /// `full` is the desired state of `old`. `changed` has at least the keys of all services and
-    /// endpoints that differ; without it, all records are compared.
+    /// `full` is the desired state of `old`. If `changed` is given, it must include the key of
+    /// every service and endpoint that differs. Otherwise all records are compared.
     #[must_use]
     pub fn between(
         old: &Input,
@@ -97,8 +98,8 @@ impl Change {
         change.is_independent_of(full).then_some(change)
     }
 
-    /// Whether the change can be applied on its own: the rest of `full` does not affect the changed
-    /// objects, and uses none of the keys that the change adds.
+    /// Whether the change can be applied without recomputing the rest of `full`. The rest must not
+    /// affect the changed objects, and must not already use a key that the change adds.
     fn is_independent_of(&self, full: &Desired) -> bool {
         let old_keys: BTreeSet<Key> = keys(&self.before).collect();
         let is_taken =
@@ -114,7 +115,8 @@ impl Change {
         self.before == self.after
     }
 
-    /// Applies the change to the full desired state, and to the `tables` of that state's last plan.
+    /// Applies the change to the full desired state. Also updates `tables`, which tracks each
+    /// service's backend table between plans.
     pub fn apply(&self, full: &mut Desired, tables: &mut Tables) {
         for key in self.before.objects.keys().filter(|key| !self.after.objects.contains_key(key)) {
             full.objects.remove(key);
@@ -194,9 +196,9 @@ impl Change {
 
     /// Like [`plan`](fn@plan::plan), for only the changed part of the desired state.
     ///
-    /// The last plan with these `tables` must have been applied completely. For the maps in
-    /// [`Self::MAPS`], `observed` contains only [`Self::entries`]. `slot` reads one slot of
-    /// `MAGLEV`, and is used in place of [`Observed::maglev`].
+    /// The previous plan that was made with `tables` must have been applied completely. For the
+    /// maps in [`Self::MAPS`], `observed` contains only the result of [`Self::entries`]. `slot`
+    /// reads one slot of the `MAGLEV` map, and is used in place of [`Observed::maglev`].
     #[must_use]
     pub fn plan(
         &self,
@@ -223,7 +225,7 @@ impl Change {
 /// Whether the inputs differ only in services, endpoints, policies, attachments, published ports
 /// and the sets of unreachable peers.
 fn differ_only_incrementally(old: &Input, new: &Input) -> bool {
-    // The patterns name every field, so that a new one cannot be forgotten here.
+    // Destructure without `..`, so that a new field does not compile until it is handled here.
     let Input {
         node,
         records,
@@ -278,11 +280,11 @@ fn differing_records(
     (endpoints, services)
 }
 
-/// The groups (a service on one network) with an endpoint on a peer that has become unreachable or
-/// reachable again.
+/// Finds the peers that have become unreachable, or reachable again. Returns the network and
+/// service of each endpoint on those peers.
 ///
-/// Scanning all endpoints is cheap compared with recomputing a peer's groups, so there is no index
-/// by peer.
+/// This scans all endpoints. An index by peer would gain little, because recomputing the services
+/// costs far more than the scan.
 fn groups_with_changed_reachability(old: &Input, new: &Input) -> Vec<Group> {
     let peers = &(old.withdrawn ^ new.withdrawn) | &(old.withdrawn_sealed ^ new.withdrawn_sealed);
     if peers.is_empty() {
@@ -319,8 +321,9 @@ fn differing<K: Ord + Copy, V: PartialEq>(old: &BTreeMap<K, V>, new: &BTreeMap<K
     }
 }
 
-/// The possible endpoint record keys of the interfaces that were attached, detached or closed to
-/// new flows. Each interface yields a key for every network.
+/// Finds the interfaces that were attached, detached or closed to new flows, and returns the keys
+/// that their endpoint records could have. A key includes the network's id, so each interface is
+/// paired with every network.
 fn changed_interfaces(old: &Input, new: &Input) -> Vec<EndpointKey> {
     let mut keys = Vec::new();
     for (one, other) in [(old.attachments, new.attachments), (new.attachments, old.attachments)] {
@@ -336,9 +339,12 @@ fn changed_interfaces(old: &Input, new: &Input) -> Vec<EndpointKey> {
 /// Copies the records that are needed to compute `groups`, each of which is a service on one
 /// network.
 ///
-/// This includes the records that the node's own objects depend on: nodes, networks, local
-/// endpoints, and one endpoint whose IPv6 address is routed from outside the cluster. The index of
-/// `full` is up to date except for the `changed` endpoints, which all belong to `groups`.
+/// The node's own objects also need the nodes, the networks and the local endpoints. They further
+/// depend on whether any endpoint has an IPv6 address that is routed from outside the cluster, so
+/// one such endpoint is copied too.
+///
+/// Endpoints are found through `full.index`. It is up to date except for the `changed` endpoints,
+/// which all belong to `groups`.
 fn excerpt(
     input: &Input,
     groups: &BTreeSet<Group>,
@@ -368,8 +374,8 @@ fn excerpt(
     records
 }
 
-/// Copies the policies that can apply to local interfaces into an excerpt. No other object of the
-/// desired state depends on a policy.
+/// Copies into `excerpt` the network policies that can apply to this node's interfaces. Other
+/// policies do not affect this node's desired state.
 fn copy_local_policies(excerpt: &mut RecordSet, input: &Input) {
     let leased = input.attachments.iter().flat_map(|it| &it.interfaces).map(|spec| spec.identity);
     let local = excerpt.endpoints.values().filter(|endpoint| endpoint.node == input.node);
@@ -393,8 +399,8 @@ fn group(endpoint: &EndpointRecord) -> Group {
     (endpoint.network, endpoint.service)
 }
 
-/// The sort key of [`Desired::services`]. Host ports come last, and every change includes all of
-/// them.
+/// The sort key of [`Desired::services`]. All `mode=host` entries share the last key, because a
+/// [`Change`] always replaces them together.
 fn position(service: &Service) -> (bool, Option<Group>) {
     (service.host_mode, (!service.host_mode).then_some((service.network, service.id)))
 }

@@ -49,7 +49,7 @@ pub struct Attachment {
 pub struct Underlay {
     /// The uplink's kernel index.
     pub ifindex: u32,
-    /// The uplink's name.
+    /// The name of the uplink, the host's interface to the other nodes.
     pub name: String,
     /// The uplink's MTU.
     pub mtu: Mtu,
@@ -57,25 +57,25 @@ pub struct Underlay {
     pub mac: Mac,
     /// This node's tunnel endpoint, which is one of its addresses.
     pub vtep: IpAddr,
-    /// All addresses of the node, except those on loopback and on links that we created. The value
-    /// says whether published ports answer at the address.
+    /// All addresses of the node, except those on loopback and on interfaces that we created. The
+    /// value says whether published ports answer at the address.
     pub addresses: BTreeMap<IpAddr, bool>,
-    /// The gateway addresses of local networks, which are on links that we created. The value says
-    /// whether published ports answer at the address.
+    /// The gateway addresses of local networks, which are on our own veths. The value says whether
+    /// published ports answer at the address.
     pub gateways: BTreeMap<IpAddr, bool>,
-    /// The kernel index and the addresses of each link that has an address in `addresses`. A link
-    /// is listed under each of its names.
+    /// Maps an interface's name to its kernel index and its addresses. Only interfaces with an
+    /// address in `addresses` are included. One with alternative names appears under each name.
     pub links: BTreeMap<String, (u32, BTreeSet<IpAddr>)>,
-    /// Ranges in which the host may have local addresses that `addresses` does not list. The value
-    /// says whether published ports answer at the range's addresses that the kernel finds to be
-    /// local. The longest prefix wins.
+    /// Ranges in which the host may have more local addresses than `addresses` lists. If the kernel
+    /// finds an address in such a range to be local, the value says whether published ports answer
+    /// there. The longest prefix wins.
     pub ranges: BTreeMap<IpNetwork, bool>,
-    /// Whether published ports stay closed on the uplink. Earlier releases did not answer on an
-    /// uplink that is an L3 device, so an upgraded node keeps such an uplink closed until
-    /// `publish_on` says otherwise.
+    /// Whether published ports stay closed on the uplink. Earlier releases did not serve them on an
+    /// L3 uplink, such as a VPN's. So an upgraded node keeps them closed there until the
+    /// `publish_on` setting opens them.
     pub uplink_closed: bool,
-    /// The kernel indexes of links, other than the uplink, on which clients reach published ports
-    /// and peers get answers to their probes.
+    /// The kernel indexes of the interfaces, besides the uplink, that serve published ports and
+    /// answer other nodes' probes.
     pub entrances: BTreeSet<u32>,
     /// The kernel indexes of L3 devices, whose packets have no Ethernet header.
     pub bare: BTreeSet<u32>,
@@ -83,11 +83,11 @@ pub struct Underlay {
     pub one_way: BTreeSet<u32>,
     /// The next hop towards each known tunnel endpoint. An endpoint without an entry is on-link.
     pub next_hops: BTreeMap<IpAddr, IpAddr>,
-    /// The tunnel endpoints that the host reaches through a link other than the uplink, each with
-    /// that link's MTU.
+    /// The peers' tunnel endpoints that the host does not reach through the uplink. The value is
+    /// the MTU of the interface that it uses instead.
     pub detours: BTreeMap<IpAddr, Mtu>,
-    /// The host's links on which we must enable IPv4 forwarding: replies to tasks may arrive on
-    /// them, and the host has not enabled forwarding there itself.
+    /// The host's interfaces on which we must enable IPv4 forwarding, because replies to tasks may
+    /// arrive there. Interfaces where the host has enabled it itself are not listed.
     pub unforwarded: BTreeSet<String>,
     /// The host's IPv6 settings, or `None` if the kernel has no IPv6.
     pub ipv6: Option<HostIpv6>,
@@ -98,13 +98,14 @@ pub struct Underlay {
 pub struct HostIpv6 {
     /// The IPv6 forwarding sysctls that the host has enabled itself.
     pub forwarding: BTreeSet<Forwarding6>,
-    /// The links with `force_forwarding`, from which the host forwards even if global IPv6
-    /// forwarding is off.
+    /// The interfaces that have the `force_forwarding` sysctl set. The host forwards their packets
+    /// even if global IPv6 forwarding is off.
     pub forced: BTreeSet<String>,
     /// The host's bridges.
     pub bridges: BTreeSet<String>,
-    /// Like [`Underlay::entrances`], for IPv6 clients. These links get BPF programs only while a
-    /// published port or a task accepts IPv6 clients from outside the cluster.
+    /// The kernel indexes of the interfaces, besides the uplink, on which IPv6 clients can arrive
+    /// (compare [`Underlay::entrances`]). They get BPF programs only while a published port or a
+    /// task accepts IPv6 clients from outside the cluster.
     pub entrances: BTreeSet<u32>,
     /// Whether the kernel refuses our IPv6 nft table, so that the host cannot masquerade.
     pub lacks_nat: bool,
@@ -118,11 +119,11 @@ impl Underlay {
     }
 }
 
-/// The value that we write to a link's `forwarding` sysctl to enable it.
+/// The value that we write to an interface's `forwarding` sysctl to enable it.
 ///
-/// The kernel treats any nonzero number as enabled, and itself writes only 1, when forwarding is
-/// enabled for all links. So a 2 shows that we made the setting, even if all our other state is
-/// lost.
+/// The kernel treats any nonzero number as enabled. When the host enables forwarding globally, the
+/// kernel writes 1 to each interface. So a 2 shows that we made the setting, even if all our other
+/// state is lost.
 pub const FORWARDING: &str = "2";
 
 /// The sysctls that we enable for the host's own `lo`, below `net/ipv4/conf/lo/`.
@@ -134,13 +135,15 @@ pub const LOOPBACK_SETTINGS: [&str; 2] = ["accept_local", "route_localnet"];
 /// unusual one shows that we made the setting.
 pub const LOOPBACK_ON: &str = "3";
 
-/// The node's single link for the traffic of all encrypted networks, in both directions.
+/// The network device through which this node sends and receives the traffic of all encrypted
+/// networks.
 ///
-/// Its frames are unencrypted Ethernet, and their MACs encode each frame's kind. The packet process
-/// or the kernel's XFRM encrypts and decrypts behind the link.
+/// The frames on the device are still plain Ethernet, and their MACs encode each frame's kind. The
+/// packet process or the kernel's XFRM encrypts them after they leave the device, and decrypts them
+/// before they arrive on it.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct EncryptedLink {
-    /// The encryption backend behind the link.
+    /// Whether the packet process or the kernel does the encryption.
     pub kind: EncryptedLinkKind,
     /// The largest inner IP packet that fits the underlay.
     pub mtu: Mtu,
@@ -156,8 +159,8 @@ pub enum EncryptedLinkKind {
         /// The TAP's name.
         name: String,
     },
-    /// The kernel, through XFRM policies on the port of a VXLAN device. That device is part of the
-    /// desired state.
+    /// The kernel, through XFRM policies that match the UDP port of a VXLAN device. That device is
+    /// part of the desired state.
     Vxlan,
 }
 
@@ -177,12 +180,13 @@ pub struct Options {
     /// Whether the BPF programs encrypt single packets themselves, instead of passing them to the
     /// packet process.
     pub encrypt_in_bpf: bool,
-    /// Whether the kernel needs `bpf_skb_change_type` before `redirect_peer`.
+    /// Whether the BPF programs must call `bpf_skb_change_type` before `redirect_peer`, as kernels
+    /// before 6.15 require.
     pub change_type: bool,
     /// The families in which the kernel supports routing rules and multiple routing tables.
     pub policy_routing: BTreeSet<Family>,
-    /// The address range for `gw0` interfaces (a task's default route) that are not on the ingress
-    /// network. These addresses are local to the node.
+    /// The range from which a `gw0` gets its address if it is not on the ingress network. A `gw0`
+    /// is a task's interface for its default route. These addresses are local to the node.
     pub gateway_range: IpNetwork,
 }
 
@@ -203,18 +207,20 @@ pub struct Input<'a> {
     /// Nodes that are unreachable through the encrypted tunnel. For endpoints on encrypted networks
     /// this set applies instead of `withdrawn`.
     pub withdrawn_sealed: &'a BTreeSet<NodeNumber>,
-    /// The encrypted link. If there is none, packets of encrypted networks cannot leave this node.
+    /// The network device that carries encrypted networks. Without it, their packets cannot leave
+    /// this node.
     pub sealed: Option<&'a EncryptedLink>,
-    /// The largest inner IP packet that reaches each node through the encrypted tunnel. Only nodes
-    /// whose path MTU is below the link's MTU are listed.
+    /// The largest inner IP packet that reaches each node through the encrypted tunnel. A node is
+    /// listed only if that size is below [`EncryptedLink::mtu`].
     pub path_mtu: &'a BTreeMap<NodeNumber, Mtu>,
     /// Like `path_mtu`, for the unencrypted tunnel.
     pub clear_path_mtu: &'a BTreeMap<NodeNumber, Mtu>,
-    /// The owners of the published ports on this node.
+    /// For each published port, whether the mesh or a program of the host has it on this node.
     pub ports: &'a Ports,
     /// The node's settings.
     pub options: &'a Options,
-    /// The kernel index of the link to IPVS, if IPVS balances published ports and is ready.
+    /// The kernel index of the veth that leads to the IPVS namespace. It is set only if IPVS
+    /// balances published ports and is ready.
     pub ipvs: Option<u32>,
 }
 
@@ -228,9 +234,11 @@ impl Input<'_> {
 /// The kernel state that this node should have.
 #[derive(Debug, Clone, PartialEq, Eq, Default)]
 pub struct Desired {
-    /// All objects except those that depend on a service's position in the BPF maps.
+    /// All kernel objects except the services' BPF map entries. Those depend on the index and the
+    /// slots that the planner assigns to each service.
     pub objects: BTreeMap<Key, Value>,
-    /// Services, in a fixed order. Each balancer derives its own objects from them.
+    /// The services, in a fixed order. The BPF balancer and IPVS each derive their own entries from
+    /// them.
     pub services: Vec<Service>,
     /// Whether two records claim the same map entry. If the winning record changes, the losing one
     /// may take effect, so the state cannot be updated incrementally.
@@ -285,7 +293,7 @@ pub fn gateway_ranges(local: IpNetwork, records: &RecordSet) -> Vec<IpNetwork> {
 struct Builder<'a> {
     input: &'a Input<'a>,
     peers: Peers<'a>,
-    /// See [`Peers::has_low_path_mtu`].
+    /// Whether the unencrypted tunnel to some node has a path MTU below IPv6's minimum.
     has_low_path_mtu: bool,
     ingress_vni: u32,
     objects: BTreeMap<Key, Value>,
@@ -299,7 +307,7 @@ struct Builder<'a> {
     /// Whether any endpoint added to this builder so far has a routed address: an IPv6 address that
     /// it uses outside the cluster without NAT.
     has_routed: bool,
-    /// See [`Desired::contested`].
+    /// Whether two records have claimed the same map entry. See [`Desired::contested`].
     contested: bool,
 }
 
@@ -379,8 +387,8 @@ impl<'a> Builder<'a> {
         for (range, answers) in underlay.ranges.iter().filter(|(range, _)| !aliases_ipv4(**range)) {
             self.put(Key::LocalRange(*range), Value::LocalAddr { answers: *answers });
         }
-        // If the uplink is `lo`, it needs no uplink programs: such a cluster has no tunnels, and
-        // the `HostLo` hook already serves published ports there.
+        // If the uplink is `lo`, do not attach the uplink's BPF programs to it. Such a cluster has
+        // no tunnels, and the `HostLo` hook already serves published ports there.
         let on_loopback = underlay.vtep.is_loopback() && underlay.ifindex == LOOPBACK_IFINDEX;
         for index in entrances.into_iter().chain((!on_loopback).then_some(underlay.ifindex)) {
             let (from, to) = if underlay.bare.contains(&index) {
@@ -428,12 +436,14 @@ impl<'a> Builder<'a> {
         Some(link)
     }
 
-    /// Adds the objects of the encrypted link, and returns the link with its MTU.
+    /// Adds the objects for the device that carries encrypted networks, and returns that device
+    /// with its MTU.
     fn encrypted_link(&mut self) -> Option<(LinkRef, u32)> {
         let EncryptedLink { kind, mtu } = self.input.sealed?;
         let link = match kind {
             EncryptedLinkKind::Tap { ifindex, name } => {
-                // With IPv6 enabled, the kernel would send packets of its own on the link.
+                // Disable IPv6 on the TAP, or the kernel would send packets of its own there, such
+                // as router solicitations.
                 let path = format!("net/ipv6/conf/{name}/disable_ipv6");
                 if self.input.underlay.ipv6.is_some() && *mtu >= Mtu::MIN {
                     self.sysctl(Ns::Node, None, path, "1");
@@ -489,16 +499,16 @@ impl<'a> Builder<'a> {
             }
             return;
         }
-        // An endpoint on this node that is not attached (yet, or any more) gets no entry, because
-        // there is no link to deliver to.
+        // If the endpoint is on this node, its interface is not attached yet or was already
+        // detached. It gets no map entry, because there is no veth to deliver to.
         let Some(node) = self.input.records.nodes.get(&record.node) else { return };
         if record.node == self.input.node {
             return;
         }
         let withdrawn = self.input.withdrawn_on(network).contains(&record.node);
-        // A draining endpoint's record stays until its node reports, which a crashed node never
-        // does. So leave out the map entry, which ends the endpoint's flows. The node must also be
-        // unreachable from here: the managers may consider it lost only because they are cut off
+        // Omit a draining endpoint on a lost node, which ends its flows. Its record would otherwise
+        // keep them going, since it stays until the crashed node reports. Require that we cannot
+        // reach the node either: the managers may consider it lost only because they are cut off
         // themselves.
         if node.lost && draining && withdrawn {
             return;
@@ -507,8 +517,8 @@ impl<'a> Builder<'a> {
         if clear.is_none() && !network.encrypted {
             return;
         }
-        // The entry keeps only the first IPv6 address. So an address in the record takes precedence
-        // over this one, which is derived from the endpoint id.
+        // The map entry keeps only the first IPv6 address. `derived` is listed last, so it is used
+        // only if the record has no IPv6 address.
         let derived = (network.ingress && network.publish_ipv6 && node.ipv6)
             .then(|| IpAddr::V6(ipv6::gateway_address(record.id)));
         self.put(
@@ -528,10 +538,10 @@ impl<'a> Builder<'a> {
                 filtered: false,
             }),
         );
-        // Skip the IPv4 addresses of the ingress network. The BPF programs never look them up,
-        // because on a task's `gw0` they answer every neighbour request with the gateway's MAC. The
-        // entries would take a third of `ADDRESSES`, and a larger map costs memory even in the
-        // smallest cluster, because the kernel allocates all its buckets.
+        // Skip the IPv4 addresses of the ingress network. The BPF programs never look them up: on a
+        // task's `gw0` they answer every neighbour request with the gateway's MAC. These entries
+        // would fill a third of `ADDRESSES`. Enlarging that map would cost memory even in the
+        // smallest cluster, because the kernel allocates all its buckets up front.
         for address in record.addresses().filter(|it| !network.ingress || it.is_ipv6()) {
             self.leased_address(record.id, network.vni.get(), network.ingress, address);
         }
@@ -558,7 +568,8 @@ impl<'a> Builder<'a> {
     }
 }
 
-/// Whether an IPv6 range overlaps the IPv4-mapped addresses, which are the maps' keys for IPv4.
+/// Whether an IPv6 range overlaps `::ffff:0:0/96`. The BPF maps store IPv4 addresses in that form,
+/// so such a range would match them too.
 fn aliases_ipv4(range: IpNetwork) -> bool {
     let IpNetwork::V6(range) = range else { return false };
     range.contains(Ipv4Addr::UNSPECIFIED.to_ipv6_mapped()) || range.ip().to_ipv4_mapped().is_some()
@@ -574,9 +585,11 @@ fn own_address(underlay: &Underlay) -> Option<Ipv4Addr> {
     })
 }
 
-/// The client address that tasks see when `127.0.0.1` connects to a published port of a node that
-/// has no other IPv4 address. It differs between nodes, because a backend tells flows apart by it.
-/// It is link-local (RFC 3927), and stays below the addresses of clouds' metadata servers.
+/// The client address that tasks see when `127.0.0.1` connects to a published port on an IPv6-only
+/// node.
+///
+/// It differs between nodes, so that a task can tell their connections apart. It is link-local (RFC
+/// 3927), and stays below the addresses of cloud metadata servers.
 fn stand_in_address(underlay: &Underlay, node: NodeNumber) -> Option<Ipv4Addr> {
     const FIRST: Ipv4Addr = Ipv4Addr::new(169, 254, 1, 0);
     const COUNT: u64 = 1 << 15;

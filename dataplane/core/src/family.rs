@@ -1,4 +1,4 @@
-//! The two address families, and an address of each.
+//! The two address families, and a pair of an interface's IPv4 and IPv6 addresses.
 
 use std::net::{IpAddr, Ipv4Addr, Ipv6Addr};
 

@@ -22,9 +22,9 @@ use mesh_types::{
 
 use crate::{family::Family, ports::PortKey};
 
-/// The cluster's host ports on a node, each with its endpoint and target port. During an update a
-/// task and its successor claim the same port. The newest endpoint for which `serves` is true gets
-/// the new flows.
+/// The `mode=host` ports that the cluster publishes on `node`, each with its endpoint and target
+/// port. During an update, a task and its successor claim the same port. It then goes to the newest
+/// endpoint for which `serves` is true.
 pub(crate) fn of_node(
     records: &RecordSet,
     node: NodeNumber,
@@ -32,7 +32,8 @@ pub(crate) fn of_node(
 ) -> BTreeMap<PortKey, (&EndpointRecord, u16)> {
     let mut ports: BTreeMap<_, (&EndpointRecord, _)> = BTreeMap::new();
     let all = records.ingress().into_iter().flat_map(|it| endpoints(records, it.id));
-    // Endpoint ids only grow, so the oldest comes first.
+    // Endpoints are sorted by id, which is their order of creation. So a newer endpoint replaces an
+    // older one in `ports`.
     for endpoint in all.filter(|it| it.node == node) {
         for port in &endpoint.host_ports {
             let older = ports.get(&port.key());
@@ -69,7 +70,7 @@ impl Owner<'_> {
     }
 }
 
-/// The ports of containers on local networks, each with at least one owner.
+/// Maps each host port to the containers on local networks that publish it. No list is empty.
 pub(crate) fn of_containers(records: &RecordSet) -> BTreeMap<PortKey, Vec<Owner<'_>>> {
     let mut ports: BTreeMap<_, Vec<_>> = BTreeMap::new();
     for endpoint in records.local_networks().flat_map(|it| endpoints(records, it.id)) {
@@ -80,8 +81,8 @@ pub(crate) fn of_containers(records: &RecordSet) -> BTreeMap<PortKey, Vec<Owner<
     ports
 }
 
-/// The cluster's ports that do not answer on this node because a container has them, each with that
-/// container's name.
+/// Finds the ports that both the cluster and a container on a local network publish. The container
+/// wins on this node. Returns each such port with the container's name.
 #[must_use]
 pub fn held_by_containers(records: &RecordSet) -> BTreeMap<PortKey, String> {
     let containers = of_containers(records);

@@ -6,12 +6,13 @@ use mesh_types::ids::{EndpointId, NetworkId, ServiceId};
 
 use crate::{desired::Input, object::Key, service::SlotKey};
 
-/// A service on a network, with its endpoints there.
+/// Identifies a service's endpoints on one network. Incremental updates recompute them as a unit.
 pub(crate) type Group = (NetworkId, ServiceId);
 /// The key of an endpoint's record.
 pub(crate) type EndpointKey = (NetworkId, EndpointId);
 
-/// The keys of the endpoints' records that a desired state was computed from.
+/// An index of the endpoint records from which a desired state was computed. It holds only their
+/// keys.
 #[derive(Debug, Clone, PartialEq, Eq, Default)]
 pub struct EndpointIndex {
     /// All endpoints, ordered by network and service.
@@ -65,7 +66,8 @@ impl EndpointIndex {
         self.members.range(all).map(|&((network, _), id)| (network, id))
     }
 
-    /// Replaces the entries of some records. `before` and `after` are the indexes of those records.
+    /// Updates the index after some records have changed. `before` indexes the old versions of just
+    /// those records, and `after` the new ones.
     pub(crate) fn replace(&mut self, before: &Self, after: &Self) {
         replace_part(&mut self.members, &before.members, &after.members);
         replace_part(&mut self.local, &before.local, &after.local);

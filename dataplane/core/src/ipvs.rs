@@ -28,10 +28,11 @@ use crate::{
     service::weights_gcd,
 };
 
-/// The maximum number of virtual services. There is one for each published port at each address,
-/// and `mh` takes 32 KiB for each.
+/// The maximum number of IPVS virtual services. One is needed for each published port at each
+/// address, and the `mh` (Maglev) scheduler takes 32 KiB for each.
 pub const SERVICES_MAX: usize = 4096;
-/// The maximum number of real servers in a virtual service: the size of the `mh` table.
+/// The maximum number of real servers in a virtual service. It is the size of the hash table of the
+/// `mh` (Maglev) scheduler.
 pub const SERVERS_MAX: usize = 4093;
 
 /// `IP_VS_SVC_F_SCHED1`: `mh` and `sh` fall back to another server if the hash selects a server of
@@ -79,7 +80,8 @@ impl Scheduler {
         Self { name: algorithm.scheduler().to_owned(), flags }
     }
 
-    /// Whether the scheduler hashes, so that all nodes must choose the same server for a client.
+    /// Whether this is a hashing scheduler (`mh` or `sh`). With those, all nodes must choose the
+    /// same server for a client.
     fn hashes(&self) -> bool {
         self.flags & FALLBACK != 0
     }
@@ -111,8 +113,10 @@ pub struct Table {
     /// The node's addresses. IPVS only handles packets to local addresses, so its namespace has
     /// these addresses too.
     pub addresses: BTreeSet<IpAddr>,
-    /// The backends, each with a route and a neighbour entry. There are no other routes, so packets
-    /// that the namespace itself sends to clients are dropped.
+    /// The MAC of each backend task, by address. Each backend gets a route and a neighbour entry.
+    ///
+    /// The namespace needs no route to clients, because the backends' replies bypass it. As a
+    /// result, packets that its own stack generates for a client, such as ICMP errors, are dropped.
     pub backends: BTreeMap<IpAddr, Mac>,
     /// The virtual services.
     pub services: BTreeMap<Virtual, Service>,
@@ -121,7 +125,7 @@ pub struct Table {
 /// Why the published ports do not fit in IPVS.
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
 pub enum TooLarge {
-    /// See [`SERVICES_MAX`].
+    /// More than [`SERVICES_MAX`] virtual services would be needed.
     #[error(
         "{ports} published ports at {addresses} addresses need more than {SERVICES_MAX} virtual \
          services: publish fewer ports, or list fewer addresses in `publish_on`"
@@ -132,7 +136,7 @@ pub enum TooLarge {
         /// The number of addresses at which the ports answer.
         addresses: usize,
     },
-    /// See [`SERVERS_MAX`].
+    /// A service has more than [`SERVERS_MAX`] backends.
     #[error("service {0} has more than {SERVERS_MAX} backends: give it fewer replicas")]
     Servers(String),
 }
@@ -277,8 +281,9 @@ impl Step {
         }
     }
 
-    /// Whether the step repairs damage, rather than applying a change: the object that it touches
-    /// has the same desired state in `before` and in `now`.
+    /// Whether the step corrects drift in the kernel, rather than applying a new desired state.
+    /// That is so if the previous table `before` and the current table `now` agree on the object
+    /// that the step touches.
     #[must_use]
     pub fn repairs(&self, before: &Table, now: &Table) -> bool {
         match self {
@@ -321,9 +326,11 @@ impl fmt::Display for Step {
     }
 }
 
-/// The steps that turn `held` into `wanted`. They are safe under traffic. A server has its route
-/// and its neighbour entry for as long as it is in a service. A service that has an active server
-/// before and after also has one at every step.
+/// The steps that turn the observed IPVS state `held` into `wanted`.
+///
+/// Their order is safe under traffic. A server has its route and its neighbour entry for as long as
+/// it is in a service. If a service has an active server in both states, it also has one after
+/// every step.
 #[must_use]
 pub fn steps(wanted: &Table, held: &Held) -> Vec<Step> {
     let mut steps = Vec::new();
@@ -358,9 +365,9 @@ fn service_steps(key: Virtual, wanted: &Service, held: Option<&HeldService>, out
     let held = held.map_or(&[][..], |held| &held.servers);
     let mut unmatched: BTreeMap<SocketAddr, HeldServer> =
         held.iter().map(|current| (current.at, *current)).collect();
-    // `mh` still uses the last nonzero weight of a drained server, but the kernel does not report
-    // that weight. Assume that it is out of date if the scheduler or the weight of any server
-    // changes.
+    // The `mh` scheduler still uses the last nonzero weight of a drained server, but the kernel
+    // does not report that weight. Assume that it is out of date whenever the scheduler or any
+    // server's weight changes.
     let has_new_weight = |server: &Server| {
         unmatched
             .get(&server.at)
@@ -368,8 +375,9 @@ fn service_steps(key: Virtual, wanted: &Service, held: Option<&HeldService>, out
     };
     let weights_may_be_stale = rescheduled || wanted.servers.iter().any(has_new_weight);
     let mut order: Vec<SocketAddr> = held.iter().map(|current| current.at).collect();
-    // `mh` keeps the slots of a server whose weight is set to 0, but gives no slots to a server
-    // that is added with weight 0. So a server first gets its weight, and is then drained.
+    // The `mh` scheduler keeps the hash slots of a server whose weight drops to 0, but gives none
+    // to a server that is added with weight 0. To get the same table on all nodes, add a draining
+    // server with its full weight, and then set the weight to 0.
     let drain = |server: &Server| server.draining.then_some(Step::SetServer(key, server.at, 0));
     let mut deferred = Vec::new();
     for server in &wanted.servers {
@@ -388,7 +396,8 @@ fn service_steps(key: Virtual, wanted: &Service, held: Option<&HeldService>, out
             }
             Some(_) => out.push(Step::SetServer(key, at, weight)),
         }
-        // A server that takes new flows is drained only after its replacements have been added.
+        // If the server is still active, drain it only after its replacements have been added, so
+        // that new flows always find a server.
         let queue = if current.is_some_and(|current| current.weight != 0) {
             &mut deferred
         } else {
@@ -403,8 +412,8 @@ fn service_steps(key: Virtual, wanted: &Service, held: Option<&HeldService>, out
     // server.
     let active = wanted.servers.iter().filter(|server| !server.draining).count();
     if wanted.scheduler.hashes() && active > 1 {
-        // IPVS can only append a server. So the longest prefix of the wanted servers that is
-        // already in order stays, and the rest are added again.
+        // IPVS can only append a server. So keep the leading servers of `wanted` that are already
+        // in the right order, and delete and re-add the rest.
         let mut before = order.iter();
         let in_order = wanted.servers.iter().take_while(|server| before.any(|at| *at == server.at));
         for server in &wanted.servers[in_order.count()..] {

@@ -8,14 +8,15 @@ use std::collections::BTreeMap;
 
 use mesh_types::{balance::Weight, ids::EndpointId};
 
-/// Table sizes, each with the maximum number of backends that it is used for. The sizes are prime,
-/// as the permutation requires. They are about 100 times the number of backends, which limits the
-/// imbalance to a few per cent (same paper, section 5.3). The tiers are far apart, because all
-/// flows may move when a service changes tier.
+/// Pairs of a maximum number of backends and the table size to use up to that number.
+///
+/// The sizes are prime, as Maglev's permutations require. They are about 100 times the number of
+/// backends, which limits the imbalance to a few per cent (Maglev paper, section 5.3). The sizes
+/// are far apart, because all of a service's flows may move when its table changes size.
 const TIERS: [(usize, u32); 5] =
     [(2, 251), (10, 1021), (80, 8191), (640, 65_521), (usize::MAX, 131_071)];
 
-/// The number of backends that the smallest [`steady_table`] is made for.
+/// A [`steady_table`] has the same size for any number of backends up to this one.
 pub(crate) const STEADY_BACKENDS: usize = 80;
 
 /// The length of the table for this many backends; 0 for none.
@@ -36,9 +37,9 @@ pub fn table(backends: &[(EndpointId, Weight)], seed: u64) -> Vec<EndpointId> {
     fill(backends, seed, 0)
 }
 
-/// Like [`table`], but with a single table size for up to 80 backends. Otherwise clients that
-/// should stay with their backend would move whenever a small service's table changes size, as it
-/// does in every rolling update of 3 replicas.
+/// Like [`table`], but with a single table size for up to 80 backends. It is for services whose
+/// clients should stay with their backend. A change of size moves those clients, and with [`table`]
+/// that happens in every rolling update of 3 replicas.
 #[must_use]
 pub fn steady_table(backends: &[(EndpointId, Weight)], seed: u64) -> Vec<EndpointId> {
     fill(backends, seed, STEADY_BACKENDS)
@@ -49,7 +50,8 @@ fn fill(backends: &[(EndpointId, Weight)], seed: u64, min_backends: usize) -> Ve
     let heaviest = backends.values().max().map_or(1, |weight| weight.get());
     let size = u64::from(table_len(backends.len().max(min_backends)));
     let mut slots: Vec<Option<EndpointId>> = vec![None; size as usize];
-    // Every backend starts with enough credit for a slot in the first round, whatever its weight.
+    // Backends take turns: each adds its weight to its credit, and pays `heaviest` for a slot. The
+    // initial credit lets every backend take a slot on its first turn, whatever its weight.
     let walk = |(id, weight): (&EndpointId, &Weight)| {
         (Walk::new(*id, seed, size), weight.get(), heaviest - weight.get())
     };
@@ -60,8 +62,8 @@ fn fill(backends: &[(EndpointId, Weight)], seed: u64, min_backends: usize) -> Ve
             if left == 0 {
                 break 'fill;
             }
-            // The heaviest backend takes a slot in every round. The others take one whenever their
-            // accumulated weight reaches the heaviest weight.
+            // The heaviest backend takes a slot on every turn. A lighter one saves up its weight as
+            // credit, and takes a slot whenever the credit reaches `heaviest`.
             *credit += *weight;
             let Some(rest) = credit.checked_sub(heaviest) else { continue };
             *credit = rest;
@@ -104,8 +106,8 @@ impl Walk {
     }
 }
 
-/// The finaliser of SplitMix64 (Steele et al., OOPSLA '14): a fixed bijection that scatters the
-/// consecutive ids that the store leases.
+/// The finaliser of SplitMix64 (Steele et al., OOPSLA '14). Endpoint ids are consecutive numbers,
+/// and this fixed bijection scatters them.
 pub(crate) const fn mix(value: u64) -> u64 {
     let value = value.wrapping_add(0x9e37_79b9_7f4a_7c15);
     let value = (value ^ (value >> 30)).wrapping_mul(0xbf58_476d_1ce4_e5b9);
@@ -150,8 +152,9 @@ mod tests {
         }
     }
 
-    /// Removes one backend from each of 200 services with `count` backends. Returns how much of
-    /// each table changes, sorted. The unit is one backend's share, so the minimum is about 1.
+    /// Builds 200 tables of `count` backends, and removes one backend from each. Returns how many
+    /// slots changed in each table, in ascending order. The unit is one backend's share of the
+    /// slots, so the ideal is 1.
     fn shares_moved(
         count: u64,
         table: impl Fn(&[(EndpointId, Weight)], u64) -> Vec<EndpointId>,

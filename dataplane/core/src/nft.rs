@@ -41,9 +41,9 @@ const LOCAL_LINKS: &str = "\"mv8*\"";
 
 /// Builds the body of the IPv4 table.
 ///
-/// `gateway_ranges` are the ranges that `gw0` addresses come from, in the order of
-/// `desired::gateway_ranges`. `unforwarded` are the links on which we enabled forwarding and the
-/// host did not.
+/// `gateway_ranges` are the address ranges of tasks' `gw0` interfaces: the node-local range first,
+/// and then the subnets of the ingress network. `unforwarded` are the interfaces on which we
+/// enabled forwarding and the host did not.
 #[must_use]
 pub fn table(gateway_ranges: &[IpNetwork], unforwarded: &BTreeSet<String>) -> String {
     Exceptions::default().table(gateway_ranges, unforwarded)
@@ -55,7 +55,8 @@ pub fn table6(host: &HostIpv6) -> String {
     Exceptions::default().table6(host)
 }
 
-/// The subnets of the local networks that need rules of their own.
+/// The subnets of the local networks that need nft rules of their own, because they are internal or
+/// are not masqueraded.
 #[derive(Default)]
 pub(crate) struct Exceptions {
     internal: Vec<IpNetwork>,
@@ -76,7 +77,7 @@ impl Exceptions {
         all
     }
 
-    /// [`table`] with these exceptions.
+    /// Like [`table`], plus the rules for internal and unmasqueraded local networks.
     pub(crate) fn table(
         &self,
         gateway_ranges: &[IpNetwork],
@@ -95,10 +96,10 @@ impl Exceptions {
         )
     }
 
-    /// [`table6`] with these exceptions.
+    /// Like [`table6`], plus the rules for internal and unmasqueraded local networks.
     ///
-    /// One sysctl enables IPv6 forwarding from all links, including those that appear later. So the
-    /// rule that drops transit traffic matches every link except a list of exempt ones.
+    /// One sysctl enables IPv6 forwarding on all interfaces, including those that appear later. So
+    /// the rule that drops transit traffic lists the exempt interfaces, and matches all others.
     pub(crate) fn table6(&self, host: &HostIpv6) -> String {
         let mut from = "iifname != \"mv*\"".to_owned();
         if !host.forced.is_empty() {
@@ -111,12 +112,12 @@ impl Exceptions {
     }
 }
 
-/// The rule that drops tasks' packets to the ingress network's additional subnets. The BPF programs
-/// do that only for its first subnet and for the node-local `gw0` range.
+/// The rule that drops tasks' packets to the ingress network's second and later subnets. The BPF
+/// programs drop only those to its first subnet and to the node-local `gw0` range.
 ///
-/// The rule matches only `gw0` source addresses. An external client of a published port may have an
-/// address in an additional subnet, and the replies to it, which come from the node's address, must
-/// pass.
+/// The rule matches only packets from a `gw0` address, so that replies from a published port still
+/// pass. Those carry the node's address, and may go to an external client that happens to be in one
+/// of these subnets.
 fn drop_to_added_subnets(gateway_ranges: &[IpNetwork]) -> String {
     let added = format_ranges(Family::V4, gateway_ranges.get(2..).unwrap_or_default());
     if added.is_empty() {
@@ -131,15 +132,15 @@ fn set_of(links: &BTreeSet<String>) -> String {
     format!("{{ {} }}", links.join(", "))
 }
 
-/// The rules that drop the packets that match `from`, unless they are for a task or stay on one of
-/// the `bridges`. The second exception is needed because br_netfilter passes bridged packets
-/// through this chain too, with the bridge as both the input and the output interface.
+/// Rules that drop forwarded packets that match `from`. Packets to a task are exempt. So are
+/// packets that enter and leave by the same one of `bridges`, because br_netfilter passes bridged
+/// traffic through this chain too.
 fn drop_unless_bridged(from: &str, bridges: &BTreeSet<String>) -> String {
     let accept = |link: &String| format!("\t\tiifname \"{link}\" oifname \"{link}\" accept\n");
     bridges.iter().map(accept).chain([format!("\t\t{from} oifname != \"mv*\" drop\n")]).collect()
 }
 
-/// The ranges of one family, as the members of a set.
+/// Formats the ranges of one family as the comma-separated members of an nft set.
 fn format_ranges(family: Family, gateway_ranges: &[IpNetwork]) -> String {
     let mut ranges: Vec<String> = gateway_ranges
         .iter()
@@ -151,8 +152,9 @@ fn format_ranges(family: Family, gateway_ranges: &[IpNetwork]) -> String {
     ranges.join(", ")
 }
 
-/// The rules that let this node's tasks connect to a local task whose IPv6 address is routed from
-/// outside the cluster. Such an address is recognised by lying outside `ranges`.
+/// Rules that let this node's tasks reach each other at public IPv6 addresses, which are routed to
+/// a task from outside the cluster. Any task address outside `ranges` counts as public, unless it
+/// is on a local network.
 fn accept_routed(ranges: &str) -> String {
     let between = "\t\tiifname \"mv*\" oifname \"mv*\"";
     format!(

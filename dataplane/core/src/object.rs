@@ -52,14 +52,15 @@ pub enum Ns {
     Task(NetnsId),
 }
 
-/// A link.
+/// Identifies a network interface.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash)]
 pub enum LinkRef {
     /// The host side of this endpoint's veth.
     Veth(EndpointId),
     /// One of our VXLAN devices.
     Vxlan(Tunnel),
-    /// A foreign link such as the uplink, or a link that no longer exists, by kernel index.
+    /// An interface by its kernel index. This is for interfaces that are not ours, such as the
+    /// uplink, and for those that no longer exist.
     Index(u32),
 }
 
@@ -90,8 +91,8 @@ pub fn endpoint_of(name: &str) -> Option<EndpointId> {
 /// The purpose of one of our VXLAN devices.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash)]
 pub enum Tunnel {
-    /// Carries the traffic of unencrypted networks, where the BPF programs do not encapsulate or
-    /// decapsulate it themselves.
+    /// Carries the traffic of unencrypted networks. The BPF programs bypass this device whenever
+    /// they add or strip the VXLAN header themselves.
     Clear,
     /// Carries encrypted networks when the kernel does the encryption. All its traffic is inside
     /// ESP.
@@ -118,7 +119,7 @@ pub const VXLAN_NAME: &str = "mesh-vxlan";
 pub const ENCRYPTED_LINK_NAME: &str = "mesh-esp";
 /// VXLAN's UDP port inside ESP.
 pub const ENCRYPTED_VXLAN_PORT: u16 = 4790;
-/// The alias that marks our links.
+/// The interface alias (`IFLA_IFALIAS`) that marks the interfaces that we created.
 pub const LINK_ALIAS: &str = "mesh";
 
 /// Where a BPF program is attached.
@@ -126,16 +127,17 @@ pub const LINK_ALIAS: &str = "mesh";
 pub enum Hook {
     /// Ingress of a veth's host side.
     FromTask(EndpointId),
-    /// Egress of a veth's host side, if the interface leads to the host (as a `gw0` does) and has
-    /// network policy rules.
+    /// Egress of a veth's host side. It is used only for an interface that has network policy rules
+    /// and exchanges packets with the host's stack, as a `gw0` does.
     ToTask(EndpointId),
     /// Ingress of the underlay link, unless that is an L3 device.
     FromUplink,
-    /// Egress of the underlay link. The program handles the host's own flows, and packets that the
-    /// kernel should have encrypted.
+    /// Egress of the uplink. The program records connections that the host itself makes from a
+    /// published port, so that their replies are not taken for clients. It also handles packets
+    /// that the kernel should have encrypted.
     ToUplink,
-    /// Ingress of another link that published ports answer on, by its kernel index. It runs the
-    /// same program as [`Hook::FromUplink`].
+    /// Ingress of an interface, other than the uplink, on which published ports answer. The number
+    /// is its kernel index. It runs the same program as [`Hook::FromUplink`].
     FromLink(u32),
     /// Egress of a link, other than the uplink, that published ports answer on. It runs the same
     /// program as [`Hook::ToUplink`].
@@ -145,16 +147,17 @@ pub enum Hook {
     FromBare(u32),
     /// Like [`Hook::ToLink`], for an L3 device.
     ToBare(u32),
-    /// Ingress of the VXLAN device.
+    /// Ingress of the VXLAN device of unencrypted networks.
     FromVxlan,
-    /// Ingress of the encrypted link.
+    /// Ingress of the device that carries encrypted networks, where decrypted packets arrive.
     FromSealed,
-    /// Egress of the encrypted link, if that link is our VXLAN device.
+    /// Egress of the VXLAN device of encrypted networks. It is used only if the kernel does the
+    /// encryption.
     ToSealed,
     /// Egress of the packet process's TAP device, by its kernel index. It is used only if
     /// encryption in BPF is enabled.
     ToTap(u32),
-    /// Ingress of the link to IPVS.
+    /// Ingress of the veth on which packets return from the IPVS namespace.
     FromIpvs,
     /// Egress of a task's `lo`.
     TaskLo(NetnsId),
@@ -167,10 +170,11 @@ pub enum Hook {
 /// The program that is attached at a [`Hook`].
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash)]
 pub enum Program {
-    /// The hook's program, loaded by this process and attached to this link.
+    /// The right BPF program for the hook, loaded by the running daemon and attached to this
+    /// interface.
     Current(LinkRef),
-    /// One of our programs, but loaded by an earlier process, or attached to a link that no longer
-    /// exists.
+    /// One of our BPF programs, but loaded before the daemon restarted, or attached to an interface
+    /// that no longer exists.
     Stale,
 }
 
@@ -238,8 +242,8 @@ impl MapId {
     }
 }
 
-/// An object that carries our alias, route protocol or BPF program, but that we would not create,
-/// such as a copy or a renamed link. It is always removed.
+/// A kernel object that is marked as ours by its alias, route protocol or BPF program, but that we
+/// would not create. Examples are a copied route and a renamed interface. It is always removed.
 #[derive(Debug, Clone, PartialEq, Eq, PartialOrd, Ord, Hash)]
 pub enum Stray {
     /// A link of a type that we create, with our alias but with a name that we do not use.
@@ -278,14 +282,14 @@ pub enum Stray {
         /// The filter's handle.
         handle: u32,
     },
-    /// One of our BPF programs that is attached through tcx, but not by the tcx link that we keep
-    /// for its hook. It may have no tcx link at all.
+    /// An extra tcx attachment of one of our BPF programs. It was made through a BPF link other
+    /// than the one that we keep for the hook, or without any BPF link.
     Tcx {
-        /// The link's kernel index.
+        /// The interface's kernel index.
         index: u32,
         /// The program's id.
         program: u32,
-        /// The tcx link's id, or 0 if there is none.
+        /// The id of the BPF link, or 0 if there is none.
         link: u32,
         /// True for egress, false for ingress.
         egress: bool,
@@ -309,7 +313,8 @@ pub enum RouteTable {
 /// A sysctl `net.ipv6.conf.*.forwarding` of the host that we enable while it is needed.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash)]
 pub enum Forwarding6 {
-    /// The kernel forwards IPv6 packets only with this setting, and then from every link.
+    /// The setting for `all`. The kernel needs it to forward IPv6 at all, and then forwards from
+    /// every interface.
     All,
     /// The setting of `lo`. It is needed because the BPF programs look up IPv6 routes as if the
     /// packet came from `lo`.
@@ -354,7 +359,8 @@ pub enum Key {
     AltName(EndpointId, &'static str),
     /// A task's route to this destination.
     Route(NetnsId, RouteTable, IpNetwork),
-    /// A task's rule that routes packets from this address to this subnet by [`RouteTable::Reply`].
+    /// A routing rule in a task's namespace. Packets from this address to this subnet use
+    /// [`RouteTable::Reply`].
     ReplyRule(NetnsId, IpAddr, IpNetwork),
     /// A local network's gateway address, on the host side of a veth.
     HostAddress(EndpointId, IpAddr),
@@ -364,50 +370,53 @@ pub enum Key {
     Neighbour(EndpointId, IpAddr),
     /// Our nft table of this family.
     Nft(Family),
-    /// IPv6 forwarding that we have enabled. If the host enabled it, the object does not exist.
+    /// An IPv6 forwarding sysctl that we have enabled. One that the host enabled itself is not
+    /// ours, and gets no key.
     Forwarding6(Forwarding6),
-    /// `NODES`.
+    /// An entry of the `NODES` map: a node's tunnel endpoint and next hop.
     Node(NodeNumber),
-    /// `VTEPS`.
+    /// An entry of the `VTEPS` map: the node that has this tunnel endpoint.
     Vtep(IpAddr),
-    /// `LOCAL_ADDRS`.
+    /// An entry of the `LOCAL_ADDRS` map: one of this node's addresses.
     LocalAddr(IpAddr),
-    /// `LOCAL_RANGES`.
+    /// An entry of the `LOCAL_RANGES` map: a range that may hold more of this node's addresses.
     LocalRange(IpNetwork),
-    /// `FIXED_MACS`.
+    /// An entry of the `FIXED_MACS` map: the MAC that a user chose for this endpoint.
     FixedMac(EndpointId),
-    /// `CONFIG`.
+    /// The `CONFIG` map, which holds the node's settings.
     Config,
-    /// `ENDPOINTS`.
+    /// An entry of the `ENDPOINTS` map: an endpoint's addresses and location.
     Endpoint(EndpointId),
-    /// `PORTS`.
+    /// An entry of the `PORTS` map: the endpoint that may send on this veth.
     Port(LinkRef),
-    /// `POLICY_NETNS`.
+    /// An entry of the `POLICY_NETNS` map: the namespace at the other end of this veth.
     PolicyNetns(LinkRef),
-    /// A slice of `MAGLEV`, by its offset.
+    /// A service's backend table, by its offset in the `MAGLEV` map.
     Table(u32),
-    /// `SERVICES`.
+    /// An entry of the `SERVICES` map, by index.
     Service(u32),
     /// An entry of `ADDRESSES`, by VNI and address. VNI 0 holds the node-local `gw0` range, and the
     /// IPv6 addresses that are routed from outside the cluster.
     MapAddress(u32, IpAddr),
-    /// `PUBLISHED`.
+    /// An entry of the `PUBLISHED` map: the service behind a published port.
     Published(Protocol, u16),
-    /// `BINDINGS`.
+    /// An entry of the `BINDINGS` map: one of the addresses to which a published port is
+    /// restricted.
     Binding(Protocol, u16, IpAddr),
-    /// `SHARED_PORTS`.
+    /// An entry of the `SHARED_PORTS` map. If several containers publish a port, it says which one
+    /// has the port at this address.
     SharedPort(Protocol, u16, IpAddr),
-    /// `IPVS`.
+    /// The entry of the `IPVS` map: the veth that leads to the IPVS namespace.
     IpvsLink,
     /// A map entry with a key that we would never write.
     Unknown(MapId, Vec<u8>),
     /// An object that looks like ours, but that we would not create. See [`Stray`].
     Stray(Ns, Stray),
-    /// An attached program.
+    /// An attached BPF program.
     Hook(Hook),
 }
 
-/// The state of an object. Each kind of key has its kind of value.
+/// The state of an object. Each variant names the kinds of [`Key`] that it belongs to.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub enum Value {
     /// The object exists and has no other state ([`Key::Loopback`], [`Key::Address`],
@@ -445,7 +454,8 @@ pub enum Value {
     Endpoint(EndpointEntry),
     /// [`Key::Port`].
     Port(PortEntry),
-    /// [`Key::PolicyNetns`]: the node's id for the namespace at the other end of this veth.
+    /// [`Key::PolicyNetns`]: the id (nsid) under which the host knows the namespace at the other
+    /// end of this veth.
     NetnsBehind(LinkRef),
     /// [`Key::Table`].
     Table(Arc<[Slot]>),
@@ -459,12 +469,14 @@ pub enum Value {
         service: u32,
         /// The task's port.
         target: u16,
-        /// Where the routing mesh answers, given that a host program may own the port.
+        /// Whether the mesh serves the port everywhere, only outside loopback, or nowhere. That
+        /// depends on where a program of the host has bound it.
         answers: Answers,
         /// The address families in which the port answers, and whether each is restricted to the
         /// addresses in `BINDINGS`.
         exposure: Exposure,
-        /// See [`Service::idle`](crate::Service::idle).
+        /// Whether the service is scaled to zero, so that connections are refused at once. See
+        /// [`Service::idle`](crate::Service::idle).
         idle: bool,
         /// Whether IPVS chooses the backend for external clients.
         ipvs: bool,
@@ -510,8 +522,8 @@ pub struct Vxlan {
 /// A veth pair: host side in the node's namespace, the other in the task's.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Veth {
-    /// The task's namespace. In observed state only, `None` means that the peer is not in any
-    /// attached namespace.
+    /// The task's namespace. `None` occurs only in observed state, if the veth's other end is not
+    /// in any task's namespace.
     pub netns: Option<NetnsId>,
     /// The task side's name.
     pub ifname: String,
@@ -614,12 +626,13 @@ impl Key {
             // A new binding makes a published port answer at another address, so the port's entry
             // must already point at the right service.
             Self::Binding(..) | Self::Unknown(..) => 19,
-            // The egress program treats packets without the mesh's mark as the host's own. During
-            // an upgrade, the earlier release's programs at the other hooks do not set that mark,
-            // so they must be replaced first.
+            // Attach these egress programs after all other BPF programs. They take any packet
+            // without our mark for the host's own traffic. During an upgrade, the earlier release's
+            // programs do not set that mark, so they must be replaced first.
             Self::Hook(Hook::ToUplink | Hook::ToLink(_) | Hook::ToBare(_)) => 21,
             Self::Hook(_) => 20,
-            // Packets may go to IPVS only after the program that receives them back is attached.
+            // This entry makes the BPF programs send packets to IPVS. So the program that handles
+            // their return must be attached first.
             Self::IpvsLink => 21,
             Self::Stray(..) => 22,
         }

@@ -1,5 +1,5 @@
-//! The last steps of a forked process, for containers and host programs alike: it becomes the
-//! task's program, or stays as the init that supervises the program.
+//! The last steps of a process that the shim has forked, for containers and host programs alike.
+//! The process either execs the task's program, or stays as the init that supervises the program.
 
 use std::{
     fs::File,
@@ -27,7 +27,8 @@ pub(crate) struct Stdio {
     pub(crate) stdin: OwnedFd,
     pub(crate) stdout: OwnedFd,
     pub(crate) stderr: OwnedFd,
-    /// Replaces all three streams.
+    /// If set, the process creates a terminal and uses it instead of `stdin`, `stdout` and
+    /// `stderr`.
     pub(crate) terminal: Option<Terminal>,
 }
 
@@ -70,8 +71,8 @@ pub(crate) fn stay_as_init(confine: impl FnOnce() -> Result<(), String>) -> Resu
     };
     let _ = nix::sys::prctl::set_dumpable(false);
     sys::set_name(c"init");
-    // Close the inherited descriptors: readers of the program's output must see EOF, and the init
-    // must not hold the shim's files.
+    // Close the inherited descriptors. Otherwise the init would keep the shim's files open, and
+    // readers would see no EOF when the program closes its output.
     if let Ok(null) = File::options().read(true).write(true).open("/dev/null") {
         for standard in 0..=2 {
             let _ = sys::install_fd(null.as_raw_fd(), standard);

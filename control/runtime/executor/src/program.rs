@@ -12,7 +12,7 @@ use crate::{Image, TaskContext, contract::ContainerSpec, grants::Grants};
 /// The default PATH of root on Debian, and of containers in Docker.
 const PATH: &str = "/usr/local/sbin:/usr/local/bin:/usr/sbin:/usr/bin:/sbin:/bin";
 
-/// The part of a shim's spec that depends on the runtime.
+/// The part of a shim's spec that differs between containers and host programs.
 #[derive(Debug, PartialEq, Eq)]
 pub(crate) struct Program {
     pub(crate) argv: Vec<String>,
@@ -128,7 +128,7 @@ fn lift_confinement(requested: &mut Container) {
     privileges.apparmor_unconfined |= privileges.apparmor_profile.is_none();
 }
 
-/// Adds variables; later ones replace earlier ones.
+/// Adds the `KEY=value` entries to `env`. Each replaces any earlier value of its variable.
 pub(crate) fn merge_env(env: &mut Vec<String>, entries: &[String]) {
     for entry in entries {
         // Skip `KEY` without a value. Docker's CLI takes such a value from its own environment,

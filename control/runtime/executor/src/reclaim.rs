@@ -1,7 +1,8 @@
 //! Frees what ended tasks no longer need: their cgroups, and the daemon's unused heap.
 //!
-//! A shim and its log driver outlive their task for a moment, to deliver its last output. So one
-//! background thread removes each cgroup once it is empty, and no task's end waits for that.
+//! A shim and its log driver stay in the cgroup for a moment after their task ends, to deliver its
+//! last output. So a background thread removes each cgroup once it is empty, and the task's end is
+//! reported without waiting for that.
 
 use std::{
     collections::BTreeMap,
@@ -15,12 +16,14 @@ use crate::{cgroup::Cgroup, sys};
 
 /// The interval between attempts to remove the cgroups.
 const POLL: Duration = Duration::from_millis(250);
-/// A cgroup that is still in use after this time stays until its task is removed.
+/// How long the removal of an ended task's cgroup is retried. A cgroup that is still in use by then
+/// stays until its task is removed.
 const EMPTY_TIMEOUT: Duration = Duration::from_secs(60);
 /// The heap is trimmed once no task has ended or been removed for this long.
 const QUIET: Duration = Duration::from_secs(2);
 
-/// The cgroups that wait for their removal. The thread runs only while there is work.
+/// Removes ended tasks' cgroups and trims the heap, on a background thread that runs only while
+/// there is work.
 #[derive(Debug, Default)]
 pub(crate) struct Reclaimer(Mutex<State>);
 
@@ -45,7 +48,7 @@ impl Reclaimer {
         self.state().cgroups.remove(cgroup);
     }
 
-    /// Starts the thread, or postpones its trim of the heap.
+    /// Starts the background thread. If it is running already, postpones its trimming of the heap.
     pub(crate) fn wake(self: &Arc<Self>) {
         if self.state().active.replace(Instant::now()).is_none() {
             let reclaimer = Arc::clone(self);

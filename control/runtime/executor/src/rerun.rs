@@ -33,7 +33,7 @@ pub(crate) fn write_spec(dir: &TaskDir, spec: &ShimSpec) -> io::Result<()> {
     dir.path().parent().filter(|_| is_new).map_or(Ok(()), |tasks| fs::File::open(tasks)?.sync_all())
 }
 
-/// The names of the volumes that the task had in its last run, by their targets.
+/// Maps each mount point to the name of the volume that was mounted there in the task's last run.
 ///
 /// # Errors
 /// When the spec of that run cannot be read.

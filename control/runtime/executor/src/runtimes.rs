@@ -1,5 +1,6 @@
-//! The node's executor, for all runtimes. Runtimes differ only in the program that a task's shim
-//! runs ([`crate::program`]). The shim's protocol and the task's life cycle are the same for all.
+//! The node's executor, for both runtimes: containers and host programs. They differ only in the
+//! program that a task's shim runs ([`crate::program`]), and share the shim's protocol and the
+//! task's life cycle.
 //!
 //! The executor starts one shim per task (`meshd task-shim DIR`) and talks to it through the task's
 //! directory. It holds no task state itself, so a restarted meshd knows as much as its predecessor.
@@ -45,7 +46,8 @@ use crate::{
 const RESPONSE_TIMEOUT: Duration = Duration::from_secs(5);
 /// How long the removal of a task waits for its last output to reach the log server.
 const LOG_FLUSH_TIMEOUT: Duration = Duration::from_secs(3);
-/// Processes die within this time after SIGKILL, unless they hang in the kernel.
+/// How long to wait for killed processes to exit. Only a process that hangs in the kernel takes
+/// longer.
 const KILL_TIMEOUT: Duration = Duration::from_secs(5);
 
 /// Settings of the executor.
@@ -56,13 +58,14 @@ pub struct ExecutorConfig {
     /// The parent of the task cgroups. It must be on a cgroup2 file system, and is created if
     /// absent.
     pub cgroup_parent: PathBuf,
-    /// The program whose `task-shim DIR` runs [`shim::main`]. By default this is meshd itself,
-    /// through `/proc/self/exe`, so that an upgrade that replaced the file on disk does no harm.
+    /// The executable of the shims. Given the arguments `task-shim DIR`, it must run
+    /// [`shim::main`]. The default is `/proc/self/exe`, which still names the running meshd after
+    /// an upgrade has replaced the file on disk.
     pub shim_program: PathBuf,
     /// The size limit of each of a task's two log files, by default 10 MiB. If the limit is below
     /// 64 KiB, a single line may exceed it.
     pub log_bytes_max: u64,
-    /// The node's volumes. Without them, containers that request a volume are refused.
+    /// The node's volume store. If `None`, containers that request a volume are refused.
     pub volumes: Option<Volumes>,
     /// The log driver of tasks that name none.
     pub log_driver: LogDriver,
@@ -70,12 +73,13 @@ pub struct ExecutorConfig {
     pub ulimits: BTreeMap<String, Ulimit>,
     /// This node's name in log records.
     pub node_name: String,
-    /// The replacements for Docker's paths in bind mounts. Without them, those paths get no special
-    /// treatment.
+    /// What to mount instead when a container binds one of Docker's own paths, such as
+    /// `docker.sock` or `/var/lib/docker/volumes`. If `None`, those paths get no special treatment.
     pub docker_paths: Option<DockerPaths>,
     /// The privileges and devices that tasks of services may ask for.
     pub allowed_access: AllowedAccess,
-    /// The directories of CDI files. A later directory overrides an earlier one.
+    /// The directories of Container Device Interface (CDI) files. A later directory overrides an
+    /// earlier one.
     pub cdi_dirs: Vec<PathBuf>,
 }
 
@@ -253,8 +257,8 @@ impl Runtimes {
                 Ok(FoundState::Running { netns: netns(&self.dir(task))?, pid })
             }
             Ok(Response::Status(ShimStatus::Exited { exit })) => Ok(FoundState::Exited(exit)),
-            // On a busy machine the shim may be slow, or have too many connections. The task is
-            // lost only once the shim's process is gone. Until then its files show its state.
+            // The shim is alive but did not answer: it may be slow, or at its connection limit. The
+            // task is not lost, so derive its state from the files in its directory.
             _ if self.shim_is_alive(task) => {
                 tracing::warn!(%task, "the shim does not answer; reading its state from its files");
                 let dir = self.dir(task);
@@ -265,7 +269,8 @@ impl Runtimes {
                     None => FoundState::Created { netns },
                 })
             }
-            // The shim may have written its exit record since the first check.
+            // The shim is gone. Look for the exit record again before declaring the task lost,
+            // since the shim may have written it just before exiting.
             _ => Ok(self.recorded_exit(task)?.map_or_else(
                 || {
                     self.kill_lost(task);
@@ -321,12 +326,14 @@ impl Runtimes {
         }
         match self.recorded_exit(task)? {
             Some(exit) => Ok(exit),
-            // The shim has too many connections. A retry may succeed.
+            // The shim is alive but closed the connection, as it does at its connection limit. A
+            // retry may succeed.
             None if self.shim_is_alive(task) => {
                 let source = io::ErrorKind::ConnectionAborted.into();
                 Err(ExecutorError::io("wait for the shim in", self.dir(task).path(), source))
             }
-            // The shim may have written its exit record since the first check.
+            // The shim is gone. Look for the exit record again before declaring the task lost,
+            // since the shim may have written it just before exiting.
             None => self.recorded_exit(task)?.ok_or_else(|| {
                 self.kill_lost(task);
                 ExecutorError::Lost(task)
@@ -334,16 +341,17 @@ impl Runtimes {
         }
     }
 
-    /// Kills the processes that a dead shim left behind. A task dies with its shim, except for
-    /// programs that changed their user, which clears the parent-death signal.
+    /// Kills the processes that a dead shim left behind. Normally the parent-death signal kills a
+    /// task together with its shim. But a program that changes its user clears that signal, and
+    /// survives.
     fn kill_lost(&self, task: TaskId) {
         if let Err(error) = Cgroup::kill(&self.cgroup(task)) {
             tracing::warn!(%task, %error, "cannot kill the remaining processes of a lost task");
         }
     }
 
-    /// Kills a task's remaining processes and removes its files. With `reruns`, the
-    /// files for its next run are retained. Its image is not released.
+    /// Kills a task's remaining processes and removes its files, but does not release its image.
+    /// `reruns` means that the task may be started again, so the files that it then needs are kept.
     async fn clear(&self, task: TaskId, reruns: bool) -> Result<(), ExecutorError> {
         let dir = self.dir(task);
         if let Ok(mut conn) = Conn::open(&dir).await

@@ -46,7 +46,8 @@ pub struct TaskFile {
     pub data: Sensitive,
 }
 
-/// A file's entry in the JSON list.
+/// A file's metadata. The shim's standard input carries a JSON list of these before the files'
+/// contents.
 #[derive(Serialize, Deserialize)]
 struct FileHeader {
     path: PathBuf,
@@ -77,7 +78,7 @@ pub(crate) fn input(files: &[TaskFile]) -> io::Result<Stdio> {
     Ok(memfd.into())
 }
 
-/// Reads the files back from a running task's shim, in their original order.
+/// Reads a running task's secret and config files back from its shim, in their original order.
 ///
 /// # Errors
 /// If the shim has fewer than `count` files, or has removed them already.
@@ -86,7 +87,8 @@ pub(crate) fn from_shim(dir: &TaskDir, count: usize) -> io::Result<Vec<Sensitive
     (0..count).map(|number| read_intact(&File::open(path.join(number.to_string()))?)).collect()
 }
 
-/// The path of the files' directory in the shim's mount namespace.
+/// The path through which the daemon reaches the task's secrets directory inside the shim's mount
+/// namespace.
 fn path_in_shim(dir: &TaskDir) -> io::Result<PathBuf> {
     let pid = fs::read_to_string(dir.shim_pid())?;
     let mut path = OsString::from(format!("/proc/{}/root", pid.trim()));
@@ -187,7 +189,8 @@ impl Drop for SecretFiles {
         for number in 0..self.files.len() {
             let file = self.open(number, OFlags::WRONLY);
             let removed = unlinkat(tmpfs, number.to_string(), AtFlags::empty());
-            // The kernel frees the memory even if this fails.
+            // Zeroing is best effort. Even if it fails, the kernel frees the file's memory together
+            // with the tmpfs.
             let _ = removed.map_err(Into::into).and_then(|()| overwrite(&file?));
         }
     }
@@ -202,10 +205,10 @@ fn create_tmpfs() -> io::Result<OwnedFd> {
     let context = fsopen("tmpfs", FsOpenFlags::FSOPEN_CLOEXEC)?;
     fsconfig_set_string(&context, "source", "tmpfs")?;
     fsconfig_set_string(&context, "mode", "0700")?;
-    // Kernels before 6.4 lack `noswap`.
+    // Ignore a failure: kernels before 6.4 lack `noswap`.
     let _ = fsconfig_set_flag(&context, "noswap");
     fsconfig_create(&context)?;
-    // No `noexec`: a file may be a program.
+    // Omit `noexec`, because the container may run a secret or config as a program.
     let attributes = MountAttrFlags::MOUNT_ATTR_NOSUID | MountAttrFlags::MOUNT_ATTR_NODEV;
     Ok(fsmount(&context, FsMountFlags::FSMOUNT_CLOEXEC, attributes)?)
 }

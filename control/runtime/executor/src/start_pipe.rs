@@ -9,13 +9,13 @@ use mesh_types::{Cause, Failure};
 
 use crate::sys;
 
-/// The exit status of a container that never got a process.
+/// The exit status of a container whose process could not be created.
 pub(crate) const NO_PROCESS: i32 = 128;
 
 /// Why a task's program does not run.
 pub(crate) struct NotStarted {
-    /// Docker's exit status: 127 if the program is missing, 126 if its process could not run it,
-    /// and 128 if there was no such process.
+    /// The exit status, as in Docker: 127 if the program is missing, 126 if it could not be
+    /// executed, and 128 if no process could be created for it.
     pub(crate) code: i32,
     /// A message for the user.
     pub(crate) text: String,

@@ -1,5 +1,5 @@
-//! The system calls that need `unsafe`: fork, clone3, what a child does between them and exec, and
-//! filters for the kernel.
+//! The system calls that need `unsafe`: forking, preparing a child for its exec, and installing
+//! seccomp and device filters.
 //!
 //! The shim is single-threaded, so a forked child may allocate and use all of std.
 #![allow(
@@ -62,10 +62,10 @@ pub(crate) fn exit_now(code: i32) -> ! {
     unsafe { libc::_exit(code) }
 }
 
-/// Makes `fd` the process's descriptor `target`, open across exec.
+/// Duplicates `fd` onto the descriptor number `target`, which then stays open across exec.
 pub(crate) fn install_fd(fd: RawFd, target: RawFd) -> io::Result<()> {
-    // SAFETY: dup2(2) takes no pointers; the caller owns `fd` and wants `target` replaced. When
-    // both are equal dup2 leaves the close-on-exec flag, so it is cleared by hand.
+    // SAFETY: dup2(2) takes no pointers. The caller owns `fd` and wants `target` replaced. If the
+    // two are equal, dup2 would leave close-on-exec set, so fcntl(2) clears the flag instead.
     let result = unsafe {
         if fd == target { libc::fcntl(fd, libc::F_SETFD, 0) } else { libc::dup2(fd, target) }
     };
@@ -75,8 +75,9 @@ pub(crate) fn install_fd(fd: RawFd, target: RawFd) -> io::Result<()> {
 /// Closes every descriptor from `first` on, or marks them close-on-exec.
 pub(crate) fn close_from(first: RawFd, on_exec: bool) -> io::Result<()> {
     let flags = if on_exec { libc::CLOSE_RANGE_CLOEXEC } else { 0 };
-    // SAFETY: close_range(2) takes no pointers. The caller is a shim that has opened nothing yet,
-    // or a forked child that never again uses or drops an object that owns such a descriptor.
+    // SAFETY: close_range(2) takes no pointers. No object uses or drops a closed descriptor
+    // afterwards: the caller is either a shim that has opened nothing yet, or a forked child that
+    // never touches the inherited objects again.
     let result = unsafe {
         libc::syscall(libc::SYS_close_range, first as libc::c_uint, libc::c_uint::MAX, flags)
     };
@@ -123,8 +124,8 @@ pub(crate) fn read_only_program(path: &Path) -> io::Result<OwnedFd> {
     if result < 0 { Err(io::Error::last_os_error()) } else { Ok(mount) }
 }
 
-/// Closes every descriptor but the standard streams and `fd`, which gets number 3 and is closed at
-/// exec.
+/// Closes every descriptor except the standard streams and `fd`. Moves `fd` to number 3, and marks
+/// it close-on-exec.
 pub(crate) fn close_all_except(fd: BorrowedFd<'_>) -> io::Result<BorrowedFd<'static>> {
     install_fd(fd.as_raw_fd(), 3)?;
     // SAFETY: fcntl(2) takes no pointers here. Descriptor 3 stays open until the exec, since
@@ -147,7 +148,7 @@ pub(crate) fn close_all_except(fd: BorrowedFd<'_>) -> io::Result<BorrowedFd<'sta
 
 /// Blocks every signal, so that [`next_signal`] gets them.
 pub(crate) fn block_signals() {
-    // SAFETY: plain calls on a local set.
+    // SAFETY: the only pointers are null or point to the local signal set.
     unsafe {
         let mut set: libc::sigset_t = std::mem::zeroed();
         libc::sigfillset(&raw mut set);
@@ -161,7 +162,7 @@ pub(crate) fn reset_signals() {
     // The kernel's `struct sigaction`, with SIG_DFL, no flags and an empty mask.
     let default = [0_u64; 4];
     let no_old = std::ptr::null_mut::<u64>();
-    // SAFETY: plain calls that read local values; SIG_DFL runs no code of ours.
+    // SAFETY: the only pointers are null or point to local values. `SIG_DFL` installs no handler.
     unsafe {
         // Use the raw system call, because the C library refuses to reset the two signals that it
         // reserves for itself. They need the reset too, since posix_spawn(3) leaves them ignored.
@@ -182,7 +183,7 @@ pub(crate) fn reset_signals() {
 
 /// Waits for the next of the blocked signals.
 pub(crate) fn next_signal() -> i32 {
-    // SAFETY: plain calls on a local set; sigwaitinfo takes a null info.
+    // SAFETY: the signal set is a local value, and sigwaitinfo(2) accepts a null `info`.
     unsafe {
         let mut set: libc::sigset_t = std::mem::zeroed();
         libc::sigfillset(&raw mut set);
@@ -279,7 +280,7 @@ pub(crate) fn adopt_fds(fds: &[RawFd]) -> Vec<OwnedFd> {
     fds.iter().map(|fd| unsafe { OwnedFd::from_raw_fd(*fd) }).collect()
 }
 
-/// Whether the reader of this pipe's other end is gone.
+/// Whether the read end of the pipe is closed. `fd` is the write end.
 pub(crate) fn reader_is_gone(fd: BorrowedFd<'_>) -> bool {
     let mut poll = [nix::poll::PollFd::new(fd, nix::poll::PollFlags::empty())];
     let ready = nix::poll::poll(&mut poll, nix::poll::PollTimeout::ZERO);
@@ -395,7 +396,7 @@ pub(crate) fn open_peer(master: BorrowedFd<'_>) -> io::Result<OwnedFd> {
 /// Makes `terminal` the controlling terminal of the calling process's session, which must have
 /// none.
 pub(crate) fn control_terminal(terminal: BorrowedFd<'_>) -> io::Result<()> {
-    // SAFETY: TIOCSCTTY takes a number.
+    // SAFETY: TIOCSCTTY takes an integer, not a pointer.
     let result = unsafe { libc::ioctl(terminal.as_raw_fd(), libc::TIOCSCTTY, 0) };
     if result < 0 { Err(io::Error::last_os_error()) } else { Ok(()) }
 }
@@ -429,7 +430,7 @@ pub(crate) fn nonblocking(fd: &OwnedFd) -> io::Result<()> {
     Ok(())
 }
 
-/// Returns free heap memory to the kernel, which glibc does not do by itself after a burst.
+/// Returns free heap memory to the kernel. Otherwise glibc keeps it after a burst of allocations.
 pub fn trim_heap() {
     #[cfg(target_env = "gnu")]
     // SAFETY: malloc_trim(3) may be called at any time, from any thread.

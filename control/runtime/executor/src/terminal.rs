@@ -46,7 +46,7 @@ impl Terminal {
     /// A message for the user.
     pub(crate) fn install(&self) -> Result<(), String> {
         let try_install = || -> io::Result<()> {
-            // This fails if the process leads a session already.
+            // Ignore a failure, which means that the process leads a session already.
             let _ = setsid();
             let master = master()?;
             sys::resize(master.as_fd(), self.size)?;

@@ -31,7 +31,7 @@ pub fn processes(dir: &TaskDir) -> io::Result<BTreeSet<u32>> {
     Ok(others.filter_map(|pid| pid.parse().ok()).collect())
 }
 
-/// Reads the resource usage of a running task. Does not wait for a disk.
+/// Reads the resource usage of a running task, without blocking on disk IO.
 ///
 /// # Errors
 /// File system errors, and `NotFound` when the task is not on this node.
@@ -117,10 +117,12 @@ const V1: Names = Names {
     inactive_file: "total_inactive_file",
 };
 
-/// Parses `/proc/stat`: the time of all CPUs in hundredths of a second, then one line per CPU.
+/// Parses `/proc/stat` into the total time of all CPUs in nanoseconds, and the number of CPUs. The
+/// file's first line has the totals in hundredths of a second, and one line per CPU follows.
 fn node_time(text: &str) -> (u64, u32) {
     let sum = |line: &str| -> u64 {
-        // Guest time is already included in the first two columns.
+        // Skip the guest columns after the eighth, because `user` and `nice` already include guest
+        // time.
         let parts = line.split_whitespace().skip(1).take(8);
         parts.filter_map(|part| part.parse::<u64>().ok()).sum()
     };
@@ -138,7 +140,8 @@ fn keyed(text: &str) -> BTreeMap<&str, u64> {
     text.lines().filter_map(|line| pair(line).map(|(end, value)| (&line[..end], value))).collect()
 }
 
-/// `8:0 rbytes=1 wbytes=2 …`, one line for each disk.
+/// Sums the bytes read and written in a cgroup's `io.stat`, which has one line for each disk: `8:0
+/// rbytes=1 wbytes=2 …`.
 fn disk(text: &str) -> (u64, u64) {
     let sum = |key: &str| {
         text.split_whitespace().filter_map(|word| word.strip_prefix(key)?.parse::<u64>().ok()).sum()
@@ -146,7 +149,8 @@ fn disk(text: &str) -> (u64, u64) {
     (sum("rbytes="), sum("wbytes="))
 }
 
-/// Parses `/proc/net/dev`, without the loopback: eight receive columns, then the transmit columns.
+/// Parses the traffic of each interface except the loopback from `/proc/net/dev`. A line has eight
+/// receive columns, followed by the transmit columns.
 fn interfaces(text: &str) -> BTreeMap<String, Traffic> {
     let parse_line = |line: &str| {
         let (name, numbers) = line.split_once(':')?;

@@ -1,9 +1,9 @@
 //! Gives the daemon access to a container's files (a [`View`]), whether the container runs, has
 //! stopped or never started.
 //!
-//! A writable layer must not be part of two overlays at once. So whoever mounts it holds an
-//! exclusive lock on the task's directory. A start of the container does that, and so does a view
-//! of a container that has no shim. Views of a running container reuse the shim's overlay, and take
+//! A writable layer must not be part of two overlays at once, so mounting it requires an exclusive
+//! lock on the task's directory. That lock is taken to start the container, and to open a view of a
+//! container that has no shim. Views of a running container reuse the shim's overlay, and need only
 //! a shared lock.
 
 use std::{
@@ -105,7 +105,8 @@ fn shim_namespace(dir: &TaskDir) -> Option<File> {
 pub(crate) struct Lock(File);
 
 impl Lock {
-    /// Polls, because a thread that waits in flock(2) cannot be cancelled.
+    /// Calls `attempt` until it gets the lock or `LOCK_TIMEOUT` has passed. This polls because a
+    /// thread that waits in flock(2) cannot be cancelled.
     async fn wait<T>(
         dir: &TaskDir,
         attempt: impl Fn(&File) -> Result<T, TryLockError>,
@@ -133,10 +134,10 @@ impl Drop for Lock {
     }
 }
 
-/// Keeps a volume's device mounted during a copy, even if the container is stopped.
+/// Keeps a volume's device mounted during a `docker cp`, even if the container is stopped.
 ///
-/// It registers `user`, a made-up name, as a user of the volume. A killed daemon leaks nothing,
-/// because at its start the daemon drops all users that are not tasks.
+/// It registers `user`, a made-up name, as a user of the volume. That registration cannot leak if
+/// the daemon is killed: at its next start, the daemon drops all users that are not tasks.
 #[derive(Debug)]
 struct Device {
     volumes: Volumes,
@@ -144,7 +145,7 @@ struct Device {
 }
 
 impl Device {
-    /// Returns `None` for a mount that needs no device.
+    /// Mounts the device behind a volume mount. Returns `None` for any mount that needs no device.
     fn hold(volumes: &Volumes, mount: &ContainerMount) -> Option<io::Result<Self>> {
         static NEXT: AtomicU64 = AtomicU64::new(0);
         let ContainerMountSource::Volume { name, .. } = &mount.source else { return None };

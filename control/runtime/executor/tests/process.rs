@@ -1,8 +1,9 @@
-//! The executor with real processes and containers. Needs root and a cgroup2 file system.
+//! Tests of the executor with real processes and containers. They need root and a cgroup2 file
+//! system.
 //!
-//! The binary has its own `main`, because it plays meshd's part: `THIS task-shim DIR` is the shim,
-//! which must have one thread, and `THIS hold DIR` is a daemon that is killed. Otherwise it runs
-//! the tests one after the other: all of them, or those whose names contain an argument.
+//! The binary has its own `main`, because it also stands in for meshd. With the arguments
+//! `task-shim DIR` it is the shim, which must have one thread. With `hold DIR` it is a daemon that
+//! a test kills. Otherwise it runs the tests in sequence, and its arguments filter them by name.
 #![allow(
     clippy::unwrap_used,
     reason = "without libtest, clippy does not recognise these functions as tests"
@@ -219,7 +220,7 @@ fn main() {
     }
 }
 
-/// Accepts the arguments of Rust's own test harness that filter and list tests.
+/// Runs the tests. Like Rust's own test harness, it accepts name filters and `--list`.
 fn run(args: &[String]) {
     let filters: Vec<_> = args.iter().filter(|arg| !arg.starts_with('-')).collect();
     let wanted = |name: &str| filters.is_empty() || filters.iter().any(|part| name.contains(*part));
@@ -259,8 +260,8 @@ fn run(args: &[String]) {
     assert!(failed.is_empty(), "failed: {failed:?}");
 }
 
-/// Removes the cgroups that killed runs of these tests left behind. A test task's id begins with
-/// its run's process id.
+/// Removes the cgroups left behind by test runs that were killed. The upper 64 bits of a test
+/// task's id are the pid of its test run, which shows whether that run is still alive.
 fn remove_stale_cgroups() {
     for entry in fs::read_dir(cgroup_parent()).into_iter().flatten().flatten() {
         let id = entry.file_name().to_str().and_then(|name| name.parse::<TaskId>().ok());
@@ -471,7 +472,7 @@ async fn nothing_runs_before_start() {
     let netns = fixture.prepare().await;
     assert_ne!(fs::read_link(&netns).unwrap(), fs::read_link("/proc/self/ns/net").unwrap());
     assert_eq!(fixture.output(), "");
-    // Interfaces can be attached now. The loopback exists and is up.
+    // After `prepare`, the network namespace must be ready for interfaces, with its loopback up.
     let target = format!("--net={}", netns.display());
     let links =
         std::process::Command::new("nsenter").args([&target, "ip", "-o", "link"]).output().unwrap();
@@ -558,7 +559,8 @@ async fn other_start_errors_are_reported() {
 }
 
 async fn orphans_are_reaped_and_killed() {
-    // The init reaps an orphan that exits. An orphan that keeps running dies with the task.
+    // The script leaves two orphans. The init must reap the short `sleep`, and the long one must
+    // die with the task.
     let script = "(sleep 0.05 &) ; setsid sleep 1000 & echo ready; read x";
     let fixture = Fixture::sh(&format!("{script} < /dev/null; exec sleep 1000"));
     let pid = fixture.start().await;
@@ -577,7 +579,8 @@ async fn orphans_are_reaped_and_killed() {
     fixture.end().await;
 }
 
-/// The daemon that is going to be killed. It starts a task in `dir`, and writes its pid to a file.
+/// Stands in for a daemon that the test kills. It starts a task in `dir`, writes the task's pid to
+/// the file `holding`, and waits for ever.
 fn run_daemon(dir: &Path) -> ! {
     let runtime = tokio::runtime::Builder::new_multi_thread().enable_all().build().unwrap();
     runtime.block_on(async {
@@ -621,7 +624,7 @@ async fn outlives_the_daemon(fixture: Fixture) {
     );
     let (code, out, _) = fixture.exec(&["echo", "still"], b"").await;
     assert_eq!((code, out.as_str()), (0, "still\n"));
-    // The task exits while no daemon waits for it. Its status is recorded.
+    // Make the task exit while no daemon waits for it. Its exit status must still be recorded.
     fixture.exec(&["kill", "-USR1", "1"], b"").await;
     until("the task's end", || !alive(pid)).await;
     assert_eq!(fixture.code().await, 9);

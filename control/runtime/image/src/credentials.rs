@@ -9,12 +9,14 @@ use base64::{
 use serde::Deserialize;
 use thiserror::Error;
 
-/// Padding is optional, because some Docker clients send it and others do not.
+/// The base64 variant of `X-Registry-Auth`. Padding is optional, because some Docker clients send
+/// it and others do not.
 const BASE64: GeneralPurpose = GeneralPurpose::new(
     &base64::alphabet::URL_SAFE,
     GeneralPurposeConfig::new().with_decode_padding_mode(DecodePaddingMode::Indifferent),
 );
-/// Leaves room for the tokens of large registries, which are about 4 KiB.
+/// The size limit of `X-Registry-Auth`. It leaves room for the tokens of large registries, which
+/// are about 4 KiB.
 const HEADER_BYTES_MAX: usize = 16 << 10;
 
 /// How a client authenticates to a registry. Passwords and tokens are never printed.

@@ -20,7 +20,8 @@ pub struct Image {
     pub config: Arc<Config>,
     /// Its tagged names on this node, without digests.
     pub repo_tags: Vec<Reference>,
-    /// The names with a digest under which it was pulled or pushed. Unlike tags, they never move.
+    /// The `NAME@DIGEST` references under which the image was pulled or pushed. Unlike tags, they
+    /// never move to another image.
     pub repo_digests: Vec<Reference>,
     /// The size of the unpacked files of all layers, in bytes.
     pub size: u64,
@@ -47,13 +48,13 @@ pub struct Config {
     pub json: String,
 }
 
-/// How to check whether a container is healthy.
+/// How to check whether a container is healthy. A zero in any field means Docker's default.
 #[derive(Debug, Clone, PartialEq, Eq, Default, Deserialize)]
 #[serde(rename_all = "PascalCase", default)]
 pub struct Healthcheck {
     /// `["CMD", …]`, `["CMD-SHELL", command]` or `["NONE"]`.
     pub test: Vec<String>,
-    /// The time between two checks. Here and in the fields below, zero means Docker's default.
+    /// The time between two checks.
     #[serde(deserialize_with = "nanoseconds")]
     pub interval: Duration,
     /// How long one check may take.

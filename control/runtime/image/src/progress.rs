@@ -1,4 +1,5 @@
-//! The progress of a pull. The status texts are those from which Docker's CLI draws progress bars.
+//! The progress of a pull. The status texts match Docker's, because its CLI draws progress bars
+//! from them.
 
 use std::{fmt, time::Duration};
 

@@ -81,7 +81,8 @@ impl Reference {
         self.tag.is_some().then(|| Self { digest: None, ..self.clone() })
     }
 
-    /// This repository with `digest` and no tag. The result stays valid when the tag moves.
+    /// Returns `REPOSITORY@DIGEST`, without a tag. It keeps naming the same image when the tag
+    /// moves to another.
     pub fn at(&self, digest: Digest) -> Self {
         Self { tag: None, digest: Some(digest), ..self.clone() }
     }
@@ -92,7 +93,7 @@ impl Reference {
     }
 }
 
-/// Docker's familiar form, with the tag and the digest.
+/// Prints the short name that Docker shows, such as `nginx`, followed by the tag and the digest.
 impl fmt::Display for Reference {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         f.write_str(&self.familiar_name())?;
@@ -347,8 +348,8 @@ mod tests {
             }
         }
 
-        /// `oci-spec` parses names in the same way. The exceptions are hosts with capital letters,
-        /// ports above 65535 and image ids, which it does not handle.
+        /// Our parser must agree with the parser of `oci-spec`. The test skips what `oci-spec` does
+        /// not handle: hosts with capital letters, ports above 65535, and image ids.
         #[test]
         fn the_oci_spec_parser_agrees(
             text in "([a-z0-9.:-]{1,8}/)?[a-zA-Z0-9._/:-]{1,12}(:[a-zA-Z0-9._-]{1,5})?"

@@ -1,4 +1,4 @@
-//! A standalone container as the node stores it, and the task that follows from it.
+//! A standalone container as the node stores it, and its conversion into a task for the agent.
 
 use std::{sync::Arc, time::Duration};
 
@@ -54,13 +54,13 @@ pub struct Spec {
     pub pid_of: Option<TaskId>,
     /// The domain of the container's host name.
     pub domain: Option<String>,
-    /// When the container starts again.
+    /// The restart policy.
     pub restart: RestartPolicy,
     /// The container and its anonymous volumes are removed when it ends.
     pub auto_remove: bool,
     /// Whether the program's stdin is closed when the first attached client closes its input.
     pub stdin_once: bool,
-    /// The columns and rows with which the program's terminal begins.
+    /// The initial size of the program's terminal, in columns and rows.
     pub console_size: Option<(u16, u16)>,
     /// The container's settings in the API's JSON form, kept because clients expect to read them
     /// back. The store never looks inside.
@@ -85,7 +85,8 @@ pub struct State {
     pub(crate) delay_ms: u64,
     /// Set while the agent is asked to end the current run.
     pub(crate) stop: Option<Stop>,
-    /// A user ended the latest run, so the restart policy does not apply.
+    /// Whether a user stopped or killed the container, in which case the restart policy does not
+    /// apply.
     pub(crate) stopped_by_user: bool,
 }
 
@@ -93,10 +94,10 @@ pub struct State {
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Default, Serialize, Deserialize)]
 #[serde(rename_all = "lowercase")]
 pub enum Phase {
-    /// Nothing runs, and nothing will until a user asks.
+    /// The container is not running, and stays so until a user starts it.
     #[default]
     Idle,
-    /// The agent prepares the run.
+    /// The agent is starting the container.
     Starting,
     /// The program runs.
     Running,
@@ -104,12 +105,13 @@ pub enum Phase {
     Paused,
     /// The run has ended, and the restart policy asks for another.
     Restarting,
-    /// The agent removes the container's files.
+    /// The agent is removing the container's files.
     Removing,
 }
 
 impl Phase {
-    /// Whether a run has begun and not ended. The container holds its leases for that long.
+    /// Whether the container is starting, running or paused. In these phases it holds its addresses
+    /// and ports.
     #[must_use]
     pub fn is_active(self) -> bool {
         matches!(self, Self::Starting | Self::Running | Self::Paused)
@@ -136,7 +138,7 @@ pub struct Exit {
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Default, Serialize, Deserialize)]
 #[serde(default)]
 pub struct Stop {
-    /// Replaces the container's stop signal.
+    /// The signal to send instead of the container's stop signal.
     pub signal: Option<i32>,
     /// The time until SIGKILL. `None` means no limit.
     pub grace: Option<Duration>,
@@ -230,8 +232,8 @@ impl Container {
             service_name: String::new(),
             service_labels: Labels::new(),
             slot: None,
-            // A placeholder: a node's id lasts only while it is in a cluster, and the container
-            // survives joining and leaving.
+            // The node id is a placeholder. A node has an id only while it is in a cluster, but a
+            // standalone container keeps running when its node joins or leaves one.
             node: NodeId::from_bits(0),
             spec,
             leases: self.leased.leases.clone(),

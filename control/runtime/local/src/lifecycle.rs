@@ -21,7 +21,7 @@ use thiserror::Error;
 
 use crate::{Container, Exit, Phase, RestartPolicy, Stop, networks::Leased, restart};
 
-/// Docker's exit status for a failed start for which the container's program is not to blame.
+/// Docker's exit status for a start that failed through no fault of the container's program.
 const NOT_STARTED: i32 = 128;
 /// Docker's exit status for a program whose exit was not observed.
 const LOST: i32 = 255;
@@ -44,7 +44,7 @@ pub enum Refusal {
     /// The container is not frozen.
     #[error("is not paused")]
     NotPaused,
-    /// The container is between two runs.
+    /// The container has exited, and waits for its restart policy to start it again.
     #[error("is restarting: wait until the container is running, or stop it")]
     Restarting,
     /// The container has been asked to stop.
@@ -74,14 +74,14 @@ pub enum Event {
     },
 }
 
-/// The next step that a container needs without a user's request.
+/// What the daemon must do next for a container, without being asked by a user.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum Due {
     /// Wait for the agent's next status report, and pass it to [`Container::observe`].
     Report,
-    /// The next run begins after this delay.
+    /// Start the container again after this delay.
     Restart(Duration),
-    /// The container is forgotten once the agent has removed its files.
+    /// Wait until the agent has removed the container's files, and then delete its record.
     Removal,
 }
 
@@ -108,7 +108,7 @@ impl Container {
         }
     }
 
-    /// Whether a user's start request must begin a run. It need not if the container is already
+    /// Whether a user's start request has anything to do. It does not if the container is already
     /// starting, running or restarting.
     ///
     /// # Errors
@@ -135,7 +135,8 @@ impl Container {
         self.leased = leased;
     }
 
-    /// Records a run that failed before it reached the agent, such as for a port that is taken.
+    /// Records a start that failed before it reached the agent, for example because a published
+    /// port is taken.
     pub fn fail_run(&mut self, error: String, at_ms: u64) {
         self.begin_run(Leased::default());
         let run = self.state.run;
@@ -144,14 +145,15 @@ impl Container {
 
     /// Like [`Self::fail_run`], but uses up none of the restart policy's retries.
     ///
-    /// This is for a run that needs an overlay while no manager answers. After a boot, such
-    /// failures would otherwise spend all retries before the node has reached its managers.
+    /// This is for a container that cannot get its overlay address because no manager answers.
+    /// After a boot, such failures would otherwise use up all retries before the node has reached
+    /// its managers.
     pub fn postpone_run(&mut self, error: String, at_ms: u64) {
         self.state.restart_count = self.state.restart_count.saturating_sub(1);
         self.fail_run(error, at_ms);
     }
 
-    /// Whether [`Self::observe`] would act on the agent's status of this run.
+    /// Whether passing this status report to [`Self::observe`] would change the container's state.
     #[must_use]
     pub fn is_changed_by(&self, run: u64, status: &TaskStatus) -> bool {
         let phase = self.state.phase;
@@ -177,8 +179,8 @@ impl Container {
             events.push(Event::Start);
         }
         if status.state.is_final() {
-            // The agent may learn of a start only after the shim has seen the exit, so clamp the
-            // start time to the exit time.
+            // For a very short run, the agent's start time can be later than the exit time that the
+            // shim recorded. So clamp the start time to the exit time.
             let started_ms = self.state.started_ms.unwrap_or(at_ms).min(at_ms);
             self.state.started_ms = Some(started_ms);
             let code = status.exit_code.unwrap_or(LOST);
@@ -194,8 +196,8 @@ impl Container {
         let state = &mut self.state;
         let start_follows = state.stop.take().is_some_and(|stop| stop.restarts);
         // If a user's start fails (`delay_ms` is 0), the user gets the error and nothing is
-        // retried. If an automatic restart fails, the restart policy tries again: after a boot, the
-        // container's overlay or the container whose network it joins may not be there yet.
+        // retried. A failed automatic restart is retried under the restart policy. After a boot, it
+        // may only be waiting for an overlay, or for another container whose network it joins.
         let skips_policy = state.stopped_by_user || (exit.error.is_some() && state.delay_ms == 0);
         state.phase = if !skips_policy && self.spec.restart.restarts(exit.code, state.restart_count)
         {
@@ -211,7 +213,8 @@ impl Container {
         self.leased = Leased::default();
     }
 
-    /// Ends the current run for a user, or cancels a restart. Returns false if there is neither.
+    /// Records a user's request to stop the container, or cancels its pending restart. Returns
+    /// false if it is already stopped or being removed.
     pub fn stop(&mut self, stop: Stop) -> bool {
         let state = &mut self.state;
         match state.phase {
@@ -227,8 +230,8 @@ impl Container {
         true
     }
 
-    /// Records that a user sends a signal. A terminating signal suspends the restart policy, but a
-    /// reload signal does not.
+    /// Records that a user sends a signal. A terminating signal or the container's stop signal
+    /// suspends the restart policy. Other signals, such as SIGHUP, do not.
     ///
     /// # Errors
     /// No program runs.
@@ -291,7 +294,8 @@ impl Container {
     /// either the store or the agent may lack its latest changes.
     pub fn recover(&mut self, found: Found) {
         let state = &mut self.state;
-        // Never reuse a run number: the agent would not start a run that it has seen end.
+        // Continue from the agent's run number if it is ahead of the store's. Otherwise a number
+        // would be reused, and the agent never starts a run that it has already seen end.
         state.run = state.run.max(found.run);
         // The daemon died during a restart request, so the start that was to follow this stop will
         // never come. Let the restart policy decide instead.
@@ -300,8 +304,9 @@ impl Container {
         }
         let is_always = self.spec.restart == RestartPolicy::Always && state.started_ms.is_some();
         match state.phase {
-            // The run is stored as active, but its shim is gone. Ask for a stop, because an agent
-            // that has lost its record of the run would start it a second time.
+            // The store says that the container is active, but its shim is gone. Request a stop: if
+            // the agent has lost its record of this run, it would otherwise start the run a second
+            // time.
             phase if phase.is_active() && !found.is_alive => {
                 state.stop = Some(Stop::KILL);
                 state.stopped_by_user &= !is_always;
@@ -321,9 +326,9 @@ impl Container {
         }
     }
 
-    /// Whether the change since `before` must survive a power cut. A power cut ends every run
-    /// anyway, so only the user's settings matter, and the state that decides whether the container
-    /// starts after a boot.
+    /// Whether the change since `before` must be synced to disk, to survive a power cut. A power
+    /// cut stops every container anyway, so only two things matter: the user's settings, and
+    /// whether the container is to be started or removed after the boot.
     #[must_use]
     pub fn needs_sync(&self, before: &Self) -> bool {
         let after_boot = |container: &Self| {

@@ -67,8 +67,8 @@ impl Names {
         self.0.get(name).copied()
     }
 
-    /// Reserves a name, which may have a leading slash, and returns it without. For `None`, a name
-    /// is derived from the random bits of the id.
+    /// Reserves a name, and returns it without any leading slash. If `name` is `None`, one is
+    /// generated from the random bits of `id`.
     ///
     /// # Errors
     /// The name is invalid or taken, or the node is full.

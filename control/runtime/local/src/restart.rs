@@ -40,7 +40,8 @@ impl RestartPolicy {
     }
 }
 
-/// The delay before a restart. It doubles as long as the runs are short.
+/// The delay before a restart. It doubles after each run that was shorter than `STABLE_MS`, and is
+/// reset by a longer one.
 pub(crate) fn next_delay_ms(last_delay_ms: u64, ran_ms: u64) -> u64 {
     if ran_ms >= STABLE_MS {
         return DELAY_MIN_MS;

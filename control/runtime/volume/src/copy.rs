@@ -26,8 +26,8 @@ const XATTR_MAX: usize = 64 * 1024;
 pub(crate) fn copy_tree(from: &Path, to: &Path) -> io::Result<()> {
     fs::create_dir(to)?;
     let mut links: HashMap<(u64, u64), PathBuf> = HashMap::new();
-    // These paths are relative to both roots. Directories get their metadata last, because adding
-    // entries changes their timestamps.
+    // The directories found so far, relative to `from` and `to`. They get their metadata last,
+    // because adding entries changes their timestamps.
     let mut directories = vec![PathBuf::new()];
     let mut next = 0;
     while let Some(directory) = directories.get(next).cloned() {
@@ -71,7 +71,8 @@ fn copy_entry(source: &Path, metadata: &Metadata, target: &Path) -> io::Result<b
     } else if kind.is_symlink() {
         symlink(fs::read_link(source)?, target)?;
     } else if kind.is_socket() || (kind.is_char_device() && metadata.rdev() == 0) {
-        // Nothing would listen on a copied socket, and device 0/0 is an overlayfs whiteout.
+        // Skip sockets, since nothing would listen on a copy. Skip device 0/0 too, which is an
+        // overlayfs whiteout.
         return Ok(false);
     } else {
         let kind = SFlag::from_bits_truncate(metadata.mode()) & SFlag::S_IFMT;

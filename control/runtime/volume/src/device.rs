@@ -95,7 +95,8 @@ impl Device {
         let none: Option<&str> = None;
         let mount_all = || {
             mount(Some(device.as_str()), path, kind, *flags, data)?;
-            // The kernel ignores all other flags on a bind mount, so they need a remount.
+            // When it creates a bind mount, the kernel ignores flags such as `ro`. So apply them
+            // with a remount.
             let others = *flags - (MsFlags::MS_BIND | MsFlags::MS_REC);
             if flags.contains(MsFlags::MS_BIND) && !others.is_empty() {
                 let flags = others | MsFlags::MS_BIND | MsFlags::MS_REMOUNT;

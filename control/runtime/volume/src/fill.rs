@@ -63,8 +63,8 @@ pub(crate) fn fill(volume: &Path, layers: &[PathBuf], path: &Path) -> Result<(),
     let jailed = thread::scope(|scope| {
         let work = || {
             // In a mounted volume the temporary copy is inside `_data`, where a running container
-            // could plant symlinks in it. So this thread's new root gets only `_data`, and no link
-            // can lead to the volume's other files, such as its record.
+            // could plant symlinks in it. So expose only `_data` in this thread's new root. Then no
+            // symlink can lead to the files beside it, such as `volume.json`.
             let (source, target) =
                 if mounted { (&*data, "volume/_data") } else { (volume, "volume") };
             let image =
@@ -87,9 +87,10 @@ fn is_empty(data: &Path) -> io::Result<bool> {
     Ok(true)
 }
 
-/// Moves the calling thread into a new root directory, which is mounted at `root`. There, `volume`
-/// is writable at `target`, and `/image` is the image's directory at `path`. Returns whether the
-/// image has that directory.
+/// Confines the calling thread to a new root directory, a tmpfs that is mounted at `root`.
+///
+/// Inside it, the directory `volume` is mounted writable at `target`, and the image's directory
+/// `path` appears as `/image`. Returns whether the image has that directory.
 fn enter_jail(
     (volume, target): (&Path, &str),
     root: PathBuf,
@@ -98,7 +99,8 @@ fn enter_jail(
 ) -> io::Result<bool> {
     let none: Option<&str> = None;
     unshare(CloneFlags::CLONE_NEWNS)?;
-    // Unmounts on the host must propagate here, or this thread would keep those mounts alive.
+    // Let the host's unmounts propagate into this namespace, or it would keep those file systems
+    // mounted.
     mount(none, "/", none, MsFlags::MS_REC | MsFlags::MS_SLAVE, none)?;
     // Directories are named by file descriptor, for two reasons: a descriptor still works after a
     // mount covers its path, and the options of overlayfs must fit in one page.
@@ -119,7 +121,8 @@ fn enter_jail(
     }
     let bind = MsFlags::MS_BIND | MsFlags::MS_REC;
     mount(Some(volume_name.as_str()), &root.join(target), none, bind, none)?;
-    // Without an upper layer, overlayfs needs at least two lower layers.
+    // Add an empty layer, because a read-only overlay needs at least two layers and the image may
+    // have only one.
     let (_empty, empty_name) = open(&root.join("empty"))?;
     let mut lower: Vec<&str> = layers.iter().map(|(_, name)| name.as_str()).collect();
     lower.push(&empty_name);
@@ -183,7 +186,7 @@ fn move_in(complete: &Path, data: &Path) -> io::Result<()> {
     // Collect first: reading a directory while it changes can skip entries.
     for entry in fs::read_dir(complete)?.collect::<io::Result<Vec<_>>>()? {
         let to = data.join(entry.file_name());
-        // A container that already uses the volume may have created this name first.
+        // Do not overwrite a file that a container has created in the volume meanwhile.
         if fs::symlink_metadata(&to).is_err() {
             match fs::rename(entry.path(), to) {
                 // Another node that mounts the same file server has moved this entry.

@@ -30,7 +30,7 @@ pub use self::{
 /// Why a volume operation failed.
 #[derive(Debug, Error)]
 pub enum VolumeError {
-    /// The request is invalid, or a record was written by a newer release.
+    /// The request is invalid, or a `volume.json` was written by a newer release.
     #[error("{0}")]
     Invalid(String),
     /// No volume has this name.
@@ -60,8 +60,8 @@ pub enum VolumeError {
         /// The device that does not respond, with its mount options.
         device: String,
     },
-    /// The volume's record cannot be read. Using or removing the volume is unsafe, because it might
-    /// be on a file server or still be in use.
+    /// The volume's `volume.json` cannot be read. Using or removing the volume is unsafe, because
+    /// it might be on a file server or still be in use.
     #[error(
         "volume {name} cannot be used: {path} is damaged ({reason}), so its mount options are \
          unknown. Restore that file, or delete it: the volume is then a local directory, which you \
@@ -70,7 +70,7 @@ pub enum VolumeError {
     Damaged {
         /// The volume.
         name: String,
-        /// Its record.
+        /// The path of its `volume.json`.
         path: String,
         /// What is wrong with the record.
         reason: String,

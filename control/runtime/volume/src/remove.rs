@@ -88,7 +88,8 @@ mod tests {
         fs::write(root.join("upper/a/file"), "").unwrap();
         fs::write(root.join("removed-2"), "").unwrap();
         symlink(&other, root.join("upper/a/link")).unwrap();
-        // This tree is deeper than the longest valid path, so it is built from the inside out.
+        // Build a tree whose deepest path exceeds `PATH_MAX`. That takes wrapping it in one new
+        // parent directory after another.
         for depth in 0..20_000 {
             let (inner, outer) = (base.join("deep"), base.join("outer"));
             if depth > 0 {

@@ -30,9 +30,10 @@ use crate::{
 /// The label of volumes with a generated name. By default, `volume prune` removes only these.
 pub const ANONYMOUS: &str = "com.docker.volume.anonymous";
 
-/// The version of the records that this code writes.
+/// The format version of `volume.json` that this release writes.
 const VERSION: u32 = 1;
-/// The directory for volumes that are being created or removed. This is not a valid volume name.
+/// The directory for volumes that are being created or removed. Its name is not valid for a volume,
+/// so the two cannot collide.
 pub(crate) const STAGING_DIR: &str = ".half";
 
 /// All volumes of a node. Clones share the same store.
@@ -50,13 +51,13 @@ struct Inner {
 #[derive(Debug, Clone, Default)]
 struct Entry {
     record: Record,
-    /// The volume's users, such as containers, that have stopped. They still prevent the volume's
-    /// removal, but no longer need its mount.
+    /// The tasks and containers that use the volume but have stopped. They still prevent its
+    /// removal, but no longer need it mounted.
     ended: BTreeSet<String>,
     /// When the volume's [`lock`] was taken, if it is held.
     locked_since: Option<Instant>,
-    /// Whether the record could not be read. The volume is then listed, but neither used, changed
-    /// nor removed.
+    /// Whether `volume.json` could not be read. The volume is then listed, but cannot be used,
+    /// changed or removed.
     is_damaged: bool,
 }
 
@@ -89,7 +90,7 @@ struct Record {
     labels: Labels,
     options: Labels,
     users: BTreeSet<String>,
-    /// Whether the volume is removed together with its last user.
+    /// Whether the volume is removed once the last task or container releases it.
     #[serde(rename = "own")]
     auto_remove: bool,
 }
@@ -214,9 +215,11 @@ impl Volumes {
         self.0.create(new, None, false)
     }
 
-    /// Acquires a volume for `user`: creates it if needed, and mounts its device if it has one. The
-    /// user holds the volume until [`Self::release`], even across a restart. A volume without a
-    /// name belongs to this user, and is removed when it is released.
+    /// Acquires a volume for `user`, the name of a task or container. Creates the volume if needed,
+    /// and mounts its device if it has one.
+    ///
+    /// The volume stays in use until [`Self::release`], even across a restart of the daemon. A
+    /// volume without a name belongs to `user`, and is removed when it is released.
     ///
     /// # Errors
     /// [`VolumeError::Invalid`], [`VolumeError::Mount`], [`VolumeError::Busy`], or an I/O error.
@@ -244,7 +247,8 @@ impl Volumes {
     /// [`VolumeError::Busy`], or an I/O error.
     pub fn fill(&self, name: &str, layers: &[PathBuf], path: &Path) -> Result<(), VolumeError> {
         let _lock = self.0.lock(name)?;
-        // If the last user has gone in the meantime, the device is no longer mounted.
+        // The volume's last task may have ended while we waited for the lock, which unmounts its
+        // device. Do not copy into the bare mount point.
         let is_unmounted =
             self.0.entries().get(name).is_some_and(|entry| entry.is_device() && !entry.is_used());
         if is_unmounted {
@@ -279,8 +283,8 @@ impl Volumes {
         Ok(())
     }
 
-    /// Marks `user` as ended, and unmounts the devices that no other user needs. Its volumes remain
-    /// until [`Self::release`].
+    /// Records that the task or container `user` has stopped, and unmounts the devices that nobody
+    /// else needs. Its volumes remain until [`Self::release`].
     pub fn end(&self, user: &str) {
         let mut ended = Vec::new();
         for (name, entry) in self.0.entries().iter_mut() {
@@ -457,8 +461,9 @@ fn in_background(work: impl FnOnce() + Send + 'static) {
     }
 }
 
-/// Whether a directory is a volume. This only lists the directory and does not stat `_data`, where
-/// an unreachable file server may be mounted.
+/// Whether a directory is a volume, which means that it contains `_data`. This lists the directory
+/// rather than calling stat on `_data`, which would hang if an unreachable file server is mounted
+/// there.
 fn is_volume(dir: &Path) -> bool {
     let mut entries = fs::read_dir(dir).into_iter().flatten().flatten();
     entries.any(|entry| {
@@ -475,8 +480,8 @@ fn read_record(directory: &Path, name: &str) -> Result<Record, VolumeError> {
     };
     let json: serde_json::Value = match fs::read(&path) {
         Ok(bytes) => serde_json::from_slice(&bytes).map_err(|error| damaged(error.to_string()))?,
-        // A volume without a record was put there by hand, for example from a backup, so it gets
-        // the default record.
+        // A volume without a `volume.json` was put there by hand, for example from a backup. It
+        // gets the default settings.
         Err(error) if error.kind() == io::ErrorKind::NotFound => return Ok(Record::default()),
         Err(error) => return Err(damaged(error.to_string())),
     };

@@ -103,8 +103,8 @@ fn an_interrupted_copy_is_redone_or_completed() {
     fs::write(volume_dir.join("copy.part/old"), "up").unwrap();
     image.fill(&volumes, "half");
     assert_eq!(fs::read_to_string(data.join("old")).unwrap(), "upper");
-    // Simulate a process that was killed while it moved the finished copy into the volume. One file
-    // was moved and has changed since, and another one was not moved yet.
+    // Simulate a process that was killed while it moved the finished copy into the volume. `old`
+    // was moved and has changed since, so it must be left alone. `kept` must still be moved.
     let data = volumes.create(named("whole")).unwrap().path;
     let volume_dir = data.parent().unwrap();
     fs::create_dir(volume_dir.join("copy")).unwrap();
@@ -155,7 +155,7 @@ impl HungMount {
 
 impl Drop for HungMount {
     fn drop(&mut self) {
-        // Closing the device makes all blocked calls fail.
+        // Closing `/dev/fuse` makes all calls that hang on the mount fail.
         drop(self.1.take());
         let _ = umount2(&self.0, MntFlags::MNT_DETACH);
     }
@@ -174,7 +174,8 @@ fn the_store_opens_despite_stuck_mounts() {
     let directory = image.dir.path().join("volumes");
     let volumes = image.volumes();
     let data = volumes.create(named("data")).unwrap().path;
-    // This leftover cannot be removed while something is mounted on it.
+    // Leave a half-removed volume behind, and mount something on it so that it cannot be deleted.
+    // The store must still open.
     let stuck = directory.join(".half/stuck");
     fs::create_dir(&stuck).unwrap();
     mount(Some("x"), &stuck, Some("tmpfs"), MsFlags::empty(), None::<&str>).unwrap();
@@ -204,8 +205,8 @@ fn a_dead_server_blocks_only_its_own_volume() {
         });
     };
     let next_error = || errors.recv_timeout(Duration::from_secs(20)).expect("every attempt hangs");
-    // One of the two users takes the volume's lock and hangs in the mount. The other must time out
-    // waiting for the lock.
+    // Two threads acquire the volume. One gets its lock and hangs in the mount. The other must time
+    // out waiting for the lock.
     ["a", "b"].into_iter().for_each(take);
     let waited = next_error();
     assert!(waited.contains("still waiting for") && waited.contains("dead/srv"), "{waited}");
@@ -213,7 +214,8 @@ fn a_dead_server_blocks_only_its_own_volume() {
     take("c");
     assert_eq!(next_error(), waited);
     assert!(from.elapsed() < Duration::from_secs(2), "a later attempt fails at once");
-    // Other volumes still work, and the waiting users can be released.
+    // While the mount hangs, releasing the volume must not block, and other volumes must still
+    // work.
     for user in ["a", "b", "c"] {
         let volumes = volumes.clone();
         with_timeout(move || volumes.release(user)).expect("a release hangs").unwrap();

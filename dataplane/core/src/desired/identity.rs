@@ -41,20 +41,22 @@ impl Builder<'_> {
         }
     }
 
-    /// The identity by which network policy knows an interface.
+    /// The identity under which network policy rules apply to an interface.
     ///
-    /// Endpoint records take precedence over the identity in the lease, for three reasons: other
-    /// nodes use the records, an attached container can change its service, and the leases of
-    /// releases 1 and 2 have no identity.
+    /// The identity from an endpoint record takes precedence over `spec.identity`, which was set
+    /// when the address was leased. There are three reasons. Other nodes go by the records. An
+    /// attached container can change its service. And leases made by releases 1 and 2 have no
+    /// identity.
     fn identity(&self, attachment: &Attachment, spec: &InterfaceSpec) -> Identity {
         let record =
             |interface: &InterfaceSpec| self.local_records.get(&interface.endpoint).copied();
         let all = || attachment.interfaces.iter();
         let has_service = |record: &&EndpointRecord| record.service != NO_SERVICE;
         let found = if spec.default_route {
-            // For an attached container that is not a task, `gw0` has no record, or a record
-            // without a service. If another of the container's interfaces is a service's backend,
-            // `gw0` must still obey that service's rules.
+            // This is `gw0`, the default-route interface. In an attached container that is not a
+            // task, it has no endpoint record that names a service. But another of the container's
+            // interfaces may be a service's backend, and `gw0` must then obey that service's rules
+            // too.
             let backend = std::iter::once(spec).chain(all()).filter_map(record).find(has_service);
             let has_all_records = all().all(|it| it.vni.is_none() || record(it).is_some());
             backend.or_else(|| all().find_map(record).filter(|_| has_all_records))

@@ -13,7 +13,8 @@ use crate::{
 };
 
 impl Builder<'_> {
-    /// Adds the gateway of one address of an interface, and the routes through that gateway.
+    /// For an interface on a local network, adds the gateway of its address `own`, and the routes
+    /// through that gateway.
     pub(super) fn local_routes(&mut self, interface: &Interface, own: IpAddr) {
         let Interface { attachment, spec, network, .. } = *interface;
         let (netns, id, family) = (attachment.netns, spec.endpoint, Family::of(own));
@@ -85,7 +86,8 @@ impl Builder<'_> {
         }
     }
 
-    /// Whether a port of a container on a local network answers on IPv6.
+    /// Whether any container on a local network has both an IPv6 address and a published port,
+    /// which then accepts IPv6 clients.
     pub(super) fn has_local_ports6(&self) -> bool {
         let mut records = self.local_records.values();
         records.any(|it| !it.host_ports.is_empty() && host_ports::is_local_with_ipv6(it))

@@ -1,4 +1,4 @@
-//! The objects of a task's namespace and of its interfaces.
+//! The desired kernel objects for a task's network namespace and its interfaces.
 
 use std::{collections::BTreeSet, net::IpAddr};
 
@@ -17,7 +17,8 @@ use crate::{
 /// The length of the IPv6 and TCP headers, which an MSS excludes.
 const TCP_HEADERS_V6: u32 = 40 + 20;
 
-/// An interface, with the settings that follow from the records.
+/// A task's interface, with the settings that are derived from its network's record and the
+/// underlay.
 pub(super) struct Interface<'a> {
     pub(super) attachment: &'a Attachment,
     pub(super) spec: &'a InterfaceSpec,
@@ -105,7 +106,8 @@ impl<'a> Builder<'a> {
         if spec.is_local() {
             addresses.retain(|address| address.is_ipv4() || !spec.ipv6_disabled);
             // Allow IPv6 egress only once the network's record has arrived. The network may turn
-            // out to be internal, and until then the nft table has no rule that blocks it.
+            // out to be internal, and without the record the nft table lacks the rule that blocks
+            // its traffic.
             if has_nat && network.is_some() && addresses.iter().any(IpNetwork::is_ipv6) {
                 egress6 = Egress6::Masqueraded;
             }
@@ -119,9 +121,9 @@ impl<'a> Builder<'a> {
             if has_egress || (ingress && self.publishes_ipv6()) {
                 addresses.push(IpNetwork::V6(ipv6::gateway_address(spec.endpoint).into()));
             }
-            // A host without an IPv6 address can neither masquerade nor send the ICMPv6 error that
-            // makes the task fall back to IPv4. So egress stays `Refused`, as on a host without
-            // IPv6 NAT, and the BPF programs send that error.
+            // Masquerade only if the host has an IPv6 address. Without one, it could not even send
+            // the ICMPv6 error that makes the task fall back to IPv4. Egress then stays `Refused`,
+            // as on a host without IPv6 NAT, so the BPF programs send that error.
             if has_egress && has_nat && underlay.addresses.keys().any(|address| address.is_ipv6()) {
                 egress6 = Egress6::Masqueraded;
             }
@@ -135,9 +137,9 @@ impl<'a> Builder<'a> {
         self.input.records.networks.values().find(|network| Some(network.vni) == spec.vni)
     }
 
-    /// The minimum of the spec's MTU, the tunnel's MTU and the MTU that the user set for the
-    /// network. The tunnel limits `gw0` too, because replies from published ports return through
-    /// the ingress node.
+    /// The smallest of three MTUs: the interface spec's, the tunnel's, and the one that the user
+    /// set for the network. The tunnel also limits `gw0`, the default-route interface, because
+    /// replies from published ports are tunnelled back to the node that the client called.
     fn tunnel_mtu(&self, spec: &InterfaceSpec, network: Option<&NetworkRecord>) -> Mtu {
         let limits = [Some(spec.mtu), network.and_then(|network| network.mtu)];
         let Input { underlay, sealed: encrypted_link, .. } = self.input;
@@ -209,7 +211,8 @@ impl<'a> Builder<'a> {
         if !has_ipv6_settings {
             return;
         }
-        // This also stops router solicitations.
+        // Ignore router advertisements, which also keeps the task from sending router
+        // solicitations.
         set(task, 6, "accept_ra", "0");
         if interface.has_ipv6() {
             set(task, 6, "accept_dad", "0");
@@ -265,9 +268,9 @@ impl<'a> Builder<'a> {
         let Interface { attachment, ingress, egress6, .. } = *interface;
         let (netns, family) = (attachment.netns, Family::of(own));
         let route = interface.default_route(family);
-        // An IPv6 address that is routed from outside the cluster is also on another interface of
-        // the task. Replies to that interface's peers must leave there, so add no rules that send
-        // them through `gw0`.
+        // If the IPv6 address is routed from outside the cluster, `gw0` shares it with another
+        // interface of the task. Add no reply rules for it: they would divert replies to that
+        // interface's peers through `gw0`.
         let is_routed = family == Family::V6 && egress6 == Egress6::Routed;
         if ingress && !is_routed {
             self.reply_rules(netns, own, route, attachment.interfaces.iter());
@@ -275,8 +278,9 @@ impl<'a> Builder<'a> {
         self.default_route(interface, family, route);
     }
 
-    /// Adds a default route. If the task may change or delete the route, a copy in
-    /// [`RouteTable::Receipt`] records that it was installed, so that it is not restored later.
+    /// Adds a default route. Some tasks may change or delete this route themselves. For those, a
+    /// copy in [`RouteTable::Receipt`] records that it was installed once, so that we do not undo
+    /// their change.
     pub(super) fn default_route(
         &mut self,
         interface: &Interface,
@@ -320,7 +324,7 @@ impl<'a> Builder<'a> {
         }
     }
 
-    /// Adds the interface's map entries and programs.
+    /// Adds the interface's BPF map entries, and the hooks that attach BPF programs to it.
     fn entries(&mut self, interface: &Interface) {
         let Interface { attachment, spec, network, ingress, egress6, tunnel_mtu, .. } = *interface;
         let (id, vni) = (spec.endpoint, spec.vni.map_or(0, |vni| vni.get()));

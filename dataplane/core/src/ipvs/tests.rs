@@ -1,4 +1,5 @@
-//! Tests the steps against a model of the kernel, which rejects the same steps as the kernel.
+//! Tests the steps that update IPVS against a model of it. The model rejects any step that the
+//! kernel would reject.
 
 use mesh_types::{
     balance::{Affinity, Weight},
@@ -87,7 +88,9 @@ impl Model {
         assert_eq!(steps(wanted, &self.held), []);
     }
 
-    /// Everything that a scheduler's choice depends on.
+    /// The state that decides which server a virtual service picks: its scheduler, and each
+    /// server's address, weight and last nonzero weight. The servers are sorted where their order
+    /// does not matter.
     fn choices(&self, key: &Virtual) -> (Scheduler, Vec<(SocketAddr, u32, u32)>) {
         let HeldService { scheduler, servers } = &self.held.services[key];
         let all =
@@ -103,14 +106,16 @@ impl Model {
 fn backend(id: u8, weight: u16, draining: bool) -> Backend {
     Backend {
         endpoint: EndpointId::new(id.into()).unwrap(),
-        // Addresses are not in the order of the ids, and some repeat.
+        // Scramble the addresses on purpose, so that they sort differently from the ids and some
+        // backends share one.
         address: [10, 255, 0, id * 3 % 7].into(),
         weight: Weight::try_from(weight).unwrap(),
         state: if draining { BackendState::Draining } else { BackendState::Active },
     }
 }
 
-/// A service that publishes these ports to its port 80, on a node with these addresses.
+/// A desired state with one service, which publishes `ports` to its port 80. `node` lists the
+/// node's addresses.
 fn desired_state(
     algorithm: Algorithm,
     backends: Vec<Backend>,

@@ -1,5 +1,6 @@
-//! Mounts a container's files for the daemon, as a detached mount tree. The tree lasts as
-//! long as its descriptor, so a daemon that is killed leaves no mount behind.
+//! Mounts a container's file system as a detached mount tree, so that the daemon can access its
+//! files, as for `docker cp`. The tree lasts only as long as its descriptor, so a daemon that is
+//! killed leaves no mount behind.
 
 use std::{fs::File, os::fd::OwnedFd, path::Path, thread};
 
@@ -77,8 +78,8 @@ pub(crate) fn mount_files(
         let files = match is_mounted(&dir.root()) {
             true => Rootfs::open(dir.root())?,
             false if shim.is_some() => return Err("the container is starting: try again".into()),
-            // A volatile overlay is not synced at its unmount. So `docker cp`, like cp(1), does not
-            // wait for the disk.
+            // Use overlayfs's `volatile` option, which skips the sync at unmount. So `docker cp`,
+            // like cp(1), does not wait for the disk.
             false => rootfs::mount_volatile_overlay(dir, &container.layers)?,
         };
         let mounted = assemble(&files, container, &mounts);

@@ -28,7 +28,7 @@ const PREPARE_TIMEOUT: Duration = Duration::from_secs(10);
 
 /// The settings derived from a task and its image, before anything is created.
 pub(super) struct TaskPlan {
-    /// The spec, still without mounts.
+    /// The shim's spec, before `add_mounts` has added the mounts.
     pub(super) spec: ShimSpec,
     pub(super) image: Option<Image>,
     limits: Plan,
@@ -116,7 +116,7 @@ impl Runtimes {
         let cgroup = self.cgroup(task.id);
         let mut limits = task.spec.resources.limits;
         if limits.pids > 0 && task.spec.runtime == Runtime::Process {
-            // Allow one more process for our own init.
+            // The init that we run next to the program must not count against the user's limit.
             limits.pids = limits.pids.saturating_add(1);
         }
         let requested = &task.spec.container;
@@ -152,7 +152,8 @@ impl Runtimes {
         Ok(())
     }
 
-    /// The part of the preparation that a failure must undo.
+    /// Runs the steps of `prepare` that create state on the node. If this fails, the caller must
+    /// clean up with `abandon`.
     async fn set_up(
         &self,
         task: &TaskAssignment,
@@ -254,8 +255,8 @@ impl Runtimes {
         limits
             .apply(&cgroup)
             .map_err(|error| ExecutorError::Prepare(format!("cannot set the limits: {error}")))?;
-        // Add the cgroup controllers from which language runtimes read their limits. A host program
-        // without limits does not need them.
+        // Runtimes such as the JVM read their limits from cgroup controllers, so add those
+        // controllers. A host program without limits does not need them.
         if spec.container.is_some() || limits.has_limits() {
             // A host program has every capability, so it may always use real-time scheduling.
             let real_time = spec.container.as_ref().is_none_or(crate::oci::allows_real_time);
@@ -290,8 +291,9 @@ impl Runtimes {
         let program = format!("/proc/self/fd/{}", self.shim_program.as_raw_fd());
         let log = fs::File::create(dir.shim_log())
             .map_err(|error| ExecutorError::io("create", &dir.shim_log(), error))?;
-        // Start the dummy cgroup moves that spare the shim's moves a kernel delay. Do so only after
-        // the task's cgroups exist, because the kernel creates no cgroup while a move is waiting.
+        // Moving a process between cgroups waits for an RCU grace period, unless another move was
+        // recent. Start dummy moves now, so that the shim's moves are fast. The task's cgroups must
+        // exist by now, because the kernel creates no cgroup while a move is waiting.
         self.moves.begin();
         let mut child = Command::new(program)
             .arg0("meshd")
@@ -318,7 +320,8 @@ impl Runtimes {
         if !ready {
             let _ = child.start_kill();
         }
-        // Reap the shim whenever it exits. After a restart of meshd it is no longer our child.
+        // Reap the shim when it exits. If meshd restarts first, the shim gets a new parent, which
+        // reaps it.
         tokio::spawn(async move { child.wait().await });
         match outcome {
             Ok(Ok(())) if ready => Ok(()),
@@ -347,9 +350,9 @@ pub(super) fn create_dir(dir: &TaskDir) -> io::Result<()> {
     fs::DirBuilder::new().recursive(true).mode(0o700).create(dir.path())
 }
 
-/// Builds the task's `/etc/hosts`, in Docker's order. Resolvers take the first line that has a
-/// name, so the user's entries override the task's own addresses. On the host network, the entries
-/// from the node's `/etc/hosts` come first and override the user's.
+/// Builds the task's `/etc/hosts`. Resolvers use the first line that matches a name, so the order
+/// matters. As in Docker, the user's entries precede the task's own addresses. On the host network,
+/// the entries of the node's `/etc/hosts` come first of all.
 fn hosts_file(context: &TaskContext, requested: &[HostEntry], host_network: bool) -> String {
     const DEFAULTS: &str = "127.0.0.1\tlocalhost\n::1\tlocalhost ip6-localhost ip6-loopback\n\
                          fe00::\tip6-localnet\nff00::\tip6-mcastprefix\n\

@@ -1,5 +1,5 @@
-//! Operations that only standalone containers need: creation without a start, another container's
-//! network, pausing, and new limits while they run.
+//! Operations that only standalone containers need: creating one without starting it, joining
+//! another container's network, pausing, and changing limits at run time.
 
 use std::{fs, io, path::PathBuf, time::Duration};
 
@@ -27,8 +27,9 @@ impl Runtimes {
     /// Marks a container's image as in use, creates its volumes, and writes the spec that names the
     /// image and the volumes.
     pub(super) async fn create_files(&self, task: &TaskAssignment) -> Result<(), ExecutorError> {
-        // A start usually follows at once, and its first move between cgroups would wait for an RCU
-        // grace period. Begin dummy moves now, so that this wait overlaps with the creation.
+        // The container is usually started right away, and the first move of a process into its
+        // cgroup would wait for an RCU grace period. Begin dummy moves now, so that this wait
+        // overlaps with creating the container.
         self.moves.begin();
         self.fetch(task, &watch::Sender::default()).await?;
         let hostname = task.spec.hostname.clone().unwrap_or_else(|| task.id.hostname());

@@ -33,8 +33,8 @@ use crate::{
 /// The most connections that are relayed at once. Further connections wait, so that one task cannot
 /// use up the API's connections.
 const CONNECTIONS_MAX: usize = 448;
-/// The most connections that a read-only socket relays at once. The limit is lower, because a task
-/// with such a socket is trusted less.
+/// The most connections that are relayed at once for a task with read-only API access. Such a task
+/// is trusted less, so this is lower than `CONNECTIONS_MAX`.
 const READER_CONNECTIONS_MAX: usize = 64;
 /// A connection waits this long for a daemon that is being restarted.
 const CONNECT_TIMEOUT: Duration = Duration::from_secs(10);
@@ -71,8 +71,8 @@ pub(super) fn start(dir: &TaskDir, api: &Path, reader: Option<TaskId>) -> io::Re
 fn run(listener: unix::net::UnixListener, api: &Path, reader: Option<TaskId>) -> io::Result<()> {
     sys::die_with_parent();
     sys::set_name(c"mesh-api");
-    // Let go of the shim's standard input, which holds the task's secrets, and of its standard
-    // output, on which meshd waits for EOF.
+    // Close the streams inherited from the shim. Standard input holds the task's secrets, and meshd
+    // waits for EOF on standard output.
     let null = File::open("/dev/null")?;
     sys::install_fd(null.as_raw_fd(), 0)?;
     sys::install_fd(null.as_raw_fd(), 1)?;

@@ -11,7 +11,8 @@ use crate::{
 };
 
 impl Shim {
-    /// Attaches a client to the program's output, and to its input if that stays open.
+    /// Attaches a client to the program's output. If the container keeps its standard input open,
+    /// the client can write to that too.
     pub(super) fn attach(
         &mut self,
         request: &Request,
@@ -33,8 +34,8 @@ impl Shim {
         Ok(if self.spec.standalone.is_some() { client.with_long_timeout() } else { client })
     }
 
-    /// Once the program runs, sends the descriptor for writing to its standard input to each client
-    /// that waits for it.
+    /// Sends the write end of the program's standard input to the clients that asked for it. Does
+    /// nothing until the program runs.
     pub(super) fn send_input(&mut self) {
         if !matches!(self.phase, Phase::Running(_)) {
             return;
@@ -74,8 +75,8 @@ impl Shim {
         }
     }
 
-    /// Closes the connections of clients that were disconnected, which would otherwise keep
-    /// waiting.
+    /// Closes the connection of each attached client that has left or has stopped reading the
+    /// output. Otherwise a stalled client would keep waiting for output that is no longer sent.
     pub(super) fn drop_disconnected_clients(&mut self) {
         self.conns.retain_mut(|conn| {
             let disconnected = conn.client.as_ref().is_some_and(AttachedClient::is_disconnected);

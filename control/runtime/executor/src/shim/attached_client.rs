@@ -1,4 +1,4 @@
-//! Clients that are attached to a task's output, which they receive in addition to the log.
+//! Clients that are attached to a task's output. Each gets a copy, and the output is still logged.
 
 use std::{
     collections::VecDeque,
@@ -12,8 +12,8 @@ use nix::fcntl::{FcntlArg, fcntl};
 
 use crate::sys::nonblocking;
 
-/// A slow client blocks the program, as a terminal does. A client that reads nothing for this
-/// long is disconnected.
+/// An attached client that reads no output for this long is disconnected. Until then it blocks the
+/// program's writes, as a slow terminal would.
 const STALL_TIMEOUT: Duration = Duration::from_secs(10);
 /// How long a client of a standalone container may read nothing before it is disconnected. It is
 /// long because the output may be piped into a pager.
@@ -27,8 +27,8 @@ const LAST_OUTPUT_BYTES: i32 = 1 << 20;
 pub(super) struct AttachedClient {
     stdout: File,
     stderr: File,
-    /// The output that the client has yet to read, each chunk with whether it is from standard
-    /// error.
+    /// The chunks of output that are not yet written to the client's pipes. The flag is true for
+    /// standard error.
     queue: VecDeque<(bool, Vec<u8>)>,
     /// When the client last read something, or when output began to wait for it.
     last_progress: Instant,
@@ -74,7 +74,8 @@ impl AttachedClient {
         Some(if *stderr { self.stderr.as_fd() } else { self.stdout.as_fd() })
     }
 
-    /// When the client is disconnected unless it reads.
+    /// The time at which the client is disconnected if it still reads nothing. `None` if no output
+    /// is waiting for it.
     pub(super) fn deadline(&self) -> Option<Instant> {
         self.blocked().map(|_| self.last_progress + self.stall_timeout)
     }

@@ -38,9 +38,9 @@ pub(super) struct Program<'a> {
     pub(super) env: &'a [String],
     pub(super) dir: Option<&'a Path>,
     pub(super) stdio: Stdio,
-    /// Set for a container.
+    /// The container's confinement. `None` for a host program.
     pub(super) confinement: Option<&'a Confinement>,
-    /// A user that replaces the confinement's user.
+    /// The user to run as, instead of the container's user.
     pub(super) user: Option<&'a str>,
 }
 
@@ -68,9 +68,11 @@ pub(super) fn start_task(
     wait_for_start(File::from(reader)).map(|()| pid)
 }
 
-/// Runs an additional program in the namespaces of the task whose init is `init`. Returns
-/// immediately with the id of a helper that exits with the program's status, and with a pipe. The
-/// pipe reaches EOF when the program runs, or carries the reason why it does not.
+/// Runs an additional program in the namespaces of the task whose init is `init`, without waiting
+/// for it to start.
+///
+/// Returns a helper's process id and a pipe. The helper exits with the program's status. The pipe
+/// reaches EOF once the program runs, or carries the error if it cannot start.
 ///
 /// # Errors
 /// A message for the user.
@@ -98,15 +100,16 @@ pub(super) fn start_exec(
     })
 }
 
-/// Forks a supervisor into new namespaces, which sets itself up and forks the program. The returned
-/// pipe reaches EOF when the program has been exec'd, or carries the reason why it was not.
+/// Forks a supervisor process into new namespaces. The supervisor calls `set_up` and then forks the
+/// program. The returned pipe reaches EOF once the program has been exec'd, or carries the error if
+/// it cannot start.
 fn launch(
     namespaces: libc::c_int,
     program: &Program<'_>,
     set_up: impl FnOnce() -> Result<(), String>,
 ) -> Result<(Pid, OwnedFd), String> {
-    // The program's end of this pipe closes at exec. A process that fails earlier writes the
-    // reason.
+    // A successful exec closes the write end, so the shim reads EOF. A child that fails before the
+    // exec writes its error to the pipe.
     let (reader, writer) = pipe2(nix::fcntl::OFlag::O_CLOEXEC)
         .map_err(|error| format!("cannot create a pipe: {error}"))?;
     let forked = sys::fork_into(namespaces)
@@ -122,15 +125,15 @@ fn launch(
     Ok((pid, reader))
 }
 
-/// The supervisor's main function.
+/// Runs `set_up`, forks the program, forwards signals to it, and exits with its status.
 fn supervise(
     program: &Program<'_>,
     writer: OwnedFd,
     set_up: impl FnOnce() -> Result<(), String>,
 ) -> ! {
     sys::die_with_parent();
-    // If the shim died before `die_with_parent`, no signal will come. Detect that by the shim's end
-    // of the pipe being closed.
+    // If the shim died before `die_with_parent`, no signal will come. The shim's end of the pipe is
+    // closed in that case, so check for that.
     if sys::reader_is_gone(writer.as_fd()) {
         sys::exit_now(1);
     }
@@ -149,8 +152,8 @@ fn supervise(
         Ok(Fork::Child) => run(program, writer.as_fd()),
         Ok(Fork::Parent(child)) => child,
     };
-    // Close the shim's sockets and the task's pipes: a reader must see EOF when the program closes
-    // them.
+    // Close the inherited copies of the shim's sockets and the task's pipes. Otherwise readers
+    // would see no EOF when the program closes its output.
     if let Ok(null) = null {
         for standard in 0..=2 {
             let _ = sys::install_fd(null.as_raw_fd(), standard);
@@ -160,7 +163,7 @@ fn supervise(
     sys::exit_now(forward_signals_until_exit(child))
 }
 
-/// The program's process until it is exec'd.
+/// Sets up the forked process for the program, and then execs the program.
 fn run(program: &Program<'_>, writer: BorrowedFd<'_>) -> ! {
     sys::die_with_parent();
     let _ = setsid();
@@ -190,8 +193,8 @@ fn run(program: &Program<'_>, writer: BorrowedFd<'_>) -> ! {
     }
     exec_program(program.argv, &env, writer, || {
         let streams = [&program.stdio.stdin, &program.stdio.stdout, &program.stdio.stderr];
-        // Duplicate the streams above 2 first: a stream could itself have the number 0, 1 or 2 and
-        // be overwritten.
+        // First copy the streams to descriptors above 2. A stream could itself be descriptor 0, 1
+        // or 2, and installing another stream would then overwrite it.
         let copies: Result<Vec<OwnedFd>, _> = streams.iter().map(dup).collect();
         let installed = copies.map_err(io::Error::from).and_then(|copies| {
             let mut numbered = copies.iter().zip(0..);

@@ -1,4 +1,5 @@
-//! One connection on a shim's socket: bytes and descriptors in, bounded lines out.
+//! One connection to a shim's socket. Requests and responses are lines of JSON. A request has a
+//! maximum length, and may carry descriptors.
 
 use std::{
     fs::File,
@@ -43,7 +44,8 @@ pub(super) struct Conn {
     pub(super) awaits_exit: bool,
     /// The helper process that supervises this connection's `exec` command.
     pub(super) exec: Option<Pid>,
-    /// The connection belongs to an `exec`, whose process may have exited.
+    /// Whether the connection was used for an `exec`. Unlike the field `exec`, this stays set after
+    /// the command has exited.
     pub(super) is_exec: bool,
     /// A pipe that reaches EOF once the `exec` command runs. If the start fails, it carries the
     /// reason.
@@ -56,7 +58,8 @@ pub(super) struct Conn {
 
 impl Conn {
     pub(super) fn new(stream: UnixStream) -> io::Result<Self> {
-        // Reads carry MSG_DONTWAIT; writes block for a bounded time.
+        // Make the socket blocking, so that writes wait up to the timeout. Reads still never block,
+        // because they pass `MSG_DONTWAIT`.
         stream.set_nonblocking(false)?;
         stream.set_write_timeout(Some(RESPONSE_TIMEOUT))?;
         Ok(Self {
@@ -139,7 +142,8 @@ impl Conn {
         }
     }
 
-    /// Sends one line. A peer that is gone or does not read misses it.
+    /// Sends a response as one line. The response is dropped if the peer is gone or does not read
+    /// in time.
     pub(super) fn respond(&mut self, response: &Response) {
         let Ok(mut line) = serde_json::to_vec(response) else { return };
         line.push(b'\n');

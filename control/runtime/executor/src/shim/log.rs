@@ -1,5 +1,5 @@
-//! Splits a task's output into lines, writes them as json-file entries into two bounded files, and
-//! passes them to the log process.
+//! Splits a task's output into lines, and writes them to two rotating files in Docker's json-file
+//! format. If the task has a log server, the lines also go to the process that forwards them.
 
 use std::{
     fs::{self, File, OpenOptions},
@@ -14,7 +14,8 @@ use serde::Serialize;
 use super::log_forwarder::{LogForwarder, PART_BYTES_MAX};
 use crate::{contract::ShimSpec, log_links, log_position};
 
-/// Collects bytes and cuts them into entries: a line with its newline, or a part of a long one.
+/// Cuts a stream of bytes into log entries. An entry is a line with its newline, or one part of a
+/// line that exceeds `PART_BYTES_MAX`.
 #[derive(Debug, Default)]
 pub(super) struct Splitter {
     pending: Vec<u8>,
@@ -54,7 +55,8 @@ fn entry_end(bytes: &[u8]) -> Option<usize> {
     if bytes.len() <= PART_BYTES_MAX {
         return None;
     }
-    // Cut before a UTF-8 character rather than in it: bytes 0b10xxxxxx continue one (RFC 3629).
+    // Do not cut inside a UTF-8 character: back up over its continuation bytes, 0b10xxxxxx (RFC
+    // 3629).
     let cut = (PART_BYTES_MAX - 3..=PART_BYTES_MAX)
         .rev()
         .find(|at| bytes.get(*at).is_none_or(|byte| byte & 0b1100_0000 != 0b1000_0000));
@@ -78,14 +80,16 @@ pub(super) struct LogFile {
     bytes_max: u64,
     file: Option<File>,
     bytes: u64,
-    /// The number of lines in all files so far.
+    /// The number of lines written so far, including those in files that were rotated away.
     lines: u64,
-    /// The labels and variables that each line carries.
+    /// The container labels and environment variables that are written to each line's `attrs`
+    /// field.
     attributes: Option<Labels>,
     forwarder: Option<LogForwarder>,
-    /// The log driver stores no output locally.
+    /// Whether the files are left unwritten, because the log driver stores no output locally.
     disabled: bool,
-    /// Where the files are linked in Docker's layout.
+    /// The directory that gets hard links to the log files. It has Docker's layout, which log
+    /// collectors expect.
     links: Option<PathBuf>,
 }
 
@@ -94,7 +98,8 @@ impl LogFile {
     pub(super) fn open(current: PathBuf, old: PathBuf, bytes_max: u64) -> io::Result<Self> {
         let file = OpenOptions::new().read(true).append(true).create(true).open(&current)?;
         let bytes = file.metadata()?.len();
-        // A task that its node starts again continues the file of its earlier run.
+        // A restarted task appends to the file of its earlier run, so resume the line count from
+        // that file.
         let mut lines = log_position::get(&file).unwrap_or_default();
         log_position::set(&file, lines);
         let mut earlier = BufReader::new(&file);
@@ -116,7 +121,8 @@ impl LogFile {
         })
     }
 
-    /// Applies the task's log settings: links, forwarding and attributes.
+    /// Applies the task's log settings: the hard links for log collectors, the forwarding to a log
+    /// server, and each line's attributes.
     pub(super) fn configure(&mut self, spec: &ShimSpec, forwarder: Option<LogForwarder>) {
         self.links.clone_from(&spec.log_links);
         self.link();
@@ -172,8 +178,9 @@ impl LogFile {
 
     fn rotate(&mut self) {
         if fs::rename(&self.current, &self.old).is_err() {
-            // If the rename fails, delete both files to stay within the size limit. The older file
-            // goes first, or a follower would mistake it for the file that was just rotated.
+            // If the rename fails, delete both files to stay within the size limit. Delete the
+            // older file first, or a reader that follows the log would mistake it for the file that
+            // was just rotated.
             let _ = fs::remove_file(&self.old);
             let _ = fs::remove_file(&self.current);
         }
@@ -194,7 +201,8 @@ impl LogFile {
     fn link(&self) {
         let Some(dir) = &self.links else { return };
         if let Err(error) = log_links::add(dir, &self.current) {
-            // Not `eprintln!`: standard error is a file, so it would panic on a full disk.
+            // Avoid `eprintln!`, which panics if the write fails. Standard error is a file, and the
+            // disk may be full.
             let _ = writeln!(io::stderr(), "task shim: link to {}: {error}", dir.display());
         }
     }

@@ -36,7 +36,7 @@ const ERROR_INTERVAL: Duration = Duration::from_secs(600);
 /// The first retry delay after a failure.
 const RETRY_DELAY: Duration = Duration::from_millis(100);
 
-/// The shim's end of the socket to the log process.
+/// The shim's end of the socket to the process that sends output to the log server.
 #[derive(Debug)]
 pub(super) struct LogForwarder {
     socket: OwnedFd,
@@ -45,8 +45,8 @@ pub(super) struct LogForwarder {
     parts: Parts,
 }
 
-/// Turns entries into messages, and numbers the parts of long lines. This happens before anything
-/// is dropped, so that no receiver joins parts of different lines.
+/// Turns log entries into messages, and numbers the parts of long lines. Parts are numbered before
+/// a full buffer can drop any, so the log server never joins parts of different lines.
 #[derive(Debug, Default)]
 struct Parts {
     /// How many lines were split.
@@ -75,7 +75,7 @@ impl Parts {
 }
 
 impl LogForwarder {
-    /// Starts the process if the log driver has a server.
+    /// Starts the forwarding process. Returns `None` if the log driver has no server.
     ///
     /// # Errors
     /// When the driver is unknown to this shim, or the process cannot be created.
@@ -108,8 +108,8 @@ impl LogForwarder {
         }
     }
 
-    /// Passes an entry to the log process. Returns a notice for the local log when dropping begins
-    /// or ends.
+    /// Passes an entry to the forwarding process, or drops it if the socket's buffer is full.
+    /// Returns a notice for the local log file when a run of drops begins or ends.
     pub(super) fn write(&mut self, stderr: bool, at: Timestamp, entry: &[u8]) -> Option<String> {
         let message = self.parts.message(stderr, at, entry);
         if self.dropped > 0 {
@@ -140,8 +140,8 @@ impl LogForwarder {
     }
 }
 
-/// Forwards messages until the shim has exited and either all are sent or the server stays
-/// unreachable.
+/// Forwards the shim's messages to the log server. After the shim has exited, returns once all
+/// messages are sent, or if the server stays unreachable.
 fn serve(socket: &OwnedFd, mut sink: Sink) {
     let mut buffer = vec![0; PART_BYTES_MAX + 64];
     let mut shim_exited_at: Option<Instant> = None;
@@ -182,7 +182,8 @@ fn shim_has_exited(socket: &OwnedFd, limit: Duration) -> bool {
     poll(&mut fds, limit).is_ok_and(|ready| ready > 0)
 }
 
-/// Encodes a message for the socket from the shim. A whole line has the ordinal 0.
+/// Encodes a message that the shim sends to the forwarding process. The ordinal 0 marks a line that
+/// was not split.
 fn packet(message: &Message) -> Vec<u8> {
     let unsplit = Part { line: 0, ordinal: 0, last: false };
     let Part { line, ordinal, last } = message.part.unwrap_or(unsplit);

@@ -67,8 +67,9 @@ pub(crate) const SESSIONS_MAX: usize = 48;
 /// message.
 pub(crate) const READY: &str = "ready\n";
 
-/// Runs the shim of the task directory `dir` to its end. The process must have one thread, and
-/// standard output must be the pipe on which `prepare` waits.
+/// Runs the shim for the task directory `dir`, until the task has ended. The process must have one
+/// thread. Its standard output must be the pipe on which the daemon waits for the shim to become
+/// ready.
 ///
 /// # Errors
 /// When the shim cannot be set up. The reason has also been written to standard output.
@@ -110,7 +111,8 @@ enum Phase {
     Quit,
 }
 
-/// A container, and the socket on which its terminal's master arrives, if it has a terminal.
+/// A container that is created but not started. If it has a terminal, its process sends the
+/// terminal's master over the socket `master`.
 struct PendingContainer {
     container: oci::CreatedContainer,
     master: Option<UnixStream>,
@@ -137,8 +139,8 @@ struct Shim {
     spec: ShimSpec,
     cgroup: Cgroup,
     phase: Phase,
-    /// A container that waits for its start, or the error from preparing the task. `None` if
-    /// nothing is created before the start.
+    /// The container that was created ahead of the start request, or the error from preparing the
+    /// task. `None` if everything is created at the start.
     pending: Option<Result<PendingContainer, String>>,
     /// The confinement of a running container's processes.
     confinement: Option<Confinement>,
@@ -169,11 +171,12 @@ impl Shim {
     fn set_up(dir: TaskDir) -> io::Result<Self> {
         sys::set_name(c"mesh-shim");
         context("close inherited files", sys::close_from(3, false))?;
-        // Start a new session, so that no terminal's Ctrl-C reaches the shim. This fails for a
-        // group leader, which has its own process group anyway.
+        // Start a new session, so that no terminal's Ctrl-C reaches the shim. A failure is
+        // harmless: it means that the shim already leads its own process group.
         let _ = setsid();
-        // Blocked before any fork: a shutdown sends SIGTERM to every process, and the log driver
-        // and the API relay must serve the task until it has stopped.
+        // Block the signals before forking, so that the children inherit the mask. A system
+        // shutdown sends SIGTERM to every process, but the log forwarder and the `docker.sock`
+        // relay must keep serving the task until it has stopped.
         let mask = SigSet::from_iter([Signal::SIGCHLD, Signal::SIGTERM]);
         context("block signals", mask.thread_block())?;
         let version = context("read version", fs::read_to_string(dir.version()))?;
@@ -189,14 +192,15 @@ impl Shim {
         let cgroup = Cgroup::new(&spec.cgroup);
         context("create the task's cgroup", cgroup.create())?;
         if spec.log.is_some() || spec.api.is_some() {
-            // The processes that are forked below must be in the shim's cgroup too.
+            // Join the shim's cgroup now, so that the processes forked below inherit it.
             context("join the task's cgroup", cgroup.join_as_shim())?;
         }
         if let Some(api) = &spec.api {
             let reader = spec.reads_api.then_some(spec.id);
             context("create the API socket", api_relay::start(&dir, api, reader))?;
         }
-        // Fork the log process first, so that it reaches log servers through the host's network.
+        // Fork the log forwarder before leaving the host's network namespace, so that it reaches
+        // the log server through the host's network.
         let forwarder = spec.log.as_ref().map(LogForwarder::start).transpose();
         let forwarder = context("start the log driver", forwarder)?.flatten();
         if let Some(netns) = spec.standalone.as_ref().and_then(|run| run.netns.as_ref()) {
@@ -204,7 +208,8 @@ impl Shim {
             context("join the other container's network", setns(netns, CloneFlags::CLONE_NEWNET))?;
         } else if !spec.host_network {
             context("create a network namespace", unshare(CloneFlags::CLONE_NEWNET))?;
-            // The resolver needs `lo` while the network is being attached.
+            // The daemon creates the task's DNS sockets when it attaches the network, and they need
+            // `lo` to be up.
             context("bring lo up", sys::loopback_up())?;
             if spec.container.is_some() {
                 context("set up the network namespace", oci::set_network_defaults())?;
@@ -328,8 +333,9 @@ impl Shim {
             self.accept();
         }
         if ready[0] {
-            // Handle SIGTERM before reaping. At a shutdown the task gets SIGTERM too and may be
-            // dead already. If it were reaped first, it would not be marked as interrupted.
+            // Handle SIGTERM before reaping. At a system shutdown the task gets SIGTERM too, and
+            // may be dead already. If it were reaped first, it would seem to have exited by itself
+            // and would not be marked as interrupted.
             self.read_signals();
             self.reap();
         }
@@ -401,7 +407,8 @@ impl Shim {
                     // No response: this connection carries only the result of the `exec`.
                     return sent.unwrap_or_default();
                 }
-                // The `exec` process has exited, and the signal is not meant for the task.
+                // The signal was meant for this connection's `exec` command, which has exited. Do
+                // not send it to the task instead.
                 None if conn.is_exec => return,
                 // Send no response: an attached client expects none until the task has ended.
                 None if conn.client.is_some() => {
@@ -553,8 +560,8 @@ impl Shim {
         Ok(pid)
     }
 
-    /// Launches a command for a connection. Does not wait for its exec, since its file system may
-    /// be slow.
+    /// Starts a connection's `exec` command. Does not wait for execve(2) to finish, since a slow
+    /// file system would then block the shim.
     fn exec(&mut self, conn: &mut Conn, exec: Exec, fds: Vec<OwnedFd>) -> Result<(), String> {
         let Phase::Running(init) = self.phase else {
             return Err("the task is not running".to_owned());
@@ -701,7 +708,8 @@ fn set_default_term(env: &mut Vec<String>) {
     }
 }
 
-/// Rounded up: a poll that returns just before the deadline would spin.
+/// The poll timeout for `deadline`. It is rounded up, or the caller would spin during the last
+/// millisecond.
 fn timeout_until(deadline: Instant) -> PollTimeout {
     let remaining = deadline.saturating_duration_since(Instant::now());
     PollTimeout::try_from(remaining + Duration::from_millis(1)).unwrap_or(PollTimeout::MAX)

@@ -17,7 +17,8 @@ pub(super) fn kill(helper: Pid) {
     let sessions: Vec<i32> = processes()
         .filter(|process| process.parent == helper.as_raw())
         .map(|process| process.session)
-        // Never kill the shim's session. The program is still in it until it has created its own.
+        // Never kill the shim's own session. A newly forked command still belongs to it until the
+        // command calls `setsid`.
         .filter(|session| Ok(Pid::from_raw(*session)) != shim_session)
         .collect();
     let _ = sys::send_signal(helper, libc::SIGKILL);
@@ -50,7 +51,7 @@ fn processes() -> impl Iterator<Item = Process> {
 
 /// Parses `/proc/PID/stat` (proc(5)). Returns `None` for a process that has exited.
 fn parse(id: i32, stat: &str) -> Option<Process> {
-    // The command name before the fields may contain any character.
+    // Split at the last `)`, because the command name in the parentheses may contain any character.
     let (_, rest) = stat.rsplit_once(')')?;
     let mut fields = rest.split_whitespace();
     let state = fields.next()?;

@@ -36,7 +36,8 @@ impl Shim {
         }
     }
 
-    /// Stops the task by its service's stop policy. The shim exits after the task.
+    /// Handles a SIGTERM to the shim: stops the task with its configured stop signal and grace
+    /// period. The shim exits once the task has ended.
     fn terminate(&mut self) {
         match self.phase {
             Phase::Created => self.phase = Phase::Quit,
@@ -63,8 +64,8 @@ impl Shim {
         }
     }
 
-    /// Sends SIGKILL to the init, whose exit ends its PID namespace, and to the task's cgroup,
-    /// which may hold processes of an `exec`.
+    /// Sends SIGKILL to the task's init, which ends its PID namespace. Also kills the task's
+    /// cgroup, which may hold processes of an `exec`.
     pub(super) fn kill_task(&self) {
         if let Err(error) = Cgroup::kill(&self.cgroup.task()) {
             eprintln!("task shim: kill {}: {error}", self.spec.cgroup.display());

@@ -1,4 +1,4 @@
-//! Containers of a small image: busybox, two users and a command.
+//! Tests of containers. They use a small image with busybox, two users and a default command.
 
 use std::{
     fs::{File, Permissions},
@@ -20,7 +20,7 @@ use super::*;
 /// The capabilities that Docker gives a container, as /proc shows them.
 const CAPABILITIES: &str = "00000000a80425fb";
 
-/// A store in which an image's name is the path of its directory.
+/// A fake image store, in which an image's name is the path of its directory.
 pub(super) struct Busybox;
 
 #[async_trait]
@@ -33,7 +33,8 @@ impl Images for Busybox {
         let dir = Path::new(&task.spec.image);
         let config = fs::read(dir.join("config.json")).map_err(|error| error.to_string())?;
         let config = serde_json::from_slice(&config).map_err(|error| error.to_string())?;
-        // Builders write the same empty layer for each step that changes nothing.
+        // Include the empty layer twice. Real images do that too, since builders write the same
+        // empty layer for each step that changes nothing.
         let layers = ["empty", "lower", "empty", "upper"].map(|layer| dir.join(layer));
         Ok(Image { config, layers: layers.into() })
     }
@@ -43,7 +44,7 @@ impl Images for Busybox {
 
 static IMAGE: OnceLock<PathBuf> = OnceLock::new();
 
-/// The image's name. The first call creates the image.
+/// The name of the busybox test image. The first call creates the image.
 fn image() -> String {
     let make = || {
         let dir = std::env::temp_dir().join(format!("mesh-executor-{}-image", std::process::id()));
@@ -67,7 +68,8 @@ fn image() -> String {
         // image.
         fs::write(dir.join("lower/groups"), "root:x:0:\napp:x:1001:\nlog:x:4:app\n").unwrap();
         symlink("/../../groups", etc.join("group")).unwrap();
-        // A dangling link, as in images that create the target at their start.
+        // Make `/etc/resolv.conf` a dangling symlink. Some real images have one, and create its
+        // target only when the container starts.
         symlink("/run/resolv.conf", etc.join("resolv.conf")).unwrap();
         fs::write(etc.join("mtab"), "what its builder had mounted\n").unwrap();
         symlink("../srv/./site/conf", etc.join("site")).unwrap();
@@ -101,7 +103,7 @@ impl Fixture {
         fixture
     }
 
-    /// A container that runs as another user of the image.
+    /// A container that runs `script`, from a copy of the test image whose default user is `user`.
     fn container_as(user: &str, script: &str) -> Self {
         let fixture = Self::container(&["sh", "-c", script]);
         let dir = fixture.dir.join("image");
@@ -142,7 +144,7 @@ pub(super) async fn a_container_is_stopped() {
     let fixture = Fixture::container(&["sh", "-c", script]);
     let pid = fixture.start().await;
     fixture.until_output("ready").await;
-    // Stop it with the image's own signal.
+    // Pass no signal, so that the container is stopped with its image's stop signal.
     fixture.executor.stop(fixture.id(), None, DEADLINE).await.unwrap();
     assert_eq!(fixture.code().await, 7);
     assert!(fixture.output().ends_with("bye\n") && !alive(pid));
@@ -195,7 +197,7 @@ pub(super) async fn containers_are_confined() {
         let answer = fixture.exec_output(call).await;
         assert!(answer.contains("Operation not permitted"), "{call}: {answer}");
     }
-    // Shims run the daemon's own binary, which must not be writable through them.
+    // A shim runs the daemon's own binary, so its `/proc/PID/exe` must not be writable.
     let shim = fixture.dir.join("tasks").join(fixture.id().to_string()).join("shim.pid");
     let shim = fs::read_to_string(shim).unwrap();
     let program = format!("/proc/{shim}/exe");
@@ -206,7 +208,8 @@ pub(super) async fn containers_are_confined() {
 
 pub(super) async fn containers_cannot_reach_devices() {
     let fixture = Fixture::container(&["sleep", "1000"]);
-    // The device can be opened outside the container. Otherwise this test would prove nothing.
+    // First check that the device can be opened outside the container. Otherwise a refusal inside
+    // it would prove nothing.
     let outside = fixture.dir.join("loop");
     let mode = Mode::from_bits_truncate(0o600);
     mknod(&outside, SFlag::S_IFBLK, mode, makedev(7, 0)).unwrap();

@@ -16,7 +16,8 @@ pub(super) async fn a_task_cannot_change_the_hosts_etc() {
     let host = fs::read_to_string("/proc/sys/kernel/hostname").unwrap();
     let fixture = Fixture::sh("echo 10.9.9.9 bad >> /etc/hosts; mount -t tmpfs x /mnt; echo done");
     let output = fixture.run().await;
-    // The two streams may arrive in any order.
+    // Standard output and standard error may be logged in any order, so `done` need not be the last
+    // line.
     assert!(output.lines().any(|line| line == "done"), "{output}");
     assert_eq!(fs::read("/etc/hosts").unwrap_or_default(), before);
     assert_eq!(fs::read_to_string("/proc/sys/kernel/hostname").unwrap(), host);

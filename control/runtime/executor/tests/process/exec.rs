@@ -105,7 +105,8 @@ pub(super) async fn exec_errors() {
 pub(super) async fn a_hung_exec_does_not_block_the_shim() {
     let fixture = Fixture::new(&["sleep", "1000"]);
     fixture.start().await;
-    // The command hangs before its exec, as it would on an unresponsive file system.
+    // Freeze the task's cgroup, so that the command hangs before its exec, as it would on an
+    // unresponsive file system. The shim must still answer other requests.
     let freeze = cgroup_parent().join(fixture.id().to_string()).join("task/cgroup.freeze");
     fs::write(&freeze, "1").unwrap();
     let spec = ExecSpec { argv: strings(&["sh", "-c", "exit 3"]), ..ExecSpec::default() };

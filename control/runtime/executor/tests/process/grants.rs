@@ -5,7 +5,7 @@ use nix::sys::stat::{Mode, SFlag, makedev, mknod};
 
 use super::*;
 
-/// A container on a node that allows everything.
+/// A container on a node that allows privileged tasks.
 fn allowed() -> Fixture {
     let mut fixture = Fixture::container(&["sleep", "1000"]);
     let allowed_access = AllowedAccess { privileged: true, devices: Vec::new() };
@@ -13,8 +13,8 @@ fn allowed() -> Fixture {
     fixture
 }
 
-/// Creates a file for `loop-control`, which containers cannot open by default. Opening it has no
-/// effect.
+/// Creates a device node for `loop-control`, and returns its path. This device suits the tests
+/// because containers cannot open it by default, and opening it has no effect.
 fn device(fixture: &Fixture) -> String {
     let path = fixture.dir.join("device");
     mknod(&path, SFlag::S_IFCHR, Mode::from_bits_truncate(0o600), makedev(10, 237)).unwrap();

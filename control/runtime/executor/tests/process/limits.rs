@@ -18,7 +18,8 @@ pub(super) async fn memory_is_limited() {
     let exit = fixture.executor.wait(fixture.id()).await.unwrap();
     assert_eq!((exit.code, exit.oom), (137, true));
     fixture.end().await;
-    // The processes of an exec count against the limit, but the shim does not.
+    // An `exec` command that exceeds the task's memory limit must be killed. The shim is outside
+    // the limit, so it must survive and run the next command.
     let fixture = Fixture::limited("sleep 1000", |limits| limits.amount.memory_bytes = 32 << 20);
     fixture.start().await;
     assert_eq!(fixture.exec(&["sh", "-c", HOG], b"").await.0, 137);
@@ -54,7 +55,8 @@ pub(super) async fn cpu_time_is_limited() {
     };
     let (begin, before) = (Instant::now(), spent());
     until("some CPU time", || spent() >= before + SPENT).await;
-    // At a fifth of a CPU this takes 1.5 s, or a little less since quota is granted per period.
+    // At a fifth of a CPU, using `SPENT` of CPU time takes five times as long. Require only four
+    // times, since each period's quota is granted up front.
     assert!(begin.elapsed() > 4 * SPENT, "{SPENT:?} in {:?}", begin.elapsed());
     fixture.end().await;
 }

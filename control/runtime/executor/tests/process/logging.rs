@@ -30,7 +30,8 @@ pub(super) async fn output_is_logged() {
     assert!(has("stdout", "out\n") && has("stderr", "err\n") && has("stdout", "no newline"));
     assert!(entries.iter().all(|entry| entry["time"].as_str().unwrap().ends_with('Z')));
     fixture.end().await;
-    // A flood of output stays bounded, its end is retained, and the task is not blocked.
+    // The task writes far more than its log files hold. It must not block, the files must stay
+    // within their limit, and they must keep the last lines.
     let mut fixture = Fixture::sh("seq 1 200000");
     let limits = ExecutorConfig { log_bytes_max: 100_000, ..config(&fixture.dir) };
     fixture.executor = runtimes(limits);

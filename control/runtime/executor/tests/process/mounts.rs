@@ -230,7 +230,8 @@ pub(super) async fn a_bind_at_etc_leaves_the_host_directory_unchanged() {
     let mut fixture = Fixture::container(&["sh", "-c", "ls /etc"]);
     let etc = fixture.dir.join("etc");
     fs::create_dir(&etc).unwrap();
-    // As with systemd-resolved, the link's target does not exist in the container.
+    // Make `resolv.conf` a symlink whose target does not exist in the container, as on a host with
+    // systemd-resolved.
     let link = Path::new("../run/systemd/resolve/stub-resolv.conf");
     symlink(link, etc.join("resolv.conf")).unwrap();
     fs::write(etc.join("hosts"), "the host's\n").unwrap();

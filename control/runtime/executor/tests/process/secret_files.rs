@@ -56,7 +56,7 @@ pub(super) async fn secret_files_are_mounted_and_never_reach_a_disk() {
     let written = fixture.exec_output("echo x >/run/secrets/key").await;
     assert!(written.contains("Read-only file system"), "{written}");
     assert_eq!(files_containing(&fixture.dir, SECRET), Vec::<PathBuf>::new());
-    // A reader that still has the file open sees that it was overwritten.
+    // Keep the secret file open while the task is killed. It must then read as zeros.
     let mut open = File::open(format!("/proc/{pid}/root/run/secrets/key")).unwrap();
     fixture.executor.kill(fixture.id()).await.unwrap();
     fixture.code().await;

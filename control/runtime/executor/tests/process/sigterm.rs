@@ -16,7 +16,7 @@ fn terminate_shim(fixture: &Fixture) {
 pub(super) async fn sigterm_to_a_shim_sends_the_stop_signal() {
     let script = "trap 'sleep 0.3; echo bye; exit 7' QUIT; trap 'exit 8' USR1; echo ready; \
                   while :; do sleep 0.05; done";
-    // The image names SIGQUIT, and the service's signal overrides the image's.
+    // The image's stop signal is SIGQUIT. The shim must use it, unless the service sets its own.
     for (signal, code) in [(None, 7), (Some("SIGUSR1"), 8)] {
         let mut fixture = Fixture::container(&["sh", "-c", script]);
         fixture.task.spec.stop_signal = signal.map(str::to_owned);

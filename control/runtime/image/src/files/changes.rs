@@ -16,7 +16,8 @@ use super::{child, names, path_of};
 /// What happened to a path.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum Change {
-    /// The image has the path too. A directory is modified if anything below it has changed.
+    /// Both the image and the writable layer have the path. A directory counts as modified if
+    /// anything below it has changed.
     Modified,
     /// The image lacks the path.
     Added,
@@ -71,7 +72,8 @@ fn compare(
     Ok(())
 }
 
-/// The layers' directories that merge into one directory of the image, topmost first.
+/// One directory of the image, as the list of layer directories that overlayfs would merge into it,
+/// topmost first.
 ///
 /// Access by path is safe here: each component was checked to be a directory, and layers never
 /// change, so none can have become a symlink.

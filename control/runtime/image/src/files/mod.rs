@@ -1,8 +1,8 @@
 //! Reads and writes a container's files as tar archives, and compares them with its image.
 //!
-//! The container may run meanwhile, and replace any directory by a symlink at any moment. So no
-//! path of the host is ever built from the container's names. The kernel resolves each path with
-//! the container's root as `/`, and every further step goes from a descriptor to a single name.
+//! A running container may replace any directory by a symlink at any moment. So its paths are never
+//! joined to a host path. The kernel resolves each path with the container's root as `/`. Every
+//! further step opens a single name relative to a directory descriptor.
 
 mod changes;
 mod pack;
@@ -55,7 +55,8 @@ pub struct Found {
 pub struct Extract {
     /// The user and group that own the new files, instead of those in the archive.
     pub owner: Option<(u32, u32)>,
-    /// Refuses to replace a directory by another kind of file, and the reverse.
+    /// Whether to refuse an entry that would replace a directory by a non-directory, or a
+    /// non-directory by a directory.
     pub keep_kinds: bool,
 }
 
@@ -165,8 +166,8 @@ pub fn clean(path: impl AsRef<Path>) -> PathBuf {
     clean
 }
 
-/// A handle to an entry of a directory, unless the entry is gone. Taking the handle follows no
-/// symlink, and opens no device or pipe.
+/// Opens an entry of a directory with `O_PATH`, which follows no symlink here and opens no device
+/// or pipe. Returns `None` if the entry is gone.
 fn child(directory: &File, name: &OsStr) -> io::Result<Option<File>> {
     let flags = OFlags::PATH | OFlags::NOFOLLOW | OFlags::CLOEXEC;
     match openat(directory, name, flags, Mode::empty()) {
@@ -175,7 +176,8 @@ fn child(directory: &File, name: &OsStr) -> io::Result<Option<File>> {
     }
 }
 
-/// The sorted names in a directory that lies `depth` levels below the start of a walk.
+/// Lists a directory's names in sorted order. `depth` is how many levels the caller has descended,
+/// and a depth over `DEPTH_MAX` is an error.
 fn names(directory: &File, depth: usize) -> io::Result<Vec<OsString>> {
     if depth > DEPTH_MAX {
         return Err(io::Error::other(format!("directories are nested over {DEPTH_MAX} deep")));

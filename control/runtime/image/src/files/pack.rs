@@ -71,7 +71,7 @@ impl<W: Write> Packer<W> {
             FileType::Fifo => (EntryType::Fifo, Vec::new()),
             FileType::CharacterDevice => (EntryType::Char, Vec::new()),
             FileType::BlockDevice => (EntryType::Block, Vec::new()),
-            // The format has no entry for a socket.
+            // Skip sockets, which tar cannot represent.
             FileType::Socket | FileType::Unknown => return Ok(()),
         };
         let size = if kind == EntryType::Regular { metadata.len() } else { 0 };
@@ -102,7 +102,8 @@ impl<W: Write> Packer<W> {
             return Ok(());
         }
         let copied = io::copy(&mut File::open(path_of(handle))?.take(size), &mut self.archive)?;
-        // A file that shrinks meanwhile is padded to the size in its header, as tar(1) does.
+        // Pad to a whole block. If the file shrank while it was read, also pad it to the size in
+        // its header, as tar(1) does.
         self.write_zeros(size - copied + size.wrapping_neg() % BLOCK)
     }
 
@@ -132,14 +133,15 @@ impl<W: Write> Packer<W> {
     }
 }
 
-/// Fills a field of a header. Returns the PAX record `key` if the field cannot represent the text.
+/// Writes `text` into a field of a tar header. If the text is too long or not ASCII, returns a PAX
+/// record that carries it under `key`.
 fn set_text(field: &mut [u8], key: &str, text: &[u8]) -> Vec<u8> {
     let fitting = text.len().min(field.len());
     field[..fitting].copy_from_slice(&text[..fitting]);
     if fitting == text.len() && text.is_ascii() { Vec::new() } else { record(key, text) }
 }
 
-/// Formats `LENGTH KEY=VALUE\n`, where the length includes its own digits.
+/// Formats a PAX record: `LENGTH KEY=VALUE\n`. The length includes its own digits.
 fn record(key: &str, value: &[u8]) -> Vec<u8> {
     let digits = |number: usize| number.to_string().len();
     let rest = key.len() + value.len() + " =\n".len();

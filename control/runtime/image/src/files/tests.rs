@@ -10,7 +10,7 @@ use super::*;
 struct Container(TempDir, File);
 
 impl Container {
-    /// Each file holds its own name.
+    /// Creates a temporary root directory with these files. Each file's content is its own name.
     fn with_files(files: &[&str]) -> Self {
         let directory = tempfile::tempdir().unwrap();
         for name in files {

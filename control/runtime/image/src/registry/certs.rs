@@ -10,7 +10,7 @@ use rustls_pki_types::{
 
 use super::RegistryError;
 
-/// The files of one registry, by name.
+/// The contents of one registry's certificate and key files, by file name.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
 pub(super) struct Certs(BTreeMap<String, Vec<u8>>);
 

@@ -52,7 +52,8 @@ pub(super) struct Connector {
 }
 
 impl Connector {
-    /// `tls` verifies a proxy whose own URL is `https://`.
+    /// Creates a connector. `tls` is used only for the connection to a proxy whose own URL is
+    /// `https://`.
     pub(super) fn new(proxies: Proxies, tls: ClientConfig) -> Self {
         let mut direct = HttpConnector::new();
         direct.enforce_http(false);
@@ -105,7 +106,8 @@ async fn connect_via_proxy(
     }
 }
 
-/// Asks for a tunnel. The inner error is the status with which the proxy refused.
+/// Sends `CONNECT` to the proxy. If the proxy refuses, the inner error is the status of its
+/// response.
 async fn tunnel(
     io: Box<dyn Io>,
     proxy: &Proxy,
@@ -119,7 +121,8 @@ async fn tunnel(
     // `proxy-authorization`.
     let mut client = http1::Builder::new();
     let (mut sender, connection) = client.title_case_headers(true).handshake(io).await?;
-    // This task ends with the upgrade, or when the request is dropped.
+    // The spawned task cannot leak: it ends once the connection has become the tunnel, or when the
+    // request is dropped.
     tokio::spawn(connection.with_upgrades());
     let response = sender.send_request(request).await?;
     if !response.status().is_success() {

@@ -1,4 +1,5 @@
-//! Registry endpoints: which URLs are tried for an image, and how far each is trusted.
+//! Registry endpoints: which URLs are tried for an image, whether their certificates are verified,
+//! and whether they get credentials.
 
 use std::net::IpAddr;
 

@@ -183,8 +183,8 @@ impl RegistryError {
         }
     }
 
-    /// Whether the error is anything but a connection failure. If the registry did respond, trying
-    /// it again over another scheme would not help.
+    /// Whether the registry responded at all. If it did, retrying over plain HTTP instead of HTTPS
+    /// would not help.
     pub(super) fn is_response(&self) -> bool {
         !matches!(self, Self::Unreachable { .. } | Self::Broken { .. })
     }
@@ -213,8 +213,8 @@ impl RegistryError {
             | Self::NotFound { said: text, .. }
             | Self::TooMany { said: text, .. }
             | Self::Status { said: text, .. } => *text = format!("{text}; {other}"),
-            // Errors in settings and images do not depend on the endpoint, so the other endpoint's
-            // error is not appended.
+            // These errors do not depend on the endpoint, so the other endpoint's error is not
+            // appended.
             Self::Setting { .. }
             | Self::Digest { .. }
             | Self::Manifest { .. }
@@ -240,7 +240,7 @@ pub(super) fn cause(error: &(dyn Error + 'static)) -> String {
         Some(rustls::Error::InvalidCertificate(certificate)) => certificate,
         _ => return innermost.to_string(),
     };
-    // The message keeps the library's name for the error, so that users can search for it.
+    // The message includes rustls's name for the error, so that users can search for it.
     let (reason, remedy) = match certificate {
         CertificateError::UnknownIssuer => (
             "its CA is unknown (UnknownIssuer)".to_owned(),
@@ -313,7 +313,7 @@ mod tests {
 
     #[test]
     fn the_remedy_is_in_the_cause() {
-        // The error is wrapped twice, as tokio-rustls and hyper-rustls do.
+        // Wrap the error in two `io::Error`s, as tokio-rustls and hyper-rustls do.
         let cause = |error: rustls::Error| cause(&io::Error::other(io::Error::other(error)));
         let ca_as_server = OtherError(std::sync::Arc::new(io::Error::other("CaUsedAsEndEntity")));
         for (error, remedy) in [

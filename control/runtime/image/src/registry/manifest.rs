@@ -31,9 +31,9 @@ pub(crate) enum Manifest {
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub(crate) struct Variant {
     pub(crate) manifest: Digest,
-    /// Not every list gives a platform.
+    /// `None` if the manifest list names no platform for this entry.
     pub(crate) platform: Option<Platform>,
-    /// The image's name, which archives give in an annotation.
+    /// The image's name. The index of an image archive carries it in an annotation.
     pub(crate) name: Option<String>,
 }
 
@@ -63,10 +63,10 @@ pub enum ManifestError {
     Ambiguous,
 }
 
-/// Just enough of a manifest to tell the formats apart by their fields.
+/// Just enough fields to tell a manifest from a manifest list.
 ///
-/// The media type is not used for that. If it contradicts the fields, clients that trust it see a
-/// different image than clients that do not.
+/// The declared media type does not decide that. It may contradict the fields, and a client that
+/// trusted it would then see a different image than other clients.
 #[derive(Deserialize)]
 #[serde(rename_all = "camelCase")]
 struct Shape {
@@ -78,7 +78,8 @@ struct Shape {
 }
 
 impl Manifest {
-    /// The media type that a manifest declares. Defaults to OCI's, whose format may omit it.
+    /// The media type that a manifest declares. The default is OCI's type, because OCI manifests
+    /// may omit the field.
     pub(crate) fn media_type(json: &[u8]) -> String {
         let shape = serde_json::from_slice::<Shape>(json).ok();
         let declared = shape.and_then(|shape| shape.media_type);
@@ -107,7 +108,8 @@ impl Manifest {
     }
 }
 
-/// Whether an entry is a build attestation. Lists give those the platform `unknown/unknown`.
+/// Whether an entry of a manifest list is a build attestation rather than an image. Attestations
+/// have the platform `unknown/unknown`.
 fn is_attestation(entry: &Descriptor) -> bool {
     entry.platform().as_ref().is_some_and(|p| matches!(p.os(), Os::Other(os) if os == "unknown"))
 }

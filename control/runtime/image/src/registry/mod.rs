@@ -60,8 +60,8 @@ use crate::{Credentials, DOCKER_IO, Digest, Platform, Reference, ReferenceError}
 const IDLE_TIMEOUT: Duration = Duration::from_secs(20);
 /// The timeout for resolving an image name to a digest.
 const RESOLVE_TIMEOUT: Duration = Duration::from_secs(8);
-/// After a registry fails to respond, requests to resolve its image names fail immediately for this
-/// long.
+/// How long a registry counts as unreachable after it failed to respond. Meanwhile, attempts to
+/// resolve its image names fail immediately.
 const UNREACHABLE_BACKOFF: Duration = Duration::from_secs(60);
 
 /// How to reach registries.
@@ -79,12 +79,13 @@ pub struct RegistryConfig {
     pub certs_dir: Option<PathBuf>,
     /// The inactivity timeout: how long a registry may send nothing.
     pub silence: Duration,
-    /// The least delay before each retry of a request. There are as many retries as delays. A
-    /// download that makes progress resets the count.
+    /// The minimum delay before each retry of a request, with one entry per retry. A download that
+    /// makes progress starts again from the first entry.
     pub pauses: Vec<Duration>,
-    /// The longest `Retry-After` that is waited for. A request that gets a longer one fails.
+    /// The longest `Retry-After` that is honoured. If a registry asks for a longer wait, the
+    /// request fails.
     pub wait_max: Duration,
-    /// The proxies. Environment variables are not read here.
+    /// The proxies to use. The client does not read variables such as `HTTPS_PROXY` itself.
     pub proxies: Proxies,
 }
 
@@ -119,8 +120,8 @@ pub struct Registry {
     verified: HttpClient,
     unverified: HttpClient,
     certs_dir: Option<PathBuf>,
-    /// The clients for registries that have their own certificates, each with the certificates from
-    /// which it was built.
+    /// The HTTP clients of registries that have files in `certs_dir`, by host. Each is stored with
+    /// the certificates that it uses, so that a change of the files is noticed.
     custom_clients: Mutex<BTreeMap<String, (Certs, HttpClient)>>,
     read_timeout: Duration,
     retries: Retries,

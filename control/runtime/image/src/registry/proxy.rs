@@ -174,7 +174,7 @@ fn basic(login: &str) -> Result<HeaderValue, http::header::InvalidHeaderValue> {
 }
 
 impl fmt::Display for Proxy {
-    /// Masks the login as `docker info` does.
+    /// Prints the proxy's URL, with the user name and password masked as in `docker info`.
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         let login = if self.authorization.is_some() { "xxxxx:xxxxx@" } else { "" };
         let authority = self.uri.authority().map_or("", |authority| authority.as_str());
@@ -182,7 +182,7 @@ impl fmt::Display for Proxy {
     }
 }
 
-/// Uses a text as a proxy's URL and as `NO_PROXY`.
+/// Fuzzes the proxy settings, by parsing `text` both as a proxy's URL and as `NO_PROXY`.
 #[cfg(any(test, feature = "fuzz"))]
 pub(crate) fn fuzz(text: &str) {
     let proxies = Proxies { https: text.into(), no_proxy: text.to_owned(), ..Proxies::default() };

@@ -23,7 +23,8 @@ use super::{
     },
 };
 
-/// The bytes that are read from disk at a time, and how many such chunks may wait to be sent.
+/// An upload reads its file in chunks of this size. Up to `CHUNKS_AHEAD` chunks may wait to be
+/// sent.
 const CHUNK_BYTES: usize = 256 << 10;
 const CHUNKS_AHEAD: usize = 4;
 
@@ -90,7 +91,8 @@ impl Repository<'_> {
             .header(CONTENT_TYPE, "application/octet-stream")
             .header(CONTENT_LENGTH, blob.size);
         let authorization = self.authorizations()[index].clone();
-        // Other origins get no credentials: the upload URL alone authorises the write.
+        // Send credentials only to the registry's own origin. On any other origin, the upload URL
+        // alone authorises the write.
         if let Some(header) = authorization.filter(|_| same_origin(&url, &base)) {
             request = request.header(AUTHORIZATION, header);
         }
@@ -131,7 +133,8 @@ impl Repository<'_> {
     }
 }
 
-/// Streams a file as a request body. The receiver reports how many bytes have been consumed.
+/// Streams a file as a request body. The returned watch channel counts the bytes that the HTTP
+/// client has taken from the body.
 fn body(file: &Path) -> (Body, watch::Receiver<u64>) {
     let (sender, chunks) = mpsc::channel(CHUNKS_AHEAD);
     let file = file.to_owned();
@@ -146,7 +149,7 @@ fn body(file: &Path) -> (Body, watch::Receiver<u64>) {
             }
         });
         if let Err(error) = read {
-            // If the receiver is gone, it has already failed with its own error.
+            // Ignore a closed channel: the request has then already failed with its own error.
             let _ = sender.blocking_send(Err(error));
         }
     });

@@ -52,8 +52,8 @@ pub(crate) struct Repository<'a> {
     pub(super) name: &'a Reference,
     credentials: &'a Credentials,
     pub(super) endpoints: Vec<Endpoint>,
-    /// The index of the endpoint to try first: the last one that succeeded. Those before it have
-    /// failed.
+    /// The index of the endpoint that succeeded last. Requests start there and skip the earlier
+    /// endpoints, which have failed.
     pub(super) first: AtomicUsize,
     /// The `Authorization` header for each endpoint, once it is known.
     authorizations: Mutex<Vec<Option<HeaderValue>>>,
@@ -117,7 +117,7 @@ impl<'a> Repository<'a> {
         self
     }
 
-    /// Shows each wait for a retry in `progress` too.
+    /// Makes requests report to `progress` while they wait for a retry.
     pub(crate) fn with_progress(mut self, progress: &watch::Sender<Progress>) -> Self {
         self.retries.report_to(progress);
         self
@@ -246,7 +246,7 @@ impl<'a> Repository<'a> {
                 _ => error,
             });
         }
-        // There is always at least one endpoint.
+        // The fallback is never used: there is always at least one endpoint, so `worst` is set.
         Err(worst.unwrap_or_else(|| self.unusable("it has no address")))
     }
 
@@ -256,7 +256,7 @@ impl<'a> Repository<'a> {
         call: &ApiCall,
     ) -> Result<Response<Incoming>, RegistryError> {
         let endpoint = &self.endpoints[index];
-        // A login is not specific to a repository.
+        // An empty path means a login, whose URL names no repository.
         let uri = match &call.path[..] {
             "" => format!("{}/v2/", endpoint.base),
             path => format!("{}/v2/{}/{path}", endpoint.base, self.name.repository()),
@@ -310,8 +310,8 @@ impl<'a> Repository<'a> {
             };
             let mut response = self.exchange(endpoint, request, body).await?;
             if cross_origin {
-                // A redirect to another origin gets no credentials. Drop that origin's challenge
-                // too, or it could name a token server to which we would send the credentials.
+                // This response comes from another origin, which must get no credentials. Drop its
+                // challenge, or it could name a token server to which we would send them.
                 response.headers_mut().remove(WWW_AUTHENTICATE);
             }
             let location =
@@ -494,8 +494,8 @@ pub(super) fn blob_call(blob: &Blob, from: u64) -> ApiCall {
     ApiCall { path, accept: "*/*", from, ..ApiCall::default() }
 }
 
-/// Whether credentials for one URL may go to the other. The scheme counts, so that an HTTPS
-/// registry cannot have them sent in clear text.
+/// Whether two URLs have the same origin, and so may share credentials. The scheme must match too,
+/// so that a redirect from HTTPS to HTTP cannot expose them in clear text.
 pub(super) fn same_origin(a: &Uri, b: &Uri) -> bool {
     a.scheme() == b.scheme() && a.authority() == b.authority()
 }

@@ -1,4 +1,4 @@
-//! When a failed request is sent again.
+//! Decides whether and when a failed request to a registry is retried.
 
 use std::time::Duration;
 
@@ -12,10 +12,11 @@ use tokio::{sync::watch, time::sleep};
 use super::{RegistryConfig, RegistryError};
 use crate::{Progress, Retry};
 
-/// The number of retries and the longest wait, for a client that cannot show progress.
+/// The retry limits for a user who waits without seeing progress: at most two retries, and a
+/// `Retry-After` of at most 3 s.
 const BRIEF: (usize, Duration) = (2, Duration::from_secs(3));
 
-/// How often and after how long the requests of one operation are retried.
+/// The retry schedule for the requests of one operation, such as a pull.
 #[derive(Debug, Clone)]
 pub(super) struct Retries {
     pauses: Vec<Duration>,
@@ -38,8 +39,9 @@ impl Retries {
         self.watchers.push(progress.clone());
     }
 
-    /// The retry that follows an error, after `attempts` earlier retries. There is none if the
-    /// registry asks for a longer wait than is allowed: asking sooner would only be refused again.
+    /// Plans the next retry after `error`, given `attempts` earlier retries. Returns `None` if the
+    /// retries are used up. Also gives up if `Retry-After` exceeds `wait_max`, since an earlier
+    /// retry would only be refused again.
     fn next(&self, attempts: usize, error: &RegistryError) -> Option<Retry> {
         let requested = error.retry_after().unwrap_or_default();
         let pause = self.pauses.get(attempts).filter(|_| requested <= self.wait_max)?;
@@ -47,7 +49,8 @@ impl Retries {
         Some(Retry { reason: error.brief(), wait: requested.max(*pause), number, of })
     }
 
-    /// Waits until the next retry is due. Returns the error if there is to be none.
+    /// Waits until the next retry is due. Returns `error` instead if the request must not be
+    /// retried again.
     pub(super) async fn wait(
         &self,
         attempts: usize,

@@ -63,8 +63,8 @@ fn setting_error(error: &rustls::Error) -> RegistryError {
 #[derive(Debug)]
 enum Trust {
     Any,
-    /// Certificates that one of `roots` has issued, and the `pinned` certificates in the registry's
-    /// own directory.
+    /// A certificate must be issued by one of `roots`, or be one of `pinned`. The pinned
+    /// certificates are the `*.crt` files that are configured for this registry.
     Only {
         roots: RootCertStore,
         pinned: Vec<CertificateDer<'static>>,

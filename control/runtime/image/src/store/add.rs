@@ -1,4 +1,4 @@
-//! Adds an image to the store, once all its content is there.
+//! Records an image in the store, once all its layers and blobs are on disk.
 
 use std::{collections::BTreeSet, fs, sync::Arc};
 
@@ -27,8 +27,8 @@ pub(super) struct NewImage {
     pub(super) is_pinned: bool,
 }
 
-/// The store's key for an image's extra top layer. That layer restores the metadata of directories
-/// that a layer's archive uses but does not list.
+/// The store's key for an image's extra top layer. An archive may have files in a directory without
+/// an entry for that directory. The extra layer restores the metadata of such directories.
 ///
 /// Whoever adds the image must include this key in its `Claim`, which protects the layer from
 /// garbage collection.
@@ -64,8 +64,9 @@ impl Inner {
             Ok(self.image(snapshot, id))
         })
     }
-    /// Builds the image's extra top layer, if it needs one. That layer restores the metadata of
-    /// directories that a layer's archive uses but does not list.
+    /// Builds the image's extra top layer, if it needs one. An archive may have files in a
+    /// directory without an entry for that directory. The extra layer gives such directories their
+    /// metadata from the lower layers.
     fn top(&self, id: Digest, layers: &[Digest]) -> Result<Option<Digest>, StoreError> {
         let name = top_layer_key(id);
         if self.has_tree(name) {

@@ -69,7 +69,7 @@ fn invalid_archive(reason: impl ToString) -> LoadError {
     LoadError::Archive(reason.to_string())
 }
 
-/// Images that are ready to be written.
+/// Images that [`Store::save`] has prepared for writing to an archive.
 #[derive(Debug)]
 pub struct Saved {
     store: Arc<Inner>,
@@ -187,7 +187,8 @@ impl Store {
         if is_unpacked && target.exists() {
             return Ok(());
         }
-        // Several images may share this file, so it may have been moved already.
+        // Several images in the archive may share this layer, so its file may have been moved into
+        // the store already.
         let from = spool.files.get(file).filter(|file| file.exists()).cloned();
         let from = from.ok_or(LayerError::Blob)?;
         if is_unpacked {

@@ -1,5 +1,5 @@
-//! Garbage collection: removes images that have been unused for a long time, and more when disk
-//! space is low.
+//! Garbage collection. It removes images that have long been unused. When disk space is low, it
+//! also removes compressed layers and more recently used images.
 
 use std::{collections::BTreeSet, fs, time::Duration};
 
@@ -13,7 +13,8 @@ use super::{
 };
 use crate::{Digest, registry::Manifest};
 
-/// The precision with which last-use times are persisted. Each update rewrites the state file.
+/// An image's last-use time is persisted only once it has advanced by this much, because each
+/// update rewrites the state file.
 const LAST_USE_PRECISION: Duration = Duration::from_secs(3600);
 /// When a pull finds the disk full, it collects garbage until at least this percentage of the disk
 /// is free, even if [`Retention`] asks for less.
@@ -41,7 +42,8 @@ impl Default for Retention {
 pub struct Collected {
     /// The number of images removed.
     pub images: usize,
-    /// The bytes of compressed layers removed. Images can run without those.
+    /// The total size of the compressed layers that were removed. Their images can still run from
+    /// the unpacked layers.
     pub compressed: u64,
 }
 
@@ -87,7 +89,8 @@ impl Inner {
         &self,
         is_low_on_space: impl Fn() -> Result<bool, StoreError>,
     ) -> Result<Collected, StoreError> {
-        // This fails on a full disk. Carry on, because the steps below free space.
+        // Persisting the last-use times fails on a full disk. Carry on, because the steps below
+        // free space.
         if let Err(error) = self.persist_uses() {
             tracing::warn!(%error, "cannot record when images were used");
         }
@@ -300,8 +303,9 @@ mod tests {
         assert!(
             blobs() == 7 && directory.path().join("blobs").join(Digest::of(b"a").hex()).exists()
         );
-        // Space is low for five checks. Each of the three compressed layers takes one check,
-        // although two are already gone. The other two checks each remove an image.
+        // Report low space five times. The collector checks once for each of the three compressed
+        // layers, although two of them are already gone. Each of the last two checks must remove an
+        // image.
         assert_eq!(collect(5), Collected { images: 2, compressed: 1 });
         assert_eq!(names(&store), ["a"]);
     }

@@ -59,7 +59,7 @@ pub enum ContentError {
     Store(#[from] StoreError),
 }
 
-/// Where and how to download collected layers again.
+/// How to download compressed layers again after garbage collection has removed them.
 #[derive(Debug, Clone, Copy)]
 pub struct Source<'a> {
     /// The registry client.
@@ -97,7 +97,8 @@ struct Partial(PathBuf);
 
 impl Drop for Partial {
     fn drop(&mut self) {
-        // A complete file has been renamed by now. If the removal fails, the next start cleans up.
+        // A complete download has been renamed by now, so this removes only an incomplete one. If
+        // the removal fails, the daemon cleans up at its next start.
         let _ = fs::remove_file(&self.0);
     }
 }

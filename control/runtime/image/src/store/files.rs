@@ -119,8 +119,9 @@ impl Files {
         self.root.join("blobs").join(digest.hex())
     }
 
-    /// The path of a layer's partial download. The file is named by the layer's diff id, which is
-    /// safe because only one pull at a time works on a diff id.
+    /// The path of a layer's partial download. The file is named by the diff id, the digest of the
+    /// uncompressed layer. Pulls cannot collide on it, because only one at a time works on a diff
+    /// id.
     pub(super) fn part(&self, diff_id: Digest) -> PathBuf {
         self.tmp(&format!("{}.part", diff_id.hex()))
     }
@@ -194,8 +195,8 @@ impl Files {
         Ok(())
     }
 
-    /// Whether a file was put in place recently. This uses the ctime, because a layer's mtime comes
-    /// from its archive.
+    /// Whether a file or directory entered the store within `UNFINISHED_AGE_MAX`. This uses the
+    /// ctime, because a layer's mtime comes from its archive.
     pub(super) fn is_recent(&self, path: &Path) -> bool {
         let changed = fs::symlink_metadata(path).map_or(0, |metadata| metadata.ctime());
         let changed = UNIX_EPOCH + Duration::from_secs(changed.try_into().unwrap_or(0));

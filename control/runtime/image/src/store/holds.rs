@@ -22,14 +22,16 @@ use crate::{Digest, Image, Progress};
 #[derive(Debug, Default)]
 pub(super) struct Holds {
     next: u64,
-    /// The holders of each image, by image id and hold number.
+    /// The containers, tasks and operations that use each image. The key is the image's id and a
+    /// number that identifies the [`Hold`].
     images: BTreeMap<(Digest, u64), Holder>,
     /// When a hold on each image was last dropped. `take_uses` empties this map.
     released: BTreeMap<Digest, Timestamp>,
-    /// The content that pulls need or create, with the number of claims on it. Layers are keyed by
-    /// diff id, and blobs by digest.
+    /// The layers and blobs that running pulls need or create, each with the number of [`Claim`]s
+    /// that protect it from removal. Layers are keyed by diff id, and blobs by digest.
     content: BTreeMap<Digest, (usize, Arc<Slot>)>,
-    /// The layers and blobs of pulls that ended with a registry error, and the time of the error.
+    /// The layers and blobs that are kept for a retry after their pull ended with a registry error.
+    /// The value is the time of the error.
     retained: BTreeMap<Digest, Instant>,
 }
 
@@ -37,11 +39,11 @@ pub(super) struct Holds {
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub(super) struct Holder {
     pub(super) name: String,
-    /// Whether the holder has stopped running.
+    /// Whether the container or task has stopped. The image can then be removed by force.
     pub(super) ended: bool,
 }
 
-/// Coordinates concurrent pulls of the same content, so that only one of them does the work.
+/// Coordinates concurrent pulls of the same image or layer, so that only one of them does the work.
 #[derive(Debug)]
 pub(super) struct Slot {
     working: Arc<AsyncMutex<()>>,
@@ -50,8 +52,8 @@ pub(super) struct Slot {
 }
 
 impl Slot {
-    /// Takes the lock on the content. While waiting, passes the current holder's progress to
-    /// `report`.
+    /// Waits until no other pull works on this image or layer, and locks it. While waiting, passes
+    /// the other pull's progress to `report`.
     pub(super) async fn lock(&self, report: impl Fn(&Progress)) -> OwnedMutexGuard<()> {
         let mut updates = self.progress.subscribe();
         let mut lock = pin!(self.working.clone().lock_owned());
@@ -73,7 +75,8 @@ impl Holds {
         (id, self.next)
     }
 
-    /// Returns one holder of the image, preferring one that is still running.
+    /// Returns a container, task or operation that uses the image, preferring one that is still
+    /// running.
     pub(super) fn holder(&self, id: Digest) -> Option<Holder> {
         let holders = self.images.range((id, 0)..=(id, u64::MAX)).map(|(_, holder)| holder);
         holders.min_by_key(|holder| holder.ended).cloned()
@@ -97,7 +100,8 @@ impl Holds {
         self.content.contains_key(&content)
     }
 
-    /// Whether a running pull needs the content, or the retry of a failed one would.
+    /// Whether a running pull needs this layer or blob, or it is kept for the retry of a failed
+    /// pull.
     pub(super) fn is_needed(&self, content: Digest) -> bool {
         self.is_claimed(content) || self.retained.contains_key(&content)
     }
@@ -151,8 +155,8 @@ impl Drop for Hold {
     }
 }
 
-/// Protects the content that one pull needs, until every part of the pull has stopped. If the pull
-/// ends without an image, the content that only this pull needed is removed.
+/// Protects the layers and blobs of one pull from removal, until the pull and its unpacking threads
+/// have all stopped. If the pull ends without an image, whatever only this pull needed is removed.
 #[derive(Debug)]
 pub(super) struct Claim {
     pub(super) store: Arc<Inner>,
@@ -165,7 +169,8 @@ impl Claim {
         Arc::new(Self { store, content: Mutex::default(), committed: AtomicBool::new(false) })
     }
 
-    /// Claims content, so that it is not removed from now on. The content need not exist yet.
+    /// Protects a layer or blob from removal while this claim exists. It need not be in the store
+    /// yet.
     pub(super) fn add(&self, content: Digest) -> Arc<Slot> {
         let mut holds = self.store.holds();
         let (count, slot) = holds.content.entry(content).or_insert_with(|| {
@@ -210,7 +215,7 @@ impl Drop for Claim {
                 tracing::warn!(%error, "cannot remove a pull's leftovers until the next start");
             }
         };
-        // Without a runtime, the process is exiting. The next start cleans up.
+        // If there is no tokio runtime, the daemon is exiting. It then cleans up at its next start.
         if let Ok(runtime) = Handle::try_current() {
             runtime.spawn_blocking(sweep);
         }

@@ -42,14 +42,14 @@ pub enum LayerError {
     Store(#[from] StoreError),
 }
 
-/// The blocking work for one layer.
+/// The work of saving, verifying and unpacking one layer, which runs on a blocking thread.
 pub(super) struct Job {
     pub(super) claim: Arc<Claim>,
     pub(super) blob: Blob,
     pub(super) diff_id: Digest,
     /// How many bytes of the blob are already on disk, from a killed pull or a loaded archive.
     pub(super) on_disk: u64,
-    /// Delivers the remaining bytes.
+    /// Delivers the rest of the blob as it is downloaded.
     pub(super) chunks: mpsc::Receiver<Bytes>,
     /// Keeps other pulls away from this layer until the job is done.
     pub(super) _lock: OwnedMutexGuard<()>,
@@ -64,7 +64,7 @@ impl Job {
         fs::create_dir(&new).map_err(io_context("create", &new))?;
         let result = self.fill(&new, number);
         if result.is_err() {
-            // If the removal fails, the next start cleans up.
+            // If the removal fails, the daemon cleans up at its next start.
             let _ = fs::remove_dir_all(&new);
         }
         result
@@ -91,8 +91,9 @@ impl Job {
             Err(error @ UnpackError::Large(_)) => return Err(error.into()),
             _ => {}
         }
-        // Hash the whole blob, including any bytes after the archive's end or after an unpacking
-        // error. If the registry sent the wrong bytes, that is the error that the user must see.
+        // Hash the rest of the blob, even after the archive's end or an unpacking error. If the
+        // registry sent the wrong bytes, the user must see the digest mismatch rather than the
+        // unpacking error that it caused.
         io::copy(&mut source, &mut io::sink()).map_err(UnpackError::Io)?;
         if source.hasher.finish() != self.blob.digest {
             fs::remove_file(&part).map_err(io_context("remove", &part))?;
@@ -126,7 +127,8 @@ struct Source<'a> {
 impl Read for Source<'_> {
     fn read(&mut self, buffer: &mut [u8]) -> io::Result<usize> {
         if self.chunk.is_empty() && self.on_disk == 0 && self.missing > 0 {
-            // If the download ended early, the downloader reports the reason.
+            // A closed channel means that the download failed. The pull reports the download's
+            // error instead of this `UnexpectedEof`.
             self.chunk = self.chunks.blocking_recv().ok_or(io::ErrorKind::UnexpectedEof)?;
             self.part.write_all(&self.chunk)?;
             self.missing -= self.chunk.len() as u64;

@@ -215,8 +215,8 @@ impl Store {
         Ok(Hold { store: self.0.clone(), key: holds.add(id, holder) })
     }
 
-    /// Holds every image that has exactly these layers. This restores the hold for a container that
-    /// an earlier process created.
+    /// Calls [`Self::hold`] for every image that has exactly these layers. A restarted daemon uses
+    /// this to protect the image of an existing container again.
     pub fn hold_layers(&self, layers: &[PathBuf], holder: &str) -> Vec<Hold> {
         let images = self.list().into_iter().filter(|image| image.layers == layers);
         images.filter_map(|image| self.hold(image.id, holder).ok()).collect()
@@ -257,8 +257,10 @@ impl Store {
     }
 
     /// Removes a name from an image. The image itself is removed with its last name, or if `name`
-    /// is its id. `force` allows removal by id despite names in several repositories, and removal
-    /// of an image whose holders have ended.
+    /// is its id.
+    ///
+    /// `force` is needed to remove an image by id while it has names in several repositories. It is
+    /// also needed to remove an image that stopped containers still use.
     ///
     /// # Errors
     /// A [`RemoveError`] says why the image was not removed.
@@ -332,7 +334,8 @@ impl Inner {
         self.remove_from(|state, holds| Ok(state.remove(name, force, |id| holds.holder(id))?))
     }
 
-    /// Lets `remove` remove images from the state, and deletes the content that only they needed.
+    /// Calls `remove`, which takes images out of the state. Then deletes the layers and blobs that
+    /// only those images needed.
     fn remove_from<T>(
         &self,
         remove: impl FnOnce(&mut State, &Holds) -> Result<T, StoreError>,
@@ -340,7 +343,8 @@ impl Inner {
         let writer = self.writer.lock().unwrap_or_else(PoisonError::into_inner);
         let before = self.snapshot();
         let mut next = Snapshot::clone(&before);
-        // This lock prevents new holds until the state without the removed images is published.
+        // Keep this lock until the new state is published, so that nobody starts using an image
+        // that is being removed.
         let holds = self.holds();
         let removed = remove(&mut next.state, &holds)?;
         next.configs.retain(|id, _| next.state.images.contains_key(id));
@@ -358,8 +362,8 @@ impl Inner {
         Ok(removed)
     }
 
-    /// Removes all content that belongs to no image and no pull, and the partial downloads of the
-    /// content in `released`.
+    /// Removes all layers and blobs that belong to no image and no pull. Also removes the partial
+    /// download of each layer in `released`, unless another pull is using it.
     fn sweep(&self, released: &[Digest]) -> Result<(), StoreError> {
         let writer = self.writer.lock().unwrap_or_else(PoisonError::into_inner);
         let mut next = Snapshot::clone(&self.snapshot());
@@ -452,7 +456,8 @@ mod tests {
             let is_layer = lost == "l/7";
             fs::rename(directory.path().join(lost), directory.path().join("elsewhere")).unwrap();
             assert!(Store::open(directory.path()).unwrap().list().is_empty());
-            // An intact layer is kept, so that it need not be downloaded again.
+            // Unless the layer itself was lost, it must be kept, so that it need not be downloaded
+            // again.
             assert_eq!(directory.path().join("l/7").exists(), !is_layer);
         }
     }

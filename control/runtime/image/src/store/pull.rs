@@ -312,7 +312,7 @@ impl Pull<'_> {
         self.store.blocking(move |inner| inner.files.write_blob(digest, &content)).await
     }
 
-    /// Adds the image to the store, now that all its content is there.
+    /// Records the image in the store, now that all its layers and blobs are on disk.
     async fn finish(
         &self,
         id: Digest,

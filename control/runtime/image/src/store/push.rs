@@ -25,8 +25,8 @@ pub struct Pushed {
 }
 
 impl Store {
-    /// Pushes an image to the registry in its name, byte for byte as it was pulled or loaded.
-    /// `progress` reports the state of its layers.
+    /// Pushes an image to the registry that `reference` names, byte for byte as it was pulled or
+    /// loaded. `progress` reports the state of its layers.
     ///
     /// # Errors
     /// A [`ContentError`] that can be shown to the user.

@@ -38,8 +38,9 @@ pub(super) struct Record {
     pub(super) platform: Platform,
     /// The digests of the layers' uncompressed archives, lowest first.
     pub(super) diff_ids: Vec<Digest>,
-    /// An extra top layer that holds only directories. It restores their owners and modes where a
-    /// layer added files to a directory without a tar entry for that directory.
+    /// An extra top layer that holds only directories. A layer may add files to a directory without
+    /// a tar entry for it, which would hide the directory's owner and mode. This layer restores
+    /// them.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub(super) top: Option<Digest>,
     /// The manifests, the configuration and the compressed layers, as received.
@@ -63,7 +64,8 @@ impl Record {
     }
 }
 
-/// One step of a removal. The steps are listed in order.
+/// One thing that the removal of an image did. A removal returns these in the order in which they
+/// happened.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub enum Removed {
     /// The image is no longer known by this name.
@@ -138,7 +140,8 @@ impl State {
         named.min_by_key(|(_, record)| fit(record)).map(first)
     }
 
-    /// Looks up the image that `name`, which includes a digest, refers to on `platform`.
+    /// Looks up the stored image that suits `platform` best among those with the reference `name`.
+    /// `name` must include a digest.
     pub(super) fn built_for(&self, name: &Reference, platform: &Platform) -> Option<Digest> {
         let named = self.images.iter().filter(|(_, record)| record.repo_digests.contains(name));
         let fitting = named.filter_map(|(id, record)| Some((platform.fit(&record.platform)?, *id)));
@@ -155,11 +158,11 @@ impl State {
         }
     }
 
-    /// Removes a name from an image, and removes the image with its last name. `holder` returns a
-    /// container or operation that uses an image, if there is one.
+    /// Removes a name from an image. If that was its last name, removes the image too. `holder`
+    /// returns a container or operation that uses an image, if there is one.
     ///
-    /// As in Docker, `force` removes the last name of an image that a running container uses, but
-    /// not the image itself. If all holders have stopped, `force` removes the image too.
+    /// For an image in use, `force` works as in Docker. While a container runs, the image loses its
+    /// last name but stays. If all its containers have stopped, the image is removed too.
     pub(super) fn remove(
         &mut self,
         name: &str,
@@ -220,7 +223,7 @@ impl State {
         swept.iter().filter_map(|id| self.trees.remove(id)).map(|tree| tree.number).collect()
     }
 
-    /// The blobs that belong to an image.
+    /// The blobs of all images.
     pub(super) fn blobs(&self) -> BTreeSet<Digest> {
         self.images.values().flat_map(|image| image.blobs.iter().copied()).collect()
     }

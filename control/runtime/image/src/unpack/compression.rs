@@ -10,8 +10,8 @@ use ruzstd::decoding::{
 
 const GZIP: &[u8] = &[0x1f, 0x8b];
 const ZSTD: u32 = 0xfd2f_b528;
-/// The magic number of skippable frames, in which some builders store an index. Its last
-/// hexadecimal digit may have any value.
+/// The magic number of zstd's skippable frames, in which some image builders store an index. Its
+/// last hexadecimal digit may have any value.
 const ZSTD_SKIPPABLE: u32 = 0x184d_2a50;
 const BUFFER: usize = 128 << 10;
 

@@ -1,9 +1,9 @@
 //! A streaming reader for the entries of a tar archive.
 //!
-//! The `tar` crate parses the names in headers. This module parses the numbers, because that crate
-//! rejects the empty fields that many archives have. It also parses PAX and GNU extension headers,
-//! because that crate cuts attribute values at newline bytes, which file capabilities can contain,
-//! and buffers names of any length.
+//! The `tar` crate is used only for the names in headers. This module parses the numbers itself,
+//! because that crate rejects the empty fields that many archives have. It also parses PAX and GNU
+//! extension headers itself, for two reasons. The crate cuts attribute values at newline bytes,
+//! which file capabilities can contain. And it buffers names without a size limit.
 
 use std::{
     io::{self, Read},
@@ -49,7 +49,7 @@ pub(crate) struct Entry {
 #[derive(Debug)]
 pub(crate) struct Entries<R> {
     archive: R,
-    /// The unread bytes of the current entry's content, and the padding that follows them.
+    /// How many bytes of the current entry's content are unread. `padding` more bytes follow them.
     content: u64,
     padding: u64,
 }
@@ -262,8 +262,8 @@ fn parse<T: std::str::FromStr>(text: &[u8]) -> Option<T> {
     std::str::from_utf8(text).ok()?.parse().ok()
 }
 
-/// Parses seconds with any number of decimals. Even for times before 1970, the nanoseconds are a
-/// positive offset.
+/// Parses a PAX timestamp, which may have any number of decimals, into seconds and nanoseconds. The
+/// nanoseconds are never negative, so -1.25 s becomes -2 s plus 0.75 s.
 fn time(text: &[u8]) -> Option<(i64, u32)> {
     let text = std::str::from_utf8(text).ok()?;
     let (seconds, decimals) = text.split_once('.').unwrap_or((text, ""));

@@ -34,12 +34,13 @@ pub(crate) struct Layer<'a> {
     pub(crate) implied: &'a [String],
 }
 
-/// The metadata that the image should show for a directory, and the directory's path in the layer
-/// that supplies this metadata.
+/// The metadata that the image should show for a directory. `source` is the directory's path in the
+/// layer that supplies the metadata.
 struct DirInfo {
     source: PathBuf,
     metadata: Metadata,
-    /// Whether the metadata comes from below the topmost layer that has the directory.
+    /// Whether the metadata comes from a lower layer, so that overlayfs would not show it by
+    /// itself.
     inherited: bool,
 }
 
@@ -50,8 +51,8 @@ pub(crate) fn build_top_layer(to: &Path, layers: &[Layer<'_>]) -> io::Result<boo
     let mut wanted = BTreeSet::new();
     for path in layers.iter().flat_map(|layer| layer.implied) {
         if find_directory(path, layers)?.is_some_and(|info| info.inherited) {
-            // The extra layer must contain the directory's ancestors, which would hide their
-            // metadata in the layers below. So copy their metadata too.
+            // The extra top layer must also contain the directory's ancestors, and overlayfs will
+            // show their metadata from there. So copy the ancestors' metadata too.
             let ends = path.match_indices('/').map(|(end, _)| end).chain([path.len()]);
             wanted.extend(ends.map(|end| &path[..end]));
         }
@@ -77,9 +78,10 @@ pub(crate) fn build_top_layer(to: &Path, layers: &[Layer<'_>]) -> io::Result<boo
     Ok(!created.is_empty())
 }
 
-/// Finds the topmost layer whose tar archive has an entry for the directory `path`, or else the
-/// topmost layer that has the directory at all. Symlinks are not followed, because their targets
-/// have other paths.
+/// Finds the metadata that the image should show for the directory `path`. It comes from the
+/// topmost layer whose archive has an entry for the directory. Without such an entry, it comes from
+/// the topmost layer that has the directory at all. Symlinks are not followed, because they lead to
+/// a different path.
 fn find_directory(path: &str, layers: &[Layer<'_>]) -> io::Result<Option<DirInfo>> {
     let mut highest = None;
     for layer in layers.iter().rev() {

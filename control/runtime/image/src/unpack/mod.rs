@@ -35,7 +35,8 @@ use crate::{Digest, digest::Hasher};
 
 /// Free disk space is checked each time that this many bytes of the archive have been read.
 pub(crate) const SPACE_CHECK_BYTES: u64 = 8 << 20;
-/// The bytes that are decompressed at a time, and how many such chunks may wait to be unpacked.
+/// A layer is decompressed in chunks of this size. Up to `CHUNKS_AHEAD` chunks may wait to be
+/// unpacked.
 const CHUNK_BYTES: usize = 128 << 10;
 const CHUNKS_AHEAD: usize = 8;
 
@@ -116,13 +117,13 @@ fn send_decompressed(layer: impl Read, chunks: &mpsc::SyncSender<io::Result<Vec<
         }
     });
     if let Err(error) = sent {
-        // If the receiver is gone, it has already failed with its own error.
+        // Ignore a closed channel: the unpacking thread has then already failed with its own error.
         let _ = chunks.send(Err(error));
     }
 }
 
-/// Whether the file system of `file` still has its reserve free: 5 % of its space or 1 GiB,
-/// whichever is less, and 5 % of its inodes.
+/// Whether enough of the file system of `file` is free to go on writing. That takes 5 % of its
+/// space or 1 GiB, whichever is less. It also takes 5 % of its inodes.
 pub(crate) fn has_free_space(file: &File) -> io::Result<bool> {
     let disk = fstatvfs(file)?;
     let reserve = (disk.f_blocks / 20).min((1 << 30) / disk.f_frsize.max(1));
@@ -131,7 +132,7 @@ pub(crate) fn has_free_space(file: &File) -> io::Result<bool> {
     Ok(disk.f_bavail >= reserve && !lacks_inodes)
 }
 
-/// Reads the decompressed archive from the thread that runs a few chunks ahead.
+/// Reads the chunks that the decompression thread sends, as one stream.
 struct ReadAhead {
     chunks: mpsc::Receiver<io::Result<Vec<u8>>>,
     chunk: Vec<u8>,

@@ -198,7 +198,8 @@ fn symlinks_stay_in_the_layer() {
 
 #[test]
 fn hard_links_share_a_file() {
-    // Some programs give a hard link its target's size, but no content.
+    // Some tar writers put the target's size into a hard link's header, although no content
+    // follows. The next entries must still be read.
     let layer = Archive::default()
         .file("a", "text")
         .entry_with(EntryType::Link, "b", "/a", b"", |header| header.set_size(4))
@@ -340,7 +341,8 @@ fn directory_timestamps_are_preserved() {
 fn attributes_and_long_names_are_preserved() {
     let long = format!("{}/{}", "d".repeat(200), "f".repeat(250));
     let link = "/l".repeat(150);
-    // This capability value contains a newline byte (10).
+    // This capability value contains a newline byte (10), which must not be taken for the end of
+    // its PAX record.
     let capability = [1, 0, 0, 2, 10, 32, 0, 0, 0, 0, 0, 0, 0, 0, 0, 0, 0, 0, 0, 0];
     let layer = Archive::default()
         .pax(&[
@@ -400,7 +402,7 @@ fn numbers_are_read_in_every_form() {
 
 #[test]
 fn nothing_grows_without_a_limit() {
-    // 4 MiB of zeros compress to a few kilobytes.
+    // Build a small decompression bomb: 4 MiB of zeros compress to a few kilobytes.
     let zeros = Archive::default().entry(EntryType::Regular, "zeros", "", &vec![0; 4 << 20]);
     let mut gzip = GzEncoder::new(Vec::new(), Compression::fast());
     gzip.write_all(&zeros.0).unwrap();
@@ -449,7 +451,8 @@ fn invalid_archives_are_refused() {
     Archive::default().unpack().ok();
 }
 
-/// Generates entries from so few names that they collide in every way.
+/// Generates random archive entries from very few names, so that files, links and whiteouts often
+/// land on the same path.
 fn entries() -> impl Strategy<Value = Vec<(u8, String, String)>> {
     let path = "(\\.wh\\.)?([ab]|\\.\\.|\\.)(/(\\.wh\\.)?[abc.]){0,3}";
     let link = "/|\\.\\.(/\\.\\.)?|/?[ab](/([abc]|\\.\\.)){0,3}";
@@ -459,7 +462,8 @@ fn entries() -> impl Strategy<Value = Vec<(u8, String, String)>> {
 proptest! {
     #![proptest_config(ProptestConfig::with_cases(500))]
 
-    /// [`Archive::unpack`] checks that nothing outside the layer has changed.
+    /// No random archive may change anything outside its layer. The assertion is in
+    /// [`Archive::unpack`].
     #[test]
     fn no_archive_reaches_outside(entries in entries()) {
         let mut archive = Archive::default();

@@ -73,7 +73,8 @@ pub(crate) struct Tree {
     root_path: Vec<u8>,
     /// Caches the path and the descriptor of the previous entry's directory.
     parent: Option<(Vec<u8>, Rc<OwnedFd>)>,
-    /// The timestamps of directories. They are set at the end, because each new entry changes them.
+    /// The timestamps of directories. They are applied after the last entry, because creating a
+    /// file changes its directory's timestamps.
     times: Vec<(Vec<u8>, Timestamps)>,
     /// The directories that were created only as parents of other entries.
     implied: Vec<Vec<u8>>,
@@ -87,7 +88,7 @@ pub(crate) struct Tree {
 }
 
 impl Tree {
-    /// Starts a tree in an empty directory.
+    /// Prepares to unpack a layer into an empty directory.
     pub(super) fn new(directory: &Path) -> io::Result<Self> {
         let root = openat(CWD, directory, DIRECTORY, Mode::empty())?;
         chmodat(CWD, directory, MODE, AtFlags::empty())?;
@@ -157,7 +158,7 @@ impl Tree {
         for (path, times) in &self.times {
             match self.resolve(path, OFlags::NOFOLLOW) {
                 Ok(directory) => utimensat(directory, ".", times, AtFlags::empty())?,
-                // A later entry replaced this directory.
+                // A later entry replaced this directory, so there are no timestamps to set.
                 Err(Errno::NOENT | Errno::NOTDIR | Errno::LOOP) => {}
                 Err(error) => return Err(error.into()),
             }
@@ -185,7 +186,8 @@ impl Tree {
                 let (ancestor, name) = split(path);
                 let ancestor = self.directory(ancestor)?;
                 match readlinkat(&ancestor, name, Vec::new()) {
-                    // A dangling symlink, such as `lib -> usr/lib` before `usr/lib` exists.
+                    // The name is a dangling symlink, such as `lib -> usr/lib` before `usr/lib`
+                    // exists. Create its target.
                     Ok(link) => {
                         let target = self.target(&ancestor, link.as_bytes())?;
                         self.directory(&target)?
@@ -227,7 +229,7 @@ impl Tree {
         open_in_root(&self.root, path, DIRECTORY | flags)
     }
 
-    /// The path of an open directory, from the root.
+    /// The path of an open directory, relative to the root of the layer or container.
     fn relative(&self, directory: &OwnedFd) -> io::Result<Vec<u8>> {
         Ok(absolute(directory)?.get(self.root_path.len()..).unwrap_or_default().to_owned())
     }
@@ -271,7 +273,8 @@ impl Tree {
         }
     }
 
-    /// Creates the file. If the name exists, this fails before it reads any content.
+    /// Creates the entry's file. If the name exists, this fails without reading from `content`, so
+    /// the caller can remove the old file and retry.
     fn try_create(
         &mut self,
         parent: &OwnedFd,
@@ -323,7 +326,7 @@ impl Tree {
 
     /// Removes what is in the way of a new file or directory.
     fn clear(&mut self, parent: &OwnedFd, name: &[u8], for_directory: bool) -> io::Result<()> {
-        // The removal may affect the cached directory or one of its ancestors.
+        // Forget the cached parent directory, since it or one of its ancestors may be removed now.
         self.parent = None;
         if self.purpose != Purpose::Layer && is_mount_point(parent, name) {
             return Err(Errno::BUSY.into());

@@ -92,7 +92,8 @@ async fn a_digest_mismatch_is_refused() {
     node.pull(&server, "a:v1").await.unwrap();
 }
 
-/// The layer matches the manifest's digest, but not the configuration's diff id.
+/// The compressed layer matches the manifest's digest, but its content does not match the diff id
+/// in the image's configuration. The pull must fail.
 #[tokio::test]
 async fn a_diff_id_mismatch_is_refused() {
     let (server, node) = (Server::start(), Node::new());

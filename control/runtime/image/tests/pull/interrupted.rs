@@ -48,7 +48,8 @@ async fn a_broken_download_resumes_at_its_offset() {
     assert_eq!(ranges[..3], ["", "bytes=300000-", "bytes=600000-"]);
 }
 
-/// Some registries ignore `Range` and send the whole blob again.
+/// Some registries ignore `Range` and send the whole blob again. The client must skip the bytes
+/// that it already has.
 #[tokio::test]
 async fn a_download_resumes_if_the_range_is_ignored() {
     let (server, node) = (Server::start(), Node::new());
@@ -95,7 +96,8 @@ async fn a_dropped_pull_leaves_nothing() {
     node.pull(&server, "a:v1").await.unwrap();
 }
 
-/// This test runs itself again as the child process that is killed.
+/// A pull must resume after its process was killed. To get such a process, the test runs itself as
+/// a child with the variable [`KILLED`] set.
 #[tokio::test]
 async fn a_killed_pull_resumes() {
     if let Ok(job) = env::var(KILLED) {

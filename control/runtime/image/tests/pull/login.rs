@@ -84,7 +84,8 @@ async fn tokens_are_fetched_and_renewed() {
     node.pull(&server, "b/a:v1").await.unwrap();
 }
 
-/// The storage to which a registry redirects is a third party, which may ask for credentials too.
+/// A registry redirects a layer's download to third-party storage. That server must get no
+/// credentials, even if it asks for them with a 401.
 #[tokio::test]
 async fn redirect_targets_receive_no_credentials() {
     let (server, storage, mut node) = (Server::start(), Server::start(), Node::new());

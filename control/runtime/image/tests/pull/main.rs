@@ -169,8 +169,8 @@ async fn every_layer_compression_is_supported() {
     assert_eq!(image.size, 4 << 20);
 }
 
-/// Some builders add files without entries for their directories. Images that share such a layer
-/// can have different metadata for those directories.
+/// Two images share a layer that adds a file below `/tmp` without a tar entry for `/tmp`, as some
+/// builders do. Each image must keep the mode and owner that its own lower layer gave `/tmp`.
 #[tokio::test]
 async fn implied_directories_inherit_their_metadata() {
     let (server, node) = (Server::start(), Node::new());
@@ -186,7 +186,8 @@ async fn implied_directories_inherit_their_metadata() {
         assert_eq!(image.layers.len(), 4);
         let tmp = fs::metadata(image.layers[3].join("tmp")).unwrap();
         assert_eq!((tmp.mode() & 0o7777, tmp.uid(), tmp.mtime()), (mode, owner, 7));
-        // No layer has an entry for this directory, so it has no metadata to inherit.
+        // No archive has an entry for `tmp/a`, so there is no metadata to restore. The extra top
+        // layer must leave it out.
         assert!(!image.layers[3].join("tmp/a").exists());
         node.store.remove(&image.id.to_string(), true).await.unwrap();
     }

@@ -1,5 +1,5 @@
-//! A mock proxy on loopback. It takes every request to one mock registry, whatever its host is
-//! called, so that tests can use names that are neither loopback nor known to DNS.
+//! A mock proxy on loopback. It forwards every request to one mock registry, whichever host the
+//! request names. So tests can use registry names that are neither loopback nor known to DNS.
 
 use std::{
     net::SocketAddr,
@@ -15,7 +15,8 @@ use tokio::{
 };
 use tokio_rustls::TlsAcceptor;
 
-/// The login that the proxy requires, in the forms for a URL and for a header.
+/// The user name and password that the proxy requires. `AUTHORIZATION` is the matching header line,
+/// in lower case.
 pub(crate) const LOGIN: &str = "me:hunter2";
 const AUTHORIZATION: &str = "\r\nproxy-authorization: basic bwu6ahvudgvymg==\r\n";
 /// tinyproxy's response to a wrong password.
@@ -33,8 +34,8 @@ pub(crate) struct Proxy {
 }
 
 impl Proxy {
-    /// The proxy terminates TLS for the registry, with a self-signed certificate. Like squid, it
-    /// makes tunnels to port 443 alone.
+    /// Starts the proxy. It terminates TLS on behalf of the mock registry, with a self-signed
+    /// certificate. Like squid, it allows `CONNECT` only to port 443.
     pub(crate) async fn start(registry: SocketAddr, certificate: &CertificateParams) -> Self {
         let key = KeyPair::generate().unwrap();
         let certificate = certificate.self_signed(&key).unwrap();
@@ -59,7 +60,7 @@ impl Proxy {
         proxy
     }
 
-    /// Whether a request began with these words.
+    /// Whether the proxy has received a request whose first line begins with `start`.
     pub(crate) fn has_received(&self, start: &str) -> bool {
         self.requests.lock().unwrap().iter().any(|head| head.starts_with(start))
     }
@@ -93,8 +94,9 @@ impl Proxy {
     }
 }
 
-/// Forwards the rest of a request, and the response. Like tinyproxy, it then closes the connection
-/// when the next request arrives, although the response had no `Connection: close`.
+/// Forwards one request's body to the registry, and relays the response without its `Connection:
+/// close`. Then imitates tinyproxy: it closes the connection without warning when the next request
+/// arrives.
 async fn forward_once(mut client: TcpStream, mut registry: TcpStream) -> std::io::Result<()> {
     const CLOSE: &[u8] = b"connection: close\r\n";
     let mut response = Vec::new();

@@ -42,7 +42,7 @@ pub(crate) struct Response {
     body: Vec<u8>,
     /// Send only this many bytes of the body.
     cut_after: Option<usize>,
-    /// Keep the connection open afterwards.
+    /// After sending, keep the connection open until the client gives up.
     hangs: bool,
     /// Send nothing, not even a status line.
     silent: bool,
@@ -96,13 +96,13 @@ type Hook = dyn Fn(&Request, Response) -> Option<Response> + Send + Sync;
 
 #[derive(Default)]
 struct State {
-    /// Manifests and blobs by their digests, manifests also by their tags.
+    /// The manifests and blobs, keyed by digest. A tagged manifest is also stored under its tag.
     content: Mutex<BTreeMap<String, Vec<u8>>>,
     requests: Mutex<Vec<Request>>,
     hook: Mutex<Option<Arc<Hook>>>,
 }
 
-/// Serves until the process ends.
+/// A mock registry. It keeps serving until the test process ends.
 #[derive(Clone)]
 pub(crate) struct Server {
     pub(crate) address: SocketAddr,
@@ -142,8 +142,8 @@ impl Server {
         self.contents().insert(tag.to_owned(), manifest);
     }
 
-    /// From now on, `hook` receives each request with the correct response, and may return another
-    /// response. If it returns `None`, the connection is closed.
+    /// Intercepts all later requests. `hook` receives each request and the registry's normal
+    /// response, and returns the response to send. If it returns `None`, the connection is closed.
     pub(crate) fn set_hook(
         &self,
         hook: impl Fn(&Request, Response) -> Option<Response> + Send + Sync + 'static,
@@ -151,8 +151,8 @@ impl Server {
         *self.state.hook.lock().unwrap() = Some(Arc::new(hook));
     }
 
-    /// From now on the server has no blobs, and accepts every upload. Like Google's registry, it
-    /// insists on `Content-Length`. `hook` may return another response to a write.
+    /// Makes the server report every blob as missing, and accept every upload. Like Google's
+    /// registry, it insists on `Content-Length`. `hook` may override the response to a POST or PUT.
     pub(crate) fn accept_pushes(
         &self,
         hook: impl Fn(&Request) -> Option<Response> + Send + Sync + 'static,

@@ -11,7 +11,7 @@ use crate::{
     mock_registry::Response,
 };
 
-/// A certificate as `openssl req -x509` makes it.
+/// A self-signed server certificate with `CA:TRUE`, as `openssl req -x509` makes it.
 fn self_signed() -> CertificateParams {
     let mut certificate = CertificateParams::new(["*.corp.test".to_owned()]).unwrap();
     certificate.is_ca = IsCa::Ca(BasicConstraints::Unconstrained);
@@ -27,7 +27,8 @@ async fn behind_a_proxy(certificate: &CertificateParams) -> (Server, Proxy) {
 }
 
 impl Node {
-    /// A node with one proxy for both schemes, and one certificate for `registry.corp.test`.
+    /// A node that uses the proxy at `url` for HTTP and HTTPS, and trusts `certificate` for
+    /// `registry.corp.test`.
     fn with_proxy(url: &str, certificate: &str) -> Self {
         let mut node = Self::new();
         let certs = node.directory.path().join("certs.d");
@@ -152,8 +153,8 @@ async fn a_self_signed_certificate_must_match_and_be_valid() {
     let (_server, other) = behind_a_proxy(&self_signed()).await;
     let url = format!("{LOGIN}@{}", proxy.address);
     let with_another = Node::with_proxy(&url, &other.certificate);
-    // Both pulls must fail. The first node trusts the wrong certificate. The second has a
-    // certificate with the right name, but in the directory of another registry.
+    // Both pulls must fail. The first node trusts the wrong certificate. The second trusts the
+    // right one only for `registry.corp.test`, but pulls from `other.corp.test`.
     for (node, host) in [(with_another, "registry"), (Node::behind(&proxy), "other")] {
         let error = node.pull_from(&format!("{host}.corp.test")).await.unwrap_err();
         assert!(error.contains("put that certificate into"), "{error}");

@@ -1,7 +1,8 @@
-//! Turns a container's network request into leases.
+//! Leases the addresses and ports that a container requests.
 //!
-//! Overlays are leased by the managers, so this has two steps: [`Networks::plan`] reserves all that
-//! is local, and [`Networks::commit`] adds the managers' leases.
+//! Only the managers can lease addresses on overlays, so this has two steps. [`Networks::plan`]
+//! reserves the ports and the addresses on local networks. [`Networks::commit`] then adds the
+//! managers' leases.
 
 use std::{cmp::Reverse, collections::BTreeSet, net::IpAddr};
 
@@ -21,7 +22,8 @@ use super::{
 /// A container's local leases, before the managers have added the leases on overlays.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Plan {
-    /// The local leases, the ports, and all networks with the names of their interfaces.
+    /// The addresses on local networks and the published ports. It also lists every requested
+    /// network, including overlays, with its interface name.
     pub leased: Leased,
     /// Whether the managers must lease a `gw0` interface to carry the container's default route and
     /// published ports.
@@ -64,8 +66,9 @@ impl Networks {
             return Ok(id);
         }
         let (id, name) = self.find(&join.network, cluster)?;
-        // The network that was joined has been removed, and only a network of the same name may
-        // replace it. `find` also matches id prefixes, and a name such as `db` can be one.
+        // The container's original network has been removed, and only a network of the same name
+        // may replace it. Reject a match by id prefix: a name such as `db` is also valid
+        // hexadecimal.
         if join.id.is_some() && name != join.network {
             return Err(NetworkError::NotFound(join.network.clone()));
         }
@@ -80,10 +83,10 @@ impl Networks {
     /// Checks a request, and fills in the names and ids of its networks.
     ///
     /// As in Docker, an unknown network is an error only when the container starts, because clients
-    /// read a 404 from `create` as a missing image.
+    /// take a 404 from `create` to mean a missing image.
     ///
     /// # Errors
-    /// The request cannot work, whatever other containers hold.
+    /// The request is invalid in itself. Conflicts with other containers are not checked.
     pub fn check(
         &self,
         request: &mut NetworkRequest,
@@ -102,8 +105,9 @@ impl Networks {
         ports::check(&request.ports)
     }
 
-    /// Reserves a container's local leases and ports, until [`Self::commit`] or [`Self::abandon`].
-    /// A running container keeps its interfaces on the networks that it stays on.
+    /// Reserves a container's ports and its addresses on local networks, until [`Self::commit`] or
+    /// [`Self::abandon`]. If the container is running, it keeps its existing interface on every
+    /// network that `request` still lists.
     ///
     /// # Errors
     /// A network is missing, or an address or a port is not free. Nothing is reserved then.
@@ -143,7 +147,8 @@ impl Networks {
         }
         let (mut ports, egress) = (Vec::new(), egress(&networks));
         if let Some(NetworkRecord { id, .. }) = egress {
-            // The data plane gives the default route to the first lease that can carry it.
+            // Put the network that should carry the default route first, because the data plane
+            // gives that route to the first eligible interface.
             leases.sort_by_key(|lease| lease.kind.network() != Some(*id));
             ports = self.choose_ports(task, &request.ports, *id, node_state)?;
         }
@@ -234,10 +239,11 @@ fn address(
     })
 }
 
-/// The network that carries the default route: the non-internal one with the highest priority.
+/// Chooses the network for the container's default route: the non-internal one with the highest
+/// priority.
 ///
-/// Ties go first to a network with IPv4, then to a local network, which survives leaving the
-/// cluster, and then to the network that was joined first.
+/// In a tie, a network with IPv4 wins. Next a local network wins, because it remains when the node
+/// leaves its cluster. Last, the network that was joined first wins.
 fn egress(networks: &[(i64, NetworkRecord)]) -> Option<&NetworkRecord> {
     let open = networks.iter().filter(|(_, network)| !network.internal);
     open.min_by_key(|(priority, network)| {
@@ -262,8 +268,8 @@ fn restore_ifnames(joins: &mut [Join], held: &Leased) -> Result<BTreeSet<String>
     Ok(taken)
 }
 
-/// A container's DNS names on a network, in Docker's order. Overlays allow no names with dots, so
-/// on an overlay only the first label of the host name is used.
+/// A container's DNS names on a network. The order is Docker's: name, aliases, short id, host name.
+/// Overlays allow no names with dots, so there only the first label of the host name is used.
 fn dns_names(holder: Holder<'_>, join: &Join) -> Vec<String> {
     let hostname = match join.is_overlay() {
         true => holder.hostname.and_then(|name| name.split('.').next()),

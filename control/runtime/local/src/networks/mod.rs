@@ -35,7 +35,8 @@ pub use self::{
 /// The maximum number of networks that users create on one node.
 pub const NETWORKS_MAX: u16 = 1024;
 
-/// The rest of the node, with which local networks and ports must not collide.
+/// Describes the subnets and ports that the host and the cluster already use. Local networks and
+/// their ports must avoid those.
 pub trait Surroundings {
     /// The cluster's records, which are empty outside a cluster.
     fn cluster(&self) -> &RecordSet;
@@ -53,16 +54,16 @@ pub struct Networks {
     pools: Pools,
     networks: BTreeMap<NetworkId, Network>,
     held: BTreeMap<TaskId, Leased>,
-    /// The local leases of containers that still wait for the managers' overlay leases. No other
-    /// container gets them meanwhile.
+    /// The local addresses and ports of containers that still wait for overlay addresses from the
+    /// managers. No other container gets them meanwhile.
     reserved: BTreeMap<TaskId, Leased>,
     last_endpoint: EndpointId,
     last_port: u16,
 }
 
 impl Networks {
-    /// Restores the stored networks and leases. Endpoint ids count up from a `random` start, so
-    /// that no counter has to be written when a container starts.
+    /// Restores the stored networks and leases. New endpoint ids count up from `random`, so that no
+    /// counter has to be persisted at each start of a container.
     pub fn restore(
         pools: Pools,
         stored: impl IntoIterator<Item = Network>,
@@ -110,7 +111,8 @@ impl Networks {
         self.held.iter().chain(&self.reserved).map(|(task, leased)| (*task, leased))
     }
 
-    /// Makes a network, for the caller to store and then to [insert](Self::insert).
+    /// Builds a new network without adding it. The caller persists it, and then calls
+    /// [`Self::insert`].
     ///
     /// # Errors
     /// The name or a subnet is invalid or taken, or nothing is free.
@@ -167,7 +169,7 @@ impl Networks {
     }
 
     /// The records of the local networks and their endpoints. The endpoints' node number is a
-    /// placeholder, which the engine replaces.
+    /// placeholder, which the daemon replaces with this node's number.
     #[must_use]
     pub fn records(&self) -> RecordSet {
         let mut records = RecordSet::default();

@@ -14,13 +14,13 @@ use super::NetworkError;
 
 /// The default network. Its containers have no DNS names.
 pub const BRIDGE: NetworkId = local_id(0xb41d_6e52_7c03 << 80);
-/// The network that stands for the node's own namespace.
+/// The `host` network: its containers share the node's network namespace.
 pub const HOST: NetworkId = local_id(0x4057_a9c1_e836 << 80);
-/// The network that stands for a namespace without interfaces.
+/// The `none` network: its containers have only a loopback interface.
 pub const NONE: NetworkId = local_id(0x909e_35fb_d148 << 80);
 
-/// The low bits of every local network's id. They distinguish it from an overlay's id, even after
-/// the network is gone.
+/// The low 48 bits of every local network's id. So an id alone shows whether it names a local
+/// network or an overlay, even after the network is gone.
 const MARK: u128 = 0x10ca_17e3_9d5b;
 const MARK_MASK: u128 = (1 << 48) - 1;
 const NAME_MAX: usize = 255;
@@ -35,7 +35,7 @@ pub fn is_local(id: NetworkId) -> bool {
     id.bits() & MARK_MASK == MARK
 }
 
-/// A network's id as clients see it. As in Docker, a local network's has 64 hexadecimal digits.
+/// A network's id as clients see it. As in Docker, a local network's id has 64 hexadecimal digits.
 #[must_use]
 pub fn display_id(id: NetworkId) -> String {
     if is_local(id) { format!("{0:032x}{0:032x}", id.bits()) } else { id.to_string() }
@@ -80,7 +80,7 @@ impl Spec {
 pub struct Network {
     /// The network's id.
     pub id: NetworkId,
-    /// The number in its [VNI](Vni::local).
+    /// The network's number on this node, from which [`Vni::local`] derives its VNI.
     pub number: u16,
     /// When it was created, in milliseconds since the Unix epoch.
     pub created_ms: u64,

@@ -23,8 +23,8 @@ const POOLS: [(&str, u8); 5] = [
     ("172.24.0.0/13", 16),
     ("192.168.0.0/16", 20),
 ];
-/// Host routes with a shorter prefix than this are ignored when a subnet is chosen. Such a route,
-/// like a VPN's `128.0.0.0/1`, says nothing about which addresses are in use.
+/// When a subnet is chosen, the host's routes are ignored if their prefix is shorter than this.
+/// Such a route, like a VPN's `128.0.0.0/1`, says nothing about which addresses are in use.
 const WIDEST_ROUTE: u8 = 8;
 
 /// The ranges that IPv4 subnets are chosen from, written as `RANGE[:BITS],...`. `BITS` is the
@@ -32,8 +32,8 @@ const WIDEST_ROUTE: u8 = 8;
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Pools {
     ranges: Vec<(IpNetwork, u8)>,
-    /// Whether the operator configured the pools. If so, a host route that is wider than a pool
-    /// does not block that pool, just as it does not block a `--subnet`.
+    /// Whether the operator configured the pools, rather than using the defaults. A configured pool
+    /// is used even if a wider route of the host covers it, just like an explicit `--subnet`.
     is_configured: bool,
 }
 
@@ -99,9 +99,9 @@ impl Networks {
         UsedRanges { subnets, routes, pools: self.pools.clone() }
     }
 
-    /// Gives `bridge` the subnet that its containers are in. If `bridge` has no containers, it gets
-    /// the first free subnet, which avoids any `docker0` or VPN that has appeared on the host
-    /// meanwhile.
+    /// Chooses the subnet of the `bridge` network. While it has containers, it keeps the subnet of
+    /// their addresses. Otherwise it gets the first free subnet, and so moves out of the way of a
+    /// new `docker0` or VPN.
     pub(super) fn assign_bridge_subnet(&mut self, node_state: &impl Surroundings) {
         let in_use = self.taken().find_map(|(_, leased)| Some(leased.on(BRIDGE)?.address));
         let range = match in_use {
@@ -172,8 +172,8 @@ impl UsedRanges {
         Ok(Subnet { range, gateway })
     }
 
-    /// Checks a subnet that the user chose. It may be a part of a wider route, but must not cover
-    /// a route or an address of the host, which could cut the host off.
+    /// Checks a subnet that the user chose. It may lie inside a wider route of the host. But it
+    /// must not contain any of the host's routes or addresses, since that could cut the host off.
     fn check(&self, range: IpNetwork) -> Result<IpNetwork, NetworkError> {
         let longest = if range.is_ipv4() { 30 } else { 126 };
         if range.prefix() > longest {

@@ -23,7 +23,7 @@ const PORTS_MAX: usize = 1024;
 struct Owner<'a> {
     kind: &'static str,
     name: &'a str,
-    /// The host's address, or `None` for all of them.
+    /// The host address at which the owner has the port, or `None` for all addresses.
     host_ip: Option<IpAddr>,
 }
 
@@ -37,7 +37,8 @@ impl<'a> Owners<'a> {
         }
     }
 
-    /// An owner that conflicts with this port at this address.
+    /// Finds an owner that already has this port at `host_ip`, or at an overlapping wildcard
+    /// address.
     fn conflict(&self, port: (Protocol, u16), host_ip: Option<IpAddr>) -> Option<&Owner<'a>> {
         let overlap = |(a, b): (IpAddr, IpAddr)| {
             a.is_ipv4() == b.is_ipv4() && (a == b || a.is_unspecified() || b.is_unspecified())
@@ -46,7 +47,7 @@ impl<'a> Owners<'a> {
     }
 }
 
-/// The checks that do not depend on other containers.
+/// Validates port requests on their own, without looking for conflicts with other containers.
 pub(super) fn check(requests: &[PortRequest]) -> Result<(), NetworkError> {
     let invalid = |message: String| Err(NetworkError::Invalid(message));
     if requests.len() > PORTS_MAX {
@@ -108,17 +109,17 @@ impl Networks {
             let address = claimed.unwrap_or(Ipv4Addr::UNSPECIFIED.into());
             let is_free = |port: &u16| {
                 let key = (protocol, *port);
-                // For a fixed port, the data plane later reports if a host program has bound it, so
-                // the check can usually wait. But the data plane then gives up the port at all
-                // addresses. So check now if other containers publish the same port, or they would
-                // lose it too.
+                // For a fixed port, skip the check whether a host program has bound it: the data
+                // plane reports that later. The exception is a port that other containers publish
+                // at other addresses. On a conflict the data plane gives up the port at all
+                // addresses, so they would lose it too.
                 let is_checked_later = range.len() == 1 && owners.conflict(key, None).is_none();
                 targets.get(&key).is_none_or(|other| *other == target)
                     && owners.conflict(key, claimed).is_none()
                     && (is_checked_later || !node_state.is_bound(protocol, (address, *port).into()))
             };
             // Continue after the last dynamic port that was chosen. This delays the reuse of a
-            // freed port, at which clients may still call the previous owner.
+            // freed port, to which clients of its previous owner may still connect.
             let after = if range == DYNAMIC { last } else { 0 };
             let (later, earlier) = (range.clone().filter(|port| *port > after), range.clone());
             let free = later.chain(earlier.filter(|port| *port <= after)).find(is_free);
@@ -174,14 +175,16 @@ fn has_family_of(network: &Network, address: IpAddr) -> bool {
 }
 
 /// The host address for ports that are published without an address. If the network has no IPv4,
-/// the default is `::`. IPv4 clients then reach the host's own stack, which refuses them at once.
+/// the default is `::`. That leaves the port closed for IPv4, so the host refuses IPv4 clients at
+/// once.
 fn default_host_ip(network: &Network) -> Option<IpAddr> {
     let lacks_ipv4 = !has_family_of(network, Ipv4Addr::UNSPECIFIED.into());
     network.spec.host_ip.or(lacks_ipv4.then_some(Ipv6Addr::UNSPECIFIED.into()))
 }
 
-/// Refuses a port that is published only at addresses of a family that the network lacks. Many
-/// Compose files publish a port once for each family, so one address that works is enough.
+/// Checks that each of the container's ports is published in at least one address family that the
+/// network has. Entries for the missing family are tolerated, because many Compose files publish a
+/// port once for each family.
 fn check_families(network: &Network, ports: &[Published]) -> Result<(), NetworkError> {
     let (working, others): (Vec<&Published>, _) = ports
         .iter()

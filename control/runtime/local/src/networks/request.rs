@@ -35,8 +35,8 @@ pub struct NetworkRequest {
 }
 
 impl NetworkRequest {
-    /// Adds a network. `running` is the container's name if it runs. A stopped container may be
-    /// connected again, which replaces its settings.
+    /// Adds a network. `running` is the container's name if it is running. Connecting a stopped
+    /// container to the same network again replaces its settings for that network.
     ///
     /// # Errors
     /// The network is `host`, or the running container is on it already.
@@ -120,9 +120,9 @@ pub struct Join {
     /// The network's id when it was joined. If that network is removed, a later network of the same
     /// name is used instead.
     pub id: Option<NetworkId>,
-    /// More names of the container on this network.
+    /// Additional DNS names of the container on this network.
     pub aliases: Vec<String>,
-    /// The container's own names for other containers on this network.
+    /// Aliases for other containers on this network that only this container resolves (`--link`).
     pub links: Vec<Link>,
     /// A fixed IPv4 address.
     pub address: Option<Ipv4Addr>,
@@ -137,7 +137,7 @@ pub struct Join {
 }
 
 impl Join {
-    /// Joins a network with no settings.
+    /// A request to join `network` with the default settings.
     pub fn to(network: impl Into<String>) -> Self {
         Self { network: network.into(), ..Self::default() }
     }
@@ -174,7 +174,7 @@ pub struct PortRequest {
     pub protocol: Protocol,
     /// The container's port.
     pub target: u16,
-    /// The host's address, or `None` for all of them.
+    /// The host address to publish the port at, or `None` for all addresses.
     pub host_ip: Option<IpAddr>,
     /// The host's ports to choose one from, or `None` for any free port.
     pub host_ports: Option<RangeInclusive<u16>>,
@@ -185,7 +185,7 @@ pub struct PortRequest {
 pub struct Published {
     /// The host's port and the container's.
     pub port: PortSpec,
-    /// The host's address, or `None` for all of them.
+    /// The host address at which the port is published, or `None` for all addresses.
     pub host_ip: Option<IpAddr>,
 }
 
@@ -200,7 +200,8 @@ pub struct Leased {
     pub ports: Vec<Published>,
     /// Its name.
     pub name: String,
-    /// The networks that it is on, each with its id, and with all DNS names as `aliases`.
+    /// The networks that the container is on. Unlike in a request, `id` is always set, and
+    /// `aliases` lists all of the container's DNS names.
     pub joins: Vec<Join>,
 }
 
@@ -217,14 +218,14 @@ impl Leased {
         self.leases.iter().find(|lease| lease.kind.network() == Some(network))
     }
 
-    /// The container's own names for other containers (`--link`), each with its network.
+    /// The aliases that this container has for other containers (`--link`), each with its network.
     pub fn links(&self) -> impl Iterator<Item = (NetworkId, Link)> {
         let joins = self.joins.iter();
         joins.flat_map(|join| join.links.iter().filter_map(|link| Some((join.id?, link.clone()))))
     }
 
-    /// The published ports in the form of an endpoint record: the distinct ports, and the bindings
-    /// that limit ports to certain host addresses.
+    /// Converts the published ports for an endpoint record. Returns the ports without duplicates,
+    /// and the bindings that restrict some of them to certain host addresses.
     #[must_use]
     pub fn host_ports(&self) -> (Vec<PortSpec>, Bindings) {
         let mut ports: Vec<PortSpec> = self.ports.iter().map(|entry| entry.port).collect();

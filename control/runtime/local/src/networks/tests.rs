@@ -247,8 +247,8 @@ fn only_running_containers_hold_a_network() {
     assert_refused(node.store.remove(HOST), "pre-defined");
     node.store.release(TaskId::from_bits(1));
     node.store.remove(id).unwrap();
-    // The id of `bridge` begins with `b4`, but the removed network's name must not match it as an
-    // id prefix.
+    // The network `b4` is gone, so the start must fail. The name must not be taken for a prefix of
+    // the id of `bridge`, which also begins with `b4`.
     assert_refused(node.run(1, &request), "network b4 not found");
     let again = node.create("b4", |_| ()).unwrap().id;
     assert!(node.run(1, &request).unwrap().is_on(again));

@@ -11,8 +11,9 @@ use std::{
 use super::Inner;
 use crate::{VolumeError, device::Device, io_context, remove_tree};
 
-/// How long the lock of a volume with a mount, such as NFS, may be held before waiters give up and
-/// later callers fail at once. Otherwise a hung file server would tie up a thread for each caller.
+/// The timeout for the lock of a volume that mounts a device, such as an NFS share. Once the lock
+/// has been held for this long, waiters give up and new callers fail at once. Otherwise a hung file
+/// server would tie up a thread for each caller.
 const LOCK_TIMEOUT: Duration = Duration::from_secs(10);
 
 /// Exclusive access to a volume's files. Releasing the lock unmounts an unused device, and removes
@@ -79,8 +80,8 @@ impl VolumeLock<'_> {
         if entries.get(self.name).is_some_and(|entry| entry.is_device() && !entry.is_used()) {
             drop(entries);
             unmounted = Device::unmount(&data).map_err(io_context("unmount", &data));
-            // A user that arrived meanwhile is waiting for the lock, and will mount the device
-            // again.
+            // A task may have acquired the volume during the unmount. That is harmless: it is
+            // waiting for the volume's lock, and will then mount the device again.
             entries = self.store.entries();
         }
         let mut staged = Ok(None);
