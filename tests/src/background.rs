@@ -82,7 +82,8 @@ impl Stream {
         let (mut receiver, _) = listener.accept().context("accept a stream")?;
         sender.set_write_timeout(Some(SOON))?;
         receiver.set_read_timeout(Some(SOON))?;
-        // No read is longer than this block, so each is compared in at most two parts.
+        // The sender repeats this block. The receiver never reads more than one block's length, so
+        // its comparison wraps around the block's end at most once.
         let block: Arc<[u8]> = MARKER.bytes().cycle().take(MARKER.len() << 14).collect();
         let blocks = Arc::clone(&block);
         let sender = Background::start(move |stop| {

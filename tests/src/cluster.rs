@@ -27,11 +27,11 @@ use crate::wire::{MARKER, Wire};
 /// The timeout for operations that are normally immediate, with room for a loaded machine.
 pub const SOON: Duration = Duration::from_secs(20);
 
-/// A command that runs longer is killed, since a client may wait forever for a state that is never
+/// Commands are killed after this long, because a CLI may wait forever for a state that is never
 /// reached.
 const COMMAND_TIMEOUT: Duration = Duration::from_secs(180);
 
-/// A lab and the tools to handle its cluster.
+/// The cluster in a lab, with the helpers that test cases use to drive it.
 #[derive(Debug)]
 pub struct Cluster {
     /// The lab.
@@ -317,9 +317,9 @@ impl Cluster {
     /// # Errors
     /// Fails if there is no answer or the answer is not JSON.
     pub fn fetch(&self, machine: &str, url: &str) -> Result<Value> {
-        // The underlay capture reports a leak if it sees `MARKER` unencrypted between nodes. A
-        // request from a node's host crosses the underlay unencrypted, as any outside host's does,
-        // so only the `client` machine sends the marker.
+        // Send `MARKER` only from the `client` machine. A request from a node's own namespace
+        // crosses the underlay unencrypted, and the underlay capture would report a marker in it as
+        // a leak.
         let word = if machine == "client" { MARKER } else { "nothing" };
         let header = format!("X-Marker: {word}");
         let curl = ["curl", "-sS", "-H", &header, "--max-time", "5", url];
@@ -471,7 +471,7 @@ impl Cluster {
         })
     }
 
-    /// Returns a service's VIPs on a network, in the order of the API.
+    /// Returns a service's VIPs on a network, in the order in which the API lists them.
     ///
     /// # Errors
     /// Fails if there is no such service or network, or the service has no VIP there.

@@ -28,7 +28,7 @@ use crate::{
     wire::MARKER,
 };
 
-/// How long to wait for a datagram. The caller retries, as a client of UDP does.
+/// How long to wait for a datagram. The timeout is short because callers retry, as UDP clients do.
 pub(crate) const DATAGRAM_TIMEOUT: Duration = Duration::from_millis(500);
 
 /// Opens connections to one address and port from one network namespace.

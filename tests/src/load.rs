@@ -1,8 +1,8 @@
 //! An HTTP load generator that runs on the lab's client. It opens connections at a steady rate to
 //! all nodes in turn, sends one request on each, and records every outcome.
 //!
-//! The load is open-loop: a request that hangs does not delay the next one. Real users behave that
-//! way, and it reveals outages of a few milliseconds.
+//! The load is open-loop: a request that hangs does not delay the next one. That matches real
+//! users, and reveals outages as short as a few milliseconds.
 
 use std::{
     fmt, io,
@@ -30,7 +30,7 @@ use crate::{cluster::Cluster, wire::MARKER};
 pub const RATE: u32 = 300;
 /// The timeout for a request to get its complete answer.
 pub const TIMEOUT: Duration = Duration::from_secs(5);
-/// The most failures that a message lists. The rest are only counted.
+/// The maximum number of failed requests that a report lists. The rest are only counted.
 const LISTED_MAX: usize = 20;
 
 /// How a request ended.
@@ -44,7 +44,7 @@ pub enum Outcome {
     Reset,
     /// No whole answer within [`TIMEOUT`].
     Timeout,
-    /// Another status, or another error.
+    /// An HTTP status other than 200, or any other error.
     Other(String),
 }
 
@@ -108,8 +108,8 @@ impl Report {
         let mut latencies: Vec<_> = good.iter().map(|request| request.latency).collect();
         latencies.sort();
         let percentile = |percent: usize| {
-            // The nearest-rank percentile: the smallest latency that `percent` percent of all
-            // latencies do not exceed.
+            // Use the nearest-rank method: take the smallest latency that is at least as large as
+            // `percent` percent of the samples.
             let rank = (latencies.len() * percent).div_ceil(100).saturating_sub(1);
             latencies.get(rank).copied().unwrap_or_default()
         };

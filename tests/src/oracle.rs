@@ -146,9 +146,11 @@ const VOLATILE_KEYS: &[&str] = &[
 /// Keys that are dropped, because even their presence depends on the machine.
 const MACHINE_KEYS: &[&str] = &["SecurityOptions", "Warnings"];
 
-/// Creates service `web` on network `front` with the stock CLI, sends the calls, removes the
-/// service, and then runs the update cases. Returns the answers with the values that vary between
-/// runs masked. The node must have no other containers.
+/// Collects the API answers that are compared between Docker and mesh. Values that vary between
+/// runs are masked.
+///
+/// It creates the service `web` on the network `front` with Docker's CLI, sends `CALLS`, removes
+/// the service, and then runs the update cases. The node must have no other containers.
 ///
 /// # Errors
 /// Fails if the service does not start or a call gets no answer.

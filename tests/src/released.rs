@@ -12,8 +12,8 @@ pub use xtask::release::Release;
 
 use crate::runner::Skipped;
 
-/// Returns the path of a release's program. It uses the one that `cargo xtask nightly upgrade`
-/// built, or else unpacks it from the archive beside this checkout.
+/// Returns the path of a program of an earlier release. It uses the binary that `cargo xtask
+/// nightly upgrade` built, or else unpacks it from `../shared/released`.
 ///
 /// # Errors
 /// [`Skipped`] when the program is in neither place; otherwise when it cannot be unpacked.

@@ -21,7 +21,8 @@ const MARKER_INDEX: usize = 0;
 const CONTROL_INDEX: usize = 1;
 /// The discard port (RFC 863), on which nothing listens.
 const DISCARD: u16 = 9;
-/// On a busy machine the packet capture may miss one in this many frames.
+/// The packet capture may miss at most one in this many frames. Some loss is tolerated because the
+/// capture falls behind on a busy machine.
 const SEARCHED_MIN: u64 = 50;
 
 /// A packet capture on a lab's underlay.

@@ -151,7 +151,8 @@ fn main() -> ExitCode {
             topology: Topology { managers: 3, workers: 1, ..FIVE },
             registry: true,
             groups: &[
-                // Each case leaves the cluster as it found it.
+                // These groups can share a lab, because each of their cases leaves the cluster as
+                // it found it.
                 cases::team::rebalance::GROUP,
                 cases::team::autoscale::GROUP,
                 cases::team::remote::GROUP,

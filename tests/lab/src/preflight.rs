@@ -41,7 +41,8 @@ pub(crate) fn check(meshd: &Path, layout: &Layout) -> Result<()> {
         let probed = links::probe(|| vpn::tun(vpn::LINK).map(drop));
         missing.extend(probed.err().map(|e| format!("{}; try: modprobe tun", error_chain(&e))));
     }
-    // Check the daemons' requirements too. A missing bpffs mount is fine, because `up` mounts it.
+    // Check the daemons' requirements too. A missing bpffs mount is fine, because `lab up` mounts
+    // it.
     let lacking = mesh_linux::preflight(Path::new(host::BPFFS)).into_iter();
     let lacking = lacking.filter(|m| !m.what.starts_with("a bpffs"));
     missing.extend(lacking.map(|m| format!("{}: {}", m.what, m.remedy)));

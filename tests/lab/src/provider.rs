@@ -20,7 +20,8 @@ use crate::{
     vpn,
 };
 
-/// Creates the link of a machine that has just booted, and addresses both ends.
+/// Connects a machine that has just booted to the lab's network. Creates its link and assigns the
+/// addresses at both ends.
 pub(crate) fn connect(
     lab: &LabName,
     places: &Places,
@@ -45,13 +46,14 @@ pub(crate) fn connect(
         }
     };
     connected.with_context(|| format!("create the link to {}", member.name))?;
-    // The internet silently drops packets for private addresses.
+    // Make the router silently drop packets for private addresses, as the internet does.
     let private = ["172.20.0.0/16", "192.168.1.0/24", vpn::SUBNET];
     let routes = private.map(|subnet| format!("route replace blackhole {subnet} metric 9999\n"));
     provider.configure("router", &[], &routes.concat())
 }
 
-/// Removes a node from the layout after its machine is gone, and frees its provider's resources.
+/// Removes a node from the layout after its machine is gone. Also frees what connected it: a proxy
+/// ARP entry, a public address, or a NAT gateway that no other node uses.
 pub(crate) fn disconnect(
     lab: &LabName,
     places: &Places,
@@ -91,7 +93,8 @@ impl Provider<'_> {
         })
     }
 
-    /// The command that makes a node's Ethernet link, from the namespace of its other end.
+    /// Returns the `ip` command that creates a node's uplink as a veth pair. Run it in the
+    /// namespace that gets the far end.
     fn veth(&self, node: &Member, local: Ipv4Addr) -> String {
         let (name, netns) = (&node.name, self.lab.netns(&node.name));
         let (mtu, mac) = (self.record.topology.mtu, mac_text(local));
@@ -160,9 +163,9 @@ impl Provider<'_> {
         if links::on_thread_in(&client, || Ok(nix::net::if_::if_nametoindex(link).is_ok()))? {
             return Ok(());
         }
-        // Over the VPN, the client keeps its usual source address, by which tasks know it. Replies
-        // to that address arrive on its Ethernet link instead, so reverse-path filtering must be
-        // loose.
+        // The client keeps its usual source address over the VPN, so tasks always see the same
+        // client address. Replies to that address come back over Ethernet and not over the VPN, so
+        // reverse-path filtering must be loose.
         let (loose, own) = ([("ipv4/conf/all/rp_filter", "2")], vpn::CLIENT);
         self.tunnel("client", own)?;
         self.configure("router", &loose, "")?;

@@ -1,5 +1,5 @@
-//! A registry on the client's machine, which the nodes use as their mirror for docker.io. They can
-//! thus pull images by their usual names without internet access.
+//! An image registry on the lab's `client` machine. The nodes use it as their mirror for docker.io,
+//! so they can pull images by their usual names without internet access.
 
 use std::{
     fs::{self, File},
@@ -35,7 +35,7 @@ pub fn meshd_args() -> [String; 4] {
     ["--registry-mirrors".to_owned(), mirror, "--insecure-registries".to_owned(), insecure]
 }
 
-/// Fails, with the remedy, on a machine without the program.
+/// Fails if `docker-registry` is not on the `PATH`. The error says how to install it.
 pub(crate) fn check() -> Result<()> {
     let path = std::env::var_os("PATH").unwrap_or_default();
     let found = std::env::split_paths(&path).any(|dir| dir.join(PROGRAM).is_file());
@@ -43,7 +43,8 @@ pub(crate) fn check() -> Result<()> {
     Ok(())
 }
 
-/// Starts the registry, unless it runs already. It ends with its machine.
+/// Starts the registry on the `client` machine, unless it is already running. It is killed when
+/// that machine stops.
 ///
 /// # Errors
 /// When the program is missing, or does not answer in time.
@@ -68,7 +69,8 @@ pub fn start(lab: &Lab) -> Result<()> {
 }
 
 fn configuration(places: &Places) -> String {
-    // JSON is valid YAML, and its encoder quotes any character in a path.
+    // Write the YAML configuration as JSON, which is valid YAML. The JSON encoder escapes any
+    // special characters in the paths.
     serde_json::json!({
         "version": "0.1",
         "log": {"level": "warn"},

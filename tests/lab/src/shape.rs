@@ -19,26 +19,28 @@ use crate::{
     vpn,
 };
 
-/// The last octet of a node that has a private network to itself.
+/// The last octet of a node's private address, if the node has its private network to itself.
 const SOLE_HOST_OCTET: u8 = 5;
-/// The offset from a home router's first public address to its second. No node has so high a last
-/// octet, so the second address is always free.
+/// A home router can switch between two public addresses. The second is the first plus this offset.
+/// No node's last octet is that high, so the second address is always free.
 const RENUMBER_OFFSET: u8 = 100;
-/// The longest name of a group.
+/// The maximum length of a group name, such as the `a` in `home:a`.
 const GROUP_MAX: usize = 16;
 
-/// How a node is attached. Nodes that name the same group share a private network.
+/// How a node is attached to the underlay. `Nat` and `Home` may carry a group name, and nodes of
+/// the same group share a private network.
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "lowercase")]
 pub enum Shape {
-    /// On the common switch, with a second link.
+    /// Directly on the underlay switch. The node also has a second interface, `eth1`, on a separate
+    /// switch.
     #[default]
     Flat,
     /// A /32 address with an on-link gateway, and strict reverse-path filtering.
     Routed,
     /// A private address, to which a public one is mapped 1:1.
     Nat(Option<String>),
-    /// A device without Ethernet headers.
+    /// On a simulated VPN, through a TUN device, which has no Ethernet headers.
     Vpn,
     /// A private address behind a router that masquerades it and blocks inbound connections.
     Home(Option<String>),
@@ -88,7 +90,8 @@ impl fmt::Display for Shape {
     }
 }
 
-/// The shapes of a lab's nodes, read from `vpn`, `w1=home,w2=home` or `nat,w1=home:a`.
+/// How each node of a lab is attached to the underlay. Parsed from `--shape` values such as `vpn`,
+/// `w1=home,w2=home` or `nat,w1=home:a`.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
 pub struct Shapes {
     /// The shape of the nodes that are not named.
@@ -112,7 +115,8 @@ impl FromStr for Shapes {
     }
 }
 
-/// Identifies a site, a private network with its gateway, by the last octet of its first node.
+/// Identifies a site: a private network with its NAT gateway. The id is the last address octet of
+/// the site's first node.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
 pub(crate) struct SiteId(u8);
 
@@ -134,7 +138,7 @@ impl SiteId {
     }
 }
 
-/// What a site's gateway does.
+/// The kind of NAT that a private network's gateway performs.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
 pub(crate) enum Gateway {
     /// The gateway maps a public address to each node.
@@ -145,7 +149,7 @@ pub(crate) enum Gateway {
 
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 struct Site {
-    /// The shape of its nodes.
+    /// How the nodes of this private network are attached: `Nat` or `Home`, with their group name.
     shape: Shape,
     gateway: Gateway,
 }
@@ -159,7 +163,7 @@ pub(crate) enum Place {
     Routed,
     /// To the router, through the process that simulates a VPN.
     Vpn,
-    /// To a site's switch, where the node has this address.
+    /// To the switch of a private network behind NAT. The node has this private address there.
     Site(SiteId, Ipv4Addr),
 }
 
@@ -232,7 +236,7 @@ impl Layout {
         Ok(())
     }
 
-    /// Forgets a node, and its site if no other node is there.
+    /// Removes a node from the layout. Also removes its private network if no other node is on it.
     pub(crate) fn remove(&mut self, node: &str) {
         self.places.remove(node);
         let places = &self.places;

@@ -36,7 +36,8 @@ pub(crate) fn inside(
     result.with_context(|| format!("set up the gateway {}", lab.netns(&site.name())))
 }
 
-/// Creates a site's gateway with the address `private` on its LAN, unless it exists.
+/// Creates a private network's NAT gateway, unless it exists. `private` is the gateway's address on
+/// the LAN.
 pub(crate) fn ensure(lab: &LabName, site: SiteId, private: Ipv4Addr, mtu: u32) -> Result<()> {
     let (name, netns) = (site.name(), lab.netns(&site.name()));
     if host::netns_path(&netns).exists() {
@@ -54,8 +55,8 @@ pub(crate) fn ensure(lab: &LabName, site: SiteId, private: Ipv4Addr, mtu: u32) -
         tools::sysctls(&links::SWITCH_SYSCTLS)?;
         tools::sysctls(&[
             ("ipv4/ip_forward", "1"),
-            // A cloud's gateway routes some packets back into the LAN. A redirect would make nodes
-            // bypass it.
+            // When a node sends to a neighbour's public address, a cloud gateway routes the packet
+            // back into the LAN. An ICMP redirect would make the node bypass the gateway.
             ("ipv4/conf/all/send_redirects", "0"),
             ("ipv4/conf/default/send_redirects", "0"),
         ])?;
@@ -70,7 +71,8 @@ pub(crate) fn ensure(lab: &LabName, site: SiteId, private: Ipv4Addr, mtu: u32) -
     })
 }
 
-/// Installs a gateway's public addresses and NAT rules for the nodes that the layout puts there.
+/// Installs the public addresses and NAT rules on a gateway, for all nodes that `layout` puts
+/// behind it.
 pub(crate) fn translate(lab: &LabName, layout: &Layout, site: SiteId) -> Result<()> {
     let gateway = layout.gateway(site).context("the lab has no such site")?;
     let nodes = layout.shaped().filter_map(|(name, place)| match place {
@@ -153,7 +155,8 @@ pub(crate) fn flush_conntrack(lab: &LabName, site: SiteId) -> Result<()> {
     /// `IPCTNL_MSG_CT_DELETE` of `NFNL_SUBSYS_CTNETLINK`. If it names no flow, it deletes all
     /// flows.
     const DELETE: u16 = 1 << 8 | 2;
-    /// A netlink header, and a `struct nfgenmsg` of zeros, which stands for every family.
+    /// The request's length: a netlink header and a `struct nfgenmsg`. The `nfgenmsg` stays zero,
+    /// which selects all address families.
     const LENGTH: u32 = 20;
     let flags = u16::try_from(libc::NLM_F_REQUEST | libc::NLM_F_ACK)?;
     let mut request = [0; LENGTH as usize];
@@ -164,7 +167,8 @@ pub(crate) fn flush_conntrack(lab: &LabName, site: SiteId) -> Result<()> {
         let (kind, protocol) = (SockType::Raw, SockProtocol::NetlinkNetFilter);
         let netlink = socket(AddressFamily::Netlink, kind, SockFlag::SOCK_CLOEXEC, protocol)?;
         send(netlink.as_raw_fd(), &request, MsgFlags::empty())?;
-        // The acknowledgement has a negative error number after its header.
+        // The acknowledgement is a netlink header followed by the negated errno, or by 0 on
+        // success.
         let mut answer = [0; 20];
         recv(netlink.as_raw_fd(), &mut answer, MsgFlags::empty())?;
         let [.., a, b, c, d] = answer;

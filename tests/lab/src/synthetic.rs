@@ -32,7 +32,8 @@ use crate::{
 
 const NETWORK: NetworkId = NetworkId::from_bits(1);
 const VNI: u64 = 5000;
-/// The network's subnet. The VIPs are in its first quarter, and the endpoints in the others.
+/// The overlay network's subnet. Its first quarter holds the VIPs, and the rest holds the
+/// endpoints.
 const SUBNET: Ipv4Addr = Ipv4Addr::new(10, 96, 0, 0);
 const PREFIX: u8 = 13;
 const GATEWAY: Ipv4Addr = address_at(1);
@@ -41,12 +42,13 @@ const VIPS: u32 = 1 << 8;
 const ENDPOINTS: u32 = 1 << 17;
 const INGRESS: NetworkId = NetworkId::from_bits(2);
 const INGRESS_VNI: u64 = 4096;
-/// The ingress subnet comes directly after the network's subnet. A task's ingress endpoint has this
-/// offset from its other endpoint, both in its address and in its number.
+/// The offset from the overlay subnet to the ingress subnet, which directly follows it. Adding it
+/// to the address and the id of a task's overlay endpoint gives the address and the id of its
+/// ingress endpoint.
 const INGRESS_OFFSET: u32 = 1 << (32 - PREFIX);
-/// A service publishes this port plus its number.
+/// The base of the published ports: service number `n` publishes port `PORTS + n`.
 const PORTS: u32 = 10_000;
-/// The tasks, each with the suffix of its namespace's name and its endpoint's number.
+/// The node's two tasks. Each tuple holds the suffix of the namespace name, then the endpoint id.
 const CALLER: (&str, u32) = ("caller", 1);
 const BACKEND: (&str, u32) = ("backend", 2);
 /// The suffix of the name of the node's namespace.
@@ -75,8 +77,8 @@ impl SyntheticNode {
     pub const BACKENDS: u32 = 10;
     /// The number of other nodes.
     pub const PEERS: u8 = 100;
-    /// Of the services with only synthetic backends, one in this many publishes a port, beginning
-    /// with the first.
+    /// One in this many synthetic services publishes a port, beginning with the first. The service
+    /// at [`Self::VIP`] does not count.
     pub const PUBLISHED_EVERY: u32 = 5;
 
     /// Builds a node with this many services. `name` is the prefix of its namespaces' names.
@@ -187,8 +189,11 @@ impl SyntheticNode {
         Ok(records)
     }
 
-    /// The records of one backend of a published service, and all records of that service. Each
-    /// `turn` picks a service far from the last one.
+    /// Picks a service with a published port, for a benchmark to remove and add again. Returns two
+    /// lists: the records of one of its backends, and all its records.
+    ///
+    /// `turn` is multiplied by a large prime, so successive turns spread over the whole range of
+    /// service numbers.
     ///
     /// # Errors
     /// When there are more services than ports.
@@ -207,7 +212,7 @@ impl SyntheticNode {
         }
     }
 
-    /// The network namespace of the task that calls.
+    /// The network namespace of the client task, which connects to [`Self::VIP`].
     #[must_use]
     pub fn caller(&self) -> PathBuf {
         self.netns(CALLER.0)
@@ -223,7 +228,8 @@ impl SyntheticNode {
         netns_path(&format!("{}-{part}", self.name))
     }
 
-    /// Programs the kernel. Programs and maps are pinned, so they outlive the engine.
+    /// Installs the data plane in the kernel. The BPF programs and maps are pinned, so they keep
+    /// working after the `Engine` is dropped.
     async fn program(&self, services: u16) -> Result<()> {
         let (mut engine, mut set) = (Engine::open(self.config()?)?, RecordSet::default());
         Self::records(services)?.into_iter().for_each(|record| set.insert(record));
@@ -289,7 +295,7 @@ fn own_records() -> Result<Vec<Record>> {
         ..app.clone()
     }));
     records.push(Record::Network(app));
-    // The caller belongs to no service that has a record.
+    // The client task is not a backend, so it gets service number 0, which has no service record.
     records.push(Record::Endpoint(endpoint(CALLER.1, 0, 1)?));
     records.push(Record::Service(service(1)));
     records.push(Record::Endpoint(endpoint(BACKEND.1, 1, 1)?));

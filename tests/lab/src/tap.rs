@@ -1,6 +1,6 @@
-//! A tap on a lab's underlay. It searches every frame between two nodes for given words, and stores
-//! no frames. Frames are counted as they enter the switch, so the counts include those that a
-//! partition then drops.
+//! A packet sniffer on a lab's underlay. It searches every frame between two nodes for given words,
+//! and stores no frames. Frames are counted as they enter the switch, so the counts include frames
+//! that a partition then drops.
 
 use std::{
     collections::{BTreeMap, BTreeSet},
@@ -35,14 +35,14 @@ const SEARCH_LENGTH: usize = 9200;
 const RECEIVE_BUFFER: usize = 128 << 20;
 /// The pause between two polls. Waking up for every frame would cost more than the search.
 const POLL_INTERVAL: Duration = Duration::from_millis(5);
-/// The most matching frames for which a description is kept.
+/// The maximum number of matching frames that get a description.
 const DESCRIBED_MAX: usize = 8;
 /// Any EtherType (`linux/if_ether.h`).
 const ETH_P_ALL: u16 = 3;
 /// UDP port of ESP (RFC 3948).
 const ESP_PORT: u16 = 4500;
 
-/// A tap that listens until it is dropped.
+/// A packet sniffer on the underlay, which listens until it is dropped.
 #[derive(Debug)]
 pub struct Tap {
     shared: Arc<Shared>,
@@ -63,7 +63,8 @@ struct Shared {
 }
 
 impl Tap {
-    /// Starts searching for `words`. Some frames that contain the first word are also described.
+    /// Starts counting the frames that contain each of `words`. For the first word, the tap also
+    /// keeps descriptions of a few matching frames.
     ///
     /// # Errors
     /// When the lab has no router yet, or a packet socket cannot be opened there.
@@ -102,7 +103,7 @@ impl Tap {
         }
     }
 
-    /// Frames from node to node so far.
+    /// The number of frames seen between nodes so far.
     #[must_use]
     pub fn frames(&self) -> u64 {
         self.shared.frames.load(Ordering::Relaxed)
@@ -114,19 +115,21 @@ impl Tap {
         self.shared.lost.load(Ordering::Relaxed)
     }
 
-    /// Frames from node to node that held the word of this index.
+    /// The number of frames between nodes that contained a search word. `word` is an index into the
+    /// list given to [`Self::start`].
     #[must_use]
     pub fn found(&self, word: usize) -> u64 {
         self.shared.found.get(word).map_or(0, |found| found.load(Ordering::Relaxed))
     }
 
-    /// Descriptions of some of the frames that contained the first word.
+    /// Descriptions of a few frames that contained the first search word given to [`Self::start`].
     #[must_use]
     pub fn described(&self) -> Vec<String> {
         self.shared.described.lock().unwrap_or_else(PoisonError::into_inner).clone()
     }
 
-    /// Discards the descriptions so far. Call it after traffic in which the word was expected.
+    /// Discards the descriptions of matching frames. Call it after traffic that was meant to
+    /// contain the search word, so that only unexpected matches are described.
     pub fn forget_descriptions(&self) {
         self.shared.described.lock().unwrap_or_else(PoisonError::into_inner).clear();
     }
@@ -193,8 +196,8 @@ impl Shared {
     }
 }
 
-/// Returns the IP packet in a frame. A VPN frame has no Ethernet header, which its first byte
-/// reveals: no MAC in a lab starts like an IPv4 header.
+/// Returns the IP packet in a frame. Frames from the VPN have no Ethernet header. They are
+/// recognised by their first byte, 0x45, which starts an IPv4 header but no MAC in a lab.
 fn packet_of(frame: &[u8]) -> Option<&[u8]> {
     if frame.first() == Some(&0x45) {
         return Some(frame);
@@ -212,7 +215,7 @@ fn nodes_of(frame: &[u8]) -> Option<(u8, u8)> {
     })
 }
 
-/// The SPI of a frame that holds ESP in UDP, by IPv4 without options or by IPv6.
+/// Returns the SPI if the frame holds ESP in UDP. Supports IPv6, and IPv4 without options.
 fn spi_of(frame: &[u8]) -> Option<u32> {
     const UDP: u8 = 17;
     let packet = packet_of(frame)?;

@@ -9,7 +9,7 @@ use std::{
 
 use anyhow::{Context, Result, bail, ensure};
 
-/// Runs `ip` commands, one on each line, up to the first that fails.
+/// Runs one `ip` command per line, and stops at the first failure.
 pub(crate) fn ip(lines: &str) -> Result<()> {
     run_with_input(Command::new("ip").args(["-batch", "-"]), lines)
 }
@@ -35,7 +35,7 @@ pub(crate) fn sysctls(settings: &[(&str, &str)]) -> Result<()> {
     Ok(())
 }
 
-/// Runs a command on `input`.
+/// Runs a command with `input` on its standard input.
 fn run_with_input(command: &mut Command, input: &str) -> Result<()> {
     let program = command.get_program().to_string_lossy().into_owned();
     command.stdin(Stdio::piped()).stdout(Stdio::null()).stderr(Stdio::piped());

@@ -32,9 +32,9 @@ pub const PREFIX: u8 = 24;
 /// The prefix length of the IPv6 networks.
 pub const PREFIX6: u8 = 64;
 
-/// Managers are `.11` to `.19`.
+/// The maximum number of managers. Their addresses end in `.11` to `.19`.
 pub const MANAGERS_MAX: u8 = 9;
-/// Workers are `.21` to `.99`.
+/// The maximum number of workers. Their addresses end in `.21` to `.99`.
 pub const WORKERS_MAX: u8 = 79;
 /// The smallest MTU that IPv6 allows (RFC 8200 section 5).
 pub const MTU_MIN: u32 = 1280;
@@ -47,7 +47,8 @@ pub const MTU_MAX: u32 = 65535;
 pub struct LabName(String);
 
 impl LabName {
-    /// Longest name: a unix socket below a task's directory must stay within 108 bytes.
+    /// The maximum length of a lab's name. The name is part of the paths of the tasks' unix
+    /// sockets, which must fit in 108 bytes.
     pub const LENGTH_MAX: usize = 32;
 
     /// The name as text.
@@ -62,7 +63,7 @@ impl LabName {
         format!("{}-{member}", self.0)
     }
 
-    /// The namespace that a node's IPVS runs in. It can be entered from that node alone.
+    /// The name of the network namespace in which a node runs IPVS. Only that node can enter it.
     pub(crate) fn ipvs_netns(&self, node: &str) -> String {
         format!("{}-lb", self.netns(node))
     }
@@ -124,7 +125,8 @@ pub enum Role {
     Worker,
     /// The host outside the cluster.
     Client,
-    /// The hop between client and underlay, and the underlay switch.
+    /// The machine that routes between the client and the underlay. It also hosts the underlay
+    /// switch.
     Router,
 }
 
@@ -241,8 +243,8 @@ impl Member {
         }
     }
 
-    /// Like [`Self::host_of_mac`], but takes the IP address at which others see a node, however it
-    /// is attached.
+    /// Returns the last octet of `address` if it is a node's underlay or VPN address. For a node
+    /// behind NAT, only the public address matches.
     pub(crate) fn host_of_address(address: &[u8]) -> Option<u8> {
         match *address {
             [192, 0, 2, host] | [100, 64, 0, host] if host > 10 => Some(host),
@@ -317,7 +319,8 @@ impl Families {
         !matches!((self, family), (Self::Ipv4, Family::Ipv6) | (Self::Ipv6, Family::Ipv4))
     }
 
-    /// The family that nodes use between them, unless another one is asked for.
+    /// The default address family for traffic between nodes: IPv4 if the lab has it, otherwise
+    /// IPv6.
     #[must_use]
     pub fn first(self) -> Family {
         if self.has(Family::Ipv4) { Family::Ipv4 } else { Family::Ipv6 }
@@ -353,7 +356,7 @@ pub struct Topology {
     pub managers: u8,
     /// Workers, 0 to [`WORKERS_MAX`].
     pub workers: u8,
-    /// MTU of the underlay links, bytes of an IP packet.
+    /// The MTU of the underlay links: the size of the largest IP packet, in bytes.
     pub mtu: u32,
     /// The address family that nodes advertise and use for their tunnels.
     #[serde(default)]

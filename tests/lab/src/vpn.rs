@@ -1,6 +1,6 @@
-//! The VPN of a lab: a pair of TUN devices for each machine on it, one there and one in the router,
-//! and a process that copies packets between the two. It encrypts nothing. What matters to a daemon
-//! is a link without Ethernet headers, offloads or ARP, and with a small MTU.
+//! A lab's simulated VPN. Each machine on it has a TUN device, paired with a TUN device in the
+//! router, and a process copies packets between the two. Nothing is encrypted. The purpose is to
+//! give the daemon a link with a small MTU and without Ethernet headers, offloads or ARP.
 //!
 //! The router also routes between the VPN and all other machines, like a VPN's subnet router.
 
@@ -34,8 +34,8 @@ pub(crate) const CLIENT: Ipv4Addr = Ipv4Addr::new(100, 64, 0, 7);
 /// The VPN's subnet.
 pub(crate) const SUBNET: &str = "100.64.0.0/24";
 
-/// The name of the router's end of a machine's VPN link. The client's has a suffix, because its
-/// Ethernet link is already called `client`.
+/// Returns the name of the router's TUN device for a machine. It is the machine's name, except for
+/// the client: the router already has an Ethernet interface called `client`.
 pub(crate) fn port(machine: &str) -> &str {
     if machine == "client" { "client-vpn" } else { machine }
 }

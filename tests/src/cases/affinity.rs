@@ -1,6 +1,6 @@
-//! Client affinity, and the preference for backends near the caller. The services balance by round
-//! robin, which by itself never chooses a backend twice in a row. The cases' labs have the nodes
-//! `m1`, `w1` and `w2`.
+//! Client affinity, and the preference for backends near the caller. The services use round robin,
+//! which never picks a backend twice in a row, so a repeat shows the feature at work. These cases
+//! need a lab with the nodes `m1`, `w1` and `w2`.
 
 use std::{collections::BTreeSet, net::Ipv4Addr, thread, time::Duration};
 
@@ -27,7 +27,7 @@ fn relabel(c: &Cluster, flag: &str, label: &str) -> Result<()> {
     c.client(program, "m1", &["service", "update", "--detach", flag, label, "web"])?.ok().map(drop)
 }
 
-/// Returns the tasks that answer six connections.
+/// Opens six connections and returns the names of the tasks that answered.
 fn tasks_at(dialer: &Dialer) -> Result<BTreeSet<String>> {
     Ok(dialer.answers(6)?.into_iter().collect())
 }
@@ -70,8 +70,8 @@ fn a_client_keeps_its_backend(c: &Cluster) -> Result<()> {
     Ok(())
 }
 
-/// Waits until `w1` balances to the fourth or the fifth task. Each attempt uses new source
-/// addresses, which have no affinity yet.
+/// Waits until `w1` sends a connection to one of the newly added tasks, `web.4` or `web.5`. Each
+/// attempt uses new source addresses, which have no affinity yet.
 fn new_clients_reach_new_tasks(c: &Cluster) -> Result<()> {
     let dialer = dialer(c, "w1")?;
     let reached = sources(c)?.chunks(4).find_map(|sources| {

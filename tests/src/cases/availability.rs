@@ -26,8 +26,8 @@ const WEB: &str = "--publish 8080:80 --stop-grace-period 5s";
 /// The timeout for rolling out a few tasks, including their drain, on a busy machine.
 const ROLLOUT_TIMEOUT: Duration = Duration::from_secs(60);
 
-/// Five nodes are Ready in under 10 s. The case is in this group because no other lab runs while
-/// this group's lab starts, so the timing is reliable.
+/// A lab's five nodes must be Ready in under 10 s. This case is in the `availability` group because
+/// no other lab runs while that group's lab starts, so the timing is reliable.
 fn ready_in_time(c: &Cluster) -> Result<()> {
     ensure!(c.startup_time < Duration::from_secs(10), "the lab took {:?}", c.startup_time);
     let nodes = c.api("GET", "/nodes")?;
@@ -153,7 +153,8 @@ fn a_dead_daemon_fails_no_request(c: &Cluster) -> Result<()> {
     kill_daemon_when_it_serves(c, "w2")?;
     let report = under_load(c, || {
         scale(c, 7)?;
-        // Wait first, or scaling down may choose the task on w2, which cannot be stopped.
+        // w2's daemon is dead, so its task cannot be stopped. Wait until the managers have noticed,
+        // or scaling down may choose that task.
         c.wait_disconnected("m1", "w2")?;
         scale(c, 3)?;
         let old = ids(c, "web")?;
@@ -196,8 +197,7 @@ fn a_late_node_fails_no_request(c: &Cluster) -> Result<()> {
     report?.none_failed()
 }
 
-/// A crashed worker leaves every balancer within a second, as requests through the other nodes
-/// show.
+/// Within a second of a worker's crash, the other nodes must stop sending requests to its tasks.
 fn a_crashed_worker_gets_no_requests(c: &Cluster) -> Result<()> {
     c.web(&format!("--replicas 5 {WEB}"))?;
     let others: Vec<_> =
@@ -222,8 +222,8 @@ fn a_crashed_worker_gets_no_requests(c: &Cluster) -> Result<()> {
     c.wait_node("m1", "w1", "Ready")
 }
 
-/// A node without a daemon is listed as Disconnected, but stays in every balancer because its data
-/// path still answers.
+/// A node without a daemon is listed as Disconnected. It still answers data path probes, so the
+/// other nodes must keep sending requests to its tasks.
 fn a_dead_daemon_keeps_its_tasks(c: &Cluster) -> Result<()> {
     c.web(&format!("--replicas 5 {WEB}"))?;
     let before = ids(c, "web")?;

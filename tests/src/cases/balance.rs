@@ -1,5 +1,5 @@
-//! Behaviour that both load balancers share. These cases run with eBPF nodes on this machine, and
-//! with IPVS nodes in virtual machines. Their labs have the nodes m1, w1 and w2.
+//! Behaviour that the eBPF and IPVS load balancers share. These cases test eBPF directly on the
+//! host, and IPVS in virtual machines. They need a lab with the nodes m1, w1 and w2.
 
 use std::{
     collections::{BTreeMap, BTreeSet},
@@ -34,7 +34,8 @@ group!("balance": algorithms_follow_their_models_and_change_live, flows_are_show
 const HTTP: u16 = 8080;
 pub(super) const ECHO: u16 = 8007;
 const TASKS: [&str; 3] = ["web.1", "web.2", "web.3"];
-/// New connections per second when one emulated processor runs all nodes and the client.
+/// The load in a virtual machine, in new connections per second. It is low because one emulated
+/// processor runs all nodes and the client.
 const RATE_EMULATED: u32 = 50;
 
 /// A weight for each of [`TASKS`].
@@ -112,18 +113,18 @@ pub(super) fn balance_by(c: &Cluster, algorithm: &str, weights: Weights) -> Resu
 struct Trial {
     dialer: Dialer,
     held: Vec<Connection>,
-    /// The additional source addresses that the caller can use.
+    /// Additional source addresses from which `dialer` can connect.
     sources: Vec<Ipv4Addr>,
 }
 
-/// Checks that the balancer behaves as an algorithm should with the given weights. No check can
-/// pass by chance, or while the algorithm of the previous step is still in effect.
+/// A check that connections are distributed as one algorithm requires for the given weights. It
+/// must not pass by chance, or while the previously tested algorithm is still in effect.
 type Model = fn(&Trial, Weights) -> Result<()>;
 
 fn algorithms_follow_their_models_and_change_live(c: &Cluster) -> Result<()> {
     const STEPS: [(&str, Weights, Model); 7] = [
-        // Test least-connections first, because IPVS counts closed connections as load too, and it
-        // tracks only few of them at the start.
+        // Test least-connections first. IPVS counts closed connections as load too, and at the
+        // start there are still few of them.
         ("least-connections", EQUAL, check_least_loaded),
         ("least-connections", [1, 2, 3], check_least_loaded),
         ("round-robin", [1, 2, 3], |trial, _| check_round_robin(trial, EQUAL)),
@@ -145,7 +146,8 @@ fn algorithms_follow_their_models_and_change_live(c: &Cluster) -> Result<()> {
             let what = format!("{algorithm} with weights {weights:?} {}", trial.dialer);
             eventually(&what, SOON, || model(trial, weights))?;
             check_all_alive(&trial.held).with_context(|| format!("after the change to {what}"))?;
-            // Each algorithm opens one connection that must survive the later algorithms.
+            // Open one connection under each algorithm. It must survive all later changes of
+            // algorithm.
             trial.held.push(trial.dialer.connect()?);
         }
     }
@@ -185,7 +187,8 @@ fn check_least_loaded(trial: &Trial, weights: Weights) -> Result<()> {
                 .iter()
                 .position(|task| *task == connection.task)
                 .context("an unknown task answered")?;
-            // IPVS counts 256 closed connections as one open connection, so it may be off by one.
+            // IPVS weighs 256 closed connections like one open connection, so allow the chosen task
+            // one connection too many.
             let least = |other: usize| {
                 open[chosen].saturating_sub(1) * weights[other] <= open[other] * weights[chosen]
             };
@@ -298,8 +301,8 @@ fn a_connection_survives_moving_to_another_node(c: &Cluster) -> Result<()> {
     ip("router", format!("route del {SHARED}")).map(drop)
 }
 
-/// Runs `change` while requests go through `nodes`. `change` receives the load so that it can read
-/// the load's clock.
+/// Runs `change` while requests go through `nodes`. `change` receives the load generator, so that
+/// it can take timestamps on the same clock as the requests.
 pub(super) fn under_load<T>(
     c: &Cluster,
     nodes: &[&str],
@@ -324,8 +327,9 @@ pub(super) fn a_roll_out_fails_no_request(c: &Cluster) -> Result<()> {
     under_load(c, ALL, |_| roll(c, "m1", options))?.0.none_failed()
 }
 
-/// The source hash puts the whole load on the task that is drained. The connection that is already
-/// open to that task keeps working.
+/// Source hashing sends all the client's requests to one task, and that task's node is then
+/// drained. No request may fail, and a connection that is already open to the task must keep
+/// working.
 pub(super) fn draining_fails_no_request(c: &Cluster) -> Result<()> {
     web(c, "--lb source-hash")?;
     let dialer = dialer(c, "w1")?;
@@ -338,7 +342,8 @@ pub(super) fn draining_fails_no_request(c: &Cluster) -> Result<()> {
             ensure!(dialer.connect()?.node != node, "they go to {node}");
             Ok(())
         })?;
-        // Hold the connection for longer than a task without connections takes to stop.
+        // The open connection must keep the draining task alive. Use it for longer than an idle
+        // task takes to stop.
         for _ in 0..2 {
             pause();
             held.echo().context("while its task drains")?;
@@ -355,7 +360,8 @@ pub(super) fn draining_fails_no_request(c: &Cluster) -> Result<()> {
     drained?.0.none_failed()
 }
 
-/// Waits until a node's daemon updates its balancer: adds a task and reaches it through that node.
+/// Checks that a node's daemon still updates its load balancer. Scales `web` up, and waits until
+/// the new task answers through that node.
 pub(super) fn follows_changes(c: &Cluster, node: &str) -> Result<()> {
     let dialer = dialer(c, node)?;
     c.scale("web", 4)?;
@@ -366,8 +372,8 @@ pub(super) fn follows_changes(c: &Cluster, node: &str) -> Result<()> {
     })
 }
 
-/// The case uses round robin because a connection that the balancer forgot would then move to
-/// another task and fail.
+/// Connections must survive a daemon restart. The service uses round robin, so a connection that
+/// the balancer forgot would move to another task and fail.
 fn a_restart_fails_no_request(c: &Cluster) -> Result<()> {
     web(c, "--lb round-robin")?;
     let held = dialer(c, "w1")?.connect_many(6)?;
@@ -411,7 +417,8 @@ pub(super) fn a_lost_node_fails_no_new_request(c: &Cluster) -> Result<()> {
     surviving
 }
 
-/// Clients of the lost node's task receive a reset, while connections to other nodes continue.
+/// When a node crashes, connections to its task must be reset. Connections to tasks on other nodes
+/// must continue.
 fn connections_to_a_lost_node_are_reset(c: &Cluster) -> Result<()> {
     web(c, "--lb round-robin")?;
     let caller = c.running("web")?.into_iter().find(|task| task.node != "w2");

@@ -1,5 +1,5 @@
-//! Ports that are published on one address or link: by `meshctl`, by a stack file, and by the label
-//! that the stock CLI can set.
+//! Ports that are published on only one address or interface. They are configured in three ways:
+//! with `meshctl`, in a stack file, and with a label, which Docker's CLI can set.
 
 use std::{
     fs,

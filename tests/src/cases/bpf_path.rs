@@ -1,5 +1,5 @@
-//! The BPF encryption path: which packets take it, that it works without the packet process, and
-//! each kind of fallback.
+//! Encryption in the BPF programs (the BPF path): which packets take it, that it works without the
+//! packet process, and when nodes fall back to that process.
 
 use anyhow::{Context, Result, ensure};
 use mesh_lab::DaemonSignal;
@@ -23,7 +23,7 @@ group!("bpf_path": requests_take_the_bpf_path_and_bulk_does_not, single_packets_
     dropped_bpf_packets_cause_a_fallback);
 
 const NODES: [&str; 2] = ["m1", "w1"];
-/// The number of pings in one sample.
+/// The number of pings that each call of `ping` sends.
 const PINGS: u64 = 20;
 
 /// Waits until `from` reports this state of its BPF path to `to`.
@@ -35,7 +35,8 @@ pub(super) fn wait_path_state(c: &Cluster, from: &str, to: &str, state: &str) ->
     })
 }
 
-/// Waits for these states of the path from `m1` to `w1`, and of the way back.
+/// Waits until the BPF path from `m1` to `w1` is in the state `forward`, and the path back is in
+/// the state `reverse`.
 pub(super) fn wait_both_states(c: &Cluster, forward: &str, reverse: &str) -> Result<()> {
     wait_path_state(c, "m1", "w1", forward)?;
     wait_path_state(c, "w1", "m1", reverse)
@@ -55,7 +56,8 @@ fn growth<const N: usize>(
     Ok(fields.map(|field| read(&after, field).saturating_sub(read(&before, field))))
 }
 
-/// Sends [`PINGS`] pings from a task, without the help of a daemon. All must be answered.
+/// Sends [`PINGS`] pings from a task's namespace, and fails if any is lost. It uses `nsenter`, so
+/// it works while the daemon is down.
 fn ping(netns: &std::path::Path, address: &str) -> Result<()> {
     let mut ping = std::process::Command::new("nsenter");
     ping.arg(format!("--net={}", netns.display()));
@@ -90,7 +92,8 @@ fn is_not_taken(c: &Cluster, from: &Task, address: &str) -> Result<()> {
     Ok(())
 }
 
-/// Returns a task on `m1`, and the address of one on `w1` that it reaches by the BPF path.
+/// Starts a task on each node, and waits until pings from `m1` to `w1` are encrypted in BPF.
+/// Returns the task on `m1` and the address of the task on `w1`.
 fn pair(c: &Cluster) -> Result<(Task, String)> {
     let (from, _, address) = connected(c, &tasks_on_each_node(c, "")?, "m1", "w1")?;
     is_taken(c, &from, "w1", &address)?;
@@ -120,7 +123,7 @@ fn requests_take_the_bpf_path_and_bulk_does_not(c: &Cluster) -> Result<()> {
     let format = "{{.Node}},{{.BPFPath}}";
     let stats = c.meshctl("m1", &format!("network stats --interval 0s --format {format}"))?.ok()?;
     ensure!(stats == "m1,on\nw1,on", "{stats}");
-    // The first node has number 1, which is its label in the metrics.
+    // The metrics label peers by node number, so `peer="1"` is m1.
     let samples = metrics::scrape(c, "w1")?;
     let value = |series: &str| metrics::value(&samples, &format!("mesh_encrypted_{series}"));
     ensure!(value("bpf_path{peer=\"1\",state=\"on\"}") == 1.0, "{samples:?}");

@@ -1,4 +1,5 @@
-//! Networks grow before they are full, and a cluster takes many published services and tasks.
+//! Networks get more subnets before they run out of addresses, and a cluster handles large numbers
+//! of published services and tasks.
 
 use std::{
     collections::BTreeSet,
@@ -31,7 +32,8 @@ use crate::{
 group!("capacity": networks_grow_under_running_tasks;
     long: two_thousand_services_are_published, a_thousand_published_tasks_get_traffic);
 
-/// Runs in a lab without a cluster, and creates a cluster whose subnets hold only five tasks.
+/// Creates its own cluster, whose subnets hold only five tasks, and scales a service to eight. The
+/// networks must get additional subnets.
 fn networks_grow_under_running_tasks(c: &Cluster) -> Result<()> {
     const TASKS: usize = 8;
     leave_all(c)?;
@@ -68,7 +70,8 @@ fn networks_grow_under_running_tasks(c: &Cluster) -> Result<()> {
     leave_all(c)
 }
 
-/// Only some of the services have a task, since the machine could not run all.
+/// Publishes 2,000 services. Only about one in 50 has a task, because the machine could not run
+/// 2,000 tasks.
 fn two_thousand_services_are_published(c: &Cluster) -> Result<()> {
     const PORTS: std::ops::Range<u16> = 10_000..12_000;
     let runs = |port: u16| port.is_multiple_of(50) || port + 1 == PORTS.end;
@@ -106,8 +109,8 @@ fn two_thousand_services_are_published(c: &Cluster) -> Result<()> {
     Ok(())
 }
 
-/// The tasks only sleep, and the case listens in their namespaces, which takes less memory than a
-/// server in each.
+/// Each of 1,000 tasks must get connections through a published port. To save memory the tasks run
+/// no server: they sleep, and the test listens in their namespaces.
 fn a_thousand_published_tasks_get_traffic(c: &Cluster) -> Result<()> {
     const TASKS: usize = 1000;
     const MEMORY_KIB: u64 = 8 << 20;

@@ -128,7 +128,7 @@ pub fn check_unique_owners(c: &Cluster) -> Result<usize> {
             let value = bytes(&entry["value"])?;
             let key = bytes(&entry["key"])?;
             // `mesh_ebpf_abi::Endpoint` has the IPv4 address in bytes 0..16, the VNI at offset 56
-            // and the link at offset 60.
+            // and the interface index at offset 60.
             let (vni, link) = (number(&value, 56)?, number(&value, 60)?);
             if vni != 0 && link != 0 {
                 let address = format!("{}.{}.{}.{}", value[12], value[13], value[14], value[15]);
@@ -222,13 +222,15 @@ fn kill_at_random(
                 let rows = c.lab.ps();
                 let row = rows.iter().find(|row| row.name == name).context("no such node")?;
                 let pid = row.pid.context("the daemon is dead")?;
-                // Signal the process directly: the lab's lock is held while a daemon starts.
+                // Signal the process directly. Going through `Lab` would wait for the lab's lock,
+                // which is held while a daemon starts.
                 c.on("router", &["kill", "-KILL", &pid.to_string()])?.ok()?;
                 done_then = if manager { done } else { done_then };
                 Ok((name, pid))
             })?;
             scope.spawn(move || {
-                // A dying daemon still counts as running, so `start` would do nothing.
+                // Wait for the killed daemon to exit. Until then it counts as running, and `start`
+                // would do nothing.
                 let _ = eventually("the process to exit", SOON, || {
                     let is_killed =
                         |row: &mesh_lab::Row| row.name == node && row.pid == Some(killed);
@@ -311,7 +313,8 @@ fn fifty_kills_leak_nothing(c: &Cluster) -> Result<()> {
     kills_leak_nothing(c, 50, 17)
 }
 
-/// Kills daemons `kills` times, while at least `least` commands of a user succeed.
+/// Kills daemons `kills` times while random user commands run, and checks that no resource leaks.
+/// At least `least` of the commands must succeed.
 fn kills_leak_nothing(c: &Cluster, kills: usize, least: usize) -> Result<()> {
     let mut rng = seeded_rng()?;
     let before = eventually("the nodes to be empty", SOON, || {
@@ -401,7 +404,8 @@ fn leader(c: &Cluster) -> Result<String> {
     field(&leader["Description"], "Hostname")
 }
 
-/// The service is scaled during each fault, so addresses are leased and released throughout.
+/// No address may get two owners while leaders are killed and the network is partitioned. The
+/// service is scaled during each fault, so addresses are leased and released throughout.
 fn leader_kills_and_partitions_keep_one_owner(c: &Cluster) -> Result<()> {
     c.web("--replicas 5 --publish 8080:80 --stop-grace-period 1s")?;
     owners_stay_single(c, || {
@@ -467,8 +471,8 @@ fn join(c: &Cluster, node: &str) -> Result<()> {
     })
 }
 
-/// Removes `w2` from the cluster while its daemon is dead and its tasks still run. Then refills the
-/// small network, so that other tasks get the addresses of those on `w2`. Returns these addresses.
+/// Removes `w2` from the cluster while its daemon is dead and its tasks still run. Then fills the
+/// network `small`, so that new tasks reuse the addresses of `w2`'s tasks. Returns these addresses.
 fn remove_w2(c: &Cluster) -> Result<BTreeSet<String>> {
     // The /28 has 14 host addresses. The gateway and the VIP take two, which leaves 12 for tasks.
     c.network("--subnet 10.66.0.0/28 small")?;
@@ -494,8 +498,8 @@ fn remove_w2(c: &Cluster) -> Result<BTreeSet<String>> {
     Ok(old)
 }
 
-/// The returning node stops its stale tasks and removes their links from its kernel. No request
-/// reaches those tasks in the meantime.
+/// A node is removed while its daemon is dead. When the daemon restarts, it must stop its stale
+/// tasks and delete their interfaces. No request may reach those tasks in the meantime.
 fn a_removed_node_comes_back_with_its_old_state(c: &Cluster) -> Result<()> {
     let result = remove_w2(c).and_then(|old| comes_back(c, &old));
     // Rejoin w2 for the next case, whether or not this case passed.

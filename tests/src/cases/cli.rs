@@ -1,4 +1,4 @@
-//! `meshctl` and the stock CLI offer the same commands over the same API.
+//! `meshctl` and Docker's CLI offer the same commands over the same API.
 
 use anyhow::{Context, Result, ensure};
 use serde_json::Value;
@@ -79,8 +79,8 @@ fn both_clients_create_the_same_spec(c: &Cluster) -> Result<()> {
         ensure!(networks[0][key] == networks[1][key], "{key}: {networks:?}");
     }
     ensure!(networks[0]["Internal"] == true && networks[0]["Labels"]["a"] == "b", "{networks:?}");
-    // Each client's names and ports contain its index, so they differ on purpose. Normalize them
-    // and the network id.
+    // The two clients were given different names and ports (`svc0` and `svc1`, 8100 and 8101).
+    // Normalize these and the network id before comparing the specs.
     let normalize = |value: &Value, network: &Value| {
         let id = network["Id"].as_str().unwrap_or_default();
         value.to_string().replace(id, "NETWORK")
@@ -187,8 +187,8 @@ fn both_clients_inspect_the_same_objects(c: &Cluster) -> Result<()> {
     Ok(())
 }
 
-/// Each client reports the rollback and reverts the last update. Here the second rollback reverts
-/// the first, which the other client made.
+/// `service rollback` must revert the last update and say so, with both `meshctl` and Docker's CLI.
+/// The clients take turns, so the second rollback reverts the first.
 fn both_clients_roll_back(c: &Cluster) -> Result<()> {
     let policy = "--update-parallelism 0 --update-monitor 1s --rollback-parallelism 0 \
                   --rollback-monitor 1s";
@@ -232,8 +232,8 @@ fn both_clients_roll_back(c: &Cluster) -> Result<()> {
     c.meshctl("m1", "service update --rollback --force web")?.refused(&["--rollback"])
 }
 
-/// A client that loses the race rereads the service and retries, so no change is lost and no user
-/// sees an error.
+/// Four clients update one service at once. A client whose version is outdated must reread the
+/// service and retry, so no change is lost and no user sees an error.
 fn concurrent_updates_all_apply(c: &Cluster) -> Result<()> {
     c.service("--name web --replicas 1", "sleep infinity")?;
     let names = ["A", "B", "C", "D"];
@@ -288,7 +288,7 @@ fn formats(c: &Cluster) -> Result<()> {
     Ok(())
 }
 
-/// With the stock CLI's template fields and functions, `meshctl` prints exactly the same text.
+/// `meshctl` must print exactly what Docker's CLI prints for the same `--format` template.
 fn both_clients_format_identically(c: &Cluster) -> Result<()> {
     c.web("--replicas 2 --publish 8080:80 --label tier=front")?;
     let node = "{{.ID}} {{.Hostname}} {{.Status}} {{.Availability}} {{.ManagerStatus}} \
@@ -468,8 +468,8 @@ fn unknown_flags_are_refused_by_name(c: &Cluster) -> Result<()> {
     c.meshctl("m1", "service inspect x")?.refused(&["x"])
 }
 
-/// Sample values for flags of `service create` that may not be implemented yet. `--log-opt` is
-/// missing because the client does not send it on its own.
+/// Sample values for the flags of `service create`, used to check that unsupported flags are
+/// refused. `--log-opt` is left out because Docker's CLI ignores it without `--log-driver`.
 const VALUES: &[(&str, &str)] = &[
     ("--cap-add", "NET_ADMIN"),
     ("--cap-drop", "ALL"),

@@ -68,8 +68,8 @@ fn a_new_leader_after_a_crash(c: &Cluster) -> Result<()> {
     eventually("the old leader to follow", SOON, || {
         c.meshctl(&leader, "network inspect after")?.ok()
     })?;
-    // The daemon answers before its peers' probes of its data path succeed again. Until they do,
-    // the leader may still declare the node disconnected.
+    // A restarted daemon answers API calls before its peers' data path probes succeed again. Wait
+    // for the probes, because until then the leader may still declare the node disconnected.
     eventually("the paths to work", SOON, || c.meshctl(other, "doctor network")?.ok())?;
     eventually("all to be ready", SOON, || {
         let nodes = c.lab.call(other, "GET", "/nodes", None)?;

@@ -25,7 +25,8 @@ group!("cni": namespaces_on_two_nodes_reach_each_other_by_name,
     a_fixed_mac_stays_in_its_namespace,
     a_hundred_containers_attach_at_once_and_leave_with_their_node);
 
-/// A network namespace on a node, which lasts as long as its process.
+/// A stand-in for a container: a process with its own network namespace on a node. The namespace
+/// disappears when the process exits.
 pub(super) struct Container<'a> {
     c: &'a Cluster,
     pub(super) node: &'a str,
@@ -69,8 +70,8 @@ impl<'a> Container<'a> {
         format!("/proc/{}/ns/net", self.process.id())
     }
 
-    /// Calls the plugin for `eth0` on the network `app`, unless `overrides` or `env` override
-    /// these.
+    /// Calls the plugin for this container, by default for `eth0` on the network `app`. `overrides`
+    /// changes the network configuration, and `env` the environment.
     pub(super) fn call(
         &self,
         verb: &str,
@@ -108,8 +109,8 @@ impl<'a> Container<'a> {
         })
     }
 
-    /// Breaks `eth0` with the command `fault`. CHECK must report the damage, and pass after the
-    /// repair.
+    /// Breaks `eth0` with the command `fault`. CNI CHECK must report the damage, and must pass
+    /// again once the daemon has repaired it.
     fn is_checked_and_healed(&self, fault: &str, earlier: &Value) -> Result<()> {
         eventually("CHECK to come before the repair", SOON, || {
             self.run(fault)?.ok()?;
@@ -403,7 +404,8 @@ fn a_fixed_mac_stays_in_its_namespace(c: &Cluster) -> Result<()> {
     ensure!(fixed.run("ip link show eth0")?.ok()?.contains(MAC));
     let own = address(&result)?;
     let near_address = address(&near.add(PLAIN, &[])?)?;
-    // No other namespace sees a fixed MAC, so a second container may use the same one.
+    // A user-chosen MAC is visible only inside its own namespace, so a second container may use the
+    // same MAC.
     let peer_address = address(&far.add(PLAIN, &[("CNI_ARGS", &format!("MAC={MAC}"))])?)?;
     let vip = fixed.resolve("web")?;
     let works = || {
@@ -423,7 +425,8 @@ fn a_fixed_mac_stays_in_its_namespace(c: &Cluster) -> Result<()> {
     let earlier = json!({"prevResult": result});
     let other = "ip link set eth0 address 02:42:0a:00:01:06";
     fixed.is_checked_and_healed(other, &earlier)?;
-    // The anti-spoofing check accepts only the fixed MAC, and only from the interface that owns it.
+    // Send frames with two forged source MACs: `fixed` uses a MAC other than its configured one,
+    // and `near` uses the MAC of `fixed`. Both must be dropped.
     for (forger, mac, to) in [(&fixed, "02:42:0a:00:01:06", &near_address), (&near, MAC, &own)] {
         let before = c.counter("w1", "source_mac")?;
         eventually("a frame to come before the repair", SOON, || {
@@ -486,8 +489,8 @@ fn attach_a_hundred(c: &Cluster, node: &str) -> Result<()> {
     wait_attached(c, &[])
 }
 
-/// Tests attachments in a cluster whose managers are upgraded, while `w1` still runs the release
-/// that had no attachments.
+/// Tests CNI attachments in a partly upgraded cluster. The managers are upgraded, but `w1` still
+/// runs a release that does not support attachments.
 pub(super) fn beside_an_old_node(c: &Cluster) -> Result<()> {
     c.network("--attachable both")?;
     c.service("--name old --network both --constraint node.hostname==w1", WHOAMI)?;

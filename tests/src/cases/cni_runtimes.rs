@@ -37,8 +37,8 @@ impl Drop for Podman<'_> {
 }
 
 impl<'a> Podman<'a> {
-    /// Configures podman as the manual describes. `cni check` must name the required settings until
-    /// they are made.
+    /// Configures podman as the manual describes. Also verifies that `meshctl cni check` names the
+    /// settings that are still missing.
     fn new(c: &'a Cluster, node: &'a str, install: &str) -> Result<Self> {
         let dir = c.lab.places().state_dir(node).join("podman");
         let run_dir = c.lab.places().socket(node).with_extension("podman");

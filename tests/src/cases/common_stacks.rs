@@ -29,11 +29,12 @@ const STACKS: [(&str, u16, u32); 10] = [
     ("hardened", 8192, 10),
     ("admin", 8193, 10),
 ];
-/// This port answers only on the manager. The other ports answer on all nodes.
+/// The port of the `proxy` stack. It answers only on the manager, whereas the other stacks' ports
+/// answer on all nodes.
 const HOST_PORT: u16 = 8191;
 /// The stacks that are removed while the others are still under load.
 const REMOVED_FIRST: [&str; 6] = ["logging", "monitoring", "portainer", "admin", "batch", "peers"];
-/// The services whose tasks a new release replaces.
+/// The services whose tasks are replaced when the stacks are deployed with a new `RELEASE` value.
 const UPDATED: [&str; 12] = [
     "shop_web",
     "shop_api",
@@ -48,7 +49,7 @@ const UPDATED: [&str; 12] = [
     "monitoring_server",
     "batch_results",
 ];
-/// The services that have as many replicas as the release's number.
+/// The services that take their replica count from the variable `REPLICAS`, which `deploy` sets.
 const SCALED: [&str; 9] = [
     "shop_web",
     "shop_api",
@@ -114,7 +115,7 @@ fn none_failed(loads: Vec<(&str, Load)>) -> Result<()> {
     })
 }
 
-/// Deploys a release of every stack. Release `n` has `n` replicas.
+/// Deploys every stack, with the variables `RELEASE` and `REPLICAS` both set to `release`.
 fn deploy(c: &Cluster, client: &Path, release: usize) -> Result<()> {
     for (stack, ..) in STACKS {
         let mut command = c.host_command(client.to_owned(), "m1");
@@ -125,7 +126,8 @@ fn deploy(c: &Cluster, client: &Path, release: usize) -> Result<()> {
     Ok(())
 }
 
-/// Checks that each stand-in service can do what the real program would need to do.
+/// Checks that the stacks work. Their services only stand in for real programs such as Traefik, so
+/// this tries what those programs need, such as reaching a database or the API socket.
 fn check_stacks(c: &Cluster, replicas: usize) -> Result<()> {
     let nodes = c.lab.nodes().len();
     let get = |url: &str| eventually(url, SOON, || c.on("client", &["curl", "-sfm3", url])?.ok());

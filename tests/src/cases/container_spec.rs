@@ -203,8 +203,9 @@ fn invalid_options_are_refused(c: &Cluster) -> Result<()> {
     ] {
         c.docker("m1", &format!("service create --detach {flags}"))?.refused(&words)?;
     }
-    // Only the node can detect that this limit is too high. The init process fails on it too, and
-    // must leave the task's program enough time to report the reason.
+    // Only the task's node can detect that this ulimit is too high. Setting it fails for both the
+    // init process and the task's own process. The init process must not exit before the task's
+    // process has reported the reason.
     let flags = "--init --ulimit nofile=4000000000 --replicas 12 --restart-condition none";
     c.meshctl("m1", &format!("service create --detach --name greedy {flags} busybox true"))?
         .ok()?;

@@ -45,7 +45,8 @@ pub(super) fn sh(c: &Cluster, task: &str, script: &str) -> Result<String> {
     c.in_task(task, &["sh", "-c", script])?.ok()
 }
 
-/// Uses the command that a Docker Swarm user would type.
+/// Starts nginx with the same command that a Docker Swarm user would type. It must answer through
+/// every node.
 fn an_image_answers_through_every_node(c: &Cluster) -> Result<()> {
     push(c, "nginx")?;
     c.docker("m1", "service create --detach --name web --replicas 3 -p 80:80 nginx")?.ok()?;

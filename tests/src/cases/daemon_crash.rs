@@ -31,13 +31,14 @@ const REPLICAS: usize = 2;
 /// For how long the case starts new rounds. Each round kills the daemon twice: once while
 /// containers start, and once while they are removed.
 const ROUNDS: Duration = Duration::from_secs(20);
-/// Like [`ROUNDS`], for the case that kills the daemon once per round, during the image pull.
+/// For how long the image pull case starts new rounds. Each round kills the daemon once, during a
+/// pull.
 const PULLS: Duration = Duration::from_secs(8);
 /// The number of downloaded bytes that count as one step of a pull. The daemon is killed after a
 /// chosen number of steps.
 const PIECE: u64 = 128 << 10;
-/// The fractional part of the golden ratio, in thousandths. Its multiples modulo 1000 are spread
-/// evenly, however many rounds there are.
+/// The fractional part of the golden ratio, in thousandths. Its multiples modulo 1000 choose when
+/// to kill the daemon, because they are spread evenly for any number of kills.
 const GOLDEN: u64 = 618;
 
 /// The files, cgroups and links that the node has for its containers, excluding what the containers
@@ -146,7 +147,7 @@ fn all_answer(c: &Cluster, from: &Path) -> Result<()> {
 /// The baseline: everything that exists apart from the service under test.
 struct Baseline<'a> {
     c: &'a Cluster,
-    /// What the node holds without the service.
+    /// The node's files, cgroups and interfaces while the service does not exist.
     artifacts: Artifacts,
     /// The network namespace of a task that sends requests to the service's tasks.
     client_netns: PathBuf,
@@ -191,12 +192,13 @@ fn a_daemon_may_die_at_any_step_of_a_container(c: &Cluster) -> Result<()> {
     c.docker(NODE, "pull nginx")?.ok()?;
     let baseline = Baseline::new(c)?;
     let before = resources(c)?.remove(NODE).unwrap_or_default();
-    // An uninterrupted start and removal measure how many steps each has.
+    // First start and remove the service without interruption, to count the steps at which the
+    // daemon can be killed.
     let starts = kill_daemon_after(c, u64::MAX, || start(c))?;
     let ends = kill_daemon_after(c, u64::MAX, || baseline.end())?;
     println!("    {starts} steps to start, {ends} to end");
-    // Wait for the network's map entries to go: the restarted daemon may not have learned yet that
-    // it no longer needs the network.
+    // Wait until the removed service's network is gone from the BPF maps. The restarted daemon may
+    // not have learned yet that it no longer needs that network.
     let all = eventually("the maps to be as before", SOON, || {
         let all = resources(c)?;
         let mut entries = all[NODE].lines().filter(|line| line.starts_with("{\"key\""));
@@ -221,7 +223,8 @@ fn a_daemon_may_die_at_any_step_of_a_container(c: &Cluster) -> Result<()> {
     eventually("nothing to be left", SOON, || check_same(&all, &resources(c)?))
 }
 
-/// The service triggers the pull, and its containers start afterwards.
+/// Creating a service makes the node pull its image, and the daemon is killed during that pull. The
+/// containers must still start after the restart.
 fn a_daemon_may_die_at_any_moment_of_a_pull(c: &Cluster) -> Result<()> {
     let mut rng = seeded_rng()?;
     push(c, "nginx")?;

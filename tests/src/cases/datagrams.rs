@@ -1,5 +1,5 @@
-//! Datagrams that are larger than a link or a tunnel, in both families and both directions. The
-//! cases' labs have the nodes `m1` and `w1`.
+//! Datagrams that exceed the MTU of a link or a tunnel, over IPv4 and IPv6 and in both directions.
+//! These cases need a lab with the nodes `m1` and `w1`.
 
 use std::{
     net::{SocketAddr, UdpSocket},
@@ -26,7 +26,8 @@ group!("datagrams": the_largest_datagrams_pass_on_every_path;
 
 /// The largest UDP payload over IPv4.
 const LARGEST: usize = 65_507;
-/// A payload that fits the client's link in both families, and fits no tunnel.
+/// A payload size that fits the client's MTU over both IPv4 and IPv6, but exceeds every tunnel's
+/// MTU.
 const ABOVE_TUNNEL_MTU: usize = 1450;
 /// The port on which the case itself listens.
 const PORT: u16 = 9;
@@ -84,7 +85,8 @@ fn the_largest_datagrams_pass_on_every_path(c: &Cluster) -> Result<()> {
     c.on("client", &["sh", "-c", "ip route flush cache && ip -6 route flush cache"])?.ok().map(drop)
 }
 
-/// The underlay has an MTU of 1,280, which is also the least that IPv6 allows a task.
+/// The underlay's MTU is 1,280, which leaves less inside the tunnel. IPv6 requires 1,280, so tasks
+/// must still get that MTU, and full-size packets must pass.
 fn ipv6_keeps_its_mtu_over_a_low_mtu_underlay(c: &Cluster) -> Result<()> {
     for encrypted in [true, false] {
         let tasks = tasks_on_each_node(c, &format!("--ipv6 --opt encrypted={encrypted}"))?;

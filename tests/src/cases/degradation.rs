@@ -1,5 +1,5 @@
-//! Faults that make a service slow without breaking it. Their warnings need up to a minute of
-//! evidence, so these cases run with the long tests.
+//! Faults that make a service slow without breaking it. Nodes observe such a fault for up to a
+//! minute before they warn, so these cases run with the long tests.
 
 use anyhow::{Context, Result, ensure};
 use serde_json::Value;
@@ -10,7 +10,8 @@ use crate::cluster::{Cluster, SOON, eventually, field};
 group!("degradation": a_lossy_path_is_named_until_it_recovers,
     a_cpu_limit_is_named_until_the_load_ends);
 
-/// Waits until `status` has exactly one warning, with these words, and checks that `doctor` has it.
+/// Waits until `status` shows exactly one warning, which contains `words`. `doctor` must show that
+/// warning too.
 fn is_the_only_warning(c: &Cluster, words: &str) -> Result<()> {
     eventually("the warning", SOON * 9, || {
         let status = c.meshctl("m1", "status")?.ok()?;

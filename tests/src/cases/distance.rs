@@ -27,7 +27,7 @@ const SILENT_ENCRYPTED: &str = "peers that are silent inside the tunnel";
 const SUSPICIONS: [&str; 5] =
     [SILENT_CLEAR, SILENT_ENCRYPTED, "membership", "node state", "leading"];
 
-/// How long each daemon's log was at some moment.
+/// A bookmark in each daemon's log: its length in bytes when this value was created.
 struct Logs<'a>(&'a Cluster, BTreeMap<String, usize>);
 
 impl<'a> Logs<'a> {
@@ -37,8 +37,8 @@ impl<'a> Logs<'a> {
         Ok(Self(c, lengths.collect::<Result<_>>()?))
     }
 
-    /// Returns the lines that contain one of `words` and that a node has logged since this `Logs`
-    /// was created.
+    /// Returns the lines that `node` has logged since this `Logs` was created, filtered to those
+    /// that contain one of `words`.
     fn lines(&self, node: &str, words: &[&str]) -> Result<Vec<String>> {
         let log = fs::read(self.0.lab.places().log(node))?;
         let new = String::from_utf8_lossy(log.get(self.1[node]..).unwrap_or_default());

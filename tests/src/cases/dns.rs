@@ -236,7 +236,9 @@ fn own_servers_search_and_options(c: &Cluster) -> Result<()> {
     Ok(())
 }
 
-/// Two stacks share a network whose name, `test`, is also the top-level domain of external names.
+/// Two stacks share a network, and each has a service with the alias `db`. The alias must resolve
+/// within the caller's stack. The network is named `test`, and external names that end in `.test`
+/// must still resolve.
 fn stacks_host_names_and_the_nodes_search_list(c: &Cluster) -> Result<()> {
     c.network("test")?;
     let stack = |name| format!("--label com.docker.stack.namespace={name}");

@@ -33,7 +33,7 @@ struct Engine {
 impl Drop for Engine {
     fn drop(&mut self) {
         let _ = self.run_cli("rm --force web");
-        // The `lab exec` process has become dockerd by now, through exec.
+        // `lab exec` has replaced itself with dockerd by now, so the child's pid is dockerd's.
         let pid = self.daemon.id().try_into().map(Pid::from_raw);
         let _ = pid.map(|pid| kill(pid, Signal::SIGTERM));
         let _ = self.daemon.wait();

@@ -58,8 +58,8 @@ fn wait_failures(c: &Cluster, args: &str, wanted: &[(&str, &str)]) -> Result<Vec
     })
 }
 
-/// Injects all faults at once, each between a different pair of nodes, so that no node is
-/// considered lost.
+/// Injects all faults at once. Each affects a different pair of nodes, so that no node is declared
+/// dead.
 fn faults_are_reported_with_their_location(c: &Cluster) -> Result<()> {
     c.service("--name web --mode global --publish 8080:80", WHOAMI)?;
     let rows = wait_failures(c, "", &[])?;

@@ -28,14 +28,15 @@ group!("encryption": traffic_is_unreadable_on_the_wire, unencrypted_packets_are_
 /// The UDP port on which nodes receive encrypted packets.
 const ESP_PORT: u16 = 4500;
 
-/// Creates a network with these options. Returns its tasks on `m2` and `w1`, and the address of the
-/// second.
+/// Creates a network with these options and a task on each node. Returns the task on `m2`, the task
+/// on `w1`, and the address of the task on `w1`.
 pub(super) fn pair(c: &Cluster, options: &str) -> Result<(Task, Task, String)> {
     let tasks = tasks_on_each_node(c, options)?;
     connected(c, &tasks, "m2", "w1")
 }
 
-/// Creates the network `app` with these options, and a task of `each` on every node.
+/// Creates the network `app` with these options, and a global service named `each` on it. Returns
+/// the service's tasks.
 pub(super) fn tasks_on_each_node(c: &Cluster, options: &str) -> Result<Vec<Task>> {
     c.meshctl("m1", &format!("network create --driver overlay {options} app"))?.ok()?;
     c.service("--name each --mode global --network app", WHOAMI)?;
@@ -86,7 +87,7 @@ fn traffic_is_unreadable_on_the_wire(c: &Cluster) -> Result<()> {
 fn networks_may_be_clear(c: &Cluster) -> Result<()> {
     let (from, _, address) = pair(c, "--opt encrypted=false")?;
     let seen = c.wire()?.allow_plaintext(&c.lab, || send_marker(c, &from, &address))?;
-    // The marker must be in at least the 20 requests.
+    // Each of the 20 requests contains the marker text, so at least 20 frames must show it.
     ensure!(seen >= 20, "{MARKER:?} is on the wire in {seen} frames");
     Ok(())
 }
@@ -176,7 +177,7 @@ fn datagrams(c: &Cluster, task: &Task) -> Result<u64> {
 /// Replays a captured packet immediately, after a key rotation, and after a daemon restart. Each
 /// replay must be dropped, and `network stats` and the metrics must agree on the counts.
 fn replayed_packets_are_dropped(c: &Cluster) -> Result<()> {
-    // Send from m1, because the first node has number 1, which is its label in the metrics.
+    // Send from m1, whose label in the metrics is known: it is the first node, so its number is 1.
     let tasks = tasks_on_each_node(c, "")?;
     let (from, to, address) = connected(c, &tasks, "m1", "w1")?;
     let begin = metrics::scrape(c, &to.node)?;
@@ -237,7 +238,8 @@ fn capture_esp(c: &Cluster, from: &Task, to: &Task, address: &str) -> Result<Vec
     const ALL: u16 = 3;
     // The length of the Ethernet, IPv4 and UDP headers.
     const HEADERS: usize = 42;
-    // No other packet has this length, which identifies ours.
+    // The test datagram's length. No other packet has this length, so the datagram can be
+    // recognised even when encrypted.
     const LENGTH: usize = 1000;
     let wire = c.lab.inside(&to.node, || Ok(PacketSocket::open(if_nametoindex("eth0")?, ALL)?))?;
     wire.ignore_outgoing()?;
@@ -273,12 +275,13 @@ pub(super) fn epoch(c: &Cluster, from: &str, to: &str) -> Result<u64> {
     epoch_via(c, "m1", from, to)
 }
 
-/// Like [`epoch`], but asks the node `via`.
+/// Asks the node `via` for the epoch of the keys with which `from` sends to `to`.
 pub(super) fn epoch_via(c: &Cluster, via: &str, from: &str, to: &str) -> Result<u64> {
     epoch_in(&paths_via(c, via)?, from, to)
 }
 
-/// Like [`epoch`], but reads a result of [`paths_via`].
+/// Looks up the epoch of the keys with which `from` sends to `to`, in a `report` from
+/// [`paths_via`].
 pub(super) fn epoch_in(report: &Value, from: &str, to: &str) -> Result<u64> {
     let path = path_in(report, from, to)?;
     path["Epoch"].as_u64().with_context(|| format!("no epoch in {path}"))
@@ -289,7 +292,7 @@ pub(super) fn path(c: &Cluster, from: &str, to: &str) -> Result<Value> {
     path_via(c, "m1", from, to)
 }
 
-/// Like `path`, but asks the node `via`.
+/// Asks the node `via` what `from` reports about its path to `to`.
 pub(super) fn path_via(c: &Cluster, via: &str, from: &str, to: &str) -> Result<Value> {
     path_in(&paths_via(c, via)?, from, to)
 }
@@ -356,12 +359,12 @@ fn the_packet_process_is_replaced(c: &Cluster) -> Result<()> {
     Ok(())
 }
 
-/// After any change to the encrypted link, packets pass again within the time allowed for other
-/// repairs.
+/// Damages or deletes `mesh-vtep`, the interface for encrypted traffic. Packets must pass again as
+/// quickly as after any other repair.
 fn the_encrypted_link_is_repaired(c: &Cluster) -> Result<()> {
     let (from, to, address) = pair(c, "")?;
-    // Use small pings: the node may measure a lower path MTU meanwhile, and probes it again only
-    // much later.
+    // Use small pings. The node may measure a low path MTU while the interface is damaged, and does
+    // not measure again until much later.
     let ping = ["ping", "-c1", "-W1", &address];
     for fault in [
         "set mesh-vtep down",

@@ -35,7 +35,8 @@ const REPORT_TIMEOUT: Duration = Duration::from_secs(10);
 /// The faults that were injected and that `status` has not reported yet.
 struct Faults<'a> {
     c: &'a Cluster,
-    /// For each fault: the node to ask, the words expected in one warning, and the injection time.
+    /// One tuple per fault: the node on which to run `status`, the phrases that the warning must
+    /// contain, and when the fault was injected.
     open: Vec<(&'static str, Vec<&'static str>, Instant)>,
 }
 
@@ -57,7 +58,7 @@ impl<'a> Faults<'a> {
         Ok(())
     }
 
-    /// Like `service`, but for a service that runs an image.
+    /// Creates a faulty service that runs an image, and records the expected warning.
     fn image(&mut self, line: &str, words: &'static str) -> Result<()> {
         let create = "service create --detach --no-resolve-image --stop-grace-period 0s";
         self.c.meshctl("m1", &format!("{create} {line}"))?.ok()?;
@@ -143,8 +144,8 @@ impl Drop for Program {
     }
 }
 
-/// Returns the kind, text and time of each warning whose `create` event a node still has. A worker
-/// reports its own warnings, and a manager those of the cluster.
+/// Returns the kind, text and time of each warning in the nodes' event histories. A worker has
+/// events for its own warnings, and a manager for the whole cluster's.
 fn raised(c: &Cluster) -> Result<BTreeSet<(String, String, Option<i64>)>> {
     let line = "events --since 60m --until 0s --filter type=warning --filter event=create";
     let mut all = BTreeSet::new();
@@ -159,9 +160,11 @@ fn raised(c: &Cluster) -> Result<BTreeSet<(String, String, Option<i64>)>> {
     Ok(all)
 }
 
-/// Rolls out an update, scales a service and restarts daemons, all under load. The events record
-/// every warning raised meanwhile, except those that a manager had only briefly. To catch these
-/// too, the case polls all nodes throughout.
+/// Rolls out an update, scales a service and restarts daemons, all under load. No false warning may
+/// appear.
+///
+/// Warnings are read from the event history. That history misses a manager's short-lived warnings,
+/// so the case also polls all nodes throughout.
 fn a_healthy_cluster_gives_no_false_alarm(c: &Cluster) -> Result<()> {
     wait_no_warnings(c)?;
     let (earlier, done) = (raised(c)?, AtomicBool::new(false));
@@ -451,7 +454,8 @@ fn a_low_mtu_link_is_named(c: &Cluster) -> Result<()> {
     c.network("app")?;
     c.service("--name each --mode global --network app", "sleep infinity")?;
     let mut faults = Faults::new(c);
-    // The kernel accepts frames that exceed the MTU by a VLAN tag, so 1316 carries 1320 bytes.
+    // The kernel allows 4 bytes beyond the MTU for a VLAN tag, so a link with an MTU of 1316
+    // carries 1320 bytes.
     sh(c, "router", "ip link set w2 mtu 1316")?;
     faults.expect_warning("m1", "the link of w2 carries 1320 bytes");
     let result = faults.wait_reported();

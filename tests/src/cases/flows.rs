@@ -31,8 +31,8 @@ fn flows(c: &Cluster, arguments: &str) -> Result<BTreeSet<String>> {
     Ok(listed.lines().map(str::to_owned).collect())
 }
 
-/// The services have unique names, because the nodes still hold the counts of other cases'
-/// services.
+/// This case uses service names that no other case uses, because the nodes still hold flow counts
+/// from earlier cases.
 fn each_connection_is_counted_once(c: &Cluster) -> Result<()> {
     c.network_via("meshctl", "--ipv6 app")?;
     let called = start(c, ("called", "w1"), "--network app -p 8007:7", WHOAMI)?;
@@ -96,7 +96,8 @@ fn each_connection_is_counted_once(c: &Cluster) -> Result<()> {
     })
 }
 
-/// Two clients share one subscription to a node. It ends when both have disconnected.
+/// Two `flows --follow` clients must both see each connection. They share one subscription to a
+/// node's flows, which must end when both have disconnected.
 fn connections_are_streamed(c: &Cluster, closed: &Dialer) -> Result<()> {
     let followers = [Follower::start(c, "m1")?, Follower::start(c, "m2")?];
     closed.is_closed()?;

@@ -25,9 +25,11 @@ group!("full_load": nothing_is_lost_while_keys_are_replaced);
 
 /// The minimum duration of the load.
 const DURATION_MIN: Duration = Duration::from_secs(60);
-/// A rotation every two seconds makes 30 in [`DURATION_MIN`], but a busy machine may miss some.
+/// The minimum number of key rotations. One every two seconds makes 30 in [`DURATION_MIN`], but a
+/// busy machine may miss some.
 const ROTATIONS_MIN: u64 = 25;
-/// The time that a machine busy with other work gets to reach [`ROTATIONS_MIN`].
+/// The maximum duration of the load. On a busy machine the case keeps going for up to this long to
+/// reach [`ROTATIONS_MIN`].
 const DURATION_MAX: Duration = Duration::from_secs(150);
 /// The number of full-speed connections in each direction.
 const STREAMS: u16 = 2;

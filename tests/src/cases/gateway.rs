@@ -43,7 +43,8 @@ fn outside_hosts_see_the_nodes_address(c: &Cluster) -> Result<()> {
     Ok(())
 }
 
-/// TCP segments that the uplink merged must arrive intact on `gw0`.
+/// TCP segments that the node's uplink has coalesced must arrive intact on the task's gateway
+/// interface, `gw0`.
 fn large_downloads_arrive_intact(c: &Cluster) -> Result<()> {
     c.network("app")?;
     c.shell()?;
@@ -72,8 +73,8 @@ fn internal_tasks_cannot_reach_the_outside(c: &Cluster) -> Result<()> {
     Ok(())
 }
 
-/// A service publishes a port but has no overlay network. Requests and replies use `gw0`, which is
-/// then named `eth0`.
+/// A service publishes a port but has no overlay network. Requests and replies use the task's
+/// gateway interface, which is then named `eth0` instead of `gw0`.
 fn replies_without_a_network(c: &Cluster) -> Result<()> {
     c.service("--name lone --replicas 1 --publish 8080:80", WHOAMI)?;
     let answer = eventually("an answer", SOON, || c.fetch("client", "http://192.0.2.13:8080/"))?;
@@ -92,7 +93,8 @@ fn clients_in_the_tasks_subnets(c: &Cluster) -> Result<()> {
     let options = format!("--name web --network app --constraint node.hostname==w1 {ports}");
     c.service(&options, WHOAMI)?;
     let (task_node, other) = (c.lab.node("w1")?.address, c.lab.node("m2")?.address);
-    // Addresses on `ingress` are leased in rotation, so the task may already have this one.
+    // Addresses on `ingress` are leased in rotation, so the task may happen to have 10.0.0.200. The
+    // client then uses the next address.
     let is_taken = c.task_sh("web.1", "ip -o -4 address")?.contains(" 10.0.0.200/");
     for client in ["10.79.0.200", if is_taken { "10.0.0.201" } else { "10.0.0.200" }] {
         let address = |verb: &str| {

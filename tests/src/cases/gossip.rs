@@ -12,7 +12,7 @@ use crate::cluster::{Cluster, SOON, eventually, list};
 group!("gossip": a_new_node_learns_all_members_at_once;
     long: membership_recovers_after_gossip_was_blocked);
 
-/// Two rounds of anti-entropy.
+/// Long enough for two of gossip's periodic anti-entropy exchanges, which are 30 s apart.
 const TWO_ROUNDS: Duration = Duration::from_secs(60);
 
 /// Returns the value of a node's counter.
@@ -47,7 +47,7 @@ fn names(lab: &Lab) -> Vec<String> {
 
 fn a_new_node_learns_all_members_at_once(c: &Cluster) -> Result<()> {
     wait_members(&c.lab, SOON, &names(&c.lab), 4)?;
-    // Reopen the lab, as the command line does for each command.
+    // Use a fresh `Lab` handle, as each `meshctl lab` command does.
     let lab = Lab::open(c.lab.name())?;
     let joined = lab.add_node(Role::Worker, Vec::new())?.name;
     let result = (|| {

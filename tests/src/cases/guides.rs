@@ -13,7 +13,8 @@ use crate::{
 
 group!("guides": every_command_works);
 
-/// Each test image, with the image names from the guides that it stands in for.
+/// Pairs of a test image and the names under which it is pushed. The commands in `tests/guides.txt`
+/// use these names.
 const IMAGES: [(&str, &str); 4] = [
     ("busybox", "docker/docker-bench-security"),
     ("redis", "redis db"),

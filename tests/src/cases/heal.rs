@@ -20,8 +20,8 @@ use crate::cluster::{Cluster, SOON, Task, eventually};
 group!("heal": corrupt_flow_state_blocks_no_new_flow, foreign_objects_stay;
     tunnel: every_object_heals, a_restart_changes_nothing);
 
-/// The promised time within which everything is repaired. The time that the daemon's threads spent
-/// waiting for a processor is added to it, because that reflects the machine's load.
+/// The time within which the daemon must repair any fault. The test extends it by the time that the
+/// daemon's threads waited for a CPU, so that a busy machine causes no failure.
 const REPAIR_TIMEOUT: Duration = Duration::from_secs(2);
 
 /// Creates the service `each`, waits until traffic passes, and returns its tasks on `w1` and `w2`.
@@ -37,7 +37,8 @@ fn set_up(c: &Cluster) -> Result<(Task, Task)> {
     Ok(pair)
 }
 
-/// Waits until every kind of traffic that needs kernel state on `w1` passes.
+/// Waits until overlay, VIP, routing mesh and outbound traffic all pass. Each depends on kernel
+/// state on `w1`.
 fn wait_traffic(c: &Cluster, (from, to): &(Task, Task)) -> Result<()> {
     let address = to.addresses.get("app").context("a task without an address")?;
     let address6 = to.addresses6.get("app").context("a task without an IPv6 address")?;
@@ -60,9 +61,8 @@ fn sh(c: &Cluster, script: &str) -> Result<String> {
 
 /// Faults that are injected together.
 struct Wave {
-    /// Whether the repair recreates links or gives services other indexes in the BPF maps. Map
-    /// entries that hold a link's or a service's index then change, so only the number of entries
-    /// is compared.
+    /// Whether the repair changes the indexes of interfaces or of services. Some BPF maps store
+    /// these indexes, so only their number of entries can then be compared.
     recreates: bool,
     /// One shell command per fault. [`FaultInjector::prelude`] defines the variables and functions.
     faults: &'static [&'static str],
@@ -187,8 +187,9 @@ const WAVES: &[Wave] = &[
         "clobber BINDINGS",
         "clobber CONFIG",
         "clobber LOCAL_RANGES",
-        // Keep this map last. Its entries are compared in full and not just counted, so the test
-        // cannot stop waiting before the last fault is repaired.
+        // Keep this fault last. Entries of `LOCAL_ADDRS` are compared by content, whereas some
+        // other maps' entries are only counted. So the test is sure to wait until the last fault is
+        // repaired.
         "clobber LOCAL_ADDRS",
     ]),
     in_place(&[
@@ -291,8 +292,9 @@ const WAVES: &[Wave] = &[
     in_place(&["rm -r $ANY/links", "rm -r $ANY/maps"]),
 ];
 
-/// The maps that the eBPF programs fill themselves. They are not restored, and no content of theirs
-/// may block new flows. `COUNTERS` is listed because statistics need no restoring either.
+/// The maps that the eBPF programs fill themselves. The daemon does not restore their entries, and
+/// new flows must pass whatever they contain. `COUNTERS` is listed because statistics need no
+/// restoring either.
 const FLOW_STATE: [&str; 16] = [
     "AFFINITY",
     "TURNS",
@@ -492,19 +494,20 @@ fn every_object_heals(c: &Cluster) -> Result<()> {
         ensure!(is_covered("/maps/"), "no fault removes the pin of {map}");
         let contents =
             ["erase ", "clobber ", "invent "].iter().filter(|verb| is_covered(verb)).count();
-        // The number of kinds of fault (erase, clobber, invent) that each map needs. `CONFIG` and
-        // `MAGLEV` are arrays, whose entries cannot be deleted or added.
+        // How many of the three kinds of fault (`erase`, `clobber`, `invent`) `WAVES` must have for
+        // this map. `CONFIG` and `MAGLEV` are arrays, whose entries cannot be deleted or added.
         let least = match map {
             "CONFIG" | "MAGLEV" => 0,
-            // The daemon cannot restore these keys, because an old counter would repeat nonces.
+            // These maps hold encryption keys with their counters. The daemon cannot restore an
+            // entry, because an old counter would repeat nonces.
             "ESP_PEERS" | "ESP_INBOUND" => 0,
             // These maps are empty on this node, so there is no entry to delete or corrupt.
             "IPVS" | "FIXED_MACS" | "POLICY_NETNS" | "SHARED_PORTS" => 1,
             // These maps are unused here, because no service has network policy rules. The tests of
             // `mesh_dataplane::policy` cover damaged rule sets.
             "POLICIES" | "POLICY_RULES" | "POLICY_RESOLVED" => 0,
-            // `invent` cannot add an entry here: the kernel refuses a key whose prefix is longer
-            // than its address.
+            // The `invent` fault cannot add an entry to this map. The kernel refuses its made-up
+            // key, whose prefix length exceeds the address length.
             "LOCAL_RANGES" => 2,
             _ => 3,
         };

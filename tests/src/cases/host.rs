@@ -99,8 +99,8 @@ fn dockers_socket_and_log_paths_lead_to_the_node(c: &Cluster) -> Result<()> {
     c.wait_running("agent", 1)?;
     let id = c.docker("w1", "ps -q --no-trunc --filter name=agent")?.ok()?;
     let (id, state) = (id.trim(), c.lab.places().state_dir("w1"));
-    // Verify that the mounts lead into the lab before sending a request, or it could reach a real
-    // Docker Engine on this machine.
+    // Before sending a request, verify that the mounts' sources are in the lab's directory.
+    // Otherwise the request could reach a real Docker Engine on this machine.
     let source = c.docker("w1", &format!("inspect -f {{{{.Mounts}}}} {id}"))?.ok()?;
     ensure!(source.matches(&*state.to_string_lossy()).count() == 2, "{source}");
     let info = || sh(c, "agent.1", "curl -sfm5 --unix-socket /var/run/docker.sock localhost/info");

@@ -117,7 +117,8 @@ fn unused_images_are_collected(c: &Cluster) -> Result<()> {
     ensure!(!ids(c, "w1", "nginx")?.is_empty(), "a manually pulled image was collected");
     c.docker("w1", &format!("rmi --force {used}"))?.refused(&["is being used by task"])?;
     eventually("exec in the task", SOON, || c.in_task("use-busybox.1", &["true"])?.ok().map(drop))?;
-    // Saving must still work, although the downloaded copies of the layers were collected first.
+    // Garbage collection has removed the downloaded archives of the image's layers. `docker save`
+    // must still work.
     let archive = c.lab.places().state.join("nginx.tar");
     c.docker("w1", &format!("save --output {} nginx", archive.display()))?.ok()?;
     c.docker("w1", "rmi nginx")?.ok()?;
@@ -265,8 +266,8 @@ fn with_trusted_ca(c: &Cluster, ca: &Path, work: impl FnOnce() -> Result<()>) ->
     result
 }
 
-/// A registry reached by name needs a trusted certificate. By its address, which the lab's nodes
-/// treat as insecure, any certificate is accepted.
+/// A registry that is reached by name needs a trusted certificate. When it is reached by address,
+/// any certificate is accepted, because the lab's nodes list that address as insecure.
 fn a_registrys_certificate_is_verified(c: &Cluster) -> Result<()> {
     const NAME: &str = "v4only.example.test";
     const UNKNOWN: &[&str] = &["UnknownIssuer", "registry_certs_dir"];
@@ -314,7 +315,7 @@ fn files(c: &Cluster, node: &str, directory: &str) -> (usize, u64) {
     })
 }
 
-/// The machine crashes when it has downloaded part of a layer.
+/// A node crashes after it has downloaded part of a layer.
 fn a_node_recovers_from_a_crash_during_a_pull(c: &Cluster) -> Result<()> {
     push(c, "busybox")?;
     remove_all_images(c)?;
@@ -346,7 +347,8 @@ fn a_node_recovers_from_a_crash_during_a_pull(c: &Cluster) -> Result<()> {
     c.docker(lost, "rmi busybox")?.ok().map(drop)
 }
 
-/// The case deletes the image repeatedly, until the starting task holds it and deletion is refused.
+/// Deletes an image repeatedly while its task starts, so the node must pull it again. This goes on
+/// until deletion is refused because the task uses the image.
 fn an_image_removed_while_its_task_starts_comes_back(c: &Cluster) -> Result<()> {
     push(c, "busybox")?;
     c.docker("w1", "pull busybox")?.ok()?;
@@ -366,7 +368,7 @@ fn an_image_removed_while_its_task_starts_comes_back(c: &Cluster) -> Result<()> 
     c.in_task("race.1", &["true"])?.ok().map(drop)
 }
 
-/// Pushes `busybox:foreign`, whose only platform is one that no node of the lab has.
+/// Pushes `busybox:foreign`, an image for s390x only, which no node of the lab can run.
 pub(super) fn push_foreign(c: &Cluster) -> Result<()> {
     let mut variant = c.api("GET", "/distribution/busybox/json")?["Descriptor"].take();
     variant["platform"] = json!({"architecture": "s390x", "os": "linux"});

@@ -23,10 +23,10 @@ group!("invalid_frames": invalid_frames_from_a_node_are_dropped,
 
 /// The number of frames sent of each kind.
 const FRAMES_PER_KIND: u64 = 4000;
-/// The number of frames in one burst, which is less than a link's queue holds.
+/// The number of frames in one burst. It is small enough not to overflow an interface's queue.
 const BURST: u64 = 200;
-/// The marker in every test frame. No socket receives these frames, so a packet capture finds them,
-/// valid or not, by this marker.
+/// Text that every test frame contains, valid or not. No UDP socket receives these frames, so the
+/// test searches a packet capture for this text.
 const SECRET: &[u8] = b"no-task-should-see-this";
 
 /// The addresses of a UDP datagram between two tasks, from which valid and invalid frames are
@@ -170,8 +170,8 @@ fn while_pinging(
     Ok(())
 }
 
-/// A node encrypts and sends any frame written to its encrypted link, so the peer must validate the
-/// frame after decrypting it.
+/// A node encrypts and sends any frame that is written to its `mesh-vtep` interface, so the peer
+/// must validate the frame after decrypting it.
 fn invalid_frames_from_a_node_are_dropped(c: &Cluster) -> Result<()> {
     let tasks = tasks_on_each_node(c, "")?;
     let (from, to, address) = connected(c, &tasks, "m1", "w1")?;

@@ -1,5 +1,5 @@
-//! IPv6 between tasks, at published ports and to external hosts. The cases use whichever families
-//! the lab's machines have. Their labs have the nodes `m1` and `w1`.
+//! IPv6 between tasks, at published ports and to external hosts. The cases use whichever address
+//! families the lab's machines have. They need a lab with the nodes `m1` and `w1`.
 
 use std::{
     collections::BTreeSet,
@@ -45,7 +45,8 @@ pub(super) fn answered(dialer: &Dialer) -> Result<Connection> {
     Ok(connection)
 }
 
-/// Like [`answered`], and the server must see the caller's own address and port.
+/// Waits until a connection is answered, and checks that the server sees the caller's own address
+/// and port.
 pub(super) fn wait_source_preserved(dialer: &Dialer) -> Result<Connection> {
     let connection = answered(dialer)?;
     ensure!(connection.preserves_source, "{dialer} the caller is seen as {}", connection.seen);
@@ -128,7 +129,8 @@ fn tasks_reach_each_other(c: &Cluster, from: &Task, tasks: &[Task]) -> Result<()
             ensure!(nodes.len() == tasks.len(), "only the tasks on {nodes:?} answer");
             Ok(())
         })?;
-        // The backend's ICMP error must be translated, or the caller would not recognise it.
+        // Send a datagram to a closed port of the VIP. The backend's ICMP error must be translated
+        // back to the VIP, or the caller would not recognise it.
         let closed = from_task(c, from, vip, 81)?;
         eventually(&format!("a datagram to be refused {closed}"), SOON, || {
             let socket = closed.udp()?;
@@ -254,8 +256,8 @@ fn ipv6_clients_are_served_or_refused_at_once(c: &Cluster) -> Result<()> {
     Ok(())
 }
 
-/// External hosts reach a task on a routed network at its own IPv6 address. One static route to any
-/// node is enough, and no port needs to be published.
+/// On a network created with `--opt routed`, external hosts reach a task at its own IPv6 address.
+/// One static route to any node is enough, and no port needs to be published.
 fn routed_tasks_keep_their_addresses(c: &Cluster) -> Result<()> {
     const SUBNET: &str = "2001:db8:71::/64";
     needs_ipv6_outside(c)?;

@@ -183,7 +183,7 @@ fn clients_are_answered(c: &Cluster) -> Result<()> {
     Ok(())
 }
 
-/// The commands report the cipher and the MTU, and a key rotation loses no packet.
+/// `doctor` and `info` report the MTU and the cipher, and a key rotation loses no packet.
 fn keys_are_replaced(c: &Cluster) -> Result<()> {
     let tasks = tasks(c, "")?;
     let [from, to, ..] = &tasks[..] else { anyhow::bail!("not two tasks") };
@@ -214,7 +214,8 @@ fn a_clear_network_works(c: &Cluster) -> Result<()> {
     let tasks = tasks(c, "--opt encrypted=false")?;
     let [from, to, ..] = &tasks[..] else { anyhow::bail!("not two tasks") };
     let source_drops = || c.counter(&to.node, "tunnel_source");
-    // The counter may be above zero, because peers probe a joining node before it knows them.
+    // The count of packets dropped from unknown senders may already be above zero, because peers
+    // probe a joining node before it knows them.
     let before = source_drops()?;
     let max_size = (c.lab.topology().mtu - 70 - 28).to_string();
     let ping = ["ping", "-c1", "-W1", "-M", "do", "-s", &max_size, address(to)?];

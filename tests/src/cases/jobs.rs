@@ -1,4 +1,4 @@
-//! Jobs, through both clients.
+//! Services that run to completion (jobs), tested with both `meshctl` and Docker's CLI.
 
 use std::fs;
 
@@ -77,8 +77,8 @@ fn a_failed_job_is_reported(c: &Cluster) -> Result<()> {
     Ok(())
 }
 
-/// While the manager is down, the task of slot 0 succeeds at once, and the task of slot 1 fails
-/// twice first. The node must start them exactly once and three times.
+/// A job runs while the manager is down. The task in slot 0 succeeds at once, so the node must
+/// start it only once. The task in slot 1 fails twice, so the node must start it three times.
 fn a_node_without_a_manager_restarts_only_failed_tasks(c: &Cluster) -> Result<()> {
     let dir = c.lab.places().state_dir("w1").with_file_name("job-marks");
     fs::create_dir_all(&dir)?;

@@ -68,7 +68,8 @@ fn invalid_tokens_are_refused(c: &Cluster) -> Result<()> {
     leave(c, "m1")
 }
 
-/// The token pins the CA, so the joiner itself refuses the other cluster.
+/// A token identifies its cluster's CA. A node that joins with another cluster's token therefore
+/// rejects the manager's certificate.
 fn another_clusters_token_is_refused(c: &Cluster) -> Result<()> {
     init(c, "w1")?;
     let other = token(c, "w1", "worker")?;
@@ -145,8 +146,8 @@ fn the_stock_client_joins(c: &Cluster) -> Result<()> {
     Ok(())
 }
 
-/// The configured pools apply if `swarm init` names none, although the stock CLI always sends its
-/// own default mask length.
+/// If `swarm init` names no address pools, the pools from the daemon's configuration file apply.
+/// This must hold with Docker's CLI too, which always sends its own default mask length.
 fn a_new_cluster_has_the_configured_pools(c: &Cluster) -> Result<()> {
     leave_all(c)?;
     let file = c.lab.places().state.join("pools.toml");
@@ -174,8 +175,8 @@ fn a_new_cluster_has_the_configured_pools(c: &Cluster) -> Result<()> {
     Ok(())
 }
 
-/// IPv6 addresses in the command override the IPv4 addresses in the daemons' options. Mixing
-/// address families is refused.
+/// IPv6 addresses given to `swarm init` and `swarm join` override the IPv4 addresses in the
+/// daemons' options. Mixing address families is refused.
 fn nodes_join_over_ipv6(c: &Cluster) -> Result<()> {
     leave_all(c)?;
     let nodes = c.lab.nodes();
@@ -209,7 +210,8 @@ fn nodes_join_over_ipv6(c: &Cluster) -> Result<()> {
     nodes.iter().try_for_each(|node| c.lab.restart_daemon_with(&node.name, &[]))
 }
 
-/// The daemons of this case's lab receive encrypted traffic on port 4600 instead of 4500.
+/// Creates a cluster with its own ports and cipher. This lab's daemons already receive encrypted
+/// traffic on port 4600 instead of 4500, so `--data-path-port` must refuse 4600.
 fn custom_ports_and_cipher_are_used(c: &Cluster) -> Result<()> {
     leave_all(c)?;
     let init = |port: u16| {
@@ -331,8 +333,9 @@ fn an_address_must_lead_to_the_joiner(c: &Cluster) -> Result<()> {
     leave(c, "m1")
 }
 
-/// The join fails after the node was admitted, in two ways: another program holds the gossip port,
-/// or the resolver, which starts after the packet process, cannot create its directory.
+/// A join that fails after the manager has admitted the node must leave nothing behind. Two
+/// failures are tested. In one, another program holds the gossip port. In the other, the resolver
+/// cannot create its directory, when the packet process is already running.
 fn a_join_that_fails_late_leaves_nothing(c: &Cluster) -> Result<()> {
     init(c, "m1")?;
     let script = "ip -brief link; nft list tables; ss -Hlntux | awk '{print $1, $5}' | sort";

@@ -9,7 +9,7 @@ use crate::cluster::{Cluster, SOON, WHOAMI, eventually, list};
 group!("keys": the_root_certificate_is_rotated, a_rotation_outlives_its_leader,
     a_node_that_missed_a_rotation_is_rejected_and_logs_why, the_gossip_key_is_rotated);
 
-/// The node that misses a rotation and has to join again.
+/// The node that is down during a root certificate rotation, and so has to join again.
 const ABSENT: &str = "w2";
 
 /// Starts a task on every node, all on one network, and returns their ids.
@@ -106,7 +106,8 @@ fn the_root_certificate_is_rotated(c: &Cluster) -> Result<()> {
     check_untouched(c, &before)
 }
 
-/// The next leader continues the rotation.
+/// The leader is killed during a root certificate rotation. The next leader must finish the
+/// rotation.
 fn a_rotation_outlives_its_leader(c: &Cluster) -> Result<()> {
     let before = tasks(c)?;
     let old_root = root(c, "m1")?;
@@ -129,7 +130,8 @@ fn a_rotation_outlives_its_leader(c: &Cluster) -> Result<()> {
     check_untouched(c, &before)
 }
 
-/// A certificate signed by the old root is rejected once that root is dropped.
+/// A node is down while the root certificate is rotated. Its certificate is signed by the old root,
+/// so it must be rejected when it returns.
 fn a_node_that_missed_a_rotation_is_rejected_and_logs_why(c: &Cluster) -> Result<()> {
     let before = tasks(c)?;
     let old_token = token(c, "m1")?;

@@ -274,7 +274,7 @@ fn down_leaves_nothing(c: &Cluster) -> Result<()> {
     lab("down")?.ok()?;
     let left = leftovers(name)?;
     ensure!(left.is_empty(), "left over: {left:?}");
-    // The kernel frees programs and maps only after a grace period.
+    // The kernel frees BPF programs and maps only after an RCU grace period.
     eventually("the kernel to have freed programs and maps", SOON, || {
         for (kind, ids) in [("map", &maps), ("prog", &programs)] {
             for id in ids {
@@ -302,8 +302,8 @@ fn down_cleans_up_after_a_killed_up(c: &Cluster) -> Result<()> {
         up.kill()?;
         up.wait()?;
         mesh_lab::down(&name)?;
-        // `down` misses a lab machine's init process that had not joined its cgroup yet. Such a
-        // process exits by itself, so wait for it.
+        // `down` finds processes by cgroup, so it misses a machine's init process that has not
+        // joined its cgroup yet. Such a process exits by itself, so wait for it.
         eventually("nothing to be left", SOON, || {
             let left = leftovers(name.as_str())?;
             ensure!(left.is_empty(), "killed after {milliseconds} ms it left {left:?}");

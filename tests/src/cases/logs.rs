@@ -131,8 +131,8 @@ fn both_clients_show_the_output_of_all_nodes(c: &Cluster) -> Result<()> {
         ensure!(!logs("--since 10m")?.ok()?.is_empty(), "{client} --since 10m");
         let details = logs("--details")?.ok()?;
         let has_node_id = details.contains("com.docker.swarm.node.id=");
-        // The stock CLI strips the attributes that it interprets itself, so only `meshctl` prints
-        // the node id.
+        // Docker's CLI hides the log attributes that it interprets itself, including the node id.
+        // So with `--details`, only `meshctl` prints that id.
         ensure!(has_node_id == (client == "meshctl"), "{client} --details: {details}");
         logs("--tail some")?.refused(&["tail"])?;
     }
@@ -207,7 +207,8 @@ fn follow_includes_replacement_tasks(c: &Cluster) -> Result<()> {
     Ok(())
 }
 
-/// The log holds only about a hundred lines, so every reader falls behind during the burst.
+/// The task prints 5,000 lines at once into a log that holds about a hundred. Any reader falls
+/// behind, and must be told how many lines it missed.
 fn a_slow_reader_gets_a_count_of_missed_lines(c: &Cluster) -> Result<()> {
     const LINES: usize = 5000;
     let options = "--name burst --constraint node.hostname==w1 --log-driver json-file \

@@ -28,7 +28,7 @@ const HARMLESS: &str =
 /// lab.
 const OUTSIDE_LAB: &[&str] = &["cni install", "cni check", "lab up", "lab down", "lab env", "-H"];
 
-/// Arguments that could break the cluster for the next page of the manual. Commands with these
+/// Arguments that could leave the cluster broken for the pages tested later. Commands with these
 /// arguments run only on pages that are listed in `tests/manual.txt`.
 const DISRUPTIVE: &[&str] = &[
     "swarm",
@@ -41,8 +41,9 @@ const DISRUPTIVE: &[&str] = &[
     "lab rm-node",
 ];
 
-/// Timeouts in seconds: for a command that follows a stream, for a command on a page that
-/// `tests/manual.txt` does not list, and for any other command.
+/// Three timeouts, in seconds. `FOLLOW_TIMEOUT` ends a command that follows a stream.
+/// `UNSCRIPTED_TIMEOUT` applies on pages that `tests/manual.txt` does not list. `COMMAND_TIMEOUT`
+/// applies to all other commands.
 const FOLLOW_TIMEOUT: u32 = 1;
 const UNSCRIPTED_TIMEOUT: u32 = 10;
 const COMMAND_TIMEOUT: u32 = 90;
@@ -174,7 +175,8 @@ impl Reader<'_> {
             Ok(())
         };
         match cue.follows {
-            // On a busy machine the command may be interrupted before its first line of output.
+            // A command that follows a stream is interrupted after a second. On a busy machine it
+            // may not have printed anything by then, so retry.
             true => eventually("its output", SOON, attempt)?,
             false => attempt()?,
         }
@@ -196,7 +198,7 @@ impl Reader<'_> {
         Ok(())
     }
 
-    /// Runs a command on a node, or outside the lab against `m1`.
+    /// Runs a shell command on `node`. With `None` it runs on the host, and uses the API of `m1`.
     fn shell(&self, node: Option<&str>, text: &str, seconds: u32) -> Result<CommandResult> {
         // `-it` needs a terminal, which script(1) provides. The input `exit` ends the container's
         // shell.

@@ -60,8 +60,8 @@ fn requests_are_spread_over_tasks(c: &Cluster) -> Result<()> {
     })
 }
 
-/// Whichever node the client called, DNAT makes the task see its own address and target port as the
-/// destination.
+/// Whichever node the client connects to, the task must see its own address and the target port as
+/// the destination, because of DNAT.
 fn the_task_sees_its_own_address_as_destination(c: &Cluster) -> Result<()> {
     c.web("--replicas 1 --publish 8080:80")?;
     let answer = eventually("an answer", SOON, || c.fetch("client", "http://192.0.2.12:8080/"))?;
@@ -75,7 +75,7 @@ fn large_transfers_pass_both_ways(c: &Cluster) -> Result<()> {
     c.web("--replicas 1 --publish 8080:80 --publish 8007:7")?;
     let tasks = c.wait_running("web", 1)?;
     let nodes = c.lab.nodes();
-    // Call a node without the task, so that both directions use the tunnel.
+    // Connect through a node that does not run the task, so that both directions use the tunnel.
     let far = nodes.iter().find(|n| n.name != tasks[0].node).context("one node only")?;
     let script = format!("curl -s --max-time 20 'http://{}:8080/?size=20MB' | wc -c", far.address);
     let length =
@@ -182,8 +182,8 @@ fn a_flow_outlives_the_daemons(c: &Cluster) -> Result<()> {
     })
 }
 
-/// The node's whole ephemeral port range is published. The node must still stay connected to its
-/// managers, and outbound requests of the node and its task must still get their replies.
+/// A service publishes every port in the node's ephemeral range. The node must still stay connected
+/// to its managers, and outbound requests from the node and its task must still get replies.
 fn a_wide_port_range_spares_outbound_connections(c: &Cluster) -> Result<()> {
     const NODE: &str = "w1";
     let range = |setting: &str| {

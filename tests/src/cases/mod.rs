@@ -90,14 +90,14 @@ pub mod wireguard;
 
 /// Declares a group of cases from a module's functions. Each case is named after its function.
 ///
-/// A test plan runs groups in one kind of lab. The cases after `tunnel:` depend on how packets
-/// travel between nodes, so the plans whose labs use other kinds of tunnel repeat them. The cases
-/// after `long:` are slow, so only the `long` plans run them.
+/// A test plan runs a list of groups in one kind of lab. The cases after `tunnel:` depend on how
+/// packets travel between nodes, so they are run again in labs with other kinds of tunnel. The
+/// cases after `long:` are slow, so only the `long` plans run them.
 macro_rules! group {
     ($name:literal: $($case:ident),*; long: $($slow:ident),* $(,)?) => {
         crate::cases::group!($name: $($case),*);
 
-        /// The cases of this module that the standard run leaves out.
+        /// The slow cases of this module, which only the `long` test plans run.
         pub const LONG: crate::runner::Group = crate::runner::Group {
             name: $name,
             cases: &[$(crate::runner::Case { name: stringify!($slow), run: $slow }),*],
@@ -106,7 +106,8 @@ macro_rules! group {
     ($name:literal: $($case:ident),*; tunnel: $($crossing:ident),* $(,)?) => {
         crate::cases::group!($name: $($crossing,)* $($case),*);
 
-        /// The cases of this module that cross a tunnel.
+        /// The cases of this module whose packets cross the tunnel between nodes. They are run
+        /// again for other kinds of tunnel.
         pub const TUNNEL: crate::runner::Group = crate::runner::Group {
             name: $name,
             cases: &[$(crate::runner::Case { name: stringify!($crossing), run: $crossing }),*],

@@ -60,7 +60,8 @@ fn follow(
     answers: &(dyn Fn() -> Result<()> + Sync),
 ) -> Result<()> {
     const PORTS: [u16; 3] = [6000, 6001, 6002];
-    // One connection stays open throughout. Undisturbed, the download takes 6 s.
+    // Keep one connection open across all changes of the NAT port. The download is throttled so
+    // that it takes at least 6 s.
     let url = format!("http://{address}/?size=6MB");
     let slow = ["--limit-rate", "1M", "-s", "-o", "/dev/null", "-w", "%{size_download}", &url];
     thread::scope(|scope| {

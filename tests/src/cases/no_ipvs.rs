@@ -12,7 +12,8 @@ group!("no_ipvs": the_node_warns_and_serves);
 const WARNING: &str = "node w1: published ports are balanced by eBPF until IPVS is available: \
     the kernel has no IPVS: install its module and run `modprobe ip_vs`";
 
-/// If this machine's kernel does have IPVS, the case checks that the node uses it instead.
+/// The node must warn that IPVS is missing, and still serve requests. If the host's kernel does
+/// have IPVS, the case checks instead that the node uses IPVS.
 fn the_node_warns_and_serves(c: &Cluster) -> Result<()> {
     c.service("--name web -p 8080:80", "meshctl whoami --http 80")?;
     c.wait_running("web", 1)?;

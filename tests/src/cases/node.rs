@@ -27,7 +27,7 @@ fn wait_moved(c: &Cluster, service: &str, to: &str) -> Result<()> {
     })
 }
 
-/// Tries each constraint key with both clients.
+/// Tries each constraint key, with both `meshctl` and Docker's CLI.
 fn constraints_choose_nodes(c: &Cluster) -> Result<()> {
     c.meshctl("m1", "node update --label-add zone=a --label-add disk=ssd w1")?.ok()?;
     c.docker("m1", "node update --label-add zone=b w2")?.ok()?;
@@ -140,7 +140,8 @@ fn workers_continue_without_managers(c: &Cluster) -> Result<()> {
     check_survives_without(c, &["m1", "m2", "m3"], || Ok(()))
 }
 
-/// The one remaining manager answers, but cannot commit anything without a quorum.
+/// Two of the three managers are killed. The third still answers, but cannot commit anything. The
+/// worker must then restart failed tasks by itself.
 fn workers_continue_without_a_quorum(c: &Cluster) -> Result<()> {
     let log = c.lab.places().log("w1");
     let alone = || -> Result<usize> {

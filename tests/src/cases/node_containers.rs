@@ -152,7 +152,8 @@ fn commands_and_terminals_reach_containers(c: &Cluster) -> Result<()> {
     ] {
         let keys = [
             ("# ", "stty size; tty\n"),
-            // One process must both print and wait, or Ctrl-C could arrive between two processes.
+            // A single awk process prints 42 and then waits. With two commands, the Ctrl-C that
+            // follows could arrive between them and interrupt neither.
             ("/dev/pts/", "awk 'BEGIN { print 6 * 7 } { }'\n"),
             ("42", "\x03"),
             ("# ", "exit 5\n"),
@@ -174,7 +175,8 @@ fn attach_relays_output_and_status(c: &Cluster) -> Result<()> {
             ensure!(!c.docker("w1", events)?.ok()?.is_empty(), "no attach event");
             Ok(())
         })?;
-        // Detach, because an exec that is still running when the main process exits is killed.
+        // Creating `/end` makes the main process exit, which kills any exec that is still running.
+        // Detach, so that this cannot fail the command.
         c.docker("w1", &format!("exec -d {id} touch /end"))?.ok()?;
         attached.join().map_err(|_| anyhow::anyhow!("attach panicked"))?
     })?;

@@ -37,7 +37,8 @@ fn address(c: &Cluster, name: &str, verb: &str, address: &str) -> Result<()> {
     c.on(name, &["sh", "-ec", &script])?.ok().map(drop)
 }
 
-/// The manager's store is temporarily on a small disk, which an unrelated file fills.
+/// Moves a manager's store to a small tmpfs, and fills that with an unrelated file. The manager
+/// must report the full disk, and recover once the file is deleted.
 fn a_manager_recovers_from_a_full_disk(c: &Cluster) -> Result<()> {
     const NODE: &str = "m3";
     let raft = c.lab.places().state_dir(NODE).join("raft").display().to_string();
@@ -82,7 +83,8 @@ fn fill_and_free(
     for number in 0..10 {
         let (name, labels) = (format!("large{number}"), json!({ "words": padding }));
         let network = json!({ "Name": name, "Driver": "overlay", "Labels": labels });
-        // If the full manager is the leader, writes fail until another manager takes over.
+        // Ignore errors: if the manager with the full disk is the leader, writes fail until another
+        // manager takes over.
         let _ = c.lab.call("m1", "POST", "/networks/create", Some(&network));
     }
     eventually("the manager to report its full disk", SOON, || {
@@ -110,8 +112,8 @@ fn tasks_leave_a_node_whose_clear_tunnel_is_blocked(c: &Cluster) -> Result<()> {
     check_tasks_move(c, ["router", "bridge", chains], "--network clear", "UDP port 4789")
 }
 
-/// Makes `machine` drop packets of `w1`, with `chains` in an nft table of `family`. The task on
-/// `w1` must then move to `w2`.
+/// Installs the nft `chains` on `machine`, in a table of `family`, to drop `w1`'s tunnel packets.
+/// The task on `w1` must then move to `w2`.
 fn check_tasks_move(
     c: &Cluster,
     [machine, family, chains]: [&str; 3],
@@ -169,7 +171,8 @@ fn a_worker_survives_an_address_change(c: &Cluster) -> Result<()> {
     let back = change_address(OTHER, &old);
     moved?;
     back?;
-    // After two restarts, the daemon can still stop and replace a task that it started before them.
+    // Each of the two address changes restarted the daemon. It must still be able to stop and
+    // replace a task that it started before them.
     let before = c.wait_running("before", 1)?.into_iter().map(|task| task.id).collect();
     c.meshctl("m1", "service update --detach --force before")?.ok()?;
     c.wait_replaced("before", 1, &before, SOON)
@@ -189,7 +192,8 @@ fn a_worker_waits_for_its_port(c: &Cluster) -> Result<()> {
     c.service(&format!("--name there --constraint node.hostname=={NODE}"), "sleep infinity")
 }
 
-/// The node's address is missing when the daemon starts, as a VPN address may be.
+/// The node's address is missing when the daemon starts, as when a VPN is down. The node must still
+/// be able to leave the cluster.
 fn a_worker_leaves_without_its_address(c: &Cluster) -> Result<()> {
     let own = c.lab.node("w1")?.address.to_string();
     check_leave_despite(c, &|| address(c, "w1", "del", &own), &|| address(c, "w1", "add", &own))
@@ -235,7 +239,8 @@ fn check_leave_despite(
     c.wait_node("m1", NODE, "Ready")
 }
 
-/// The node first starts while its address is temporarily missing, and is later removed.
+/// A worker starts while its address is missing. It must report that, and resume once the address
+/// is back. It is then removed from the cluster, and must report that too.
 fn a_removed_worker_reports_its_removal(c: &Cluster) -> Result<()> {
     const NODE: &str = "w1";
     let state = || -> Result<Value> { Ok(c.lab.call(NODE, "GET", "/info", None)?["Swarm"].take()) };

@@ -27,15 +27,15 @@ const FROM: &str = "m2";
 const TO: &str = "w1";
 /// The time allowed from the first lost packet until every balancer has stopped using the path.
 const WITHDRAW_TIMEOUT: Duration = Duration::from_secs(1);
-/// Extra time for observing the change, which requires starting a command.
+/// Extra time on top of the limits, because the test has to start a command to observe each change.
 const SLACK: Duration = Duration::from_secs(1);
 /// The time allowed from the first lost packet until the two nodes have new keys. It leaves room
 /// for one failed key exchange.
 const REKEY_TIMEOUT: Duration = Duration::from_secs(4);
-/// How long the load runs to show which nodes serve it.
+/// How long to keep sending requests in order to see which nodes answer them.
 const SAMPLE_TIME: Duration = Duration::from_secs(1);
-/// Longer than the usual `SOON`: a peer that has recently stopped answering probes several times
-/// must answer for longer before it gets traffic again.
+/// The timeout for waits in this module. It must cover the extra time for which a flapping peer has
+/// to answer probes before it gets traffic again.
 const SOON: Duration = Duration::from_secs(20);
 
 /// Drops ESP packets from [`FROM`] to [`TO`]: those with one of `spis`, or all if `spis` is empty.
@@ -123,7 +123,7 @@ fn wait_path_state(c: &Cluster, state: &str) -> Result<(Duration, Value)> {
 }
 
 /// Waits until [`FROM`] has reported its path to [`TO`] as up for a while. One report is not
-/// enough: if [`TO`] repaired the path, probes lost earlier can still make [`FROM`] mark it
+/// enough. After [`TO`] has repaired the path, earlier lost probes can still make [`FROM`] mark it
 /// `silent` once more.
 fn stays_up(c: &Cluster) -> Result<()> {
     eventually("the path to stay up", SOON, || {

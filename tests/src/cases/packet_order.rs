@@ -35,15 +35,17 @@ const ROUNDS: usize = 1500;
 /// The messages, each given as the sizes of its writes. A connection cycles through them.
 const MESSAGES: [&[usize]; 5] =
     [&[100], &[60_000, 100], &[100, 8000, 100, 100], &[100, 100], &[200_000, 1000]];
-/// TCP counters that indicate reordering, each with a margin: how far it may exceed its value in a
-/// run where the packet process encrypts all packets. A busy machine causes some retransmissions by
-/// itself. Real reordering would affect most exchanges, and so exceed the margins.
+/// TCP counters that indicate reordering, each with its allowed excess over a baseline run. In that
+/// run the packet process encrypts all packets.
+///
+/// Some excess is allowed because a busy machine causes retransmissions by itself. Real reordering
+/// would affect most exchanges, and so exceed these limits.
 const COUNTERS: [(&str, u64); 4] =
     [("TCPOFOQueue", 12), ("TCPSACKReorder", 12), ("TCPTSReorder", 12), ("RetransSegs", 120)];
 
-/// After a GSO frame, its flow's small packets also go through the packet process for a fixed time.
-/// This pause is longer than that time, but too short for probes to fail while the process is
-/// stopped.
+/// The pause between two writes. After a GSO frame, the flow's small packets also go through the
+/// packet process for a fixed time, and this pause outlasts it. It is still short enough that no
+/// probe fails while the packet process is suspended.
 const PAUSE: Duration = Duration::from_millis(20);
 
 fn a_small_write_waits_for_a_stalled_process(c: &Cluster) -> Result<()> {
@@ -68,8 +70,8 @@ fn a_small_write_waits_for_a_stalled_process(c: &Cluster) -> Result<()> {
     server.read_exact(&mut [0; 5100])?;
     ensure!(out_of_order()? == before, "the small write overtook the large one");
 
-    // All data is acknowledged now, so the flow's small packets must bypass the packet process
-    // again, and arrive although it is stopped.
+    // All data is acknowledged now, so the flow's small packets must be encrypted in BPF again.
+    // They must arrive even while the packet process is suspended.
     thread::sleep(PAUSE);
     server.set_read_timeout(Some(10 * PAUSE))?;
     while_stalled(&mut || {

@@ -23,8 +23,8 @@ group!("paths": a_cut_node_gets_no_requests_until_it_is_back,
 
 /// The time allowed from a path's failure until every balancer has stopped using it.
 const WITHDRAW_TIMEOUT: Duration = Duration::from_secs(1);
-/// The time allowed until a recovered path is used again. It is longer because probes wait for a
-/// lost ARP request, which is repeated after a second (`retrans_time_ms` in arp(7)).
+/// The time allowed until a recovered path is used again. It exceeds a second because probes may
+/// have to wait for a lost ARP request to be repeated (`retrans_time_ms` in arp(7)).
 const RECOVERY_TIMEOUT: Duration = Duration::from_millis(1500);
 
 /// Starts a task of `web` on each node, and a load generator that calls all nodes except `cut`.
@@ -56,8 +56,8 @@ fn first_answer_of(report: &Report, node: &str, since: Duration) -> Option<Durat
     report.requests.iter().filter(from_node).map(|r| r.start).find(|start| *start > since)
 }
 
-/// A partitioned node must leave every balancer within a second, and return as soon as it is
-/// reachable again.
+/// The other nodes must stop sending requests to a partitioned node within a second. They must use
+/// it again as soon as it is reachable.
 fn cut_and_back(c: &Cluster, node: &str, one_way: bool) -> Result<()> {
     let load = load_avoiding(c, node)?;
     let before = ids(c)?;
@@ -97,8 +97,8 @@ fn a_cut_node_gets_no_requests_until_it_is_back(c: &Cluster) -> Result<()> {
     cut_and_back(c, "w2", false)
 }
 
-/// Whether the partition drops the packets to the node or those from it, the node can serve nobody,
-/// so the balancers must send it no requests.
+/// The partition drops a node's packets in only one direction. The node still cannot serve anyone,
+/// so the other nodes must send it no requests.
 fn a_node_cut_one_way_gets_no_requests(c: &Cluster) -> Result<()> {
     cut_and_back(c, "m3", true)
 }
@@ -147,7 +147,8 @@ fn a_flapping_link_does_not_flap_services(c: &Cluster) -> Result<()> {
     let end = load.elapsed();
     let report = load.stop()?;
     println!("    {report}");
-    // Count how often w1 returned to the balancers, from the gaps between its answers.
+    // Count how often the balancers started using w1 again. Each long gap between its answers
+    // counts as one such return.
     let mut returns = 0;
     let mut last = Duration::ZERO;
     let starts: Vec<_> = report
@@ -167,7 +168,8 @@ fn a_flapping_link_does_not_flap_services(c: &Cluster) -> Result<()> {
         ensure!(failure < end / 2, "a request failed at {failure:?} of {end:?}");
     }
     ensure!(ids(c)? == before, "tasks moved");
-    // The balancers use the node again once it has answered probes without a gap for long enough.
+    // Once the flapping stops, the balancers must use w1 again. It first has to answer probes
+    // continuously for a while.
     let begin = Instant::now();
     crate::cluster::eventually("w1 to serve again", Duration::from_secs(20), || {
         let answer = c.fetch("client", "http://192.0.2.22:8080/")?;

@@ -66,9 +66,11 @@ fn answers(c: &Cluster, node: &str) -> Result<String> {
     field(&c.fetch("client", &url(&c.lab.node(node)?.address.to_string()))?, "service")
 }
 
-/// A program that had the port first keeps it. The service answers on the other nodes, and the
-/// commands warn of the conflict, until the port is published again. A program that tries to bind
-/// the port after that gets an error.
+/// A host program binds a port before a service publishes it. The program must keep the port on its
+/// node, the service must answer on the other nodes, and `status` must warn of the conflict.
+///
+/// The service gets the port only when the program has stopped and the port is published anew. From
+/// then on, host programs cannot bind it.
 fn a_program_keeps_its_port(c: &Cluster) -> Result<()> {
     serve(c)?;
     let result = check_program_owns_port(c);
@@ -104,7 +106,8 @@ fn check_program_owns_port(c: &Cluster) -> Result<()> {
         Ok(())
     })?;
     wait_persisted(c, true)?;
-    // The port stays with the program even if the program is down while the daemon starts.
+    // The host program must remain the port's owner, even if it is not running when the daemon
+    // restarts.
     stop_server(c)?;
     c.lab.end_daemon(NODE, mesh_lab::DaemonSignal::Stop)?;
     c.lab.start(NODE)?;

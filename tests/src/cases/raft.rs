@@ -55,8 +55,11 @@ fn all_reachable(c: &Cluster) -> Result<()> {
     })
 }
 
-/// Partitions the leader as `split` specifies. The other managers must soon accept writes again,
-/// and all must agree after the partition heals.
+/// Partitions the leader from the other managers. They must soon accept writes again, and all must
+/// agree after the partition heals.
+///
+/// `split` receives the leader and the other managers. It returns the partition's groups, and
+/// whether the partition is one-way.
 fn cut(
     c: &Cluster,
     split: impl Fn(Vec<String>, Vec<String>) -> (Vec<Vec<String>>, bool),
@@ -351,7 +354,8 @@ fn a_manager_removed_while_cut_off_ends_its_tasks(c: &Cluster) -> Result<()> {
     let removed = eventually("the manager's removal", SOON, || {
         c.meshctl("m1", &format!("node rm --force {isolated}"))?.ok()
     });
-    // After a restart the manager contacts itself first, and finds only its stale store.
+    // Restart the removed manager while it is still partitioned. It then asks itself first for its
+    // tasks, and its stale store does not show the removal.
     c.lab.end_daemon(isolated, DaemonSignal::Kill)?;
     c.lab.start(isolated)?;
     let up = eventually("the manager to start", SOON, || {
@@ -382,8 +386,8 @@ fn a_manager_removed_while_cut_off_ends_its_tasks(c: &Cluster) -> Result<()> {
     });
     let (mut since, mut again) = (Instant::now(), 0);
     let silent = eventually("the manager to stop requesting votes", SOON, || {
-        // The task must stay stopped whichever manager the node asks next, although the node's own
-        // store still lists it.
+        // The removed node's own store still lists the task. The task must stay stopped, whichever
+        // manager the node connects to next.
         let info = c.lab.call(isolated, "GET", "/info", None)?;
         again = again.max(info["ContainersRunning"].as_u64().context("no count")?);
         let now = vote_requests()?;

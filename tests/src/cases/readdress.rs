@@ -18,7 +18,8 @@ group!("readdress": two_nodes_with_one_address, a_clone_of_a_node,
     a_cloud_changes_a_workers_addresses, a_home_gets_another_address,
     a_mistyped_public_address_fails_the_first_join);
 
-/// Replaces the address of a node's first link, which also removes the routes over it.
+/// Replaces the address of a node's `eth0`. That removes the interface's routes, so the default
+/// route is added again.
 fn readdress(c: &Cluster, node: &str, (from, to): (&str, &str), gateway: &str) -> Result<()> {
     let script = format!(
         "ip address del {from}/24 dev eth0 && ip address add {to}/24 dev eth0 && \
@@ -54,7 +55,8 @@ fn publish_on(c: &Cluster, manager: &str, node: &str) -> Result<()> {
     c.meshctl(manager, &line)?.ok().map(drop)
 }
 
-/// Checks that `status` and `doctor` give this cause, and no misleading advice.
+/// Checks that `status` and `doctor` both mention `cause`. Neither may blame a firewall or advise
+/// removing the node.
 fn is_named(c: &Cluster, cause: &str) -> Result<()> {
     for text in [c.meshctl("m1", "status")?.stdout, doctor(c, "m1", "")?.0.join("\n")] {
         ensure!(text.contains(cause), "{text}");
@@ -99,8 +101,8 @@ fn a_clone_of_a_node(c: &Cluster) -> Result<()> {
         run(copy, b"")?.ok()?;
         readdress(c, "w2", ("192.0.2.22", "192.0.2.21"), "192.0.2.1")?;
         c.lab.start("w2")?;
-        // The clone has the host name `w2`, so the manager lists that name once the clone has
-        // replaced the original's session.
+        // The clone takes over the original's session with the manager, and reports its own host
+        // name. Wait until the manager lists that name, `w2`.
         c.wait_node("m1", "w2", "Ready")?;
         eventually("the clone to be named", SOON * 2, || {
             // The original node reaches the manager again only when its ARP entry for the manager

@@ -1,5 +1,5 @@
-//! Resource limits, which the kernel enforces, and reservations, which the scheduler accounts for,
-//! with the messages that both produce.
+//! Resource limits and reservations, and the messages that users see about them. The kernel
+//! enforces limits, and the scheduler accounts for reservations.
 
 use std::{
     fs,
@@ -160,7 +160,8 @@ fn reservations_are_honoured_and_a_task_waits(c: &Cluster) -> Result<()> {
         let output = c.client(client, "m3", &["service", "ps", "--no-trunc", "more"])?.ok()?;
         ensure!(output.contains("insufficient CPUs on 5 nodes"), "{client}: {output}");
     }
-    // Scaling down frees CPUs, so `more` starts. `huge` still lacks memory.
+    // Scaling down frees reserved CPUs, so the service `more` starts. The service `huge` must keep
+    // waiting, because no node has the memory that it reserves.
     c.meshctl("m1", "service scale --detach full=4")?.ok()?;
     c.wait_running("more", 1)?;
     ensure!(c.running("huge")?.is_empty());

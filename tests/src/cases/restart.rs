@@ -46,7 +46,7 @@ fn lookups(netns: PathBuf) -> Background<Tally> {
             while !stop.load(Ordering::Relaxed) {
                 let id = u16::try_from(tally.done % 60_000)?.to_be_bytes();
                 let begin = Instant::now();
-                // One question, recursion desired: `each`, A, IN.
+                // Build a recursive DNS query for the A record of the service `each`.
                 let mut query = id.to_vec();
                 query.extend(
                     b"\x01\x00\x00\x01\x00\x00\x00\x00\x00\x00\x04each\x00\x00\x01\x00\x01",
@@ -197,7 +197,8 @@ fn corrupt_records_lose_no_traffic(c: &Cluster) -> Result<()> {
     const CUT: &str = "add table inet cut; \
         add chain inet cut out { type filter hook output priority 0; }; \
         add rule inet cut out tcp dport 2377 drop";
-    /// Long enough for several reconciliation rounds of the new daemon.
+    /// How long the restarted daemon is cut off from the managers. It reconciles the kernel's state
+    /// several times in this period.
     const ISOLATION_TIME: Duration = Duration::from_secs(4);
     let injected = std::cell::Cell::new(false);
     check_undisturbed(c, || {
@@ -260,7 +261,8 @@ pub(super) fn resolver(c: &Cluster) -> Result<String> {
     bail!("no resolver serves {socket}")
 }
 
-/// Queries wait in the socket's buffer until the next resolver starts.
+/// Killing the resolver must fail no lookup, because queries wait in the socket's buffer until the
+/// next resolver starts.
 fn a_killed_resolver_fails_no_lookup(c: &Cluster) -> Result<()> {
     let killed = std::cell::Cell::new(0);
     check_undisturbed(c, || {

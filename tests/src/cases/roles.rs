@@ -110,8 +110,8 @@ fn changes_that_would_lose_quorum_are_refused(c: &Cluster) -> Result<()> {
         (others.next().context("no other manager")?, others.next().context("no third")?);
     c.lab.end_daemon(down, mesh_lab::DaemonSignal::Kill)?;
     let refused = (|| {
-        // Try immediately: removing or demoting a live manager must be refused even while
-        // heartbeats still count the dead manager as reachable.
+        // Removing or demoting a live manager would now lose the quorum. Try it at once: it must be
+        // refused even before missing heartbeats reveal that the other manager is dead.
         let words = [up, "loss of quorum", &format!("Unreachable managers: {down}.")];
         for manager in [up, leader.as_str()] {
             c.meshctl(manager, &format!("node rm --force {up}"))?.refused(&words)?;
@@ -124,7 +124,8 @@ fn changes_that_would_lose_quorum_are_refused(c: &Cluster) -> Result<()> {
     c.lab.start(down)?;
     refused?;
     wait_role(c, &leader, down, false)?;
-    // With two managers, neither can be removed before it is demoted.
+    // Only two managers are left, so removing either would lose the quorum. The error must suggest
+    // demoting it first.
     for node in [leader.as_str(), up] {
         let removed = c.meshctl(&leader, &format!("node rm --force {node}"))?;
         removed.refused(&[node, "loss of quorum", "`node demote`"])?;
@@ -167,7 +168,8 @@ fn roles_outlast_a_restart(c: &Cluster) -> Result<()> {
     check_untouched(c, "m1", &before)
 }
 
-/// A node's role is in its certificate on disk, and in the one that it presents to other nodes.
+/// A node's certificate names its role. After a promotion or demotion, the node must store and
+/// present a certificate with the new role.
 fn certificates_follow_roles(c: &Cluster) -> Result<()> {
     let unit = |node: &str| -> Result<String> {
         let file = c.lab.places().state_dir(node).join("identity/cert.pem");

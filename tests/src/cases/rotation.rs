@@ -47,8 +47,8 @@ fn pings(c: &Cluster, from: &Task, address: &str) -> Result<Prober> {
     Prober::ping(&netns(c, from)?, address)
 }
 
-/// Encryption must fail closed. A packet capture runs throughout all of this lab's cases, and
-/// checks that no task traffic is sent unencrypted.
+/// A node is partitioned during key rotations, and must get new keys when it returns. It must never
+/// fall back to plaintext, which the lab's underlay capture would detect.
 fn a_partitioned_node_recovers_by_itself(c: &Cluster) -> Result<()> {
     let tasks = tasks_on_each_node(c, "")?;
     let [one, other] = CONNECTED;
@@ -75,7 +75,8 @@ fn a_partitioned_node_recovers_by_itself(c: &Cluster) -> Result<()> {
     Ok(())
 }
 
-/// Rotates the keys twice while [`ABSENT`], whose task has the address `far`, is partitioned.
+/// Rotates the keys twice while [`ABSENT`] is partitioned. `far` is the address of that node's
+/// task.
 fn rotate_during_partition(c: &Cluster, from: &Task, far: &str) -> Result<()> {
     eventually(&format!("the path to {ABSENT} to be silent"), SOON, || {
         let path = path(c, CONNECTED[0], ABSENT)?;
@@ -116,8 +117,8 @@ fn a_node_without_its_daemon_loses_no_packet(c: &Cluster) -> Result<()> {
     Ok(())
 }
 
-/// The rotation request is in the store, so the next leader has it. The nodes agree on the new keys
-/// among themselves.
+/// A key rotation must finish although the leader dies. The request is in the store, so the next
+/// leader has it, and the nodes negotiate the new keys among themselves.
 fn a_rotation_survives_the_leaders_death(c: &Cluster) -> Result<()> {
     let tasks = tasks_on_each_node(c, "")?;
     let leader = c.leader("m1")?;

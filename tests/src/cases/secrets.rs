@@ -1,4 +1,4 @@
-//! Secrets, configs and the stacks that use them, through both clients.
+//! Secrets, configs and the stacks that use them, tested with both `meshctl` and Docker's CLI.
 
 use std::{
     collections::BTreeSet,
@@ -131,8 +131,8 @@ fn a_secret_is_where_it_should_be_and_nowhere_else(c: &Cluster) -> Result<()> {
     Ok(())
 }
 
-/// The secret's value comes from a secret driver. This one returns the secret followed by the
-/// request that it received, so the case can check both.
+/// A secret's value comes from a secret driver. The test's driver returns the secret followed by
+/// the request that it received, so the case can check both.
 fn a_driver_gives_the_value(c: &Cluster) -> Result<()> {
     push(c, "busybox")?;
     let answer = format!(r#"printf '{{"Value":"%s"}}' $( (echo {SECRET}; cat) | base64 -w0)"#);
@@ -285,7 +285,8 @@ fn a_stack_is_deployed_and_removed(c: &Cluster) -> Result<()> {
     Ok(())
 }
 
-/// A stack file with the settings that the two clients might translate differently.
+/// A stack file with the settings that `meshctl` and Docker's CLI might translate into different
+/// specs.
 const SHARED: &str = "
 services:
   web:
@@ -320,7 +321,8 @@ configs:
   site: {file: ./site.conf}
 ";
 
-/// Whichever client deploys the stack first, the other finds nothing to change.
+/// Deploys a stack with `meshctl` and with Docker's CLI, in both orders. The second deployment must
+/// find nothing to change.
 fn a_stack_is_the_same_to_both_clients(c: &Cluster) -> Result<()> {
     push(c, "busybox")?;
     let dir = Scratch::new("shared.yml", SHARED)?;
@@ -353,8 +355,8 @@ fn a_stack_is_the_same_to_both_clients(c: &Cluster) -> Result<()> {
     a_deployment_resumes_after_a_failure(c, &dir.0)
 }
 
-/// The second service's port is taken. The error lists the objects already created, which remain
-/// and are reused by the next deployment.
+/// A deployment fails halfway, because its second service's port is taken. The error must list the
+/// objects already created. They remain, and the next deployment reuses them.
 fn a_deployment_resumes_after_a_failure(c: &Cluster, dir: &Path) -> Result<()> {
     let busy = "service create --detach --name busy -p 8182:80 busybox sleep 1d";
     c.meshctl("m1", busy)?.ok()?;
@@ -377,9 +379,9 @@ fn a_deployment_resumes_after_a_failure(c: &Cluster, dir: &Path) -> Result<()> {
     an_empty_name_switches_no_volume(c)
 }
 
-/// For an external volume with an empty `name`, earlier releases mounted `<stack>_<key>`, while
-/// this release mounts `<key>`. If the stack already uses the former, a deployment with an empty
-/// name must be refused rather than silently switch volumes.
+/// A stack declares an external volume with an empty `name`. Earlier releases mounted
+/// `<stack>_<key>` for it, but this release mounts `<key>`. If the stack already uses
+/// `<stack>_<key>`, the deployment must be refused rather than silently switch volumes.
 fn an_empty_name_switches_no_volume(c: &Cluster) -> Result<()> {
     let with_name = |verb: &str, name: &str| {
         let text = format!(
@@ -402,8 +404,9 @@ fn an_empty_name_switches_no_volume(c: &Cluster) -> Result<()> {
     after_rm?.refused(&["means volume data", "volume old_data on w2"])
 }
 
-/// `stack diff` shows what would be removed and what it cannot compare. A refused secret stops the
-/// deployment before anything is pruned.
+/// A stack file drops a service and changes a secret's content. `stack diff` must show the removal,
+/// and say that it cannot compare the secret. `stack deploy --prune` must refuse the changed secret
+/// before it removes anything.
 fn changed_files_prune_nothing(c: &Cluster, dir: &Path) -> Result<()> {
     with_stdin(c, "meshctl", "secret create half_key -", "earlier")?.ok()?;
     let file = dir.join("password").display().to_string();
@@ -478,7 +481,8 @@ fn meshctl_has_the_same_verbs(c: &Cluster) -> Result<()> {
     c.meshctl("m1", "config rm site")?.ok().map(drop)
 }
 
-/// A config of 900 kB takes 7 s on the slow link. The node must stay connected meanwhile.
+/// Sending a 900 kB config to a node takes 7 s over a 1 Mbit/s link. The node must stay connected
+/// meanwhile.
 fn a_large_config_crosses_a_slow_link(c: &Cluster) -> Result<()> {
     push(c, "busybox")?;
     with_stdin(c, "docker", "config create large -", &"x".repeat(900_000))?.ok()?;

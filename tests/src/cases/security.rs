@@ -156,7 +156,8 @@ fn malformed_vxlan_is_dropped(c: &Cluster) -> Result<()> {
     let node = c.lab.node(&to.node)?.address;
     let good = capture_vxlan(c, &from, &to)?;
     let sender = from.node.clone();
-    // Truncated packets from the right node must neither pass nor crash anything.
+    // Send truncated packets from the node that sent the original. They must be dropped, and crash
+    // nothing.
     for length in [0, 1, 7, 8, 21, 22, 30, 41] {
         inject(c, &sender, node, good.get(..length).unwrap_or_default())?;
     }
@@ -165,8 +166,8 @@ fn malformed_vxlan_is_dropped(c: &Cluster) -> Result<()> {
     dropped_as(c, &to.node, "tunnel_vni", &to, || inject(c, &sender, node, &foreign_vni))
 }
 
-/// A frame from the right node to the right task is still dropped, and counted by reason, if it has
-/// a VLAN tag. Valid traffic continues.
+/// An otherwise valid tunnel packet must be dropped and counted if its inner frame has a VLAN tag.
+/// Untagged traffic must keep passing.
 fn vlan_tagged_frames_are_dropped(c: &Cluster) -> Result<()> {
     const ETHERTYPE: usize = 8 + 12;
     let (from, to) = pair(c)?;
@@ -235,8 +236,8 @@ fn no_path_to_a_nodes_loopback(c: &Cluster) -> Result<()> {
     Ok(())
 }
 
-/// A task's DHCP offers reach no other task. Nor do its IPv6 all-nodes multicasts, which router
-/// advertisements use.
+/// A task's DHCP offers must not reach other tasks. The same goes for IPv6 all-nodes multicasts,
+/// which carry router advertisements.
 fn dhcp_offers_and_router_advertisements_are_dropped(c: &Cluster) -> Result<()> {
     let (from, to) = pair(c)?;
     let own: Ipv4Addr = address(&from)?.parse()?;

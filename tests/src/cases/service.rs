@@ -48,8 +48,8 @@ fn the_environment_of_a_task(c: &Cluster) -> Result<()> {
     Ok(())
 }
 
-/// A missing command gives a readable reason, and restarts follow the restart delay with no busy
-/// loop.
+/// If a task's command does not exist, the task must fail with a readable reason. Its restarts must
+/// respect the restart delay.
 fn a_missing_command_respects_the_restart_delay(c: &Cluster) -> Result<()> {
     let create = "service create --detach --name broken --replicas 1 --restart-delay 2s \
                   --runtime process -- no-such-command --at-all";
@@ -151,7 +151,8 @@ fn restart_conditions(c: &Cluster) -> Result<()> {
 fn a_killed_task_is_replaced(c: &Cluster) -> Result<()> {
     c.service("--name web --replicas 2 --restart-delay 100ms", crate::cluster::WHOAMI)?;
     let before = c.wait_running("web", 2)?;
-    // Kill it from its node: PID 1 of a namespace ignores SIGKILL sent from inside that namespace.
+    // Kill the task's process from the host, because PID 1 of a namespace ignores SIGKILL sent from
+    // inside that namespace.
     let id = &before[0].id;
     let pid = pid_of(c, &before[0])?;
     c.on(&before[0].node, &["kill", "-KILL", &pid.to_string()])?.ok()?;

@@ -20,8 +20,8 @@ group!("shutdown": tasks_move_or_return_after_the_boot, tasks_stop_without_a_dae
 
 const NODE: &str = "w1";
 
-/// Starts a task that can run only on the node, stops slowly, and has no restart policy to bring
-/// it back. Returns the file in which it records its starts and stops.
+/// Starts a task that is constrained to `NODE`, takes half a second to stop, and has the restart
+/// condition `none`. Returns the file in which the task logs its starts and stops.
 fn start_pinned(c: &Cluster) -> Result<PathBuf> {
     let log = c.lab.places().state_dir(NODE).join("pinned.log");
     fs::write(&log, "")?;

@@ -23,7 +23,7 @@ pub(super) fn services(c: &Cluster) -> Result<()> {
     })
 }
 
-/// A trace that waits for its packet. Dropping it kills the process.
+/// A running `meshctl trace` that waits for a matching packet. Dropping it kills the process.
 pub(super) struct Watch(Option<Child>);
 
 impl Watch {
@@ -162,7 +162,8 @@ fn drops(c: &Cluster) -> Result<()> {
 }
 
 fn losses(c: &Cluster) -> Result<()> {
-    // Drop only packets of one size, so that the nodes' probes pass and no backend is withdrawn.
+    // Drop only packets of the traced size. The nodes' probes must still pass, or the balancer
+    // would stop using the task on w1.
     let rule = "iifname w1 oifname m1 udp dport { 4500, 4789 } meta length 600-750 drop";
     let lost = with_rule(c, ("router", "bridge", "forward"), rule, || {
         trace(c, "m1", "front.1 web.1 --size 600 --timeout 1s")

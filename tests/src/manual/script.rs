@@ -7,7 +7,7 @@ use anyhow::{Context, Result, bail};
 
 use super::root;
 
-/// The whole file.
+/// The parsed contents of `tests/manual.txt`.
 #[derive(Debug, Default)]
 pub struct Script {
     /// Commands that run once, before all pages.
@@ -20,7 +20,7 @@ pub struct Script {
     pub pages: Vec<PageScript>,
 }
 
-/// The script's section for one page.
+/// The section of `tests/manual.txt` for one page of the manual.
 #[derive(Debug)]
 pub struct PageScript {
     /// The page's path.
@@ -29,14 +29,15 @@ pub struct PageScript {
     pub cues: Vec<Cue>,
 }
 
-/// The instructions for the commands that contain a given text.
+/// Instructions from `tests/manual.txt` on how to test a command of the manual. They apply to the
+/// commands that contain the text `at`.
 #[derive(Debug, Default)]
 pub struct Cue {
     /// The text that selects the commands.
     pub at: String,
-    /// Commands that run first.
+    /// Set-up commands that run before the manual's command.
     pub before: Vec<String>,
-    /// Commands that must succeed soon afterwards.
+    /// Checks that must succeed soon after the manual's command has run.
     pub after: Vec<String>,
     /// The node to run the command on, if not `m1`.
     pub on: Option<String>,

@@ -12,7 +12,8 @@ const PREFIXES: &[&str] = &["sudo", "watch", "time", "!", "if", "then", "while",
 /// The programs and files that a shell command uses.
 #[derive(Debug, Default)]
 pub struct Parsed {
-    /// The words of each program that it starts.
+    /// The argument list of each program that the command starts, beginning with the program's
+    /// name.
     pub calls: Vec<Vec<String>>,
     /// The files that it redirects to or from.
     pub files: Vec<String>,

@@ -1,4 +1,5 @@
-//! Records how updates and rollbacks end under each setting of their policies.
+//! Records the outcomes of service updates and rollbacks with various `--update-*` and
+//! `--rollback-*` flags, to compare Docker with mesh.
 
 use std::{collections::BTreeSet, path::Path, thread, time::Duration};
 
@@ -12,8 +13,8 @@ const REPLICAS: usize = 3;
 /// The timeout is long because Docker is slow when it runs the services of all cases at once.
 const TIMEOUT: Duration = Duration::from_secs(90);
 
-/// The tasks' programs: two keep running, one cannot start, and one exits after the `monitor`
-/// period that these cases use by default.
+/// The commands that tasks run. `FIRST` and `SECOND` keep running, and `MISSING` cannot start.
+/// `BRIEF` exits, but only after these cases' default `--update-monitor` period has passed.
 const FIRST: &str = "sleep 1d";
 const SECOND: &str = "sleep 2d";
 const MISSING: &str = "nosuch";
@@ -33,7 +34,8 @@ const UPDATES: &[(&str, &str, &str)] = &[
     ("after-monitor", "--update-parallelism 0", BRIEF),
 ];
 
-/// The name, policy and restored program of each manual rollback.
+/// The cases for `service rollback`. Each has a name, its `--rollback-*` flags, and the command
+/// that the rollback restores.
 const ROLLBACKS: &[(&str, &str, &str)] = &[
     ("back", "--rollback-parallelism 2 --rollback-delay 4s --rollback-order start-first", SECOND),
     ("back-pause", "--rollback-delay 4s", MISSING),

@@ -36,18 +36,23 @@ const SERVICES: [(&str, &str); 2] = [
 /// The sysctls that are private to a container's namespaces.
 const SYSCTLS: &str = "net fs.mqueue kernel.domainname kernel.msgmax kernel.msgmnb kernel.msgmni \
                        kernel.sem kernel.shm_rmid_forced kernel.shmall kernel.shmmax kernel.shmmni";
-/// Sysctls that are ignored: connection counters, and those that differ only on machines with a
-/// strict `rp_filter`.
+/// Sysctls whose names contain these words are ignored. Those of `conntrack` include changing
+/// counters. Those of `rp_filter` would show as changed only on hosts that default to strict
+/// filtering.
 const VOLATILE_SYSCTLS: [&str; 2] = ["conntrack", "rp_filter"];
 
 /// Maps each property that the script reports to its value.
 type View = BTreeMap<String, String>;
 
-/// What each service's program sees of its container, and what an `exec` sees, by name.
+/// The named views of the test containers. Each holds the properties seen by one service's main
+/// process or by an `exec`.
 pub type Views = BTreeMap<String, View>;
 
-/// Runs the services on the node of `socket`, which must be able to get `busybox`, and removes
-/// them. The node's daemon must have the resource limits of the calling process.
+/// Runs the inspection script in the containers of `SERVICES`, and returns what it saw. The
+/// services are removed afterwards.
+///
+/// The node at `socket` must have `busybox` or be able to pull it. Its daemon must have the same
+/// resource limits as the calling process.
 ///
 /// # Errors
 /// When a container does not get to the end of the script.
@@ -55,7 +60,7 @@ pub fn ask(socket: &Path) -> Result<Views> {
     let info = send(socket, "GET", "/info", "")?.json()?;
     let node = info["Swarm"]["NodeID"].as_str().context("the node is in no cluster")?;
     // Set `since` back by a second, because file timestamps come from a coarser clock and may lag
-    // behind this one.
+    // behind `SystemTime::now`.
     let since = (SystemTime::now().duration_since(UNIX_EPOCH)?.as_secs() - 1).to_string();
     docker(socket, ["network", "create", "--driver", "overlay", "view"])?;
     for kind in ["secrets", "configs"] {
@@ -134,7 +139,8 @@ impl Machine {
         Ok(Self { sysctls, limits })
     }
 
-    /// Removes from a view the sysctls and limits that the container's runtime did not change.
+    /// Drops the sysctls and limits that still have this machine's default values. `view` then
+    /// shows only what the container runtime changed.
     fn subtract_from(&self, view: View) -> View {
         let changed = |(place, value): (String, String)| {
             let value = match place.split_once('.') {

@@ -55,14 +55,14 @@ pub struct Group {
 /// A lab's configuration and the cases that run in it.
 #[derive(Debug)]
 pub struct Plan {
-    /// The prefix of its cases' names, which also names the lab. `cases::shapes` looks this name up
-    /// to decide whether the lab's nodes are behind routers, NAT or a VPN.
+    /// The plan's name, which prefixes its cases' names and is part of the lab's name.
+    /// `cases::shapes` uses it to look up whether the lab's nodes are behind routers, NAT or a VPN.
     pub name: &'static str,
     /// How big the lab is.
     pub topology: Topology,
     /// Whether its cluster is formed before the first case.
     pub cluster: bool,
-    /// Arguments added to every daemon's own.
+    /// Extra command-line arguments for every daemon.
     pub meshd_args: &'static [&'static str],
     /// Whether its networks, including `ingress`, are unencrypted.
     pub clear: bool,
@@ -94,8 +94,9 @@ pub fn in_vm() -> bool {
     env::var_os(xtask::IN_VM).is_some()
 }
 
-/// Runs the cases that the command line selects, and returns a failure code if any fails. Inside a
-/// virtual machine only `in_vms` run, which need that machine's kernel. Elsewhere only `plans` run.
+/// Runs the cases that the command line selects, and returns a failure code if any fails. The plans
+/// in `in_vms` need a virtual machine's kernel, and run only there. Those in `plans` run only on
+/// the host.
 #[must_use]
 pub fn run(in_vms: &[Plan], plans: &[Plan]) -> ExitCode {
     let (plans, elsewhere) = if in_vm() { (in_vms, &[][..]) } else { (plans, in_vms) };
@@ -149,7 +150,7 @@ fn run_plans(plans: &[Plan], elsewhere: &[Plan]) -> Result<bool> {
     Ok(verdict.is_success() && closed.inspect_err(|e| println!("{e:#}")).is_ok())
 }
 
-/// Runs every job once.
+/// Runs each plan's selected cases once. Plans marked `alone` run one by one, after the others.
 fn run_jobs(jobs: &[Job<'_>], parallelism: usize, meshctl: &Path) -> Results {
     let (alone, together): (Vec<_>, Vec<_>) = jobs.iter().partition(|job| job.plan.alone);
     let results = run_in_parallel(&together, parallelism, meshctl);
@@ -163,7 +164,8 @@ fn retry(plans: &[Plan], first: &Results, meshctl: &Path) -> Option<Results> {
         return None;
     }
     println!("\ntrying again, alone: {}", Vec::from_iter(to_retry.clone()).join(", "));
-    // A plan is rerun even if only a check of its packet capture failed, and no case did.
+    // Match by plan name and not by case, because a check of the plan's packet capture can fail
+    // even when all its cases pass.
     let has_retries =
         |plan: &&Plan| to_retry.iter().any(|name| name.split('/').next() == Some(plan.name));
     let jobs =

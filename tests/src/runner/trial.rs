@@ -27,7 +27,7 @@ pub(super) const KEEP_LABS: &str = "MESH_TESTS_KEEP";
 /// the run has failed anyway, and further labs would only make it longer.
 const LABS_MAX: usize = 4;
 
-/// A plan's cases that are to run.
+/// A test plan with the cases that were selected from it.
 pub(super) struct Job<'a> {
     pub(super) plan: &'a Plan,
     pub(super) cases: Vec<(String, Case)>,
@@ -81,7 +81,8 @@ impl<'a> Job<'a> {
     ) -> Result<Results> {
         watchdog.check_plan()?;
         let (plan, timeline) = (self.plan, Timeline::inherited());
-        // The prefix is configurable because several working trees may test on one machine.
+        // The prefix of lab names is configurable, so that several working trees can run tests on
+        // one machine without collisions.
         let prefix = std::env::var("MESH_TESTS_LAB").unwrap_or_else(|_| "test".to_owned());
         let name: LabName = format!("{prefix}-{}", plan.name).parse()?;
         let _span = timeline.begin(Kind::Lab, &name.to_string());
@@ -200,7 +201,8 @@ fn raise_cpu_weight(lab: &Lab) -> Result<()> {
         return Ok(());
     }
     let own = Path::new(HIERARCHY).join(lab.places().cgroup.strip_prefix(cgroup_root()?)?);
-    // Creating this lab's cgroup keeps the parent from being removed when another lab goes down.
+    // Create this lab's cgroup now. Otherwise another lab's teardown could remove the empty parent
+    // cgroup, and the raised weight with it.
     fs::create_dir_all(&own).with_context(|| format!("create {}", own.display()))?;
     let shares = own.with_file_name("cpu.shares");
     fs::write(&shares, SHARES).with_context(|| format!("write {}", shares.display()))

@@ -1,6 +1,6 @@
-//! Decides which cases are retried and whether the run passed. One failure among hundreds of cases
-//! on a busy machine says little about mesh. A second failure, alone in a fresh lab, is
-//! significant.
+//! Decides which cases are retried and whether the run passed. On a busy machine, one of hundreds
+//! of cases may fail by chance. So a failed case is run again, alone in a fresh lab, and counts as
+//! failed if it fails there too.
 
 use std::{
     collections::{BTreeMap, BTreeSet},
@@ -22,7 +22,7 @@ pub(super) struct Failure {
     pub(super) reason: String,
     /// The affected cases: the failed case itself, or all cases of a lab that did not come up.
     pub(super) cases: Vec<String>,
-    /// Whether the failure is conclusive, so that a retry cannot clear it.
+    /// Whether the failure counts even if a retry passes, as a plaintext leak does.
     pub(super) conclusive: bool,
 }
 
@@ -60,7 +60,7 @@ pub(super) struct Verdict {
     /// How many cases passed, at the first try or the second.
     passed: usize,
     failed: Vec<Failure>,
-    /// The failures that a retry cleared, with their original errors.
+    /// The failures of flaky cases, which passed when retried. Each has its original error.
     unstable: Vec<Failure>,
     skipped: BTreeMap<String, String>,
 }

@@ -12,7 +12,8 @@ use xtask::deadline;
 
 /// The timeout for all cases of a plan, in all its labs.
 const PLAN_TIMEOUT: Duration = Duration::from_secs(25 * 60);
-/// How long a timed-out case or lab start may take to return after its lab was removed.
+/// When a case or a lab start times out, its lab is removed. This is how long the function may then
+/// take to return before the process exits.
 const RETURN_TIMEOUT: Duration = Duration::from_secs(2 * 60);
 
 /// The error of a case or lab start that reached its deadline. Its lab has been removed.
@@ -45,8 +46,9 @@ impl Watchdog {
         Ok(())
     }
 
-    /// Runs a step in a lab. If the step times out, it fails and its lab is removed. If it still
-    /// does not return, the process exits, since there is no other way to end the thread.
+    /// Runs `work`, which is a case or the start of a lab. If it times out, it fails and its lab is
+    /// removed. If it still does not return, the process exits, since there is no other way to end
+    /// the thread.
     pub(super) fn step<T>(
         &self,
         lab: &LabName,

@@ -16,7 +16,8 @@ const TEXTS: &[&str] = &[
     "whole(&err)",
     "whole(&error)",
 ];
-/// The ways to search or compare a string, each up to the opening quote of a literal.
+/// Source fragments that search or compare a string. Each ends with the opening quote of the
+/// literal that is searched for.
 const SEARCHES: &[&str] = &[
     ".contains(\"",
     ".starts_with(\"",
@@ -26,8 +27,8 @@ const SEARCHES: &[&str] = &[
     ".find(\"",
     " == \"",
 ];
-/// The marker that exempts a function which has no choice but to match on an error's text. It goes
-/// in the function's comment, followed by the reason.
+/// A function that cannot avoid matching on an error's text is exempt if its comment has this
+/// marker, followed by the reason.
 const EXCUSE: &str = "Decides by text:";
 
 fn searches_an_error(line: &str) -> bool {

@@ -71,8 +71,8 @@ fn mistakes(text: &str, written: Written) -> Vec<String> {
     errors.map(|error| error.to_string().lines().take(2).collect::<Vec<_>>().join(" ")).collect()
 }
 
-/// Finds a flag that `meshctl` lacks in inline code that omits the program's name, like `service ps
-/// --no-trunc`.
+/// Checks inline code that omits the program's name, such as `service ps --no-trunc`. Returns the
+/// flag that `meshctl` does not know, if there is one.
 fn unknown_flag(span: &str) -> Option<String> {
     let words = shell::parse(&format!("meshctl {span}"))?.calls.into_iter().next()?;
     words.get(1).filter(|noun| SHARED.contains(&noun.as_str()))?;
@@ -121,8 +121,8 @@ fn every_command_parses() {
     assert!(wrong.is_empty(), "{}", wrong.join("\n"));
 }
 
-/// Returns why the link `PATH#ANCHOR` is broken in the repository or in the package, if it is. The
-/// path is relative to the repository's root.
+/// Returns why the link `PATH#ANCHOR` is broken, or `None` if it works both in the repository and
+/// in the Debian package. The path is relative to the repository's root.
 fn dead_end(target: &str) -> Option<&'static str> {
     let (path, anchor) = target.split_once('#').unwrap_or((target, ""));
     let Ok(file) = root().join(path).canonicalize() else { return Some("there is no such file") };
@@ -195,8 +195,9 @@ fn the_script_names_commands_that_exist() {
         let page = Page::read(&script.path).unwrap();
         let mut commands: Vec<_> = page.commands.iter().collect();
         for cue in &script.cues {
-            // Only the first matching `at` line of `tests/manual.txt` applies to a command. So
-            // remove the matched commands, and report an `at` line that matches none of those left.
+            // Each command of the manual uses only the first `at` line in `tests/manual.txt` that
+            // matches it. Remove the commands that this line matches. If there are none, the line
+            // is unused.
             let before = commands.len();
             commands.retain(|command| !command.text.contains(&cue.at));
             if commands.len() == before {

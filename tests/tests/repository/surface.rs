@@ -35,10 +35,10 @@ struct Verb {
     flags: BTreeSet<String>,
 }
 
-/// All verbs that begin with these words.
+/// Returns all `docker` subcommands below `words`, by parsing `--help` recursively.
 fn verbs(words: &[&str]) -> BTreeMap<String, Verb> {
-    // Without a daemon `docker` hides no commands, and without a config directory it has no
-    // plugins.
+    // Point `docker` at a socket and a config directory that do not exist. It then hides no
+    // commands based on the daemon's features, and loads none of the user's plugins.
     let nowhere = concat!(env!("CARGO_TARGET_TMPDIR"), "/no-docker");
     let output = Command::new("docker")
         .args(words)

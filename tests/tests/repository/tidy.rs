@@ -1,4 +1,5 @@
-//! Checks the workspace rules that the compiler cannot: sizes, dependencies between crates, words.
+//! Checks the workspace rules that the compiler cannot, such as line and file lengths, dependencies
+//! between crates, and the names of log fields.
 #![expect(clippy::unwrap_used, reason = "a test")]
 
 use std::{
@@ -98,7 +99,7 @@ const ARROWS: &[(&str, &[&str])] = &[
     // `xtask` installs what the other crates need to compile, so it cannot depend on them.
     ("xtask", &[]),
 ];
-/// Tests and benchmarks may use anything.
+/// The test and benchmark crates, which may depend on any crate.
 const FREE: &[&str] = &["mesh-tests", "mesh-bench", "mesh-fuzz", "mesh-features"];
 /// Crates that run in simulations. They must not depend on an async runtime or on a crate that
 /// wraps the kernel.
@@ -118,7 +119,8 @@ fn root() -> PathBuf {
     fs::canonicalize(concat!(env!("CARGO_MANIFEST_DIR"), "/..")).unwrap()
 }
 
-/// Lists the tracked and the unignored files that end in one of the suffixes.
+/// Lists the repository's files that end in one of `suffixes`. Untracked files are included unless
+/// git ignores them.
 pub(crate) fn files(suffixes: &[&str]) -> Vec<PathBuf> {
     let listed = Command::new("git")
         .args(["ls-files", "-z", "--cached", "--others", "--exclude-standard"])
@@ -141,7 +143,8 @@ pub(crate) fn relative_path(path: &Path) -> String {
     path.strip_prefix(root()).unwrap_or(path).display().to_string()
 }
 
-/// Maps each package of the workspace to its normal and build dependencies and its directory.
+/// Maps each package of the workspace to its dependencies and its directory. Dev-dependencies are
+/// left out.
 fn packages() -> BTreeMap<String, (BTreeSet<String>, PathBuf)> {
     let cargo = std::env::var_os("CARGO").unwrap_or_else(|| "cargo".into());
     let output = Command::new(cargo)
@@ -186,7 +189,8 @@ fn crates_depend_only_along_the_arrows() {
     assert!(wrong.is_empty(), "arrows that are not allowed:\n{}", wrong.join("\n"));
 }
 
-/// Lists the packages that are built, with their features, following the dependency kinds `edges`.
+/// Lists the packages that the workspace builds, with their features. `edges` selects the kinds of
+/// dependency, as in `cargo tree --edges`.
 fn built(edges: &str) -> BTreeSet<String> {
     let output = Command::new(std::env::var_os("CARGO").unwrap_or_else(|| "cargo".into()))
         .args(["tree", "--workspace", "--offline", "--prefix=none", "--format={p} [{f}]"])
@@ -255,7 +259,8 @@ fn every_member_is_explained_and_inherits_the_lints() {
     }
 }
 
-/// Whether a line is exempt from the limit: a string, a URL or a table row cannot always be broken.
+/// Whether a line is exempt from the column limit. A string, a URL or a table row cannot always be
+/// broken.
 fn may_be_long(line: &str) -> bool {
     let table = line.trim_start().starts_with("//! |") || line.trim_start().starts_with("/// |");
     table || line.contains('"') || line.contains("://") || line.contains("r#")
@@ -338,9 +343,10 @@ fn the_licence_and_the_readme_are_there() {
     assert!(read(".ci/run").contains("cargo xtask test"), ".ci/run is not the README's command");
 }
 
-/// The allowed fields of log lines. Each concept has one name, so that one search finds all about
-/// it: ids (`node`), numbers of nodes and voters (`number`), a peer's location (`address`) and
-/// request (`route`), what happened and why (`state`, `reason`), and objects of this machine.
+/// The field names that log lines may use. Each concept has one name, so that one search finds
+/// every line about it. For example, `node` is a node's id, `number` a node's or voter's number,
+/// `address` a peer's address, and `route` its request. `state` and `reason` say what happened and
+/// why.
 const LOG_FIELDS: &[&str] = &[
     "address", "at", "cluster", "details", "dropped", "epoch", "error", "event", "group", "healed",
     "image", "kind", "left_out", "log", "lost", "most", "network", "node", "number", "numbers",

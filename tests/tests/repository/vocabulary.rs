@@ -1,4 +1,5 @@
-//! Checks that private names use the field's terms, so that a search for a term finds the code.
+//! Checks that private identifiers use standard technical terms, such as `timeout` and not
+//! `patience`, so that a search for a term finds the code.
 
 use std::fs;
 

@@ -78,7 +78,8 @@ pub(crate) struct Suites {
 }
 
 impl Suites {
-    /// Sets up the suites in `directory`, and downloads their package lists.
+    /// Creates a private apt configuration in `directory` for the Debian suites in `names`, and
+    /// downloads their package lists.
     pub(crate) fn new(directory: impl AsRef<Path>, names: &str) -> Result<Self> {
         let directory = std::path::absolute(directory)?;
         for inside in ["etc", "lists/partial", "cache/archives/partial"] {
@@ -151,7 +152,8 @@ mod tests {
 
     use super::{INSTALL, apt_get, fs, output};
 
-    /// Simulates apt-get on a machine that has the package `old`, with which `new` conflicts.
+    /// The package `old` is installed, and `new` conflicts with it. A simulated installation of
+    /// `new` must fail rather than remove `old`.
     #[test]
     fn nothing_is_removed_for_what_is_installed() {
         let machine = env::temp_dir().join(format!("mesh-apt-{}", process::id()));

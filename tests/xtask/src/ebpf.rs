@@ -24,7 +24,8 @@ const LLVM: &str = "22";
 const SOURCE: &str = "ebpf/prog";
 const OBJECT: &str = "ebpf/mesh.bpf.o";
 
-/// Rebuilds the object, or compares it with the committed one.
+/// Builds the BPF object and replaces the committed one. With `check`, it replaces nothing, and
+/// fails if the two differ.
 pub(crate) fn run(check: bool) -> Result<()> {
     let toolchain = toolchain()?;
     linker()?;

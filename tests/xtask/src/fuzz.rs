@@ -93,7 +93,7 @@ fn directory(name: &str) -> Result<PathBuf> {
 }
 
 impl Fuzzers {
-    /// Runs the target named `only`, or all targets.
+    /// Runs the fuzz target that `only` names, or all targets if it is `None`.
     pub(crate) fn run(&self, only: Option<&str>, plan: Plan) -> Result<()> {
         let chosen: Vec<_> = self
             .names
@@ -166,9 +166,9 @@ impl Fuzzers {
         Ok(command)
     }
 
-    /// Adds to the committed corpus a minimal set of the fuzzer's inputs that covers all newly
-    /// reached code. Nothing is removed, since an existing input may reproduce a bug that was
-    /// fixed.
+    /// Adds the fuzzer's new inputs to the committed corpus, but only as many as are needed to
+    /// cover the newly reached code. Nothing is removed, since an existing input may reproduce a
+    /// bug that was fixed.
     fn save(&self, name: &str) -> Result<()> {
         let (found, seeds) = inputs(name)?;
         // libFuzzer copies the inputs that add coverage into the first directory, named by their
@@ -194,7 +194,8 @@ impl Fuzzers {
     }
 }
 
-/// The directory of the inputs that earlier runs found, and an empty one for the seeds.
+/// Returns two directories for a fuzz target. The first holds the inputs that earlier runs found.
+/// The second is emptied, ready for the seed inputs.
 fn inputs(name: &str) -> Result<(PathBuf, PathBuf)> {
     let seeds = format!("seeds/{name}");
     fs::remove_dir_all(directory(&seeds)?)?;

@@ -43,7 +43,7 @@ const IMAGES: &[Image] = &[
     Image { name: "busybox", packages: &[], files: &[], links: &[], config: &["--config.cmd=sh"] },
     Image {
         name: "nginx",
-        // From `curl` on, the list holds curl and its libraries, because health checks use it.
+        // The entries from `curl` on are curl and its libraries, which health checks need.
         packages: &[
             "nginx",
             "nginx-common",
@@ -235,7 +235,7 @@ impl Image {
         fs::write(&recipe, inputs).with_context(|| format!("write {}", recipe.display()))
     }
 
-    /// Lays out the root directory.
+    /// Builds the image's file system in `root`, from packages that it downloads into `work`.
     fn fill(&self, work: &Path, root: &Path) -> Result<()> {
         apt::download(&[BASE, self.packages].concat(), work)?;
         for entry in fs::read_dir(work)? {

@@ -8,14 +8,14 @@ pub mod notes;
 pub mod release;
 pub mod timeline;
 
-/// Set for tests that run in a virtual machine.
+/// The environment variable that is set for tests that run in a virtual machine.
 pub const IN_VM: &str = "MESH_TEST_VM";
 
 /// The name prefix of the lab plans that the standard run leaves out.
 pub const LONG_PLANS: &str = "long-";
 
-/// The prefixes of the variables in which cargo describes a program's own package. Only cargo sets
-/// them.
+/// Prefixes of the environment variables that cargo sets to describe the running program's package.
+/// Users never set them, so they are safe to remove.
 const ABOUT_A_PACKAGE: &[&str] = &[
     "CARGO_BIN_",
     "CARGO_CRATE_NAME",

@@ -37,7 +37,7 @@ struct Cli {
 
 #[derive(Debug, Subcommand)]
 enum Command {
-    /// Bring up five nodes on this machine and prove what they do, line by line
+    /// Start five nodes on this machine, check their features, and print one line for each
     Demo {
         /// Leave the lab up, and print what to try in it
         #[arg(long)]
@@ -54,9 +54,11 @@ enum Command {
         #[command(subcommand)]
         part: Option<Part>,
     },
-    /// Run a benchmark: `overlay`, `encrypted`, `lb`, `dns`, `cni`, `control`, `containers`,
-    /// `stacks` beside their peers, `trust` while things fail, `scale` with many tasks and
-    /// services, `ipvs` in a virtual machine. `docs` copies the results to the manual
+    /// Run a benchmark
+    ///
+    /// `overlay`, `encrypted`, `lb`, `dns`, `cni`, `control`, `containers` and `stacks` compare
+    /// mesh with other software. `trust` measures requests during failures, `scale` runs many tasks
+    /// and services, and `ipvs` runs in a virtual machine. `docs` copies the results to the manual.
     Bench {
         /// The benchmark
         name: String,
@@ -66,19 +68,20 @@ enum Command {
     },
     /// Run a bash script as root in a virtual machine that has IPVS, meshd, meshctl and ipvsadm
     ///
-    /// The machine has no network and no disk. What the script prints is shown, and its exit status
-    /// is this command's. It is ended after an hour.
+    /// The machine has no network and no disk. This command shows the script's output and exits
+    /// with its status. The script is killed after an hour.
     Vm {
-        /// Debian's kernel of this series: 6.1 or 6.12; or arm64, for 6.1 on that architecture
+        /// The Debian kernel to boot: 6.1, 6.12, or arm64 (Linux 6.1 on that architecture)
         kernel: String,
         /// The script
         script: PathBuf,
     },
-    /// Run the simulations with many more seeds than `test` has time for, and the tests of upgrades
+    /// Run the upgrade tests, and the simulations with many more seeds than `test` has time for
     ///
-    /// Gossip and store run all seeds, one process per core; raft, whose clock is the real one, a
-    /// tenth of them. A seed that fails is printed with the command that runs it again. Releases to
-    /// upgrade from are built from git history, unless they are in ../shared/released.
+    /// The gossip and store simulations run all seeds, with one process per core. The raft
+    /// simulation runs in real time, so it gets only a tenth of the seeds. A failing seed is
+    /// printed with the command that reruns it. Releases to upgrade from are built from git
+    /// history, unless they are in ../shared/released.
     Nightly {
         /// How many seeds
         #[arg(long, default_value_t = 10_000, value_parser = clap::value_parser!(u64).range(1..))]
@@ -91,10 +94,10 @@ enum Command {
     },
     /// Fuzz every parser and the BPF programs with malformed input
     ///
-    /// An input that fails is kept in target/fuzz/found. Once it is fixed, append it as a line of
-    /// Base64 to tests/fuzz/corpus/TARGET.base64, which every test run replays.
+    /// A failing input is kept in target/fuzz/found. Once the bug is fixed, append the input as a
+    /// line of Base64 to tests/fuzz/corpus/TARGET.base64, which every test run replays.
     Fuzz {
-        /// Only one target
+        /// Run only this fuzz target
         target: Option<String>,
         /// How long each target runs
         #[arg(long, default_value_t = 3600, value_parser = clap::value_parser!(u64).range(1..))]
@@ -108,13 +111,14 @@ enum Command {
     },
     /// Rebuild the BPF object with the pinned tools
     Ebpf {
-        /// Fail if the committed object is not what the source gives, and change nothing
+        /// Fail if the committed object differs from a fresh build, and change nothing
         #[arg(long)]
         check: bool,
     },
     /// Make a Debian package and a tarball in target/dist
     Package {
-        /// Install each into an empty Debian, run a lab from it, and remove it
+        /// Test the package and the tarball: install each into an empty Debian system, run a lab,
+        /// and uninstall it
         #[arg(long)]
         test: bool,
         /// The architecture to build for. A cross-compiler is installed if needed
@@ -127,13 +131,13 @@ enum Command {
     Setup,
 }
 
-/// Which tests run, if not the standard ones.
+/// The flags that select other tests than the standard run.
 #[derive(Debug, Args)]
 #[group(multiple = false)]
 struct Selection {
     /// Run only the tests whose name contains this text, and no lints
     filter: Option<String>,
-    /// Also the long parts: more labs, systemd, fuzzing, all kernels, arm64, IPVS clusters,
+    /// Also run the slow parts: more labs, systemd, fuzzing, all kernels, arm64, IPVS clusters,
     /// packages and cargo deny
     #[arg(long)]
     all: bool,
@@ -157,7 +161,7 @@ impl Selection {
     }
 }
 
-/// A part of the tests that is run by itself.
+/// The subcommands of `cargo xtask test`, each of which runs one kind of test.
 #[derive(Debug, Subcommand)]
 enum Part {
     /// Only the tests that boot other kernels in virtual machines

@@ -16,7 +16,7 @@ use crate::shell::visible;
 /// A simulation.
 struct Suite {
     name: &'static str,
-    /// The divisor of the requested number of seeds: 1 runs all of them, and 10 runs a tenth.
+    /// The requested number of seeds is divided by this: 1 runs all of them, and 10 runs a tenth.
     share: u64,
     /// The number of seeds per process. A failure leaves at most this many seeds untested, and
     /// progress is reported in steps of this size.
@@ -53,7 +53,8 @@ const SUITES: &[Suite] = &[
     },
     Suite {
         name: "scale",
-        // This test has no seeds, so it runs once.
+        // This test takes no seed. Dividing the seed count by `u64::MAX` and rounding up makes it
+        // run once.
         share: u64::MAX,
         chunk: 1,
         side_by_side: false,
@@ -95,7 +96,8 @@ pub(crate) fn run(seeds: &Range<u64>, only: Option<&str>) -> Result<()> {
 }
 
 impl Suite {
-    /// Runs this simulation's share of the seeds, and returns how many processes failed.
+    /// Runs the simulation with the first `1 / share` of `seeds`, starting one process per `chunk`
+    /// seeds. Returns how many processes failed.
     fn run(&self, seeds: &Range<u64>) -> Result<usize> {
         let count = (seeds.end - seeds.start).div_ceil(self.share);
         let end = seeds.start + count;
@@ -171,7 +173,7 @@ impl Suite {
         command
     }
 
-    /// Formats the command for a shell.
+    /// Returns the shell command with which a user can rerun these seeds.
     fn line(&self, seeds: &Range<u64>) -> String {
         let set = (self.seeds)(seeds).into_iter().map(|(name, value)| format!("{name}={value} "));
         let (set, target) = (set.collect::<String>(), self.target.join(" "));

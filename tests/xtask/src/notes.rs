@@ -5,12 +5,12 @@ use std::{env, fmt, fs, path::Path};
 
 use anyhow::{Context, Result, ensure};
 
-/// The most tests in a whole run that may fail at first and then pass alone. More than that
-/// indicates a real fault.
+/// The maximum number of flaky tests in a run. A test is flaky if it fails and then passes when
+/// rerun alone. More of them indicate a real fault.
 pub const UNSTABLE_MAX: usize = 3;
 
-/// The environment variable that names the file in which a test program reports its flaky and
-/// skipped tests to `cargo xtask test`.
+/// The environment variable through which `cargo xtask test` gives a test program a file path. The
+/// program lists its flaky and skipped tests in that file.
 pub const NOTES: &str = "MESH_TESTS_NOTES";
 
 /// The flaky and the skipped tests. Only the first line of each entry is shown.
@@ -23,8 +23,8 @@ pub struct Notes {
 }
 
 impl Notes {
-    /// Prints the notes and checks the number of unstable tests. If this program is part of a
-    /// larger run, it writes the notes to that run's file instead.
+    /// Prints the flaky and skipped tests, and fails if too many are flaky. If `cargo xtask test`
+    /// started this program, it writes them to the file that [`NOTES`] names instead.
     ///
     /// # Errors
     /// When more than [`UNSTABLE_MAX`] tests are unstable, or the file cannot be written.
@@ -43,7 +43,8 @@ impl Notes {
         fs::write(file, text).with_context(|| format!("write {}", file.display()))
     }
 
-    /// Adds the notes that a program wrote to `file`, if any, and deletes the file.
+    /// Adds the flaky and skipped tests that a test program listed in `file`, and deletes the file.
+    /// A missing file is not an error.
     ///
     /// # Errors
     /// When the file cannot be read or removed.

@@ -1,4 +1,5 @@
-//! The Debian package and the tarball. Both have the same files and run the same scripts.
+//! Builds the Debian package and the tarball. Both contain the same files and run the same
+//! maintainer scripts.
 
 use std::{
     fs,
@@ -31,8 +32,8 @@ const FILES: &[(&str, &str)] = &[
     ("LICENSE", "usr/share/doc/mesh/copyright"),
     ("control/meshctl/src/dashboard/page/vendor/LICENSE", "usr/share/doc/mesh/copyright.dagre"),
 ];
-/// The file that lists the manual's pages and all that they link to. They keep their relative paths
-/// below [`DOCUMENTS`].
+/// The file that lists the manual's pages and the files that they link to. All are installed below
+/// [`DOCUMENTS`], with their relative paths unchanged.
 const MANUAL: &str = "dist/package/manual";
 /// Where the manual is installed. Error messages refer to pages by this path.
 const DOCUMENTS: &str = "usr/share/doc/mesh";
@@ -134,7 +135,8 @@ fn tarball(dir: &Path, version: &str, architecture: Architecture) -> Result<Path
     Ok(file)
 }
 
-/// Puts the files to install below `root`, and the maintainer scripts in its directory `scripts`.
+/// Copies the files to be installed into the tree at `root`. The maintainer scripts go into the
+/// subdirectory that `scripts` names.
 fn lay_out(root: &Path, scripts: &str, architecture: Architecture) -> Result<()> {
     for program in PROGRAMS {
         let built = architecture.programs("release").join(program);

@@ -10,7 +10,8 @@ pub(crate) const SERVER: &str = "10.231.77.2";
 const UNDERLAY: [&str; 2] = ["192.0.2.201", "192.0.2.202"];
 const TASKS: [&str; 2] = ["10.231.77.1", SERVER];
 
-/// The baseline's four namespaces, which are deleted when this value is dropped.
+/// A plain bridge-and-VXLAN network, against which the demo compares its throughput. Its four
+/// namespaces are deleted when this value is dropped.
 #[derive(Debug)]
 pub(crate) struct BridgeVxlan {
     lab: String,
@@ -27,7 +28,7 @@ impl Drop for BridgeVxlan {
 }
 
 impl BridgeVxlan {
-    /// Builds the baseline on the switch of lab `lab`.
+    /// Builds the two bridge-and-VXLAN nodes, and attaches them to the underlay switch of `lab`.
     pub(crate) fn build(lab: &str) -> Result<Self> {
         let peer = Self { lab: lab.to_owned() };
         for side in 0..2 {

@@ -14,13 +14,13 @@ pub struct Release {
 }
 
 impl Release {
-    /// The oldest release whose state this version opens.
+    /// The oldest release whose state on disk this build can read.
     pub const FIRST: Self = Self { commit: "b079404", level: 1, programs: &["meshd", "meshctl"] };
     /// The newest release.
     pub const LAST: Self =
         Self { commit: "3d94782", level: 2, programs: &["meshd", "meshctl", "mesh-cni"] };
 
-    /// The directory of its executable programs, below cargo's target directory.
+    /// The directory that holds the release's binaries, below cargo's target directory.
     #[must_use]
     pub fn dir(self, target: &Path) -> PathBuf {
         target.join("released").join(self.commit)

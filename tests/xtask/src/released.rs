@@ -1,4 +1,5 @@
-//! Runs the upgrade tests, after building from git history the releases that are missing.
+//! Runs the upgrade tests. Earlier releases whose binaries are missing are first built from git
+//! history.
 
 use std::{fs, path::Path, process::Command};
 
@@ -8,7 +9,7 @@ use xtask::{cargo, release::Release};
 
 use crate::shell::{output, require_root, visible};
 
-/// Builds what is missing, and runs the tests of upgrades.
+/// Builds any earlier release whose binaries are missing, and runs the upgrade tests.
 pub(crate) fn run() -> Result<()> {
     require_root("a test of upgrades")?;
     for release in [Release::FIRST, Release::LAST] {

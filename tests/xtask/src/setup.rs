@@ -64,8 +64,8 @@ pub(crate) const IMAGES: &[Tool] = &[
     tool("busybox", &["busybox-static"]),
 ];
 
-/// The runtimes that call the CNI plugin in its tests, and the plugins that it is chained and
-/// compared with.
+/// The tools for testing our CNI plugin: container runtimes that call it, and the reference plugins
+/// to chain and compare it with.
 const CNI: &[Tool] = &[
     tool("podman", &["podman"]),
     tool("runc", &["runc"]),
@@ -112,17 +112,18 @@ const ENCRYPTED_PEERS: &[Tool] = &[
     tool("redis-server", &["redis-server"]),
     tool("redis-benchmark", &["redis-tools"]),
 ];
-/// Where the tunnels that `bench encrypted` compares mesh with are unpacked.
+/// Where other tunnel programs, such as wireguard-go, are unpacked. `bench encrypted` compares mesh
+/// with them.
 const TUNNELS: &str = "target/peers/tunnels";
-/// The runtime for Docker's engine. It comes from this Debian release, because the runc of a newer
-/// one needs a newer C library.
+/// The container runtime that Docker Engine needs. It comes from the host's Debian release, because
+/// a newer release's runc needs a newer C library.
 const CONTAINER_PEERS: &[Tool] = &[tool("runc", &["runc"])];
 /// Where Docker's engine is unpacked, with the newest Compose.
 const ENGINE: &str = "target/peers/docker";
 /// Where the Docker Compose plugin for the standard test run is unpacked.
 const COMPOSE: &str = "target/peers/compose";
-/// The Debian suite from which the standard test run takes Compose. It pins version 2.26.1, because
-/// a released Debian keeps its upstream versions.
+/// The Debian suite from which the standard test run takes Compose. A stable suite keeps its
+/// upstream versions, so this pins Compose to 2.26.1.
 const COMPOSE_SUITE: &str = "trixie";
 /// The Debian suite with the newest versions of the programs that mesh is compared with.
 const UNSTABLE: &str = "sid";
@@ -184,8 +185,8 @@ fn unpack_tunnels() -> Result<()> {
     unpack(UNSTABLE, TUNNELS, &["wireguard-go", "nebula"], "nebula")
 }
 
-/// Installs tools whose packages include daemons, and keeps those from starting now or at boot. A
-/// daemon that was already installed is left unchanged.
+/// Installs tools whose packages include daemons, and keeps those daemons from starting now or at
+/// boot. A daemon that was already installed is left unchanged.
 pub(crate) fn install_idle(tools: &[Tool], daemons: &[&str]) -> Result<()> {
     if tools.iter().all(|tool| on_path(tool.program)) {
         return Ok(());
@@ -214,7 +215,7 @@ fn added_units<'a>(
     Ok(added)
 }
 
-/// Whether systemd runs this machine, and knows a unit.
+/// Whether this machine runs systemd and has the unit `unit`.
 fn has_unit(unit: &str) -> Result<bool> {
     let state = || output("systemctl", &["show", "--property=LoadState", "--value", unit]);
     Ok(Path::new("/run/systemd/system").exists() && state()? != "not-found")
@@ -249,9 +250,10 @@ pub(crate) fn cargo_deny() -> Result<PathBuf> {
     Ok(program)
 }
 
-/// Unpacks packages of a Debian suite without installing them. Does nothing if `program`, which
-/// must come from the last package, is already there. Dependencies are not fetched, so the programs
-/// must need only a C library.
+/// Unpacks packages of a Debian suite into `directory`, without installing them.
+///
+/// If `program` is already there, nothing is done, so it must belong to the last package in the
+/// list. Dependencies are not fetched, so the programs must need only a C library.
 fn unpack(suite: &str, directory: &str, packages: &[&str], program: &str) -> Result<()> {
     if Path::new(directory).join("package/usr/bin").join(program).exists() {
         return Ok(());

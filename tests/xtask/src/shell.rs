@@ -39,8 +39,8 @@ pub(crate) fn command_line(command: &Command) -> String {
     words.map(|word| word.to_string_lossy()).collect::<Vec<_>>().join(" ")
 }
 
-/// Builds all that the demo and the benchmarks run, in release mode. It uses the same command as
-/// README.md, so that all of them share one build.
+/// Builds the binaries for the demo and the benchmarks, in release mode. It uses the same cargo
+/// command as README.md, so an earlier build by the user is reused.
 pub(crate) fn build_release() -> Result<()> {
     println!("building (release)");
     visible(&mut cargo(&["build", "--release"]))
@@ -80,7 +80,7 @@ pub(crate) fn eventually<T>(within: Duration, mut attempt: impl FnMut() -> Resul
     }
 }
 
-/// Fails, with the remedy, unless this runs as root.
+/// Fails unless this process runs as root. The error says why `what` needs root.
 pub(crate) fn require_root(what: &str) -> Result<()> {
     let status = std::fs::read_to_string("/proc/self/status").context("read /proc/self/status")?;
     let uid = status.lines().find_map(|line| line.strip_prefix("Uid:"));

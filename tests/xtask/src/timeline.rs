@@ -1,5 +1,5 @@
-//! A file in which all processes of a test run record what begins and what ends. It answers two
-//! questions: what was still running at the deadline, and what took longest.
+//! A file in which all processes of a test run record when each part, lab and case begins and ends.
+//! It answers two questions: what was still running at the deadline, and what took longest.
 
 use std::{
     env, fs,
@@ -10,7 +10,7 @@ use std::{
 
 use anyhow::{Context as _, Result};
 
-/// Passes the file's path to the programs of a run.
+/// The environment variable that passes the timeline file's path to the test programs.
 pub const TIMELINE: &str = "MESH_TESTS_TIMELINE";
 
 /// The kinds of work that a timeline records.
@@ -38,7 +38,8 @@ impl Kind {
     }
 }
 
-/// A handle to the timeline's file. Outside a run there is no file, and nothing is recorded.
+/// A handle to the timeline file. If the process is not part of a `cargo xtask test` run, there is
+/// no file, and nothing is recorded.
 #[derive(Debug, Clone)]
 pub struct Timeline(Option<PathBuf>);
 
@@ -46,7 +47,7 @@ pub struct Timeline(Option<PathBuf>);
 #[derive(Debug)]
 pub struct Span {
     timeline: Timeline,
-    /// Kind and name, as in the file.
+    /// The kind and the name, separated by a tab, as they are written to the timeline file.
     what: String,
     began: Instant,
 }
@@ -77,12 +78,12 @@ impl Timeline {
         Self(env::var_os(TIMELINE).map(PathBuf::from))
     }
 
-    /// The environment that makes a child process record here.
+    /// Returns the environment variables that make a child process write to this timeline.
     pub fn environment(&self) -> impl Iterator<Item = (&'static str, &Path)> {
         self.0.iter().map(|path| (TIMELINE, path.as_path()))
     }
 
-    /// Records that something begins.
+    /// Records the start of a part, lab or case. Dropping the returned `Span` records its end.
     #[must_use]
     pub fn begin(&self, kind: Kind, name: &str) -> Span {
         let what = format!("{}\t{name}", kind.word());
@@ -114,8 +115,8 @@ impl Drop for Span {
     }
 }
 
-/// Parses the file. Each line has a kind and a name, and the line for an end adds the duration in
-/// milliseconds.
+/// Parses the timeline file. Each line has a kind and a name. A line that records an end also has
+/// the duration, in milliseconds.
 fn parse(text: &str) -> Recorded {
     let mut recorded = Recorded::default();
     for line in text.lines() {
@@ -134,7 +135,7 @@ fn parse(text: &str) -> Recorded {
 }
 
 impl Recorded {
-    /// The slowest of a kind, slowest first.
+    /// Returns the `count` slowest finished entries of this kind, slowest first.
     #[must_use]
     pub fn slowest(&self, kind: Kind, count: usize) -> Vec<(&str, Duration)> {
         let of_kind = self.ended.iter().filter(|(other, ..)| *other == kind);

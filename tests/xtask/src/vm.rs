@@ -76,14 +76,15 @@ const THOROUGH: &[&str] = &[
     "xfrm::",
     "ipvs::it_balances_heals_and_is_removed",
 ];
-/// The tests of IPv6 and of fragments. Together with [`THOROUGH`] they would take a guest longer
-/// than its [`DEADLINE`], so they get a guest of their own.
+/// The tests of IPv6 and of fragments. They get their own virtual machine, because running them
+/// with [`THOROUGH`] would exceed the [`DEADLINE`].
 const DUAL_STACK: &[&str] = &["dual::", "model::", "verifier::the_cipher"];
 /// The cases of IPVS clusters that depend on the version of IPVS. Only these run on the oldest
 /// kernel, where a case takes twice as long as on the newest.
 const IPVS_ESSENTIAL: &[&str] =
     &["ipvs/ipvs/", "ipvs/balance/algorithms", "ipvs/balance/flows", "ipvs/balance/a_roll_out"];
-/// The timeout of a guest. Without KVM, it boots in 10 s and runs these tests within ten minutes.
+/// The time limit for one virtual machine. Without KVM, a guest boots in 10 s and finishes its
+/// kernel tests within ten minutes.
 const DEADLINE: Duration = Duration::from_secs(1200);
 
 /// Downloads the kernels that are missing, so that guests can start side by side later.
@@ -91,7 +92,7 @@ pub(crate) fn fetch_kernels() -> Result<()> {
     kernels(&directory()?).map(drop)
 }
 
-/// The newest image of each series, oldest series first.
+/// Fetches the newest Debian kernels of the 6.1 and 6.12 series, and returns them in that order.
 fn kernels(dir: &Path) -> Result<[Kernel; 2]> {
     let [oldest, newest] = KERNELS.map(|(series, prefix)| Kernel::fetch(dir, series, prefix));
     Ok([oldest?, newest?])
@@ -104,7 +105,8 @@ pub(crate) fn oldest_kernel(notes: &mut Notes) -> Result<()> {
     summarize([run_in(&dir, &oldest, &tests, ESSENTIAL)], notes)
 }
 
-/// Runs what [`oldest_kernel`] leaves out.
+/// Runs [`THOROUGH`] and [`DUAL_STACK`] on both kernels, and [`ESSENTIAL`] on the newer one.
+/// [`oldest_kernel`] covers `ESSENTIAL` on the older one.
 pub(crate) fn other_kernels(notes: &mut Notes) -> Result<()> {
     let (dir, tests) = (directory()?, executables(KERNEL_TEST)?);
     let [oldest, newest] = kernels(&dir)?;
@@ -129,7 +131,7 @@ pub(crate) fn ipvs_clusters(notes: &mut Notes) -> Result<()> {
     all_at_once(guests, notes)
 }
 
-/// Runs the tests of the machine with systemd.
+/// Runs the tests in which systemd starts the daemon, in a virtual machine.
 pub(crate) fn with_systemd(notes: &mut Notes) -> Result<()> {
     let dir = directory()?;
     let [_, newest] = kernels(&dir)?;
@@ -169,7 +171,8 @@ pub(crate) fn run(filter: Option<&str>, notes: &mut Notes) -> Result<bool> {
     all_at_once(guests, notes).map(|()| true)
 }
 
-/// Boots a guest, and returns its tests that passed only at the second try.
+/// A closure that boots a virtual machine and runs its tests. It returns the tests that passed only
+/// when retried.
 type Boot<'a> = Box<dyn FnOnce() -> Result<Vec<String>> + Send + 'a>;
 
 fn all_at_once(guests: Vec<Boot<'_>>, notes: &mut Notes) -> Result<()> {
@@ -187,7 +190,8 @@ fn directory() -> Result<PathBuf> {
     Ok(dir)
 }
 
-/// Adds the unstable tests of all guests to `notes`, and combines their failures into one error.
+/// Adds the flaky tests of all virtual machines to `notes`, and combines their failures into one
+/// error.
 fn summarize(
     guests: impl IntoIterator<Item = Result<Vec<String>>>,
     notes: &mut Notes,
@@ -203,8 +207,8 @@ fn summarize(
     Ok(())
 }
 
-/// Boots one guest after another, each for one list of names. It stops at the first failure, whose
-/// log the next guest would overwrite.
+/// Boots one virtual machine per list of test names, in sequence. It stops at the first failure,
+/// because the next machine would overwrite the log.
 fn run_each(
     dir: &Path,
     kernel: &Kernel,
@@ -218,7 +222,7 @@ fn run_each(
     Ok(unstable)
 }
 
-/// Runs the tests whose name contains one of `names`.
+/// Boots `kernel` in a virtual machine, and runs the tests whose name contains one of `names`.
 fn run_in(dir: &Path, kernel: &Kernel, tests: &[PathBuf], names: &[&str]) -> Result<Vec<String>> {
     let Kernel { series, release, .. } = kernel;
     for name in names {

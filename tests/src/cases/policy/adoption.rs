@@ -31,7 +31,8 @@ use crate::{
 const SERVICES: [(&str, &str); 4] = [("web", "m1"), ("api", "w1"), ("db", "w2"), ("jobs", "w2")];
 /// Requests per second from the external client to the published port.
 const RATE: u32 = 50;
-/// How long the background traffic pauses before it repeats the calls between the services.
+/// The pause between two passes of the background traffic. Each pass makes every usual call between
+/// the services once.
 const PAUSE: Duration = Duration::from_millis(50);
 
 pub(super) fn suggested_rules_are_audited_and_enforced(c: &Cluster) -> Result<()> {
@@ -129,7 +130,8 @@ fn start_traffic(dialers: Vec<Dialer>) -> Result<Background<()>> {
     }))
 }
 
-/// Returns the stack's only row in `flows --denied`, which must be the call from `web` to `db`.
+/// Returns the only row that `flows --denied` shows for the stack `bank`. It must be the connection
+/// from `web` to `db`.
 fn only_violation(c: &Cluster, since: &str) -> Result<Value> {
     let listed = c.meshctl("m1", &format!("flows --denied --format json {since}"))?.ok()?;
     let listed: Value = serde_json::from_str(&listed)?;

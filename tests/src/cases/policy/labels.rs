@@ -53,9 +53,9 @@ pub(super) fn mistakes_are_refused_or_flagged(c: &Cluster) -> Result<()> {
     status_warns(false)
 }
 
-/// Every node has a task whose policy allows nothing. The new connections that `doctor` opens
-/// between the daemons must still work, and `doctor` must not report the service's blocked
-/// published port as a fault.
+/// Every node has a task whose policy denies everything. Traffic between daemons must be
+/// unaffected, which `doctor` tests with new connections. `doctor` must also not report the
+/// service's blocked published port as a fault.
 pub(super) fn rules_do_not_cut_the_cluster(c: &Cluster) -> Result<()> {
     c.network("--label mesh.policy=deny app")?;
     let options = "--mode global --network app -p 8080:80 --allow-from none --allow-to none";

@@ -21,7 +21,7 @@ use crate::{
     dialer::Dialer,
 };
 
-/// The rules are created before the services that they select.
+/// Policy rules must also match services that are created after the rules.
 pub(super) fn rules_follow_services(c: &Cluster) -> Result<()> {
     c.network("app")?;
     let rules = "--allow-from stack=crew:7,label=role=backup:7";
@@ -54,7 +54,7 @@ pub(super) fn rules_follow_services(c: &Cluster) -> Result<()> {
     Ok(())
 }
 
-/// Returns the keys of all rule sets in a node's kernel.
+/// Returns the keys of all entries in a node's `POLICY_RULES` map.
 fn rule_entries(c: &Cluster, node: &str) -> Result<BTreeSet<String>> {
     let pins = c.lab.places().pins_of(node);
     let dump = format!("bpftool -j map dump pinned {}/v*/maps/POLICY_RULES", pins.display());

@@ -1,4 +1,5 @@
-//! Rules at published ports and host ports, which each balancer must respect.
+//! Network policy rules for published ports and host ports. They must hold with both the eBPF and
+//! the IPVS balancer.
 
 use anyhow::Result;
 use mesh_lab::topology::CLIENT6;
@@ -40,8 +41,8 @@ fn a_published_port_admits_only_its_peers(c: &Cluster) -> Result<()> {
     clients.iter().try_for_each(|(_, dialers)| become_allowed(dialers))?;
 
     // Open connections from the external IPv4 client before there is any rule. The loop's first
-    // rule allows that client, so they must survive it. The second rule does not, so they must be
-    // reset.
+    // rule allows that client, so the connections must survive. Its second rule denies the client,
+    // so they must then be reset.
     let mut held = outside4.iter().map(answered).collect::<Result<Vec<_>>>()?;
     for (index, (rule, allowed)) in clients.iter().enumerate() {
         update(c, "gate", &format!("--label-add mesh.allow-from={rule}"))?;

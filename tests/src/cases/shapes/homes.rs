@@ -1,7 +1,9 @@
-//! Nodes behind home routers, in the situations in which other systems fail.
+//! Nodes behind home routers, in difficult situations: a shared public address, equal private
+//! subnets, a changing public address, and a relay that dies.
 //!
-//! `m1` is behind 1:1 NAT and `w1` has no NAT, so both can act as relays. `w2` and `w3` are behind
-//! the same home router. `w4` is behind another router, whose LAN has the same private subnet.
+//! `m1` is behind 1:1 NAT and `w1` has no NAT, so both can relay packets for other nodes. `w2` and
+//! `w3` are behind the same home router. `w4` is behind another router, whose LAN has the same
+//! private subnet.
 
 use std::time::Duration;
 
@@ -23,11 +25,12 @@ group!("homes": a_plain_join_gives_working_networks, a_cloud_node_has_its_public
     one_restart_needs_no_other, neighbours_use_a_relay_only_when_their_lan_fails,
     a_new_home_learns_the_cluster, another_relay_takes_over);
 
-/// How long nodes behind different home routers may be unable to reach each other after their relay
-/// dies.
+/// The longest allowed outage between nodes behind different home routers, after the node that
+/// relays their packets dies.
 const FAILOVER_TIMEOUT: Duration = Duration::from_secs(2);
 
-/// The nodes behind home routers joined with nothing but a token and the manager's address.
+/// The nodes behind home routers joined with only a token and the manager's address. That must be
+/// enough for all tasks to reach each other.
 fn a_plain_join_gives_working_networks(c: &Cluster) -> Result<()> {
     all_reach_all(c, &tasks_on_each_node(c, "")?, "app")?;
     wait_healthy(c)
@@ -161,7 +164,8 @@ fn another_relay_takes_over(c: &Cluster) -> Result<()> {
     let relay = relay_of(c, "w2", "w4")?.context("two homes have a direct path")?;
     let pings = Prober::ping(&netns(c, from)?, address_in(to, "app")?)?;
     pause();
-    // The relay may be the only manager, so make no API call until the relay is back.
+    // Cut off the node that relays the packets. It may be the only manager, so make no API call
+    // until it is back.
     c.lab.set_link(&relay, false)?;
     (0..8).for_each(|_| pause());
     let answers = pings.count();

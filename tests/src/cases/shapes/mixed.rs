@@ -23,9 +23,10 @@ const STACK: &str = include_str!("stack.yml");
 const WEB: &str = "shop_web";
 const NETWORK: &str = "shop_app";
 const NODES: [&str; 4] = ["m1", "w1", "w2", "w3"];
-/// The nodes that the client can call.
+/// The nodes that the external client can connect to. The others are behind home routers.
 const REACHABLE: [&str; 2] = ["m1", "w1"];
-/// Requests per second. Each crosses the lab's VPN and up to two packet processes.
+/// Requests per second. The rate is low because a request passes through the lab's user-space VPN
+/// and up to two packet processes.
 const RATE: u32 = 100;
 const ROLLOUT_TIMEOUT: Duration = Duration::from_secs(60);
 
@@ -83,8 +84,8 @@ fn a_home_is_managed_like_any_node(c: &Cluster) -> Result<()> {
     ensure!(c.task_sh(one, "echo $MESH_NODE")? == "w2");
     let stats = c.meshctl("m1", &format!("task stats --format {{{{.Node}}}} {other}"))?.ok()?;
     ensure!(stats == "w3", "{stats}");
-    // `doctor` on the worker `w2` must find no fault, although a worker cannot determine by itself
-    // that the low path MTU to `w1` is just the VPN's MTU.
+    // The path from `w2` to `w1` has a low MTU, because `w1` is on the VPN. A worker cannot know
+    // that reason by itself, but `doctor` on `w2` must still report no fault.
     eventually("the home's own doctor to find nothing", SOON, || c.meshctl("w2", "doctor")?.ok())?;
     eventually("a trace from home to home", SOON, || {
         let traced = trace(c, "m1", &format!("{one} {other}"))?;

@@ -25,7 +25,8 @@ const PLANS: &[(&str, &str)] = &[
     ("long-underlay", "m2=routed,m3=nat,w1=vpn,w2=home:a,w3=home:a"),
 ];
 
-/// Phrases that identify the advice about having fewer than three managers.
+/// Phrases from the warnings that `status` gives for a cluster with fewer than three managers.
+/// These warnings are expected here.
 const FEW_MANAGERS: [&str; 2] = ["no margin", "use an odd number"];
 
 /// Returns how each node of a test plan is connected: directly to the LAN, or through a router, NAT
@@ -79,8 +80,8 @@ fn serves(c: &Cluster, through: &str, port: u16, nodes: &[&str]) -> Result<()> {
     Ok(())
 }
 
-/// Waits until `network stats` shows the path between two nodes as up, and returns its relay if it
-/// has one.
+/// Waits until `network stats` shows the path between two nodes as up. Returns the node that relays
+/// their packets, or `None` if the path is direct.
 fn relay_of(c: &Cluster, from: &str, to: &str) -> Result<Option<String>> {
     eventually(&format!("the path from {from} to {to} to be up"), SOON, || {
         let path = path(c, from, to)?;

@@ -31,7 +31,8 @@ fn socket(c: &Cluster, machine: &str) -> Result<UdpSocket> {
     Ok(socket)
 }
 
-/// Sends a datagram to a socket at `address` and one back. Returns where the first came from.
+/// Sends a datagram from `caller` to `called` at `address`, and sends a reply. Returns the source
+/// address that `called` saw.
 fn exchange(caller: &UdpSocket, called: &UdpSocket, address: Ipv4Addr) -> Result<SocketAddr> {
     caller.send_to(b"there", (address, called.local_addr()?.port()))?;
     let (_, source) = called.recv_from(&mut [0; 8])?;

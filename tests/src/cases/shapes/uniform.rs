@@ -64,7 +64,8 @@ fn published_ports_answer(c: &Cluster) -> Result<()> {
     Ok(())
 }
 
-/// After a crash, the manager must find its addresses and its link from its stored state alone.
+/// After a crash, the manager must work out its addresses and its uplink interface from its stored
+/// state alone.
 fn a_crashed_manager_returns(c: &Cluster) -> Result<()> {
     let before = tasks_on_each_node(c, "")?;
     c.lab.crash("m1")?;

@@ -1,5 +1,5 @@
-//! API clients other than the CLI, unmodified from their package registries. `tests/clients` has
-//! their inputs.
+//! Third-party API clients, such as Compose and docker-py, installed unmodified from their package
+//! registries. The projects and scripts that they run are in `tests/clients`.
 
 use std::{env, fs, os::unix::fs::symlink, path::Path};
 
@@ -27,8 +27,9 @@ const INPUTS: &str = concat!(env!("CARGO_MANIFEST_DIR"), "/clients");
 /// The directory below which `cargo xtask` installs the clients.
 const TARGET: &str = concat!(env!("CARGO_MANIFEST_DIR"), "/../target");
 
-/// Runs a command on the node's machine, where clients expect published ports. The command sees
-/// none of the user's settings, because those could point it at another engine.
+/// Runs a command on the node itself, because API clients expect published ports on the local host.
+/// The environment is cleared, because the user's settings could point the client at another Docker
+/// daemon.
 fn client(n: &Node<'_>, command: &[&str]) -> Result<String> {
     let mut client = n.c.lab.exec(NODE, &["env", "-i", "-C", INPUTS, "LANG=C.UTF-8"]);
     client.arg(format!("DOCKER_HOST=unix://{}", n.c.lab.places().socket(NODE).display()));
@@ -54,8 +55,8 @@ fn the_newest_compose_runs_a_project(n: &Node<'_>) -> Result<()> {
     compose_session(n, "docker")
 }
 
-/// Replays the commands in `session.txt` with the Compose plugin that `cargo xtask` has unpacked
-/// under the name `peer`.
+/// Replays the commands in `session.txt` with the Compose plugin that `cargo xtask` has unpacked in
+/// `target/peers/{peer}`.
 fn compose_session(n: &Node<'_>, peer: &str) -> Result<()> {
     let plugins = format!("{TARGET}/peers/{peer}/package/usr/libexec/docker/cli-plugins");
     let plugin = Path::new(&plugins).join("docker-compose");

@@ -82,8 +82,8 @@ fn the_first_owner_keeps_a_port(n: &Node<'_>) -> Result<()> {
     let _held = n.c.lab.inside(NODE, || Ok(TcpListener::bind("0.0.0.0:8081")?))?;
     n.refuses("docker run -d --network app -p 8081:80 $SERVER", &["8081", "in use"])?;
     n.serve("box", "-p 8080:80")?;
-    // Publish the container's port 8080 for a service too, with its task on the same node but a
-    // different target port. On that node the container must keep the port.
+    // The container already has port 8080. Now a service publishes 8080 too, with a different
+    // target port and a task on the same node. On that node, the container must keep the port.
     let create = "docker -H $MANAGER service create -d --name web --hostname web -p 8080:81 \
                   --constraint node.role==worker ${SERVER/80/81} 2>&1";
     n.prints(&format!("{create} | grep -c 'container box had port 8080/tcp first'"), "1")?;

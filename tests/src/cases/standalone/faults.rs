@@ -17,12 +17,13 @@ cases!("faults": containers_outlive_the_daemon, a_reboot_follows_the_restart_pol
     restarts_may_overlap);
 
 const STATES: &str = "docker ps -a --format '{{.Names}}:{{.State}}' | sort";
-/// The whole life of a container that has every kind of resource.
+/// A script that creates, starts, restarts and removes a container with a network, a published port
+/// and a volume.
 const LIFECYCLE: &str = "docker network create own; \
     docker create --name box --network own -p 8080:80 -v /data $SERVER; \
     touch file; docker cp file box:/data; docker start box; docker restart box; \
     docker rm -fv box; docker network rm own";
-/// How often the daemon is killed, at steps spread evenly over [`LIFECYCLE`].
+/// How many times the daemon is killed. The kills are spread evenly over the [`LIFECYCLE`] script.
 const KILLS: u64 = 8;
 
 fn containers_outlive_the_daemon(n: &Node<'_>) -> Result<()> {
@@ -122,7 +123,8 @@ fn a_full_disk_is_refused_and_recovers(n: &Node<'_>) -> Result<()> {
     let on_node = |script| n.c.on(NODE, &["sh", "-c", script, &state.to_string_lossy()]);
     n.reinstall()?;
     lab.end_daemon(NODE, DaemonSignal::Stop)?;
-    // Only the node's own mount namespace has this mount.
+    // Mount a small tmpfs to fill. It exists only in the node's mount namespace, so the host does
+    // not see it.
     on_node(r#"mount -t tmpfs -o size=96m,mode=700 small "$0""#)?.ok()?;
     lab.start(NODE)?;
     n.serve("box", "")?;

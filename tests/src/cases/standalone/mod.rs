@@ -20,9 +20,10 @@ use crate::cluster::{Cluster, CommandResult, SOON, eventually, run};
 
 /// The node that runs the containers.
 const NODE: &str = "w1";
-/// The last arguments of a `docker run` whose container serves `/etc` over HTTP, and stops at once.
+/// The final arguments of a `docker run` that serves `/etc` over HTTP. The stop signal is KILL, so
+/// `docker stop` does not wait.
 const SERVER: &str = "--stop-signal KILL busybox busybox httpd -f -p 80 -h /etc";
-/// A client that waits for ever fails its case after this many seconds.
+/// A script is killed after this many seconds, so that a hanging `docker` command fails its case.
 const SCRIPT_SECONDS_MAX: &str = "40";
 
 /// Like [`super::group`], for cases that take a [`Node`].
@@ -88,7 +89,7 @@ impl Node<'_> {
         self.sh(script)?.ok()
     }
 
-    /// Checks the words that a script prints, however they are spread over lines.
+    /// Checks that a script prints `expected`, ignoring differences in whitespace.
     fn prints(&self, script: &str, expected: &str) -> Result<()> {
         let printed = self.ok(script)?;
         let same = printed.split_whitespace().eq(expected.split_whitespace());
@@ -111,7 +112,8 @@ impl Node<'_> {
         self.reaches(name, "127.0.0.1", name)
     }
 
-    /// Waits until the container `from` reaches the server `name` at `host`.
+    /// Waits until the container `from` gets an HTTP answer from `host`. The answer must come from
+    /// the container `name`.
     fn reaches(&self, from: &str, host: &str, name: &str) -> Result<()> {
         let fetch = format!("busybox timeout 2 wget -qO- 'http://{host}/hostname'");
         self.soon_prints(&format!("docker exec {from} {fetch}"), name)
@@ -127,7 +129,8 @@ impl Node<'_> {
         self.c.on(machine, &["curl", "-sS", "-m", "1", &format!("http://{host}/hostname")])?.ok()
     }
 
-    /// Waits until a machine of the lab reaches the server `name` at `host`.
+    /// Waits until a lab machine gets an HTTP answer from `host`. The answer must come from the
+    /// container `name`.
     fn answers(&self, machine: &str, host: &str, name: &str) -> Result<()> {
         let answer = eventually("an answer", SOON, || self.fetch_name(machine, host))?;
         ensure!(answer == name, "{answer:?} answers at {host}, not {name}");
@@ -170,7 +173,7 @@ impl Node<'_> {
     }
 }
 
-/// Reports every failure among checks that do not depend on each other.
+/// Combines the results of independent checks into one error that lists every failure.
 fn all(checks: impl IntoIterator<Item = Result<()>>) -> Result<()> {
     let failures = checks.into_iter().filter_map(Result::err);
     let failures: Vec<_> = failures.map(|error| format!("{error:#}")).collect();

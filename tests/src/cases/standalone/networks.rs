@@ -14,7 +14,8 @@ cases!("networks": a_firewall_that_drops_is_reported,
     a_taken_port_is_refused, host_none_and_container_modes, bad_networks_are_refused,
     containers_share_a_port_by_address, a_link_is_a_name_for_one_container);
 
-/// Docker's engine leaves behind a firewall like this one, which drops forwarded packets.
+/// Installs a firewall that drops forwarded packets, like the one that Docker Engine leaves behind.
+/// `info` and `status` must warn about it.
 fn a_firewall_that_drops_is_reported(n: &Node<'_>) -> Result<()> {
     let table =
         "table ip wall { chain out { type filter hook forward priority 0; policy drop; }; }";
@@ -46,7 +47,8 @@ fn the_bridge_reaches_peers_and_the_host(n: &Node<'_>) -> Result<()> {
     ])
 }
 
-/// A container's very first outbound packets must pass, so the request is not retried.
+/// External hosts must see a container's requests come from its node's address. The test does not
+/// retry, because even a container's first packets must pass.
 fn the_world_sees_the_nodes_address(n: &Node<'_>) -> Result<()> {
     let answer = n.ok("docker run --rm busybox wget -qO- http://www.example.test/")?;
     let seen = field(&serde_json::from_str(&answer)?, "client")?;

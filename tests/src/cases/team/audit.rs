@@ -1,4 +1,4 @@
-//! The audit trail, as any manager merges it.
+//! The audit trail. Each node keeps its own part, and any manager can return the merged whole.
 
 use std::fs;
 

@@ -1,4 +1,4 @@
-//! The number of a service's tasks follows its load.
+//! Autoscaling: a service's number of tasks follows its load.
 
 use std::{
     fs,

@@ -1,4 +1,4 @@
-//! A node that returns gets its share of the tasks back.
+//! Rebalancing: when a node becomes available again, tasks move to it until it has its fair share.
 
 use std::time::Duration;
 

@@ -30,7 +30,7 @@ const CLOSE_TIMEOUT: Duration = Duration::from_secs(2);
 const STACK: &str = "services: {web: {image: busybox, init: true, command: sleep 1000}}";
 const EVENTS: &str = "events --since 1h";
 
-/// A command that runs until its connection ends.
+/// A streaming command, such as `events`, which runs until its API connection is closed.
 struct Stream(Child);
 
 impl Stream {

@@ -9,7 +9,7 @@ use crate::cluster::{Cluster, CommandResult, run};
 /// The name of the user's Docker context. It points to m1, unless `--addr` named another manager.
 pub(super) const CONTEXT: &str = "lab";
 
-/// A user, who is removed on drop.
+/// A user of the remote API. Dropping this value removes the user from the cluster.
 pub(super) struct User<'a> {
     c: &'a Cluster,
     name: String,
@@ -36,7 +36,8 @@ impl<'a> User<'a> {
         Ok(user)
     }
 
-    /// A command of this user. `line` is split at whitespace.
+    /// Builds a command that runs on the `client` machine with this user's Docker configuration.
+    /// `line` is split at whitespace.
     pub(super) fn command(&self, program: &str, line: &str) -> Command {
         let own = self.c.lab.meshctl().to_str().filter(|_| program == "meshctl");
         let mut command = self.c.lab.exec("client", &[own.unwrap_or(program)]);
@@ -65,7 +66,7 @@ impl<'a> User<'a> {
 
 impl Drop for User<'_> {
     fn drop(&mut self) {
-        // The case may have removed the user itself.
+        // Ignore errors, because the case may already have removed the user.
         let _ = self.c.meshctl("m1", &format!("user rm {}", self.name));
         let _ = fs::remove_dir_all(&self.home);
     }

@@ -15,7 +15,8 @@ use crate::{
     released::Release,
 };
 
-/// All managers are lost. The worker stays at the last release, and serves all the time.
+/// All managers are destroyed, and one is restored from a backup. The worker stays on the last
+/// release, and must serve requests throughout.
 pub(super) fn a_backup_of_the_last_release_is_restored(c: &Cluster) -> Result<()> {
     daemons::form_cluster(c, Release::LAST)?;
     let old = Cli::released(c, Release::LAST)?;

@@ -1,4 +1,4 @@
-//! The `meshctl` of a release, or of this build, with input on stdin.
+//! Runs either an earlier release's `meshctl` or this build's, optionally with input on stdin.
 
 use std::path::PathBuf;
 
@@ -24,7 +24,8 @@ impl<'a> Cli<'a> {
         Self { c, program: c.lab.meshctl().to_owned() }
     }
 
-    /// Runs `line`, which is split at blanks, followed by the arguments `rest` as they are.
+    /// Runs `meshctl` against `node`. `line` is split at whitespace, and the arguments in `rest`
+    /// are appended unsplit.
     pub(super) fn run(
         &self,
         node: &str,

@@ -19,22 +19,26 @@ use crate::cluster::{Cluster, SOON, eventually};
 
 /// The pause between the requests on a busy connection.
 const PAUSE: Duration = Duration::from_millis(20);
-/// Migrating the BPF maps takes a few reconciliation rounds and another load of the BPF programs.
+/// The time allowed for migrating the BPF maps. The daemon needs several reconciliation passes, and
+/// has to load the BPF programs again.
 const MIGRATION_TIMEOUT: Duration = Duration::from_secs(60);
 
-/// The maps that have version 2 in the last release, and version 3 now.
+/// The BPF maps whose layout has changed: they have version 2 in the last release, and version 3 in
+/// this build.
 const MOVED: &str = "FLOWS FLOWS_NEW ADDRESSES ENDPOINTS PORTS SERVICES LOADS EXPIRED";
 
 /// Open connections, each with a description of its path.
 type Streams = Vec<(String, TcpStream)>;
 
-/// An idle and a busy connection through each node's published port, and through a VIP.
+/// Connections that stay open during an upgrade, through each node's published port and through a
+/// VIP. Each route has both idle connections and busy ones.
 pub(super) struct Connections {
     idle: Streams,
     busy: JoinHandle<Result<()>>,
     /// The busy connections end when this sender is dropped.
     running: mpsc::Sender<()>,
-    /// The worker's `arp_answered` counter before the upgrade, which must not reset it.
+    /// The worker's `arp_answered` counter before the upgrade. It is used to check that the upgrade
+    /// does not reset counters.
     counted: u64,
 }
 
@@ -53,8 +57,8 @@ impl Connections {
         Ok(Self { idle, busy, running, counted })
     }
 
-    /// Waits until every node has removed the maps of the last release whose layout has changed,
-    /// checks the connections, and closes them.
+    /// Waits until every node has migrated its BPF maps and removed the old versions. Then checks
+    /// that the connections still work, and closes them.
     pub(super) fn survive_the_migration(mut self, c: &Cluster) -> Result<()> {
         for node in c.lab.nodes() {
             let pins = c.lab.places().pins_of(&node.name);
@@ -82,7 +86,8 @@ fn connect(c: &Cluster, workload: &Workload<'_>) -> Result<Streams> {
     };
     let mut streams: Streams =
         c.lab.inside("client", || c.lab.nodes().into_iter().map(through).collect())?;
-    // The backends take turns, so one of these connections goes to the caller's own node.
+    // The service uses round robin, so one of these connections goes to the task on the caller's
+    // own node.
     for _ in c.lab.nodes() {
         streams.push(("the VIP".to_owned(), workload.connect_to_vip()?));
     }

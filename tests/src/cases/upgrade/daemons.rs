@@ -15,7 +15,7 @@ use crate::{
     released::{self, Release},
 };
 
-/// Forms a new cluster of a release, whatever an earlier case left on the nodes.
+/// Wipes all nodes, installs `release` on them, and forms a new cluster.
 pub(super) fn form_cluster(c: &Cluster, release: Release) -> Result<()> {
     // Look for the release's binaries first, so that a missing one skips the case before it changes
     // anything.
@@ -56,8 +56,8 @@ fn current(c: &Cluster) -> PathBuf {
     c.lab.meshctl().with_file_name("meshd")
 }
 
-/// Restarts a node's daemon with the binary `meshd`. Not for the first release, which does not know
-/// the flags that this passes.
+/// Restarts a node's daemon with the binary `meshd`, and with flags for the registry, the address
+/// pool and a label. Do not use it for the first release, which rejects these flags.
 fn replace(c: &Cluster, node: &str, meshd: &Path) -> Result<()> {
     let registry = registry::meshd_args();
     // Use small subnets, so that a case can quickly use up the ingress network's addresses.
@@ -88,8 +88,9 @@ fn local_state(c: &Cluster, node: &str) -> Result<String> {
     field(&c.lab.call(node, "GET", "/info", None)?["Swarm"], "LocalNodeState")
 }
 
-/// Upgrades the worker, whose resolver must be receiving queries. The upgrade replaces the
-/// resolver process, and a further restart of the daemon does not.
+/// Upgrades the worker, and checks that its resolver process is replaced. A second restart, with
+/// the same build, must keep the new resolver. The caller must keep sending DNS queries to the
+/// worker meanwhile.
 pub(super) fn upgrade_worker(c: &Cluster, from: Release) -> Result<()> {
     let runs = |program: &Path| -> Result<String> {
         let pid = resolver(c)?;

@@ -38,7 +38,8 @@ pub(super) struct Feature {
     pub(super) name: &'static str,
     /// Uses the feature, and checks the result or the refusal.
     pub(super) check: fn(&Cluster) -> Result<()>,
-    /// The ports that `check` asks to publish, and where they must answer afterwards.
+    /// The ports that `check` tries to publish, each with the nodes on which it must answer
+    /// afterwards.
     pub(super) ports: &'static [Port],
 }
 
@@ -107,8 +108,8 @@ pub(super) const FEATURES: &[Feature] = &[
     },
 ];
 
-/// Flags of `service create` that must be refused, with an error that names the flag, while a
-/// manager runs the last release.
+/// Flags of `service create`, with sample values, that need upgraded managers. While any manager
+/// runs the last release, each must be refused with an error that names it.
 pub(super) const NEED_NEW_MANAGERS: &[(&str, &str)] =
     &[("--host", "me:host-gateway"), ("--drain-timeout", "1m"), ("--autoscale", "max=2,cpu=70%")];
 
@@ -204,8 +205,8 @@ fn new_specs_avoid_the_old_worker(c: &Cluster) -> Result<()> {
     Ok(())
 }
 
-/// An overlay's subnet overlaps the nodes' LAN. On a worker of the last release, tasks' replies to
-/// LAN clients in that subnet would go into the overlay, so a warning must name the worker.
+/// Creates an overlay whose subnet overlaps the nodes' LAN. A worker of the last release would
+/// route its tasks' replies to LAN clients into that overlay, so a warning must name the worker.
 fn an_overlap_names_the_old_worker(c: &Cluster) -> Result<()> {
     let result = c.meshctl("m1", "network create -d overlay --subnet 192.0.2.128/25 lan")?;
     let expected = format!("on node {WORKER} meshd is from an earlier release");
@@ -342,8 +343,8 @@ fn an_old_node_cannot_become_a_manager(c: &Cluster) -> Result<()> {
     c.meshctl("m1", &format!("node promote {WORKER}"))?.refused(&[WORKER, "too old"])
 }
 
-/// Whatever this build adds to an ordinary service must not keep its tasks off a worker of the last
-/// release.
+/// A service that uses no new feature must still run on a worker of the last release, even if this
+/// build adds fields to its spec.
 fn a_container_runs_on_the_old_worker(c: &Cluster) -> Result<()> {
     let cli = Cli::current(c);
     cli.run("m1", "secret create word -", &[], "sesame")?.ok()?;
@@ -401,9 +402,9 @@ fn the_old_worker_applies_the_drain_timeout(c: &Cluster) -> Result<()> {
     Ok(())
 }
 
-/// A worker of the last release sends errors only as text, from which the managers must derive each
-/// cause. A mount error whose path contains `health` must not get the advice for a failed health
-/// check.
+/// A worker of the last release reports task errors only as text, so the managers must classify
+/// that text. One mount error has `health` in its path, and must not be mistaken for a failed
+/// health check.
 fn the_old_workers_errors_get_causes(c: &Cluster) -> Result<()> {
     let failures = [
         ("mount", "--mount type=bind,src=/nosuch/healthdata,dst=/data busybox true"),
@@ -500,9 +501,9 @@ fn the_old_worker_keeps_gw0(c: &Cluster) -> Result<()> {
     Ok(())
 }
 
-/// In the last release, every service with a published port had a VIP in the single subnet of
-/// `ingress`. A worker of that release must still serve a new service when there are more services
-/// than that subnet has addresses.
+/// Publishes more services than the first subnet of `ingress` has addresses. The last release
+/// needed a VIP in that subnet for each published service. A worker of that release must still
+/// serve the additional service.
 fn a_service_beyond_the_first_subnet_is_served(c: &Cluster) -> Result<()> {
     for port in 8200..8232 {
         let idle = json!({

@@ -72,7 +72,8 @@ pub(super) fn from_the_first_release(c: &Cluster) -> Result<()> {
     daemons::a_downgraded_manager_stays_out(c, Release::FIRST)
 }
 
-/// Runs while m1 and w1 still have the first release.
+/// m1 and w1 still run the first release. `service lb`, `doctor` and `trace` must say that these
+/// nodes are too old.
 fn diagnostics_name_the_old_nodes(c: &Cluster) -> Result<()> {
     eventually("only the old nodes to go uncounted", SOON, || {
         let warning = c.meshctl("m2", "service lb web")?.stderr;
@@ -94,8 +95,8 @@ fn diagnostics_name_the_old_nodes(c: &Cluster) -> Result<()> {
     })?;
     c.meshctl("m1", "doctor")?.refused(&["too old for the doctor"])?;
     c.meshctl("m1", "trace m3 web")?.refused(&["too old to trace"])?;
-    // Trace only pings between two machines, because every node that takes part in a trace has to
-    // load the tracing BPF programs.
+    // Every node in a trace has to load the tracing BPF programs. So trace only pings between two
+    // machines, which involve few nodes.
     c.meshctl("m2", "trace m1 198.51.100.7")?.refused(&["node m1", "too old to trace"])?;
     eventually("an upgraded node to trace", SOON, || c.meshctl("m2", "trace m3 m1")?.ok()).map(drop)
 }
@@ -111,8 +112,9 @@ fn new_constraint_works(c: &Cluster) -> Result<()> {
     })
 }
 
-/// After the upgrade, published ports must stay closed on a node's second link, and a template in
-/// an existing service must stay plain text. `status` must report both.
+/// An upgrade must preserve two behaviours of the first release. Published ports stay closed on a
+/// node's second interface, and a template in an existing service stays plain text. `status` must
+/// report both.
 fn old_behaviour_stays_and_is_named(c: &Cluster) -> Result<()> {
     eventually("status to name both", SOON, || {
         let status = c.meshctl("m1", "status")?.stdout;

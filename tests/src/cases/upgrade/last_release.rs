@@ -98,7 +98,8 @@ pub(super) fn node_by_node_under_load(c: &Cluster) -> Result<()> {
     workload.old.ok("m1", "stack rm shop").map(drop)
 }
 
-/// After the upgrade, the tasks that the last release started are replaced, still under load.
+/// Upgrades all nodes at once under load. Then replaces the tasks that the last release started,
+/// while the load continues.
 pub(super) fn all_at_once(c: &Cluster) -> Result<()> {
     daemons::form_cluster(c, Release::LAST)?;
     let workload = Workload::create(c, 4)?;

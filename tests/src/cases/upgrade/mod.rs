@@ -1,8 +1,8 @@
-//! Clusters of earlier releases are upgraded. They keep all that they had, and each new feature
-//! either works or is refused with an error that says why. The lab has three managers and a worker;
-//! each case forms its own cluster.
+//! Upgrades clusters of earlier releases. No object or setting may be lost, and each new feature
+//! must either work or be refused with an error that says why. The lab has three managers and a
+//! worker, and each case forms its own cluster.
 //!
-//! A new feature adds a row to the table in [`features`].
+//! For each new feature, add a row to the table in [`features`].
 
 mod addresses;
 mod backup;

@@ -19,8 +19,8 @@ use crate::{
     released::Release,
 };
 
-/// The published ports of the service `standing`, which exists before the upgrade, and their target
-/// port 80, which must stay closed on the nodes.
+/// Where the ports of the service `standing` must answer. That service is created before the
+/// upgrade. Port 80 is only its target port, and must stay closed on the nodes.
 const STANDING: [Port; 3] = [Port::Everywhere(8080), Port::Only(WORKER, 8081), Port::Nowhere(80)];
 
 pub(super) fn new_features_beside_an_old_worker(c: &Cluster) -> Result<()> {

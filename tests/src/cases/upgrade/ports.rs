@@ -45,9 +45,9 @@ impl Port {
     }
 }
 
-/// Waits until the ports answer the lab's client where they must, and nowhere else. Both links of
-/// each node are tried. No port may answer on IPv6, since an upgrade must not expose a port on a
-/// global address.
+/// Waits until each port answers the lab's client on exactly the nodes that its [`Port`] names.
+/// Both interfaces of each node are tried. No port may answer on IPv6, since an upgrade must not
+/// expose a port on a global address.
 pub(super) fn answer(c: &Cluster, ports: &[Port]) -> Result<()> {
     answer_on(c, ports, false)
 }

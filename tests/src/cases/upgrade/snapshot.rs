@@ -11,7 +11,7 @@ use crate::cluster::{Cluster, SOON, eventually, list};
 /// pointers.
 pub(super) type Fields = [(&'static str, &'static [&'static str])];
 
-/// Objects by the path that shows them, such as `/services/ID`.
+/// A copy of the cluster's objects, keyed by API path, such as `/services/ID`.
 #[derive(Debug)]
 pub(super) struct Snapshot {
     fields: &'static Fields,
@@ -19,7 +19,8 @@ pub(super) struct Snapshot {
 }
 
 impl Snapshot {
-    /// Records the objects for which `include` holds. It gets the path of the list, and the object.
+    /// Records the objects that `include` accepts. `include` receives the API path that listed the
+    /// object, such as `/services`, and the object itself.
     pub(super) fn take(
         c: &Cluster,
         fields: &'static Fields,
@@ -29,7 +30,7 @@ impl Snapshot {
         for (path, pointers) in fields {
             let answer = c.api("GET", path)?;
             let all = if answer.is_array() { list(&answer) } else { std::slice::from_ref(&answer) };
-            // Earlier releases have no local networks.
+            // Skip node-local networks, which earlier releases do not have.
             let all = all.iter().filter(|object| object["Scope"] != "local");
             for object in all.filter(|object| include(path, object)) {
                 let id = object["ID"].as_str().or(object["Id"].as_str()).unwrap_or_default();

@@ -1,5 +1,5 @@
-//! What runs in a cluster of the last release when it is upgraded: one object of each kind, all
-//! made by that release's `meshctl` and CNI plugin.
+//! The workload that a cluster runs while it is upgraded from the last release. It has one object
+//! of each kind, all created by that release's `meshctl` and CNI plugin.
 
 use std::{
     collections::BTreeSet,
@@ -65,8 +65,8 @@ pub(super) struct Workload<'a> {
 }
 
 impl<'a> Workload<'a> {
-    /// Creates all objects, and waits until the tasks run. `shop_web` runs on each of the `active`
-    /// nodes.
+    /// Creates the stack, the jobs and the other objects, and waits until the tasks run. `active`
+    /// is the number of nodes that accept tasks, each of which runs one task of `shop_web`.
     pub(super) fn create(c: &'a Cluster, active: usize) -> Result<Self> {
         let old = Cli::released(c, Release::LAST)?;
         registry::start(&c.lab)?;
@@ -182,14 +182,16 @@ impl<'a> Workload<'a> {
             check_success(container.call("DEL", &Value::Null, &[])?)?;
         }
         eventually("both attachments to end", SOON, || {
-            // The list never becomes empty, because it also has the containers of tasks.
+            // Check only that the two CNI containers are gone. The network's list of containers
+            // never becomes empty, because it includes tasks too.
             let left = attached(self.c, "app")?;
             ensure!(!left.contains(&self.guest.id) && !left.contains(&late.id), "{left:?}");
             Ok(())
         })
     }
 
-    /// Checks that deploying the same file again, with either `meshctl`, replaces no task.
+    /// Deploys the unchanged stack file again, with the old and the new `meshctl`. No task may be
+    /// replaced.
     pub(super) fn redeploying_changes_nothing(&self) -> Result<()> {
         let before = self.snapshot(|path, _| path == "/tasks")?;
         let ids = || {

@@ -18,8 +18,8 @@ const REQUESTS: usize = 20;
 const ESP_PORT: u16 = 4500;
 
 impl Demo {
-    /// Sends requests that contain the marker while capturing on the sender's node. The capture
-    /// must hold ESP packets, and must not hold the marker.
+    /// Sends requests that contain `MARKER`, while capturing packets on the sender's node. The
+    /// capture must contain ESP packets, but not that text.
     pub(super) fn encryption(&self) -> Result<String> {
         let node = self.in_task("iperf.1", &["sh", "-c", "echo $MESH_NODE"])?;
         let node = node.trim();
@@ -57,7 +57,8 @@ impl<'a> Capture<'a> {
             .spawn()
             .context("start a capture")?;
         let capture = Self { child, file };
-        // The capture writes the file's header once its socket is open.
+        // Wait until the capture is running. It writes the file's header as soon as its socket is
+        // open.
         eventually(TIMEOUT, || {
             let length = fs::metadata(file).map_or(0, |meta| meta.len());
             ensure!(length > 0, "nothing is captured");
@@ -92,7 +93,8 @@ fn packets(pcap: &[u8]) -> impl Iterator<Item = &[u8]> {
     })
 }
 
-/// Whether an Ethernet frame is UDP over IPv4 without options to this port.
+/// Whether an Ethernet frame holds a UDP datagram for `port`. Only IPv4 without options is
+/// recognised.
 fn is_udp_to(frame: &[u8], port: u16) -> bool {
     let is = |at: usize, bytes: &[u8]| frame.get(at..at + bytes.len()) == Some(bytes);
     is(12, &[0x08, 0x00, 0x45]) && is(23, &[17]) && is(36, &port.to_be_bytes())

@@ -53,14 +53,15 @@ impl Leftovers {
     }
 }
 
-/// Labs that are up beside the demo's.
+/// The names of the running labs other than the demo's.
 fn other_labs() -> Vec<String> {
     let Ok(entries) = fs::read_dir("/run/mesh-lab") else { return Vec::new() };
     let names = entries.filter_map(|entry| entry.ok()?.file_name().into_string().ok());
     names.filter(|name| name != LAB).collect()
 }
 
-/// Whether a line belongs to a lab: it has a path with the lab's name, or a namespace `LAB-NODE`.
+/// Whether the resource that `line` describes belongs to `lab`. It does if its path contains the
+/// lab's name, or if it is a namespace named `LAB-NODE`.
 fn is_of(line: &str, lab: &str) -> bool {
     line.split(['/', ' '])
         .any(|part| part == lab || part.strip_prefix(lab).is_some_and(|rest| rest.starts_with('-')))
@@ -78,7 +79,7 @@ fn directories(root: &Path) -> Vec<String> {
     all
 }
 
-/// Processes that have to do with the lab, by their command line.
+/// Lists the processes whose command line mentions the demo lab's directory.
 fn processes() -> Result<Vec<String>> {
     let mut found = Vec::new();
     for entry in fs::read_dir("/proc")?.filter_map(Result::ok) {

@@ -112,7 +112,8 @@ impl Demo {
         Ok(())
     }
 
-    /// Checks one claim. Its line shows progress while `prove` runs, and then the result.
+    /// Checks one of the demo's claims by running `prove`, and prints one line for it. The line
+    /// shows the progress first, and then the result.
     fn line(&mut self, claim: &str, prove: impl FnOnce(&Self) -> Result<String>) {
         self.claim.replace(claim.to_owned());
         self.progress("");
@@ -126,7 +127,8 @@ impl Demo {
         }
     }
 
-    /// Shows the current step after the claim on a terminal, until the result replaces it.
+    /// On a terminal, rewrites the current line to show the claim being checked and the step
+    /// `doing`.
     fn progress(&self, doing: &str) {
         if stdout().is_terminal() {
             let separator = if doing.is_empty() { "" } else { ": " };

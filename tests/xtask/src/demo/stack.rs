@@ -1,4 +1,4 @@
-//! A stack with a database, its secret and its volume.
+//! The demo's check of a stack that has a database, a secret and a volume.
 
 use anyhow::{Result, ensure};
 

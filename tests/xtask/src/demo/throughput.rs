@@ -1,4 +1,5 @@
-//! Compares the throughput of the demo's overlay with that of a bridge and a VXLAN device per node.
+//! Compares the throughput of the demo's overlay with a baseline, in which each node has a plain
+//! Linux bridge and a VXLAN device.
 
 use std::process::{Child, Command, Stdio};
 
@@ -11,14 +12,14 @@ use crate::{
     shell::{eventually, output},
 };
 
-/// How often each network path is measured. The paths take turns, and each measurement lasts
+/// How many times each network is measured. The networks take turns, and each measurement lasts
 /// `ROUND_SECONDS`.
 const ROUNDS: usize = 3;
 const ROUND_SECONDS: &str = "2";
 
 impl Demo {
-    /// Runs iperf3 between tasks on different nodes, over each path in turn, and reports the
-    /// medians.
+    /// Runs iperf3 between tasks on different nodes, and reports the median rates. It alternates
+    /// between the encrypted overlay, the unencrypted overlay and a bridge-and-VXLAN baseline.
     pub(super) fn throughput(&self) -> Result<String> {
         let node_of = |task: &str| self.in_task(task, &["sh", "-c", "echo $MESH_NODE"]);
         let elsewhere = |server: &str, clients: &str| {

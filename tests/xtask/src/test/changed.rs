@@ -1,8 +1,8 @@
 //! `cargo xtask test --changed`: maps changed files to the tests that they can affect.
 //!
-//! Lints and unit tests are selected through the dependencies between packages, so no affected one
-//! is missed. That would select every lab case, because each runs the whole product. So lab cases
-//! are chosen by subject, and only a full run tries them all.
+//! Lints and unit tests are selected through the dependencies between packages, so none that is
+//! affected is missed. The same method would select every lab case, because each runs the whole
+//! product. So lab cases come from a table of source paths, and only a full run tries them all.
 
 use std::{
     collections::{BTreeMap, BTreeSet},
@@ -76,7 +76,7 @@ const VMS: &[(&str, Part)] = &[
     ("tests/xtask/src/vm/systemd", Part::Systemd),
 ];
 
-/// Files that a package reads from outside its directory.
+/// Paths that packages read from outside their own directory, each with the packages that read it.
 const READERS: &[(&str, &[&str])] = &[
     ("dist/", &["meshd", "mesh-metrics"]),
     ("docs/", &["mesh-control", "mesh-linux"]),

@@ -1,4 +1,5 @@
-//! Installs the clients of the lab plan `long-clients`, and lints the programs that use them.
+//! Installs the third-party API clients that the lab plan `long-clients` tests, and lints our test
+//! programs for them.
 
 use std::{
     fs,

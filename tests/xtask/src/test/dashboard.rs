@@ -1,4 +1,4 @@
-//! The checks of the dashboard's page, which are the only users of Node.js and Chromium.
+//! Lints and tests the dashboard's web page. No other tests need Node.js or Chromium.
 
 use std::{env, path::Path, process::Command};
 
@@ -14,7 +14,8 @@ fn npm(args: &[&str]) -> Command {
     npm
 }
 
-/// Installs the tools at the versions of the lock file, and a browser if the test is to run.
+/// Installs the npm packages at their locked versions. With `browser`, it also installs Chromium
+/// for the browser test.
 pub(super) fn set_up(browser: bool) -> Result<()> {
     setup::install(setup::NODE)?;
     if browser && env::var_os("CHROMIUM").is_none() {

@@ -1,8 +1,8 @@
-//! `cargo xtask test`: the order of a run's parts.
+//! `cargo xtask test`: decides in which order the build, the lints and the tests run.
 //!
-//! A run is limited by processor time, so each part that mostly waits is paired with one that
-//! computes. Set-up runs beside the build. The labs run beside all work that does not depend on
-//! timing, which gets idle priority. The remaining unit tests run beside a virtual machine.
+//! CPU time limits a run, so work that mostly waits runs in parallel with work that computes.
+//! Set-up runs during the build. While the labs run, all work that does not depend on timing runs
+//! at idle priority. The remaining unit tests run alongside a virtual machine.
 
 pub(crate) mod changed;
 mod clients;
@@ -42,11 +42,11 @@ use crate::{
 /// The integration test that runs labs.
 const LAB_TEST: &str = "lab";
 
-/// How `--all` fuzzes.
+/// The fuzzing settings of `cargo xtask test --all`.
 const FUZZING: fuzz::Plan =
     fuzz::Plan { each: Duration::from_secs(30), jobs: 2, slow: fuzz::SLOW, save: false };
 
-/// Runs what the scope covers, and prints a summary.
+/// Runs the lints and tests that `scope` selects, and prints a summary.
 pub(crate) fn run(scope: &Scope) -> Result<()> {
     require_root("`cargo xtask test`")?;
     let (report, timeout) = (Report::new()?, scope.timeout());
@@ -72,8 +72,8 @@ struct Run<'a> {
 }
 
 impl Run<'_> {
-    /// Runs all parts in order. Returns `None` early if a part fails that all later parts depend
-    /// on.
+    /// Runs the set-up, the build, and all selected lints and tests. Returns `None` early if a
+    /// prerequisite, such as the build, fails.
     fn all_parts(&self) -> Option<()> {
         let Self { scope, report } = self;
         let ((set_up, has_page_tools), built) = side_by_side(
@@ -129,7 +129,7 @@ impl Run<'_> {
         Some(())
     }
 
-    /// Runs a part if the scope has it.
+    /// Runs `work` and records its result, if this test run includes `part`.
     fn part<T>(&self, part: Part, name: &str, work: impl FnOnce() -> Result<T>) -> Option<T> {
         self.scope.has(part).then(|| self.report.part(name, work))?
     }
@@ -150,7 +150,9 @@ impl Run<'_> {
         Ok(())
     }
 
-    /// Returns whether the dashboard's checks can run. No other part needs their tools.
+    /// Installs the tools for the dashboard's checks, if this run includes them, and returns
+    /// whether the checks can run. A failure does not stop the run, because nothing else needs
+    /// these tools.
     fn set_up_page(&self) -> bool {
         let browser = self.scope.checks_page(Part::Units);
         (browser || self.scope.checks_page(Part::Lints))
@@ -171,7 +173,8 @@ impl Run<'_> {
         Ok(())
     }
 
-    /// Runs the cases whose name contains one of `filters`, or the standard ones.
+    /// Runs the lab cases whose name contains one of `filters`. Without filters, it runs all cases
+    /// except the slow `long-*` plans.
     fn labs(&self, mut labs: Command, filters: &BTreeSet<String>) -> Result<()> {
         if self.scope.filter.is_none() {
             let listed = Command::new(labs.get_program()).arg("--list").args(filters).output()?;
@@ -184,8 +187,9 @@ impl Run<'_> {
         visible(&mut labs).and(self.report.notes().take(&notes))
     }
 
-    /// Runs the lints, the test builds and the tests that read no clock, at idle priority beside
-    /// the labs. Returns the test programs that remain to be run, and those that failed.
+    /// Runs the work that does not depend on timing: lints, test builds, and tests that read no
+    /// clock. It uses idle priority, so that it does not disturb the labs. Returns the test
+    /// programs that remain to be run, and those that failed.
     fn at_idle_priority(&self, has_page_tools: bool) -> (Vec<Program>, Vec<Failure>) {
         if let Err(error) = lower_priority() {
             println!("the builds keep their priority beside the labs: {error:#}");
@@ -210,7 +214,8 @@ impl Run<'_> {
         (others, failures)
     }
 
-    /// Runs programs one after the other, and collects the failures that get a second try.
+    /// Runs test executables one after the other, and adds their failed tests to `failures` for a
+    /// later retry.
     fn units(&self, name: &str, programs: &[Program], failures: &mut Vec<Failure>) {
         if programs.is_empty() {
             return;
@@ -258,7 +263,8 @@ impl Run<'_> {
         self.part(Part::Packages, "packages", || package::run(Architecture::HOST, true));
         self.part(Part::Arm64, "arm64", vm::arm64::run);
         self.part(Part::Deny, "cargo deny", || {
-            // Advisories are left out: they need a database that changes without this repository.
+            // Skip the check for security advisories. Their database changes on its own, so the
+            // check could fail without any change in this repository.
             visible(
                 Command::new(setup::cargo_deny()?).args(["check", "bans", "licenses", "sources"]),
             )

@@ -40,14 +40,15 @@ const TIMEOUT: Duration = Duration::from_secs(15 * 60);
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub(crate) struct Program {
     package: String,
-    /// How `cargo test` chooses it: `--lib`, `--bin NAME` or `--test NAME`.
+    /// The `cargo test` arguments that select this executable: `--lib`, `--bin NAME` or `--test
+    /// NAME`.
     target: String,
     executable: PathBuf,
     /// The package's directory, in which cargo would start it.
     directory: PathBuf,
 }
 
-/// A program that failed.
+/// A test executable that failed.
 #[derive(Debug)]
 pub(super) struct Failure {
     program: Program,
@@ -55,14 +56,15 @@ pub(super) struct Failure {
     tests: Vec<String>,
 }
 
-/// Builds the test programs of some packages. The labs' program is left out of the list.
+/// Builds and returns the test executables of `packages`, except the one that runs the lab cases.
 pub(super) fn build(packages: &Packages) -> Result<Vec<Program>> {
     let mut build = cargo(&["test"]);
     build.args(packages.arguments());
     built_by(build)
 }
 
-/// Builds the test programs that a `cargo test` command would run, except the labs' program.
+/// Builds and returns the executables that a `cargo test` command would run, except the one that
+/// runs the lab cases.
 pub(crate) fn built_by(mut build: Command) -> Result<Vec<Program>> {
     build.args(["--quiet", "--no-run", "--message-format=json-render-diagnostics"]);
     let built = build.stderr(Stdio::inherit()).output().context("run cargo")?;
@@ -81,7 +83,8 @@ impl fmt::Display for Program {
 }
 
 impl Program {
-    /// The program that one of cargo's JSON messages announces, if any.
+    /// Parses one of cargo's JSON messages. Returns `None` unless it reports a built test
+    /// executable.
     fn of_message(line: &str) -> Option<Self> {
         let message: Value = serde_json::from_str(line).ok()?;
         message["profile"]["test"].as_bool().filter(|test| *test)?;
@@ -113,15 +116,16 @@ impl Program {
         PURE.contains(&self.package.as_str())
     }
 
-    /// The command that starts it as cargo would.
+    /// Returns a command that starts the test executable as cargo would, in its package's
+    /// directory.
     pub(super) fn command(&self) -> Command {
         let mut command = Command::new(&self.executable);
         command.current_dir(&self.directory).env("CARGO_MANIFEST_DIR", &self.directory);
         command
     }
 
-    /// Runs the tests whose name contains `filter`, or all. A failure may get a second try; a
-    /// program that hangs gets none, and is an error.
+    /// Runs the tests whose name contains `filter`, or all tests. Failed tests are returned, so
+    /// that they can be retried. A hang is returned as an error, and is not retried.
     pub(super) fn run(&self, filter: Option<&str>, timeline: &Timeline) -> Result<Option<Failure>> {
         let _span = timeline.begin(Kind::Case, &self.to_string());
         let (passed, output) = self.execute(self.command().args(filter), TIMEOUT)?;

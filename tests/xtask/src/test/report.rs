@@ -1,4 +1,5 @@
-//! The results of a run's parts, and the summary at its end or at its deadline.
+//! Collects the result of each part of a test run, such as the lints or the labs. Prints a summary
+//! when the run ends or reaches its deadline.
 
 use std::{
     fmt::Write as _,
@@ -20,7 +21,7 @@ use super::processes;
 /// How many of the slowest cases the summary names.
 const SLOWEST: usize = 10;
 
-/// A part that has ended.
+/// The result of one finished part of a test run, such as the lints or the labs.
 struct Outcome {
     name: String,
     began: Duration,
@@ -49,7 +50,8 @@ impl Report {
         })
     }
 
-    /// Runs a part, and returns its result unless it failed. The run goes on in both cases.
+    /// Runs one part of the test run, such as the lints, and records its outcome. If it fails, this
+    /// prints the error and returns `None`, so that the run can continue.
     pub(super) fn part<T>(&self, name: &str, work: impl FnOnce() -> Result<T>) -> Option<T> {
         println!("\n== {name}");
         let (_span, began) = (self.timeline.begin(Kind::Part, name), self.began.elapsed());
@@ -125,8 +127,10 @@ fn clock(time: Duration) -> String {
     format!("{}:{:02}", time.as_secs() / 60, time.as_secs() % 60)
 }
 
-/// The time that all processors have spent since boot. The busy share shows how to shorten a run: a
-/// busy run needs less work, while an idle run can also gain from more overlap.
+/// The total and idle time of all processors since boot, from `/proc/stat`.
+///
+/// The summary reports CPU utilisation, as a guide to shortening test runs. If it is high, only
+/// less work helps. If it is low, more parallelism helps too.
 #[derive(Clone, Copy)]
 struct Ticks {
     all: u64,

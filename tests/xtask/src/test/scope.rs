@@ -18,11 +18,11 @@ pub(crate) enum Part {
     OldestKernel,
     /// A virtual machine in which systemd runs the daemon (--all)
     Systemd,
-    /// The labs that take long, such as those of each shape of network (--all)
+    /// The slow labs, such as those with nodes behind NAT or on a VPN (--all)
     LongLabs,
     /// Half a minute for each fuzzer (--all)
     Fuzz,
-    /// The other tests that depend on the kernel, on 6.1 and 6.12 (--all)
+    /// The kernel-dependent tests that `oldest-kernel` leaves out, on Linux 6.1 and 6.12 (--all)
     Kernels,
     /// Clusters of IPVS nodes in virtual machines (--all)
     Ipvs,
@@ -35,7 +35,7 @@ pub(crate) enum Part {
 }
 
 impl Part {
-    /// The parts of `cargo xtask test`.
+    /// The parts that `cargo xtask test` runs by default.
     const STANDARD: [Self; 4] = [Self::Lints, Self::Units, Self::Labs, Self::OldestKernel];
 
     fn boots_a_vm(self) -> bool {
@@ -63,7 +63,7 @@ impl Packages {
     }
 }
 
-/// What a run covers.
+/// The selection of lints and tests for one run of `cargo xtask test`.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub(crate) struct Scope {
     pub(super) parts: BTreeSet<Part>,
@@ -92,7 +92,7 @@ impl Scope {
         Self::of(Part::value_variants())
     }
 
-    /// The tests whose name contains `filter`, wherever they run.
+    /// Selects the unit tests, lab cases and virtual machine tests whose name contains `filter`.
     pub(crate) fn named(filter: String) -> Self {
         let whole = Self::of(&[Part::Units, Part::Labs, Part::Kernels]);
         Self { labs: [filter.clone()].into(), filter: Some(filter), ..whole }
@@ -108,7 +108,8 @@ impl Scope {
         self.parts.contains(&part)
     }
 
-    /// Whether the run has this part, and the part covers the dashboard's page.
+    /// Whether this run includes the dashboard's checks for `part`: its lints for `Lints`, or its
+    /// browser test for `Units`.
     pub(crate) fn checks_page(&self, part: Part) -> bool {
         let has_meshctl = match &self.packages {
             Packages::All => true,

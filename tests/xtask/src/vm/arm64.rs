@@ -50,11 +50,12 @@ const NO_ATTRIBUTES: &str = "--skip logs::tests::a_gap_is --skip logs::tests::a_
 /// The kernel tests that send packets through the BPF programs, and so exercise the code from the
 /// arm64 JIT.
 const KERNEL_TESTS: &str = "wire::mixed bpf_path::cipher";
-/// Runs a lab of one node.
+/// The script that starts and tests a one-node lab in the guest.
 const LAB: &str = include_str!("arm64.sh");
 const TIMEOUT: Duration = Duration::from_secs(3600);
 
-/// Installs the cross-compiler and the emulator, and unpacks the guest's system, once.
+/// Installs the cross-compiler and the emulator, and unpacks the guest's Debian system, unless they
+/// are already present.
 pub(super) fn fetch(dir: &Path) -> Result<Kernel> {
     Arm64.install_toolchain()?;
     setup::install(&[setup::PACKAGES, setup::ARM64].concat())?;

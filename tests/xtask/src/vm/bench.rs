@@ -1,5 +1,5 @@
-//! `cargo xtask bench ipvs`: compares the rate of new connections through mesh's IPVS with that
-//! through a hand-configured IPVS, in one virtual machine. The guest's clock counts instructions,
+//! `cargo xtask bench ipvs`: measures new connections per second through IPVS, once configured by
+//! mesh and once by hand. Both run in one virtual machine. The guest's clock counts instructions,
 //! so the figures reflect instruction counts and not real time.
 
 use std::{fmt::Write as _, fs, path::Path, time::Duration};
@@ -22,14 +22,14 @@ const SCRIPT: &str = include_str!("bench.sh");
 const SECONDS: u64 = 1;
 const RESULTS: &str = "bench/results/ipvs.md";
 
-/// New connections through mesh's IPVS beside IPVS set up by hand, in a virtual machine.
+/// Compare connection rates through mesh's IPVS and a hand-configured IPVS, in a virtual machine.
 #[derive(Parser)]
 #[command(name = "cargo xtask bench ipvs", no_binary_name = true)]
 struct Options {
-    /// Debian's kernel of this series: 6.1 or 6.12
+    /// The Debian kernel to boot: 6.1 or 6.12
     #[arg(long, default_value = "6.12")]
     kernel: String,
-    /// How often each path is measured
+    /// How many times each network path is measured
     #[arg(long, default_value_t = 7, value_parser = clap::value_parser!(u64).range(1..100))]
     rounds: u64,
 }
@@ -37,7 +37,7 @@ struct Options {
 /// The measurements of one of the compared network paths.
 struct Figure {
     path: String,
-    /// The connections per second of each round, in ascending order.
+    /// The connections per second in each measurement, in ascending order.
     rates: Vec<f64>,
     /// Connections that failed or got no answer.
     failed: u64,
@@ -49,7 +49,7 @@ impl Figure {
     }
 }
 
-/// Measures, and writes the table.
+/// Runs the benchmark, and writes its table to `bench/results/ipvs.md`.
 pub(crate) fn run(arguments: &[String]) -> Result<()> {
     let Options { kernel, rounds } = Options::parse_from(arguments);
     require_root("a benchmark")?;
@@ -100,7 +100,8 @@ fn figures(output: &str) -> Result<Vec<Figure>> {
     Ok(figures)
 }
 
-/// Formats the figures as a Markdown table, with the ratio of the first path's median to each.
+/// Formats the results as a Markdown table. The last column divides the first row's median rate by
+/// each row's median rate.
 fn table(figures: &[Figure]) -> String {
     let Some(ours) = figures.first() else { return String::new() };
     let mut table = format!(

@@ -25,9 +25,10 @@ pub(super) struct Guest<'a> {
 }
 
 impl Guest<'_> {
-    /// Boots `image(&[])` to run all tests. If some fail, boots `image(failed)` to rerun only
-    /// those. Returns the number of tests that passed, and the names of those that needed the
-    /// second try.
+    /// Runs all tests in the guest. If some fail, it boots a second time to rerun only those.
+    ///
+    /// `image` builds an initramfs that runs the named tests, or all tests for an empty list.
+    /// Returns the number of tests that passed, and the names of those that needed the second try.
     pub(super) fn run(
         &self,
         image: impl Fn(&[String]) -> Result<PathBuf>,
@@ -105,7 +106,7 @@ struct Console {
     failures: Vec<String>,
     /// Whether the output is currently between `failures:` and `test result:`.
     in_failures: bool,
-    /// The newest lines.
+    /// The last lines of output, which are shown if the guest dies without reporting a failed test.
     tail: VecDeque<String>,
 }
 

@@ -36,7 +36,8 @@ const MODULES: &[&str] = &[
     "xfrm_user",
     "esp4",
     "esp6",
-    // esp4 requests these by algorithm name, and the guest cannot load modules on demand.
+    // The `esp4` module would load these crypto modules on demand. The guest cannot do that, so
+    // they are loaded in advance.
     "sha512_generic",
     "jitterentropy_rng",
     "drbg",
@@ -49,8 +50,8 @@ const MODULES: &[&str] = &[
     "chacha_generic",
     "chacha20poly1305",
     "poly1305_generic",
-    // IPVS requests its scheduler modules on demand, which the guest cannot serve, so they are
-    // loaded in advance.
+    // IPVS would load its scheduler modules on demand. The guest cannot do that, so they are loaded
+    // in advance.
     "ip_vs",
     "ip_vs_rr",
     "ip_vs_wrr",
@@ -61,7 +62,8 @@ const MODULES: &[&str] = &[
 /// Tools that the tests call, beside busybox.
 const TOOLS: &[&str] = &["ip", "tc", "nft", "bridge", "ping", "ipvsadm", "ethtool"];
 
-/// Copies a program and its libraries to the same paths under `root`.
+/// Copies a program to the path `to` below `root`. Its shared libraries are copied below `root`
+/// too, at the paths that they have on the host.
 pub(super) fn copy_with_libraries(program: &Path, to: &Path, root: &Path) -> Result<()> {
     copy(program, &root.join(to))?;
     let Ok(list) = text("ldd", &[&program.to_string_lossy()]) else { return Ok(()) };

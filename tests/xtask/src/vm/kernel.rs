@@ -28,7 +28,7 @@ impl Kernel {
         Self::fetch(dir, series, prefix)
     }
 
-    /// Downloads and unpacks the newest image of a series, once.
+    /// Downloads and unpacks Debian's newest kernel of a series, unless it is already unpacked.
     pub(super) fn fetch(dir: &Path, series: &'static str, prefix: &str) -> Result<Self> {
         let mut package = newest(prefix)?;
         if package.is_none() {

@@ -32,8 +32,8 @@ use crate::{
 const TOOLS: &[&str] = &["bash", "curl", "jq", "nsenter", "ss", "tcpdump"];
 /// The kernel modules that `TOOLS` and containers need.
 const MODULES: &[&str] = &["inet_diag", "tcp_diag", "udp_diag", "overlay"];
-/// Files that must exist in the guest: the C library reads some, and a lab uses others as mount
-/// points for each machine's own version.
+/// Files that must exist in the guest. The C library reads some of them. The others are mount
+/// points, over which a lab mounts a separate copy for each of its machines.
 const FILES: &[(&str, &str)] = &[
     ("etc/passwd", "root:x:0:0::/:/bin/sh\ntcpdump:x:1:1::/:/bin/false\n"),
     ("etc/group", "root:x:0:\ntcpdump:x:1:\n"),
@@ -56,7 +56,7 @@ pub(super) struct Script<'a> {
     /// The base name of the machine's files in `target/vm`.
     pub(super) name: &'a str,
     pub(super) kernel: &'a Kernel,
-    /// The programs that are put on the script's `PATH`, in addition to the tools.
+    /// Programs to copy into the guest and put on the script's `PATH`, in addition to `TOOLS`.
     pub(super) programs: &'a [PathBuf],
     pub(super) text: &'a str,
     pub(super) timeout: Duration,
@@ -113,7 +113,8 @@ impl Script<'_> {
             init_script(&load_modules(self.kernel, MODULES, &root)?, WORK),
         )?;
         quiet(Command::new("chmod").args(["-R", "a+rx"]).arg(&root))?;
-        // Not compressed: the guest would take longer to unpack it than to boot.
+        // Leave the initramfs uncompressed, because decompressing it would take the guest longer
+        // than booting.
         let image = pack(&root, &dir.join(format!("{name}.cpio")))?;
         fs::remove_dir_all(root)?;
         Ok(image)
@@ -177,8 +178,8 @@ pub(super) struct Cases {
 }
 
 impl Cases {
-    /// Builds the labs, and selects the cases whose name contains one of `filters`. Returns `None`
-    /// if no case matches.
+    /// Builds the lab test executable, and selects the cases whose name contains one of `filters`.
+    /// Returns `None` if no case matches.
     pub(super) fn chosen(filters: &[&str]) -> Result<Option<Self>> {
         let (test, built) = lab_programs()?;
         let listed = Command::new(&test).arg("--list").args(filters).env(IN_VM, "1").output();

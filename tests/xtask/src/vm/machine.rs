@@ -1,4 +1,4 @@
-//! Boots QEMU, and passes on the lines of its console.
+//! Runs a virtual machine in QEMU, and passes each line of its console output to the caller.
 
 use std::{
     fs,
@@ -32,13 +32,13 @@ fn cpus() -> String {
 pub(super) enum Clock {
     /// The host's clock. The busier the host is, the slower the guest's processors appear.
     Host,
-    /// The guest's instruction count, at one nanosecond each. While the guest is idle, time jumps
-    /// to its next timer. It thus sees one 1 GHz processor whatever the host's load is, and
-    /// timeouts need no adjustment.
+    /// Each executed instruction advances the guest's clock by one nanosecond. While the guest is
+    /// idle, time jumps to its next timer. The guest thus sees one 1 GHz processor whatever the
+    /// host's load is, and timeouts need no adjustment.
     Instructions,
 }
 
-/// What QEMU boots.
+/// A QEMU virtual machine: its kernel, its initramfs and its clock source.
 pub(super) struct Machine<'a> {
     pub(super) kernel: &'a Kernel,
     pub(super) initrd: &'a Path,

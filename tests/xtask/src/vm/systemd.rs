@@ -20,7 +20,8 @@ pub(super) const NAME: &str = "systemd";
 const MODULES: &[&str] = &["overlay", "loop"];
 const TOOLS: &[&str] = &["ip", "nft"];
 const COMMANDS: &str = "cat echo grep head insmod mkdir poweroff seq sh sleep test";
-/// Prints a line for each test, as Rust's tests do.
+/// The test script that runs in the guest. It prints one result line per test, in the format of
+/// Rust's test harness.
 const SCRIPT: &str = include_str!("systemd.sh");
 /// The init script. It moves the root to a tmpfs before it starts systemd, because containers use
 /// pivot_root(2), which does not work on an initramfs.
@@ -28,7 +29,7 @@ const INIT: &str = "#!/bin/busybox sh\n/bin/busybox mkdir /new\n\
                     /bin/busybox mount -t tmpfs -o size=90% tmpfs /new\ncd /\n\
                     for name in *; do\n  [ $name = new ] || /bin/busybox cp -a $name /new/\ndone\n\
                     exec /new/bin/busybox switch_root /new /lib/systemd/systemd\n";
-/// Runs the script once the machine is up, before there is any `meshd`.
+/// The systemd unit that runs the test script after boot, before `meshd` has been started.
 const UNIT: &str = "[Unit]\nAfter=basic.target\n[Service]\nType=oneshot\n\
                     ExecStart=/bin/sh /test.sh\nStandardOutput=tty\nStandardError=tty\n\
                     TTYPath=/dev/ttyS0\n";
@@ -38,10 +39,11 @@ const NETWORK: &str = "[Unit]\nWants=network.target\nBefore=network.target\n[Ser
                        Type=oneshot\nRemainAfterExit=yes\nExecStop=/bin/sh /test.sh poweroff\n\
                        TimeoutStopSec=300\nStandardOutput=tty\nStandardError=tty\n\
                        TTYPath=/dev/ttyS0\n";
-/// Lowers systemd's default stop timeout from 90 s, so that even a task with a short stop grace
-/// period exceeds it.
+/// Lowers systemd's default stop timeout from 90 s to 3 s. The test can then cover a task that
+/// takes longer than this timeout to stop, without a long wait.
 const SYSTEM_CONF: &str = "[Manager]\nDefaultTimeoutStopSec=3\n";
-/// Units that a machine without disks and links has no use for.
+/// The systemd units that are masked, because a guest without disks or network interfaces does not
+/// need them.
 const MASKED: &[&str] = &[
     "getty.target",
     "systemd-firstboot.service",
@@ -76,7 +78,7 @@ pub(super) fn run(dir: &Path, kernel: &Kernel) -> Result<Vec<String>> {
     fs::write(root.join("modules/order"), order.join("\n") + "\n")?;
     let image = pack(&root, &dir.join("systemd.cpio.gz"))?;
     let guest = Guest { dir, kernel, name: NAME, programs: 1 };
-    // Each step depends on the earlier ones, so a second try repeats all of them.
+    // Each test in the script depends on the earlier ones, so a retry runs all of them again.
     guest.run(|_| Ok(image.clone())).map(|(_, unstable)| unstable)
 }
 
@@ -134,7 +136,8 @@ fn install(root: &Path) -> Result<()> {
     quiet(Command::new("chmod").arg("+x").arg(root.join("init")))
 }
 
-/// systemd, AppArmor and the libraries that they need, whatever their names are in this release.
+/// Lists the Debian packages of systemd, AppArmor and their dependencies. It asks apt, because the
+/// libraries' package names vary between Debian releases.
 fn packages() -> Result<Vec<String>> {
     let only = ["recommends", "suggests", "conflicts", "breaks", "replaces", "enhances"];
     let only = only.map(|kind| format!("--no-{kind}"));
