@@ -32,7 +32,7 @@ enum Claim {
 /// The nodes of the cluster, as seen from this one.
 pub(crate) struct Peers<'a> {
     input: &'a Input<'a>,
-    /// The private addresses that more than one node has on its own link.
+    /// The private addresses that are configured on more than one node.
     shared: BTreeSet<Ipv4Addr>,
 }
 
@@ -97,8 +97,9 @@ impl<'a> Peers<'a> {
         if self.own().is_some_and(NodeRecord::is_outbound_only) {
             return None;
         }
-        // The BPF programs send only on the uplink, and only with Ethernet headers. In any other
-        // case, `NO_ADDRESS` leaves the sending to the VXLAN device.
+        // The BPF programs can send only Ethernet frames, and only on the uplink. If the uplink is
+        // an L3 device or the node is routed through another interface, `NO_ADDRESS` makes the
+        // VXLAN device send the packets instead.
         let next_hop = if underlay.is_l3_device() || underlay.detours.contains_key(&vtep) {
             NO_ADDRESS
         } else {
@@ -107,8 +108,9 @@ impl<'a> Peers<'a> {
         Some(NodeEntry { vtep, next_hop, mtu: 0, shared: None })
     }
 
-    /// A node's value in `NODES`. Even a node without an unencrypted tunnel gets an entry, because
-    /// replies to the clients that it forwards here must return through it.
+    /// Builds the value of `NODES` for `node`. Even a peer without an unencrypted tunnel needs an
+    /// entry: when it forwards a client's connection to a task on this node, the replies must go
+    /// back through that peer.
     pub(crate) fn entry(&self, node: &NodeRecord) -> NodeEntry {
         let encrypted = self.input.records.ingress().is_some_and(|network| network.encrypted);
         let none = NodeEntry { vtep: NO_ADDRESS, next_hop: NO_ADDRESS, mtu: 0, shared: None };
@@ -119,9 +121,9 @@ impl<'a> Peers<'a> {
         }
     }
 
-    /// The largest inner IP packet that reaches a node, or 0 if the uplink is the limit. If the
-    /// host reaches the node through another link with a lower MTU, that MTU applies at once,
-    /// without waiting for probes.
+    /// The size of the largest inner IP packet that reaches `node`, or 0 if no limit below the
+    /// uplink's MTU is known. If the host routes to `node` through another interface with a lower
+    /// MTU, that MTU applies at once, without waiting for probes.
     pub(crate) fn path_mtu(&self, node: &NodeRecord, encrypted: bool) -> u32 {
         let Input { underlay, path_mtu, clear_path_mtu, .. } = self.input;
         let probed = if encrypted { path_mtu } else { clear_path_mtu }.get(&node.number).copied();
@@ -138,8 +140,8 @@ impl<'a> Peers<'a> {
     }
 }
 
-/// The IPv4 address that a node has on its own link. For a node behind NAT this is its private
-/// address, whether or not this node can reach it there.
+/// The IPv4 address that is configured on `node`'s own interface. If `node` is behind NAT, this is
+/// its private address, even if the local node cannot reach it there.
 fn bound_address(node: &NodeRecord) -> Option<Ipv4Addr> {
     let bound = node.nat.map_or([node.vtep, node.address], |nat| [nat.vtep, nat.address]);
     bound.into_iter().find_map(|address| match address {

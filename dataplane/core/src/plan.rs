@@ -75,7 +75,7 @@ impl fmt::Display for Op {
     }
 }
 
-/// A part of the desired state that cannot be achieved, whatever the kernel does.
+/// A part of the desired state that cannot be planned, because it exceeds a fixed limit.
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
 pub enum Refusal {
     /// `MAGLEV` has no room even for a service's smallest table, which lists each backend once. If
@@ -104,13 +104,13 @@ pub struct Plan {
     pub refusals: Vec<Refusal>,
 }
 
-/// Plans the operations that turn `observed` into `desired`. The plan is safe under traffic, and
-/// has three phases:
+/// Plans the operations that turn `observed` into `desired`, in an order that is safe under
+/// traffic:
 ///
-/// 1. Remove stray copies of our objects, which may occupy a name or a port that is needed. Remove
-///    entries that refer to a deleted link, before a new link can get its index. Remove veth pairs
-///    that must be recreated, or whose name in the task another interface needs, with the entries
-///    that refer to them. Close published ports wherever they are to stop answering.
+/// 1. Clear the way. Remove stray copies of our objects, which may occupy a needed name or port.
+///    Remove map entries that refer to a deleted link, before a new link can get its index. Remove
+///    a veth pair and its map entries if the pair must be recreated, or if another interface needs
+///    its name inside the task. Close published ports at the addresses that they are losing.
 /// 2. Create and update objects, each after the objects that it refers to: endpoints, then backend
 ///    tables, services and addresses, and BPF programs last.
 /// 3. Remove the objects that are no longer desired, in reverse order.
@@ -125,7 +125,8 @@ pub fn plan(desired: &Desired, tables: &mut Tables, observed: &Observed) -> Plan
     Plan { ops: ops(desired, &placed, observed), refusals }
 }
 
-/// The operations of a plan. `placed` has the entries and tables of the services.
+/// Computes a plan's operations, in order. `placed` adds to `desired` the services' map entries and
+/// backend tables, whose positions in the maps are already allocated.
 pub(crate) fn ops(
     desired: &Desired,
     placed: &BTreeMap<Key, Value>,
@@ -182,7 +183,8 @@ pub(crate) fn ops(
 }
 
 /// Whether the operation would restore a route that the task was allowed to remove, and has
-/// removed. If the task is a VPN client, its traffic would then bypass the VPN.
+/// removed. Such a route must stay removed: the task may be a VPN client, whose traffic would
+/// otherwise bypass the VPN.
 fn overrules_task(op: &Op, seen: &BTreeMap<&Key, &Value>) -> bool {
     let Op::Put { key, value: Value::Route(route), old: None } = op else { return false };
     let Key::Route(netns, RouteTable::Main, to) = *key else { return false };
@@ -190,10 +192,12 @@ fn overrules_task(op: &Op, seen: &BTreeMap<&Key, &Value>) -> bool {
     matches!(receipt, Some(Value::Route(recorded)) if recorded.endpoint == route.endpoint)
 }
 
-/// Like [`Key::rank`], except for a veth that has network policy rules and no BPF programs yet.
+/// An object's position in the order of creation. This is normally [`Key::rank`], which attaches
+/// BPF programs last.
 ///
-/// Its programs are attached directly after the link is created, because a process may already run
-/// in its namespace. The programs drop all packets until `PORTS` has an entry for the link.
+/// The exception is a veth that has network policy rules and no programs yet. Its programs are
+/// attached right after the veth is created, because a process in its namespace could otherwise
+/// send unfiltered packets. They drop all packets until `PORTS` has an entry for the veth.
 fn creation_rank(key: &Key, want: &BTreeMap<&Key, &Value>, seen: &BTreeMap<&Key, &Value>) -> u8 {
     let Key::Hook(Hook::FromTask(id) | Hook::ToTask(id)) = *key else { return key.rank() };
     let (veth, port) = (Key::Veth(id), Key::Port(LinkRef::Veth(id)));
@@ -202,9 +206,12 @@ fn creation_rank(key: &Key, want: &BTreeMap<&Key, &Value>, seen: &BTreeMap<&Key,
     if is_filtered && is_first { veth.rank() + 1 } else { key.rank() }
 }
 
-/// If the object is a published port, closes it at the addresses that it is about to lose, and at
-/// no others. The port may be passing to another service. So it is closed before its table changes,
-/// and opened at new addresses afterwards: neither service ever answers at the other's addresses.
+/// If `key` is a published port, adds the operations that close it at the addresses that it is
+/// losing. It stays open at the addresses that it keeps.
+///
+/// Another service may be taking the port over. So the plan first closes the old addresses, then
+/// changes the backends, and only then opens the new addresses. That way neither service ever
+/// answers at the other's addresses.
 fn restrict_port<'a>(
     key: &Key,
     value: &Value,
@@ -221,8 +228,9 @@ fn restrict_port<'a>(
         Key::Binding(_, _, address) => Family::of(*address),
         _ => Family::V4,
     };
-    // If the port is about to answer at all addresses of a family, do not delete its bindings in
-    // that family yet. Their addresses would stop answering until the port's entry is updated.
+    // If the port is changing from specific addresses to all addresses of a family, keep its
+    // `BINDINGS` entries in that family for now. Deleting them would close those addresses until
+    // the port's `PUBLISHED` entry is updated.
     let is_lost =
         |binding: &Key| !want.contains_key(binding) && wanted.is_bound(family_of(binding));
     let present = seen.range::<Key, _>(bindings.clone()).map(|(binding, _)| *binding);
@@ -295,7 +303,8 @@ struct Doomed {
 }
 
 fn doomed_links(want: &BTreeMap<&Key, &Value>, seen: &BTreeMap<&Key, &Value>) -> Doomed {
-    // The desired interface names in each namespace. An obsolete pair must not block such a name.
+    // The desired interface names in each namespace. An obsolete veth pair that has one of these
+    // names must be removed first.
     let names: BTreeSet<(NetnsId, &str)> = want
         .values()
         .filter_map(|value| match value {

@@ -43,9 +43,9 @@ pub type PortKey = (Protocol, u16);
 pub enum Answers {
     /// Nowhere: a program of this host has the port.
     Nowhere,
-    /// At all addresses for published ports except loopback, where a host program has the port.
+    /// Everywhere except on loopback, where a host program has the port.
     Outside,
-    /// At all addresses for published ports, including loopback.
+    /// At all of the published port's addresses, including loopback.
     #[default]
     Everywhere,
 }
@@ -71,13 +71,14 @@ pub struct PublishedPort {
     /// The host addresses and links to which the service binds the port.
     #[serde(default, skip_serializing_if = "BTreeSet::is_empty")]
     pub places: BTreeSet<Place>,
-    /// The addresses that were checked for host programs. The port answers at no others.
+    /// The addresses that have been checked for a conflicting host program. The published port
+    /// answers only at these.
     #[serde(default)]
     pub reach: Reach,
 }
 
-/// For each port and family that a host program listens on: where the mesh may still answer in that
-/// family, and the program's name.
+/// The host programs that listen on published ports, by port and address family. Each value says
+/// where the mesh may still answer in that family, and names the program.
 pub type Programs = BTreeMap<(PortKey, Family), (Answers, String)>;
 
 /// A service's request for a port on this node.
@@ -85,7 +86,7 @@ pub type Programs = BTreeMap<(PortKey, Family), (Answers, String)>;
 pub struct Claim {
     service: ServiceId,
     places: BTreeSet<Place>,
-    /// Where the port is to answer.
+    /// The addresses at which the service wants the port to answer.
     pub reach: Reach,
     /// The address families that must still be checked for a host program that has the port.
     unchecked: BTreeSet<Family>,
@@ -96,16 +97,17 @@ pub struct Claim {
 pub struct Ports {
     /// The ports whose owner has been decided. Clones share this map until a port changes.
     known: Arc<BTreeMap<PortKey, PublishedPort>>,
-    /// See [`Claims::contested`].
+    /// The ports that more than one record claims. See [`Claims::contested`].
     contested: BTreeSet<PortKey>,
     held_by_containers: BTreeMap<PortKey, String>,
-    /// Ports to check for host programs: new ports, ports that are to answer at more addresses, and
-    /// ports that the mesh has taken but that are not yet protected against `bind`.
+    /// The ports that must be checked for a conflicting host program. A port is pending if it is
+    /// new, or if it is gaining addresses. A port that the mesh takes stays pending until host
+    /// programs can no longer `bind` it.
     pending: BTreeMap<PortKey, Claim>,
     /// The ports at which the mesh already answered when the daemon started, according to the
     /// kernel's maps. This set is consulted only for ports that are missing from `known`.
     answered: BTreeSet<PortKey>,
-    /// Whether the ports that the mesh owns must be checked again.
+    /// Whether the ports that the mesh owns must be checked again for conflicting host programs.
     recheck: bool,
 }
 
@@ -122,17 +124,19 @@ impl Ports {
         self.known = Arc::new(saved.into_iter().map(|it| ((it.protocol, it.port), it)).collect());
     }
 
-    /// Marks all the mesh's ports to be checked again, because they are about to answer at other
-    /// addresses. A host program may be reachable there now, such as sshd on a management link.
+    /// Schedules a new check for host programs on all ports that the mesh owns. Call it when the
+    /// ports are about to answer at other addresses: a host program may already listen there, such
+    /// as sshd on a management interface.
     pub fn recheck_all(&mut self) {
         self.recheck = true;
     }
 
-    /// Forgets ports that are no longer published or that another service now publishes, and marks
-    /// new ports to be checked.
+    /// Updates the published ports from `records`. A port's owner is forgotten if the port is no
+    /// longer published, or has passed to another service. New ports are marked to be checked for
+    /// host programs.
     ///
     /// A port stops answering at a removed address at once, but answers at a new address only after
-    /// the check for host programs.
+    /// that check.
     pub fn follow(&mut self, node: NodeNumber, records: &RecordSet, underlay: &Underlay) {
         let ingress = records.ingress();
         let mut claims = Claims::new(ingress, underlay);
@@ -159,9 +163,9 @@ impl Ports {
         }
     }
 
-    /// Like [`Self::adopt`], but remembers the owners of services' ports that are missing from
-    /// `claims`. The cluster's records may not have arrived yet, so such a port may still be
-    /// published.
+    /// Replaces [`Self::adopt`] while the node has no record of the ingress network. A service's
+    /// port keeps its owner even if it is missing from `claims`, because the cluster's records may
+    /// simply not have arrived yet.
     fn adopt_local(&mut self, claims: BTreeMap<PortKey, Claim>) {
         let mut service_ports = BTreeMap::clone(&self.known);
         service_ports
@@ -175,11 +179,11 @@ impl Ports {
         Arc::make_mut(&mut self.known).extend(service_ports);
     }
 
-    /// An incremental [`Self::follow`] that reads only the `changed` records. The previous call
-    /// must have been for `old`.
+    /// An incremental [`Self::follow`] that reads only the `changed` records. `self` must be up to
+    /// date with the `old` records.
     ///
-    /// If other records may claim the same ports, this changes nothing and returns false, and the
-    /// caller must use [`Self::follow`].
+    /// If unchanged records may claim the same ports, this changes nothing and returns false, and
+    /// the caller must use [`Self::follow`].
     pub fn follow_changes(
         &mut self,
         node: NodeNumber,
@@ -272,8 +276,9 @@ impl Ports {
         }
     }
 
-    /// The published ports whose host programs the caller must look up for [`Ports::settle`]. Until
-    /// then the mesh does not answer at a new port.
+    /// The ports that must be checked for host programs. The caller looks up which programs have
+    /// bound them, and passes the result to [`Ports::settle`]. Until then the mesh does not answer
+    /// at a new port.
     #[must_use]
     pub fn pending(&self) -> &BTreeMap<PortKey, Claim> {
         &self.pending
@@ -308,7 +313,8 @@ impl Ports {
         changed
     }
 
-    /// See [`PublishedPort::opening`]. A port whose owner is not known answers nowhere.
+    /// Where `port` answers, as computed by [`PublishedPort::opening`]. A port whose owner is not
+    /// yet decided answers nowhere.
     pub(crate) fn opening(&self, port: PortKey) -> (Answers, Reach) {
         let closed = || (Answers::Nowhere, Reach::default());
         self.known.get(&port).map_or_else(closed, PublishedPort::opening)
@@ -320,7 +326,8 @@ impl Ports {
         self.known.get(&port).map_or(Answers::Nowhere, |known| known.answers)
     }
 
-    /// See [`held_by_containers`](crate::held_by_containers).
+    /// The cluster's published ports that a container on this node occupies, each with the
+    /// container's name. See [`held_by_containers`](crate::held_by_containers).
     #[must_use]
     pub fn held_by_containers(&self) -> &BTreeMap<PortKey, String> {
         &self.held_by_containers
@@ -351,10 +358,11 @@ impl PublishedPort {
         }
     }
 
-    /// Gives the port to a host program in `family`, except where `remaining` lets the mesh answer.
+    /// Gives the port to a host program in `family`. `remaining` says where the mesh may still
+    /// answer.
     ///
-    /// A program that has the port on IPv4 outside loopback gets IPv6 too, so that a node's DNS
-    /// name does not lead to two different servers.
+    /// If the program listens on a non-loopback IPv4 address, the mesh gives up IPv6 too. Otherwise
+    /// the node's DNS name would lead to two different servers.
     fn yield_to(&mut self, program: String, family: Family, remaining: Answers) {
         if family == Family::V6 {
             self.program6.get_or_insert(program);
@@ -378,11 +386,13 @@ impl PublishedPort {
     }
 }
 
-/// Where the mesh may still answer a published port in the family of `bound`, if a host socket is
-/// bound to the port there. A dual-stack socket counts as one on `0.0.0.0` and one on `::`.
+/// Decides where the mesh may still answer a published port, given that a host socket has the same
+/// port at the address `bound`. The result applies only to the family of `bound`. A dual-stack
+/// socket counts as two sockets, on `0.0.0.0` and on `::`.
 ///
-/// `addresses` holds the node's addresses, and whether published ports answer at each. An address
-/// that the node lacks counts as a conflict, because it may be added later, as on a standby node.
+/// `addresses` holds the node's addresses, and whether published ports answer at each. A socket
+/// conflicts even if the node lacks its address, because the address may be added later, as on a
+/// standby node.
 #[must_use]
 pub fn left_by(bound: IpAddr, reach: &Reach, addresses: &BTreeMap<IpAddr, bool>) -> Answers {
     match bound.to_canonical() {

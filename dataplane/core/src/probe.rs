@@ -53,8 +53,9 @@ pub fn encode_request(own: NodeNumber, peer: NodeNumber, nonce: u64) -> [u8; LEN
     encode(peer, own, REQUEST, nonce)
 }
 
-/// Encodes a request that is padded to the size of a tunnel datagram with an IP packet of `packet`
-/// bytes. Pass only the first [`LEN`] bytes of the reply to [`decode_reply`].
+/// Encodes a request that tests the path MTU. It is padded until it is as long as a VXLAN datagram
+/// that carries an IP packet of `packet` bytes. Pass only the first [`LEN`] bytes of the reply to
+/// [`decode_reply`].
 #[must_use]
 pub fn padded_request(own: NodeNumber, peer: NodeNumber, nonce: u64, packet: usize) -> Vec<u8> {
     let mut out = encode_request(own, peer, nonce).to_vec();
@@ -99,7 +100,8 @@ pub enum Seen {
     Reply(NodeNumber),
 }
 
-/// Classifies a datagram that starts with a probe addressed to node `own`.
+/// Returns the kind and the sender of the probe at the start of `datagram`. Returns `None` if there
+/// is no probe, or if it is not addressed to node `own`.
 #[must_use]
 pub fn seen(own: NodeNumber, datagram: &[u8]) -> Option<Seen> {
     let datagram = datagram.get(..LEN)?;
@@ -211,7 +213,8 @@ mod tests {
             prop_assert_eq!(decode_reply(&request), None);
         }
 
-        /// Every byte with a fixed value is validated, and nothing panics.
+        /// The decoder must reject a reply that is truncated or has a wrong constant field, and
+        /// must never panic.
         #[test]
         fn corrupted_replies_are_rejected(at in 0usize..28, to: u8, len in 0usize..LEN) {
             let reply = reflected(encode_request(node(1), node(2), 3));
@@ -219,8 +222,9 @@ mod tests {
             let mut corrupted = reply;
             corrupted[at] = to;
             let decoded = decode_reply(&corrupted);
-            // Reserved bits are ignored (RFC 7348 section 5). So is the destination node, which the
-            // socket already determines. The source MAC identifies the sender.
+            // Two kinds of corruption go unnoticed: in VXLAN's reserved bits (RFC 7348 section 5),
+            // and in the destination node's number, which the receiving socket makes redundant. A
+            // corrupted source MAC decodes as another sender.
             if decoded == Some((node(2), 3)) {
                 let ignored = [0..4, 7..8, 9..14].iter().any(|range| range.contains(&at));
                 prop_assert!(to == reply[at] || ignored);

@@ -1,5 +1,5 @@
-//! Resolves the addresses and interface names to which a published port is restricted (its
-//! *places*) into the addresses at which it answers on this node.
+//! Works out at which of this node's addresses a published port answers. A service can restrict a
+//! port to certain addresses and interface names, which are called its *places*.
 
 use std::{
     collections::{BTreeMap, BTreeSet},
@@ -14,9 +14,9 @@ use crate::{desired::Underlay, family::Family};
 /// Stands in for a link index if a port accepts clients from every link.
 pub const ANY_LINK: u32 = 0;
 
-/// The address families in which a published port answers, and for each family whether the port is
-/// restricted to the addresses in the `BINDINGS` map. The default matches releases 1 and 2: the
-/// port answers at all IPv4 addresses.
+/// Says for each address family whether a published port answers at all addresses, or only at those
+/// in the `BINDINGS` map. IPv6 can also be off. The default is all IPv4 addresses and no IPv6, as
+/// in releases 1 and 2.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Default, Serialize, Deserialize)]
 pub struct Exposure {
     /// Whether the port answers on IPv6.
@@ -45,7 +45,8 @@ impl Exposure {
         (family == Family::V4 || self.ipv6) && !self.is_bound(family)
     }
 
-    /// The intersection of both exposures.
+    /// Combines the restrictions of `self` and `other`, so that the port answers only where both
+    /// allow it.
     pub(crate) fn intersection(self, other: Self) -> Self {
         Self {
             ipv6: self.ipv6 && other.ipv6,
@@ -61,9 +62,8 @@ pub struct Reach {
     /// The address families in which the port answers, and which of them are restricted to
     /// `addresses`.
     pub exposure: Exposure,
-    /// Where the port answers in the families that `exposure` restricts to specific addresses. Each
-    /// address maps to the kernel index of the link by which clients must arrive, or to
-    /// [`ANY_LINK`].
+    /// The port's addresses, for the families that `exposure` restricts. Each address maps to the
+    /// index of the interface on which clients must arrive, or to [`ANY_LINK`].
     pub addresses: BTreeMap<IpAddr, u32>,
 }
 

@@ -1,7 +1,7 @@
 //! The services that a node balances: backends, weights, states and algorithm.
 //!
-//! These types are independent of the balancer. [`crate::tables`] turns them into the tables of the
-//! BPF programs.
+//! These types are the same whether BPF or IPVS does the balancing. [`crate::tables`] turns them
+//! into backend tables for the BPF programs.
 
 use std::{
     collections::{BTreeMap, BTreeSet},
@@ -83,7 +83,8 @@ pub struct Service {
     pub algorithm: Algorithm,
     /// Set if a client's new connections go to the same backend as its last connection.
     pub affinity: Option<Affinity>,
-    /// Whether the service prefers backends near the caller.
+    /// Whether the service prefers backends on the balancing node, or on nodes that share a label
+    /// with it.
     pub has_preference: bool,
     /// The backends, sorted by endpoint. Tasks that are still starting are not included.
     pub backends: Vec<Backend>,
@@ -92,9 +93,9 @@ pub struct Service {
     pub ready: usize,
     /// Whether the service's record sets weights.
     pub weighted: bool,
-    /// Whether the service has no tasks and is meant to have none. Connections are then refused at
-    /// once. Otherwise they are not refused, since a backend may be ready for the client's next
-    /// packet.
+    /// Whether the service is scaled to zero and has no tasks left. Connections to it are then
+    /// refused at once. A service that merely lacks backends does not refuse them, because a
+    /// backend may be ready when the client retransmits.
     pub idle: bool,
     /// Whether the ports are published on this node only (`mode=host`), and lead to one local task.
     pub host_mode: bool,
@@ -117,10 +118,10 @@ impl Service {
         (self.id.bits() >> 64) as u64 ^ self.id.bits() as u64
     }
 
-    /// Whether IPVS may balance the IPv4 clients of this service's ports with this protocol.
+    /// Whether IPVS may balance IPv4 connections to this service's published ports of `protocol`.
     pub(crate) fn suits_ipvs(&self, protocol: Protocol) -> bool {
-        // With a preference for near backends, the other backends get weight 0. IPVS's source-hash
-        // scheduler (`sh`) would still assign hash buckets to them.
+        // If the service prefers near backends, the distant ones get weight 0. That rules out
+        // IPVS's source-hash scheduler (`sh`), which would still assign hash buckets to them.
         let wastes_buckets = self.has_preference && self.algorithm == Algorithm::SourceHash;
         !self.host_mode && !wastes_buckets && self.affinity.is_none() && protocol != Protocol::Sctp
     }
@@ -216,8 +217,8 @@ impl ServiceBuilder<'_> {
     ) -> Service {
         let withdrawn = self.input.withdrawn_on(network);
         let reachable = |it: &EndpointRecord| self.serves(it) && !withdrawn.contains(&it.node);
-        // If no endpoint seems reachable, the probes may be wrong, and refusing clients cannot
-        // help. So the endpoints on seemingly unreachable nodes are then used anyway.
+        // If no endpoint seems reachable, use them anyway. The probes may be wrong, and nothing is
+        // gained by refusing all clients.
         let none_reachable = !endpoints.iter().any(|endpoint| reachable(endpoint));
         let is_ready =
             |it: &EndpointRecord| if none_reachable { self.serves(it) } else { reachable(it) };
@@ -245,9 +246,9 @@ impl ServiceBuilder<'_> {
         }
     }
 
-    /// Builds one service for each local endpoint that has host ports (`mode=host`). The ports in
-    /// `taken` are already published cluster-wide and keep their service, because other nodes
-    /// forward its clients to this node.
+    /// Builds one service for each local endpoint that has host ports (`mode=host`). Ports in
+    /// `taken` are skipped: a service already publishes them cluster-wide, and other nodes forward
+    /// that service's clients to this node.
     fn host_ports(&self, mut taken: BTreeSet<SlotKey>) -> Vec<Service> {
         let Input { records, node, .. } = *self.input;
         let mut by_endpoint = BTreeMap::new();

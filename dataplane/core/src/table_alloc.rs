@@ -58,7 +58,8 @@ impl Allocations {
     }
 }
 
-/// The index of each entry of `SERVICES`, with the start and end of its slice if it has one.
+/// Lists the `SERVICES` entries in `objects`. Each item is the entry's index, and the start and end
+/// of its `MAGLEV` slice if it has one.
 fn allocations(objects: &BTreeMap<Key, Value>) -> impl Iterator<Item = (u32, Option<(u32, u32)>)> {
     objects.range(Key::Service(0)..=Key::Service(u32::MAX)).filter_map(|object| match object {
         (Key::Service(index), Value::Service(entry)) if entry.len > 0 => {
@@ -70,8 +71,8 @@ fn allocations(objects: &BTreeMap<Key, Value>) -> impl Iterator<Item = (u32, Opt
 }
 
 /// Allocates a `SERVICES` index and a `MAGLEV` slice for each service, and returns the resulting
-/// map entries. A table that does not fit in the layout given in `forms` gets a smaller layout.
-/// `before` caches the last plan's tables.
+/// map entries. `forms` gives the layout of each service's backend table. A table that does not fit
+/// gets a smaller layout. `before` caches the last plan's tables.
 pub(crate) fn place(
     desired: &Desired,
     forms: &[Form],
@@ -122,14 +123,15 @@ pub(crate) fn place(
             if was_refused(service) {
                 allocator.clear_range(lens[Form::List as usize]);
             }
-            // Slices that are vacated in this plan become free only in the next plan. Until then
-            // the service keeps answering, with as many backends as its slice holds.
+            // There is no room for the service's table, and slices that this plan vacates become
+            // free only in the next plan. Meanwhile the service keeps its old slice, with as many
+            // backends as fit in it.
             let Some(&(offset, old_len)) = allocator.slice_of.get(&index) else { continue };
             let list = tables.get_or_build(service, Form::List, before);
             (offset, Arc::from(&list[..list.len().min(old_len as usize)]))
         };
-        // A service without an active backend is left to the BPF programs. IPVS would drop the
-        // packets of flows that it has forgotten but that the BPF programs still track.
+        // Do not use IPVS for a service without an active backend. IPVS may have forgotten flows
+        // that the BPF programs still track, and would drop their packets.
         let by_ipvs = ipvs && !table.is_empty();
         write(&mut objects, service, index, (offset, table), by_ipvs);
     }
@@ -199,26 +201,28 @@ fn write(
 /// service and network. It does not depend on the service's index, so a later service that reuses
 /// the index inherits no affinities.
 fn affinity_id(service: &Service) -> u64 {
-    // The multiplication keeps close ids from colliding on networks with close VNIs.
+    // Without the multiplication, service id `n` on VNI `v + 1` would collide with id `n + 1` on
+    // VNI `v`.
     service.seed().wrapping_mul(0x9e37_79b9_7f4a_7c15).wrapping_add(service.vni.into()).max(1)
 }
 
 struct Allocator {
     capacity: u32,
-    /// The current allocation, as read from the maps.
+    /// The `SERVICES` index that each VIP or port currently points to in the kernel's maps.
     index_of: BTreeMap<SlotKey, u32>,
     slice_of: BTreeMap<u32, (u32, u32)>,
-    /// Indexes and slices (offset -> end) that are in use before or after this plan.
+    /// The indexes of `SERVICES` and the slices of `MAGLEV` (offset -> end) that are in use before
+    /// or after this plan.
     indexes: BTreeSet<u32>,
     slices: BTreeMap<u32, u32>,
     /// Indexes that this plan has given to a service.
     claimed: BTreeSet<u32>,
     /// No index below this one is free.
     next_index: u32,
-    /// For each requested length, the offset at which the search for a free slice resumes.
+    /// For each slice length, the offset in `MAGLEV` at which the last search for a gap ended. The
+    /// next search resumes there.
     next_slice: BTreeMap<u32, u32>,
-    /// The offsets of the tables that can be moved to make room for a service whose table fitted
-    /// nowhere.
+    /// The offsets of the backend tables that may be moved in order to defragment `MAGLEV`.
     movable: BTreeSet<u32>,
     /// The offsets of the tables that must move to make room for another service's table.
     evicted: BTreeSet<u32>,
@@ -263,7 +267,8 @@ impl Allocator {
 
     fn read_slice(&mut self, index: u32, entry: &ServiceEntry) {
         let Some(end) = entry.offset.checked_add(entry.len) else { return };
-        // A corrupted entry may overlap another entry's slice. The first entry wins.
+        // The slice of a corrupted `SERVICES` entry may overlap another entry's slice. The entry
+        // that was read first keeps the space.
         if entry.len > 0 && end <= self.capacity && self.is_free(entry.offset, end) {
             self.slices.insert(entry.offset, end);
             self.slice_of.insert(index, (entry.offset, entry.len));
@@ -274,9 +279,9 @@ impl Allocator {
         self.slices.range(..end).next_back().is_none_or(|(_, used_to)| *used_to <= start)
     }
 
-    /// Claims the service's current index. A service that takes over the entry of a container's
-    /// port must not reuse the container's index, or it would briefly receive the container's
-    /// clients.
+    /// Claims the `SERVICES` index that the service's VIPs or ports already point to, if any. If
+    /// the service is taking over a container's `PUBLISHED` entry, it must not reuse the
+    /// container's index, or it would briefly receive the container's clients.
     fn claim_existing(&mut self, service: &Service, observed: &Observed) -> Option<u32> {
         let is_own = |index: u32| match observed.objects.get(&Key::Service(index)) {
             Some(Value::Service(entry)) => entry.identity == service.identity,
@@ -291,8 +296,9 @@ impl Allocator {
         Some(index)
     }
 
-    /// Marks a table as movable if its backend list fits in a gap of average length. `lists` has
-    /// each service's index and the length of its backend list.
+    /// Finds the tables that may be moved to defragment `MAGLEV`. A table qualifies if a plain list
+    /// of its backends fits in a gap of average length. `lists` has each service's index and the
+    /// length of that list.
     fn find_movable(&mut self, lists: impl Iterator<Item = (u32, u32)>) {
         let (mut gaps, mut free, mut start) = (0, 0, 0);
         for (from, to) in self.slices.iter().chain([(&self.capacity, &self.capacity)]) {
@@ -326,8 +332,9 @@ impl Allocator {
         self.slices.insert(start, end);
     }
 
-    /// Allocates a slice for the largest form that fits, up to `granted`, and returns the form and
-    /// the offset. An evicted table stays in place only if no form fits elsewhere.
+    /// Allocates a slice for the largest table layout that fits, up to `granted`, and returns the
+    /// layout and the offset. If defragmentation has evicted the table, any layout at a new offset
+    /// is preferred to staying in place.
     fn largest_form(&mut self, index: u32, granted: Form, lens: [u32; 3]) -> Option<(Form, u32)> {
         let forms = || Form::ALL.into_iter().rev().filter(|form| *form <= granted);
         let is_evicted =
@@ -338,10 +345,10 @@ impl Allocator {
             .or_else(|| forms().find_map(|it| Some((it, self.slice(index, lens[it as usize])?))))
     }
 
-    /// Allocates `len` slots for the service at this index, and returns their offset. A table whose
-    /// length changes moves to a new slice, so that the programs never read it half-written. If no
-    /// slice is free, it is resized in place. During that update, every slot holds a backend of
-    /// either the old table or the new one.
+    /// Allocates `len` slots of `MAGLEV` for the service at `index`, and returns their offset. A
+    /// table whose length changes moves to a new slice, so that the BPF programs never read it
+    /// half-written. If no slice is free, the table is resized in place. During that update, every
+    /// slot holds a backend of either the old table or the new one.
     fn slice(&mut self, index: u32, len: u32) -> Option<u32> {
         let current = self.slice_of.get(&index).copied();
         match current {

@@ -1,8 +1,9 @@
-//! Divides the capacity of `MAGLEV` among the services, by choosing the [`Form`] of each table.
+//! Divides the capacity of `MAGLEV` among the services, by choosing the layout ([`Form`]) of each
+//! backend table.
 //!
-//! Every service gets at least the list of its backends. Larger forms are granted, shortest table
-//! first, until the budget is used up. So a new or growing table shrinks only the tables at the end
-//! of that order, and by about as many slots as it needs.
+//! Every service gets at least a plain list of its backends. Larger layouts are granted, shortest
+//! table first, until the space is used up. So a new or growing table takes space only from the
+//! tables that were granted last, and only about as much as it needs.
 
 use mesh_types::balance::Algorithm;
 
@@ -11,11 +12,11 @@ use crate::{
     tables::{Form, SHORT_ROUND_TURNS, hashed_len},
 };
 
-/// A service's space requirements in `MAGLEV`. They are cached between plans, so that a change does
-/// not read the backends of other services.
+/// A service's space requirements in `MAGLEV`. They are cached between plans, so that a change to
+/// one service does not require reading the backends of all the others.
 #[derive(Debug, Clone, Copy)]
 pub(crate) struct Demand {
-    /// See [`Form::lens`].
+    /// The length of the service's backend table in each layout. See [`Form::lens`].
     lens: [usize; 3],
     /// Upper bounds for the table's length in [`Form::Turns`] and in [`Form::Full`]. They are set
     /// only if all nodes must choose the same form for this service. They depend only on the
@@ -34,7 +35,7 @@ impl Demand {
     }
 }
 
-/// The form of each service's table.
+/// Chooses the layout of each service's backend table, for a `MAGLEV` map of `capacity` slots.
 pub(crate) fn forms(services: &[Service], capacity: u32) -> Vec<Form> {
     share(&Vec::from_iter(services.iter().map(Demand::new)), capacity)
 }
@@ -47,8 +48,8 @@ pub(crate) fn share(demands: &[Demand], capacity: u32) -> Vec<Form> {
     let capacity = capacity as usize;
     let budget = capacity - capacity / 8;
     let mut forms = published(demands, budget);
-    // Honouring weights matters more than consistent hashing, so `Form::Turns` may use half of the
-    // headroom.
+    // `Form::Turns` provides weights, and `Form::Full` adds consistent hashing. Weights matter
+    // more, so `Form::Turns` is granted first and may use half of the headroom.
     for (form, budget) in [(Form::Turns, budget + capacity / 16), (Form::Full, budget)] {
         let used: usize =
             demands.iter().zip(&forms).map(|(it, current)| it.lens[*current as usize]).sum();
@@ -92,17 +93,18 @@ fn published(demands: &[Demand], budget: usize) -> Vec<Form> {
 #[derive(PartialEq, Eq, PartialOrd, Ord)]
 struct Request {
     low_priority: bool,
-    /// The length of the larger table. Unlike `extra`, it rarely changes when a backend is added or
-    /// removed, which keeps the order stable.
+    /// The length of the larger table. Requests sort by this rather than by `extra`, because it
+    /// rarely changes when a backend is added or removed, so the order stays stable.
     len: usize,
-    /// The service's position in the list of demands. Releases 1 and 2 fill an empty map in this
-    /// order too.
+    /// The service's position in the list of demands. It breaks ties, in the same order in which
+    /// releases 1 and 2 fill an empty `MAGLEV`.
     position: usize,
     /// The number of additional slots.
     extra: usize,
 }
 
-/// The positions of the services whose requests fit.
+/// Grants requests in sort order, skipping those that exceed the remaining `budget` of slots.
+/// Returns the `position` of each granted request.
 fn grant(mut requests: Vec<Request>, mut budget: usize) -> Vec<usize> {
     // The requests come in long sorted runs, which the stable sort only has to merge.
     requests.sort();
@@ -124,7 +126,7 @@ fn needs_same_form_everywhere(service: &Service) -> bool {
         && matches!(service.first_key(), Some(SlotKey::Published(..)))
 }
 
-/// Whether clients expect to keep their backends.
+/// Whether all connections of one client are meant to reach the same backend.
 fn is_sticky(service: &Service) -> bool {
     service.algorithm == Algorithm::SourceHash || service.affinity.is_some()
 }

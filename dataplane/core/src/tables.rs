@@ -70,7 +70,7 @@ pub(crate) enum Form {
     /// A short round-robin cycle, in which each backend appears in proportion to its scaled-down
     /// weight. With equal weights it is the same as [`Self::List`].
     Turns,
-    /// The algorithm's own table.
+    /// The full-size table that the service's algorithm calls for, such as a Maglev hash table.
     Full,
 }
 
@@ -78,7 +78,7 @@ impl Form {
     /// All forms, from the smallest.
     pub(crate) const ALL: [Self; 3] = [Self::List, Self::Turns, Self::Full];
 
-    /// The length of a service's table in each of [`Self::ALL`].
+    /// The length of a service's backend table in each layout, in the order of [`Self::ALL`].
     pub(crate) fn lens(service: &Service) -> [usize; 3] {
         let count = service.active().count();
         let weights = service.backends.iter().filter(|it| it.state == BackendState::Active);
@@ -101,7 +101,7 @@ impl Form {
     }
 }
 
-/// The length of the full table of an algorithm that hashes.
+/// The length of a full-size backend table for Maglev or source-hash balancing.
 pub(crate) fn hashed_len(algorithm: Algorithm, backends: usize) -> usize {
     let min_backends = if algorithm == Algorithm::SourceHash { maglev::STEADY_BACKENDS } else { 0 };
     if backends <= 1 { backends } else { maglev::table_len(backends.max(min_backends)) as usize }
@@ -179,22 +179,25 @@ fn turns(backends: &[(EndpointId, Weight)], max_turns: u64) -> Vec<EndpointId> {
     turns.into_iter().map(|(_, endpoint)| endpoint).collect()
 }
 
-/// Tables with their inputs, by [`Service::first_key`].
+/// The backend table of each service and the inputs that it was built from, by
+/// [`Service::first_key`].
 pub(crate) type TableCache = BTreeMap<Option<SlotKey>, (TableInputs, Arc<[Slot]>)>;
 
-/// The tables of a node's services.
+/// The backend tables of a node's services, and their positions in `MAGLEV`.
 #[derive(Debug, Clone)]
 pub struct Tables {
     /// The number of entries in `MAGLEV`.
     pub(crate) capacity: u32,
     /// The tables in use.
     pub(crate) cache: TableCache,
-    /// The indexes and slices that are allocated once the last plan is applied.
+    /// The indexes of `SERVICES` and the slices of `MAGLEV` that are in use once the last plan is
+    /// applied.
     pub(crate) allocations: Allocations,
-    /// See [`Self::is_cramped`].
+    /// Whether the last plan had to shrink or omit a table for lack of space. See
+    /// [`Self::is_cramped`].
     pub(crate) cramped: bool,
-    /// The services, by [`Service::first_key`], for which the last plan found no room in `MAGLEV`,
-    /// not even for a plain list of their backends.
+    /// The services that got no room in `MAGLEV` in the last plan, not even for a plain list of
+    /// their backends. Each is identified by its [`Service::first_key`].
     pub(crate) refused: BTreeSet<Option<SlotKey>>,
     /// The space that each service of the last plan needs in `MAGLEV`, in the order of
     /// `Desired::services`.
@@ -204,7 +207,7 @@ pub struct Tables {
 }
 
 impl Tables {
-    /// Creates an empty cache for a map with this many entries.
+    /// Starts without any tables, for a `MAGLEV` map of `capacity` entries.
     #[must_use]
     pub fn new(capacity: u32) -> Self {
         Self {
@@ -218,8 +221,8 @@ impl Tables {
         }
     }
 
-    /// Lists the tables that start at or after `offset` in `MAGLEV` once the last plan is applied,
-    /// each with its own offset.
+    /// Lists the backend tables that the last plan placed at or after `offset` in `MAGLEV`, each
+    /// with its own offset.
     pub fn placed_from(&self, offset: u32) -> impl Iterator<Item = (u32, &[Slot])> {
         self.allocations.tables.range(offset..).map(|(offset, table)| (*offset, &**table))
     }
@@ -231,21 +234,22 @@ impl Tables {
         self.cramped
     }
 
-    /// Returns the table of each service, in the form that the map has room for. A table from the
-    /// previous call is reused if its inputs are the same, which saves time and never changes the
-    /// result.
+    /// Returns each service's backend table, in the layout that `MAGLEV` has room for. A table from
+    /// the previous call is reused if its inputs are the same, which saves time and never changes
+    /// the result.
     pub fn of(&mut self, services: &[Service]) -> Vec<Arc<[Slot]>> {
         let before = std::mem::take(&mut self.cache);
         let granted = services.iter().zip(table_budget::forms(services, self.capacity));
         granted.map(|(service, form)| self.get_or_build(service, form, &before)).collect()
     }
 
-    /// The form of the service's table in use.
+    /// The layout of the service's current backend table.
     pub(crate) fn form_of(&self, service: &Service) -> Option<Form> {
         self.cache.get(&service.first_key()).map(|(inputs, _)| inputs.form)
     }
 
-    /// Reuses a table from `before` or builds it, and caches it.
+    /// Returns the service's backend table in the layout `form`, and caches it. The table is taken
+    /// from `before`, the previous cache, if its inputs have not changed.
     pub(crate) fn get_or_build(
         &mut self,
         service: &Service,

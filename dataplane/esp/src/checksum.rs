@@ -8,7 +8,8 @@
 const LANES: usize = 16;
 /// The bytes in [`LANES`] words of 32 bits.
 const BLOCK: usize = 4 * LANES;
-/// The input length from which vectorising outweighs the cost of adding up the lanes at the end.
+/// Inputs of at least this length are summed with vector operations. For shorter inputs, adding up
+/// the lanes at the end costs more than vectorising saves.
 const LONG: usize = 4 * BLOCK;
 
 /// A ones' complement sum that is not yet folded to 16 bits. The parts of a packet may be added in
@@ -72,9 +73,10 @@ impl Sum {
     }
 }
 
-/// Sums at most `BLOCK << 16` bytes. Each 32-bit word is added once whole and once as its high
-/// half. The sum of the low halves is recovered at the end by subtraction. That takes three vector
-/// operations per word, where widening takes four.
+/// Sums at most `BLOCK << 16` bytes, in a loop that vectorises. One accumulator adds whole 32-bit
+/// words, and another adds their high halves. The sum of the low halves is recovered at the end by
+/// subtraction. That takes three vector operations per word, whereas widening the words would take
+/// four.
 fn lanes(bytes: &[u8]) -> u64 {
     let mut whole = [0u32; LANES];
     let mut high = [0u32; LANES];
@@ -173,7 +175,8 @@ pub(crate) mod tests {
 
     #[test]
     fn long_inputs_of_all_ones_do_not_overflow() {
-        // One chunk that fills the lanes to their limit, and inputs of more than one chunk.
+        // All-ones bytes bring the 32-bit accumulators closest to overflow. Test exactly one full
+        // chunk, and inputs that need several chunks.
         for len in [BLOCK * 0x1_0000, BLOCK * 0x1_0000 + 77, 9 << 20] {
             let bytes = vec![0xff; len];
             assert_eq!(u16::from_be_bytes(Sum::of(&bytes).folded()), naive(&bytes), "{len}");

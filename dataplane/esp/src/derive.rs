@@ -1,4 +1,5 @@
-//! Derives the keys of a pair's SAs from the two nodes' key agreement, by HKDF-SHA256 (RFC 5869).
+//! Derives the keys of the security associations (SAs) between two nodes from their key agreement,
+//! with HKDF-SHA256 (RFC 5869).
 
 use core::{fmt, hint::black_box};
 
@@ -37,9 +38,9 @@ pub enum Direction {
 
 /// A completed key agreement, from which the keys of all SAs between two nodes are derived.
 ///
-/// Each key depends on both sides' contributions, the epoch, the kind of SA, its suite, the
-/// direction and the SPI, whose low bits are the queue. So two different SAs never have the same
-/// keys.
+/// Each key depends on both [`Side`]s, the epoch, the cipher suite, the direction, the SPI (whose
+/// low bits select the receive queue), and whether the SA is for the BPF programs. So two different
+/// SAs never have the same keys.
 pub struct Agreement {
     prk: Prk,
     initiator: Side,

@@ -30,12 +30,12 @@ pub enum Kind {
     Reply = 2,
 }
 
-/// A request, or the reply that repeats its fields.
+/// An echo request or reply. A reply copies `relay` and `sent` from its request.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct Echo {
     /// Whether this is a request or a reply.
     pub kind: Kind,
-    /// The relay that the request and the reply both take.
+    /// The node that relays both the request and the reply. `None` if they travel directly.
     pub relay: Option<NodeNumber>,
     /// When the request was sent. Only whole microseconds are transmitted.
     pub sent: Duration,

@@ -27,16 +27,16 @@ pub const LEN: usize = HEAD + TAG_LEN;
 
 /// The length of the fields before the tag.
 const HEAD: usize = 20;
-/// An envelope's first word, before the queue number is added in its low bits. It cannot be
-/// mistaken for an SPI, because ESP reserves this range (RFC 4303 section 2.1). The low bits select
-/// the receiving socket, as they do in an SPI.
+/// The first 32-bit word of an envelope is this value plus a queue number. It cannot be mistaken
+/// for an SPI, because ESP reserves values below 256 (RFC 4303 section 2.1). The queue number
+/// selects the receiving socket, as the low bits of an SPI do.
 const MARKER: u32 = 0x10;
-/// Added to the first word for [`Header::oversized`].
+/// The bit in an envelope's first word that encodes [`Header::oversized`].
 const OVERSIZED: u32 = 0x20;
 /// The length of an ESP packet's SPI, sequence number and IV.
 const ESP_HEADER: usize = 16;
-/// The length of the additional data: the head, the high half of the sequence number, and the ESP
-/// packet's length, header and ICV.
+/// The length of the AEAD's additional data. It consists of the envelope's fields before the tag,
+/// the high half of the sequence number, and the ESP packet's length, header and ICV.
 const AAD: usize = HEAD + 4 + 4 + ESP_HEADER + TAG_LEN;
 
 /// The fields of an envelope. They cannot be trusted until [`verify`] has succeeded.
@@ -48,8 +48,8 @@ pub struct Header {
     pub sequence_low: u32,
     /// The ESP packet's destination node.
     pub destination: NodeNumber,
-    /// Whether the relay may fragment the packet. Probes of the path MTU must not be fragmented,
-    /// and the relay cannot recognise them because they are encrypted.
+    /// Whether the relay may fragment the packet. The sender has to say so, because path MTU probes
+    /// must not be fragmented, and the relay cannot recognise an encrypted probe.
     pub oversized: bool,
 }
 
@@ -111,8 +111,8 @@ fn write(
     Ok(())
 }
 
-/// Parses an envelope. Returns `None` unless it holds what looks like an ESP packet. No envelope
-/// looks like an ESP packet, so a packet is forwarded at most once.
+/// Parses an envelope's header. Returns `None` if the payload does not look like an ESP packet.
+/// This rejects nested envelopes, so a packet is relayed at most once.
 #[must_use]
 pub fn parse(datagram: &[u8]) -> Option<Header> {
     let (first, rest) = datagram.split_first_chunk()?;

@@ -17,7 +17,8 @@ use crate::{
 const UDP_HEADER: usize = 8;
 /// The length of IPv6's fragment header.
 const FRAGMENT_HEADER: usize = 8;
-/// The same hop limit as in the packets that the BPF programs encrypt.
+/// The TTL or hop limit of the fragments. The BPF programs use the same value for the packets that
+/// they encrypt.
 const HOP_LIMIT: u8 = 64;
 
 /// The source and the destination address.
@@ -72,12 +73,13 @@ impl Addresses {
     }
 }
 
-/// Replaces the content of `out` with the IP packets that carry `datagram`, which is a UDP payload.
-/// `limit` is the largest UDP payload that fits in one packet on the path. The packets do not set
-/// DF. Returns the length of each packet but the last, which may be shorter.
+/// Splits the UDP payload `datagram` into IP fragments without DF, which replace the content of
+/// `out`. `limit` is the largest UDP payload that fits in one packet on the path. Returns the
+/// length of each fragment but the last, which may be shorter.
 ///
-/// The datagram must end with an ESP packet's ICV, because the fragments take their id from there.
-/// So off-path attackers cannot predict ids (RFC 7739), and no counter has to outlive the process.
+/// The datagram must end with an ESP packet's ICV, because the fragments' IP id is taken from its
+/// last bytes. That way off-path attackers cannot predict ids (RFC 7739), and no counter has to
+/// outlive the process.
 ///
 /// Returns `None` if the datagram exceeds [`DATAGRAM_MAX`], or the addresses differ in family.
 #[must_use]

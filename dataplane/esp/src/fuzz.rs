@@ -97,9 +97,9 @@ pub fn examples() -> Vec<Vec<u8>> {
     ]
 }
 
-/// Treats the input as a datagram at a relay, as a frame that may be an echo, and as a packet to
-/// wrap. Asserts that nothing passes without the key, and that a relay emits exactly the packet
-/// that it was given, which is never an envelope.
+/// Uses the input in three ways: as a datagram that arrives at a relay, as an echo frame, and as a
+/// packet to wrap in an envelope. Asserts that no envelope authenticates without the key, that a
+/// relay forwards exactly the wrapped packet, and that it never forwards a nested envelope.
 pub fn envelopes(data: &[u8]) {
     let suite = Suite::Aes256Gcm;
     let opening = OpeningKey::new(suite, &KEYS);
@@ -119,7 +119,8 @@ pub fn envelopes(data: &[u8]) {
     }
 }
 
-/// Seed inputs for [`envelopes`]: an envelope under another key, its packet, and an echo.
+/// Seed inputs for [`envelopes`]: an envelope made with a key that the fuzz target does not use,
+/// the ESP packet inside it, and an echo.
 #[must_use]
 pub fn envelope_examples() -> Vec<Vec<u8>> {
     let key = SealingKey::new(Suite::Aes256Gcm, &KeyMaterial { key: [8; 32], ..KEYS });

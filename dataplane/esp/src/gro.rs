@@ -1,13 +1,14 @@
 //! Generic receive offload (GRO): coalesces received frames into large frames that a TAP accepts in
 //! one write.
 //!
-//! Consecutive segments of a flow become one frame, with a `virtio_net_hdr` that says how to
-//! segment it again. Segmenting it reproduces the original frames byte for byte, except that a
-//! fixed IPv4 id under DF is not preserved. Only headers are copied: the output is a list of ranges
-//! in the buffers in which the frames were decrypted.
+//! Consecutive segments of a flow form a *group*. Each group becomes one frame, with a
+//! `virtio_net_hdr` that says how to segment it again. That reproduces the original frames byte for
+//! byte, with one exception: if all had DF and the same IPv4 id, the ids change. Only headers are
+//! copied. The payload stays in the decryption buffers, and the output lists its ranges.
 //!
 //! A frame is merged only into the newest group of its flow, and groups are emitted in order of
-//! arrival. So forgetting a flow can cost a merge, but never reorders packets.
+//! arrival. So if a hash collision makes the coalescer forget a flow, fewer frames are merged, but
+//! none are reordered.
 
 use crate::checksum::{self, Sum};
 use crate::packet::{ETHERNET, Headers, Ip, Kind, TCP, flag, get16, get32, put16};
@@ -66,8 +67,8 @@ pub struct Coalescer {
     limits: Limits,
     pieces: Vec<Piece>,
     groups: Vec<Group>,
-    /// Indexed by flow hash: a batch number and the index of the flow's newest group. The group can
-    /// grow only if the number equals `batch`.
+    /// Maps a flow's hash to `(batch number, index of the flow's newest group)`. An entry is valid
+    /// only while its batch number equals `batch`, so incrementing `batch` closes all groups.
     flows: Box<[(u32, u32); FLOWS]>,
     batch: u32,
 }
@@ -98,7 +99,8 @@ struct Group {
     total: u32,
     /// Whether all frames have the same IPv4 id. Otherwise the id rises by one per frame.
     fixed_id: bool,
-    /// Whether the checksum has been verified.
+    /// Whether the TCP or UDP checksum has been verified, so that the kernel need not check it
+    /// again.
     valid: bool,
     headers: Headers,
     /// The first frame's headers, with the TCP flags of all frames combined.
@@ -174,7 +176,8 @@ impl Coalescer {
         let headers = match Headers::find(frame) {
             Kind::Flow(headers) => headers,
             Kind::Fragment => {
-                // The fragment may belong to any flow, and later frames must not overtake it.
+                // Close all groups. The fragment may belong to any flow, and a later frame would
+                // overtake it by joining an earlier group.
                 self.close_groups();
                 self.single(place);
                 return Ok(());
@@ -212,7 +215,7 @@ impl Coalescer {
             }
             None => {
                 self.single(place);
-                // Later frames of this flow must not be merged into a group before this frame.
+                // Forget the flow's group, or a later frame could join it and overtake this frame.
                 self.flows[slot] = (0, 0);
             }
         }
@@ -247,7 +250,8 @@ impl Coalescer {
     }
 }
 
-/// The index of a frame's flow in the flow table. A collision only costs merges.
+/// Hashes a frame's flow to an index into `Coalescer::flows`. A collision is harmless: fewer frames
+/// are merged.
 fn slot(headers: &Headers, frame: &[u8]) -> usize {
     let words =
         headers.addresses(frame).chunks_exact(4).chain([&frame[headers.l4..headers.l4 + 4]]);
@@ -264,7 +268,8 @@ impl<'a> Candidate<'a> {
         let size = frame.len() - payload;
         let len = frame.len() - ETHERNET;
         let l4_len = frame.len() - l4;
-        // A frame with padding after its IP packet could not be reproduced by segmentation.
+        // Do not merge a frame that has padding after its IP packet: segmenting the merged frame
+        // would not restore the padding.
         let ip_is_mergeable = match ip {
             Ip::V4 => {
                 l4 == ETHERNET + 20
@@ -272,7 +277,8 @@ impl<'a> Candidate<'a> {
                     // The reserved flag (the "evil bit") must be clear, because a merge might lose
                     // it.
                     && frame[ETHERNET + 6] & 0x80 == 0
-                    // A checksum of −0 is valid, but segmentation would write +0.
+                    // A checksum of `0xffff` is valid, but segmenting the merged frame would turn
+                    // it into 0. So do not merge such a frame.
                     && frame[ETHERNET + 10..ETHERNET + 12] != [0xff; 2]
                     && Sum::of(&frame[ETHERNET..l4]).is_valid()
             }
@@ -292,7 +298,8 @@ impl<'a> Candidate<'a> {
             }
             flags
         } else {
-            // Segmentation would add a checksum to a datagram that has none.
+            // Do not merge a datagram without a checksum: segmenting the merged frame would add
+            // one.
             if !udp || usize::from(get16(frame, l4 + 4)) != l4_len || *sum == [0; 2] {
                 return None;
             }
@@ -371,7 +378,8 @@ impl Group {
                 {
                     return None;
                 }
-                // With DF the id has no meaning (RFC 6864), and some senders use a fixed id.
+                // The IP id must rise by one per frame. With DF it may also stay constant, because
+                // it then has no meaning (RFC 6864) and some senders never change it.
                 let step = get16(frame, 4).wrapping_sub(get16(header, 4));
                 if step != self.count as u16 || fixed_id {
                     let may_be_fixed = fixed_id || self.count == 1;

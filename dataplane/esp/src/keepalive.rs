@@ -1,8 +1,8 @@
-//! Keeps the NAT mappings of a node that accepts no inbound connections open, and notices when
-//! packets no longer reach its source port.
+//! Keepalives for a node behind NAT that accepts no inbound connections. They keep the router's NAT
+//! mappings open, and reveal when packets no longer reach the node's source port.
 //!
-//! A keepalive is an [echo](crate::echo), not the single byte of RFC 3948. Only an authentic packet
-//! can show the peer a new address, and only a reply shows that the mapping works.
+//! A keepalive is an [echo](crate::echo), not the single byte of RFC 3948. The peer learns a new
+//! address only from an authenticated packet, and only a reply proves that the mapping works.
 
 use std::{collections::BTreeMap, time::Duration};
 
@@ -25,7 +25,7 @@ const GRACE: Duration = Duration::from_secs(2);
 /// The current state of the traffic with one peer.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct Traffic {
-    /// Identifies the outbound keys.
+    /// Identifies the current outbound keys. When it changes, a keepalive is sent at once.
     pub keys: SaId,
     /// Packets sent so far, without echoes.
     pub sent: u64,
@@ -46,11 +46,12 @@ pub struct Due {
 
 #[derive(Debug)]
 struct Mapping {
-    /// The traffic when the current interval began.
+    /// The packet counts at the start of the current keepalive interval.
     traffic: Traffic,
-    /// The packets received at the last tick.
+    /// The total number of packets received from the peer, as of the last tick.
     received: u64,
-    /// When the interval ends. `None` if a keepalive is due whatever the traffic.
+    /// When the current keepalive interval ends. `None` forces a keepalive at the next tick, even
+    /// if other traffic is flowing.
     until: Option<Duration>,
 }
 
@@ -113,7 +114,8 @@ mod tests {
 
     const IDLE: Traffic = Traffic { keys: SaId(1), sent: 0, received: 0 };
 
-    /// Ticks every 100 ms, and returns each tick's time in milliseconds with what was due.
+    /// Simulates `millis` milliseconds with a tick every 100 ms. Returns the ticks' results, each
+    /// with its time in milliseconds.
     fn run(
         peers: u64,
         millis: u64,

@@ -6,7 +6,8 @@ pub(crate) const TCP: u8 = 6;
 pub(crate) const UDP: u8 = 17;
 /// IPv6's fragment header.
 pub(crate) const FRAGMENT: u8 = 44;
-/// The other extension headers of IPv6 that may precede TCP or UDP in clear text (RFC 8200).
+/// The IPv6 extension headers, apart from the fragment header, that may precede an unencrypted TCP
+/// or UDP header (RFC 8200).
 const HOP_BY_HOP: u8 = 0;
 const ROUTING: u8 = 43;
 const DESTINATION: u8 = 60;
@@ -98,8 +99,8 @@ impl Headers {
         self.ip == Ip::V6 && self.l4 != ETHERNET + 40
     }
 
-    /// The source and destination addresses. Without extension headers, they are those of the
-    /// pseudo-header.
+    /// The source and destination addresses in the IP header. The checksum's pseudo-header uses the
+    /// same addresses, unless IPv6 extension headers override them.
     pub(crate) fn addresses<'a>(&self, frame: &'a [u8]) -> &'a [u8] {
         match self.ip {
             Ip::V4 => &frame[ETHERNET + 12..ETHERNET + 20],

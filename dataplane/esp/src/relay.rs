@@ -1,12 +1,13 @@
-//! Chooses the relay through which a node sends to one peer.
+//! Chooses the relay for one peer: the third node that forwards packets when this node and the peer
+//! cannot reach each other directly.
 //!
 //! The node sends [echoes](crate::echo) to the peer through a relay, and the peer replies through
-//! the same one. So a reply proves all four legs, and each node chooses for its own direction
-//! without agreeing with the other.
+//! the same relay. So a reply proves that the path works both ways, and each node can choose the
+//! relay for its own packets without consulting the other.
 //!
-//! While the relay in use answers, the others are measured in turn, and one that is clearly nearer
-//! takes over. When it stops answering, all are probed at once, and the first to answer takes over.
-//! The node switches only to a relay that has just answered.
+//! While the current relay works, the others are probed in turn, and one with a clearly shorter
+//! round trip takes over. When the current relay fails, all are probed at once, and the first to
+//! deliver a reply takes over. The node switches only to a relay that has just delivered a reply.
 
 use std::time::Duration;
 
@@ -14,23 +15,26 @@ use mesh_types::NodeNumber;
 
 /// How often [`Choice::tick`] must be called.
 pub const TICK: Duration = Duration::from_millis(100);
-/// The probe interval of the relay in use, while it carries traffic or an answer is missing.
+/// How often the current relay is probed while it carries traffic, or while a probe is unanswered.
 const PERIOD: Duration = Duration::from_millis(200);
 /// The probe interval while nothing is sent to the peer.
 const IDLE_PERIOD: Duration = Duration::from_secs(5);
-/// A relay has failed after this time plus its round trip: three unanswered probes in a row.
+/// A relay counts as failed once its probes have gone unanswered for this time plus its round-trip
+/// time. That amounts to three probes in a row.
 const TIMEOUT: Duration = Duration::from_millis(500);
-/// The longest pause before all relays are probed again while none answers. That can go on for days
-/// if the peer is down.
+/// While no relay answers, all are probed repeatedly, and the pause grows up to this limit. The
+/// search can go on for days if the peer is down.
 const SEARCH_PERIOD_MAX: Duration = Duration::from_secs(2);
 /// After this many probes of the relay in use, one of the other relays is measured.
 const COMPARE_EVERY: u32 = 5;
-/// A relay is nearer if it saves a quarter of the round trip, and at least this much.
+/// Another relay counts as faster only if it shortens the round trip by a quarter, and by at least
+/// this much.
 const GAIN_MIN: Duration = Duration::from_millis(5);
 /// Switching relays reorders packets, so another relay takes over only after it was clearly faster
 /// in this many probes in a row.
 const WINS: u8 = 3;
-/// For this long after a relay has failed, a shorter round trip is no reason to switch to it.
+/// After a relay has failed, the node does not switch back to it for this long merely because it is
+/// faster.
 const HOLD: Duration = Duration::from_secs(30);
 
 #[derive(Debug)]
@@ -38,11 +42,12 @@ struct Candidate {
     node: NodeNumber,
     /// When the relay was last probed.
     probed: Option<Duration>,
-    /// How many consecutive round trips were clearly shorter than those of the relay in use.
+    /// In how many probes in a row this relay was clearly faster than the current relay.
     wins: u8,
     /// When the latest probe that counted towards `wins` was sent.
     won: Option<Duration>,
-    /// Until this time, a shorter round trip is no reason to switch to this relay.
+    /// Set when this relay fails. Until this time, the node does not switch back to it merely
+    /// because it is faster.
     held_until: Duration,
 }
 
@@ -50,9 +55,11 @@ struct Candidate {
 #[derive(Debug)]
 struct Current {
     node: NodeNumber,
-    /// The round trip without queueing: the estimate falls at once, and rises slowly.
+    /// The estimated round-trip time. To filter out queueing delays, the estimate follows a lower
+    /// sample at once, but a higher one only slowly.
     round_trip: Option<Duration>,
-    /// When the first probe after the last answered one was sent.
+    /// Since when probes have gone unanswered: the send time of the first probe after the last one
+    /// that got a reply.
     unanswered: Option<Duration>,
 }
 
@@ -64,14 +71,15 @@ enum State {
     Searching { since: Duration, next: Duration },
 }
 
-/// The choice of a relay to one peer. Time is a [`Duration`] since any fixed moment, in whole
-/// microseconds as an echo carries it.
+/// Chooses the relay for one peer. Times are [`Duration`]s since any fixed moment. They must be
+/// whole microseconds, because that is the resolution of an echo's timestamp.
 #[derive(Debug)]
 pub struct Choice {
     candidates: Vec<Candidate>,
     current: Option<Current>,
     state: State,
-    /// The number of probes of the relay in use. It schedules the probes of the other relays.
+    /// How often the current relay has been probed. With every [`COMPARE_EVERY`]th probe, another
+    /// relay is probed too.
     probes: u32,
 }
 
@@ -165,8 +173,8 @@ impl Choice {
         self.probes = self.probes.wrapping_add(1);
         let others =
             self.candidates.iter().filter(|it| it.node != current.node && it.held_until <= now);
-        // Prefer a relay whose last probe was clearly faster than the relay in use. Otherwise take
-        // the relay that was probed longest ago.
+        // Choose another relay to compare with the current one. Prefer a relay that was clearly
+        // faster in its last probe. Otherwise take the relay that was probed longest ago.
         let other = others.min_by_key(|it| (it.won.is_none() || it.won != it.probed, it.probed));
         let other = other.filter(|_| self.probes.is_multiple_of(COMPARE_EVERY));
         [current.node].into_iter().chain(other.map(|other| other.node)).collect()
@@ -178,8 +186,8 @@ impl Choice {
         else {
             return;
         };
-        // Ignore a reply whose send time is later than this process's last probe. It answers a
-        // probe from before a restart, whose clock was different.
+        // Ignore the reply if `sent` is later than this process's last probe. That timestamp must
+        // come from before a restart, when the clock had a different origin.
         let Some(probed) = candidate.probed.filter(|probed| sent <= *probed) else { return };
         let sample = now.saturating_sub(sent);
         let unanswered = (sent < probed).then_some(sent + PERIOD);

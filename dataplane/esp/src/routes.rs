@@ -16,8 +16,8 @@ pub enum Route {
     /// Send to the peer's announced address, until its authentic packets come from a different
     /// address.
     Announced,
-    /// To the peer's private address, wherever its packets come from. A packet that is still on its
-    /// way from the public address must not switch the route back to that address.
+    /// Send to the peer's private address, wherever its packets come from. Otherwise a delayed
+    /// packet from its public address would switch the route back to that address.
     Neighbour,
     /// Send to the source address of the peer's authentic packets, and send nothing until one has
     /// arrived. The peer accepts no inbound connections, so its announced address may be out of

@@ -1,4 +1,5 @@
-//! The configuration of a node's packet process, as one value that each update replaces whole.
+//! The configuration of a node's packet process: peers, SAs, endpoints and routes. Each update
+//! replaces all of it.
 
 use std::{net::SocketAddr, time::Duration};
 
@@ -11,13 +12,14 @@ use crate::{
     suite::{KeyMaterial, SaId, Suite},
 };
 
-/// How long to wait for running BPF programs to finish, such as before erasing their keys, if the
-/// kernel offers no way to wait for an RCU grace period. This is ample: a program runs for
-/// microseconds, and is not preempted.
+/// How long to sleep so that running BPF programs can finish, for example before their keys are
+/// erased. It is used if the kernel offers no way to wait for an RCU grace period. The time is
+/// ample: a program runs for microseconds, and is not preempted.
 pub const GRACE_FALLBACK: Duration = Duration::from_secs(1);
 
-/// One of a node's queues. Each queue has its own SAs, so that every counter and replay window
-/// belongs to one thread. The low [`Queue::BITS`] bits of an SPI are the receiver's queue.
+/// One of the queues on which a node processes packets in parallel. Each queue has its own SAs, so
+/// that every sequence counter and replay window belongs to one thread. The low [`Queue::BITS`]
+/// bits of an SPI select the receiver's queue.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash, Serialize, Deserialize)]
 pub struct Queue(pub u8);
 
@@ -69,7 +71,7 @@ pub struct TxSa {
     pub spi: Spi,
     /// Identifies the keys.
     pub id: SaId,
-    /// The generation of the pair's keys.
+    /// The generation of the keys shared with the peer.
     pub epoch: Epoch,
     /// The cipher.
     pub suite: Suite,
@@ -86,7 +88,7 @@ pub struct RxSa {
     pub spi: Spi,
     /// Identifies the keys.
     pub id: SaId,
-    /// The generation of the pair's keys.
+    /// The generation of the keys shared with the peer.
     pub epoch: Epoch,
     /// The cipher.
     pub suite: Suite,
@@ -99,15 +101,16 @@ pub struct RxSa {
 pub struct Peer {
     /// The peer's number.
     pub node: NodeNumber,
-    /// The peer's announced ESP address. Authentic packets from another address override it (NAT).
+    /// The ESP address that the peer announced. If its authenticated packets come from another
+    /// address, as they can behind NAT, that address is used instead.
     pub address: SocketAddr,
     /// The outbound SAs. Queue `q` of this node uses `tx[q % tx.len()]`. If there are none, packets
     /// to the peer are dropped.
     pub tx: Vec<TxSa>,
     /// The inbound SAs of all generations that are still valid.
     pub rx: Vec<RxSa>,
-    /// The outbound BPF SA, of the same generation as [`Peer::tx`]. Only the BPF programs encrypt
-    /// with it. Its suite is ChaCha20-Poly1305, and no other outbound SA has its slot.
+    /// The outbound SA with which only the BPF programs encrypt. It belongs to the same key
+    /// generation as [`Peer::tx`], uses ChaCha20-Poly1305, and has its own sequence counter slot.
     #[serde(default)]
     pub bpf_tx: Option<TxSa>,
     /// The inbound SAs for packets that the peer's BPF programs encrypt, at most one for each
@@ -131,19 +134,19 @@ impl Peer {
     }
 }
 
-/// The metadata that the keyring needs to resume a pair's keys after meshd restarts.
+/// The metadata that the keyring needs to keep using a peer's keys after meshd restarts.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Default, Serialize, Deserialize)]
 #[serde(default)]
 pub struct KeyMetadata {
     /// When the keys were agreed on, in seconds since boot.
     pub at_secs: u64,
-    /// The revision of the records when the keys were agreed on. Rotations requested up to this
-    /// revision are done.
+    /// The revision of the cluster's records when the keys were agreed on. Only a rotation request
+    /// with a higher revision replaces the keys.
     pub revision: Revision,
     /// The capabilities that the peer announced.
     pub peer: Option<Abilities>,
-    /// Whether this node told the peer that it can send and receive packets that BPF programs
-    /// encrypt.
+    /// What this node told the peer: whether it can send, and whether it can receive, packets that
+    /// BPF programs encrypt.
     pub bpf: BpfAbility,
 }
 

@@ -19,8 +19,8 @@ pub struct Wanted {
     pub rpc: SocketAddr,
     /// The address at which the peer receives encrypted packets.
     pub esp: SocketAddr,
-    /// The revision at which key rotation was last requested for any network that the peer shares
-    /// with this node. Older keys must be replaced.
+    /// The revision of the latest key rotation request, among the networks that the peer shares
+    /// with this node. Keys from before that revision must be replaced.
     pub rotated: Option<Revision>,
 }
 
@@ -35,8 +35,8 @@ pub struct View {
     pub endpoints: Vec<Endpoint>,
     /// The nodes that need keys with this one.
     pub wanted: BTreeMap<NodeNumber, Wanted>,
-    /// The routes to the nodes in `wanted`. The list of relays includes every node that may relay
-    /// according to the records, even if there are no keys with it yet.
+    /// The routes to the nodes in `wanted`. The list of relays is not filtered yet, so it may
+    /// include nodes with which this node has no keys.
     pub routes: Routes,
 }
 
@@ -90,7 +90,8 @@ impl View {
         Self { revision: records.revision, ingress, endpoints, wanted, routes }
     }
 
-    /// The tables for the encryption backend. `peers` comes from the keyring.
+    /// Builds the encryption backend's configuration from this view and the keyring's `peers`. A
+    /// peer stays listed as a relay only if it runs a packet process and this node has keys for it.
     pub fn tables(&self, node: NodeNumber, peers: Vec<Peer>) -> Tables {
         let can_relay = |peer: &&Peer| {
             !peer.tx.is_empty() && peer.made.peer.is_some_and(|it| it.backend == BackendKind::User)
@@ -102,7 +103,7 @@ impl View {
         Tables { node, ingress: self.ingress, peers, endpoints: self.endpoints.clone(), routes }
     }
 
-    /// Whether both views give the same tables, apart from the peers.
+    /// Whether [`Self::tables`] returns the same for both views, given the same `peers`.
     pub fn has_same_tables(&self, other: &Self) -> bool {
         self.ingress == other.ingress
             && self.endpoints == other.endpoints
@@ -110,8 +111,8 @@ impl View {
     }
 }
 
-/// Whether a node accepts no connections at its public address. The result is true even if this
-/// node can call it at its private address.
+/// Whether `node` accepts no connections at its public address. This stays true even if the local
+/// node can reach it at its private address.
 fn is_outbound_only(records: &RecordSet, node: &NodeRecord) -> bool {
     let as_neighbour = records.neighbours.get(&node.number);
     node.is_outbound_only() || as_neighbour.is_some_and(|nat| nat.outbound_only)
@@ -123,9 +124,9 @@ fn routes(own: NodeNumber, records: &RecordSet, wanted: &BTreeMap<NodeNumber, Wa
     let may_relay =
         |node: &&NodeRecord| outbound_only && !node.lost && !is_outbound_only(records, node);
     let mut relays: Vec<_> = peers().filter(may_relay).collect();
-    // Only the first few relays are used. Managers come first, because they have keys with every
-    // node that needs a relay. The other relays come in an order that differs from node to node,
-    // which spreads the load.
+    // The list is later cut to `RELAYS_MAX` relays. Managers come first, because they have keys
+    // with every node that needs a relay. The other relays come in an order that differs from node
+    // to node, which spreads the load.
     let spread = |node: &NodeRecord| {
         (node.number.get() ^ own.get().rotate_left(20)).wrapping_mul(0x9e37_79b9_7f4a_7c15)
     };

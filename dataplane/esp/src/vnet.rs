@@ -109,7 +109,7 @@ mod tests {
     #[test]
     fn short_headers_and_unknown_gso_types_are_rejected() {
         assert_eq!(VnetHdr::parse(&[0; 9]), None);
-        // UDP fragmentation, which is never enabled.
+        // GSO type 3 (UDP fragmentation) must be rejected, because we never enable it on the TAP.
         assert_eq!(VnetHdr::parse(&[1, 3, 0, 0, 0, 0, 0, 0, 0, 0]), None);
         assert_eq!(VnetHdr::parse(&[0; 64]), Some(VnetHdr::default()));
     }

@@ -49,7 +49,8 @@ const TRAILER: usize = 2;
 const UDP: u8 = 17;
 /// The VXLAN flag that marks the VNI as valid (RFC 7348 section 5).
 const VNI_FLAG: u8 = 0x08;
-/// Marks a packet that was sent through a relay, in the reserved byte after the VNI.
+/// The flag for a packet that was sent through a relay. It is stored in VXLAN's reserved byte after
+/// the VNI.
 const RELAYED: u32 = 0x01;
 
 /// Why a packet could not be encrypted.
@@ -96,7 +97,7 @@ pub struct Header {
 /// The content of a decrypted packet.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Opened {
-    /// The network's 24-bit VNI, or 0.
+    /// The network's 24-bit VNI, or 0 for a frame that belongs to no network, such as an echo.
     pub vni: u32,
     /// The position of the inner Ethernet frame in the datagram.
     pub frame: Range<usize>,
@@ -222,7 +223,8 @@ pub fn open(key: &OpeningKey, sequence: u64, datagram: &mut [u8]) -> Result<Open
     Ok(Opened { vni: vxlan >> 8, frame: HEADROOM..TEXT + length, relayed: vxlan & RELAYED != 0 })
 }
 
-/// Validates a plaintext, and returns the word with its VNI and the length of its UDP datagram.
+/// Validates a decrypted ESP payload. Returns two values: the VXLAN header word that holds the VNI,
+/// and the length of the inner UDP datagram.
 fn inner(text: &[u8]) -> Option<(u32, usize)> {
     let (rest, &[padding, UDP]) = text.split_last_chunk()? else { return None };
     let (datagram, padding) = rest.split_at(rest.len().checked_sub(padding.into())?);
@@ -329,8 +331,8 @@ mod tests {
             for bit in 0..packet.len() * 8 {
                 let mut changed = packet.clone();
                 changed[bit / 8] ^= 1 << (bit % 8);
-                // `open` ignores the header's sequence number, so pass it in as a receiver
-                // would.
+                // `open` takes the sequence number from its caller. Read it from the modified
+                // header, as a receiver would, so that a flipped bit there is detected too.
                 let sequence = u64::from(word(&changed, 4).expect("long enough"));
                 assert_eq!(open(&key, sequence, &mut changed), Err(Reason::Forged), "bit {bit}");
             }

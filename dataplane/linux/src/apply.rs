@@ -29,7 +29,7 @@ use crate::{
     unlink::unlink,
 };
 
-/// The handles that operations need.
+/// The sockets, BPF maps and other kernel handles with which a plan is applied.
 #[derive(Debug)]
 pub(crate) struct Apply<'a> {
     pub(crate) node_netns: &'a Netns,
@@ -145,8 +145,9 @@ impl Apply<'_> {
             }
             (Key::Address(endpoint, address), _) => {
                 let (socket, index) = self.task_link(*endpoint)?;
-                // Shorten the interval of neighbour solicitations here, because the link may not
-                // have had IPv6 when it was created.
+                // Shorten the interval between neighbour solicitations whenever an IPv6 address is
+                // added. Doing so when the interface is created is not enough, because it may not
+                // have IPv6 then.
                 if address.is_ipv6() {
                     rtnl::speed_up_resolution(socket, index, Family::V6)?;
                 }
@@ -282,7 +283,8 @@ impl Apply<'_> {
         })
     }
 
-    /// An array entry cannot be deleted, so all zeros stands for "no configuration".
+    /// Zeroes the entry of `CONFIG`. An array map's entry cannot be deleted, so all zeros stands
+    /// for "no configuration".
     fn clear_config(&mut self) -> Result<(), OpError> {
         let (_, size) = codec::sizes(mesh_dataplane::MapId::Config);
         let map = self.bpf.map(mesh_dataplane::MapId::Config);
@@ -314,8 +316,9 @@ impl Apply<'_> {
 
     fn sysctl(&mut self, ns: Ns, path: &str, value: &str) -> Result<(), OpError> {
         match ns {
-            // Someone else has enabled forwarding since we observed the kernel. Keep their value,
-            // because writing `FORWARDING` would mark the setting as ours to undo.
+            // Someone else has enabled forwarding since we observed the kernel. Keep their value:
+            // our special value `FORWARDING` would mark the setting as ours, and we would later
+            // turn it off.
             Ns::Node if value == FORWARDING && is_on(path) => Ok(()),
             Ns::Node => Ok(write_sysctl(path, value)?),
             Ns::Task(id) => {
@@ -442,9 +445,9 @@ impl Apply<'_> {
         };
         let index = self.round.links.index(link).filter(|index| *index != 0);
         match hook {
-            // The filter is removed together with its link.
+            // Nothing to do: the kernel removes this tc filter together with its interface.
             Hook::ToFixedMac(_) => Ok(()),
-            // The filter was removed together with its namespace.
+            // The task's namespace is gone, and the tc filter with it.
             Hook::TaskLo(netns) if !self.round.tasks.contains_key(&netns) => Ok(()),
             Hook::TaskLo(netns) => bpf.detach(self.task_socket(netns)?, hook, index),
             _ => bpf.detach(self.socket, hook, index),
@@ -465,7 +468,8 @@ fn is_on(path: &str) -> bool {
     std::fs::read_to_string(sysctl_path(path)).is_ok_and(|now| now.trim_end() != "0")
 }
 
-/// The address of `lo`. The resolver listens on an address in this subnet.
+/// The address of `lo` in a task's namespace. The task's DNS resolver listens on an address in this
+/// subnet.
 const LOOPBACK_ADDRESS: IpNetwork = IpNetwork::V4(LOOPBACK);
 const LOOPBACK: Ipv4Network = match Ipv4Network::new_checked(Ipv4Addr::LOCALHOST, 8) {
     Some(network) => network,

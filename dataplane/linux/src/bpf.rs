@@ -1,10 +1,10 @@
-//! Loads the BPF object over the pinned maps, and attaches its programs.
+//! Loads the BPF object, reusing the pinned maps, and attaches its programs.
 //!
-//! Each map is pinned under its version ([`pins`]), and each tcx link under its hook's name. A
-//! starting daemon opens the existing maps and puts its own programs into the existing links, so no
-//! packet ever passes a hook without a program. Kernels without tcx (before 6.6) and the links of
-//! tasks use clsact filters instead. A filter is recognised by its priority and handle, and is
-//! replaced in one request.
+//! Each map is pinned in a directory for its version ([`pins`]), and each tcx link under its hook's
+//! name. A starting daemon opens the existing maps and swaps its own programs into the existing tcx
+//! links, so no packet ever passes a hook without a program. Tasks' interfaces use clsact filters
+//! instead, as do all interfaces on kernels without tcx (before 6.6). A filter is recognised by its
+//! priority and handle, and is replaced in one request.
 
 mod esp_maps;
 mod migration;
@@ -49,19 +49,22 @@ use crate::{
 /// The capacity of each map, in entries. Each one limits what the node can hold.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct MapSizes {
-    /// The endpoints of all networks that have tasks on this node. The map of their addresses and
-    /// VIPs has the same capacity. The maps that count each backend's flows have half of it.
+    /// The capacity of `ENDPOINTS`, which holds the endpoints of all networks that have tasks on
+    /// this node. `ADDRESSES` gets the same capacity. `LOADS` and `EXPIRED`, which count each
+    /// backend's flows, get half as much.
     pub endpoints: u32,
-    /// Virtual addresses and services with published ports.
+    /// The capacity of `SERVICES` (services with VIPs or published ports) and of `PUBLISHED` (the
+    /// ports).
     pub services: u32,
     /// Slots of all Maglev tables together. A service with 3 to 10 backends takes 1021 slots if
     /// they fit, and otherwise one slot for each backend.
     pub maglev: u32,
-    /// Established flows, two entries each (1M entries: 200 MiB).
+    /// The capacity of the table of established flows. Each flow takes two entries, and a million
+    /// entries take 200 MiB.
     pub flows: u32,
     /// Half-open and closing flows.
     pub flows_new: u32,
-    /// Entries of all rule sets of network policy together.
+    /// The capacity of `POLICY_RULES`, which all network policy rules on the node share.
     pub policy_rules: u32,
 }
 
@@ -87,8 +90,9 @@ pub(crate) struct Bpf {
     esp: Option<EspMaps>,
     maps: BTreeMap<MapId, CachedMap>,
     pub(crate) maglev: SharedArray,
-    /// All versions of `COUNTERS`. Adding an earlier version's values to the current map would race
-    /// with the programs, so these small maps stay pinned, and reading a counter sums them.
+    /// All versions of the `COUNTERS` map, which are summed when a counter is read. An upgrade
+    /// leaves these small maps pinned, because adding the old values to the current map would race
+    /// with the BPF programs.
     counters: Vec<RawMap>,
     pub(crate) flows: RawMap,
     pub(crate) flow_capacity: u32,
@@ -100,14 +104,14 @@ pub(crate) struct Bpf {
     links: PathBuf,
     pins: Pins,
     migration: Option<Migration>,
-    /// Why this kernel rejected the programs in [`GUARDS`], if it did.
+    /// Why this kernel rejected the `bind` hooks in [`GUARDS`], if it did.
     guard_error: Option<String>,
     pub(crate) tcx: bool,
     /// A copy of the BPF programs with tracing enabled. It is attached instead of the normal copy
     /// while a trace runs.
     traced: Option<Traced>,
-    /// Whether a different copy of the BPF programs has been selected, and is not attached
-    /// everywhere yet.
+    /// Whether the attached BPF programs are being replaced by another copy, such as one with
+    /// tracing enabled, and some hooks still run the previous copy.
     pub(crate) swapping: bool,
 }
 
@@ -139,14 +143,14 @@ const OWN_MAPS: [&str; 9] = [
     map::AFFINITY,
 ];
 
-/// The maps that an upgrade does not fill by [copying](pins::carry_over) their earlier version.
-/// `MAGLEV` needs no copy, because the first reconciliation writes all its tables before it
-/// attaches a program.
+/// The maps whose entries an upgrade does not [copy](pins::carry_over) from their earlier version
+/// at startup. `MAGLEV` needs no copy, because the first reconciliation writes all backend tables
+/// before it attaches a program.
 const NOT_CARRIED: [&str; 5] =
     [map::COUNTERS, map::FLOWS, map::FLOWS_NEW, map::MAGLEV, traffic::EVENTS];
 
-/// The maps that an upgrade copies from their earlier version while the BPF programs still write to
-/// them. They are copied again once the old programs are detached.
+/// The maps that an upgrade copies twice. The old BPF programs keep writing to the earlier version
+/// after the first copy, so it is copied again once they are detached.
 const WRITTEN_BY_PROGRAMS: [&str; 8] = [
     map::VIP_CLIENTS,
     map::TURNS,
@@ -238,8 +242,8 @@ impl Bpf {
         }
         let migration = source.map(|source| Migration::open(pin_dir, source)).transpose();
         let migration = migration.map_err(io("open the earlier flow tables in", pin_dir))?;
-        // The programs load after the map layouts are checked, because the verifier's message about
-        // a mismatch would be less clear.
+        // Load the programs only after checking the maps' layouts. The verifier would also reject a
+        // mismatch, but with a less helpful message.
         let (ids, guard_error) = variant.load_programs(&mut ebpf)?;
         Ok(Self {
             ebpf,
@@ -270,7 +274,8 @@ impl Bpf {
         self.migration.is_some()
     }
 
-    /// Records that every hook has one of this daemon's programs.
+    /// Tells a running flow migration that no hook runs an earlier daemon's BPF program any more,
+    /// so that it can proceed.
     pub(crate) fn note_hooks_replaced(&mut self) {
         self.migration.iter_mut().for_each(Migration::note_hooks_replaced);
     }
@@ -354,8 +359,8 @@ impl Bpf {
     /// run it.
     ///
     /// If the kernel rejects programs that both trace and encrypt, the copy is loaded without the
-    /// cipher. The packet process then decrypts everything while the trace runs, and the untraced
-    /// `to_tap` stays attached.
+    /// cipher. The packet process then decrypts everything while the trace runs. `to_tap`, the
+    /// program that encrypts, stays attached in its untraced version.
     pub(crate) fn load_traced(&self) -> impl FnOnce() -> Result<Traced, OpenError> + Send + use<> {
         let names = trace::PROGRAMS.iter().map(|(_, name, _)| *name);
         let names: Vec<_> = names.filter(|name| self.ids.contains_key(name)).collect();
@@ -471,7 +476,7 @@ impl Bpf {
             || bpf_sys::maps_of(program).is_ok_and(|maps| maps.iter().any(is_our_map))
     }
 
-    /// See [`Pins::restore`].
+    /// Pins our maps again where a pin was removed or replaced. See [`Pins::restore`].
     pub(crate) fn restore_pins(&self) -> io::Result<Vec<&'static str>> {
         self.pins.restore()
     }
@@ -512,7 +517,8 @@ impl Bpf {
         for path in pins::list(&self.links)?.into_iter().chain(newer) {
             let hook = path.file_name().and_then(|name| hook_named(name.to_str()?));
             let Some(hook) = hook.filter(|hook| self.pin_of(*hook) == path) else { continue };
-            // A file that is not a BPF object still occupies the name, so it is listed as stale.
+            // A file that is not a BPF object still blocks the pin's path. List it like a dead tcx
+            // link, so that it gets cleaned up.
             let Ok(link) = bpf_sys::open_pin(&path) else {
                 found.push((hook, TcxInfo::default()));
                 continue;
@@ -534,10 +540,12 @@ impl Bpf {
 
     /// Whether the hook's program is attached by a pinned tcx link.
     ///
-    /// Tasks' interfaces use clsact filters instead: creating a tcx link waits for an RCU grace
+    /// Tasks' interfaces use clsact filters instead. Creating a tcx link waits for an RCU grace
     /// period under the RTNL lock (`tcx_entry_sync`, measured at 15 ms), which would delay every
-    /// task start on the machine. `to_task` uses tcx anyway, because after a downgrade the older
-    /// release would remove its pin, but would never remove a filter.
+    /// task start on the machine.
+    ///
+    /// The exception is `to_task`, which uses tcx so that a downgrade detaches it. An older release
+    /// removes the unknown pin, but would leave a filter in place.
     pub(crate) fn is_pinned(&self, hook: Hook) -> bool {
         self.tcx && !matches!(hook, Hook::FromTask(_) | Hook::TaskLo(_) | Hook::ToFixedMac(_))
     }
@@ -589,7 +597,8 @@ impl Bpf {
         Ok(bpf_sys::pin(link.as_fd(), &path)?)
     }
 
-    /// Detaches a program. `ifindex` is in the socket's namespace, or `None` if the link is gone.
+    /// Detaches the hook's program. `ifindex` is the interface's index in the socket's namespace,
+    /// or `None` if the interface is gone.
     pub(crate) fn detach(
         &self,
         socket: &mut Socket,
@@ -602,7 +611,7 @@ impl Bpf {
         }
         let Some(ifindex) = ifindex else { return Ok(()) };
         match rtnl::delete_filter(socket, ifindex, parent_of(hook)) {
-            // The filter, its queueing discipline or its link is gone.
+            // The filter, its qdisc or its interface is already gone.
             Err(error)
                 if [libc::ENOENT, libc::EINVAL, libc::ENODEV].iter().any(|e| error.is(*e)) =>
             {
@@ -614,8 +623,8 @@ impl Bpf {
         }
     }
 
-    /// Removes the pins of the maps' other versions, once no attached program uses them. Returns
-    /// what it removed.
+    /// Unpins the versions of our maps that this daemon does not use, and returns what it removed.
+    /// Call it once no attached program uses them.
     pub(crate) fn remove_other_versions(&self) -> io::Result<Vec<String>> {
         // The previous daemon's BPF programs kept writing to the old maps after these were copied
         // at startup. So copy the entries that were added since.
@@ -732,9 +741,9 @@ fn side_of(hook: Hook) -> u32 {
     if parent_of(hook) == rtnl::EGRESS { TCX_EGRESS } else { TCX_INGRESS }
 }
 
-/// Finds the hook that one of our filters is attached to. An interface that is known only by its
-/// index can have several kinds of hook, and the filter's name tells them apart. `uplink` is the
-/// underlay link's index.
+/// Identifies the [`Hook`] that one of our tc filters implements. For a `LinkRef::Index`, the
+/// interface and direction are ambiguous, so the filter's `name` is used too. `uplink` is the
+/// uplink's interface index.
 pub(crate) fn hook_at(link: LinkRef, parent: u32, name: &str, uplink: u32) -> Option<Hook> {
     Some(match (link, parent == rtnl::EGRESS) {
         (LinkRef::Veth(endpoint), false) => Hook::FromTask(endpoint),
@@ -756,7 +765,7 @@ pub(crate) fn hook_at(link: LinkRef, parent: u32, name: &str, uplink: u32) -> Op
     })
 }
 
-/// The name of the hook's pinned link.
+/// The file name under which the hook's tcx link is pinned.
 fn pin_name(hook: Hook) -> String {
     match hook {
         Hook::FromTask(endpoint) => mesh_dataplane::host_name(endpoint),
@@ -778,7 +787,8 @@ fn pin_name(hook: Hook) -> String {
     }
 }
 
-/// Name prefixes of the pins for links other than the uplink. The link's index or name follows.
+/// File name prefixes for the tcx links of interfaces other than the uplink. The interface's index
+/// or name follows the prefix.
 const FROM_LINK: &str = "from-";
 const TO_LINK: &str = "to-";
 const FROM_BARE: &str = "from-bare-";

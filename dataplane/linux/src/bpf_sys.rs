@@ -150,7 +150,8 @@ pub(crate) fn create_array(value: usize, entries: u32) -> io::Result<OwnedFd> {
     unsafe { attr.call_fd(BPF_MAP_CREATE) }
 }
 
-/// Attaches a program to a link of the calling thread's namespace (6.6 and later).
+/// Attaches a program to an interface in the calling thread's namespace, and returns the tcx link.
+/// Needs Linux 6.6.
 pub(crate) fn attach_tcx(program: BorrowedFd, ifindex: u32, attach: u32) -> io::Result<OwnedFd> {
     let attr = Attr::new().fd(0, program).u32(4, ifindex).u32(8, attach);
     // SAFETY: the attribute contains no pointers.
@@ -183,7 +184,8 @@ pub(crate) fn netns_cookie() -> io::Result<u64> {
     if result == 0 { Ok(cookie) } else { Err(io::Error::last_os_error()) }
 }
 
-/// Atomically replaces a link's program: every packet meets either the old or the new one.
+/// Atomically replaces a BPF link's program, so every packet is handled by either the old or the
+/// new one.
 pub(crate) fn update_link(link: BorrowedFd, program: BorrowedFd) -> io::Result<()> {
     // SAFETY: the attribute contains no pointers.
     unsafe { Attr::new().fd(0, link).fd(4, program).call(BPF_LINK_UPDATE) }.map(|_| ())
@@ -234,7 +236,7 @@ pub(crate) fn link_info(link: BorrowedFd) -> io::Result<Option<TcxInfo>> {
     }))
 }
 
-/// The maximum number of programs that the kernel allows on one side of a device (`BPF_MPROG_MAX`).
+/// The maximum number of tcx programs on a device's ingress or egress hook (`BPF_MPROG_MAX`).
 const TCX_MAX: usize = 64;
 
 /// Lists the programs on a device in the calling thread's namespace, each with the id of its tcx
@@ -353,8 +355,8 @@ pub(crate) fn load_trivial() -> io::Result<OwnedFd> {
     unsafe { attr.call_fd(BPF_PROG_LOAD) }
 }
 
-/// Runs a tc program on a copy of a frame, as if the frame had arrived on a link in the calling
-/// thread's namespace. Returns the program's action and the resulting frame.
+/// Runs a tc program on a copy of `frame`, as if it had arrived on the interface `ifindex` in the
+/// calling thread's namespace. Returns the program's action and the resulting frame.
 pub(crate) fn test_run(
     program: BorrowedFd,
     ifindex: u32,
@@ -363,7 +365,7 @@ pub(crate) fn test_run(
     // `struct __sk_buff` up to its ifindex.
     let mut context = [0u32; 11];
     context[10] = ifindex;
-    // The output has room for tunnel headers.
+    // Leave room for tunnel headers that the program may add.
     let mut out = vec![0u8; frame.len() + 256];
     let mut attr = Attr::new()
         .fd(0, program)
@@ -380,8 +382,8 @@ pub(crate) fn test_run(
     Ok((attr.read_u32(4).cast_signed(), out))
 }
 
-/// The position at which a walk over a map continues: a bucket number or a key. The default is the
-/// start. Removing entries does not move it.
+/// Where a batched read of a map resumes: a bucket number or a key. The default is the start of the
+/// map. A cursor stays valid when entries are removed.
 #[derive(Debug, Clone, Default)]
 pub(crate) struct Cursor(Option<Vec<u8>>);
 
@@ -547,8 +549,8 @@ impl RawMap {
         Ok(entries)
     }
 
-    /// Reads the next entries of a walk. Also returns the next cursor, or `None` at the end of the
-    /// map.
+    /// Reads a batch of entries, starting at the cursor. Also returns the next cursor, or `None` at
+    /// the end of the map.
     pub(crate) fn batch(&self, Cursor(position): &Cursor) -> io::Result<(Entries, Option<Cursor>)> {
         let mut capacity = BATCH;
         loop {
@@ -566,7 +568,8 @@ impl RawMap {
             let done = match unsafe { attr.call_in_place(BPF_MAP_LOOKUP_BATCH) } {
                 Ok(_) => false,
                 Err(error) if error.raw_os_error() == Some(libc::ENOENT) => true,
-                // A single bucket has more entries than the buffers hold.
+                // The kernel returns only whole hash buckets, and this one does not fit. Retry with
+                // larger buffers.
                 Err(error) if error.raw_os_error() == Some(libc::ENOSPC) => {
                     capacity *= 2;
                     continue;
@@ -594,9 +597,10 @@ unsafe impl Send for SharedArray {}
 unsafe impl Sync for SharedArray {}
 
 impl SharedArray {
-    /// Maps a `BPF_F_MMAPABLE` array whose values have `len` words of 8 bytes in all.
+    /// Maps a `BPF_F_MMAPABLE` array into memory. `len` is the array's total size in 8-byte words.
     pub(crate) fn map(fd: BorrowedFd, len: usize) -> io::Result<Self> {
-        // SAFETY: a new mapping; the kernel checks the length against the map's.
+        // SAFETY: this creates a new mapping, so no existing memory is affected. The kernel checks
+        // that the length fits the BPF map.
         let base = unsafe {
             libc::mmap(
                 std::ptr::null_mut(),

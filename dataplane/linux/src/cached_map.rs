@@ -1,8 +1,8 @@
-//! A map that only the daemon writes, with a cached copy of its entries.
+//! A BPF map that only the daemon writes, with a cached copy of its entries.
 //!
 //! To list a hash map the kernel walks every bucket, however few entries there are. That takes
-//! about 2 ms for all our maps. So when a caller is waiting for a reconciliation, it uses the
-//! cached copies instead.
+//! about 2 ms for all our maps. So a reconciliation that someone is waiting for, as when a task
+//! starts, reads the cached copies instead.
 
 use std::{
     collections::BTreeMap,
@@ -12,7 +12,8 @@ use std::{
 
 use crate::bpf_sys::{Cursor, RawMap};
 
-/// The maximum number of entries that are listed. Entries beyond this limit are not repaired.
+/// The maximum number of entries that are read from one map. Reconciliation does not see any
+/// further entries, and so cannot repair them.
 const ENTRIES_MAX: usize = 1 << 20;
 
 /// How many cached entries one call of [`CachedMap::compare`] looks up in the kernel.
@@ -23,10 +24,10 @@ type Entries = BTreeMap<Vec<u8>, Vec<u8>>;
 /// Where the stepwise comparison of a kernel map with its cached copy resumes.
 #[derive(Debug)]
 pub(crate) enum Position {
-    /// The walk over the kernel's entries, which finds added and changed ones.
+    /// First phase: iterate over the kernel's entries, to find added and changed ones.
     Kernel(Cursor),
-    /// The walk over the cached entries from this key on, which finds entries that were deleted
-    /// from the kernel's map.
+    /// Second phase: iterate over the cached entries from this key on, to find those that were
+    /// deleted from the kernel's map.
     Copy(Vec<u8>),
 }
 

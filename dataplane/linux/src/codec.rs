@@ -1,8 +1,9 @@
-//! Converts map entries between the core's typed objects and the bytes of `mesh-ebpf-abi`.
+//! Converts BPF map entries between the typed objects of `mesh-dataplane` and the byte layouts of
+//! `mesh-ebpf-abi`.
 //!
 //! Each decoded entry is checked by encoding it again. Bytes that we would not write ourselves
-//! decode to [`Key::Unknown`] or [`Value::Unknown`], so any corruption differs from the desired
-//! state.
+//! decode to [`Key::Unknown`] or [`Value::Unknown`]. So a corrupted entry never equals the desired
+//! state, and gets repaired.
 
 #![allow(unsafe_code, reason = "structs of the BPF contract as bytes")]
 
@@ -45,8 +46,8 @@ impl LinkTable {
         self.link_of.insert(index, link);
     }
 
-    /// Adds the host side of a veth. The kernel assigns the id of the peer's namespace when it
-    /// describes the link.
+    /// Registers the host end of a veth, and the id of the namespace at its other end. The kernel
+    /// assigns that id when it first reports the link over netlink.
     pub(crate) fn insert_veth(&mut self, endpoint: EndpointId, link: &Link) {
         let veth = LinkRef::Veth(endpoint);
         self.insert(veth, link.index);
@@ -190,7 +191,8 @@ fn flag<T: Default>(on: bool, bit: T) -> T {
     if on { bit } else { T::default() }
 }
 
-/// The IPv4 address as the maps have it. All zeros stand for none.
+/// Encodes the IPv4 address for the BPF maps, as an IPv4-mapped IPv6 address. A missing address is
+/// all zeros.
 fn addr4(addresses: Addresses) -> abi::Addr {
     addresses.v4.map_or([0; 16], |v4| wide(v4.into()))
 }
@@ -508,8 +510,9 @@ fn decode_value(map: MapId, key: &[u8], value: &[u8], links: &LinkTable) -> Opti
                 },
             }
         }
-        // The link in the key determines the only correct value, so the stored value is not parsed.
-        // `decode` encodes the result again, and so notices if the map holds something else.
+        // The only correct value is the id of the namespace behind the veth in the key, so assume
+        // it instead of parsing. `decode` encodes the result again, and so notices if the map holds
+        // something else.
         MapId::PolicyNetns => Value::NetnsBehind(links.link(parse(key)?)),
         MapId::Bindings => Value::Binding(parse(value)?),
         MapId::Ipvs => Value::IpvsLink(parse(value)?),
@@ -555,7 +558,8 @@ pub(crate) fn flow_key(key: &[u8]) -> Option<abi::FlowKey> {
     parse(key)
 }
 
-/// Decodes a flow's value of any version. The fields that an earlier version lacks are zero.
+/// Decodes a value from any version of the flow tables. Fields that an earlier version lacks are
+/// set to zero.
 pub(crate) fn flow(value: &[u8]) -> Option<abi::Flow> {
     let mut padded = [0; size_of::<abi::Flow>()];
     padded.get_mut(..value.len())?.copy_from_slice(value);

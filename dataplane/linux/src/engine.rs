@@ -1,4 +1,5 @@
-//! The engine, which reconciles the node's kernel state with the desired state in rounds.
+//! The data plane's engine, which reconciles the node's kernel state with the desired state. One
+//! reconciliation is called a *round*.
 
 mod attach;
 mod audit;
@@ -73,13 +74,14 @@ pub struct EngineConfig {
     pub uplink: Option<String>,
     /// Where published ports answer.
     pub publish_on: PublishOn,
-    /// Where maps and links are pinned: a directory on a bpffs that only this node uses.
+    /// Where BPF maps and BPF links are pinned. It must be a directory on a bpffs, and no other
+    /// node may use it.
     pub pin_dir: PathBuf,
     /// The name of the network namespace for the IPVS balancer. Only this node may use it.
     pub ipvs_netns: String,
     /// VXLAN's UDP port (4789), or 0 [outside a cluster](Self::without_cluster).
     pub vxlan_port: u16,
-    /// ESP's UDP port (4500). Tasks may not send to this port of a node.
+    /// ESP's UDP port (4500). Tasks are blocked from sending to this port on any node.
     pub esp_port: u16,
     /// Encapsulate and decapsulate in the kernel's VXLAN device instead of in BPF.
     pub via_device: bool,
@@ -102,8 +104,8 @@ impl EngineConfig {
         Self {
             vtep: Ipv4Addr::LOCALHOST.into(),
             uplink: None,
-            // An inherited `publish_on` only keeps an upgrade from exposing a cluster's ports at
-            // more addresses than the older release did. So it does not apply outside a cluster.
+            // After an upgrade, `publish_on` may be *inherited*: it limits a cluster's ports to the
+            // addresses that the older release used. That limit does not apply outside a cluster.
             publish_on: if self.publish_on.is_inherited() {
                 PublishOn::All
             } else {
@@ -128,7 +130,8 @@ pub struct Engine {
     node_netns: Netns,
     config: EngineConfig,
     features: Features,
-    /// See [`Options::policy_routing`].
+    /// The address families in which the kernel supports routing rules. See
+    /// [`Options::policy_routing`].
     policy_routing: BTreeSet<Family>,
     socket: Socket,
     nft: NftTables,
@@ -147,14 +150,14 @@ pub struct Engine {
     /// process's TAP is in use, because that process may write new keys.
     keys_erased: bool,
     path_mtu: BTreeMap<NodeNumber, Mtu>,
-    /// The index of the link to IPVS, once IPVS is ready to balance.
+    /// The index of the veth that leads to IPVS's namespace. `None` until IPVS is ready to balance.
     ipvs_link: Option<u32>,
-    /// The eBPF balancer's tables.
+    /// The services' backend tables for the eBPF balancer.
     tables: mesh_dataplane::Tables,
     policy: Installer,
     clear_path_mtu: BTreeMap<NodeNumber, Mtu>,
     leases: Vec<Lease>,
-    /// Released leases whose namespaces still have to be cleaned up.
+    /// The task namespaces that are being detached, and still have to be cleaned up.
     leaving: Vec<Lease>,
     last: Option<Arc<Desired>>,
     /// The cached desired state, and the inputs that it was computed from.
@@ -165,7 +168,7 @@ pub struct Engine {
     /// may plan incrementally.
     settled: bool,
     audit: audit::Audit,
-    /// The cached state of the node's namespace, and when it was read.
+    /// The cached links, addresses and routes of the node's namespace, and when they were read.
     host: Option<(Instant, Arc<Tables>)>,
     /// The cached state of the tasks' namespaces.
     task_cache: TaskCache,
@@ -175,22 +178,22 @@ pub struct Engine {
     ports_followed: Option<Underlay>,
     /// The published ports that the kernel must not assign as ephemeral ports.
     reserved: ReservedPorts,
-    /// Why some published ports could not be reserved, if so.
+    /// Why some published ports could not be excluded from the ephemeral ports. `None` if all were.
     unreserved: Option<String>,
-    /// Why host processes are not prevented from binding published ports. `None` if they are
-    /// prevented.
+    /// Why the BPF hooks that stop host processes from binding published ports could not be
+    /// attached. `None` if there was no error.
     unguarded: Option<String>,
     /// Why the lookup of processes that listen on published ports failed, if it did.
     port_check_error: Option<String>,
-    /// See [`Engine::without_nat6`].
+    /// Why the kernel cannot masquerade IPv6. See [`Engine::without_nat6`].
     without_nat6: Option<String>,
     /// The number of kernel objects that reconciliation has repaired so far.
     healed: u64,
-    /// The key at which the flow collector continues.
+    /// The key in the flow table at which [`Engine::collect_flows`] resumes its scan.
     flow_cursor: Option<Vec<u8>>,
-    /// How many live entries the collector has found in its current pass.
+    /// How many live entries the current scan of the flow table has found so far.
     flows_seen: u64,
-    /// How many live entries the collector found in its last complete pass.
+    /// How many live entries the last complete scan of the flow table found.
     flows: u64,
 }
 
@@ -230,15 +233,16 @@ impl Inputs {
     }
 }
 
-/// How long a reading of the node's namespace is reused.
+/// How long the links, addresses and routes of the node's namespace are cached.
 const HOST_CACHE_TTL: Duration = Duration::from_millis(500);
 
 impl Engine {
-    /// Checks the machine, then loads the BPF programs, reusing any pinned maps. Nothing is
-    /// attached before the first reconciliation.
+    /// Checks that the machine meets the data plane's requirements, then loads the BPF programs,
+    /// reusing any pinned maps. Nothing is attached before the first reconciliation.
     ///
     /// # Errors
-    /// Returns [`OpenError::Missing`] before changing anything, or else the step that failed.
+    /// Returns [`OpenError::Missing`] if a requirement is not met, in which case nothing was
+    /// changed. Any other error names the step that failed.
     pub fn open(config: EngineConfig) -> Result<Self, OpenError> {
         let uplink = config.uplink.as_deref();
         let no_peers = std::iter::empty();
@@ -250,8 +254,8 @@ impl Engine {
         Self::open_anywhere(config)
     }
 
-    /// Like [`Engine::open`], but works even if the node's address is missing. Use it for a
-    /// [`teardown`](Self::teardown).
+    /// Like [`Engine::open`], but works even if no interface has the node's tunnel address. Use it
+    /// for a [`teardown`](Self::teardown).
     ///
     /// # Errors
     /// See [`Engine::open`].
@@ -329,7 +333,7 @@ impl Engine {
         self.leases = leases;
     }
 
-    /// The leases of the attached namespaces.
+    /// The attached task namespaces, each with its interfaces.
     #[must_use]
     pub fn leases(&self) -> &[Lease] {
         &self.leases
@@ -375,17 +379,17 @@ impl Engine {
         self.withdrawn_encrypted = nodes;
     }
 
-    /// Sets the link that encrypted networks use, from the next reconciliation on. With `None`,
-    /// their packets to other nodes are dropped and counted.
+    /// Sets the device that carries encrypted networks, from the next reconciliation on. With
+    /// `None`, their packets to other nodes are dropped and counted.
     ///
-    /// A starting daemon must call this before it first reconciles. Otherwise it detaches the BPF
-    /// programs from the link that the previous daemon left.
+    /// A starting daemon must call this before it first reconciles. Otherwise reconciliation
+    /// detaches the BPF programs from the device that the previous daemon left running.
     pub fn set_encrypted_link(&mut self, link: Option<EncryptedLink>) {
         self.encrypted_link = link;
     }
 
-    /// The kernel index of the encrypted link, if one is set. If that link is our own VXLAN device,
-    /// it has no index until a reconciliation has created it.
+    /// The interface index of the device that carries encrypted networks, if one is set. If that is
+    /// our own VXLAN device, it has no index until a reconciliation has created it.
     pub fn encrypted_ifindex(&mut self) -> Option<u32> {
         match &self.encrypted_link.as_ref()?.kind {
             EncryptedLinkKind::Tap { ifindex, .. } => Some(*ifindex),
@@ -415,7 +419,8 @@ impl Engine {
         self.healed
     }
 
-    /// Returns the state of the node's namespace, from the cache if that is fresh.
+    /// Returns the links, addresses and routes of the node's namespace, from the cache if that is
+    /// fresh.
     fn host(&mut self) -> Result<Arc<Tables>, OpError> {
         let host = match self.host.take() {
             Some((read, host)) if read.elapsed() < HOST_CACHE_TTL => (read, host),
@@ -466,7 +471,7 @@ impl Engine {
         Ok(underlay::host_routes(&*self.host()?))
     }
 
-    /// The source address ranges of tasks' traffic that leaves the cluster. IPv6 ranges are
+    /// The address ranges from which tasks send traffic out of the cluster. IPv6 ranges are
     /// included only while the host masquerades IPv6.
     #[must_use]
     pub fn gateway_ranges(&self) -> Vec<IpNetwork> {
@@ -488,8 +493,8 @@ impl Engine {
         self.nft.table(Family::V4).generation()
     }
 
-    /// Whether the host has interfaces besides the uplink on which published ports would answer if
-    /// `publish_on` allowed it.
+    /// Whether the host has other interfaces than the uplink that could serve published ports,
+    /// regardless of the current `publish_on` setting.
     pub fn could_publish_on_more(&mut self) -> bool {
         let Ok(host) = self.host() else { return false };
         let EngineConfig { uplink, vtep, .. } = &self.config;
@@ -510,7 +515,8 @@ impl Engine {
         Ok(Arc::unwrap_or_clone(self.desired_from(inputs)))
     }
 
-    /// Opens the namespace of each lease, skipping namespaces that no longer exist.
+    /// Opens the task namespaces that are attached or being detached, skipping those that no longer
+    /// exist.
     fn tasks(&self) -> BTreeMap<NetnsId, Netns> {
         let leases = self.leases.iter().chain(&self.leaving);
         leases.filter_map(|lease| Some((lease.netns, open_netns(lease)?))).collect()
@@ -611,8 +617,8 @@ impl Engine {
         self.bpf.test_run(hook, ifindex, frame)
     }
 
-    /// Removes all our links, routes, attachments, keys and pins, and the nft tables. Turns
-    /// forwarding off where we turned it on.
+    /// Removes everything that the data plane created: interfaces, routes, attached BPF programs,
+    /// ESP keys, pins and nft tables. Turns forwarding off where we turned it on.
     pub async fn teardown(mut self) -> Report {
         blocking(|| self.teardown_now()).unwrap_or_else(Report::broken)
     }

@@ -33,7 +33,7 @@ pub enum OpError {
     MapFull,
 }
 
-/// An operation that failed. The next round tries again.
+/// An operation that failed. The next reconciliation retries it.
 #[derive(Debug)]
 pub struct Failure {
     /// The affected object, or `None` if the failure does not belong to a single operation.

@@ -19,8 +19,8 @@ use mesh_dataplane::{Family, nft::table_of};
 pub use self::watch::FirewallWatch;
 use crate::error::Missing;
 
-/// Lists what blocks the tasks' outbound address `ranges` in this thread's namespace, each with a
-/// remedy.
+/// Lists the firewall rules in this thread's namespace that block tasks' outbound traffic, each
+/// with a remedy. `ranges` holds the tasks' source addresses.
 ///
 /// It finds firewalls that drop forwarded packets without an exception for the ranges, and rules
 /// that explicitly drop packets from them. This reads all rules, which may be slow.
@@ -66,7 +66,7 @@ fn iptables_of(family: Family) -> &'static str {
     if family == Family::V4 { "iptables" } else { "ip6tables" }
 }
 
-/// The family of a range in its written form.
+/// The address family of a range in CIDR notation.
 fn family_of(range: &str) -> Family {
     if range.contains(':') { Family::V6 } else { Family::V4 }
 }
@@ -85,7 +85,8 @@ fn tables(listing: &str) -> impl Iterator<Item = (&str, &str)> {
     })
 }
 
-/// Checks one table. The ranges must be of one family.
+/// Reports a problem if this firewall table drops forwarded packets from any of `ranges`. All
+/// ranges must be in the same address family.
 fn check_table(name: &str, table: &str, ranges: &[String]) -> Option<Missing> {
     let chains = Chains::read(table);
     // firewalld decides by zones, which this parser cannot follow. Assume that it drops every range
@@ -138,7 +139,7 @@ struct Chains<'a> {
     rules: BTreeMap<&'a str, Vec<&'a str>>,
     /// The chains on the forward hook, each with whether its default policy is to drop.
     forward: Vec<(&'a str, bool)>,
-    /// The chains that packets for this host pass.
+    /// The chains on the input hook, which filter packets addressed to this host.
     input: Vec<&'a str>,
 }
 
@@ -148,7 +149,8 @@ enum Verdict<'a> {
     Drop,
     Accept,
     Return,
-    /// Another chain decides. `true` means `goto`: evaluation does not return to this chain.
+    /// The rule jumps to another chain. `true` means `goto`, after which evaluation does not return
+    /// to this chain.
     Chain(&'a str, bool),
     /// The rule matches only some of the packets, or has no verdict.
     Open,
@@ -197,8 +199,8 @@ impl<'a> Chains<'a> {
             .any(|&(name, policy)| self.drops(name, range, &mut BTreeSet::new()).unwrap_or(policy))
     }
 
-    /// Whether a chain drops the range's packets. Returns `None` if the chain has no verdict, which
-    /// is also true of any chain that was already visited.
+    /// Whether `chain` drops packets from `range`. Returns `None` if the chain reaches no verdict,
+    /// or is already in `seen`.
     fn drops(&self, chain: &'a str, range: &str, seen: &mut BTreeSet<&'a str>) -> Option<bool> {
         if !seen.insert(chain) {
             return None;
@@ -226,7 +228,8 @@ impl<'a> Chains<'a> {
     /// Whether a rule, or a chain that it jumps to, names the range and accepts some of its
     /// packets. If so, the firewall's owner has made an exception for the tasks.
     fn admits(&self, rule: &'a str, range: &str, seen: &mut BTreeSet<&'a str>) -> bool {
-        // After a jump that names the range, later rules need not name it again.
+        // If this rule matches on the range and jumps to another chain, that chain's rules need not
+        // mention the range again. An empty `range` records that it has been matched.
         let range = if rule.contains(range) { "" } else { range };
         rule.split([' ', ',']).any(|word| match self.rules.get(word) {
             Some(rules) => {
@@ -339,7 +342,8 @@ mod tests {
         assert_eq!(found.remedy, "ufw route allow from fd7c:91e3:5b26::/64");
     }
 
-    /// Checks the verdict on unmatched packets, in the formats of `nft` and `iptables-save`.
+    /// A chain can drop all remaining packets by its policy or by a final catch-all rule. Both must
+    /// be detected, in the output of `nft` and of `iptables-save`.
     #[test]
     fn a_chain_may_drop_the_rest_by_its_last_rule() {
         let listed = |policy: &str, rules: &[&str]| {

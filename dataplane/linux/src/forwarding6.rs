@@ -28,8 +28,8 @@ use crate::{
     underlay::has_plain_name,
 };
 
-/// The value that we write to enable forwarding. It is unusual, so it marks the setting as ours. 2
-/// would not do: it had a meaning in old kernels, and some hosts still use it.
+/// The value that we write to enable forwarding. It is unusual, so it marks the setting as ours. We
+/// avoid 2, which had a special meaning in old kernels, and which some hosts still set.
 const OURS: u32 = 3;
 /// The value of `accept_ra` that accepts advertisements in spite of forwarding.
 const ACCEPT_RA_ALWAYS: u32 = 2;
@@ -55,7 +55,8 @@ fn settings_with(
     Ok(Some(values.filter(|(_, value)| test(*value)).map(|(setting, _)| setting).collect()))
 }
 
-/// The settings that we have enabled. `links` are those of the socket's namespace.
+/// Which of the sysctls `all/forwarding` and `lo/forwarding` we enabled ourselves. `links` lists
+/// the interfaces in the socket's namespace.
 pub(crate) fn ours(
     socket: &mut Socket,
     links: &[Link],
@@ -63,7 +64,8 @@ pub(crate) fn ours(
     Ok(settings_with(socket, links, |value| value == OURS)?.unwrap_or_default())
 }
 
-/// Reads the host's own settings, if the kernel has IPv6.
+/// Reads the IPv6 forwarding settings that the host enabled itself, ignoring ours. Returns `None`
+/// if the kernel has no IPv6.
 pub(crate) fn of_host(
     socket: &mut Socket,
     links: &[Link],
@@ -82,7 +84,7 @@ pub(crate) fn of_host(
     }))
 }
 
-/// Whether a value of `forwarding` means that the host has enabled it.
+/// Whether this value of a `forwarding` sysctl means that someone other than us enabled it.
 fn is_enabled_by_host(forwarding: u32) -> bool {
     forwarding != 0 && forwarding != OURS
 }
@@ -115,8 +117,8 @@ impl SavedSettings {
 
     /// Undoes what a write to `all/forwarding` did to this link.
     fn restore_forwarding(&self) -> io::Result<()> {
-        // Only `lo` should have the value `OURS`. On any other link it is a leftover of an
-        // interrupted daemon, so reset it to 0.
+        // Only `lo` should have our marker value `OURS`. Any other interface has it only if a
+        // daemon died before restoring the setting, so reset it to 0.
         let is_preserved = is_enabled_by_host(self.forwarding) || self.directory.ends_with("lo");
         let forwarding = if is_preserved { self.forwarding } else { 0 };
         for (name, value) in
@@ -130,7 +132,8 @@ impl SavedSettings {
     }
 }
 
-/// Turns a setting on or off in the calling thread's namespace, unless the host has enabled it.
+/// Turns an IPv6 forwarding sysctl on or off in the calling thread's namespace. Does nothing if
+/// someone other than us has enabled it.
 pub(crate) fn set(setting: Forwarding6, on: bool) -> io::Result<()> {
     let directory = sysctl_path(CONF).join(setting.name());
     let (now, value) = (read(&directory, "forwarding")?, if on { OURS } else { 0 });
@@ -147,9 +150,9 @@ pub(crate) fn set(setting: Forwarding6, on: bool) -> io::Result<()> {
     protected().try_for_each(|link| write(&link.directory, "accept_ra", link.accept_ra))
 }
 
-/// Reads the settings of `default` and of all links but the tasks', in the order in which to
-/// restore them. `lo` comes first, because the BPF programs need its setting. `default` is next,
-/// because a new link would inherit it.
+/// Reads the IPv6 sysctls of `default` and of every interface except tasks' veths, sorted in the
+/// order in which to restore them. `lo` comes first, because the BPF programs' route look-ups
+/// depend on its setting. `default` is next, because a new interface would inherit it.
 fn foreign_links() -> io::Result<Vec<SavedSettings>> {
     let mut links = Vec::new();
     for entry in fs::read_dir(sysctl_path(CONF))? {

@@ -1,16 +1,18 @@
-//! The Linux shell of the data plane: observes and changes kernel state.
+//! The Linux side of the data plane: observes and changes kernel state.
 //!
 //! A daemon needs only [`Engine`]: give it records, attach namespaces ([`Engine::attach`]), and
 //! call [`Engine::round`] on every event and on a timer. The engine makes no decisions.
-//! `mesh_dataplane::desired` computes the desired state, and `mesh_dataplane::plan` the steps to
-//! it.
+//! `mesh_dataplane::desired` computes the desired state, and `mesh_dataplane::plan` computes the
+//! operations that reach it.
 //!
 //! The kernel is accessed through rtnetlink ([`mod@netlink`], `rtnl`), `/proc/sys`, the `nft`
-//! program, and bpf(2) by way of `aya` (`bpf`, `bpf_sys`). Foreign objects are never changed. We
-//! own the links named `mesh-vxlan`, `mesh-esp` and `mv<10 hex digits>` that carry our alias, the
-//! routes of protocol 109, the tables `ip mesh` and `ip6 mesh`, the pins in our directory, and the
-//! reserved ports that a map in that directory lists. With the IPVS balancer, we also own its
-//! namespace and the link `mesh-lb`.
+//! program, and bpf(2) by way of `aya` (`bpf`, `bpf_sys`). Only our own objects are changed:
+//!
+//! - the interfaces `mesh-vxlan`, `mesh-esp` and `mv<10 hex digits>`, if they carry our alias;
+//! - the routes of protocol 109;
+//! - the nft tables `ip mesh` and `ip6 mesh`;
+//! - the pins in our directory, and the ports that we reserved, which a pinned map lists;
+//! - with the IPVS balancer, its namespace and the interface `mesh-lb`.
 
 mod apply;
 mod bpf;

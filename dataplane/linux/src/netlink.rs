@@ -1,9 +1,9 @@
-//! A blocking netlink socket, and an encoder for the messages that `netlink-packet-route` lacks:
-//! those of IPVS, XFRM, nftables and netconf.
+//! A blocking netlink socket, and an encoder for the IPVS, XFRM, nftables and netconf messages,
+//! which `netlink-packet-route` lacks.
 //!
-//! The socket is our own because it is opened on threads that enter other namespaces, and is used
-//! without an async runtime. The formats are in `include/uapi/linux/netlink.h`. Parsing checks
-//! every length.
+//! We implement the socket ourselves because it is opened on threads that enter other namespaces,
+//! and is used without an async runtime. The formats are in `include/uapi/linux/netlink.h`. Parsing
+//! checks every length.
 
 #![allow(unsafe_code, reason = "system calls on sockets")]
 
@@ -54,8 +54,8 @@ impl NetlinkError {
     }
 }
 
-/// Fits the longest request that carries keys. A growing buffer would leave copies of them in
-/// memory.
+/// The initial capacity of a request's buffer. It fits the longest request that carries encryption
+/// keys, because a reallocation would leave a copy of the keys in freed memory.
 const REQUEST_CAPACITY: usize = 1024;
 
 /// A request under construction.
@@ -167,7 +167,7 @@ impl Socket {
         let fd = unsafe { OwnedFd::from_raw_fd(fd) };
         let socket = Self { fd, sequence: 0, buffer: vec![0; RECEIVE_BUFFER] };
         for option in [libc::NETLINK_EXT_ACK, libc::NETLINK_CAP_ACK] {
-            // These options only improve error messages.
+            // Ignore failures: these options only improve error messages.
             let _ = socket.set(libc::SOL_NETLINK, option, &1i32.to_ne_bytes());
         }
         // The kernel replies before `send` returns, so a missing reply is a bug. Do not wait
@@ -198,7 +198,8 @@ impl Socket {
 
     /// Subscribes to these multicast groups.
     pub(crate) fn join(&self, groups: &[i32]) -> io::Result<()> {
-        // An unbound socket has port id 0, like the kernel, and would not receive its messages.
+        // Bind first. An unbound socket has port id 0, the same as the kernel, and multicasts are
+        // not delivered to their sender's port id.
         bind(self.fd.as_raw_fd(), &NetlinkAddr::new(0, 0))?;
         groups.iter().try_for_each(|group| {
             self.set(libc::SOL_NETLINK, libc::NETLINK_ADD_MEMBERSHIP, &group.to_ne_bytes())
@@ -256,13 +257,14 @@ impl Socket {
     /// Sends a request that changes something, and waits for the acknowledgement.
     pub(crate) fn change(&mut self, mut request: Request) -> Result<(), NetlinkError> {
         let sent = self.send(&mut request, NLM_F_ACK);
-        // The request may carry keys.
+        // Wipe the request, because it may hold encryption keys.
         request.buffer.zeroize();
         self.collect(sent?, false).map(|_| ())
     }
 
-    /// Sends requests in one datagram, as a transaction of nfnetlink needs, and returns the first
-    /// error. The kernel handles them before `send` returns, so no reply means success.
+    /// Sends all requests in one datagram, as an nfnetlink transaction requires, and returns the
+    /// first error. The kernel handles them before `send` returns, so if no reply is queued by
+    /// then, all have succeeded.
     pub(crate) fn change_all(&mut self, requests: Vec<Request>) -> Result<(), NetlinkError> {
         self.sequence = self.sequence.wrapping_add(1);
         let mut bytes = Vec::new();
@@ -386,7 +388,8 @@ fn split_message(bytes: &[u8]) -> Option<Parts<'_>> {
 
 /// The error in an `NLMSG_ERROR`, or `None` for an acknowledgement.
 fn error_of(body: &[u8]) -> Option<NetlinkError> {
-    // `struct nlmsgerr` is the code and the request's header; with CAP_ACK attributes follow.
+    // `struct nlmsgerr` holds the error code and the request's header. `NETLINK_CAP_ACK` omits the
+    // request's body, so the attributes follow directly.
     decode_error(body, 4 + HEADER)
 }
 

@@ -65,8 +65,9 @@ impl Netns {
         })
     }
 
-    /// Brings the namespace's `lo` up. Before that, a socket can bind an address of `lo`, but
-    /// treats it as a broadcast address and replies from another address for its whole life.
+    /// Brings the namespace's `lo` up. Do this before binding a socket to a loopback address. The
+    /// bind succeeds while `lo` is down, but the socket then treats the address as a broadcast
+    /// address, and always replies from a different one.
     ///
     /// # Errors
     /// Fails if the namespace cannot be entered or the kernel rejects the change.
@@ -132,7 +133,8 @@ pub fn create(name: &str) -> io::Result<PathBuf> {
     mounted.map(|()| path)
 }
 
-/// Removes a name that [`create`] made. The namespace is destroyed once nothing uses it.
+/// Unmounts and deletes the file `/run/netns/<name>` that [`create`] made. The namespace is
+/// destroyed once nothing uses it.
 ///
 /// # Errors
 /// Fails if the name does not exist.

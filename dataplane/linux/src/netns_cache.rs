@@ -1,6 +1,6 @@
 //! Reads and caches the rtnetlink state of network namespaces. The node's namespace is read in
-//! every round. A node may have hundreds of tasks, so their namespaces are read only after a
-//! change.
+//! every reconciliation. A node may have hundreds of tasks, so their namespaces are read only after
+//! a change.
 
 use std::{
     collections::{BTreeMap, BTreeSet},
@@ -23,9 +23,9 @@ use crate::{
     rtnl::{self, Filter, Link, Route, rules},
 };
 
-/// The kernel sends no notification for some changes (`accept_ra`, `gso_max_size`). So each round
-/// also rereads namespaces in rotation: at least this many, and enough to cover all in
-/// [`ROTATION_PERIOD`].
+/// The minimum number of task namespaces that each reconciliation rereads in rotation. It rereads
+/// more if that is needed to cover all in [`ROTATION_PERIOD`]. This catches changes for which the
+/// kernel sends no notification (`accept_ra`, `gso_max_size`).
 const REREADS_PER_ROUND: usize = 4;
 const ROTATION_PERIOD: Duration = Duration::from_secs(30);
 
@@ -54,7 +54,8 @@ impl Tables {
 /// The state of a task's namespace.
 #[derive(Debug)]
 pub(crate) struct TaskTables {
-    /// The namespace's id in notifications. Without an id, the namespace is read in every round.
+    /// The id by which netlink notifications refer to this namespace. Without one, the namespace is
+    /// read in every reconciliation.
     id: Option<PeerId>,
     pub(crate) tables: Tables,
     /// The sysctls that apply to all links.
@@ -63,7 +64,8 @@ pub(crate) struct TaskTables {
     pub(crate) rules: Vec<(IpAddr, IpNetwork)>,
     /// The egress filters of `lo`.
     pub(crate) filters: Vec<Filter>,
-    /// The ingress filters by link index. They are read only if a link here has a fixed MAC.
+    /// The ingress tc filters, by interface index. They are read only if one of the task's
+    /// interfaces has a fixed MAC.
     pub(crate) ingress_filters: BTreeMap<u32, Vec<Filter>>,
 }
 
@@ -100,8 +102,9 @@ impl TaskCache {
         self.notifications.as_ref().is_none_or(Notifications::is_waiting)
     }
 
-    /// Makes the next round reread a namespace. Use it if a new namespace may have reused this id
-    /// (an inode number), or after a change that the kernel sends no notification for.
+    /// Makes the next reconciliation reread a task's namespace. Use it if a new namespace may have
+    /// reused this id (an inode number), or after a change for which the kernel sends no
+    /// notification.
     pub(crate) fn forget(&mut self, task: NetnsId) {
         self.tasks.remove(&task);
     }
@@ -121,11 +124,12 @@ impl TaskCache {
         with_fixed_macs: &BTreeSet<NetnsId>,
     ) -> Result<(), OpError> {
         let rotation = self.rotation();
-        // Empty the cache while updating it. If a read fails, the notifications are already
-        // consumed, so the next round must reread all namespaces.
+        // Leave the cache empty until the update succeeds. If a read fails, the notifications are
+        // already consumed, so the next update must reread all namespaces.
         let mut known_tasks = mem::take(&mut self.tasks);
         known_tasks.retain(|id, _| tasks.contains_key(id));
-        // Take the notifications before reading, so the next round sees any concurrent change.
+        // Take the notifications before reading, so that a change during the read leaves one for
+        // the next update.
         let changed = self.notifications.as_mut().and_then(Notifications::take);
         for (id, task) in tasks {
             let known = known_tasks.get(id).and_then(|cached| cached.id);

@@ -20,9 +20,11 @@ pub struct NodeEntry {
     /// The next hop towards the tunnel endpoint on the uplink. [`NO_ADDRESS`] means that packets go
     /// through the VXLAN device, which uses the host's routes.
     pub next_hop: IpAddr,
-    /// The path MTU to the node on the ingress network. 0 means that the link's MTU applies.
+    /// The path MTU to the node on the ingress network. 0 means that no limit below the uplink's
+    /// MTU is known.
     pub mtu: u32,
-    /// The node's private address, if another node has the same one.
+    /// The node's private address. It is set only if another node has the same private address, as
+    /// nodes behind different NAT routers can.
     pub shared: Option<Ipv4Addr>,
 }
 
@@ -36,24 +38,26 @@ pub struct EndpointEntry {
     pub addresses: Addresses,
     /// The endpoint's node.
     pub node: NodeNumber,
-    /// The unencrypted tunnel to the endpoint's node. `None` if the network is encrypted, or if its
-    /// record has not arrived yet.
+    /// The unencrypted tunnel to the endpoint's node. `None` if the network is encrypted, or if the
+    /// network's record has not arrived yet.
     pub clear: Option<NodeEntry>,
-    /// The endpoint's VNI, or 0 on a node-local `gw0`.
+    /// The endpoint's VNI. It is 0 for a task's gateway interface (`gw0`) that is not on the
+    /// ingress network.
     pub vni: u32,
-    /// The host side's link, if the endpoint is on this node.
+    /// The host end of the endpoint's veth pair, if the endpoint is on this node.
     pub link: Option<LinkRef>,
-    /// Whether the endpoint is a `gw0` on the ingress network.
+    /// Whether the endpoint is a task's gateway interface (`gw0`) on the ingress network.
     pub ingress: bool,
     /// Whether the endpoint is draining, and so gets no new flows.
     pub draining: bool,
-    /// Whether the endpoint's node is unreachable. Flows that have seen no reply are then balanced
-    /// again.
+    /// Whether the endpoint's node is unreachable. If so, flows to this endpoint that have seen no
+    /// reply are assigned a backend again.
     pub withdrawn: bool,
     /// Whether the endpoint is on this node and about to stop. New flows then go to other backends,
     /// even if another node chose this endpoint.
     pub closed: bool,
-    /// The path MTU to the endpoint's node on its network. 0 means that the link's MTU applies.
+    /// The path MTU to the endpoint's node, through the tunnel that the endpoint's network uses. 0
+    /// means that no limit below the uplink's MTU is known.
     pub mtu: u32,
     /// The number by which the BPF programs know the endpoint's service or container.
     pub identity: Identity,
@@ -68,15 +72,17 @@ pub struct PortEntry {
     pub addresses: Addresses,
     /// The endpoint, which determines the only source MAC that the task may use.
     pub endpoint: EndpointId,
-    /// The endpoint's VNI, or 0 on a node-local `gw0`.
+    /// The endpoint's VNI. It is 0 for a task's gateway interface (`gw0`) that is not on the
+    /// ingress network.
     pub vni: u32,
     /// The largest IP packet that fits the tunnel.
     pub mtu: u32,
-    /// Whether the interface leads to the host: it is a `gw0`, or on a local network.
+    /// Whether the task reaches the host through this interface. That is true of its gateway
+    /// interface (`gw0`), and of interfaces on local networks.
     pub gateway: bool,
     /// Whether the interface is on a local network.
     pub local: bool,
-    /// Whether published ports may lead to the interface.
+    /// Whether connections to published ports may be delivered to this interface.
     pub ingress: bool,
     /// How IPv6 packets leave the cluster through this interface.
     pub egress6: Egress6,
@@ -86,7 +92,8 @@ pub struct PortEntry {
     pub filtered: bool,
 }
 
-/// How an interface's IPv6 packets leave the cluster, apart from the replies of published ports.
+/// How an interface's IPv6 packets leave the cluster. It does not apply to replies to the clients
+/// of published ports.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum Egress6 {
     /// The packets cannot leave the cluster.
@@ -108,17 +115,18 @@ pub struct ServiceEntry {
     pub vip: Option<IpAddr>,
     /// The VNI of the service's backends.
     pub vni: u32,
-    /// See [`Service::idle`](crate::Service::idle).
+    /// Whether the service is scaled to zero, so that connections are refused at once. See
+    /// [`Service::idle`](crate::Service::idle).
     pub idle: bool,
     /// Whether the service has no active backend, but draining backends may still hold connections.
     pub draining: bool,
-    /// How the slot for a new flow is chosen.
+    /// How the BPF programs pick a backend for a new flow.
     pub choice: Choice,
     /// Identifies the service on this network in `AFFINITY`. 0 without affinity.
     pub affinity_id: u64,
     /// How long a client keeps its backend after its last new flow, in seconds. 0 without affinity.
     pub affinity_secs: u32,
-    /// The identity of the service's backends.
+    /// The number that identifies the service's backends in network policy and traffic counts.
     pub identity: Identity,
 }
 
@@ -159,9 +167,10 @@ pub struct Config {
     pub ingress_sealed: bool,
     /// The uplink's kernel index.
     pub uplink: u32,
-    /// The VXLAN device, or the index 0 outside a cluster.
+    /// The VXLAN device. A node outside a cluster has none, and uses the interface index 0.
     pub vxlan: LinkRef,
-    /// The encrypted link and its MTU, if there is such a link.
+    /// The device that carries the frames of encrypted networks, and its MTU. `None` if the node
+    /// has no such device.
     pub sealed: Option<(LinkRef, u32)>,
     /// The uplink's MTU, in bytes.
     pub uplink_mtu: u32,
@@ -175,14 +184,16 @@ pub struct Config {
     pub via_device: bool,
     /// Whether to call `bpf_skb_change_type` before `redirect_peer` (kernels before 6.15).
     pub change_type: bool,
-    /// The ranges of `gw0` addresses: the node-local range, then the ingress network's first
-    /// subnet. Tasks' packets to any further ingress subnets are dropped by the nft table instead
-    /// of the BPF programs.
+    /// The address ranges of tasks' gateway interfaces (`gw0`): the node-local range, then the
+    /// ingress network's first subnet. The BPF programs check only these two. If the ingress
+    /// network has more subnets, nftables rules drop tasks' packets to them.
     pub gateway_ranges: [Option<IpNetwork>; 2],
     /// The client address that backends see when this host connects to a published port at
-    /// 127.0.0.1. `None` if published ports do not answer at any suitable address.
+    /// 127.0.0.1. `None` if the node has IPv4 addresses, but published ports answer at none of
+    /// them.
     pub own: Option<Ipv4Addr>,
-    /// See [`Underlay::uplink_closed`](crate::Underlay::uplink_closed).
+    /// Whether published ports stay closed on the uplink. See
+    /// [`Underlay::uplink_closed`](crate::Underlay::uplink_closed).
     pub uplink_closed: bool,
     /// Whether this node is behind NAT.
     pub behind_nat: bool,

@@ -13,10 +13,10 @@ use crate::maglev::mix;
 /// The maximum number of entries in a rule set. It is half of `POLICY_RULES`, because during an
 /// update the map must hold both the old set and the new one.
 pub(super) const ENTRIES_MAX: usize = abi::RULES_CAPACITY as usize / 2;
-/// The maximum number of port ranges that are copied from wider peer prefixes to the narrower
-/// prefixes that they cover, in one rule set. It bounds the compiler's time.
+/// Limits the time that compiling one rule set can take. Each peer prefix gets a copy of the port
+/// ranges of the wider prefixes that cover it, and this is the maximum number of copied ranges.
 const INHERITED_MAX: usize = 4 * ENTRIES_MAX;
-/// The bits of a protocol number and a port.
+/// The combined width of a protocol number and a port, in bits.
 const PORT_BITS: u32 = 8 + 16;
 
 /// An inclusive port range. Each bound is `protocol << 16 | port`.
@@ -50,7 +50,7 @@ pub(super) struct RuleSet {
     pub(super) entries: Vec<(RuleKey, u64)>,
 }
 
-/// A direction's bit in the maps.
+/// The bit that stands for `direction` in `POLICIES` and `POLICY_RULES`.
 pub(super) fn direction_bit(direction: Direction) -> u8 {
     match direction {
         Direction::Inbound => abi::INBOUND,
@@ -58,7 +58,8 @@ pub(super) fn direction_bit(direction: Direction) -> u8 {
     }
 }
 
-/// Returns `None` if the rules exceed [`ENTRIES_MAX`] or [`INHERITED_MAX`].
+/// Compiles a workload's rules into entries of `POLICY_RULES`. Returns `None` if they exceed
+/// [`ENTRIES_MAX`] or [`INHERITED_MAX`].
 pub(super) fn compile(record: &PolicyRecord) -> Option<RuleSet> {
     let mut compiler = Compiler::default();
     for direction in Direction::BOTH {
@@ -107,7 +108,7 @@ impl Peers {
         }
     }
 
-    /// Whether this prefix covers one that sorts after it.
+    /// Whether this prefix covers `later`, which must sort after it.
     fn covers(self, later: Self) -> bool {
         let common = RuleKey::KIND_BITS + (self.value ^ later.value).leading_zeros();
         self == Self::ANY || (self.kind == later.kind && common >= self.bits)
@@ -120,7 +121,8 @@ impl Peers {
     }
 }
 
-/// A port set. The default is empty, and has the number 0, which no entry uses.
+/// A set of allowed ports, and the number by which entries of `POLICY_RULES` refer to it. The
+/// default is the empty set. Its number is 0, which no entry uses.
 #[derive(Clone, Default)]
 struct PortSet {
     number: u64,
@@ -184,7 +186,8 @@ impl Compiler {
         Some(ports)
     }
 
-    /// Numbers a port set, and adds its entries if it is new.
+    /// Returns the port set that consists of `spans`. A set that has not been seen before gets the
+    /// next number, and its entries are added to the rule set.
     fn port_set(&mut self, spans: Rc<[Span]>) -> Option<PortSet> {
         if let Some((spans, &number)) = self.numbers.get_key_value(&spans) {
             return Some(PortSet { number, spans: Rc::clone(spans) });

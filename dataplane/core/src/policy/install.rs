@@ -49,7 +49,7 @@ pub trait PolicyMaps {
 pub struct Outcome {
     /// The changes, in order. Writing a rule set counts as one change.
     pub applied: Vec<String>,
-    /// How many of the changes were repairs.
+    /// How many of the changes repaired damage to the maps, rather than applying changed rules.
     pub healed: usize,
     /// One message for each workload whose rules are not in force.
     pub failures: Vec<String>,
@@ -86,8 +86,8 @@ struct Compiled {
 #[derive(Debug, Default)]
 pub struct Installer {
     compiled: BTreeMap<Identity, Compiled>,
-    /// The digest of the entries in `POLICY_RULES`, by rule set id, or `None` if the map must be
-    /// read.
+    /// A cached digest of each rule set in `POLICY_RULES`, by id. `None` if the map must be read
+    /// again.
     installed: Option<BTreeMap<u64, Digest>>,
     /// The entries of `POLICIES` as the last reconciliation left them. They show whether a write
     /// repairs damage or applies changed rules.
@@ -163,8 +163,8 @@ impl Installer {
     }
 
     /// Disables the rules of workloads that were not passed to the last [`Self::install`], and
-    /// removes entries that have been unused for a while. No other map may refer to those rules any
-    /// more. `now` is a monotonic time.
+    /// removes entries that have been unused for the grace period. Call it after the plan is
+    /// applied, when no other map refers to those rules any more. `now` is a monotonic time.
     ///
     /// # Errors
     /// Returns the first error of the maps.
@@ -319,7 +319,8 @@ impl Installer {
     }
 }
 
-/// Writes a rule set. If the map has entries under its id, the correct ones stay untouched.
+/// Writes a rule set to `POLICY_RULES`. If the map already has entries under the set's id
+/// (`has_entries`), only wrong or missing entries are changed.
 fn write_set(set: &RuleSet, has_entries: bool, maps: &mut impl PolicyMaps) -> io::Result<()> {
     if !has_entries {
         return set.entries.iter().try_for_each(|(key, value)| maps.set_rule(key, Some(*value)));

@@ -1,9 +1,9 @@
-//! Network policy on one node: which workloads need rules here, the entries that their rules
-//! become, and the order in which the maps change.
+//! Network policy on one node: which services and containers (*workloads*) need rules on the node,
+//! how their rules compile to BPF map entries, and in which order the maps are updated.
 //!
-//! Rule sets are not [objects](crate::object) of the plan. They can be far larger than all other
-//! state, they must take effect atomically, and a set that does not fit must not fail the whole
-//! reconciliation.
+//! Rule sets are installed separately from the [objects](crate::object) of the plan. They can be
+//! far larger than all other state, they must take effect atomically, and a set that does not fit
+//! must not fail the whole reconciliation.
 
 mod compile;
 mod install;
@@ -20,11 +20,11 @@ use mesh_types::{
 pub use self::install::{Installer, Outcome, PolicyMaps};
 use crate::{Desired, Key, LinkRef, SlotKey, Value};
 
-/// The rules that a node needs for each identity. An attached container that is a service's backend
-/// may map to that service's rules.
+/// The network policy rules that a node must enforce, by workload. A container that is not a task,
+/// but is a backend of a service, may inherit that service's rules.
 pub type Wanted<'a> = BTreeMap<Identity, &'a Arc<PolicyRecord>>;
 
-/// Finds the workloads with rules that have an interface or a published port on this node.
+/// Collects the rules of every workload that has an interface or a published port on this node.
 #[must_use]
 pub fn wanted<'a>(desired: &Desired, records: &'a RecordSet) -> Wanted<'a> {
     if records.policies.is_empty() {
@@ -45,12 +45,11 @@ pub fn wanted<'a>(desired: &Desired, records: &'a RecordSet) -> Wanted<'a> {
     all.filter_map(|identity| Some((identity, rules(identity)?))).collect()
 }
 
-/// Finds the rules that the interfaces of an attached container (one that is not a task) inherit
-/// from a service.
+/// Finds the rules that attached containers (containers that are not tasks) inherit from services.
 ///
-/// An interface that is not a backend keeps the container's own identity, by which all nodes know
-/// it. But if any interface of the container is a service's backend, the other interfaces must not
-/// bypass that service's rules.
+/// Such a container can be a service's backend on one interface. Its other interfaces keep the
+/// container's own identity, by which all nodes know them. The service's rules must apply to that
+/// identity too, or those interfaces would bypass the rules.
 pub(crate) fn inherited<'a>(
     records: &'a RecordSet,
     endpoints: impl Iterator<Item = &'a EndpointRecord>,

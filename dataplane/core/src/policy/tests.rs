@@ -37,7 +37,8 @@ fn sized(workload: u64, entries: u32) -> Arc<PolicyRecord> {
     record(workload, (1..entries).map(|number| host(number, 80)))
 }
 
-/// Finds the longest prefix as the kernel does: by the key's bytes, from each byte's top bit.
+/// Does a longest-prefix look-up in `set` like the kernel's LPM trie, which compares keys byte by
+/// byte, most significant bit first.
 fn look_up(set: &RuleSet, direction: u32, kind: u64, value: [u64; 2]) -> Option<u64> {
     let rules = set.digest.id();
     let matches = |key: &RuleKey| {
@@ -51,7 +52,7 @@ fn look_up(set: &RuleSet, direction: u32, kind: u64, value: [u64; 2]) -> Option<
 
 const NAMES: [&str; 2] = ["a.example.com", "*.example.com"];
 
-/// The kinds and values of the keys by which the BPF programs look up a peer.
+/// The `(kind, value)` keys under which the BPF programs look up `remote` in `POLICY_RULES`.
 fn peer_keys(remote: &Remote) -> Vec<(u64, [u64; 2])> {
     let mut keys = Vec::from_iter(remote.workload.map(|it| (peer::WORKLOAD, [it.bits(), 0])));
     keys.extend(remote.is_own_node.then_some((peer::NODE, [0, 0])));
@@ -254,8 +255,8 @@ fn a_set_that_does_not_fit_affects_only_its_workload() {
     assert_eq!((maps.in_force(), failures.len()), (vec![8, 0, 3], 2));
     assert!(failures[0].starts_with("s1 keeps") && failures[1].starts_with("s2 has"));
     assert!(maps.policies.values().all(|policy| policy.flags == u64::from(OUTBOUND)));
-    // Workload 1 shrinks. The space of its old set must go to workload 2 in the same
-    // reconciliation.
+    // Workload 1 gets a smaller rule set. The space that its old set frees must be available to
+    // workload 2 in the same reconciliation.
     let failures = maps.round(&mut installer, &[sized(1, 2), sized(2, 14), sized(3, 3)]).failures;
     assert_eq!((maps.in_force(), failures.len()), (vec![2, 14, 3], 0));
 }

@@ -1,4 +1,4 @@
-//! Collects the ports that records claim on one node.
+//! Collects the ports that services and containers want to publish on one node.
 
 use std::collections::{BTreeMap, BTreeSet, btree_map::Entry};
 
@@ -42,9 +42,9 @@ impl<'a> Claims<'a> {
         self.add(endpoint.service, &endpoint.bindings, port);
     }
 
-    /// Claims a port for the containers on local networks that publish it (`owners`), at all the
-    /// host addresses that they ask for. Call this before adding the other claims, because it
-    /// replaces any existing claim.
+    /// Claims `port` for `owners`, the containers on local networks that publish it. The claim
+    /// covers all host addresses that they ask for. Call this before adding the other claims,
+    /// because it replaces any existing claim.
     pub(super) fn add_containers(&mut self, port: PortKey, owners: &[Owner]) {
         let places = owners.iter().flat_map(Owner::addresses).map(Place::Address).collect();
         let ipv6 = owners.iter().any(|owner| is_local_with_ipv6(owner.endpoint));

@@ -118,8 +118,8 @@ fn the_first_owner_keeps_a_port_until_it_is_published_again() {
         ports.follow(NodeNumber::MIN, &published, &underlay());
         assert!(ports.pending().is_empty());
         assert_eq!((ports.answers(SSH), ports.answers(WEB)), (remaining, Answers::Everywhere));
-        // Ownership is reset if another service publishes the port, or the service drops it for
-        // a while.
+        // The host program must lose the port if another service publishes it in between, or if the
+        // service unpublishes it and publishes it again.
         for between in [records(&[(2, &[SSH])]), records(&[(1, &[WEB])])] {
             let mut ports = ports.clone();
             for records in [&between, &published] {
@@ -170,11 +170,12 @@ fn the_mesh_takes_no_port_before_checking_its_owner() {
     let (unguarded, guarded) = (BTreeSet::new(), BTreeSet::from([SSH]));
     assert!(ports.settle(Programs::new(), &unguarded));
     assert_eq!(ports.answers(SSH), Answers::Everywhere);
-    // The port stays pending until it is protected against `bind`.
+    // The port must stay pending for as long as a host program could still `bind` it.
     assert!(!ports.settle(Programs::new(), &unguarded));
     let mut uncontested = ports.clone();
     assert!(!uncontested.settle(Programs::new(), &guarded) && uncontested.pending().is_empty());
-    // A program bound the port before it was protected.
+    // A host program bound the port before the mesh began to block `bind`, so the program must get
+    // the port.
     assert!(ports.settle(program(SSH, Answers::Nowhere), &guarded));
     assert_eq!(ports.answers(SSH), Answers::Nowhere);
     assert!(ports.pending().is_empty() && !ports.settle(Programs::new(), &guarded));

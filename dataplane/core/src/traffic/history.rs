@@ -16,11 +16,11 @@ use super::{
 pub const RETENTION: Duration = Duration::from_secs(7 * 24 * 3600);
 /// The longest pause between two readings of the kernel's counters.
 pub const SAMPLE_INTERVAL: Duration = Duration::from_secs(10);
-/// The maximum number of keys in a [`Table`]. It exceeds the size of the kernel's table, because a
-/// key cannot be evicted while the kernel still has it.
+/// The maximum number of keys in a [`Table`]. It exceeds the size of the BPF map that counts
+/// connections, because a key cannot be evicted while that map still has it.
 pub(super) const KEYS_MAX: usize = 20_000;
-/// How far the time of a key's last packet may lag, because the BPF programs update it only about
-/// once a second.
+/// The maximum error in the timestamp of a key's last packet. The BPF programs update the timestamp
+/// only about once a second.
 const LAST_SEEN_ERROR: u64 = 2 * SECOND;
 
 /// The connection counts of each [`TrafficKey`] over time.
@@ -30,9 +30,11 @@ pub struct History {
     /// The connections that violated a network policy. They have their own table, so that allowed
     /// connections can never evict them.
     violations: Table,
-    /// The connections that did not fit in the kernel's table, or in this history.
+    /// The connections that are counted under no key, because the BPF map of counters or this
+    /// history was full.
     unlisted: Series,
-    /// How many connections had not fitted in the kernel's table, as of the last reading.
+    /// The kernel's running total of connections that did not fit in its map of counters, as of the
+    /// last reading.
     overflow: u64,
     /// When the kernel began to count, which may be long before the first reading.
     counting_since: u64,
@@ -49,7 +51,7 @@ struct Table {
 struct Row {
     series: Series,
     last_seen: u64,
-    /// The creation time and the totals of the kernel's entry, when it was last read.
+    /// The creation time and the totals of this key's BPF map entry, as of the last reading.
     entry: (u64, Counts),
     /// When this key was last read from the kernel's table.
     read_at: u64,
@@ -100,7 +102,8 @@ impl History {
         self.rows().map(|(key, _)| key)
     }
 
-    /// Answers a request, as of the last reading.
+    /// Reports the connection counts that `request` selects, as of the last reading of the kernel's
+    /// counters.
     #[must_use]
     pub fn report(&self, request: &TrafficRequest, names: &Names) -> TrafficReport {
         let now = self.last_reading;
@@ -117,8 +120,9 @@ impl History {
             let spans = selected.iter().flat_map(|(_, row)| row.series.since(time));
             spans.map(|span| span.from).fold(time, u64::min)
         };
-        // The totals from before the daemon's start cannot be split by time. If they reach too far
-        // beyond the window, they are left out, and the report covers less than was asked for.
+        // All connections from before the daemon's start are in one time span, which cannot be
+        // split. If that span begins too long before the requested window, it is left out, and the
+        // report covers a shorter window.
         let tolerance = (window / PRECISION).max(nanos(SAMPLE_INTERVAL));
         let is_partial = request.window.is_some_and(|window| window < ago(self.counting_since));
         let is_too_coarse = is_partial && window_start - start_of(window_start) > tolerance;
@@ -158,9 +162,9 @@ impl Table {
         self.fold(|_| None, unlisted, now);
     }
 
-    /// Removes the keys beyond [`KEYS_MAX`], and adds their counts to the key that `coarser`
-    /// returns, or to `unlisted` if it returns `None`. A key that the kernel still has must stay,
-    /// or the next reading would count its total again.
+    /// Merges keys until at most [`KEYS_MAX`] remain. A removed key's counts go to the key that
+    /// `coarser` returns, or to `unlisted` if it returns `None`. A key that is still in the
+    /// kernel's map must stay, or the next reading would count its total again.
     fn fold(
         &mut self,
         coarser: impl Fn(TrafficKey) -> Option<TrafficKey>,
@@ -177,8 +181,9 @@ impl Table {
                 // Such keys do not count as in use, and are merged sooner.
                 let totals = row.series.sum(0);
                 let is_in_use = totals.connections > totals.refused.max(1);
-                // Policy violations never count as accepted, so they rank by how many of their ends
-                // are workloads. A single denial between two services thus outlasts many denials of
+                // Keys that sort first are merged first. `was_accepted` is false for all policy
+                // violations, so they sort by how many of their two ends are services or
+                // containers. A single denial between two services thus outlasts many denials of
                 // clients outside the cluster.
                 let was_accepted = is_in_use && key.violation.is_none();
                 (was_accepted, workloads(key).count(), is_in_use, row.last_seen, *key)

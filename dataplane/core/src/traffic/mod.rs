@@ -1,8 +1,8 @@
 //! The history of a node's connections, by client and server.
 //!
 //! The BPF programs keep only running totals. [`History`] turns periodic readings of them into
-//! counts for any window, [`Names`] retains the names of removed services, and [`Pairs`] bounds the
-//! series of the metrics. All times are nanoseconds of CLOCK_MONOTONIC.
+//! counts for any time window. [`Names`] retains the names of removed services. [`Pairs`] limits
+//! the number of Prometheus time series. All times are nanoseconds of CLOCK_MONOTONIC.
 
 mod history;
 mod names;

@@ -1,5 +1,5 @@
-//! The names of the services and containers (*workloads*) that a node knows, including removed ones
-//! that still appear in its traffic history.
+//! The names of services and containers (*workloads*), for traffic reports. A removed workload
+//! keeps its name for as long as it appears in the node's traffic history.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -20,7 +20,8 @@ pub struct Names {
     /// number of endpoints.
     recorded: BTreeSet<Identity>,
     version: (Revision, usize),
-    /// The endpoints on local networks, which change without a new revision.
+    /// The endpoints on local networks, as last seen. They can change while the records' revision
+    /// stays the same, so they are compared separately.
     local: Vec<(EndpointId, String)>,
 }
 
@@ -101,7 +102,7 @@ impl Names {
         self.names.get(&identity)
     }
 
-    /// Returns the known names of the workloads in some keys.
+    /// Returns the known names of the services and containers that appear in `keys`.
     pub fn of<'a>(&self, keys: impl Iterator<Item = &'a TrafficKey>) -> WorkloadNames {
         let identities: BTreeSet<_> = keys.flat_map(workloads).collect();
         identities.into_iter().filter_map(|it| Some((it, self.get(it)?.clone()))).collect()

@@ -22,8 +22,8 @@ const OTHER: &str = "(other)";
 pub struct Pairs {
     limit: usize,
     attempts: Totals,
-    /// The network policy violations. They count against `limit` separately, so allowed connections
-    /// never displace them.
+    /// The totals of network policy violations. They may have up to `limit` pairs of their own, so
+    /// allowed connections never displace them.
     violations: Totals,
 }
 
@@ -98,8 +98,9 @@ impl Totals {
     }
 }
 
-/// The metric label for one end of a connection. Outside addresses share one label, and attached
-/// containers another, because they come and go too quickly to get their own series.
+/// The metric label for one end of a connection. All addresses outside the cluster share one label,
+/// and all containers that are not tasks share another. Both come and go too quickly to get their
+/// own time series.
 fn label(peer: Peer, names: &Names) -> &str {
     match peer {
         Peer::Workload(identity) => match names.get(identity) {

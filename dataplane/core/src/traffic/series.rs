@@ -1,10 +1,11 @@
-//! Counts over time, in spans that grow with their age. A quiet period takes no memory.
+//! Connection counts over time, stored in time spans. Spans are merged as they age, so older counts
+//! have a coarser resolution. A period without connections takes no memory.
 
 use mesh_types::traffic_report::Counts;
 
-/// Two time spans are merged if the merged span's age is at least this many times its length. So if
-/// a queried window begins inside a span, including the whole span lengthens the window by at most
-/// `1 / PRECISION`.
+/// Two time spans are merged once their age is at least this many times their combined length. A
+/// query that begins inside a span includes the whole span, so this limits the error to `1 /
+/// PRECISION` of the queried window.
 pub(super) const PRECISION: u64 = 8;
 /// The maximum number of spans. A week of steady traffic needs about 100.
 pub(super) const SPANS_MAX: usize = 128;
@@ -27,8 +28,8 @@ impl Series {
         self.0.extend(spans);
         self.0.sort_by_key(|span| span.to);
         self.merge(|length, to| length <= now.saturating_sub(to) / PRECISION);
-        // Very frequent readings, or the spans of many keys, can exceed the limit. The shortest
-        // spans are then merged first.
+        // The limit can still be exceeded if readings are very frequent, or if many keys were
+        // merged into this series. Then merge the shortest spans first.
         let mut length_max = 1_u64 << 20;
         while self.0.len() > SPANS_MAX {
             self.merge(|length, _| length <= length_max);
@@ -36,7 +37,7 @@ impl Series {
         }
     }
 
-    /// Merges neighbours if `allows` accepts the length and the end of the result.
+    /// Merges adjacent spans wherever `allows(length, end)` is true for the merged span.
     fn merge(&mut self, allows: impl Fn(u64, u64) -> bool) {
         self.0.dedup_by(|later, earlier| {
             let from = earlier.from.min(later.from);

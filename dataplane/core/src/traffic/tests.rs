@@ -241,7 +241,8 @@ fn pairs_are_off_by_default_and_bounded() {
     assert_eq!(add(&mut pairs, &increases[1..2], DAY * SECOND), ["db web 1", "(other) (other) 1"]);
 }
 
-/// Denies one connection between services, and ten minutes later overfills the history.
+/// Records one denied connection between two services. Ten minutes later, floods the history with
+/// more keys than it can hold, and asserts that the denial is still reported.
 fn assert_a_denial_survives(flood: impl Fn(u16) -> TrafficKey) -> TrafficReport {
     let (mut node, denial) = (Node::default(), forbidden(key(1, 2), Mode::Enforce));
     node.connect(denial, 1, 0);

@@ -2,7 +2,8 @@
 
 use super::*;
 
-/// If no node seems reachable, all backends are used.
+/// Backends on an unreachable node must get no new flows. But if no node seems reachable, all
+/// backends must be used.
 #[test]
 fn withdrawn_nodes_get_no_flows_while_others_are_reachable() {
     let mut world = small();
@@ -56,7 +57,8 @@ fn a_service_that_was_scaled_to_0_is_idle_after_its_last_task() {
     assert!(!world.desired().services[0].idle);
 }
 
-/// Reachability is tracked separately for the clear and the encrypted tunnel.
+/// Reachability is tracked separately for the unencrypted and the encrypted tunnel. A backend must
+/// be withdrawn only if its own network's tunnel is down.
 #[test]
 fn withdrawal_is_per_tunnel() {
     let mut world = small();
@@ -77,9 +79,9 @@ fn withdrawal_is_per_tunnel() {
     }
 }
 
-/// An endpoint is closed when its local task is about to end. It then gets no new flows even if its
-/// record still says ready, because the records lag behind the task's node. This holds even if no
-/// other backend is left: a flow that this node forwards would only be sent back.
+/// A node closes an endpoint when the endpoint's task is about to end there. The endpoint must then
+/// get no new flows, even though its record lags behind and still says ready. This holds even if no
+/// other backend is left.
 #[test]
 fn closed_endpoints_get_no_new_flows_and_stay_attached() {
     let mut world = small();

@@ -23,7 +23,8 @@ fn with_input<T>((world, records): &State, work: impl FnOnce(&Input) -> T) -> T 
     world.with_input(&world.underlay(), records, &world.attachments(), work)
 }
 
-/// The keys of the records that differ, and of some that do not.
+/// The keys of the records that differ between `old` and `new`. One more key is always included, so
+/// that the planner also gets keys of unchanged records.
 fn changed_keys(old: &RecordSet, new: &RecordSet) -> BTreeSet<RecordKey> {
     let mut keys = BTreeSet::from([RecordKey::Endpoint(OVERLAY, endpoint(3))]);
     for (one, other) in [(old, new), (new, old)] {
@@ -49,8 +50,8 @@ impl Node {
         plan.ops.iter().for_each(|op| self.model.apply(op));
     }
 
-    /// Moves the node to the state `next`. Returns the number of entries that the incremental plan
-    /// read and its operations, or `None` if a full plan was needed.
+    /// Moves the node to the state `next`. Returns how many entries the incremental plan read, and
+    /// the plan's operations. Returns `None` if a full plan was needed.
     fn follow(&mut self, next: State, is_checked: bool) -> Option<(usize, Vec<Op>)> {
         let keys = changed_keys(&self.state.1, &next.1);
         let change = with_input(&self.state, |old| {
@@ -165,7 +166,8 @@ fn incremental_plans_match_full_plans_and_are_safe_at_every_step() {
 
 #[test]
 fn a_change_touches_its_own_entries_and_the_tables_that_it_displaces() {
-    // Each service has two backends on the overlay network. There is room for 30 full tables.
+    // There are 50 services with two backends each, but `MAGLEV` has room for only 30 full-size
+    // backend tables.
     let endpoints = (0..100).map(|at| (2 * at + 1, (2, at / 2 + 1, 2))).collect();
     let (services, attached) = ((1..=50).collect(), BTreeMap::new());
     let mut world = World { nodes: [1, 2, 3].into(), endpoints, services, attached, ..small() };

@@ -61,7 +61,8 @@ fn golden_changes() {
         "change link mv0000000002\nchange CONFIG\nchange ENDPOINTS[2]\nchange ENDPOINTS[4]\n\
          change PORTS[mv0000000002]\n"
     );
-    // A host program had bound the port before it was published.
+    // A host program had bound the port before it was published. Only the port's `PUBLISHED` entry
+    // may change.
     assert_eq!(
         diff(&|world| {
             let sshd = (Answers::Nowhere, "sshd".to_owned());
@@ -76,8 +77,8 @@ fn golden_changes() {
     );
 }
 
-/// A veth pair was deleted by hand. Its `PORTS` entry is removed before another link can get its
-/// index.
+/// A veth pair was deleted by hand. The plan must remove its `PORTS` entry before a new link can
+/// reuse the interface index.
 #[test]
 fn golden_vanished_link() {
     let want = small().desired();

@@ -37,13 +37,14 @@ fn route(want: &Desired, table: RouteTable, to: &str) -> Option<TaskRoute> {
     }
 }
 
-/// Whether the host gets the IPv6 table, forwarding on all links, and forwarding on `lo`.
+/// Whether `want` has each of the host's IPv6 objects: the nftables table, forwarding on all
+/// interfaces, and forwarding on `lo`.
 fn host_objects(want: &Desired) -> [bool; 3] {
     let [all, lo] = Forwarding6::BOTH.map(Key::Forwarding6);
     [Key::Nft(Family::V6), all, lo].map(|key| want.objects.contains_key(&key))
 }
 
-/// The operations from one state to the other.
+/// The operations that are planned to get from `before` to `after`, as text.
 fn changes(before: &Desired, after: &Desired) -> Vec<String> {
     let mut model = Model::default();
     model.bring_to(before);

@@ -1,4 +1,4 @@
-//! Tests how the tunnels and their MTUs shape the links.
+//! Tests how the choice of tunnel and its MTU affect the settings of interfaces.
 
 use super::*;
 
@@ -16,7 +16,8 @@ fn mtus_depend_on_the_tunnel() {
     world.path_mtu = BTreeMap::from([(2, 1300)]);
     assert_eq!(sizes(&world), (1450, Some(65_536), 1342, 1342));
     world.encrypted = (true, true);
-    // The sizes are known before the encrypted link exists, so they do not change when it appears.
+    // The MTUs and the GSO limit must be the same before and after the device for encrypted traffic
+    // is created.
     assert_eq!(sizes(&world), (1408, Some(60_312), 1300, 1300));
     for kind in [tap(), Some(EncryptedLinkKind::Vxlan)] {
         world.encrypted_link = kind;
@@ -24,7 +25,8 @@ fn mtus_depend_on_the_tunnel() {
     }
 }
 
-/// The kernel removes IPv6, and its sysctls, from a link with an MTU below 1280 bytes.
+/// The kernel removes the IPv6 sysctls of an interface whose MTU is below 1280 bytes, so the
+/// desired state must not include them.
 #[test]
 fn a_low_mtu_link_has_no_ipv6_sysctls() {
     let mut world = small();

@@ -68,7 +68,8 @@ impl Model {
         self.0.maglev.get(entry.offset as usize..(entry.offset + entry.len) as usize)
     }
 
-    /// Checks that every reference that a packet follows has a target.
+    /// Asserts that no map entry would lead a packet to a missing object. `after` is the operation
+    /// that was just applied.
     pub(crate) fn check_references(&self, after: &Op) {
         for (key, value) in &self.0.objects {
             match value {

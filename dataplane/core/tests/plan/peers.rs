@@ -44,8 +44,8 @@ fn entry(desired: &Desired, id: u64) -> Option<EndpointEntry> {
     }
 }
 
-/// A peer that accepts no inbound connections must get no unencrypted tunnel. It may share its
-/// public address with another node, to which the router forwards the tunnel's port.
+/// A peer that accepts no inbound connections must get no unencrypted tunnel. Another node may be
+/// behind the same public address, and the router may forward the VXLAN port to that node.
 #[test]
 fn outbound_only_peers_take_no_part_in_clear_tunnels() {
     let world = world();
@@ -68,14 +68,14 @@ fn an_outbound_only_node_has_no_clear_tunnels() {
     let desired = world.desired_of(&records, &[]);
     assert_eq!([2, 3, 4].map(|id| node(&desired, id).vtep), [NO_ADDRESS; 3]);
     assert!((3..=8u64).all(|id| entry(&desired, id).is_some() == id.is_multiple_of(2)));
-    // The peer's address must stay in the map even without a tunnel, because the entry also blocks
-    // this node's tasks from the peer's cluster ports.
+    // The peer's `Vtep` entry must exist even without a tunnel. The BPF programs also use it to
+    // stop this node's tasks from reaching the peer's cluster ports.
     assert_eq!(desired.objects[&Key::Vtep(address(2))], Value::Vtep(number(2)));
 }
 
-/// A private address that two nodes use is marked `shared`, which affects the keys of their flows.
-/// The mark must not change when this node finds that it can reach one of them at that address, or
-/// existing flows would change their keys.
+/// A private address that two nodes use is marked `shared`, and the BPF programs build flow keys
+/// differently for such an address. The mark must stay when this node starts to reach one of the
+/// two nodes at that address, or existing flows would no longer be found.
 #[test]
 fn a_private_address_is_shared_whoever_is_a_neighbour() {
     let world = world();

@@ -79,8 +79,9 @@ fn gw0_and_host_ports_obey_the_service_of_the_other_interfaces() {
     check(&want);
     assert_eq!(want.services.iter().find(|it| it.host_mode).unwrap().identity, identity(1));
 
-    // A node-local gateway interface (`gw0`) has no record, and the identity in its lease may be
-    // missing or belong to an earlier service. It must still get the current service's identity.
+    // A gateway interface (`gw0`) that is not on the ingress network has no endpoint record. The
+    // identity in its `InterfaceSpec` may be unknown, or belong to an earlier service. It must
+    // still get the current service's identity.
     records.endpoints.remove(&gateway);
     attachments[0].interfaces[1].vni = None;
     for leased in [Identity::UNKNOWN, identity(2)] {

@@ -1,4 +1,5 @@
-//! Properties of all plans, between random clusters and after random damage.
+//! Property tests of plans that lead from one random cluster to another, or that repair random
+//! damage.
 
 use super::*;
 
@@ -80,7 +81,8 @@ proptest! {
         ..ProptestConfig::default()
     })]
 
-    /// A plan leads from any state to any other, and references are valid at every step.
+    /// One plan must turn any state into any other, and no operation may leave a dangling reference
+    /// in the maps.
     #[test]
     fn plans_converge_and_are_safe_at_every_step(first in worlds(), second in worlds()) {
         let (one, two) = (first.desired(), second.desired());
@@ -107,9 +109,9 @@ proptest! {
         model.assert_matches(&want);
     }
 
-    /// An endpoint of an encrypted network never has an address for the unencrypted tunnel, whether
-    /// it is local or remote, and even if the encrypted link does not exist. Every other endpoint
-    /// has such an address.
+    /// An endpoint must have an address for the unencrypted tunnel exactly if its network is
+    /// unencrypted. This holds for local and remote endpoints, and even while the device for
+    /// encrypted traffic does not exist.
     #[test]
     fn encrypted_endpoints_have_no_clear_tunnel(world in worlds()) {
         let want = world.desired();
@@ -127,8 +129,9 @@ proptest! {
                 prop_assert_eq!(entry.clear.is_none(), encrypted, "{}", key);
                 prop_assert!(entry.mtu == 0 || encrypted == (entry.mtu < 1342), "{}", key);
             }
-            // Each hook must match the kind of encrypted link. In particular, if the kernel
-            // encrypts (XFRM), no packet may bypass its policies through a TAP.
+            // The BPF hooks must match the device that carries encrypted traffic. If the kernel
+            // encrypts (XFRM), there must be no TAP hook, because packets sent to a TAP would
+            // bypass the XFRM policies.
             let device = world.encrypted_link == Some(EncryptedLinkKind::Vxlan);
             if matches!(key, Key::Hook(Hook::ToSealed)) {
                 prop_assert!(device);
@@ -167,7 +170,8 @@ proptest! {
         }
     }
 
-    /// Reusing tables of an earlier result changes nothing.
+    /// The backend tables must be the same whether the cache starts empty or holds another
+    /// cluster's tables.
     #[test]
     fn cached_tables_equal_fresh_tables(first in worlds(), second in worlds()) {
         let (mut tables, services) = (Tables::new(65_536), second.desired().services);

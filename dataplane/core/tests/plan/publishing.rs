@@ -1,12 +1,13 @@
-//! Tests where a published port answers while the addresses that it is restricted to change, and
-//! which backends get new flows.
+//! Tests where a published port answers while its list of addresses changes, and which backends get
+//! new flows.
 
 use mesh_dataplane::{Choice, ServiceEntry};
 use mesh_types::balance::{Affinity, Preference};
 
 use super::*;
 
-/// The addresses and links at which the BPF programs would accept a client of the first service.
+/// The pairs of address and interface index at which the BPF programs would accept a connection to
+/// port 8001.
 fn open_to(model: &Model) -> BTreeSet<(&'static str, u32)> {
     let objects = &model.0.objects;
     let Value::Published { exposure, .. } = objects[&Key::Published(Protocol::Tcp, 8001)] else {

@@ -2,9 +2,9 @@
 
 use super::*;
 
-/// A new service's full tables fit the budget, but a service that the same plan removes still
-/// occupies the space. The new service must get plain backend lists first, and full tables in the
-/// next plan.
+/// One plan replaces a service with another, and `MAGLEV` cannot hold the full-size tables of both.
+/// The old service's space becomes free only after that plan. So the new service must get plain
+/// backend lists first, and full-size tables in the next plan.
 #[test]
 fn a_table_without_a_free_slice_is_a_list_until_there_is_one() {
     let (mut tables, mut model) = (Tables::new(600), Model::default());
@@ -56,8 +56,9 @@ fn a_refusal_names_the_service_and_the_full_map() {
     assert!(plan.refusals[0].to_string().contains("a fixed limit"), "no option raises it");
 }
 
-/// Of 40 services, every second one is removed, which leaves gaps of two slots. Then two services
-/// with long backend lists are added, and the third plan must have room for them.
+/// Every second one of 40 services is removed, which leaves gaps of two slots in `MAGLEV`. Then two
+/// services with longer backend lists are added. Defragmenting takes three plans, so the third plan
+/// must place them.
 #[test]
 fn tables_are_moved_for_lists_that_fit_in_no_gap() {
     let (mut tables, mut model) = (Tables::new(84), Model::default());

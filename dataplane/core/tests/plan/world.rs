@@ -225,7 +225,8 @@ impl World {
                 .map(|kind| EncryptedLink { kind, mtu: tunnel })
                 .as_ref(),
             path_mtu: &path_mtu.clone().collect(),
-            // VXLAN has less overhead than ESP.
+            // VXLAN has 42 bytes less overhead than ESP, so the same path fits larger unencrypted
+            // packets.
             clear_path_mtu: &path_mtu
                 .map(|(n, mtu)| (n, Mtu::new(mtu.get() + 42).unwrap()))
                 .collect(),

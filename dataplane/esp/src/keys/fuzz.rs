@@ -46,8 +46,8 @@ impl Bytes<'_> {
 }
 
 /// Drives a keyring with peer messages and clock steps chosen by `data`. Asserts that the keyring
-/// does not panic, never goes back to sending with a lower epoch, and never gives one slot to two
-/// inbound SAs.
+/// does not panic, never goes back to sending with older keys, and never gives two inbound SAs the
+/// same replay window slot.
 pub fn keyring(data: &[u8]) {
     let mut bytes = Bytes(data);
     let number = |n| NodeNumber::new(n).expect("in range");

@@ -1,8 +1,8 @@
 //! The messages of the key agreement. They travel over mutual TLS, so the sender is authenticated
 //! and nobody else can read them. Even so, they contain no secrets.
 //!
-//! They are encoded with field names. Earlier releases skip the fields that they do not know, so a
-//! new field must have a default that describes those releases.
+//! They are encoded with field names. Earlier releases ignore unknown fields and never send them,
+//! so a new field needs a default that matches how those releases behave.
 
 use mesh_types::{Epoch, NodeNumber, Revision, Spi, Suite};
 use serde::{Deserialize, Serialize};
@@ -10,7 +10,8 @@ use thiserror::Error;
 
 use crate::{Queue, SaId};
 
-/// The highest epoch of a pair's keys. At one rotation per second, it lasts 30,000 years.
+/// The highest allowed epoch. An epoch numbers one generation of the keys between two nodes. At one
+/// rotation per second, reaching this limit takes 30,000 years.
 pub const EPOCH_MAX: u64 = 1 << 40;
 
 /// A node's encryption backend.
@@ -34,9 +35,9 @@ impl BackendKind {
     }
 }
 
-/// Whether a node can use BPF SAs: the SAs with which BPF programs, not the packet process,
-/// encrypt. There is such an SA from one node to another if the first [`sends`](Self::sends) and
-/// the second [`receives`](Self::receives).
+/// Whether a node can use BPF SAs, the SAs with which BPF programs encrypt instead of the packet
+/// process. A BPF SA from node A to node B exists if A has [`sends`](Self::sends) and B has
+/// [`receives`](Self::receives).
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Default, Serialize, Deserialize)]
 pub struct BpfAbility {
     /// The node's BPF programs can encrypt.
@@ -63,8 +64,8 @@ pub enum Body {
     /// Offers new keys. The peer answers with [`Answer::Accept`] once its inbound SAs are
     /// installed.
     Offer(Offer),
-    /// Reports that the keys are in use. The peer answers with [`Answer::Confirmed`] once it sends
-    /// with them too.
+    /// Reports that the sender now uses the newly agreed keys. The peer answers with
+    /// [`Answer::Confirmed`] once it sends with them too.
     Confirm(Confirm),
 }
 
@@ -76,16 +77,17 @@ pub struct Half {
     /// A random nonce. Each keyring draws its own, so it changes whenever the node has lost its
     /// keys.
     pub boot: [u8; 16],
-    /// The SPIs for sending to this node, each for a different one of its queues.
+    /// The SPIs that the peer must use to send to this node. Each selects a different one of this
+    /// node's packet queues.
     pub spis: Vec<Spi>,
-    /// The node's number of queues.
+    /// The number of queues on which the node processes packets in parallel.
     pub queues: u8,
     /// The node's encryption backend.
     pub backend: BackendKind,
     /// Whether the node's processor has AES instructions.
     pub aes: bool,
-    /// The latest revision of the records that the node knows
-    /// ([`KeyMetadata::revision`](crate::KeyMetadata)).
+    /// The latest revision of the cluster's records that the node knows. It shows later whether the
+    /// keys predate a rotation request ([`KeyMetadata::revision`](crate::KeyMetadata)).
     pub revision: Revision,
     /// Whether the node's BPF programs can encrypt packets.
     #[serde(default, skip_serializing_if = "std::ops::Not::not")]
@@ -103,21 +105,22 @@ pub struct Abilities {
     pub backend: BackendKind,
     /// Whether the node's processor has AES instructions.
     pub aes: bool,
-    /// The node's number of queues.
+    /// The number of queues on which the node processes packets in parallel.
     pub queues: u8,
 }
 
 /// An offer of keys.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Offer {
-    /// The epoch of the new keys. It must be higher than any epoch that the pair has had.
+    /// The generation number of the new keys. It must be higher than any epoch that the two nodes
+    /// have had.
     pub epoch: Epoch,
     /// The sender's contribution.
     pub half: Half,
     /// The suite that the cluster's settings require, as far as the sender knows.
     pub suite: Option<Suite>,
-    /// The epoch with which the sender currently sends. It will never send with keys that it
-    /// offered between that epoch and this offer.
+    /// The epoch of the sender's current outbound keys. The sender has abandoned all offers between
+    /// that epoch and this offer, so the recipient can drop their keys.
     pub sends: Option<Epoch>,
 }
 
@@ -138,9 +141,9 @@ pub struct Confirm {
     /// The id of one of the sender's outbound SAs. The epoch alone is ambiguous, because a node
     /// that has lost its state may reuse an epoch for different keys.
     pub id: SaId,
-    /// The id of the inbound SA that the confirming node has installed in this epoch for packets
-    /// from the recipient's BPF programs, if any. The recipient drops its outbound BPF SA unless it
-    /// has this id.
+    /// The id of the sender's inbound BPF SA in this epoch, if it has one. That SA decrypts what
+    /// the recipient's BPF programs encrypt. The recipient keeps its outbound BPF SA only if the
+    /// ids match.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub bpf: Option<SaId>,
 }
@@ -155,7 +158,8 @@ pub enum Answer {
     Confirmed(Epoch),
     /// The offer's epoch is too low. Holds the highest epoch that the pair has had.
     Stale(Epoch),
-    /// The responder does not have the keys of the [`Confirm`]. Holds the pair's highest epoch.
+    /// The responder does not have the keys that the [`Confirm`] names. Holds the highest epoch
+    /// that the responder knows of for these two nodes.
     Unknown(Epoch),
     /// The responder is busy. Retry later.
     Busy,
@@ -172,7 +176,7 @@ pub enum Invalid {
     /// No queues, or too many.
     #[error("a node has 1 to 16 queues, not {0}")]
     Queues(u8),
-    /// No SPIs, or more than queues.
+    /// The message lists no SPIs, or more SPIs than the node has queues.
     #[error("{0} SPIs for {1} queues")]
     Spis(usize, u8),
     /// An SPI names a queue that the node does not have, or the same queue as another SPI.
@@ -204,7 +208,7 @@ impl Half {
         receiver.bpf_spi.filter(|_| self.bpf_sends)
     }
 
-    /// All announced SPIs, with the BPF SA's last.
+    /// All SPIs that the node announced: `spis`, then `bpf_spi`.
     pub(super) fn all_spis(&self) -> impl Iterator<Item = Spi> {
         self.spis.iter().copied().chain(self.bpf_spi)
     }

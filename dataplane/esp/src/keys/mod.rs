@@ -1,21 +1,22 @@
 //! Key agreement, rotation and expiry for each pair of nodes.
 //!
-//! Each generation of a pair's keys, called an *epoch*, comes from its own X25519 agreement, over a
-//! connection that both nodes' certificates authenticate. Either side may start an agreement: when
-//! it has no keys or the peer has lost them, when the keys are old or have encrypted many packets,
-//! when the records request a rotation, or when packets do not arrive. `pair.rs` has a diagram of
-//! the exchange. The protocol guarantees:
+//! Each generation of a pair's keys, called an *epoch*, comes from its own X25519 agreement over
+//! mutual TLS. Either side may start an agreement: when it has no keys or the peer has lost them,
+//! when the keys are old or have encrypted many packets, when the cluster's records request a
+//! rotation, or when packets do not arrive. `pair.rs` has a diagram of the exchange. The protocol
+//! guarantees:
 //!
-//! - A node never sends with keys that its peer cannot yet receive with. It may send only after a
+//! - A node never sends packets that its peer cannot yet decrypt. It uses new keys only after a
 //!   message from the peer ([`message::Answer::Accept`], [`message::Body::Confirm`]), and the peer
 //!   sends that message only once its inbound SAs are installed ([`Keyring::installed`]).
-//! - Old inbound keys are kept for packets in flight, until 60 s after the peer is known to send
-//!   with newer keys. As long as that is not known, they are kept.
-//! - A generation has a BPF SA in each direction whose sender can send on one and whose receiver
-//!   announced an SPI for it. It lives and retires with the generation's bulk SAs.
+//! - Old inbound keys are kept for packets in flight. They are dropped only 60 s after the peer is
+//!   known to send with newer keys.
+//! - An epoch may have one extra SA per direction, with which the BPF programs encrypt. It exists
+//!   if the sender's BPF programs can encrypt and the receiver announced an SPI for it. It is
+//!   created and dropped together with the epoch's ordinary SAs.
 //! - The outbound epoch only increases. If both sides start an agreement at once, the higher epoch
 //!   wins, and on a tie the lower node number.
-//! - Lost messages only cost time. Calls to a peer that is unreachable or has lost its state are
+//! - Lost messages only cost time. If a peer is unreachable or has lost its state, calls are
 //!   retried with a backoff that doubles up to 10 s.
 //!
 //! [`Keyring`] reads no clock, draws no randomness and does no IO: the caller passes events in and
@@ -49,8 +50,8 @@ use crate::{Peer, Queue, RxSa, SaId, Slot, Tables, TxSa, suite::BPF_SUITE};
 /// An SA with which the BPF programs encrypt is replaced after this many packets, which is half of
 /// its sequence numbers.
 pub const BPF_PACKETS: u64 = 1 << 31;
-/// The packet count that signals to [`Keyring::sent`] that an SA has lost its counter or replay
-/// window.
+/// Pass this to [`Keyring::sent`] as an SA's packet count if the SA has lost its sequence counter
+/// or replay window, and so needs new keys.
 pub const LOST: u64 = u64::MAX;
 
 /// The maximum number of concurrent calls to other nodes. Calls to unreachable peers are slow to
@@ -84,7 +85,7 @@ pub struct Facts {
     pub aes: bool,
 }
 
-/// The settings that apply to all pairs.
+/// The key settings that apply to all peers.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct Settings {
     /// Keys are replaced after this time.
@@ -108,7 +109,7 @@ impl Default for Settings {
 pub struct Wanted {
     /// The peer's address and ESP port.
     pub address: SocketAddr,
-    /// The revision at which key rotation was last requested for a network that both nodes share.
+    /// The revision of the latest key rotation request, among the networks that both nodes share.
     pub rotated: Option<Revision>,
 }
 
@@ -157,7 +158,7 @@ pub enum Failure {
     Unknown(String),
 }
 
-/// The state of a pair's keys, for display.
+/// The state of the keys shared with one peer, for display.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Status {
     /// The peer's encryption backend. `None` until the peer has announced it.
@@ -181,7 +182,7 @@ pub struct Current {
     pub since: Duration,
 }
 
-/// This node's own state, which all pairs share.
+/// The part of the keyring's state that is not specific to one peer.
 struct LocalNode {
     facts: Facts,
     settings: Settings,
@@ -192,8 +193,9 @@ struct LocalNode {
     entropy: Box<dyn Entropy>,
     rx_slots: Slots,
     tx_slots: Slots,
-    /// Counts the changes to the SA tables that the encryption backend should have. `polled` is the
-    /// last generation that the caller fetched, and `installed` is the generation in use.
+    /// The version of the desired SA tables, incremented on every change. `polled` is the last
+    /// version that the caller fetched, and `installed` is the version that the encryption backend
+    /// uses.
     generation: u64,
     polled: u64,
     installed: u64,
@@ -238,9 +240,9 @@ impl LocalNode {
     }
 
     /// Builds this node's half of a key agreement. It has `bulk` SPIs for ordinary SAs, plus one
-    /// for the peer's BPF programs if this node can receive their packets. The `spare` SPIs are
-    /// reused if their number fits, and freed otherwise. Returns `None` if too few replay window
-    /// slots are free.
+    /// for the peer's BPF programs if this node can receive their packets. `spare` holds the SPIs
+    /// of an undelivered offer: they are reused if exactly that many are needed, and freed
+    /// otherwise. Returns `None` if too few replay window slots are free.
     fn half(
         &mut self,
         now: Duration,
@@ -277,7 +279,8 @@ impl LocalNode {
         let slots = self.rx_slots.take(now, count.into())?;
         let mut spis = Vec::with_capacity(slots.len());
         for (i, slot) in (0..).zip(slots) {
-            // Start at an offset per peer, so that peers with fewer queues spread over all of ours.
+            // A peer with fewer queues than this node uses only some of ours. Start at a different
+            // queue for each peer, so that the load spreads over all of them.
             let queue = Queue(((peer.get() % queues + i) % queues) as u8);
             // Draw again if the SPI is reserved (below 256), which is rare.
             let spi =
@@ -334,8 +337,8 @@ impl LocalNode {
 pub struct Keyring {
     own: LocalNode,
     pairs: BTreeMap<NodeNumber, Pair>,
-    /// The next tick starts with the peer after this one, so that every peer gets its turn to be
-    /// called.
+    /// The peer that was called last. Concurrent calls are limited, so the next tick starts after
+    /// this peer to give every peer a turn.
     cursor: NodeNumber,
     /// Whether [`Keyring::set_wanted`] has been called. Until then, the only pairs are those from
     /// [`Keyring::restore`].
@@ -374,8 +377,8 @@ impl Keyring {
         Self { own, pairs: BTreeMap::new(), cursor: NodeNumber::MIN, has_records: false }
     }
 
-    /// Resumes from `tables`, which an earlier keyring produced and which are still in use. Each
-    /// peer is asked to confirm that it has the same keys.
+    /// Creates a keyring from the SAs in `tables`, which a previous keyring installed and which
+    /// still carry traffic. Each peer is asked to confirm that it has the same keys.
     #[must_use]
     pub fn restore(
         facts: Facts,
@@ -450,14 +453,15 @@ impl Keyring {
         }
     }
 
-    /// Sets whether this node can send and receive packets that BPF programs encrypt. Keys that no
-    /// longer match this ability are replaced. Until the first call, new keys include no SAs for
-    /// the BPF programs, but restored keys keep such SAs.
+    /// Sets whether this node can send and receive packets that BPF programs encrypt. Peers are
+    /// rekeyed if SAs for the BPF programs must be added or removed as a result. Until the first
+    /// call, new keys include no such SAs, but restored keys keep theirs.
     pub fn set_bpf(&mut self, ability: BpfAbility) {
         self.own.bpf = Some(ability);
     }
 
-    /// Sets the peers that do not answer over the encrypted path. Their keys are replaced.
+    /// Sets the peers that do not answer through the encrypted tunnel. Their keys are replaced, in
+    /// case the two nodes' keys no longer match.
     pub fn set_silent(&mut self, now: Duration, silent: &BTreeSet<NodeNumber>) {
         for (node, pair) in &mut self.pairs {
             pair.set_silent(now, silent.contains(node));
@@ -473,8 +477,8 @@ impl Keyring {
     }
 
     /// Reports how many packets each SA has carried so far. `sent` covers all outbound SAs, and the
-    /// inbound SAs for peers' BPF programs. A pair gets new keys once the count of a current BPF SA
-    /// reaches [`BPF_PACKETS`] or is [`LOST`].
+    /// inbound SAs for peers' BPF programs. A peer is rekeyed once a current BPF SA has carried
+    /// [`BPF_PACKETS`] packets, or is reported as [`LOST`].
     pub fn sent(&mut self, sent: &BTreeMap<SaId, u64>) {
         for pair in self.pairs.values_mut() {
             pair.sent(&self.own, |id| sent.get(&id).copied().unwrap_or(0));
@@ -521,8 +525,8 @@ impl Keyring {
         pair.answered(&mut self.own, now, node, id, answer);
     }
 
-    /// Does the work that is due. Call it after any other input, and at the time that
-    /// [`Keyring::wake`] returns.
+    /// Drops expired keys, and starts the calls to peers that are due. Call it after any other
+    /// input, and at the time that [`Keyring::wake`] returns.
     pub fn tick(&mut self, now: Duration) {
         let own = &mut self.own;
         let calls = own.next_call;
@@ -552,9 +556,9 @@ impl Keyring {
         self.own.outputs.pop_front()
     }
 
-    /// Returns the peers and their SAs for the encryption backend, with a generation number, if
-    /// they have changed since the last call. Pass that number to [`Keyring::installed`] once the
-    /// backend uses them.
+    /// Returns the peers and SAs that the encryption backend should install, or `None` if nothing
+    /// has changed since the last call. Pass the returned generation number to
+    /// [`Keyring::installed`] once the backend uses them.
     pub fn poll_peers(&mut self) -> Option<(u64, Vec<Peer>)> {
         if self.own.polled == self.own.generation {
             return None;
@@ -590,7 +594,7 @@ impl Keyring {
         }
     }
 
-    /// The state of each pair, for display.
+    /// The state of the keys shared with each peer, for display.
     #[must_use]
     pub fn status(&self) -> BTreeMap<NodeNumber, Status> {
         let status = |pair: &Pair| Status {

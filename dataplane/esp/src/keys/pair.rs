@@ -47,12 +47,13 @@ use crate::{
 pub(super) const RETAIN: Duration = Duration::from_secs(60);
 /// How long this node waits for the `Confirm` of an accepted offer before it makes its own offer.
 pub(super) const CONFIRM_TIMEOUT: Duration = Duration::from_secs(10);
-/// Rotation waits while this many generations of inbound keys are retained.
+/// The maximum number of inbound key generations kept for one peer. At this limit, rekeying waits
+/// until an old generation expires.
 const GENERATIONS_MAX: usize = 48;
 /// The delay before a retry when the peer is busy.
 const BUSY_RETRY: Duration = Duration::from_millis(200);
-/// If new keys still have a different suite than the settings require, they are replaced after this
-/// time. The peer may not have received the settings yet.
+/// How long to wait before rekeying again, if a rekey did not produce the cipher suite that the
+/// settings require. The peer may not have received the settings yet.
 const SUITE_RETRY: Duration = Duration::from_secs(2);
 
 /// The state of the agreement that this node started.
@@ -60,7 +61,8 @@ const SUITE_RETRY: Duration = Duration::from_secs(2);
 enum Initiator {
     Idle,
     Offered(Box<Offered>),
-    /// Waiting for the tables of `generation` to be installed.
+    /// The peer has accepted the offer. `Confirm` is sent once version `generation` of the SA
+    /// tables is installed.
     Installing {
         generation: u64,
     },
@@ -87,7 +89,8 @@ impl std::fmt::Debug for Offered {
 #[derive(Debug)]
 enum Responder {
     None,
-    /// Waiting for the tables of `generation` to be installed, before answering with `Accept`.
+    /// The peer's offer is acceptable. `Accept` is sent once version `generation` of the SA tables
+    /// is installed.
     Installing {
         generation: u64,
         token: u64,
@@ -99,7 +102,8 @@ enum Responder {
         since: Duration,
         tx: Tx,
     },
-    /// Waiting for the tables of `generation` to be installed, before answering with `Confirmed`.
+    /// The peer's `Confirm` has arrived. `Confirmed` is sent once version `generation` of the SA
+    /// tables is installed.
     Switching {
         generation: u64,
         token: u64,
@@ -121,7 +125,8 @@ pub(super) struct Pair {
     highest: Epoch,
     /// When the current outbound keys were agreed on.
     pub(super) since: Duration,
-    /// Spreads out the rotations of pairs whose keys were created at the same time.
+    /// A random value that shifts the next key rotation, so that keys that were created together
+    /// are not all rotated together.
     jitter: u8,
     initiator: Initiator,
     responder: Responder,
@@ -132,13 +137,13 @@ pub(super) struct Pair {
     next: Duration,
     failures: u32,
     rekey: Option<RekeyReason>,
-    /// Limits how often the keys are replaced because the peer does not answer over the encrypted
-    /// tunnel. `None` while the peer answers.
+    /// Rate-limits the rekeys that are triggered when the peer stops answering through the
+    /// encrypted tunnel. `None` while the peer answers.
     silent: Option<Backoff>,
     /// Limits how often the keys are replaced in order to add, remove or renew an SA of the BPF
     /// programs.
     bpf_backoff: Backoff,
-    /// Why the last attempt failed.
+    /// Why the last attempt to agree on keys failed.
     pub(super) error: Option<String>,
 }
 
@@ -176,9 +181,9 @@ impl Pair {
         }
     }
 
-    /// Restores a pair from the tables of an earlier keyring. That keyring may have stopped before
-    /// it sent `Confirm`, so the keys are confirmed again. Returns `None` if the SAs are
-    /// inconsistent.
+    /// Restores the keys shared with a peer from the SAs that a previous keyring installed. That
+    /// keyring may have stopped before it sent `Confirm`, so the keys are confirmed again. Returns
+    /// `None` if the SAs are inconsistent.
     pub(super) fn restore(own: &mut LocalNode, now: Duration, peer: Peer) -> Option<Self> {
         let mut pair = Self::new(own, peer.address, None, now);
         pair.peer = peer.made.peer;
@@ -241,7 +246,8 @@ impl Pair {
         }
     }
 
-    /// The inbound BPF SA of the same generation as the outbound keys.
+    /// The SA that decrypts packets from the peer's BPF programs, in the epoch of this node's
+    /// current outbound keys.
     fn bpf_rx(&self) -> Option<&RxSa> {
         let epoch = self.tx.as_ref()?.epoch;
         self.rx.iter().find(|rx| rx.epoch == epoch)?.bpf.as_ref()
@@ -254,8 +260,8 @@ impl Pair {
         own.release_rx(now, expired.iter().flat_map(Rx::all));
     }
 
-    /// Starts the retention time of all inbound keys older than `epoch`, because the peer now sends
-    /// with that epoch or a later one.
+    /// Schedules all inbound keys older than `epoch` to be dropped after [`RETAIN`]. Call it once
+    /// the peer is known to send with `epoch` or a later one.
     fn retire_before(&mut self, now: Duration, epoch: Epoch) {
         for rx in self.rx.iter_mut().filter(|rx| rx.epoch < epoch) {
             rx.retire.get_or_insert(now.saturating_add(RETAIN));
@@ -291,8 +297,8 @@ impl Pair {
         }
     }
 
-    /// Advances the agreements that were waiting for their SAs to be installed, now that the tables
-    /// of generation `done` are in use.
+    /// Advances the key agreements that were waiting for their SAs, now that version `done` of the
+    /// SA tables is installed.
     pub(super) fn installed(&mut self, own: &mut LocalNode, now: Duration, done: u64) {
         if matches!(self.initiator, Initiator::Installing { generation } if generation <= done) {
             self.initiator = Initiator::Confirming { call: None, next: now };
@@ -311,8 +317,8 @@ impl Pair {
         };
     }
 
-    /// Releases the pair's slots and answers its pending request, because the nodes no longer share
-    /// an encrypted network.
+    /// Frees the sequence counter and replay window slots of this peer's SAs, and answers any
+    /// pending request from it. Called when the two nodes no longer share an encrypted network.
     pub(super) fn end(self, own: &mut LocalNode, now: Duration) {
         own.release_rx(now, self.rx.iter().flat_map(Rx::all));
         if let Some(tx) = &self.tx {

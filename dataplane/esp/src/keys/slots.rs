@@ -1,13 +1,15 @@
 //! Allocates slots: the indexes of the SAs' sequence counters and replay windows.
 //!
-//! A released slot stays reserved while an installed table refers to it. It then waits out a
-//! quarantine period at the back of the queue of free slots.
+//! A released slot stays reserved while an installed SA still uses it. It is then quarantined, so
+//! that packets in flight cannot meet a new SA in it. The slot that has been free longest is reused
+//! first.
 
 use std::{collections::VecDeque, time::Duration};
 
 use crate::Slot;
 
-/// How long a slot stays unused after it has left the tables: longer than packets stay in flight.
+/// How long a slot stays unused after its SA was uninstalled. This is longer than packets stay in
+/// flight.
 pub(super) const QUARANTINE: Duration = Duration::from_secs(60);
 
 /// The slot allocator for either the inbound or the outbound SAs.
@@ -19,9 +21,10 @@ pub(super) struct Slots {
     unused: usize,
     /// All slots below this index have been allocated at some time.
     next: usize,
-    /// Released slots that may still be in use, each with the first table generation that omits it.
+    /// Released slots whose SAs may still be installed. Each comes with the first version of the SA
+    /// tables that no longer uses it.
     released: VecDeque<(u64, Slot)>,
-    /// Slots that are in no table, each with the time at which it left the tables.
+    /// Slots whose SAs have been uninstalled, each with the time at which that happened.
     quarantined: VecDeque<(Duration, Slot)>,
 }
 
@@ -74,7 +77,8 @@ impl Slots {
         self.released.extend(slots.into_iter().map(|slot| (generation, slot)));
     }
 
-    /// Records that the installed tables are of `generation` or later.
+    /// Records that version `generation` of the SA tables is installed, and starts the quarantine
+    /// of the slots that it no longer uses.
     pub(super) fn installed(&mut self, now: Duration, generation: u64) {
         while let Some((_, slot)) = self.released.pop_front_if(|(until, _)| *until <= generation) {
             self.quarantined.push_back((now, slot));

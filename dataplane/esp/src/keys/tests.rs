@@ -245,7 +245,7 @@ fn invalid_messages_are_refused() {
         ask(&mut b, NOW, &Request { from: number(3), ..offer.clone() }),
         Some(Answer::Unwanted)
     );
-    // An invalid answer installs no keys either.
+    // An `Accept` with an invalid public key must install no keys.
     let accept =
         Accept { half: Half { public: [0; 32], ..good.half.clone() }, suite: Suite::Aes256Gcm };
     a.answered(NOW, id, Ok(Answer::Accept(Box::new(accept))));
@@ -276,8 +276,8 @@ fn keys_are_replaced_once_for_each_rotation_request() {
     request_rotation(&mut a, 2, 12, 9);
     request_rotation(&mut b, 1, 12, 9);
     assert_eq!((a.poll(), b.poll()), (None, None), "the keys are newer than the request");
-    // Node `b` learns of the next rotation request only after `a` has had the keys replaced for it,
-    // so `b` must not rekey again.
+    // A new rotation request reaches `a` first, which rekeys. When the same request reaches `b`, it
+    // must not rekey again.
     request_rotation(&mut a, 2, 13, 13);
     let later = NOW + SEC;
     agree(&mut a, &mut b, later);

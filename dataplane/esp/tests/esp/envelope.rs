@@ -35,7 +35,8 @@ fn wrapped(suite: Suite, sequence: u64, to: NodeNumber, frame: usize) -> Vec<u8>
     datagram
 }
 
-/// What a relay forwards for this datagram.
+/// The ESP packet that a relay would forward on receiving `datagram`, or `None` if it would reject
+/// the envelope.
 fn forwarded(suite: Suite, datagram: &[u8]) -> Option<Vec<u8>> {
     let sequence = SEQUENCE >> 32 << 32 | u64::from(envelope::parse(datagram)?.sequence_low);
     let key = OpeningKey::new(suite, &TO_RELAY);

@@ -6,7 +6,7 @@ use std::collections::BTreeMap;
 use mesh_esp::{Coalescer, Gso, Limits, Output, Place, Segmenter, VnetHdr};
 use proptest::prelude::*;
 
-/// RFC 1071, word by word.
+/// A reference implementation of the internet checksum's sum (RFC 1071), one 16-bit word at a time.
 fn sum(parts: &[&[u8]]) -> u16 {
     let bytes = parts.concat();
     let mut sum = 0u32;
@@ -253,9 +253,10 @@ fn segment_frame(vnet: &VnetHdr, frame: &[u8]) -> Vec<Vec<u8>> {
     all
 }
 
-/// Coalesces `frames`. Returns each output frame with its header and its number of input frames.
+/// Coalesces `frames`. Each result is a `virtio_net_hdr`, the output frame, and the number of input
+/// frames that were merged into it.
 fn coalesce(frames: &[Vec<u8>], limits: Limits) -> Vec<(VnetHdr, Vec<u8>, usize)> {
-    // Each frame starts at a non-zero offset in its buffer.
+    // Put each frame at offset 7 of its buffer, to check that the coalescer honours `Place::start`.
     let buffers: Vec<_> = frames.iter().map(|frame| [&[9; 7], &frame[..]].concat()).collect();
     let mut coalescer = Coalescer::new(limits);
     let mut outputs = Vec::new();
@@ -454,7 +455,7 @@ proptest! {
     ) {
         let mut frame = flow.frame(1, &Packet { flow: 1, size, change: Change::None });
         for (at, byte) in damage {
-            // Corrupt only the bytes that can be headers.
+            // Corrupt only the first 94 bytes, where the headers are.
             let at = at.index(frame.len().min(94));
             frame[at] = byte;
         }

@@ -1,4 +1,5 @@
-//! Compares packets with those of another implementation, and the replay window with a plain set.
+//! Compares our ESP packets with an independent implementation's, and the replay window with a
+//! model that stores every sequence number in a set.
 
 use std::{collections::HashSet, ops::RangeInclusive};
 
@@ -59,7 +60,8 @@ impl Oracle {
     }
 }
 
-/// Builds a packet's plaintext the straightforward way, with any source port.
+/// Builds an ESP packet's plaintext (UDP, VXLAN, frame and trailer) without using the code under
+/// test. `source` is the inner UDP source port.
 fn text(source: u16, vni: u32, frame: &[u8]) -> Vec<u8> {
     let length = (16 + frame.len()) as u16;
     let mut text =
@@ -175,7 +177,8 @@ proptest! {
         prop_assert!(refused(&OpeningKey::new(suite, &keys), sequence, &packet));
     }
 
-    /// Any authentic plaintext yields either a frame within the datagram or an error.
+    /// Whatever plaintext a correctly authenticated packet holds, `open` must return either an
+    /// error or a frame that lies within the datagram.
     #[test]
     fn any_text_is_a_frame_or_refused(
         suite in suites(), keys in keys(), spi in spis(), sequence: u64,
@@ -275,7 +278,7 @@ fn sequence_numbers_continue_past_32_bits() {
                 encrypted(&sealing, spi, sequence, 5, &[3; 60]).expect("encryption succeeds")
             })
             .collect();
-        // Each hundred packets arrive in reverse order.
+        // Reorder the packets, by reversing each block of 100.
         packets.chunks_mut(100).for_each(<[_]>::reverse);
         for packet in &packets {
             assert!(ivs.insert(packet[8..16].to_vec()));
@@ -338,7 +341,8 @@ impl Model {
         new
     }
 
-    /// RFC 4303 appendix A2.2, cases A and B.
+    /// Infers the full sequence number from its low 32 bits, following cases A and B of RFC 4303
+    /// appendix A2.2.
     fn infer(&self, low: u32) -> Option<u64> {
         let (top_high, top_low) = ((self.top >> 32) as u32, self.top as u32);
         let bottom = top_low.wrapping_sub(8191);
@@ -353,7 +357,8 @@ impl Model {
     }
 }
 
-/// How far a number may be ahead of the highest one and still be inferred.
+/// A sequence number can be inferred from its low 32 bits if it is at most this far ahead of the
+/// highest accepted one.
 const AHEAD_MAX: u64 = (1 << 32) - 8192;
 
 /// Offsets from the highest accepted number.
@@ -386,7 +391,8 @@ fn starts() -> impl Strategy<Value = u64> {
 proptest! {
     #![proptest_config(ProptestConfig::with_cases(400))]
 
-    /// The window accepts the same numbers as the model, in any order and across every boundary.
+    /// The replay window must accept the same sequence numbers as the model, in any order,
+    /// including near the window's edges and where the low 32 bits wrap.
     #[test]
     fn the_window_agrees_with_a_set(start in starts(), steps in vec(steps(), 1..400)) {
         let (mut window, mut model) = (Window::new(), Model::default());
@@ -408,7 +414,8 @@ proptest! {
         }
     }
 
-    /// The low half identifies any number from the window's bottom to 2³² above the bottom.
+    /// `infer` must recover a sequence number from its low 32 bits, for all 2³² numbers from the
+    /// bottom of the window upwards.
     #[test]
     fn the_high_half_is_inferred(
         top in starts(), low: u32,

@@ -1,4 +1,4 @@
-//! The choice of a relay, simulated with relays that are far, lossy or dead.
+//! Simulates how a node chooses among relays that are slow, lossy or dead.
 
 use std::time::Duration;
 
@@ -13,7 +13,7 @@ struct Simulation {
     now: u64,
     /// The round trip through each relay, or `None` if it is dead.
     round_trips: Vec<Option<u64>>,
-    /// The share of probes that get no reply, and the maximum extra delay of a reply.
+    /// The fraction of probes that get no reply. `jitter` is the maximum extra delay of a reply.
     loss: f64,
     jitter: u64,
     busy: bool,

@@ -2,8 +2,9 @@
 //!
 //! Debian 12's tshark (4.0) supports AES-GCM but not extended sequence numbers, so it decrypts
 //! without checking the tag. It lacks the ChaCha20-Poly1305 of RFC 7634, so it sees only the header
-//! of such packets. Version 4.6 has both: see docs/design/encryption.md.
-//! `properties.rs` compares the tags and that suite with another implementation.
+//! of such packets. Version 4.6 has neither limitation: see docs/design/encryption.md.
+//! `properties.rs` covers the tags and ChaCha20-Poly1305, by comparing them with an independent
+//! implementation.
 #![expect(clippy::unwrap_used, reason = "a test")]
 
 use std::{env, fmt::Write as _, fs, process::Command};
@@ -38,7 +39,7 @@ fn ipv6(protocol: u8, payload: &[u8]) -> Vec<u8> {
     [&head[..], payload].concat()
 }
 
-/// A UDP datagram without a checksum, which this test does not need.
+/// Builds a UDP datagram. The checksum is left at 0, because this test does not need it.
 fn udp(port: u16, payload: &[u8]) -> Vec<u8> {
     let length = (8 + payload.len()) as u16;
     let head = [port.to_be_bytes(), port.to_be_bytes(), length.to_be_bytes(), [0; 2]];

@@ -1,6 +1,6 @@
 //! The maps that hold the ESP keys with which the BPF programs encrypt and decrypt.
 //!
-//! The packet process writes them. The engine never compares or copies them, and erases them only
+//! The packet process writes them. The daemon never reconciles or copies them, and erases them only
 //! when there is no packet process to do it. They are pinned only while encryption in BPF is on. A
 //! new version of a map starts empty, because copying a sequence counter could reuse nonces.
 
@@ -73,7 +73,7 @@ impl EspMaps {
     /// Erases all entries in the order that [`esp`] requires: it marks them invalid, waits for
     /// running BPF programs, and then zeroes them. Returns whether there were any.
     pub(super) fn erase(&self) -> io::Result<bool> {
-        // Inbound entries come first, because they refer to peers.
+        // Erase `ESP_INBOUND` first, because its entries refer to entries of `ESP_PEERS`.
         let maps = [
             Entries::map(&self.inbound, esp::INBOUND_CAPACITY)?,
             Entries::map(&self.peers, esp::PEERS_CAPACITY)?,
@@ -119,7 +119,7 @@ impl Entries {
     }
 }
 
-/// The names and paths of the pins.
+/// The name and pin path of each map that holds ESP keys.
 pub(super) fn pins(pin_dir: &Path) -> impl Iterator<Item = (&'static str, PathBuf)> {
     NAMES.into_iter().map(|name| (name, pins::path(pin_dir, name)))
 }

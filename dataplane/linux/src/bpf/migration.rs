@@ -1,18 +1,20 @@
-//! Moves flows from the tables of an earlier version to the current ones, while packets pass.
+//! Moves flows from an earlier version's flow tables to the current ones, without interrupting
+//! traffic.
 //!
-//! Hooks get their new programs one at a time, and a flow's two directions pass different hooks. So
-//! a copy before or after the swap would lose the flows that begin in between. Instead:
+//! Hooks get their new BPF programs one at a time, and a flow's two directions pass different
+//! hooks. So copying the tables once, before or after that swap, would lose the flows that begin in
+//! between. Instead:
 //!
-//! 1. Rounds attach a copy of the programs that finds flows in both versions, and inserts new flows
-//!    into the old tables, where the old programs see them.
-//! 2. Once no old program is attached, one write makes all programs insert flows into the new
-//!    tables. The old tables can now only lose entries.
-//! 3. Their entries are copied, a part in each round.
-//! 4. The old tables are unpinned, and the standard programs are attached.
+//! 1. The daemon attaches transitional programs. They look up flows in both versions, and insert
+//!    new flows into the old tables, where the old programs see them.
+//! 2. Once no old program is attached, the daemon sets a flag that makes all programs insert flows
+//!    into the new tables. The old tables can now only lose entries.
+//! 3. Each reconciliation copies a batch of the old entries.
+//! 4. The old tables are unpinned, and the normal programs are attached.
 //!
 //! Packets find their flows at every moment, so the daemon may die at any step. The next daemon
-//! finds the old tables pinned and repeats all steps, which undoes nothing: the flag of step 2 is
-//! pinned too, and a copy never replaces an entry.
+//! finds the old tables pinned and repeats all steps. That is safe, because the flag of step 2 is
+//! pinned too, and copying never overwrites an entry.
 
 use std::{
     io,
@@ -33,15 +35,15 @@ use crate::{
     engine::monotonic_ns,
 };
 
-/// A full table is copied in this many steps, except that no step copies more than [`STEP_MAX`]
+/// A full flow table is copied in this many steps, or in more if a step would exceed [`STEP_MAX`]
 /// entries.
 const STEPS: u32 = 32;
 /// The maximum number of flows that one step copies. Each takes two system calls, and other work on
 /// the node's data plane waits meanwhile.
 const STEP_MAX: u32 = 32_768;
 
-/// The pin paths of the old flow tables, and of the flag that tells the BPF programs into which
-/// tables to insert new flows.
+/// The pin paths that a migration uses: the two old flow tables, and the `target` flag. That flag
+/// tells the BPF programs whether new flows go into the old tables or the new ones.
 #[derive(Debug, Clone)]
 pub(crate) struct Source {
     flows: PathBuf,
@@ -99,7 +101,8 @@ enum Table {
     Lru,
 }
 
-/// The two flow tables of one version.
+/// One version of the two flow tables: `FLOWS` for established flows, and the LRU map `FLOWS_NEW`
+/// for half-open and closing ones.
 #[derive(Debug)]
 struct Tables {
     established: RawMap,
@@ -146,9 +149,10 @@ impl Migration {
             source,
             stage: Stage::Sharing,
         };
-        // If the new tables have entries, the attached BPF programs already use them. New flows
-        // must then go there too, or a stale entry there would hide a newer one in the old tables.
-        // This happens after an older release has started but has attached no programs.
+        // The new tables may already be in use: an older release may have started and created the
+        // old tables, but never replaced the attached BPF programs. New flows must then keep going
+        // to the new tables. Otherwise a stale entry in the new tables would hide a newer one in
+        // the old tables.
         if migration.new.lru.next(None)?.is_some() {
             migration.insert_new()?;
         }
@@ -159,14 +163,16 @@ impl Migration {
         self.target.put(&0u32.to_ne_bytes(), &INSERT_NEW.to_ne_bytes())
     }
 
-    /// Records that every hook has one of this daemon's programs.
+    /// Records that no hook runs an earlier daemon's BPF program any more, so that new flows may go
+    /// to the new tables.
     pub(super) fn note_hooks_replaced(&mut self) {
         if matches!(self.stage, Stage::Sharing) {
             self.stage = Stage::Replaced;
         }
     }
 
-    /// Takes the next step. Returns whether the new tables have all flows.
+    /// Takes the next step of the migration. Returns whether all flows have been copied to the new
+    /// tables.
     pub(super) fn advance(&mut self) -> io::Result<bool> {
         match &self.stage {
             Stage::Sharing | Stage::Copied => {}

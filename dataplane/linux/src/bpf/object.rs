@@ -22,8 +22,8 @@ use crate::{bpf_sys, error::OpenError, trace};
 /// The BPF programs, prebuilt by `cargo xtask ebpf`.
 static OBJECT: &[u8] = aya::include_bytes_aligned!("../../../../ebpf/mesh.bpf.o");
 
-/// The programs that every node needs. The others are loaded when a link first needs them, because
-/// they account for a third of the verifier's time.
+/// The BPF programs that every node needs. The others are loaded only when an interface first needs
+/// them, because they account for a third of the verifier's time.
 const PROGRAMS: [&str; 6] = [
     prog::FROM_UPLINK,
     prog::FROM_TASK,
@@ -68,7 +68,7 @@ impl LoadError {
     }
 }
 
-/// The last line of a verifier's log before its statistics, which says why it stopped.
+/// Extracts why the verifier rejected a program: the last line of its log, ignoring the statistics.
 fn verdict(log: &str) -> Option<String> {
     const STATISTICS: [&str; 4] = ["processed ", "verification time ", "stack depth ", "subprog "];
     let is_statistic = |line: &str| STATISTICS.iter().any(|start| line.starts_with(start));

@@ -1,7 +1,8 @@
 //! Where maps are pinned, and how the pins of other versions are migrated and removed.
 //!
 //! A map is pinned at `<pin_dir>/v<version>/maps/<NAME>`. Releases 1 and 2 know only `v2` and
-//! remove every other directory, so a downgrade leaves no stale map for the next upgrade to find.
+//! remove every other directory. So a downgrade deletes the newer maps, and a later upgrade cannot
+//! pick up stale entries from them.
 
 use std::{
     fs, io,
@@ -23,7 +24,7 @@ pub(super) fn path(pin_dir: &Path, name: &str) -> PathBuf {
     path_at(pin_dir, name, map::version(name))
 }
 
-/// The directory of the pinned links, which is the same in every release.
+/// The directory of the pinned BPF links. It is the same in every release.
 pub(super) fn links(pin_dir: &Path) -> PathBuf {
     pin_dir.join(format!("v{SCHEMA}/links"))
 }
@@ -31,9 +32,9 @@ pub(super) fn links(pin_dir: &Path) -> PathBuf {
 /// The version number in the path of the [`newer_links`] directory.
 const NEWER_LINKS: u32 = 3;
 
-/// The directory of the pinned links that releases 1 and 2 do not know. After a downgrade, those
-/// releases remove the directory. That detaches the programs `to_task` and `to_tap`, and frees the
-/// keys that `to_tap` uses.
+/// The directory for the tcx links of `to_task` and `to_tap`, two programs that releases 1 and 2 do
+/// not have. After a downgrade, those releases remove the directory. That detaches both programs,
+/// and frees the ESP keys that `to_tap` uses.
 pub(super) fn newer_links(pin_dir: &Path) -> PathBuf {
     pin_dir.join(format!("v{NEWER_LINKS}/links"))
 }
@@ -84,7 +85,7 @@ pub(super) fn list(directory: &Path) -> io::Result<Vec<PathBuf>> {
     }
 }
 
-/// Removes the pins of all versions of all maps, and those of the links.
+/// Unpins all versions of all maps, and all BPF links.
 pub(crate) fn remove_all(pin_dir: &Path) -> io::Result<()> {
     directories(pin_dir)?.into_iter().try_for_each(|(_, path)| fs::remove_dir_all(path))
 }

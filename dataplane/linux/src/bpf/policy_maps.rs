@@ -15,7 +15,7 @@ use crate::{
     error::OpenError,
 };
 
-/// The two pinned maps, with cached copies.
+/// The pinned maps `POLICIES` and `POLICY_RULES`, with cached copies of their entries.
 #[derive(Debug)]
 pub(crate) struct PinnedPolicy {
     policies: CachedMap,

@@ -1,4 +1,5 @@
-//! The resolver process's handle to `POLICY_RESOLVED`. It opens the pin, so it needs no daemon.
+//! The DNS resolver process's access to `POLICY_RESOLVED`. It opens the pinned map itself, so it
+//! works while the daemon is down.
 
 use std::{fs, io, net::IpAddr, os::unix::fs::MetadataExt as _, path::Path};
 
@@ -8,10 +9,12 @@ use mesh_types::{record::wide, traffic::Identity};
 use super::pins;
 use crate::bpf_sys::RawMap;
 
-/// The BPF map of the addresses to which the DNS names in outbound policy rules have resolved.
+/// The BPF map `POLICY_RESOLVED`. Outbound policy rules can allow DNS names, and this map records
+/// which addresses those names have resolved to.
 #[derive(Debug, Default)]
 pub struct ResolvedNames {
-    /// The map, with the device and the inode of the pin that it was opened from.
+    /// The open map, and the device and inode numbers of its pin. The numbers reveal when the pin
+    /// is replaced.
     open: Option<(RawMap, (u64, u64))>,
 }
 
@@ -40,7 +43,8 @@ impl ResolvedNames {
         Ok(true)
     }
 
-    /// Reads an entry. If there is none, it returns a value that lists no names.
+    /// Reads which DNS names have resolved to `address` for `workload`. If the map has no such
+    /// entry, the result lists no names.
     ///
     /// # Errors
     /// The map is not open, or the kernel rejects the call.
@@ -55,7 +59,7 @@ impl ResolvedNames {
         Ok(names)
     }
 
-    /// Writes an entry.
+    /// Records which DNS names have resolved to `address` for `workload`.
     ///
     /// # Errors
     /// The map is not open, or the kernel rejects the call.

@@ -1,4 +1,5 @@
-//! Attaches and detaches network namespaces, and tracks them as leases.
+//! Connects tasks' network namespaces to the data plane, and disconnects them. A [`Lease`] records
+//! each attached namespace.
 
 use std::{
     collections::{BTreeMap, BTreeSet},
@@ -23,11 +24,12 @@ use crate::{
 pub struct Lease {
     /// The namespace's path.
     pub path: PathBuf,
-    /// The namespace's identity. The path may later refer to another namespace.
+    /// The namespace's device and inode numbers. They are stored because `path` may later refer to
+    /// another namespace.
     pub netns: NetnsId,
     /// The attached interfaces.
     pub interfaces: Vec<InterfaceSpec>,
-    /// Whether the endpoints have stopped getting new flows.
+    /// Whether the task is about to stop, so that its endpoints get no new flows.
     #[serde(default)]
     pub closed: bool,
 }
@@ -54,7 +56,7 @@ pub enum AttachError {
         /// The underlying error.
         source: io::Error,
     },
-    /// The request contradicts itself or another lease.
+    /// The request is inconsistent, or conflicts with a namespace that is already attached.
     #[error("{0}")]
     Invalid(String),
     /// The kernel refused.
@@ -68,7 +70,8 @@ pub enum AttachError {
 }
 
 impl Report {
-    /// Returns the lease, or an error if any failure in this report concerns it.
+    /// Returns `lease` if its namespace was attached successfully. Otherwise returns the failures
+    /// in this report that affect it.
     fn result_for(&self, lease: Lease) -> Result<Lease, AttachError> {
         let endpoints = lease.interfaces.iter().map(|i| i.endpoint).collect();
         let concerns_lease = |failure: &&Failure| match &failure.key {
@@ -90,8 +93,8 @@ impl Report {
 }
 
 impl Engine {
-    /// Attaches interfaces to a namespace. On return they exist, are up and are programmed.
-    /// Repeating the call changes nothing.
+    /// Creates a task's interfaces in its namespace. On return they are up, and have their BPF
+    /// programs and map entries. Repeating the call changes nothing.
     ///
     /// # Errors
     /// See [`AttachError`]. A failed call leaves nothing behind.
@@ -142,7 +145,7 @@ impl Engine {
             let is_failed = |lease: &Lease| failed.contains(lease.path.as_path());
             let all = std::mem::take(&mut self.leases);
             (self.leaving, self.leases) = all.into_iter().partition(is_failed);
-            // Restore the leases that these namespaces had before.
+            // Roll the failed namespaces back to the interfaces that they had before this call.
             self.leases.extend(before.into_iter().filter(is_failed));
             self.round_now();
             self.leaving.clear();
@@ -164,7 +167,8 @@ impl Engine {
         results.into_iter().zip(wanted).map(retry_alone).collect()
     }
 
-    /// Validates and records a lease. The next reconciliation attaches its interfaces.
+    /// Validates a request to attach a namespace, and records it as a [`Lease`]. The next
+    /// reconciliation creates the interfaces.
     fn add_lease(
         &mut self,
         path: &Path,
@@ -218,8 +222,8 @@ impl Engine {
         Ok(())
     }
 
-    /// Sends new flows, from any client, to backends other than this lease's endpoints. Existing
-    /// flows continue. Use it for a task that is about to stop. An unknown lease changes nothing.
+    /// Stops sending new flows to the endpoints in `lease`, wherever the client is. Existing flows
+    /// continue. Use it for a task that is about to stop. An unknown lease changes nothing.
     pub async fn close(&mut self, lease: &Lease) -> Report {
         for existing in self.leases.iter_mut().filter(|existing| same(existing, lease)) {
             existing.closed = true;
@@ -259,8 +263,8 @@ impl Engine {
     }
 }
 
-/// Whether two leases are the same. Comparing their namespaces' inode numbers is not enough,
-/// because the kernel reuses those.
+/// Whether two leases are for the same namespace. The paths are compared too, because the kernel
+/// reuses the inode numbers of deleted namespaces.
 fn same(existing: &Lease, lease: &Lease) -> bool {
     existing.netns == lease.netns && existing.path == lease.path
 }
@@ -270,7 +274,7 @@ pub(super) fn open_netns(lease: &Lease) -> Option<Netns> {
     Netns::open(&lease.path).ok().filter(|netns| netns.id() == lease.netns)
 }
 
-/// Whether an object is part of what a lease asked for.
+/// Whether the object `key` is needed to attach `endpoints` to the namespace `netns`.
 fn concerns(key: &Key, netns: NetnsId, endpoints: &BTreeSet<EndpointId>) -> bool {
     match key {
         Key::Endpoint(endpoint) | Key::FixedMac(endpoint) => endpoints.contains(endpoint),

@@ -15,20 +15,24 @@ use mesh_dataplane::{Change, MapId};
 use super::Engine;
 use crate::cached_map::Position;
 
-/// With fewer records than this an audit is short, and every periodic round is an audit.
+/// With fewer records than this, reading all BPF maps (an audit) is fast enough to do in every
+/// periodic reconciliation.
 const STEPWISE_FROM: usize = 2000;
-/// The time between audits, per record, while the maps show no damage.
+/// The interval between full reads of the BPF maps (audits) is this time multiplied by the number
+/// of records.
 ///
-/// Audits are needed even then: other rounds only patch the desired state, and an audit recomputes
-/// it from all records.
+/// Audits are needed even if the maps show no damage: other reconciliations only patch the desired
+/// state, whereas an audit recomputes it from all records.
 const PAUSE_PER_RECORD: Duration = Duration::from_millis(20);
-/// The time between audits, per record, while reconciliation fails. The maps then lack a part of
-/// the last plan, so [`Engine::check_maps`] cannot compare them with it.
+/// Replaces [`PAUSE_PER_RECORD`] while reconciliation fails. The last plan is then only partly
+/// applied, so [`Engine::check_maps`] cannot detect damage, and the maps must be read in full more
+/// often.
 const PAUSE_WHILE_FAILING: Duration = Duration::from_micros(500);
-/// A step ends once it has compared this many slots of `MAGLEV`.
+/// One call of [`Engine::check_maps`] stops once it has compared this many slots of `MAGLEV`.
 const SLOTS_PER_STEP: usize = 1 << 17;
 
-/// The part of the maps that the next step compares.
+/// The part of the BPF maps that the next call of [`Engine::check_maps`] compares with what the
+/// engine wrote.
 #[derive(Debug)]
 enum Step {
     /// A part of the map with this index in [`Change::MAPS`].
@@ -37,7 +41,7 @@ enum Step {
     Tables(u32),
 }
 
-/// The progress of the stepwise comparison since the last audit.
+/// How far [`Engine::check_maps`] has got since the BPF maps were last read in full.
 #[derive(Debug)]
 pub(super) struct Audit {
     ended: Instant,
@@ -52,8 +56,9 @@ impl Audit {
 }
 
 impl Engine {
-    /// Whether a periodic round should be an [`Engine::round`], whose cost grows with the records.
-    /// Otherwise [`Engine::follow`] is enough, as long as [`Engine::check_maps`] is called too.
+    /// Whether the next periodic reconciliation should be a full [`Engine::round`], whose cost
+    /// grows with the number of records. Otherwise the cheaper [`Engine::follow`] is enough, as
+    /// long as [`Engine::check_maps`] is called too.
     #[must_use]
     pub fn is_audit_due(&self) -> bool {
         let count = self.record_count();
@@ -64,15 +69,16 @@ impl Engine {
             || self.is_migrating()
     }
 
-    /// Compares about a thousand entries of the large maps with what the engine wrote. Successive
-    /// calls cover all entries, and a difference makes an audit due.
+    /// Compares about a thousand entries of the large BPF maps with what the engine wrote.
+    /// Successive calls cover all entries. After a difference, [`Engine::is_audit_due`] asks for a
+    /// full reconciliation.
     pub fn check_maps(&mut self) {
         if !self.settled || self.is_audit_due() {
             return;
         }
         self.check_policies();
-        // Drop the cached copies of the small maps, so that the next round reads them from the
-        // kernel and repairs them.
+        // Drop the cached copies of the small maps, so that the next reconciliation reads them from
+        // the kernel and repairs any damage.
         let small = MapId::ALL.into_iter().filter(|map| !Change::MAPS.contains(map));
         small.for_each(|map| self.bpf.map(map).forget());
         let (is_equal, next) = match &self.audit.next {
@@ -84,7 +90,8 @@ impl Engine {
 
     fn check_entries(&self, index: usize, position: &Position) -> (bool, Step) {
         let Some(map) = Change::MAPS.get(index) else { return self.check_tables(0) };
-        // An unreadable map counts as damaged. That triggers an audit, which reports the error.
+        // An unreadable map counts as damaged. That triggers a full reconciliation, which reports
+        // the error.
         match self.bpf.map(*map).compare(position).unwrap_or((false, None)) {
             (is_equal, Some(next)) => (is_equal, Step::Map(index, next)),
             (is_equal, None) => (is_equal, Step::Map(index + 1, Position::default())),

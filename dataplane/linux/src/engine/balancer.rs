@@ -17,8 +17,8 @@ pub enum Balancer {
 }
 
 impl Engine {
-    /// Sets the balancer, from the next round on. A starting daemon must call this before its first
-    /// round, or that round removes the IPVS state that the previous daemon left.
+    /// Sets the balancer, from the next reconciliation on. A starting daemon must call this before
+    /// it first reconciles, or it removes the IPVS state that the previous daemon left.
     pub fn set_balancer(&mut self, balancer: Balancer) {
         self.balancer = balancer;
         if balancer == Balancer::Ebpf {
@@ -40,16 +40,17 @@ impl Engine {
         self.ipvs.problem().map(ToString::to_string)
     }
 
-    /// Reconciles IPVS. This runs after the maps are updated, so they already contain every backend
-    /// that IPVS can choose. Returns whether the link to IPVS changed, which needs another round.
+    /// Reconciles IPVS. This runs after the BPF maps are updated, so they already contain every
+    /// backend that IPVS can choose. Returns whether the veth to IPVS's namespace changed, in which
+    /// case the maps must be reconciled again.
     pub(super) fn balance(&mut self, report: &mut Report) -> bool {
         let Some(desired) = &self.last else { return false };
         let (node, mut changes) = ((&self.node_netns, &mut self.socket), Changes::default());
         let before = self.ipvs_link;
         match self.balancer {
             Balancer::Ipvs => self.ipvs_link = self.ipvs.reconcile(node, desired, &mut changes),
-            // After a failed round the BPF programs may still send packets to IPVS, so keep it for
-            // now.
+            // The reconciliation failed, so the BPF programs may still send packets to IPVS. Do not
+            // remove IPVS yet.
             Balancer::Ebpf if !report.is_converged() => {}
             Balancer::Ebpf => self.remove_ipvs(report),
         }

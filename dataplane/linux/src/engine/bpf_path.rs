@@ -1,4 +1,5 @@
-//! The engine's part in the BPF path: handing out its maps, and erasing keys that nobody owns.
+//! Supports encryption in the BPF programs: hands the ESP key maps to the packet process, and
+//! erases keys that a dead packet process left in them.
 
 use std::os::fd::OwnedFd;
 
@@ -14,15 +15,16 @@ impl Engine {
     /// Whether the BPF programs encrypt and decrypt packets themselves, bypassing the packet
     /// process.
     ///
-    /// Some programs are loaded on first use, so a later round may change [`BpfPath::On`] to
-    /// [`BpfPath::Refused`].
+    /// Some programs are loaded on first use. If the kernel rejects one then, the result changes
+    /// from [`BpfPath::On`] to [`BpfPath::Refused`].
     #[must_use]
     pub fn bpf_path(&self) -> BpfPath {
         self.bpf.path().clone()
     }
 
     /// Duplicates the descriptors of `ESP_PEERS` and `ESP_INBOUND` for the packet process. Returns
-    /// `None` unless the BPF path is [on](BpfPath::On) and this process can open two more files.
+    /// `None` if encryption in the BPF programs is not [on](BpfPath::On), or if this process is out
+    /// of file descriptors.
     #[must_use]
     pub fn esp_maps(&self) -> Option<(OwnedFd, OwnedFd)> {
         self.bpf.esp_maps()
@@ -40,8 +42,8 @@ impl Engine {
         if self.keys_erased {
             return;
         }
-        // If the TAP exists, a packet process that the engine has not been told about yet may be
-        // writing keys, so leave them.
+        // Keep the keys while the TAP exists. A packet process may be writing them, even though
+        // `set_encrypted_link` has not announced it yet.
         let Ok(host) = self.host() else { return };
         if !host.links.iter().any(|link| link.name == TAP_NAME) {
             self.erase_keys(report);

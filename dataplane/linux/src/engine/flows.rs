@@ -6,32 +6,33 @@ use mesh_ebpf_core::{balance, flow};
 use super::{Engine, Report};
 use crate::{codec, error::Failure};
 
-/// The minimum for the number of entries that one call of [`Engine::collect_flows`] may visit.
+/// One call of [`Engine::collect_flows`] visits up to this many entries, or 1/64 of the flow
+/// table's capacity if that is more.
 const FLOW_STEPS: usize = 8192;
 
 impl Engine {
-    /// Returns the number of entries that the collector's last complete pass found in the flow
-    /// table, and the table's capacity.
+    /// Returns the flow table's `(entries, capacity)`. The number of entries comes from the last
+    /// complete scan by [`Engine::collect_flows`].
     #[must_use]
     pub fn flows(&self) -> (u64, u64) {
         (self.flows, self.bpf.flow_capacity.into())
     }
 
-    /// Whether flows are still moving out of the tables of an earlier release. Each
-    /// [`Engine::round`] takes a step.
+    /// Whether flows are still being migrated from an earlier release's flow tables. Each
+    /// [`Engine::round`] advances the migration by one step.
     #[must_use]
     pub fn is_migrating(&self) -> bool {
         self.bpf.is_migrating()
     }
 
-    /// Takes the next step of a migration, if there is one.
+    /// Advances the migration from an earlier release's flow tables by one step, if one is running.
     pub(super) fn migrate(&mut self, report: &mut Report) {
         match self.bpf.migrate() {
             Ok(false) => {}
             Ok(true) => {
                 report.applied.push("migrate the flow tables".to_owned());
-                // The attached BPF programs still reference the old tables. Another round replaces
-                // the programs, which frees the tables.
+                // The attached BPF programs still reference the old flow tables. Reconcile again to
+                // replace the programs, which frees those tables.
                 self.round_again(report);
             }
             Err(error) => {
@@ -59,10 +60,12 @@ impl Engine {
                 self.flows_seen = 0;
             }
             if self.flow_cursor.is_none() {
-                // The last entry has not been checked yet, so it counts as live.
+                // The scan has reached the end of the table, so publish its count. The last entry
+                // is only checked below, and is assumed to be live.
                 self.flows = self.flows_seen + u64::from(previous.is_some());
             }
-            // Check the entry before the cursor, because a deleted key cannot serve as the cursor.
+            // Check the previous entry, not the one at the cursor. The check may delete the entry,
+            // and the scan could not resume from a deleted key.
             let Some(key) = previous.as_deref().and_then(codec::flow_key) else {
                 if self.flow_cursor.is_none() {
                     break;
@@ -83,7 +86,8 @@ impl Engine {
                 // restarts, which is harmless.
                 for (key, value) in std::iter::once((key, value)).chain(partner.zip(other)) {
                     let bytes = codec::flow_bytes(&key);
-                    // If a BPF program deleted the entry first, it has also counted the flow's end.
+                    // A BPF program may have deleted the entry first. It has then already lowered
+                    // the backend's flow count, so do not count the flow's end twice.
                     let deleted = table.take(&bytes).unwrap_or(false);
                     removed += usize::from(deleted);
                     if deleted && balance::is_counted(key.kind, value.state) {

@@ -1,7 +1,8 @@
 //! Counts the flows that this node has assigned to each backend.
 //!
-//! The programs count in `LOADS`. User space cannot subtract from that map without losing their
-//! concurrent updates, so it counts the flows that its collector removes in `EXPIRED`.
+//! The BPF programs keep the counts in `LOADS`. When the daemon removes an expired flow, it cannot
+//! decrement that map without losing their concurrent updates. So it counts such flows in
+//! `EXPIRED`, and readers subtract that count.
 
 use std::{cell::LazyCell, collections::BTreeMap};
 
@@ -34,8 +35,8 @@ pub struct BackendLoad {
 }
 
 impl Engine {
-    /// Lists a service's backends as of the last round, each with its current load. This works the
-    /// same with either balancer.
+    /// Lists a service's backends as of the last reconciliation, each with its current flow counts.
+    /// This works the same with the eBPF and the IPVS balancer.
     #[must_use]
     pub fn loads(&self, service: ServiceId) -> Vec<BackendLoad> {
         let services = self.last.iter().flat_map(|desired| &desired.services);
@@ -61,7 +62,8 @@ impl Engine {
 }
 
 impl Bpf {
-    /// Returns the number of an endpoint's established flows, and its total so far.
+    /// Returns two counts for an endpoint: the flows that are established now, and all flows so
+    /// far.
     fn load_of(&self, endpoint: u64) -> (u64, u64) {
         let load = self.loads.get(&endpoint.to_ne_bytes()).ok().flatten();
         let load = load.as_deref().and_then(codec::load).unwrap_or_default();
@@ -73,7 +75,7 @@ impl Bpf {
         count.and_then(|bytes| bytes.try_into().ok()).map_or(0, u64::from_ne_bytes)
     }
 
-    /// Records that the collector removed an established flow of this endpoint.
+    /// Records that [`Engine::collect_flows`] removed an established flow to this endpoint.
     pub(super) fn count_expired(&self, endpoint: u64) {
         if self.load_of(endpoint).0 > 0 {
             let count = self.expired_of(endpoint) + 1;
@@ -90,7 +92,7 @@ impl Bpf {
         for op in ops {
             if let Op::Delete { key: Key::Endpoint(endpoint), .. } = op {
                 for map in [&self.loads, &self.expired].into_iter().chain(earlier.iter()) {
-                    // Most endpoints have no entry.
+                    // Errors are ignored. Most endpoints have no entry to delete anyway.
                     let _ = map.delete(&endpoint.get().to_ne_bytes());
                 }
             }

@@ -1,7 +1,7 @@
 //! Disables IPv6 masquerading on a kernel that lacks IPv6 NAT.
 //!
-//! The preflight does not probe for this, because that would load the modules of IPv6 NAT on every
-//! node, and most nodes never need them.
+//! The startup checks do not probe for IPv6 NAT, because that would load its kernel modules on
+//! every node, and most nodes never need them.
 
 use mesh_dataplane::{
     Egress6, Family, HostIpv6, Key, LinkRef, Value,
@@ -13,15 +13,15 @@ use super::{Engine, Report};
 use crate::{error::OpError, netns, nft::Nft};
 
 impl Engine {
-    /// Why the kernel cannot masquerade IPv6, if a task has needed that. The BPF programs then
-    /// refuse the tasks' IPv6 packets to destinations outside the cluster, for as long as this
-    /// engine is open.
+    /// Why the kernel cannot masquerade IPv6. This is detected only once a task needs masquerading.
+    /// From then until the engine is reopened, the BPF programs refuse tasks' IPv6 packets to
+    /// destinations outside the cluster.
     #[must_use]
     pub fn without_nat6(&self) -> Option<&str> {
         self.without_nat6.as_deref()
     }
 
-    /// Whether the node masquerades the IPv6 packets from an interface, as of the last round.
+    /// Whether the node masquerades IPv6 packets from this endpoint, as of the last reconciliation.
     #[must_use]
     pub fn masquerades_ipv6(&self, endpoint: EndpointId) -> bool {
         let key = Key::Port(LinkRef::Veth(endpoint));
@@ -29,8 +29,8 @@ impl Engine {
         matches!(entry, Some(Value::Port(port)) if port.egress6 == Egress6::Masqueraded)
     }
 
-    /// Whether this round has shown that the kernel lacks IPv6 NAT. The next round then omits IPv6
-    /// masquerading.
+    /// Returns whether `report` reveals that the kernel lacks IPv6 NAT. If so, later
+    /// reconciliations omit IPv6 masquerading.
     ///
     /// If installing the IPv6 nft table failed, this tries the table in an empty namespace. If it
     /// works there, the failure has another cause and is retried as usual.
@@ -44,7 +44,8 @@ impl Engine {
     }
 }
 
-/// The first line of the error with which `nft` refuses a table in an empty namespace.
+/// Tries to install an nft table in an empty namespace. Returns the first line of the error if
+/// `nft` rejects it.
 fn probe_table_error(family: Family, body: &str) -> Option<String> {
     let probe = || {
         Ok(match Nft::open(table_of(family))?.set(Some(body)) {

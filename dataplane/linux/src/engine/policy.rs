@@ -1,4 +1,5 @@
-//! The steps of a round that reconcile the rule sets of network policy, before and after its plan.
+//! Reconciles network policy rules: installs new rules before a plan is applied, and removes old
+//! ones afterwards.
 
 use std::{collections::BTreeSet, io, time::Duration};
 
@@ -18,9 +19,9 @@ impl Engine {
         report.add_policy(outcome, result);
     }
 
-    /// Retires the policy rules that are no longer wanted. Does nothing if the map entry of an
-    /// interface, endpoint or service could not be changed or deleted, because it may still need
-    /// them.
+    /// Removes the policy rules that are no longer wanted. This is skipped if the plan failed to
+    /// update or delete an entry of `PORTS`, `ENDPOINTS` or `SERVICES`, because the outdated entry
+    /// may still depend on those rules.
     pub(super) fn retire_policies(&mut self, ops: &[Op], done: &[Key], report: &mut Report) {
         let has_identity =
             |key: &&Key| matches!(key, Key::Port(_) | Key::Endpoint(_) | Key::Service(_));
@@ -36,7 +37,8 @@ impl Engine {
         report.add_policy(outcome, result);
     }
 
-    /// Looks for damage in a part of the rule sets. The next round repairs it.
+    /// Compares the next batch of `POLICY_RULES` entries with what was written. The next
+    /// reconciliation repairs any difference.
     pub(super) fn check_policies(&mut self) {
         if self.bpf.policy.find_damage() {
             self.policy.forget_rules();

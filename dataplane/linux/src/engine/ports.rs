@@ -24,21 +24,26 @@ use crate::{
 };
 
 impl Engine {
-    /// Lists the owner of each published port on this host. The caller must persist the list. A
-    /// starting engine needs it ([`Engine::restore_ports`]) before its first round. Otherwise that
-    /// round gives the mesh the ports of processes that are temporarily down, and gives the mesh's
-    /// ports to processes that bound them while the host booted.
+    /// Lists the owner of each published port on this host: the mesh, or a host process.
+    ///
+    /// The caller must persist the list, and pass it to [`Engine::restore_ports`] before a new
+    /// engine first reconciles. Otherwise the mesh would take the ports of processes that are
+    /// temporarily down. It would also lose its own ports to processes that bound them while the
+    /// host booted.
     pub fn ports(&self) -> impl Iterator<Item = &PublishedPort> {
         self.ports.iter()
     }
 
-    /// See [`mesh_dataplane::held_by_containers`].
+    /// The cluster's published ports that a container on this node occupies, each with the
+    /// container's name. See [`mesh_dataplane::held_by_containers`].
     #[must_use]
     pub fn ports_held_by_containers(&self) -> &BTreeMap<PortKey, String> {
         self.ports.held_by_containers()
     }
 
-    /// Restores an earlier daemon's [`Engine::ports`]. `published_on` is where they were published.
+    /// Restores the port owners that an earlier daemon saved from [`Engine::ports`]. `published_on`
+    /// is that daemon's `publish_on` setting. If the setting has changed, the ports are checked
+    /// again for host processes.
     pub fn restore_ports(
         &mut self,
         saved: impl IntoIterator<Item = PublishedPort>,
@@ -53,8 +58,9 @@ impl Engine {
         }
     }
 
-    /// The local addresses at which published ports stay closed because an earlier release did not
-    /// answer there. The operator opens them with the setting `publish_on`.
+    /// The node's addresses at which published ports stay closed after an upgrade, because the
+    /// earlier release did not expose them there. The operator opens them with the setting
+    /// `publish_on`.
     pub fn withheld_addresses(&mut self) -> BTreeSet<IpNetwork> {
         let (Ok(underlay), Ok(host)) = (self.underlay(), self.host()) else {
             return BTreeSet::new();
@@ -64,31 +70,31 @@ impl Engine {
         places.unwrap_or_default().withheld
     }
 
-    /// Whether published ports are unreachable at `127.0.0.1`. The BPF programs rewrite that
-    /// address to an IPv4 address of the node at which ports are published, so it fails if there is
-    /// none.
+    /// Whether published ports are unreachable at `127.0.0.1`. The BPF programs must rewrite that
+    /// address to one of the node's IPv4 addresses. They cannot if ports are published at none of
+    /// those.
     #[must_use]
     pub fn lacks_ipv4_loopback(&self) -> bool {
         let config = self.last.as_ref().and_then(|last| last.objects.get(&Key::Config));
         matches!(config, Some(Value::Config(config)) if config.own.is_none())
     }
 
-    /// Why the BPF programs that refuse a `bind` to a published port could not be attached, if so.
-    /// Processes can then bind such a port without getting "address in use".
+    /// The error from attaching the BPF `bind` hooks, if that failed. Without the hooks, host
+    /// processes can bind a published port without getting "address in use".
     #[must_use]
     pub fn unguarded(&self) -> Option<&str> {
         self.unguarded.as_deref()
     }
 
-    /// Why published ports could not be reserved, if so. The kernel may then assign them as
-    /// ephemeral ports.
+    /// The error from reserving the published ports, if that failed. The kernel may then assign
+    /// them as ephemeral ports.
     #[must_use]
     pub fn unreserved(&self) -> Option<&str> {
         self.unreserved.as_deref()
     }
 
-    /// Why the engine could not check whether a process already has a newly published port, if so.
-    /// Such ports may not answer on this node until the check succeeds.
+    /// The error from checking newly published ports for host processes, if that failed. Those
+    /// ports may not answer on this node until the check succeeds.
     #[must_use]
     pub fn port_check_error(&self) -> Option<&str> {
         self.port_check_error.as_deref()
@@ -114,7 +120,8 @@ impl Engine {
         let ours: BTreeMap<PortKey, Reach> = self.ports.iter().filter(ours).map(reach).collect();
         let addresses = self.underlay().map(|underlay| underlay.addresses);
         move || {
-            // Without the node's addresses, we cannot tell which traffic a process receives.
+            // Report nothing if the node's addresses are unknown, because we cannot tell then which
+            // listeners conflict with a published port.
             let programs = addresses.ok().and_then(|at| sockets::programs_at(&ours, &at).ok());
             let shadowed = programs.into_iter().flatten();
             let is_reached =
@@ -185,7 +192,7 @@ impl Engine {
     }
 }
 
-/// The numbers of the ports at which the mesh is to answer.
+/// The published port numbers at which the mesh should answer, according to `desired`.
 fn answering(desired: &Desired) -> impl Iterator<Item = u16> {
     let keys = desired.services.iter().flat_map(|service| &service.keys);
     keys.filter_map(|(key, target)| match key {
@@ -214,7 +221,8 @@ fn answered_among(
     Ok(ours)
 }
 
-/// The port of an entry of `PUBLISHED`, if the programs answer on it.
+/// Decodes an entry of `PUBLISHED` into its protocol and port. Returns `None` if the BPF programs
+/// do not answer at that port.
 fn answering_port(key: &[u8], value: &[u8]) -> Option<PortKey> {
     match codec::decode(MapId::Published, key, value, &codec::LinkTable::default()) {
         (Key::Published(protocol, port), Value::Published { answers, .. }) => {

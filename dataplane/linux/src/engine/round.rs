@@ -1,4 +1,5 @@
-//! One round: observes the kernel, plans, applies the plan and reports the changes.
+//! One reconciliation, called a *round*: observes the kernel, plans, applies the plan and reports
+//! the changes.
 
 use std::{
     cell::LazyCell,
@@ -20,28 +21,31 @@ use crate::{
     reserved_ports::ReserveOutcome,
 };
 
-/// See [`Engine::is_round_due`].
+/// The pause between periodic reconciliations grows by one second for this many tasks. See
+/// [`Engine::is_round_due`].
 const TASKS_PER_SECOND: usize = 50;
-/// A round is due after this time, however many tasks there are.
+/// The longest pause between periodic reconciliations, however many tasks there are.
 const PAUSE_MAX: Duration = Duration::from_secs(8);
-/// With fewer records than this, computing everything is about as fast as finding what changed.
+/// Planning is incremental only from this many records on. With fewer, recomputing the whole
+/// desired state is about as fast as finding what changed.
 const INCREMENTAL_FROM: usize = 500;
 
-/// What one round did.
+/// What one reconciliation did.
 #[derive(Debug, Default)]
 pub struct Report {
     /// The applied operations, in order.
     pub applied: Vec<String>,
-    /// How many of the operations repaired a change by someone else, meaning that the previous
-    /// round already wanted the same state.
+    /// How many of the operations repaired something that another process had changed. An operation
+    /// counts as a repair if the previous reconciliation already wanted the same state.
     pub healed: usize,
-    /// The operations that failed. The next round retries them.
+    /// The operations that failed. The next reconciliation retries them.
     pub failures: Vec<Failure>,
-    /// Why the network policy rules of some workloads are not in force. The round still counts as
-    /// converged, so that one service's rules cannot keep the node from acknowledging a revision
-    /// that other services wait for.
+    /// Why the network policy rules of some workloads are not in force. These failures do not
+    /// affect [`Self::is_converged`]. Otherwise one service's rules could stop the node from
+    /// acknowledging a revision, and so hold up other services.
     pub policy_failures: Vec<String>,
-    /// Leases whose namespace is gone, along with its interfaces. The caller should detach them.
+    /// The attached namespaces that no longer exist. Their interfaces are gone too, and the caller
+    /// should detach them.
     pub gone: Vec<Lease>,
 }
 
@@ -59,9 +63,11 @@ impl Report {
 }
 
 impl Engine {
-    /// Whether a periodic round is worth its cost. It is if the kernel has sent a change
-    /// notification. Maps, pins and nft send none, so they are polled, with a pause of one second
-    /// per 50 tasks. This keeps an idle node's cost about the same for any number of tasks.
+    /// Whether a periodic reconciliation should run now.
+    ///
+    /// One is due as soon as the kernel has sent a change notification. BPF maps, pins and nft
+    /// tables send none, so they are polled, with a pause of one second per 50 tasks. This keeps an
+    /// idle node's CPU use about the same for any number of tasks.
     #[must_use]
     pub fn is_round_due(&self) -> bool {
         let pause = Duration::from_secs((self.leases.len() / TASKS_PER_SECOND) as u64);
@@ -76,7 +82,8 @@ impl Engine {
         self.records.services.len() + self.records.endpoints.len()
     }
 
-    /// Runs one round: computes the desired state, observes the kernel and applies the difference.
+    /// Runs one full reconciliation: computes the desired state, observes the kernel and applies
+    /// the difference.
     ///
     /// Blocks the calling thread for a few milliseconds of system calls, and for longer while
     /// [flows migrate](Engine::is_migrating).
@@ -93,8 +100,8 @@ impl Engine {
         blocking(round).unwrap_or_else(Report::broken)
     }
 
-    /// Runs a faster round after a change of the desired state. It assumes that the maps still hold
-    /// what earlier rounds wrote, so only [`Engine::round`] repairs them. With many records, it
+    /// A faster [`Engine::round`], for use after the desired state has changed. It trusts the
+    /// cached copies of the BPF maps, so it does not repair damage to them. With many records, it
     /// plans only the entries of the services that have changed.
     pub async fn follow(&mut self) -> Report {
         blocking(|| self.round_now()).unwrap_or_else(Report::broken)
@@ -146,8 +153,8 @@ impl Engine {
         }
     }
 
-    /// The change since the last round and that round's desired state, or `None` if this round must
-    /// plan everything.
+    /// Prepares an incremental plan. Returns what has changed since the last reconciliation,
+    /// together with the previous desired state. Returns `None` if a full plan is needed.
     fn change_to(&self, inputs: &Inputs) -> Option<(Change, Arc<Desired>)> {
         let (old, full) = self.wanted.as_ref()?;
         let is_installed = self.settled && Arc::ptr_eq(self.last.as_ref()?, full);
@@ -166,8 +173,9 @@ impl Engine {
         mut full: Arc<Desired>,
         tasks: BTreeMap<NetnsId, Netns>,
     ) -> Report {
-        // Dropping the other references to the desired state lets `make_mut` change it in place.
-        // Freeing the old records may be slow, so that waits until the kernel is updated.
+        // Drop the other references to the desired state, so that `make_mut` can change it in
+        // place. `_old` keeps the old records alive until the kernel is updated, because freeing
+        // them may be slow.
         let _old = self.wanted.take().map(|(old, _)| old);
         (self.last, self.changed) = (None, Some(BTreeSet::new()));
         if !change.is_empty() {
@@ -175,8 +183,8 @@ impl Engine {
             self.patched = true;
         }
         change.reassign_forms(&full, &mut self.tables);
-        // An operation counts as a repair if `last` wanted the same state. This round plans only
-        // the changed part, so `last` must be the old state of just that part.
+        // Repairs are counted by comparing the desired state with `last`. This plan covers only the
+        // changed part, so set `last` to the previous desired state of just that part.
         self.last = Some(Arc::new(change.before.clone()));
         let report = self.reconcile_now(Arc::clone(&full), Some(&change), tasks);
         self.last = Some(Arc::clone(&full));
@@ -195,7 +203,8 @@ impl Engine {
         blocking(reconcile).unwrap_or_else(Report::broken)
     }
 
-    /// Brings the kernel to `full`, or only the part of it that a change concerns.
+    /// Brings the kernel to the desired state `full`. With a `change`, only the objects that it
+    /// affects are reconciled.
     pub(super) fn reconcile_now(
         &mut self,
         full: Arc<Desired>,
@@ -205,7 +214,8 @@ impl Engine {
         let desired = change.map_or(&*full, |change| &change.after);
         self.settled = false;
         let mut report = Report { gone: self.dead_leases(&tasks), ..Report::default() };
-        // These changes enter the report only if the kernel is then observed successfully.
+        // The changes that are made before planning, such as restored pins. They are added to the
+        // report only if reading the kernel's state succeeds.
         let mut changes = Vec::new();
         match self.bpf.restore_pins() {
             Ok(pins) => {
@@ -221,8 +231,8 @@ impl Engine {
             if let Key::Hook(hook) = key
                 && let Err(error) = self.bpf.load_for(*hook)
             {
-                // Only tasks with policy rules need the program `to_task`, so attribute its failure
-                // to this hook and not to the whole round.
+                // Only tasks with policy rules need the program `to_task`. If it fails to load,
+                // report that for this hook alone, not as a failure of the whole reconciliation.
                 let key = matches!(hook, Hook::ToTask(_)).then(|| key.clone());
                 report.failures.push(Failure { key, message: error.to_string() });
             }
@@ -281,8 +291,9 @@ impl Engine {
         let done = apply.apply_all(&plan.ops, &mut report.failures);
         self.bpf.forget_loads(&plan.ops);
         self.changed(&plan.ops).into_iter().for_each(|task| self.task_cache.forget(task));
-        // A flow migration must wait while any hook still runs its old program. A hook that had no
-        // program does not count, even if attaching failed.
+        // A flow migration must wait while any hook still runs its old BPF program, because
+        // replacing or removing it failed. A failure at a hook that had no program does not hold it
+        // up.
         let keeps_old = |op: &Op| {
             let had_program = !matches!(op, Op::Put { old: None, .. });
             matches!(op.key(), Key::Hook(_)) && had_program && !done.contains(op.key())
@@ -311,8 +322,8 @@ impl Engine {
 
     /// Adds the applied operations to the report, and counts the repairs among them.
     ///
-    /// `were_cramped` means that the previous round found no room in `MAGLEV` for some backend
-    /// table. Changes to the services' entries then finish that round's work, and are not repairs.
+    /// `were_cramped` means that the previous plan found no room in `MAGLEV` for some backend
+    /// table. Changes to the services' entries then finish that plan's work, and are not repairs.
     fn record_applied(
         &self,
         ops: &[Op],
@@ -327,15 +338,17 @@ impl Engine {
             let stays = |key: &Key| desired.objects.contains_key(key);
             last.is_some_and(|it| it.services == desired.services && it.objects.keys().all(stays))
         });
-        // An operation is a repair if the previous round wanted the same state for its object.
+        // An operation is a repair if the previous reconciliation wanted the same state for its
+        // object.
         let was_wanted = |key: &Key| match (
             last.and_then(|last| last.objects.get(key)),
             desired.objects.get(key),
         ) {
             (Some(before), Some(now)) => before == now,
-            // Neither desired state lists the object: it is a service's map entry, a stray, or a
-            // leftover of something like an ended task. The operation is a repair only if no
-            // service changed and no desired object went away.
+            // The object is in neither the previous nor the current `objects`. It may be a
+            // service's map entry, a stray copy of one of our objects, or a leftover of an ended
+            // task. Count a repair only if nothing else explains the operation: no service has
+            // changed, and no desired object was removed.
             (None, None) => !were_cramped && *only_grew,
             _ => false,
         };

@@ -13,8 +13,9 @@ use crate::{
 };
 
 impl Engine {
-    /// Returns a closure that loads a traced copy of the programs in use. The verifier is slow, so
-    /// run the closure on another thread in this namespace while rounds continue.
+    /// Returns a closure that loads a copy of the BPF programs with tracing enabled. The verifier
+    /// is slow, so run the closure on another thread in the node's namespace while reconciliation
+    /// continues.
     pub fn load_traced(&self) -> impl FnOnce() -> Result<(Traced, Tap), OpenError> + Send + use<> {
         let load = self.bpf.load_traced();
         move || {
@@ -24,7 +25,8 @@ impl Engine {
         }
     }
 
-    /// Makes the next round attach these programs, or the normal ones for `None`.
+    /// Makes the next reconciliation attach the `traced` BPF programs, or the normal ones for
+    /// `None`.
     ///
     /// # Errors
     /// Fails, and changes nothing, if the programs do not use this engine's maps.
@@ -38,7 +40,7 @@ impl Engine {
         self.bpf.swapping
     }
 
-    /// The attached namespace that has this interface.
+    /// Opens the task namespace that contains the interface of `endpoint`.
     #[must_use]
     pub fn namespace_of(&self, endpoint: EndpointId) -> Option<Netns> {
         let has = |lease: &&Lease| lease.interfaces.iter().any(|one| one.endpoint == endpoint);

@@ -1,6 +1,6 @@
-//! Finds rules that drop packets because they come from the tasks' range. A VPN has such a rule for
-//! the range of its own addresses: Tailscale drops packets from 100.64.0.0/10 that arrive on any
-//! link but its own.
+//! Finds firewall rules that drop tasks' packets because of their source address. A VPN's
+//! anti-spoofing rule does that if its range overlaps the tasks'. For example, Tailscale drops
+//! packets from 100.64.0.0/10 that arrive on any interface but its own.
 
 use std::collections::BTreeSet;
 
@@ -12,7 +12,8 @@ use crate::error::Missing;
 /// A sample name of a task's host-side link, to match against the interface patterns of rules.
 const TASK_LINK: &str = "mv0000000001";
 
-/// Reports the first rule that drops each range, in the input path and in the forward path.
+/// For each of `ranges`, reports the first rule that drops packets by that source address. The
+/// input and forward chains are checked separately.
 pub(super) fn check_table(name: &str, table: &str, ranges: &[String]) -> Vec<Missing> {
     let chains = Chains::read(table);
     let input = chains.input.iter().map(|hook| (*hook, "this host"));
@@ -99,7 +100,7 @@ enum Verdict<'a> {
 /// A rule that may match the tasks' packets.
 struct Rule<'a> {
     verdict: Verdict<'a>,
-    /// Whether the rule matches a source prefix that includes the range.
+    /// Whether the rule matches on a source prefix that includes the tasks' address range.
     names_range: bool,
     /// Whether the rule matches on the outgoing link.
     is_for_some_links: bool,
@@ -108,7 +109,8 @@ struct Rule<'a> {
 }
 
 impl<'a> Rule<'a> {
-    /// Reads a rule of `nft` or `iptables-save`, unless it has no verdict or is for other packets.
+    /// Parses a rule in the format of `nft` or `iptables-save`. Returns `None` if the rule has no
+    /// verdict, or cannot match tasks' packets from `range`.
     fn read(text: &'a str, range: &str, chains: &Chains<'a>) -> Option<Self> {
         let (mut names_range, mut is_for_some_links, mut has_unknown_match) = (false, false, false);
         let (mut words, mut after_not) = (words(text).peekable(), false);

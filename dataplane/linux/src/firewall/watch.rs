@@ -35,16 +35,17 @@ const EVENTS_MAX: usize = 4096;
 const DROPS_MAX: usize = 64;
 const RECEIVE_BUFFER: i32 = 2 << 20;
 
-/// Reports which matching packets the firewall drops in one namespace. The ruleset is restored when
-/// this value goes out of scope.
+/// Watches one namespace for firewall drops of the packets that match a trace's filter. It adds a
+/// temporary nftables table, which is removed when this value is dropped.
 #[derive(Debug)]
 pub struct FirewallWatch {
-    /// The kernel deletes the table when this socket closes, even if the process is killed.
+    /// The socket that owns the temporary nftables table. The kernel deletes the table when the
+    /// socket closes, even if the process is killed.
     _owner: Socket,
     events: Socket,
     transport: Transport,
-    /// The source and destination of each packet, by its id. Only the first event in a base chain
-    /// has the packet's headers.
+    /// The source and destination of each packet, by its trace id. They must be remembered, because
+    /// only the first event in a base chain has the packet's headers.
     packets: BTreeMap<u32, (SocketAddr, SocketAddr)>,
 }
 
@@ -156,7 +157,8 @@ mod tests {
             jump inner; udp dport 9 accept; }
     }\n";
 
-    /// Sends one watched packet, and returns the chain that drops it and whether a rule does.
+    /// Sends one packet under a watch. If it is dropped, returns the chain's name, and `true` if a
+    /// rule dropped it rather than the chain's policy.
     fn dropped_by(transport: Transport, to: SocketAddr) -> Option<(String, bool)> {
         let mut sender = Sender::open(Probe { from: None, transport, to, size: None }, 77).unwrap();
         let from = SocketAddr::new(to.ip(), sender.port());

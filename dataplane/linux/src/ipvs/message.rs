@@ -94,7 +94,8 @@ impl Family {
             let Some(Scheduler { name, flags }) = scheduler else { return request };
             request
                 .text(SVC_ATTR_SCHED_NAME, name)
-                // The flags are followed by a mask, which selects all of them.
+                // The attribute holds the flags, then a mask of the flags to change. The mask is
+                // all ones.
                 .attr(SVC_ATTR_FLAGS, &[flags.to_ne_bytes(), [0xff; 4]].concat())
                 // The timeout and the netmask matter only for persistent services, but the kernel
                 // always requires them.

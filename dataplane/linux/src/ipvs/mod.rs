@@ -1,8 +1,8 @@
 //! IPVS as the balancer of published ports, in a network namespace of its own.
 //!
-//! `mesh_dataplane::ipvs` computes the desired table. The host's own IPVS table is never read or
-//! changed. A problem with IPVS is a [`Problem`], not a failure of the round: the BPF programs
-//! choose the backends until it is resolved.
+//! `mesh_dataplane::ipvs` computes the desired IPVS table. The host's own IPVS table is never read
+//! or changed. If IPVS cannot be set up, that is reported as a [`Problem`] and does not fail the
+//! reconciliation. The BPF programs choose the backends until it is resolved.
 
 mod message;
 mod namespace;
@@ -50,18 +50,19 @@ fn cannot<E: Into<OpError>>(what: impl ToString) -> impl FnOnce(E) -> Problem {
     move |source| Problem::Failed { what: what.to_string(), source: source.into() }
 }
 
-/// The changes that a round made to IPVS.
+/// The changes that one reconciliation made to IPVS.
 #[derive(Debug, Default)]
 pub(crate) struct Changes {
     pub(crate) applied: Vec<String>,
     /// How many of the changes were repairs.
     pub(crate) healed: usize,
-    /// Whether IPVS was in use before this round.
+    /// Whether IPVS was in use before this reconciliation.
     was_in_use: bool,
 }
 
 impl Changes {
-    /// Records a change to the fixed setup, which does not depend on the published ports.
+    /// Records a change to the setup that does not depend on the published ports, such as IPVS's
+    /// namespace or veth pair. If IPVS was already in use, the change counts as a repair.
     fn record_setup(&mut self, what: String) {
         self.applied.push(what);
         self.healed += usize::from(self.was_in_use);
@@ -79,7 +80,7 @@ pub(crate) struct Ipvs {
     name: String,
     namespace: Option<Namespace>,
     kernel: Option<Kernel>,
-    /// The last written table, and the desired state that it was computed from.
+    /// The desired state of the last reconciliation, and the IPVS table that was written for it.
     written: Option<(Arc<Desired>, Arc<Table>)>,
     /// Why IPVS is not in use, and when that was detected.
     problem: Option<(Problem, Instant)>,
@@ -96,13 +97,13 @@ impl Ipvs {
         self.problem.as_ref().map(|(problem, _)| problem)
     }
 
-    /// Returns the index of an earlier daemon's link to IPVS, if that link still exists.
+    /// Returns the index of the veth to IPVS's namespace, if an earlier daemon left one.
     pub(crate) fn existing_link(node: &mut Socket) -> Option<u32> {
         namespace::outer(node).ok().flatten().map(|link| link.index)
     }
 
-    /// Reconciles IPVS with `desired`. Returns the kernel index of the link to IPVS if IPVS is
-    /// ready to balance.
+    /// Reconciles IPVS with `desired`. If IPVS is then ready to balance, returns the index of the
+    /// veth that leads to its namespace.
     pub(crate) fn reconcile(
         &mut self,
         (node_netns, node): Node,

@@ -1,8 +1,8 @@
 //! The named network namespace that IPVS runs in, with its settings and its veth pair.
 //!
-//! The name is a mount, so the namespace outlives the daemon and `ip netns exec` finds it. The
-//! alias of its `lo` marks the owner. A namespace with that name but without our mark is never
-//! changed.
+//! The namespace is bind-mounted under its name, so it outlives the daemon and `ip netns exec`
+//! finds it. We mark it as ours by setting an alias on its `lo`. A namespace with the same name but
+//! without that mark is never changed.
 
 use std::{
     fs::{self, File},
@@ -33,14 +33,16 @@ use crate::{
 const DIRECTORY: &str = "/run/netns";
 /// The name of the veth in the node's namespace that leads to IPVS's namespace.
 const OUTER: &str = "mesh-lb";
-/// No frame is addressed to this MAC. It marks the link as ours until the alias is set.
+/// The MAC of the node's end of the veth pair. No frame is addressed to it. It only marks the veth
+/// as ours between its creation and the setting of its alias.
 const OUTER_MAC: Mac = Mac([0x0a, 0xff, 0xff, 0xff, 0xff, 0xff]);
 const INNER: &str = "mesh0";
 /// The largest MTU that a veth allows. This link need not limit packets: the BPF programs know each
 /// backend's path MTU and report it to the sender.
 const MTU: u32 = 65_535;
 
-/// Sysctls below `/proc/sys/net/ipv4` with their acceptable values. The first value is written.
+/// The sysctls of IPVS's namespace, relative to `/proc/sys/net/ipv4`, each with its acceptable
+/// values. A sysctl with any other value is set to the first.
 const SETTINGS: [(&str, &[&str]); 9] = [
     // This namespace has no route back to clients, so reverse path filtering would drop their
     // packets.
@@ -52,12 +54,15 @@ const SETTINGS: [(&str, &[&str]); 9] = [
     // Let IPVS adopt a connection whose SYN it did not see, because the connection began on another
     // node or before IPVS tracked it.
     ("vs/sloppy_tcp", &["1"]),
-    // A reused client port is rescheduled instead of returning to a draining backend.
+    // When a new connection reuses a client port, pick a backend again. The previous backend may be
+    // draining.
     ("vs/conn_reuse_mode", &["3"]),
-    // Flows of a removed server are rescheduled, not dropped.
+    // When a backend is removed, assign its flows to another backend instead of dropping their
+    // packets.
     ("vs/expire_nodest_conn", &["1"]),
-    // The connection table has no size limit. With fewer free pages than this, IPVS drops flows
-    // that have few packets. During that time the kernel changes `drop_entry` from 1 to 2.
+    // IPVS's connection table has no size limit. So make IPVS drop flows with few packets when
+    // fewer than `amemthresh` pages are free. While it does, the kernel changes `drop_entry` from 1
+    // to 2, so both values are acceptable.
     ("vs/amemthresh", &["65536"]),
     ("vs/drop_entry", &["1", "2"]),
 ];
@@ -73,7 +78,8 @@ pub(super) fn outer(node: &mut Socket) -> Result<Option<Link>, OpError> {
     Ok(rtnl::link_named(node, OUTER)?.filter(is_outer_end))
 }
 
-/// The kernel indexes of the pair's ends.
+/// The interface indexes of the veth pair: `outer` is in the node's namespace, and `inner` in
+/// IPVS's.
 #[derive(Debug, Clone, Copy)]
 pub(super) struct Pair {
     pub(super) outer: u32,
@@ -112,7 +118,7 @@ impl Namespace {
     fn named(name: &str, node_netns: &Netns) -> Result<Lookup, OpError> {
         let Some(netns) = namespace_at(&path(name))? else { return Ok(Lookup::Missing) };
         let mut namespace = match Self::enter(netns, node_netns) {
-            // The file is a namespace of another type.
+            // The file is a namespace, but not a network namespace.
             Err(error) if error.raw_os_error() == Some(libc::EINVAL) => return Ok(Lookup::Foreign),
             entered => entered?,
         };
@@ -127,14 +133,16 @@ impl Namespace {
         Ok(Self { netns, route, generic })
     }
 
-    /// Reconciles the name, the veth pair and the sysctls. `node` is a socket in `node_netns`.
+    /// Reconciles the namespace's mount under `name`, its veth pair and its sysctls. `node` is a
+    /// socket in `node_netns`.
     pub(super) fn reconcile(
         &mut self,
         name: &str,
         (node_netns, node): (&Netns, &mut Socket),
         changes: &mut Changes,
     ) -> Result<Pair, Problem> {
-        // Mark the namespace before naming it, so the next daemon recognises it after any crash.
+        // Set our alias on `lo` before mounting the namespace under its name. Otherwise a crash in
+        // between would leave a namespace that the next daemon considers foreign.
         self.reconcile_loopback(node_netns, changes).map_err(cannot("set up its `lo`"))?;
         match namespace_at(&path(name)).map_err(cannot("open its network namespace"))? {
             Some(named) if named.id() == self.netns.id() => {}
@@ -170,14 +178,14 @@ impl Namespace {
     fn name(&self, name: &str) -> io::Result<()> {
         let none = None::<&str>;
         fs::create_dir_all(DIRECTORY)?;
-        // Share the mount as `ip netns add` does. Otherwise a later `ip netns add` would hide our
-        // mount under its own.
+        // Make the directory a shared mount point, as `ip netns add` does. Otherwise a later `ip
+        // netns add` would mount over the directory and hide our mount.
         let share = || mount(none, DIRECTORY, none, MsFlags::MS_SHARED | MsFlags::MS_REC, none);
         if share() == Err(Errno::EINVAL) {
             mount(Some(DIRECTORY), DIRECTORY, none, MsFlags::MS_BIND | MsFlags::MS_REC, none)?;
             share()?;
         }
-        // The file may be left over from an earlier mount.
+        // Create the mount point. It may already exist, left over from an earlier mount.
         File::options().append(true).create(true).open(path(name))?;
         let own = format!("/proc/self/fd/{}", self.netns.file().as_raw_fd());
         Ok(mount(Some(own.as_str()), &path(name), none, MsFlags::MS_BIND, none)?)
@@ -206,7 +214,8 @@ impl Namespace {
         let ends = [(node, &outer, OUTER_MAC), (&mut self.route, &inner, Mac(IPVS_MAC))];
         for (socket, end, mac) in ends {
             if !end.is_usable() || (end.mtu, end.mac, &*end.alias) != (MTU, Some(mac), LINK_ALIAS) {
-                // Setting the MAC flushes the link's neighbours, even if the MAC is unchanged.
+                // Set the MAC only if it differs. Even setting the same MAC flushes the interface's
+                // neighbour entries.
                 let mac = Some(mac).filter(|mac| end.mac != Some(*mac));
                 let (up, mtu, alias) = (Some(true), Some(MTU), Some(LINK_ALIAS));
                 let change = LinkChange { up, mtu, mac, alias, ..LinkChange::default() };
@@ -236,8 +245,8 @@ impl Namespace {
     }
 }
 
-/// Removes the veth pair and the name, if they exist and are ours. The kernel removes everything
-/// else along with the namespace.
+/// Deletes the veth pair and unmounts IPVS's namespace, if they exist and are ours. The kernel
+/// removes everything else along with the namespace.
 pub(super) fn remove(
     name: &str,
     (node_netns, node): (&Netns, &mut Socket),
@@ -276,7 +285,7 @@ fn path(name: &str) -> PathBuf {
 }
 
 /// The alias for `lo` that marks IPVS's namespace as ours. It includes the id of the node's
-/// namespace, so that two nodes on one machine do not take each other's.
+/// namespace, so that two nodes on one machine never adopt each other's IPVS namespace.
 fn mark(node_netns: &Netns) -> String {
     format!("{LINK_ALIAS}: IPVS of {}", node_netns.id())
 }

@@ -1,4 +1,5 @@
-//! Reads the state of IPVS's namespace, and applies single steps to it.
+//! Reads the services, addresses and routes in IPVS's namespace, and applies planned changes to
+//! them one at a time.
 
 use std::{collections::BTreeMap, net::IpAddr, ops::Bound};
 
@@ -27,12 +28,13 @@ use crate::{
 /// connection that timed out still works: IPVS schedules its next packet anew, but the BPF programs
 /// remember its original backend.
 const TIMEOUTS: Timeouts = [1800, 120, 300];
-/// IPVS sends no change notifications, and listing a service's servers takes one request. So each
-/// round rereads only this many services, plus those that are new or that we changed.
+/// How many virtual services each reconciliation rereads in rotation, besides those that are new or
+/// that we changed. IPVS sends no change notifications, and rereading all services would take one
+/// request each.
 const REREADS_PER_ROUND: usize = 32;
 
-/// Looks up IPVS's netlink family. The lookup makes the kernel load the IPVS module, just as the
-/// first service with a scheduler loads that scheduler's module.
+/// Looks up IPVS's generic netlink family, which makes the kernel load the IPVS module. A
+/// scheduler's module is loaded later, when a service first uses it.
 pub(super) fn family() -> Result<Option<Family>, NetlinkError> {
     match Socket::open(libc::NETLINK_GENERIC)?.get(Family::id_request()) {
         Ok(reply) => Ok(reply.and_then(|reply| Family::parse(&reply.body))),
@@ -46,7 +48,7 @@ pub(super) fn family() -> Result<Option<Family>, NetlinkError> {
 pub(super) struct Kernel {
     family: Family,
     held: Held,
-    /// The last service that was reread in rotation.
+    /// The virtual service that was reread last. The next reconciliation rereads the ones after it.
     last_reread: Option<Virtual>,
 }
 

@@ -7,8 +7,8 @@ use super::{HEADER, RECEIVE_BUFFER, Request, Socket, split_message};
 /// A request as the kernel receives it: its type, flags and body.
 pub(crate) type Sent = (u16, u16, Vec<u8>);
 
-/// Runs `call` on a socket whose first request gets these replies, each a type and a body. Returns
-/// the call's result and that request.
+/// Runs `call` with a fake netlink socket, which answers the first request with `replies`. Each
+/// reply is a message type and a body. Returns the call's result and the request that it sent.
 pub(crate) fn exchange<T>(
     replies: &[(u16, Vec<u8>)],
     call: impl FnOnce(&mut Socket) -> T,

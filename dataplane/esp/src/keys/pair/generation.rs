@@ -9,19 +9,20 @@ pub(in crate::keys) struct Tx {
     pub(in crate::keys) suite: Suite,
     pub(super) sas: Vec<TxSa>,
     pub(super) bpf: Option<TxSa>,
-    /// Whether this node told the peer, during the agreement, that it can send and receive packets
-    /// that BPF programs encrypt.
+    /// What this node told the peer during the agreement: whether it can send, and whether it can
+    /// receive, packets that BPF programs encrypt.
     pub(super) announced: BpfAbility,
-    /// Whether one of this generation's SAs for the BPF programs, in either direction, has reached
-    /// its packet limit or lost its counter or replay window.
+    /// Whether this generation's inbound or outbound BPF SA must be replaced. That happens when it
+    /// reaches its packet limit, or loses its sequence counter or replay window.
     pub(super) bpf_spent: bool,
-    /// The latest revision of the records that either side knew during the agreement.
+    /// The latest revision of the cluster's records that either node knew during the agreement.
+    /// Only a rotation request with a higher revision replaces these keys.
     pub(super) revision: Revision,
 }
 
 impl Tx {
-    /// Frees the sequence counter slots of these SAs. The SAs must be absent from the current
-    /// desired tables and from all later ones.
+    /// Frees the sequence counter slots of these SAs. The SAs must already be out of the desired SA
+    /// tables, and must never return to them.
     pub(super) fn release(&self, own: &mut LocalNode, now: Duration) {
         own.release_tx(now, self.sas.iter().chain(&self.bpf));
     }
@@ -54,7 +55,8 @@ pub(super) struct Rx {
 }
 
 impl Rx {
-    /// The bulk SAs and the BPF SA.
+    /// All inbound SAs of this generation: the ordinary ones, then the one for the peer's BPF
+    /// programs.
     pub(super) fn all(&self) -> impl Iterator<Item = &RxSa> {
         self.sas.iter().chain(&self.bpf)
     }
@@ -74,9 +76,9 @@ pub(super) struct Derived<'a> {
     pub(super) agreement: &'a Agreement,
     pub(super) epoch: Epoch,
     pub(super) suite: Suite,
-    /// This node's contribution.
+    /// This node's half of the key agreement.
     pub(super) half: &'a Half,
-    /// The peer's contribution.
+    /// The peer's half of the key agreement.
     pub(super) peer: &'a Half,
 }
 

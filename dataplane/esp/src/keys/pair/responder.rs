@@ -32,8 +32,9 @@ impl Pair {
         if self.accepted.is_some_and(|at| now.saturating_sub(at) < OFFER_INTERVAL_MIN) {
             return own.answer(token, Answer::Busy);
         }
-        // The peer will never use keys from its earlier offers, except those that it sends with
-        // now. So retire or drop the others.
+        // `offer.sends` names the keys that the peer sends with now. Schedule older inbound keys to
+        // expire. Drop the keys of the peer's unfinished offers at once, because it will never use
+        // them.
         if let Some(sends) = offer.sends {
             self.retire_before(now, sends);
         }
@@ -116,8 +117,8 @@ impl Pair {
             {
                 tx.check_bpf(own, now, confirm);
                 self.switch_tx(own, now, tx);
-                // The peer already knows everything that this node's own pending `Confirm` would
-                // report, so cancel that `Confirm`.
+                // The peer's newer keys supersede any that this node was about to confirm, so
+                // cancel this node's own `Confirm`.
                 if matches!(
                     self.initiator,
                     Initiator::Installing { .. } | Initiator::Confirming { .. }

@@ -4,15 +4,15 @@ use super::*;
 
 /// The initial and the maximum backoff after a failure. Each failure doubles it.
 const BACKOFF: (Duration, Duration) = (Duration::from_millis(200), Duration::from_secs(10));
-/// The initial and the maximum wait for a silent peer to answer after a rekey. The wait doubles
-/// after each rekey that does not help.
+/// How long a peer gets to answer through the encrypted tunnel after a rekey, as `(initial,
+/// maximum)`. The wait doubles after each rekey that does not help.
 const SILENCE_BACKOFF: (Duration, Duration) = (Duration::from_secs(1), Duration::from_secs(60));
-/// How long to wait before replacing new keys again if the peer answers neither inside nor outside
-/// the encrypted tunnel. It may have just started: a node agrees on keys before its BPF programs
+/// If a peer answers neither inside nor outside the encrypted tunnel, new keys are kept for at
+/// least this long. The peer may have just started: a node agrees on keys before its BPF programs
 /// answer any probe.
 const STARTUP_GRACE: Duration = Duration::from_secs(10);
-/// The initial and the maximum time between two rekeys that only the BPF programs' SAs need. The
-/// packet process carries the traffic meanwhile, so a lasting fault need not be retried often.
+/// The backoff between rekeys that only add, remove or renew SAs of the BPF programs, as `(initial,
+/// maximum)`. The packet process carries the traffic meanwhile, so retries can be rare.
 const BPF_BACKOFF: (Duration, Duration) = (Duration::from_secs(1), Duration::from_secs(300));
 /// Error messages, which may come from the peer, are truncated to this many characters for the log.
 const REASON_MAX: usize = 200;
@@ -37,8 +37,9 @@ fn doubled((initial, max): (Duration, Duration), times: u32) -> Duration {
 }
 
 impl Pair {
-    /// Schedules new keys if the current suite is not the expected one. Called when the settings
-    /// change, and when the first records arrive.
+    /// Schedules new keys if the current cipher suite differs from the configured one, or by
+    /// default from the best one for both nodes' processors. Called when the settings change, and
+    /// when the cluster's records first arrive.
     pub(in crate::keys) fn check_suite(&mut self, own: &LocalNode) {
         let Some(tx) = &self.tx else { return };
         let peer = self.peer.map(|peer| peer.aes);
@@ -59,8 +60,8 @@ impl Pair {
         }
     }
 
-    /// Until this time, the current keys are too new to be replaced just because the peer does not
-    /// answer.
+    /// The earliest time at which the peer's silence may trigger a rekey. Before then, the current
+    /// keys are too new to be blamed.
     pub(super) fn trusted_until(&self) -> Duration {
         self.since.saturating_add(if self.reached { SILENCE_BACKOFF.0 } else { STARTUP_GRACE })
     }
@@ -75,9 +76,9 @@ impl Pair {
     /// no need.
     fn bpf_due(&self, own: &LocalNode) -> Option<Duration> {
         let tx = self.tx.as_ref()?;
-        // If this node has become able to send or receive, always rekey: even a peer that could not
-        // do its part last time may be able to now. If this node has lost an ability, rekey only if
-        // an SA relies on it.
+        // If this node has become able to send or receive on BPF SAs, always rekey: a peer that
+        // lacked support last time may have it now. If this node has lost either ability, rekey
+        // only if an existing SA needs it.
         let differs =
             |able: bool, announced: bool, used: bool| if able { !announced } else { used };
         let changed = own.bpf_ability().is_some_and(|able| {
@@ -105,7 +106,8 @@ impl Pair {
         }
     }
 
-    /// Ends the backoff, because the cause of the failures may be gone.
+    /// Cancels the backoff after failed calls, so that the peer is called again at once. Use it
+    /// when the cause of the failures may be gone.
     pub(in crate::keys) fn retry(&mut self, now: Duration) {
         self.failures = 0;
         self.next = self.next.min(now);
@@ -144,8 +146,8 @@ impl Pair {
 
     fn rotation_due(&self, own: &LocalNode, node: NodeNumber) -> Duration {
         let rotate = own.settings.rotate;
-        // The node with the lower number rotates at 90 to 100 % of the interval. The other node
-        // steps in at 110 %.
+        // Only one of the two nodes needs to start a rotation. The node with the lower number does
+        // so at 90 to 100 % of the interval. If it has not, the other node does at 110 %.
         let percent = if own.facts.node < node { 90 + u32::from(self.jitter) % 11 } else { 110 };
         self.since.saturating_add((rotate / 100).saturating_mul(percent))
     }
@@ -183,7 +185,8 @@ impl Pair {
         Some(since.saturating_add(CONFIRM_TIMEOUT))
     }
 
-    /// Until when this node makes no offer, because the peer's agreement is in progress.
+    /// The earliest time at which this node may offer keys. It must wait while an agreement that
+    /// the peer started is in progress.
     fn offers_blocked_until(&self) -> Duration {
         match &self.responder {
             Responder::None => Duration::ZERO,

@@ -84,8 +84,8 @@ fn naming_aes_removes_the_bpf_sas() {
     let (mut a, mut b) = keyed();
     let suites = |peer: Peer| (peer.tx[0].suite, peer.bpf_tx.map(|sa| sa.suite));
     assert_eq!(suites(tables(&a)), (Suite::Aes256Gcm, Some(BPF_SUITE)));
-    // The ordinary SAs already use AES, so the setting only removes the BPF SAs. `b` learns of the
-    // setting after the rekey, and must not start another.
+    // Requiring AES only removes the BPF SAs, because the ordinary SAs already use AES. `b` learns
+    // of the setting after `a` has rekeyed, and must not rekey again.
     let aes = Settings { suite: Some(Suite::Aes256Gcm), ..Settings::default() };
     a.set_settings(aes);
     agree(&mut a, &mut b, NOW + SEC);
@@ -113,8 +113,8 @@ fn a_lost_or_exhausted_bpf_sa_of_either_direction_is_replaced() {
         a.sent(&[(id, count)].into());
         agree(&mut a, &mut b, NOW + SEC);
         assert_eq!(directions(&a, &b), (true, true));
-        // The old inbound SA's count is still reported until that SA is dropped. This must not
-        // cause another rekey.
+        // The replaced inbound SA stays installed for a minute, and its packet count is still
+        // reported. That count must not cause another rekey.
         a.sent(&[(id, count)].into());
         assert_quiet(&mut a, NOW + 30 * SEC);
         assert_eq!(tables(&a).bpf_rx.len(), 2);

@@ -46,8 +46,8 @@ impl Sim {
         self.count(n);
     }
 
-    /// Whether there is a BPF SA from one node to another exactly where one is expected, and each
-    /// is intact at both ends.
+    /// Whether exactly the expected BPF SAs exist, and each works at both ends. One is expected
+    /// wherever a node's BPF programs can encrypt and its peer can decrypt their packets.
     pub(super) fn has_expected_bpf_sas(&self) -> bool {
         self.nodes.iter().all(|(n, node)| {
             node.process.peers.iter().all(|peer| {

@@ -38,7 +38,8 @@ fn all_pairs_have_keys_at_once() {
     let mut sim = Sim::new(1, 12, HOUR);
     let elapsed = sim.await_within(20 * SEC, "keys", Sim::converged);
     assert!(elapsed < 10 * SEC, "{elapsed:?}");
-    // The bound allows for one agreement per pair, even if both nodes of the pair sent an offer.
+    // Allow up to six calls for each of the 66 pairs. That covers one key agreement, even if both
+    // nodes send an offer.
     assert!(sim.calls < 12 * 11 * 3, "{} calls", sim.calls);
     let calls = sim.calls;
     sim.run(HOUR / 2);
@@ -103,7 +104,8 @@ fn packets_stay_decryptable_under_random_faults() {
             sim.run(400 * SEC);
         }
         assert!(sim.has_expected_bpf_sas(), "seed {seed}: {}", sim.describe());
-        // Wait for the agreements that were still finishing when all pairs had keys.
+        // All pairs have keys now, but some key agreements may still be in progress. Wait for them
+        // to finish.
         sim.await_within(30 * SEC, &format!("seed {seed}: idle"), Sim::converged);
         sim.run(70 * SEC);
         assert!(sim.converged() && sim.generations() == 1, "seed {seed}: old keys remain");
@@ -181,8 +183,8 @@ fn a_partitioned_peer_reuses_its_keys_or_gets_new_ones() {
     for seed in seeds(20) {
         let mut sim = Sim::new(seed, 3, 30 * SEC);
         sim.await_within(10 * SEC, "keys", Sim::converged);
-        // Node 3's control plane is cut off for many rotation intervals, but its packets still
-        // pass.
+        // Node 3 cannot exchange key agreement calls for many rotation intervals. Its old keys must
+        // keep working meanwhile.
         let cut: BTreeSet<_> = [(1, 3), (3, 1), (2, 3), (3, 2)].into();
         sim.cut.clone_from(&cut);
         sim.traffic(150 * SEC);
@@ -193,7 +195,8 @@ fn a_partitioned_peer_reuses_its_keys_or_gets_new_ones() {
         let healed = sim.await_within(30 * SEC, "rotated", |sim| sim.epoch(1, 3) > before);
         assert!(healed < 20 * SEC, "seed {seed}: {healed:?}");
         assert!(sim.epoch(1, 3).unwrap() < 8, "unsent offers must not use up epochs");
-        // Node 3 loses its keys while it is cut off.
+        // Node 3 loses its keys while its calls are blocked. It must get new keys soon after calls
+        // work again.
         sim.cut = cut;
         sim.restart(3, false);
         sim.traffic(40 * SEC);
@@ -212,7 +215,8 @@ fn a_node_that_lost_its_keys_soon_has_new_ones() {
         let elapsed = sim.await_within(10 * SEC, "keys", |sim| sim.broken.is_empty());
         assert!(elapsed < 8 * SEC, "seed {seed}: {elapsed:?}");
         sim.run(70 * SEC);
-        // A node that restarts with its keys only confirms them.
+        // A node that restarts with its keys must not rekey. It only sends one `Confirm` to each
+        // peer.
         let (calls, epoch) = (sim.calls, sim.epoch(1, 2));
         sim.restart(2, true);
         sim.traffic(10 * SEC);

@@ -33,7 +33,8 @@ pub(crate) fn revision_at(now: Duration) -> Revision {
     Revision::new(now.as_millis() as u64).unwrap()
 }
 
-/// A packet process: its installed tables, and the counters that outlive it.
+/// A simulated packet process: its installed SAs, and their sequence counters, which survive a
+/// restart.
 #[derive(Default)]
 pub(crate) struct Process {
     pub(crate) peers: Vec<Peer>,
@@ -47,20 +48,22 @@ pub(crate) struct Node {
     pub(crate) process: Process,
     pub(crate) settings: Settings,
     pub(crate) facts: Facts,
-    /// `None` for a release that knows no BPF SAs.
+    /// Whether the node can send and receive on BPF SAs. `None` simulates an older release that
+    /// does not support them.
     pub(crate) bpf: Option<BpfAbility>,
     pub(crate) wanted: BTreeMap<NodeNumber, Wanted>,
     /// How far the node's clock is ahead of the simulation's.
     pub(crate) ahead: Duration,
     /// Incremented by each restart, so that events for an earlier daemon are dropped.
     incarnation: u64,
-    /// Whether tables are being installed. Only one installation runs at a time.
+    /// Whether new SAs are being installed in the packet process. Only one installation runs at a
+    /// time.
     installing: bool,
     wake: Option<Duration>,
 }
 
 impl Node {
-    /// Gives a new keyring its first inputs.
+    /// Tells a new keyring whether it can use BPF SAs, and which peers need keys.
     fn start(&mut self, now: Duration) {
         if let Some(ability) = self.bpf {
             self.keyring.set_bpf(ability);
@@ -97,7 +100,8 @@ enum Event {
 /// An SA's sender, receiver, SPI and epoch.
 type Identity = (u64, u64, u32, Epoch);
 
-/// Where the answer to a token goes: the calling node, its `incarnation`, and the call's id.
+/// Where to deliver the answer to a request: the calling node, its `incarnation`, and the call's
+/// id.
 type ReplyTo = (u64, u64, u64);
 
 pub(crate) struct Sim {
@@ -107,18 +111,20 @@ pub(crate) struct Sim {
     /// The loss probability, applied to requests and to answers separately.
     pub(crate) loss: f64,
     pub(crate) duplicates: f64,
-    /// Calls from the first node to the second do not arrive.
+    /// The `(from, to)` pairs of nodes between which key agreement calls are blocked.
     pub(crate) cut: BTreeSet<(u64, u64)>,
     queue: BinaryHeap<Reverse<(Duration, u64, u64, u64)>>,
     events: HashMap<u64, Event>,
     serial: u64,
     returns: HashMap<u64, ReplyTo>,
-    /// The pairs whose packets may fail to decrypt, and since when.
+    /// The `(from, to)` pairs that are known to lack matching keys, and since when. Their packets
+    /// are allowed to fail decryption.
     pub(crate) broken: BTreeMap<(u64, u64), Duration>,
     /// When each node last lost its keys or had a clock jump. Packets that were in flight at that
     /// moment may be lost.
     disrupted: BTreeMap<u64, Duration>,
-    /// The inbound BPF SAs that a downgrade has dropped. Their senders learn of that later.
+    /// The inbound BPF SAs that nodes dropped when they were downgraded. A peer may still send on
+    /// such an SA until it learns of the loss.
     pub(crate) forgotten: BTreeSet<SaId>,
     /// Every key ever installed, with its SA and its last sequence number.
     keys: HashMap<([u8; 32], [u8; 4]), (Identity, u64)>,
@@ -351,7 +357,8 @@ impl Sim {
         true
     }
 
-    /// Installs new tables in a node's packet process, and checks the invariants.
+    /// Installs new SAs in the packet process of node `n`, and asserts that no key or recent SPI is
+    /// reused.
     fn install(&mut self, n: u64, peers: Vec<Peer>) {
         for peer in &peers {
             let from = peer.node.get();
@@ -398,8 +405,8 @@ impl Sim {
         assert_eq!(*other, key, "two SAs have the same id");
     }
 
-    /// Sends a packet from one node to another on a bulk SA, and one on the BPF SA if the sender's
-    /// installed tables have one.
+    /// Sends one packet from `from` to `to` on an ordinary SA. If the sender has an SA for its BPF
+    /// programs, sends a second packet on that.
     pub(crate) fn send(&mut self, from: u64, to: u64, delay: Duration) {
         let count = self.rng.random::<u32>() as usize;
         let node = &self.nodes[&from];
@@ -462,7 +469,7 @@ impl Sim {
         );
     }
 
-    /// Removes the pairs that have matching keys again from `broken`.
+    /// Updates `broken`, by removing the pairs whose keys match again.
     fn clear_recovered_pairs(&mut self) {
         let broken: Vec<_> = self.broken.keys().copied().collect();
         for (from, to) in broken {

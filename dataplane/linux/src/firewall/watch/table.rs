@@ -1,7 +1,9 @@
-//! The table that marks a trace's packets with `meta nftrace`. It has no verdicts.
+//! The nftables table that marks a trace's packets with `meta nftrace`. It never accepts or drops a
+//! packet.
 //!
-//! The table is written as netlink messages, not through `nft`, because a table with the flag
-//! `owner` lives only as long as the socket that created it.
+//! The table has the flag `owner`, so it lives only as long as the netlink socket that created it.
+//! That rules out the `nft` program, whose socket closes when it exits, so this module builds the
+//! netlink messages itself.
 
 use std::{collections::BTreeSet, net::SocketAddr};
 
@@ -16,7 +18,8 @@ use crate::{
 const NAME: &str = "mesh-trace";
 /// The chains run after reassembly (-400), and before the `raw` chains (-300).
 const PRIORITY: i32 = -399;
-/// Every packet of the host passes one of these hooks first.
+/// Every packet that the host receives or sends passes one of these netfilter hooks before any
+/// other.
 const HOOKS: [(&str, i32); 2] =
     [("prerouting", libc::NF_INET_PRE_ROUTING), ("output", libc::NF_INET_LOCAL_OUT)];
 
@@ -80,10 +83,12 @@ pub(super) fn transaction(filter: &Filter) -> Vec<Request> {
     messages
 }
 
-/// The conditions for one direction of a flow. Wildcards need none.
+/// The header fields that a rule must match for one direction of a flow. An address or port of zero
+/// is a wildcard, and is left out.
 fn fields(transport: Transport, src: SocketAddr, dst: SocketAddr) -> Vec<Field> {
     let (src_at, dst_at) = if src.is_ipv6() { (8, 24) } else { (12, 16) };
-    // An echo's identifier stands for the client's port in both directions.
+    // ICMP echo has no ports. Its identifier, at offset 4, takes the place of the client's port in
+    // both directions.
     let (sport_at, dport_at) = if transport == Transport::Echo { (4, 4) } else { (0, 2) };
     let mut fields = vec![
         (NFT_PAYLOAD_NETWORK_HEADER, src_at, octets(src.ip())),
@@ -113,7 +118,8 @@ fn expressions(mut list: Request, filter: &Filter, fields: &[Field]) -> Request 
     for (header, offset, bytes) in fields {
         list = equals(load(list, *header, *offset, bytes.len()), bytes);
     }
-    // A trace follows only the handshake, and established connections would flood the events.
+    // Match only SYN packets. A trace follows only the handshake, and established connections would
+    // cause a flood of events.
     if filter.transport == Transport::Tcp {
         list = load(list, NFT_PAYLOAD_TRANSPORT_HEADER, TCP_FLAGS_AT, 1);
         let syn_mask = [REGISTER, REGISTER, Number(1), Bytes(&[TCP_SYN]), Bytes(&[0])];

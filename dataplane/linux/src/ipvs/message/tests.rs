@@ -43,7 +43,8 @@ fn any_address() -> impl Strategy<Value = SocketAddr> {
 }
 
 proptest! {
-    /// The kernel's replies use the same attributes as the requests.
+    /// An encoded request must parse back to the same values. The reply parsers can read it,
+    /// because the kernel's replies use the same attributes as requests.
     #[test]
     fn encoding_round_trips(
         (published, at) in (any_address(), any_address()),
