@@ -15,7 +15,8 @@ pub(crate) fn unix(text: &str, now: Timestamp) -> Result<String, String> {
     Ok(format!("{}.{:09}", time.as_second(), time.subsec_nanosecond().max(0)))
 }
 
-/// The value parser for clap.
+/// Parses a flag's point in time for clap, and returns it as Unix time. A duration counts back from
+/// now.
 pub(crate) fn since(text: &str) -> Result<String, String> {
     unix(text, Timestamp::now())
 }

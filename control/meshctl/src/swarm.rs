@@ -286,8 +286,8 @@ async fn join(client: &Client, args: JoinArgs) -> Result<()> {
     }
 }
 
-/// Warns that a new cluster's public address behind NAT is unverified, since there is no other node
-/// yet that could connect to it.
+/// If the cluster's first node is behind NAT, warns that its public address is unverified. There is
+/// no other node yet that could test the address.
 fn warn_unverified(info: &Info) {
     if let Some(nat) = &info.swarm.nat {
         warning(format!(

@@ -22,7 +22,7 @@ use crate::{
 
 /// The limit for reading a certificate or key file.
 const PEM_BYTES_MAX: u64 = 256 << 10;
-/// The polling interval.
+/// How often the daemon is polled while a command waits for a rotation to finish.
 const POLL_INTERVAL: Duration = Duration::from_millis(200);
 
 #[derive(Debug, Args)]
@@ -201,7 +201,8 @@ pub(crate) fn external_ca(text: &str) -> Result<ExternalCa> {
 fn pem(file: &Path) -> Result<String> {
     let text = File::open(file).and_then(|file| io::read_to_string(file.take(PEM_BYTES_MAX)));
     let text = text.with_context(|| format!("cannot read {} as PEM", file.display()))?;
-    // The daemon would treat empty values as a request to generate its own root.
+    // Reject an empty file here. The daemon would take an empty certificate or key as a request to
+    // generate its own root CA.
     ensure!(text.contains("-----BEGIN "), "{} is not in PEM format", file.display());
     Ok(text)
 }

@@ -22,7 +22,7 @@ enum Support {
     Planned,
     /// Will never be implemented.
     Refused,
-    /// Works through the docker CLI rather than meshctl, on the containers of one node.
+    /// meshctl lacks it, but the Docker CLI can use it on the containers of one mesh node.
     Docker,
 }
 
@@ -72,7 +72,8 @@ struct Flag<'a> {
     reason: &'a str,
 }
 
-/// Parses the table. Returns `None` if a line is malformed, which a test rules out for [`TABLE`].
+/// Parses a table of Docker's commands and flags. Returns `None` if a line is malformed. A test
+/// checks that [`TABLE`] parses.
 fn verbs(table: &str) -> Option<Vec<Verb<'_>>> {
     let mut verbs: Vec<Verb<'_>> = Vec::new();
     for line in table.lines().filter(|line| !line.is_empty() && !line.starts_with('#')) {
@@ -235,7 +236,7 @@ mod tests {
         explain(&crate::Cli::try_parse_from(&argv).unwrap_err(), &argv)
     }
 
-    /// Finds the clap command for a command of the table.
+    /// Finds meshctl's clap definition of a command such as `service create`.
     fn command(verb: &str) -> Option<clap::Command> {
         use clap::CommandFactory as _;
         let mut command = crate::Cli::command();
@@ -261,7 +262,8 @@ mod tests {
                     let own = arg.get_short().map(|short| format!("-{short}"));
                     assert_eq!(own.as_deref(), Some(short), "{subject}");
                 }
-                // `--read-only` may be given as `--read-only=false`, and needs no value.
+                // A flag with an optional value, such as `--read-only[=false]`, does not count as
+                // taking a value.
                 let needs = arg.get_num_args().is_none_or(|number| number.min_values() > 0);
                 let needs = needs && arg.get_action().takes_values();
                 assert_eq!(needs, flag.valued, "{subject} takes a value");

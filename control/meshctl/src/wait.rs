@@ -18,7 +18,7 @@ use crate::{
     },
 };
 
-/// The polling interval.
+/// How often the condition is checked.
 const POLL_INTERVAL: Duration = Duration::from_millis(200);
 
 /// Wait until services or nodes meet a condition.

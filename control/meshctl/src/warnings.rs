@@ -25,7 +25,7 @@ pub(crate) async fn read(client: &Client, service: Option<&str>) -> Result<Optio
 pub(crate) async fn print_ingress_overlap(client: &Client) {
     let warnings: Vec<Warning> =
         client.get("/mesh/warnings?network=ingress").await.unwrap_or_default();
-    // An older daemon ignores the parameter, and sends all warnings.
+    // Filter here too, because an older daemon ignores `?network=` and sends all warnings.
     print(warnings.into_iter().filter(|it| it.kind == "subnet_overlap").map(|it| it.text));
 }
 

@@ -27,7 +27,8 @@ const ASSOCIATED_DATA: &str = "backup";
 /// The contents of a backup.
 #[derive(PartialEq, Serialize, Deserialize)]
 pub(crate) struct Backup {
-    /// The manager that made the backup. Nodes trust a restored manager by this id.
+    /// The id of the manager that made the backup. The restored manager takes this id, so that the
+    /// other nodes still trust it.
     pub(crate) node: NodeId,
     /// Whether published ports answered on all interfaces of the manager that made the backup. A
     /// restore must not expose the ports on more interfaces than before.
@@ -141,7 +142,8 @@ mod tests {
             match at {
                 0..12 => assert_eq!(error, BadBackup::Foreign),
                 12 | 13 => assert!(matches!(error, BadBackup::Version(..))),
-                // These bytes hold the length, so the error depends on the changed value.
+                // These bytes hold the body's length. Which error results depends on the corrupted
+                // length, so accept any.
                 15..23 => {}
                 _ => assert_eq!(error, BadBackup::Damaged),
             }

@@ -16,7 +16,8 @@ use tokio_rustls::TlsConnector;
 
 use crate::pki;
 
-/// Shorter than the 5 s that a node waits for its certificate.
+/// How long the external CA may take to sign. It must be less than the 5 s for which the requesting
+/// node waits.
 const SIGN_TIMEOUT: Duration = Duration::from_secs(4);
 const ANSWER_BYTES_MAX: usize = 64 << 10;
 
@@ -33,7 +34,8 @@ async fn post(uri: Uri, tls: Arc<ClientConfig>, request: &Value) -> Result<Strin
     let stream = TlsConnector::from(tls).connect(ServerName::try_from(host.to_owned())?, stream);
     let stream = stream.await.context("TLS, with the root as the only trusted certificate")?;
     let (mut sender, connection) = http1::handshake(TokioIo::new(stream)).await?;
-    // Dropping the set closes the connection.
+    // Drive the connection in a `JoinSet`, so that it is closed when this function returns or is
+    // cancelled.
     let mut driver = JoinSet::new();
     driver.spawn(connection);
     let request = Request::post(uri.path_and_query().map_or("/", |path| path.as_str()))

@@ -25,7 +25,7 @@ use crate::options::Options;
 pub const DEFAULT_PATH: &str = "/etc/mesh/meshd.toml";
 /// The maximum size of a configuration file.
 const BYTES_MAX: u64 = 1 << 20;
-/// A key is suggested for a misspelled name above this similarity; 1 means identical.
+/// How similar a known key must be to a misspelled one to be suggested. Identical names score 1.
 const SIMILARITY_MIN: f64 = 0.8;
 /// The width of the comments in the example file, without their `# `.
 const COMMENT_COLUMNS: usize = 96;
@@ -389,7 +389,8 @@ mod tests {
         }
     }
 
-    /// The example with every key set to its default means the same as no file.
+    /// The committed example file must be up to date. Uncommenting the defaults in it must have the
+    /// same effect as having no file.
     #[test]
     fn the_example_is_committed_and_its_keys_can_be_set() {
         let committed = include_str!("../../../dist/meshd.toml");

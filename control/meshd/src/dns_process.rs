@@ -1,13 +1,15 @@
-//! Supervises the resolver process. meshd starts it or reconnects to a running one, sends it the
-//! latest snapshot, and restarts it if it dies. The resolver outlives meshd on purpose.
+//! Supervises the DNS resolver process, which outlives meshd on purpose.
 //!
-//! meshd holds duplicates of the resolver's sockets. They stay bound while the resolver is dead, so
-//! the tasks' queries wait for its successor, which is handed the sockets. A meshd that starts gets
-//! the duplicates from the running resolver. meshd also holds the journal of the queries that the
+//! meshd starts the resolver or reconnects to a running one, and restarts it if it dies. It sends
+//! the resolver *snapshots*: complete lists of the names and tasks to serve.
+//!
+//! meshd holds duplicates of the resolver's sockets, so they stay bound if the resolver dies.
+//! Queries then wait in the sockets until meshd hands them to the next resolver. A restarted meshd
+//! gets the duplicates from the running resolver. meshd also holds the journal of queries that the
 //! resolver has received but not yet answered.
 //!
-//! An upgrade uses the same path: a resolver of another build is terminated once meshd has all its
-//! sockets and a snapshot for its successor.
+//! An upgrade uses the same handover. meshd terminates a resolver of another build once it holds
+//! all the sockets and has a snapshot for the new resolver.
 
 mod pinned_map;
 
@@ -53,7 +55,8 @@ use crate::node::records::pass_over;
 const PAUSE_MIN: Duration = Duration::from_millis(10);
 /// The longest delay between restarts of a resolver that keeps dying.
 const PAUSE_MAX: Duration = Duration::from_secs(2);
-/// A connection that lasted this long resets the restart delay.
+/// If meshd stayed connected to the resolver for this long, the restart delay is reset to its
+/// minimum.
 const STABLE_CONNECTION: Duration = Duration::from_millis(500);
 /// The longest interval between attempts to connect to the resolver.
 const POLL_MAX: Duration = Duration::from_millis(100);
@@ -102,7 +105,8 @@ pub enum NotReady {
 /// A handle to the resolver process. The process keeps serving when the handle is dropped.
 #[derive(Debug)]
 pub struct Resolver {
-    /// The names of all services of the cluster, for the next snapshot.
+    /// The names of all services in the cluster. They go into the next snapshot that is sent to the
+    /// resolver.
     pub(crate) services: watch::Sender<BTreeMap<ServiceId, String>>,
     paths: Paths,
     snapshots: watch::Sender<Option<Arc<Snapshot>>>,
@@ -154,12 +158,14 @@ impl Resolver {
         Ok(Self { services: watch::Sender::default(), paths, snapshots, stop, status, supervisor })
     }
 
-    /// Serves this snapshot from now on. It replaces any snapshot that has not been sent yet.
+    /// Queues a snapshot of names and tasks for the resolver to serve. It replaces any snapshot
+    /// that has not been sent yet.
     pub fn push(&self, snapshot: Snapshot) {
         self.snapshots.send_replace(Some(Arc::new(snapshot)));
     }
 
-    /// Serves a snapshot of these records from now on, with the names of all services.
+    /// Builds a snapshot from these records and the names of all services, and queues it for the
+    /// resolver.
     pub(crate) fn push_records(
         &self,
         records: &RecordSet,
@@ -175,7 +181,7 @@ impl Resolver {
         });
     }
 
-    /// Whether a task of this node has a DNS name in its outbound rules.
+    /// Whether any task on this node has an outbound network policy rule that names a DNS name.
     pub(crate) fn has_name_rules(&self) -> bool {
         self.snapshots.borrow().as_ref().is_some_and(|it| !it.name_rules.patterns.is_empty())
     }
@@ -186,8 +192,8 @@ impl Resolver {
         self.status.clone()
     }
 
-    /// Returns the query counters since the process started, each as its name, its value and
-    /// whether it counts drops. All are zero while the resolver is not connected.
+    /// Returns the resolver's query counters since it started, as `(name, value, counts_drops)`.
+    /// All values are zero while the resolver is not connected.
     #[must_use]
     pub fn counters(&self) -> [(&'static str, u64, bool); 6] {
         let Counts { queries, fast, forwarded, cached, crowded, limited } =
@@ -202,7 +208,8 @@ impl Resolver {
         ]
     }
 
-    /// Waits until the task's sockets are open. The task must be in a snapshot that was pushed.
+    /// Waits until the resolver has opened the task's DNS sockets. The caller must first push a
+    /// snapshot that includes the task.
     ///
     /// # Errors
     /// [`NotReady`] with the last reason, once `within` has elapsed.
@@ -230,7 +237,7 @@ impl Resolver {
     /// have no resolver afterwards.
     pub async fn shutdown(&self) {
         self.stop.send_replace(true);
-        // The supervisor holds the channel's sender until it has finished.
+        // Wait for the supervisor task to finish, which closes the status channel.
         let mut status = self.status.clone();
         while status.changed().await.is_ok() {}
     }
@@ -270,7 +277,8 @@ impl HeldSockets {
         });
     }
 
-    /// Whether every socket that the resolver serves would stay bound if it exited.
+    /// Whether meshd holds a duplicate of every open socket of the resolver, so that all would stay
+    /// bound if the resolver exited.
     fn has_all(&self, status: &Status) -> bool {
         status.tasks.iter().all(|(task, failure)| failure.is_some() || self.0.contains_key(task))
     }
@@ -287,7 +295,8 @@ enum Ended {
 impl Supervisor {
     async fn run(mut self) {
         let mut pause = PAUSE_MIN;
-        // Restarts back off while resolvers die soon after they start.
+        // The earliest time to start another resolver. The delay grows if resolvers keep dying soon
+        // after they start.
         let mut spawn_at = Instant::now();
         loop {
             if let Ok(stream) = UnixStream::connect(&self.paths.socket).await {
@@ -367,7 +376,8 @@ impl Supervisor {
     }
 
     /// Returns the resolver's pid if it runs a different executable than this daemon, as after an
-    /// upgrade. Returns `None` if that cannot be determined: an old resolver is better than none.
+    /// upgrade. In case of doubt it returns `None`, which keeps the resolver: an old resolver is
+    /// better than none.
     fn outdated(&self, stream: &UnixStream) -> Option<Pid> {
         // Keep the resolver if this daemon started it, since a restart would run the same build.
         // Also keep it if our executable is missing, since no successor could be started.
@@ -427,7 +437,8 @@ impl Supervisor {
         };
         let publish = &self.publish;
         let listen = async {
-            // Warn once for each task; the counters show further drops.
+            // The tasks that have exceeded the DNS rate limit. Each is logged only once, and
+            // further drops show in the counters.
             let mut warned = BTreeSet::new();
             loop {
                 let (mut status, fds) = match handover::receive::<Status>(&mut reader).await {
@@ -527,7 +538,8 @@ mod tests {
     const LIMIT: Duration = Duration::from_secs(20);
     const NETNS: &str = "h5-process";
 
-    /// Not a real test: the test below runs this function of the same binary as its resolver.
+    /// Not a real test. The test binary runs this function in a child process, as a stand-in for
+    /// `meshd dns`.
     #[test]
     fn child() {
         let (Ok(control_socket), Ok(state_file)) =
@@ -644,8 +656,8 @@ mod tests {
         assert!(held.has_all(&status));
     }
 
-    /// An idle resolver reports its status only once. So the wait to replace it must end when the
-    /// first snapshot arrives, without another status.
+    /// An idle resolver reports its status only once. So `wait_until_replaceable` must return when
+    /// the first snapshot arrives, without waiting for another status.
     #[tokio::test]
     async fn an_old_resolver_stays_until_there_is_a_snapshot() {
         let snapshots = watch::Sender::new(None);

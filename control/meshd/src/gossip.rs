@@ -31,16 +31,16 @@ use tokio::{
 /// The gossip port, which is the same on every node.
 pub const GOSSIP_PORT: u16 = mesh_types::record::NodeRecord::GOSSIP_PORT;
 
-/// How many events a slow reader may lag. It then loses the oldest events, but
+/// How many events are buffered for a slow subscriber. Beyond that it loses the oldest events, but
 /// [`GossipHandle::members`] stays correct.
 const EVENT_CAPACITY: usize = 256;
 
-/// The limit on concurrent anti-entropy calls, applied separately to outgoing and incoming calls.
-/// One call may carry the whole membership of a large cluster.
+/// The limit on concurrent anti-entropy calls in each direction. It is low because a single call
+/// may carry the whole membership of a large cluster.
 const SYNC_CALLS_MAX: usize = 8;
 
-/// Maps each node whose data path reportedly does not answer probes to the members that report
-/// this.
+/// Reports of unanswered data-path probes. Maps each unresponsive node to the members that reported
+/// it.
 pub type Accusations = BTreeMap<NodeNumber, BTreeSet<NodeNumber>>;
 
 /// Makes anti-entropy calls to other members.
@@ -70,8 +70,10 @@ pub struct GossipConfig {
     pub timings: Timings,
 }
 
-/// This node's running gossip. Dropping it stops gossip without notifying the other members, as a
-/// restart needs; [`leave`](Self::leave) notifies them.
+/// A handle to this node's running gossip.
+///
+/// Dropping it stops gossip without telling the other members, which is right for a daemon restart.
+/// To announce a departure, call [`leave`](Self::leave).
 #[derive(Debug)]
 pub struct GossipHandle {
     commands: mpsc::UnboundedSender<Command>,
@@ -109,7 +111,8 @@ struct SyncCounters {
     calls: AtomicU64,
     failures: AtomicU64,
     answers: AtomicU64,
-    /// Datagrams that were not accepted as coming from a member.
+    /// The number of datagrams that were dropped, for example because they came from a non-member
+    /// or were replayed.
     dropped: AtomicU64,
 }
 
@@ -170,7 +173,8 @@ impl GossipHandle {
         Self::start_on(config.address.ip(), config, caller)
     }
 
-    /// Like [`Self::start`], but listens on `local`, which behind NAT is not the announced address.
+    /// Like [`Self::start`], but listens on `local`. Behind NAT, that differs from the address that
+    /// is announced to other members.
     ///
     /// # Errors
     /// If the socket cannot be opened. The error names the address.
@@ -186,9 +190,9 @@ impl GossipHandle {
         socket.set_nonblocking(true).map_err(with_address)?;
         let socket = UdpSocket::from_std(socket).map_err(with_address)?;
 
-        // `bump` must be higher at each start than at the last, so it is taken from the wall clock.
-        // If the clock was set back, the other members declare this node dead. The node then
-        // continues with a `bump` one above the value that they know.
+        // `bump` lets other members tell a restarted daemon from its predecessor, so it must grow
+        // with each start. The wall clock provides that. If the clock was set back, the members
+        // declare this node dead, and it recovers by raising `bump` above the value that they know.
         let millis = SystemTime::now().duration_since(UNIX_EPOCH).unwrap_or_default().as_millis();
         let identity = Member {
             number: config.number,
@@ -236,7 +240,8 @@ impl GossipHandle {
         self.members.clone()
     }
 
-    /// Watches which data paths are reported silent, and by which members.
+    /// Watches which nodes reportedly fail to answer data-path probes, and which members report
+    /// each.
     #[must_use]
     pub fn accusations(&self) -> watch::Receiver<Accusations> {
         self.accusations.clone()
@@ -267,8 +272,8 @@ impl GossipHandle {
         self.command(Command::Topology(topology));
     }
 
-    /// Tells the other members which of the nodes that this node monitors do not answer its
-    /// data-path probes.
+    /// Reports to the other members that the nodes in `silent` do not answer this node's data-path
+    /// probes.
     pub fn set_silent(&self, silent: BTreeSet<NodeNumber>) {
         self.command(Command::Silent(silent));
     }
@@ -284,7 +289,7 @@ impl GossipHandle {
         self.command(Command::Announce(address));
     }
 
-    /// Changes the keys.
+    /// Replaces the keys that encrypt and decrypt gossip datagrams.
     pub fn set_keys(&self, keys: Keyring) {
         self.command(Command::Keys(keys));
     }
@@ -297,7 +302,7 @@ impl GossipHandle {
     }
 
     fn command(&self, command: Command) {
-        // The driver lives as long as this handle.
+        // The send should never fail, because the driver task lives as long as this handle.
         let _ = self.commands.send(command);
     }
 }
@@ -334,7 +339,8 @@ impl Driver {
         loop {
             let timer = self.gossip.next_timer().map(|due| self.start + due);
             let input = tokio::select! {
-                // Handle received datagrams before overdue timers.
+                // Handle received datagrams before overdue timers, so that a reply waiting in the
+                // socket does not count as a timeout.
                 biased;
                 received = self.socket.recv_from(&mut buffer) => Input::Datagram(received),
                 command = self.inbox.recv() => Input::Command(command),
@@ -435,8 +441,8 @@ impl Driver {
             list::GOSSIP_EVENTS.count(&[name]);
             match number {
                 Some(number) => tracing::info!(%number, event = name, "membership"),
-                // Debug level only: in a large cluster, every node that monitors a dead node
-                // reports it.
+                // Log reports of unresponsive nodes only at debug level. In a large cluster, one
+                // dead node causes a report from every node that monitors it.
                 None => tracing::debug!(?event, "gossip"),
             }
             // There may be no subscriber.
@@ -564,14 +570,16 @@ mod tests {
         timeout(limit, members.wait_for(|m| m.len() == 1)).await.unwrap().unwrap();
         let before = members.borrow_and_update().clone();
         let stranger = UdpSocket::bind((Ipv4Addr::LOCALHOST, 0)).await.unwrap();
-        // Garbage, an empty datagram, and the largest datagram that UDP allows.
+        // All five must be dropped: unencrypted garbage, an empty datagram, the largest UDP
+        // datagram, correctly encrypted garbage, and a replay of it.
         let mut cipher = DatagramCipher::new(cluster, old.clone(), [9; 16]);
         let garbage = cipher.seal(b"no message at all").unwrap();
         for datagram in [&[7; 100][..], &[], &[1; 65_507], &garbage, &garbage] {
             stranger.send_to(datagram, to_a).await.unwrap();
         }
         dropped(&a, 5).await;
-        // A wrong key, and the right key with the wrong cluster id.
+        // A datagram must be dropped if it uses the wrong key, or the right key with the wrong
+        // cluster id.
         let other = Keyring::new(GossipKey { epoch: Epoch::MIN, secret: [3; 32] });
         for mut cipher in [
             DatagramCipher::new(cluster, other, [9; 16]),
@@ -589,7 +597,8 @@ mod tests {
         let counted = a.answers().counters()[4].1;
         stranger.send_to(&cipher.seal(b"late").unwrap(), to_a).await.unwrap();
         dropped(&a, counted + 1).await;
-        // The membership is unchanged, and the members still gossip.
+        // The bad datagrams must not have changed the membership. Gossip must still work, so `a`
+        // must see `b` leave.
         let after = members.borrow_and_update().clone();
         assert_eq!(after.keys().collect::<Vec<_>>(), before.keys().collect::<Vec<_>>());
         b.leave().await;

@@ -1,8 +1,8 @@
 //! The node daemon. It owns the runtime, sockets, TLS and clocks. The decisions are made in the
-//! sans-IO crates below it.
+//! sans-IO crates that it depends on.
 //!
-//! Read `node` first. A node is inactive or a member, and a member is a set of async tasks around
-//! the revision stream.
+//! Read `node` first. A node is either inactive or a member of a cluster. A member runs a set of
+//! async tasks that receive the revision stream and act on it.
 
 mod backup;
 mod cfssl;

@@ -35,8 +35,8 @@ const LINE_RATE: Rate = Rate { burst: 50, every: Duration::from_millis(200) };
 /// How often suppressed lines are reported.
 const REPORT_EVERY: Duration = Duration::from_secs(10);
 
-/// The parts of the daemon that are separate crates. Each pair has the name under `meshd::` that a
-/// log filter may use for the part, and the crate's real log target.
+/// Log filter aliases for the parts of the daemon that are separate crates, as `(alias, real log
+/// target)`. For example, a filter may say `meshd::agent` for `mesh_agent`.
 const PARTS: [(&str, &str); 3] =
     [("meshd::agent", "mesh_agent"), ("meshd::api", "mesh_server"), ("meshd::rpc", "mesh_rpc")];
 
@@ -50,13 +50,14 @@ pub fn start(filter: &str, format: LogFormat) {
     tracing_subscriber::registry().with(build_filter(filter)).with(lines).with(RateLimit).init();
 }
 
-/// Builds the operator's filter, with the audit log always enabled.
+/// Builds the log filter from the operator's setting. The audit log is always enabled.
 fn build_filter(filter: &str) -> EnvFilter {
     let all = format!("{},{AUDIT}=info", with_parts(filter));
     EnvFilter::try_new(all).unwrap_or_else(|_| EnvFilter::new("info"))
 }
 
-/// Extends a filter's directives for `meshd` to its [`PARTS`], unless the filter names them.
+/// Makes log filter directives for `meshd` also apply to the crates in [`PARTS`]. A directive that
+/// names such a crate directly takes precedence.
 fn with_parts(filter: &str) -> String {
     let mut directives = Vec::new();
     for directive in filter.split(',').map(str::trim) {
@@ -93,8 +94,8 @@ pub async fn report_suppressed() {
     }
 }
 
-/// Keeps a call site in a loop from filling the disk. `debug` and `trace` lines and the audit log
-/// are never limited.
+/// Rate-limits each log statement, so that one in a loop cannot fill the disk. `debug` and `trace`
+/// lines and the audit log are never limited.
 struct RateLimit;
 
 impl<S: Subscriber> Layer<S> for RateLimit {
@@ -109,7 +110,8 @@ impl<S: Subscriber> Layer<S> for RateLimit {
     }
 }
 
-/// Locks the table of call sites that have logged. The program's size bounds the table.
+/// Locks the table of call sites that have logged. The table needs no size limit, because the
+/// number of log statements is fixed.
 fn lock() -> MutexGuard<'static, HashMap<callsite::Identifier, CallSite>> {
     static CALL_SITES: LazyLock<Mutex<HashMap<callsite::Identifier, CallSite>>> =
         LazyLock::new(Mutex::default);
@@ -185,7 +187,8 @@ mod tests {
         assert!(call_site.admit(began + LINE_RATE.every));
     }
 
-    /// Returns the lines that pass through the whole subscriber.
+    /// Runs `write` with the log filter and the rate limit in place, and returns the lines that
+    /// were logged.
     fn logged(filter: &str, write: impl FnOnce()) -> Vec<serde_json::Value> {
         use std::sync::Arc;
         #[derive(Clone, Default)]

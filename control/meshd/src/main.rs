@@ -18,8 +18,8 @@ use meshd::{
 };
 use tokio::signal::unix::{SignalKind, signal};
 
-/// The version, which `cargo xtask package` sets through `MESH_BUILD_VERSION`. The variable is read
-/// in the binary, so that a new value recompiles no library.
+/// The version, which `cargo xtask package` sets through `MESH_BUILD_VERSION`. Only this binary
+/// crate reads the variable, so changing it does not recompile any library.
 const VERSION: &str = match option_env!("MESH_BUILD_VERSION") {
     Some(version) => version,
     None => env!("CARGO_PKG_VERSION"),
@@ -28,9 +28,9 @@ const VERSION: &str = match option_env!("MESH_BUILD_VERSION") {
 fn main() -> ExitCode {
     let arguments: Vec<OsString> = std::env::args_os().skip(1).collect();
     let result = match arguments.as_slice() {
-        // The shim supervises one task: its namespaces, output and exit status. It is on the path
-        // of each task's start, so it skips the option parser. It forks, so no thread may exist
-        // yet.
+        // The shim supervises one task: its namespaces, output and exit status. It skips the option
+        // parser, which would slow down every task's start. It also forks, so no thread may have
+        // been spawned yet.
         [subcommand, dir] if subcommand == "task-shim" => {
             mesh_executor::shim::main(Path::new(dir)).map_err(Into::into)
         }
@@ -124,8 +124,8 @@ fn daemon(options: Options) -> Result<()> {
     service::raise_descriptor_limit();
     memory::configure_allocator();
     tokio::runtime::Builder::new_multi_thread()
-        // One thread would do, and use a fifth less CPU when idle. With two, a brief stall of one
-        // delays neither probes nor raft.
+        // One worker thread would be enough, and would use a fifth less CPU when idle. The second
+        // keeps probes and raft on time if the first stalls briefly.
         .worker_threads(2)
         .thread_keep_alive(memory::THREAD_KEEP_ALIVE)
         .enable_all()
@@ -182,7 +182,8 @@ async fn serve(options: Options) -> Result<()> {
     if drained {
         tracing::info!("stopping; the node is ready for the machine's shutdown");
     } else {
-        // Tasks, the resolver and the kernel's state keep running.
+        // Only the daemon stops. Tasks and the resolver keep running, and the kernel keeps
+        // forwarding packets.
         tracing::info!("stopping; tasks and traffic continue");
     }
     node.stop().await;

@@ -13,9 +13,9 @@ pub const THREAD_KEEP_ALIVE: Duration = Duration::from_millis(1500);
 
 /// Bounds the free memory that glibc keeps. Call it before the first thread starts.
 ///
-/// By default glibc creates up to eight arenas per core, and `malloc_trim` shrinks the end of only
-/// the first. `free` shrinks the others above a threshold, but the threshold rises up to 64 MiB as
-/// soon as one large block has been freed. Each arena then stays at its peak size.
+/// By default glibc creates up to eight arenas per core, and `malloc_trim` shrinks only the first
+/// one. `free` shrinks the others when their unused end exceeds a threshold. But freeing one large
+/// block raises that threshold, to as much as 64 MiB, and each arena then stays at its peak size.
 pub fn configure_allocator() {
     #[cfg(target_env = "gnu")]
     for (setting, value) in [

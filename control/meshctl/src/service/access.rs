@@ -10,7 +10,7 @@ use serde_json::{Value, json};
 
 use super::spec::object;
 
-/// The flags of a new service.
+/// The `--privileged` and `--device` flags of `service create`.
 #[derive(Debug, Default, Args)]
 pub(crate) struct AccessArgs {
     /// Give the containers all capabilities and devices, on nodes with allow_privileged
@@ -29,7 +29,7 @@ impl AccessArgs {
     }
 }
 
-/// The flags for an existing service.
+/// The flags of `service update` that change a service's privileges and devices.
 #[derive(Debug, Default, PartialEq, Args)]
 pub(super) struct AccessChangeArgs {
     /// Give the containers all capabilities and devices, on nodes with allow_privileged

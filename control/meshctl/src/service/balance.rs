@@ -98,7 +98,8 @@ impl BalanceArgs {
         let mut weights: Vec<&str> = entries(&before).collect();
         for name in remove {
             if !weights.iter().any(|entry| subject(entry) == Some(name)) {
-                // This is only a warning, so that repeating the command succeeds.
+                // Removing a weight that does not exist is only a warning, so that repeating the
+                // command succeeds.
                 warning(format!("the service has no weight for {name}"));
             }
             weights.retain(|entry| subject(entry) != Some(name));
@@ -146,7 +147,8 @@ fn labels_of(spec: &Value) -> Map {
     labels.map(|(key, value)| (key.clone(), value.as_str().unwrap_or_default().into())).collect()
 }
 
-/// Adds the `Balancing` field for `inspect --pretty`, if the service has one of the labels.
+/// Adds the `Balancing` field for `inspect --pretty`, if the service has a label that configures
+/// load balancing.
 pub(super) fn describe(service: &mut Value) {
     let labels = labels_of(&service["Spec"]);
     let keys = [ALGORITHM_LABEL, WEIGHT_LABEL, AFFINITY_LABEL, PREFER_LABEL];

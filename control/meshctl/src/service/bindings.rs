@@ -25,8 +25,8 @@ pub(super) struct Places {
     original: Option<String>,
     bindings: Bindings,
     is_changed: bool,
-    /// Each port, with the addresses and interfaces requested for it. Label entries that name no
-    /// port are not included.
+    /// Each port, with the addresses and interfaces requested for that port in particular. Label
+    /// entries without a port number are only defaults, and are not included.
     ports: BTreeMap<PortSpec, BTreeSet<Place>>,
 }
 
@@ -43,8 +43,8 @@ impl Places {
         Ok(Self { original: label.map(str::to_owned), bindings, is_changed: false, ports })
     }
 
-    /// The addresses and interfaces requested for this port, ignoring label entries that name no
-    /// port.
+    /// The addresses and interfaces requested for this port in particular. Label entries without a
+    /// port number are only defaults, and are ignored.
     pub(super) fn explicit(&self, port: PortSpec) -> BTreeSet<Place> {
         self.ports.get(&port).cloned().unwrap_or_default()
     }
@@ -61,9 +61,9 @@ impl Places {
         let before = if self.ports.contains_key(&port) {
             self.effective(port)
         } else {
-            // The new port adopts the label entries that match it. But an entry that names only a
-            // target port is skipped if it belongs to an existing port without a fixed published
-            // number.
+            // Existing label entries that match the new port also apply to it. The exception is an
+            // entry that was written for another port with the same target: if the cluster chooses
+            // a port's published number, the label can name that port only by its target.
             let is_taken = |binding: &Binding| {
                 binding.published.is_none()
                     && self.ports.keys().any(|other| other.published == 0 && binding.matches(other))
@@ -99,8 +99,8 @@ impl Places {
         is_last
     }
 
-    /// `binding` has been removed from the label to unbind `port`. Adds entries for the other ports
-    /// that it covered.
+    /// Restores the label entries of other ports. The caller has removed the entry `binding`
+    /// because it covered `port`, but it may have covered other ports too.
     fn rebind_others(&mut self, binding: &Binding, port: PortSpec) {
         self.is_changed = true;
         let by_published = binding.published.is_some();

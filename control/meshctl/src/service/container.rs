@@ -88,8 +88,10 @@ impl ContainerArgs {
         self.capabilities(object(spec, CONTAINER)?)
     }
 
-    /// Follows the stock CLI: `--cap-add` wins over `--cap-drop`, and each flag cancels an earlier
-    /// entry in the opposite list. `RESET` clears the existing list.
+    /// Applies `--cap-add` and `--cap-drop` as the Docker CLI does.
+    ///
+    /// A capability given to both flags is added. Each flag cancels the spec's existing entry in
+    /// the opposite list. The value `RESET` clears the existing list.
     fn capabilities(&self, container: &mut Map<String, Value>) -> Result<()> {
         const RESET: &str = "RESET";
         let normalize = |names: &[String]| names.iter().map(|name| capability(name)).collect();
@@ -156,7 +158,7 @@ fn capability(name: &str) -> String {
     if is_complete { name } else { format!("CAP_{name}") }
 }
 
-/// The lists of a new service.
+/// The flags of `service create` that set a container's groups, hosts, sysctls and ulimits.
 #[derive(Debug, Default, Args)]
 pub(crate) struct ContainerListArgs {
     /// Add a supplementary group, by name or number (may be repeated)
@@ -189,7 +191,8 @@ pub(crate) fn new(args: &ContainerArgs, lists: ContainerListArgs) -> Result<Cont
     serde_json::from_value(Value::Object(fields)).context("cannot encode a container's spec")
 }
 
-/// Changes to these lists for an existing service.
+/// The flags of `service update` that add and remove a container's groups, hosts, sysctls and
+/// ulimits.
 #[derive(Debug, Default, Args)]
 pub(super) struct ContainerListChangeArgs {
     /// Add a supplementary group, by name or number (may be repeated)

@@ -35,7 +35,8 @@ pub(crate) async fn resolved(client: &Client, image: &str) -> (String, Vec<Platf
     }
 }
 
-/// Converts the registry's platforms to those of a service spec, as the stock CLI does.
+/// Converts the platforms that a registry lists for an image to the format of a service spec, as
+/// the Docker CLI does.
 fn platforms(entries: &Value) -> Vec<Platform> {
     let mut platforms = Vec::new();
     for platform in entries.as_array().into_iter().flatten() {

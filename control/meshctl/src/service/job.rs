@@ -24,8 +24,8 @@ pub(crate) fn completed(run: &JobStatus) -> String {
     format!("{}/{} completed", run.completed_tasks, run.total_tasks)
 }
 
-/// Returns the error that holds up a job's run: the newest task error among the slots (or nodes,
-/// for a global job) that have no completed task yet.
+/// Returns the newest task error that holds up a job's run. Errors are ignored in any slot (or
+/// node, for a global job) where a task has completed.
 pub(crate) fn problem<'a>(
     run: &JobStatus,
     tasks: impl Iterator<Item = &'a Task>,

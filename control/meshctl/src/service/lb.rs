@@ -68,7 +68,7 @@ pub(super) async fn run(client: &Client, args: LbArgs) -> Result<()> {
     Ok(())
 }
 
-/// The lines above the table.
+/// Returns the lines that are printed above the table of backends.
 fn heading(balancing: &ServiceBalancing) -> Vec<String> {
     let mut lines = vec![format!("Algorithm: {}", balancing.algorithm)];
     if !balancing.affinity.is_empty() {

@@ -136,7 +136,8 @@ fn is_missing(err: &anyhow::Error) -> bool {
     err.downcast_ref::<Refused>().is_some_and(|refused| refused.status == StatusCode::NOT_FOUND)
 }
 
-/// Returns the number of digits in the highest slot, for aligning the lines.
+/// Returns the number of digits in the service's highest slot number. It is used to align the
+/// prefixes of log lines.
 fn width(mode: &mesh_api::ServiceMode) -> usize {
     let replicas = mode.replicated.as_ref().and_then(|mode| mode.replicas);
     let last_of_job = mode.replicated_job.and_then(|job| job.total_completions?.checked_sub(1));
@@ -239,7 +240,8 @@ impl Printer<'_> {
     }
 }
 
-/// Finds the id of a line's `node`, `service` or `task` in the line's details.
+/// Finds the id of the `node`, `service` or `task` in `details`, the `key=value` pairs that the
+/// daemon puts before a log line.
 pub(crate) fn id_in<'a>(details: &'a str, kind: &str) -> Result<&'a str> {
     let key = format!("com.docker.swarm.{kind}.id=");
     let found = details.split(',').find_map(|pair| pair.strip_prefix(&key));

@@ -1,4 +1,5 @@
-//! The flags `--mount`, `--mount-add` and `--mount-rm`, which accept the stock CLI's keys.
+//! The flags `--mount`, `--mount-add` and `--mount-rm`, which accept the same `key=value` fields as
+//! in the Docker CLI.
 
 use anyhow::{Context, Result};
 use clap::Args;
@@ -119,7 +120,7 @@ pub(super) fn parse(text: &str) -> Result<Mount, String> {
     Ok(mount)
 }
 
-/// Makes `.` and paths that start with `./` absolute, as the stock CLI does.
+/// Makes a mount's source absolute if it is `.` or starts with `./`, as the Docker CLI does.
 fn source(text: &str) -> String {
     let is_relative = text == "." || text.starts_with("./");
     let absolute = is_relative.then(|| std::path::absolute(text).ok()).flatten();

@@ -25,11 +25,12 @@ pub(super) struct PortChangeArgs {
     publish_rm: Vec<Vec<Published>>,
 }
 
-/// A port of a spec. It stays JSON, so that fields that meshctl does not know are preserved.
+/// A port of a service spec, both parsed and as its original JSON. The JSON preserves any fields
+/// that meshctl does not know.
 type Entry = (PortSpec, Value);
 
 impl PortChangeArgs {
-    /// Whether any added port is bound to a specific address or link.
+    /// Whether `--publish-add` restricts any port to a specific address or interface.
     pub(super) fn adds_places(&self) -> bool {
         self.publish_add.iter().flatten().any(|added| added.place.is_some())
     }
@@ -79,7 +80,8 @@ fn remove(ports: &mut Vec<Entry>, places: &mut Places, removed: &Published) {
     let matching: Vec<PortSpec> = ports.iter().map(|(key, _)| *key).filter(is_match).collect();
     if matching.is_empty() {
         let at = place.map(|place| format!(" at {place} in particular")).unwrap_or_default();
-        // This is only a warning, so that repeating the command succeeds.
+        // Removing a port that is not published is only a warning, so that repeating the command
+        // succeeds.
         warning(format!("the service does not publish {}{at}", name(requested)));
     }
     for port in matching {

@@ -1,5 +1,5 @@
 //! Waits until a service's tasks run and shows the progress: as bars on a terminal, and as lines
-//! otherwise. Convergence is defined as in the stock CLI.
+//! otherwise. As in the Docker CLI, a service has converged when all its desired tasks run.
 
 use std::{
     collections::{BTreeMap, BTreeSet},
@@ -24,7 +24,8 @@ use crate::{
     output::{escaped, natural_key, note, print_line, warning},
 };
 
-/// How long tasks must stay up, unless the service sets its own monitor period.
+/// How long tasks must keep running before the service counts as stable, unless the service sets
+/// its own monitor period.
 const MONITOR: Duration = Duration::from_secs(5);
 /// With more tasks than this, only the overall progress is shown.
 const LINES_MAX: usize = 20;
@@ -62,7 +63,8 @@ pub(crate) struct View {
     desired: usize,
     /// The number of tasks that are running, or have completed and will not be restarted.
     running: usize,
-    /// The state of each place (slot or node), and a detail such as an error or a pull's progress.
+    /// Maps each slot (or node, for a global service) to its task's state and a detail, such as an
+    /// error or the progress of an image pull.
     places: BTreeMap<Place, (String, String)>,
     /// The number of tasks whose program has been started.
     started: usize,
@@ -97,7 +99,8 @@ impl View {
     }
 }
 
-/// A slot's number or a node's name, preceded by its key for natural sort order.
+/// Identifies a slot or a node. The second field is the slot's number or the node's name. The first
+/// is its sort key, which puts `2` before `10`.
 type Place = (Vec<(String, u64)>, String);
 
 /// The outcome to wait for.
@@ -254,7 +257,8 @@ async fn converge(client: &Client, id: &str, goal: Goal, mut reporter: Reporter)
 /// The state of an update, as the leader reports it.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 enum Update {
-    /// No state is known, so only the tasks show the progress.
+    /// The leader reports no update state that meshctl knows, so progress is judged by the tasks
+    /// alone.
     Unknown,
     /// Tasks are being replaced.
     InProgress,
@@ -334,8 +338,9 @@ fn is_final(task: &Task) -> bool {
 /// Computes a service's progress from one task per slot or node. Tasks on nodes that are down are
 /// ignored.
 ///
-/// Among several tasks, the one with the earliest desired state counts. Ties go to a task that has
-/// ended and will not be replaced, and then to the task that has progressed least.
+/// If a slot or node has several tasks, this picks the task whose desired state comes first in
+/// [`STATES`]. In a tie it prefers a task that has ended and will not be replaced, and then the
+/// task that has progressed least.
 fn view(tasks: Vec<Task>, nodes: &[Node], replicas: Option<u64>) -> View {
     let up: BTreeSet<&str> =
         nodes.iter().filter(|node| node.status.state != "down").map(|node| &node.id[..]).collect();

@@ -30,7 +30,7 @@ impl EndpointMode {
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub(crate) struct Published {
     pub(crate) port: Port,
-    /// The address or link at which the port answers, if one is given.
+    /// The address or interface to which the port is restricted, if any.
     pub(crate) place: Option<Place>,
 }
 

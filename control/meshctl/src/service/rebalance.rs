@@ -31,7 +31,7 @@ pub(crate) struct RebalanceArgs {
 
 const COLUMNS: &[(&str, &str)] = &[("TASK", "Task"), ("FROM", "From"), ("TO", "To")];
 const POLL_INTERVAL: Duration = Duration::from_millis(250);
-/// The number of polls in a row that may find the cluster without a leader.
+/// How many times in a row a poll is retried while the cluster has no leader.
 const UNAVAILABLE_MAX: u32 = 20;
 
 pub(super) async fn run(client: &Client, args: RebalanceArgs) -> Result<()> {

@@ -1,5 +1,5 @@
 //! A service's secrets and configs: `--secret`, `--config`, and the flags of `service update` that
-//! add and remove them. All accept the stock CLI's keys.
+//! add and remove them. They accept the same `key=value` fields as in the Docker CLI.
 
 use anyhow::{Context, Result};
 use clap::Args;

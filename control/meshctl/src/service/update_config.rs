@@ -101,8 +101,8 @@ fn non_default(config: UpdateConfig) -> Option<UpdateConfig> {
     (config != UpdateConfig::default()).then_some(config)
 }
 
-/// Converts nanoseconds to the API's signed type. The value always fits, because [`duration`]
-/// returns at most 63 bits, as Go does.
+/// Converts nanoseconds to the API's signed type. The value always fits, because [`duration`] has
+/// the same limit as Go's durations: `i64::MAX` nanoseconds.
 fn nanos(nanos: u64) -> i64 {
     i64::try_from(nanos).unwrap_or(i64::MAX)
 }

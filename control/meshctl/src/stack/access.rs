@@ -1,8 +1,8 @@
-//! The keys `privileged` and `devices` of a service.
+//! The keys `privileged` and `devices` of a service in a Compose file.
 //!
-//! `docker stack` ignores both keys, so many working files contain them, and they must not fail a
-//! deployment. A key takes effect only if some node allows that access. Otherwise the service is
-//! deployed without it, with a warning.
+//! `docker stack` ignores both keys, so many existing files contain them, and those files must
+//! still deploy. A key takes effect only if some node allows that access. Otherwise meshctl warns
+//! and deploys the service without the key.
 
 use anyhow::{Error, Result};
 use mesh_api::Map;

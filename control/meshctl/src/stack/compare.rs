@@ -13,14 +13,16 @@ pub(super) struct Difference {
     pub(super) new: Value,
 }
 
-/// Returns the differences in meaning between two specs. Equivalent spellings are not differences.
+/// Returns the fields that differ between two specs. Equivalent values count as equal, such as an
+/// omitted field and its default.
 pub(super) fn differences(
     old: &ServiceSpec,
     new: &ServiceSpec,
     networks: &[Network],
 ) -> Result<Vec<Difference>> {
     let mut new = new.clone();
-    // The daemon keeps the replicas of an autoscaled service, whatever the files say.
+    // The daemon keeps the current replica count of an autoscaled service, so a different count in
+    // the Compose files is not a change.
     if let Some(settings) = Autoscale::from_labels(&new.labels)
         && let (Some(old), Some(new)) = (&old.mode.replicated, &mut new.mode.replicated)
     {

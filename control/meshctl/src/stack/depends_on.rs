@@ -65,7 +65,7 @@ pub(super) struct Dependency {
     /// The dependency's name in the file.
     pub(super) service: String,
     pub(super) condition: Condition,
-    /// If false, a failure is only a warning.
+    /// If false, a dependency that fails to meet its condition causes only a warning.
     pub(super) required: bool,
 }
 
@@ -94,7 +94,8 @@ pub(super) fn order(file: &Node) -> Result<Vec<Step>> {
     Ok(steps)
 }
 
-/// Maps each service that depends on another service in `waiting` to its first such dependency.
+/// Finds the services that cannot be deployed yet, because one of their dependencies is still in
+/// `waiting`. Maps each of them to the first such dependency.
 fn blockers(waiting: &[Step]) -> BTreeMap<String, String> {
     let all: BTreeMap<_, _> = waiting.iter().map(|(name, needs)| (name, needs)).collect();
     let blocker = |(name, needs): &Step| {
@@ -104,7 +105,8 @@ fn blockers(waiting: &[Step]) -> BTreeMap<String, String> {
     waiting.iter().filter_map(blocker).collect()
 }
 
-/// Finds a cycle by following blockers until a name repeats.
+/// Finds a dependency cycle. `blockers` maps each service to one that it waits for, and is followed
+/// until a name repeats.
 fn cycle(blockers: &BTreeMap<String, String>) -> Vec<&str> {
     let mut path = Vec::new();
     for name in std::iter::successors(blockers.keys().next(), |name| blockers.get(*name)) {
@@ -147,7 +149,8 @@ fn schedule(service: &Node) -> Option<&Node> {
     service.get("deploy")?.get("labels")?.get("mesh.schedule")
 }
 
-/// Whether a task of this service is not restarted after it exits with 0.
+/// Whether this service's tasks can complete, meaning that they are not restarted after they exit
+/// with status 0.
 fn completes(service: &Node) -> bool {
     let deploy = service.get("deploy");
     let mode = deploy.and_then(|deploy| deploy.text("mode")).unwrap_or_default();
@@ -159,7 +162,7 @@ fn completes(service: &Node) -> bool {
         || restart.is_some_and(|when| when == "none" || when.starts_with("on-failure"))
 }
 
-/// Holds a service back until one of its dependencies meets its condition.
+/// Waits until the given dependency of the service `dependent` meets its `depends_on` condition.
 pub(super) async fn wait_for(
     client: &Client,
     stack: &str,

@@ -142,8 +142,8 @@ async fn apply_all(
     applied: &mut Vec<String>,
 ) -> Result<Vec<(String, Goal)>> {
     let mut ids = external_secrets_and_configs(client, &desired).await?;
-    // Apply secrets and configs before services are pruned. They are immutable, so a changed file
-    // aborts the deployment, and nothing should have been removed by then.
+    // Apply secrets and configs before pruning services. A secret or config is immutable, so new
+    // content aborts the deployment. That must happen before any service is removed.
     for (kind, definitions) in [(Kind::Secret, &desired.secrets), (Kind::Config, &desired.configs)]
     {
         for definition in definitions {
@@ -192,9 +192,8 @@ async fn apply_all(
             }
             None => (create(client, args, spec, applied, &mut warnings).await?, true),
         };
-        // If an earlier rollback restored the spec that the file has now, no update was sent, and
-        // the service still reports that rollback. The wait must not take it for a failure of this
-        // deployment.
+        // A service that needed no update may still report a rollback from before this deployment.
+        // Make the rollback the goal in that case, or the wait would report it as a failure.
         let status = previous.and_then(|previous| previous.update_status.as_ref());
         let rolled_back = status.is_some_and(|status| status.state.starts_with("rollback"));
         let goal = if rolled_back && !changed { Goal::Rollback } else { Goal::Update };
@@ -339,8 +338,9 @@ async fn update(
     let state = service.update_status.as_ref().map_or("", |status| &status.state);
     // If an update or rollback is paused, send even an unchanged spec, to retry it.
     let is_unpaused = !["paused", "rollback_paused"].contains(&state);
-    // `--with-registry-auth` normally forces an update, to send the credentials. But any update
-    // reruns a job that has no schedule, so such a job is forced only if its last run failed.
+    // Decide whether to send even an unchanged spec. `--with-registry-auth` normally requires that,
+    // to deliver the credentials. A job without a schedule is different, because any update reruns
+    // it: its spec is resent only if its last run failed.
     let unscheduled = service.job_status.as_ref().filter(|run| run.next_execution.is_empty());
     let must_resend = unscheduled.map_or(args.with_registry_auth, |run| {
         run.failed_tasks > 0 && run.failed_tasks + run.completed_tasks == run.total_tasks

@@ -40,8 +40,11 @@ pub(super) fn find(stack: &str, file: &Node) -> Vec<Unnamed> {
     found
 }
 
-/// Returns an error message for each external object with an empty `name` for which deploying
-/// `desired` would move services from `STACK_key` (the name in earlier releases) to `key`.
+/// Returns an error message for each external object that deploying `desired` would silently swap
+/// for another.
+///
+/// This affects objects with an empty `name`. Earlier releases called such an object `STACK_key`,
+/// and this release calls it `key`.
 pub(super) async fn switches(
     client: &Client,
     stack: &str,
@@ -112,8 +115,8 @@ impl Unnamed {
         })
     }
 
-    /// Returns an error message if deploying `desired` would move services to this object from the
-    /// one that earlier releases used (`self.former`).
+    /// Returns an error message if deploying `desired` would switch services from `self.former`,
+    /// the object's name in earlier releases, to `self.name`.
     ///
     /// `left_on` lists the nodes that have a volume named `self.former`. It is empty unless
     /// [`Self::is_first_use`] is true.
@@ -129,8 +132,9 @@ impl Unnamed {
         if desired.iter().all(|spec| count(spec, name) == 0) {
             return None;
         }
-        // The file may still use the name of earlier releases (`former`) on purpose, under another
-        // key. So look for a service that would use it fewer times than it does now.
+        // `former` is the name that earlier releases gave this object. The Compose file may still
+        // use that name on purpose, under another key. So look for a service that would use
+        // `former` fewer times than it does now.
         let drops_former = |old: &&ServiceSpec| {
             let new = desired.iter().find(|new| new.name == old.name);
             count(old, former) > new.map_or(0, |new| count(new, former))
@@ -159,7 +163,7 @@ fn listed(names: &[String]) -> String {
     }
 }
 
-/// Counts how often a service uses an object.
+/// Counts how often a service refers to the named volume, secret, config or network.
 fn uses(spec: &ServiceSpec, kind: &str, name: &str, networks: &[Network]) -> usize {
     let Some(container) = &spec.task_template.container_spec else { return 0 };
     match kind {

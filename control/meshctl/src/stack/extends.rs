@@ -24,7 +24,8 @@ pub(super) struct Reuse<'a, 'r> {
     loader: &'a mut Loader<'r>,
     /// Caches the files that services extend, so that each file's warnings appear only once.
     bases: BTreeMap<String, Node>,
-    /// The files that have been included already. Two files may include the same third file.
+    /// The files that have been included already, so that a file is merged only once even if
+    /// several files include it.
     included: BTreeSet<(PathBuf, Vec<String>)>,
     /// The services and files that are being resolved, outermost first.
     chain: Vec<String>,
@@ -35,7 +36,8 @@ impl<'a, 'r> Reuse<'a, 'r> {
         Self { loader, bases: BTreeMap::new(), included: BTreeSet::new(), chain: Vec::new() }
     }
 
-    /// Merges files, with later files overriding earlier ones. Their relative paths start at `dir`.
+    /// Merges Compose files, with later files overriding earlier ones. Relative paths in them are
+    /// resolved against `dir`.
     pub(super) fn project(&mut self, dir: PathBuf, files: &[(String, Vec<u8>)]) -> Result<Node> {
         let mut merged: Option<Node> = None;
         for (name, bytes) in files {
@@ -63,7 +65,8 @@ impl<'a, 'r> Reuse<'a, 'r> {
         file
     }
 
-    /// Returns a service merged into the service that it extends.
+    /// Resolves a service's `extends` key: returns the base service, overridden by this service's
+    /// own keys.
     fn extended(&mut self, file: &Node, name: &str, service: &Node) -> Result<Node> {
         let mut service = service.clone();
         let Some(extends) = service.take("extends") else { return Ok(service) };

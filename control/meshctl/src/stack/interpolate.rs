@@ -1,5 +1,5 @@
-//! Substitutes environment variables (`${NAME}`) in strings, as the stock CLI does. Syntax that the
-//! stock CLI would misread is rejected.
+//! Substitutes environment variables (`${NAME}`) in strings, as the Docker CLI does. Syntax that
+//! the Docker CLI would misread, such as nested variables, is rejected.
 
 use anyhow::{Result, bail};
 
@@ -18,8 +18,8 @@ pub(super) struct Findings {
     pub(super) warnings: Vec<String>,
 }
 
-/// Substitutes the variables in all strings below a node. The result of a substitution is always a
-/// string.
+/// Substitutes the variables in all strings of a YAML tree. A substituted value stays a string,
+/// even if it looks like a number.
 pub(super) fn fill_in(node: &mut Node, lookup: Lookup<'_>, findings: &mut Findings) -> Result<()> {
     match &mut node.value {
         Value::Plain(text) | Value::Text(text) if text.contains('$') => {

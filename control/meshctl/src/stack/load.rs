@@ -58,8 +58,8 @@ pub(super) fn directory(files: &[String]) -> Result<PathBuf> {
 }
 
 impl Loader<'_> {
-    /// Merges all files, with later files overriding earlier ones, and validates the result. Each
-    /// file comes with a name for messages.
+    /// Merges all files, with later files overriding earlier ones, and validates the result.
+    /// `files` holds each file's name, for error messages, and its content.
     pub(super) fn load(&mut self, files: &[(String, Vec<u8>)]) -> Result<Node> {
         let dir = self.dir.clone();
         let merged = Reuse::new(self).project(dir, files)?;
@@ -188,7 +188,7 @@ impl Loader<'_> {
     }
 }
 
-/// Removes `.` and `..` from a path, as the stock CLI does.
+/// Removes `.` and `..` from a path without following symbolic links, as the Docker CLI does.
 fn cleaned(path: &Path) -> PathBuf {
     let mut result = PathBuf::new();
     for part in path.components() {
@@ -233,8 +233,8 @@ fn drop_empty_drivers(node: &mut Node) {
     }
 }
 
-/// Turns `external` into a boolean, and moves the name under it to `name`. An empty name stays
-/// empty, so that [`super::empty_name`] can find it.
+/// Rewrites `external: {name: x}` as `external: true` and `name: x`. An empty name stays empty, so
+/// that [`super::empty_name`] can find it.
 fn normalize_external(
     kind: &str,
     name: &str,

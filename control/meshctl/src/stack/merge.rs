@@ -13,7 +13,8 @@ pub(super) fn merge(base: &mut Node, overlay: Node, kind: Kind) {
     match kind {
         Kind::Fields(known) => {
             let other_driver = |node: &Node| node.text("driver").filter(|name| !name.is_empty());
-            // One log driver's options do not apply to another driver.
+            // If the later file names a different log driver, discard the earlier file's options,
+            // which were meant for the old driver.
             if let (Some(old), Some(new)) = (other_driver(base), other_driver(&overlay))
                 && old != new
             {
@@ -37,7 +38,8 @@ pub(super) fn merge(base: &mut Node, overlay: Node, kind: Kind) {
         Kind::Definitions(_) | Kind::Variables | Kind::Labels | Kind::Ulimits => {
             merge_maps(base, overlay, |_| Kind::Text);
         }
-        // The later file's aliases replace the earlier ones.
+        // Merge each network or dependency key by key. A list such as `aliases` is replaced by the
+        // later file's list, not appended to.
         Kind::Networks | Kind::Dependencies => merge_maps(base, overlay, |_| Kind::Labels),
         Kind::Texts | Kind::Hosts | Kind::List(_) => items(base).extend(list(overlay)),
         Kind::Tolerant(inner) => merge(base, overlay, *inner),
@@ -68,8 +70,9 @@ fn port_key(port: &Node) -> String {
     format!("{:?} {target:?} {protocol}", port_of("published"))
 }
 
-/// Sorts the lists of a service that was merged from two files. The order matches the Docker CLI's,
-/// because otherwise switching clients would change the spec and replace the tasks.
+/// Sorts the mounts of a merged service by target, and its secrets and configs by source. The
+/// Docker CLI does the same. With any other order, switching clients would change the spec and
+/// replace the tasks.
 fn sort(service: &mut Node) {
     for (list, key) in [("volumes", "target"), ("secrets", "source"), ("configs", "source")] {
         if let Some(list) = service.get_mut(list) {

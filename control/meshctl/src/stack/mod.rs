@@ -1,5 +1,6 @@
-//! `meshctl stack`: manages the services of a Compose file under one name. Objects are named and
-//! labelled as by the stock CLI, so either client can manage a stack that the other deployed.
+//! `meshctl stack`: manages the services of a Compose file under one name. Objects get the same
+//! names and labels as with the Docker CLI, so either client can manage a stack that the other
+//! deployed.
 
 mod access;
 mod compare;

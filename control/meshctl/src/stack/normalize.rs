@@ -1,5 +1,5 @@
-//! Normalizes a Compose file: rejects unknown keys, converts each value to its key's kind, and
-//! expands short forms.
+//! Normalizes a Compose file: rejects unknown keys, converts each value to the type that the schema
+//! expects, and expands short forms.
 
 use anyhow::{Result, bail};
 
@@ -24,7 +24,8 @@ pub(super) fn normalize(
         bail!("{at}: {path} must be {expected}, not {}", describe(value))
     };
     let value = match (kind, value) {
-        // A key has no value if, for example, all lines below it are commented out.
+        // Accept a key without a value. That happens, for example, when all lines below the key are
+        // commented out.
         (_, Value::Null) => Value::Null,
         (Kind::Ignored(_) | Kind::Refused(_), value) => value,
         (Kind::Text, value) => match text(value) {
@@ -326,9 +327,10 @@ fn fields(
     Ok(Value::Map(normalized))
 }
 
-/// Normalizes a mapping or a list of `NAME=VALUE` to a mapping of strings. Numbers are converted as
-/// in the stock CLI, with a warning if that changes their text. With `allow_null`, a name without a
-/// value stays null.
+/// Normalizes a mapping or a list of `NAME=VALUE` to a mapping of strings.
+///
+/// Unquoted numbers are reformatted as in the Docker CLI (`1.10` becomes `1.1`), with a warning if
+/// their text changes. With `allow_null`, a name without a value stays null.
 fn pairs(
     value: Value,
     allow_null: bool,

@@ -50,9 +50,9 @@ pub(super) fn make_portable(file: &mut Node) {
     }
 }
 
-/// Raises `version` to the lowest one that allows the file's content, because an older `docker`
-/// refuses newer versions. A missing version or a bare `3` is left alone, since both mean the
-/// newest.
+/// Raises `version` just enough to allow the file's content. It goes no higher, because an older
+/// `docker` refuses versions that it does not know. A missing version or a bare `3` is left alone,
+/// since both mean the newest.
 fn raise_version(file: &mut Node) {
     let minor = |version: String| version.strip_prefix("3.")?.parse::<u8>().ok();
     let Some(written) = file.text("version").and_then(minor) else { return };
@@ -95,7 +95,8 @@ fn shorten_devices(service: &mut Node) {
     }
 }
 
-/// Docker's schema has no `enable_ipv4` or `enable_ipv6`, so driver options take their place.
+/// Replaces a network's `enable_ipv4` and `enable_ipv6` with the equivalent driver options, because
+/// Docker's schema lacks those keys.
 fn families_to_options(network: &mut Node) {
     for key in ["enable_ipv4", "enable_ipv6"] {
         let option = format!("com.docker.network.{key}");

@@ -1,4 +1,5 @@
-//! Prints a tree as YAML that parses back to the same tree, with other parsers too.
+//! Prints a Compose file's tree as YAML. Both our parser and other YAML parsers must read the
+//! output back as the same tree.
 
 use super::{
     scalar,

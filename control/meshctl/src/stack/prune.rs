@@ -27,10 +27,12 @@ pub(super) async fn prune(
     Ok(defined)
 }
 
-/// Removes `services`, and waits for their tasks with a writable volume or bind mount to end.
+/// Removes `services`. If any of their tasks have a writable volume or bind mount, waits for those
+/// tasks to end.
 ///
-/// Otherwise the old and new tasks of a renamed service could write to the same files at once. A
-/// node prevents that among its own tasks, but a new task may reach the files from another node.
+/// Without the wait, the old and new tasks of a renamed service could write to the same files at
+/// once. A node prevents that among its own tasks, but a new task may reach the files from another
+/// node.
 async fn remove(
     client: &Client,
     stack: &str,

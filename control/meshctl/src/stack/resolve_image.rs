@@ -27,8 +27,10 @@ pub(super) struct ImageArgs {
     resolve_image: Resolve,
 }
 
-/// Pins the image to a digest, if `--resolve-image` asks for that. The deployed image is kept if
-/// the name is unchanged and the registry was not asked or did not answer.
+/// Pins the image to a digest, if `--resolve-image` asks for that.
+///
+/// If the registry was not asked or did not answer, the service keeps its deployed image and
+/// digest, provided that the Compose file still names the same image.
 pub(super) async fn pin(
     client: &Client,
     images: ImageArgs,

@@ -1,4 +1,4 @@
-//! Interprets unquoted YAML scalars as the stock CLI does.
+//! Interprets unquoted YAML scalars as the Docker CLI does.
 
 /// Parses an integer, which may have a base prefix or underscores: `0x10`, `0o17`, `017`, `1_000`.
 pub(super) fn int(text: &str) -> Option<i128> {
@@ -43,7 +43,8 @@ pub(super) fn flag(text: &str) -> Option<bool> {
     }
 }
 
-/// Whether a scalar is a boolean in any context.
+/// Whether a scalar is always read as a boolean. `yes` and `on` are not: they are booleans only
+/// where a key expects one.
 pub(super) fn is_flag(text: &str) -> bool {
     ["true", "True", "TRUE", "false", "False", "FALSE"].contains(&text)
 }
@@ -58,7 +59,7 @@ pub(super) fn is_date(text: &str) -> bool {
     year && month && parts.next().is_some_and(|digits| (1..=2).contains(&digits))
 }
 
-/// Converts a number to a string as the stock CLI does: `1.10` becomes `1.1` and `022` becomes
+/// Converts a number to a string as the Docker CLI does: `1.10` becomes `1.1` and `022` becomes
 /// `18`. Other scalars are unchanged.
 pub(super) fn number_as_text(text: &str) -> String {
     if let Some(number) = int(text) {

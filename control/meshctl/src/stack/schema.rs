@@ -9,7 +9,7 @@ use crate::{
 #[derive(Debug, Clone, Copy)]
 pub(super) enum Kind {
     Text,
-    /// A string that the function validates.
+    /// A string that must pass the given validation function.
     Checked(fn(&str) -> Result<(), String>),
     Int,
     /// A number from 0 to 1.
@@ -42,16 +42,18 @@ pub(super) enum Kind {
     /// A mapping from user-chosen names to definitions. A later file's definition replaces an
     /// earlier one.
     Definitions(Fields),
-    /// Like `Definitions`, but the definitions from several files are merged.
+    /// A mapping from service names to definitions. If several files define the same service, their
+    /// definitions are merged.
     Services(Fields),
     Fields(Fields),
-    /// Like `Fields`, but a bare string is short for a mapping with only the given key.
+    /// A mapping with the given fields, or a bare string. The string is short for a mapping that
+    /// sets only the given key.
     FieldsOr(&'static str, Fields),
-    /// Like `Checked`, but for a key that seldom does what the user intends. The key still takes
+    /// A validated string, for a key that seldom does what the user intends. The key still takes
     /// effect, with a warning that names the alternative.
     Discouraged(fn(&str) -> Result<(), String>, &'static str),
-    /// A key that mesh uses but `docker stack` ignores, so working files may have any value there.
-    /// A value that does not fit the inner kind is ignored with a warning rather than rejected.
+    /// A key that mesh uses but `docker stack` ignores. Files that deploy with Docker may have any
+    /// value there, so an invalid value is ignored with a warning rather than rejected.
     Tolerant(&'static Self),
     /// A key that has no meaning in a cluster. It is ignored with a warning.
     Ignored(&'static str),
@@ -130,7 +132,7 @@ pub(super) const SERVICE: Fields = &[
     ("user", Text),
     ("volumes", Mounts),
     ("working_dir", Text),
-    // Compose features for a single machine.
+    // These keys are meant for Compose on a single machine, so they are ignored with a warning.
     ("build", Ignored("the image must be in a registry")),
     ("cgroup_parent", Ignored("")),
     ("cgroupns_mode", Ignored("")),
@@ -320,7 +322,8 @@ fn version(text: &str) -> Result<(), String> {
     Err(format!("`{text}` is not a supported Compose file version: use 3 to 3.13, or leave it out"))
 }
 
-/// Validates `restart`, for which `deploy.restart_policy` is the better choice.
+/// Validates a service's `restart` key. The key is discouraged in favour of
+/// `deploy.restart_policy`.
 fn restart(text: &str) -> Result<(), String> {
     let (policy, attempts) = text.split_once(':').unwrap_or((text, "1"));
     let known = match policy {

@@ -14,7 +14,8 @@ const PROPAGATIONS: [&str; 6] = ["private", "rprivate", "shared", "rshared", "sl
 /// cache modes.
 const IGNORED_OPTIONS: [&str; 7] =
     ["z", "Z", "cached", "delegated", "consistent", "default", "volume-nocopy=false"];
-/// Common octal file modes. If one of them is written as a decimal number, it is surely a mistake.
+/// The digits of common octal file modes. A decimal mode in this list, such as `644`, was almost
+/// certainly meant as `0644`.
 const MODES: [i128; 16] =
     [400, 440, 444, 600, 640, 644, 660, 664, 666, 700, 744, 750, 755, 770, 775, 777];
 

@@ -80,7 +80,8 @@ struct Converter<'a> {
 }
 
 impl Converter<'_> {
-    /// Returns the name in the cluster of the object that the file defines as `name` under `kind`.
+    /// Returns the name that an object gets in the cluster, usually `STACK_name`. `kind` is its
+    /// section in the Compose file, such as `volumes`, and `name` is its key there.
     fn name_of(&self, kind: &str, name: &str) -> String {
         let node = self.file.get(kind).and_then(|all| all.get(name));
         let explicit = node.and_then(|node| node.text("name")).filter(|name| !name.is_empty());
@@ -399,7 +400,8 @@ fn nanos(node: &Node, key: &str) -> Result<Option<u64>> {
     node.text(key).map(|text| parsed(node, duration(&text))).transpose()
 }
 
-/// Like [`nanos`], for fields that are signed in the API. Go's durations have 63 bits.
+/// Reads a duration in nanoseconds, for an API field that is signed. The value always fits, because
+/// Go's durations are limited to `i64::MAX`.
 fn signed(node: &Node, key: &str) -> Result<Option<i64>> {
     Ok(nanos(node, key)?.map(|nanos| i64::try_from(nanos).unwrap_or(i64::MAX)))
 }
@@ -488,8 +490,8 @@ fn resources(node: &Node) -> Result<ResourceRequirements> {
     })
 }
 
-/// Returns `deploy.restart_policy`, or else the policy that corresponds to the `restart` key of a
-/// single container.
+/// Returns the service's restart policy. It comes from `deploy.restart_policy` if that is set, and
+/// otherwise from Compose's `restart` key.
 fn restart_policy(service: &Node, deploy: &Node) -> Result<Option<RestartPolicy>> {
     if let Some(node) = deploy.get("restart_policy") {
         return Ok(Some(RestartPolicy {

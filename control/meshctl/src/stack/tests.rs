@@ -71,7 +71,7 @@ fn reported(text: &str) -> String {
     }
 }
 
-/// Every key of a service, in its short forms.
+/// A Compose file that uses every service key, in the short syntax where there is one.
 const ALL: &str = "
 version: '3.8'
 x-log: &log {driver: json-file, options: {max-size: 10m, max-file: 3}}

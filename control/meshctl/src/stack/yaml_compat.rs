@@ -18,7 +18,7 @@ pub(super) fn standardized(text: &str) -> String {
     scanner.out
 }
 
-/// Copies the text token by token.
+/// Copies YAML from `rest` to `out` token by token, and rewrites nonstandard syntax on the way.
 struct Scanner<'a> {
     rest: &'a str,
     out: String,
@@ -60,12 +60,14 @@ impl Scanner<'_> {
         }
     }
 
-    /// Whether the next token is this indicator, and not a word that begins with it.
+    /// Whether the next token is this YAML indicator, such as `-` or `:`, and not a word that
+    /// begins with it.
     fn at(&self, indicator: &str) -> bool {
         self.rest.strip_prefix(indicator).is_some_and(is_separator)
     }
 
-    /// Copies a line outside of brackets, and the further lines of a value that begins on it.
+    /// Copies one line of block-style YAML. If a value on it continues over more lines, copies
+    /// those too.
     fn block_line(&mut self) {
         self.copy_while(is_blank);
         // The column where the current node begins. The node is a key if a colon follows.

@@ -29,8 +29,8 @@ pub(crate) async fn run(client: &Client, args: StatusArgs) -> Result<()> {
         overview.networks = network::overlays(client).await?;
         overview.tasks = client.get("/tasks").await?;
     }
-    // Fetch the warnings last. On a manager, the requests above have brought the store up to date,
-    // so the warnings are current.
+    // Fetch the warnings last. The requests above make a manager's store catch up with the leader,
+    // so the warnings are then based on current data.
     let overview = Overview { warnings: crate::warnings::read(client, None).await?, ..overview };
     let report = report::report(&overview);
     match &args.format {
@@ -52,8 +52,8 @@ pub(crate) async fn overview(client: &Client) -> Result<(Overview, Vec<String>)>
 #[derive(Debug, Default)]
 pub(crate) struct Overview {
     pub(crate) info: Info,
-    /// What the node last knew about the managers. It is set only if the cluster has no quorum, so
-    /// that its nodes and services cannot be listed.
+    /// What the node last knew about the managers. This is a fallback for a cluster without a
+    /// quorum, whose nodes and services cannot be listed. Otherwise it is empty.
     managers: Vec<StatusManager>,
     pub(crate) nodes: Vec<Node>,
     pub(crate) services: Vec<Service>,

@@ -15,8 +15,9 @@ const TOO_OLD: &str =
     "this daemon is too old to report all problems of nodes and services: upgrade meshd";
 /// The remedy that is printed with the list of outbound-only nodes, which accept no connections.
 ///
-/// That state is normal on a home network, so it is not a warning. But a firewall that was closed
-/// during the join also makes a node outbound-only, and the docker CLI does not show it.
+/// Such nodes are normal on a home network, so they cause no warning. But a node also becomes
+/// outbound-only by accident if its firewall blocked the ports during the join, and the Docker CLI
+/// does not reveal that.
 const OUTBOUND_ONLY: &str = "if that is not intended, open the ports, then leave and join again. \
     See /usr/share/doc/mesh/docs/hosts.md#the-ports";
 /// A hint rather than a warning, because the operator may have turned IPv6 publishing off on
@@ -41,13 +42,14 @@ pub(super) struct Report {
     nodes: Vec<NodeLine>,
     services: Vec<ServiceLine>,
     networks: Vec<NetworkLine>,
-    /// The names of the nodes that accept no connections. A worker knows only of itself.
+    /// The names of the nodes that accept no incoming connections. On a worker, the list can
+    /// contain only that worker.
     #[serde(skip_serializing_if = "Vec::is_empty")]
     outbound_only: Vec<String>,
     /// Settings that the operator may want to change.
     #[serde(skip_serializing_if = "Vec::is_empty")]
     hints: Vec<&'static str>,
-    /// Risks and limits of a healthy cluster or node.
+    /// Remarks that indicate no fault, such as that the cluster has only one manager.
     #[serde(skip_serializing_if = "Vec::is_empty")]
     notes: Vec<&'static str>,
     pub(super) warnings: Vec<String>,
@@ -88,7 +90,7 @@ struct NodeLine {
     availability: String,
     tasks: usize,
     address: String,
-    /// The load balancer's name, or empty for eBPF.
+    /// The name of the node's load balancer implementation, or empty if the node uses eBPF.
     #[serde(skip_serializing_if = "String::is_empty")]
     balancer: String,
 }

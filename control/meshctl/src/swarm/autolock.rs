@@ -12,7 +12,7 @@ use crate::{
     output::{print_line, print_lines},
 };
 
-/// The limit for reading the key's line. A key has 52 characters.
+/// The maximum length of the input line that holds the unlock key. A key has 52 characters.
 const LINE_BYTES_MAX: u64 = 512;
 
 #[derive(Debug, Args)]

@@ -57,7 +57,8 @@ pub(super) async fn run(client: &Client, args: ExecArgs) -> Result<ExitCode> {
     };
     let path = format!("/mesh/task/{}/exec", escape(&args.task));
     let stream = client.upgrade(&path, &request).await?;
-    // From here on, all keys go to the remote command, including those that would raise signals.
+    // In raw mode, all keystrokes go to the remote command, even Ctrl-C and others that would
+    // normally raise a signal.
     let _raw = if args.tty && io::stdin().is_terminal() {
         Some(terminal::RawMode::enable().context("cannot switch the terminal to raw mode")?)
     } else {

@@ -10,7 +10,7 @@ use rustix::termios::{OptionalActions, Termios, tcgetattr, tcgetwinsize, tcsetat
 pub(super) struct RawMode(Termios);
 
 impl RawMode {
-    /// Fails if standard input is not a terminal.
+    /// Switches the terminal to raw mode. Fails if standard input is not a terminal.
     pub(super) fn enable() -> io::Result<Self> {
         let before = tcgetattr(io::stdin())?;
         let mut raw = before.clone();

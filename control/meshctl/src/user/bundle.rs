@@ -1,4 +1,5 @@
-//! A bundle: the tar archive that `docker context import` takes.
+//! Packs and unpacks a bundle: a tar archive with a user's credentials and a manager's address, in
+//! the format of `docker context import`.
 
 use std::io::{self, Read};
 
@@ -16,7 +17,8 @@ const BLOCK_BYTES: u64 = 512;
 
 #[derive(Default)]
 pub(super) struct Bundle {
-    /// See [`context::describe`].
+    /// The Docker context's metadata, which includes the manager's address. See
+    /// [`context::describe`].
     pub(super) meta: Value,
     pub(super) credentials: Credentials,
 }
@@ -45,7 +47,8 @@ impl Bundle {
     /// extracted to disk, so the archive's paths can do no harm.
     pub(super) fn unpack(archive: impl Read) -> Result<Self> {
         let (mut meta, mut credentials) = (String::new(), Credentials::default());
-        // `docker context export` omits the last file's padding and the archive's end marker.
+        // Append zeros to complete the tar archive, because `docker context export` omits the last
+        // file's padding and the end marker.
         let padded = archive.take(BYTES_MAX).chain(io::repeat(0).take(2 * BLOCK_BYTES));
         for entry in tar::Archive::new(padded).entries()? {
             let entry = entry?;
@@ -57,7 +60,8 @@ impl Bundle {
                 None if path == META => &mut meta,
                 _ => continue,
             };
-            // A sparse entry can be far larger than its archive.
+            // Limit each entry too, because a sparse file can expand to far more than the archive's
+            // size.
             *text = io::read_to_string(entry.take(BYTES_MAX))?;
             ensure!(!text.ends_with('\0'), "its {path} is truncated");
         }

@@ -28,7 +28,7 @@ use crate::{
 
 const PEM_BYTES_MAX: u64 = 64 << 10;
 
-// These verbs need no daemon.
+// The subcommands of `meshctl user` that work without a daemon.
 #[derive(Debug, Subcommand)]
 pub(crate) enum Offline {
     /// Generate a key that stays on this machine, and print a signing request for an admin's --csr
@@ -78,7 +78,8 @@ pub(super) fn read_pem(file: &Path) -> Result<String> {
     read().with_context(|| format!("cannot read {}", file.display()))
 }
 
-/// The request's subject is empty, because the manager sets the names.
+/// Creates a certificate signing request for `key`. Its subject is empty, because the manager
+/// chooses the names in the certificate.
 pub(super) fn signing_request(key: &KeyPair) -> Result<String> {
     let mut params = CertificateParams::default();
     params.distinguished_name = DistinguishedName::new();
@@ -114,8 +115,11 @@ fn import(context: &Context, file: &Path, key: Option<&Path>) -> Result<()> {
     context.save(meta, &credentials)
 }
 
-/// Replaces the client's certificate and roots with the current ones. Returns the expiry. The key
-/// does not change, so the files are consistent whenever a client reads them.
+/// Renews the user's certificate and refreshes the trusted root certificates on disk. Returns the
+/// new expiry time.
+///
+/// The private key stays the same, so a concurrent client always reads a certificate that matches
+/// the key.
 pub(super) async fn renew(client: &Client) -> Result<String> {
     let Transport::Tls { dir, .. } = &client.host().transport else {
         bail!("{} uses no certificate: name a user's context with --context", client.host());

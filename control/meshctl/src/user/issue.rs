@@ -1,4 +1,5 @@
-//! The admin's side of a certificate: asks a manager for one, and writes the bundle.
+//! The admin's part in issuing a user's certificate: requests it from a manager, and writes it to a
+//! bundle (an archive that the user imports).
 
 use std::{
     fs,

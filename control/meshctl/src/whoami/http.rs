@@ -1,4 +1,4 @@
-//! The HTTP server.
+//! The HTTP server of `meshctl whoami`.
 
 use std::{
     collections::BTreeMap,
@@ -168,7 +168,8 @@ impl Body for Padded {
     }
 }
 
-/// Sends a test request to the routes. The client and server addresses do not affect routing.
+/// Passes a test request straight to the HTTP handler, and returns the status and body. The client
+/// and server addresses are dummies, since they do not affect routing.
 #[cfg(test)]
 pub(super) async fn route(method: &str, uri: &str, health: &Health) -> (u16, String) {
     use http_body_util::BodyExt;

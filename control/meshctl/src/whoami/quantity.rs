@@ -4,7 +4,8 @@ use std::time::Duration;
 
 /// The longest delay that a client may request.
 const DELAY_MAX: Duration = Duration::from_secs(3600);
-/// The body is generated on the fly, so this limit only guards against typing errors.
+/// The largest response that a client may request. The body is generated on the fly, so this limit
+/// only guards against typing errors.
 const SIZE_MAX: u64 = 1 << 40;
 
 /// Splits `2.5MB` into its number and its unit.
@@ -48,7 +49,8 @@ pub(super) fn size(text: &str) -> Result<u64, String> {
     if bytes <= SIZE_MAX as f64 { Ok(bytes as u64) } else { Err(error()) }
 }
 
-/// Returns the value of `key` in a query string. These values need no percent-decoding.
+/// Returns the value of `key` in a query string. It is not percent-decoded, because this server's
+/// parameters contain no special characters.
 pub(super) fn parameter<'a>(query: Option<&'a str>, key: &str) -> Option<&'a str> {
     let mut pairs = query?.split('&').map(|pair| pair.split_once('=').unwrap_or((pair, "")));
     pairs.find(|(name, _)| *name == key).map(|(_, value)| value)

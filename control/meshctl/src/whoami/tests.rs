@@ -12,8 +12,8 @@ fn identity() -> Identity {
     Identity { task: "web.1.x".into(), service: "web".into(), node: "w1".into() }
 }
 
-/// A test server that listens on one free port for each requested kind. It shuts down when this
-/// handle is dropped.
+/// A test server that listens on one free port for each requested protocol (HTTP, TCP or UDP). It
+/// shuts down when this handle is dropped.
 struct Server {
     ports: Vec<u16>,
     stop: Option<watch::Sender<()>>,

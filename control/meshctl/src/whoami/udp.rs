@@ -1,5 +1,5 @@
-//! The UDP server: replies to each datagram with the JSON, from the address that the datagram was
-//! sent to.
+//! The UDP server of `meshctl whoami`. It answers each datagram with one line of JSON, sent from
+//! the address at which the datagram arrived.
 //!
 //! A plain wildcard socket would not know that address, and would reply from the address that the
 //! return route prefers. So the destination is read from the packet information and used as the

@@ -17,7 +17,8 @@ pub struct Imported {
     pub left_out: Vec<String>,
 }
 
-/// Docker's keys that need no setting here or are set elsewhere, each with its advice.
+/// The keys of `daemon.json` that meshd does not need or configures another way, each with the
+/// advice to print.
 const ADVICE: &[(&str, &str)] = &[
     ("live-restore", "not needed: tasks always outlive the daemon"),
     ("storage-driver", "not needed: images are stacked by overlayfs"),
@@ -169,7 +170,8 @@ impl Imported {
         }
     }
 
-    /// Adds a line if the daemon would accept it, and otherwise lists the key as left out.
+    /// Adds `option = value` to the generated configuration if meshd would accept it. Otherwise
+    /// reports Docker's `key` as not translated.
     fn set(&mut self, key: &str, option: &str, value: &str) {
         let line = format!("{option} = {value}\n");
         if self.text.contains(&format!("\n{option} = ")) {
@@ -196,7 +198,8 @@ impl Imported {
             Some(Value::Object(input)) => input.into_iter().collect(),
             _ => Vec::new(),
         };
-        // The address comes first, because some drivers are invalid without one.
+        // The driver is validated after each option is added. Add the address first, because some
+        // drivers are invalid without one.
         input.sort_by_key(|(key, _)| !key.ends_with("-address"));
         for (key, value) in input {
             let value = value.as_str().map_or_else(|| value.to_string(), str::to_owned);

@@ -1,5 +1,5 @@
-//! How the proxies differ from other options: they may hold passwords, and they also come from the
-//! variables that every program reads.
+//! Special handling for the HTTP proxy options. Their URLs may hold passwords, and they can also
+//! come from standard environment variables such as `HTTP_PROXY`.
 
 use std::env;
 
@@ -16,11 +16,11 @@ pub(super) fn masked(key: &str, value: &str) -> String {
     }
 }
 
-/// Takes the proxies that are not set from `HTTP_PROXY` and related variables. As in Docker, upper
-/// case takes precedence, and an empty variable does not count.
+/// Fills in unset proxy options from `HTTP_PROXY` and the related environment variables. As in
+/// Docker, the upper-case name takes precedence, and an empty variable is ignored.
 ///
 /// These variables are often set for all services of a host. So an invalid value does not stop the
-/// daemon: it fails the pulls that need it.
+/// daemon, and only fails the image pulls that need the proxy.
 pub(super) fn inherit(options: &mut Options, settings: &mut [Setting]) {
     let mut inherited = |key: &str| {
         let set = |name: String| Some((env::var(&name).ok().filter(|it| !it.is_empty())?, name));

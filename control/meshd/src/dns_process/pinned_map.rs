@@ -1,4 +1,5 @@
-//! Connects the resolver process to the kernel's map of resolved names.
+//! Gives the resolver process access to the pinned BPF map of resolved addresses, which network
+//! policy uses for rules that name a DNS name.
 
 use std::{io, net::IpAddr, path::Path, time::Duration};
 

@@ -26,14 +26,15 @@ use super::{
 };
 use crate::options::Options;
 
-/// How long to wait for a missing address before replacing it. Its link may still be coming up.
+/// How long to wait for a missing address before replacing it. Its interface may still be coming
+/// up.
 pub(super) const GRACE_PERIOD: Duration = Duration::from_secs(6);
 /// The interval between polls of the node's own addresses.
 const POLL_INTERVAL: Duration = Duration::from_secs(3);
 /// How long a manager may take to answer.
 const CONNECT_TIMEOUT: Duration = Duration::from_secs(2);
 
-/// Addresses, each with the name of its link.
+/// IP addresses, each with the name of its interface.
 type LinkAddresses = BTreeSet<(String, IpAddr)>;
 
 /// Returns this machine's addresses, or none if they cannot be listed.
@@ -61,7 +62,8 @@ fn for_tasks_among(own: &LinkAddresses, advertised: IpAddr, ipv6: bool) -> Optio
     first(false).or(first(true).filter(|_| ipv6))
 }
 
-/// Records in the settings which link each of their addresses is on.
+/// Records in `settings.links` which interface has each of the node's addresses. A lost address can
+/// then be replaced by another on the same interface.
 pub(super) fn with_links(settings: Settings) -> Settings {
     on_links(settings, &local_addresses())
 }
@@ -73,7 +75,8 @@ fn on_links(mut settings: Settings, own: &LinkAddresses) -> Settings {
     settings
 }
 
-/// Returns the configured addresses that differ from those that the node joins with.
+/// Returns the addresses in the daemon's configuration that the node did not use when it joined. It
+/// must not fall back to them if it loses its address later.
 pub(super) fn overruled(options: &Options, address: IpAddr, vtep: IpAddr) -> BTreeSet<IpAddr> {
     let both = [(options.advertise_addr, address), (options.data_path_addr, vtep)];
     both.into_iter()
@@ -81,8 +84,9 @@ pub(super) fn overruled(options: &Options, address: IpAddr, vtep: IpAddr) -> BTr
         .collect()
 }
 
-/// Whether an address is certainly local. This avoids listing all addresses, which is slow on a
-/// node with many tasks.
+/// Tests whether this machine has an address by binding a socket to it. `false` may also mean that
+/// the test was inconclusive. Listing all addresses instead would be slow on a node with many
+/// tasks.
 pub(super) fn is_local(ip: IpAddr) -> bool {
     let family = if ip.is_ipv4() { "ipv4" } else { "ipv6" };
     // With `ip_nonlocal_bind` set, binding succeeds for any address.
@@ -96,7 +100,8 @@ fn missing_addresses(settings: &Settings, own: &LinkAddresses) -> BTreeSet<IpAdd
     both.into_iter().filter(|ip| !ip.is_loopback() && link_of(own, *ip).is_none()).collect()
 }
 
-/// Whether the node may not replace these addresses: it is a manager, and advertises one of them.
+/// Whether this node is a manager that advertises one of the `missing` addresses. It cannot replace
+/// that address, because all other nodes contact it there.
 fn is_irreplaceable(role: Role, settings: &Settings, missing: &BTreeSet<IpAddr>) -> bool {
     let advertised = [settings.address.ip(), settings.vtep];
     role == Role::Manager && advertised.iter().any(|ip| missing.contains(ip))
@@ -145,9 +150,11 @@ pub(super) async fn current(
     Ok(new)
 }
 
-/// Replaces missing addresses with those in `options`, or else with addresses on the same
-/// interfaces. If `options` names no new advertised address, the only candidate is `from`, the
-/// source address of connections to managers.
+/// Replaces the addresses that this machine has lost. An address in `options` is preferred.
+/// Otherwise the replacement must be on the same interface as the lost address.
+///
+/// `from` is the source address of connections to the managers. Unless `options` names a new
+/// advertised address, only `from` can replace the old one.
 fn replace_missing(
     options: &Options,
     settings: &Settings,
@@ -213,9 +220,10 @@ async fn source_towards_managers(settings: &Settings) -> Option<IpAddr> {
     None
 }
 
-/// Waits until the node's address is gone and another can replace it, and returns the reason for a
-/// restart: everything that listens on the old address must start again. Returns `None` if the
-/// member is gone.
+/// Waits until the node has lost its address and a replacement is available. The daemon must then
+/// restart, to listen on the new address.
+///
+/// Returns the reason for the restart, or `None` if the `Member` has been dropped.
 pub(super) async fn lost(member: Weak<Member>) -> Option<String> {
     let mut missing_for = Duration::ZERO;
     loop {
@@ -300,8 +308,8 @@ mod tests {
         addresses.iter().map(|(link, address)| ((*link).to_owned(), ip(address))).collect()
     }
 
-    /// The daemon's flags, the node's advertised and data path addresses, the source address
-    /// towards managers, and the expected new addresses.
+    /// A test case: the daemon's flags, the old addresses, the source address towards the managers,
+    /// and the expected new addresses. Each address pair is `[advertised, data path]`.
     type Case =
         (&'static [&'static str], [&'static str; 2], &'static str, Option<[&'static str; 2]>);
 
@@ -326,8 +334,8 @@ mod tests {
                 "192.0.2.99",
                 Some(["192.0.2.99", "203.0.113.5"]),
             ),
-            // The node waits for a configured address that the machine lacks. The exception is the
-            // address that it joined with, which a new address on the same interface may replace.
+            // The machine lacks the configured address, so the node must wait for it. A replacement
+            // would be allowed only if the node had joined with that configured address.
             (&["--advertise-addr", "192.0.2.30"], ["192.0.2.21", "192.0.2.21"], "192.0.2.99", None),
             (&["--advertise-addr", "10.8.0.2"], ["10.8.0.2", "10.8.0.2"], "192.0.2.99", None),
             (

@@ -31,7 +31,7 @@ use crate::{
 /// How long a node may take to answer at an address that is being checked.
 const CALL_TIMEOUT: Duration = Duration::from_secs(4);
 
-/// What a session's request means for the node's addresses.
+/// How to update a node's stored addresses when it opens a session with a manager.
 #[derive(Debug, PartialEq, Eq)]
 struct AddressChange {
     /// The addresses to store now.
@@ -122,7 +122,8 @@ async fn answers(client: &RpcClient, id: NodeId, ip: IpAddr) -> bool {
     let (address, request) = (SocketAddr::new(ip, GOSSIP_PORT), LinkRequest::default());
     let answer: Result<LinkResponse, _> =
         client.call(address, Expect::Node(id), Route::Link, &request, CALL_TIMEOUT).await;
-    // A node that is still starting refuses the call, which proves its certificate just as well.
+    // A refusal also counts. A node that is still starting refuses the call, but the TLS handshake
+    // has proved its identity.
     matches!(answer, Ok(_) | Err(CallError::Refused(_)))
 }
 
@@ -151,8 +152,9 @@ mod tests {
         Place { address: (vtep, 2377).into(), vtep }
     }
 
-    /// Returns the addresses to store and the candidate addresses, for a node that is stored at
-    /// 192.0.2.21 and reports 192.0.2.22.
+    /// Simulates a session from the source address `seen`. The store lists the node at 192.0.2.21,
+    /// and the node reports 192.0.2.22. Returns the addresses to store, and any candidate addresses
+    /// to test.
     fn moved(outbound_only: Option<bool>, role: Role, seen: [u8; 4]) -> (Place, Option<Place>) {
         reporting(place_at(22), outbound_only, role, seen)
     }

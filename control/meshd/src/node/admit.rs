@@ -1,5 +1,5 @@
-//! Admits new nodes that present a valid join token and whose address leads to them, and
-//! rate-limits wrong tokens.
+//! Admits new nodes to the cluster: validates the join token, and checks whether the node is
+//! reachable at its address. Attempts with wrong tokens are rate-limited.
 
 use std::{
     net::{IpAddr, SocketAddr},
@@ -40,8 +40,9 @@ use crate::{
 
 /// The rate limit on wrong tokens from one source.
 const PER_SOURCE: Rate = Rate { burst: 10, every: Duration::from_secs(5) };
-/// The rate limit on wrong tokens from all sources together. Within the limit, a token that looks
-/// wrong is checked again after a raft read barrier, which costs the leader a round trip.
+/// The rate limit on wrong tokens from all sources together. It protects the leader: each token
+/// that looks wrong is checked again after a raft read barrier, which costs the leader a round
+/// trip.
 const TOTAL: Rate = Rate { burst: 100, every: Duration::from_millis(200) };
 
 /// Admits nodes, and counts their failed attempts.
@@ -63,9 +64,9 @@ impl Default for Admission {
 
 /// Why a token is invalid.
 enum InvalidToken {
-    /// The reason goes only to this node's log, never to the caller.
+    /// The token is not recognized. The reason goes only to this node's log, never to the caller.
     Unknown(&'static str),
-    /// The token was valid once, so its holder may know the reason.
+    /// The token has expired or is used up. It was valid once, so the caller is told the reason.
     Lapsed(Lapsed),
 }
 
@@ -178,8 +179,9 @@ impl Admission {
         let invalid = |why| RpcError::new(RpcErrorKind::Invalid, why);
         request.description.check().map_err(invalid)?;
         let loopback = manager.raft.read(|store| {
-            // A loopback address blocks joins only in a cluster of one node. In a larger cluster,
-            // an earlier release may have stored a loopback address for one of the nodes.
+            // Refuse the join if the cluster's only node advertises a loopback address. Do not
+            // check larger clusters: an earlier release may have stored a loopback address for one
+            // of their nodes, and that must not block joins.
             let only = store.nodes.values().next().filter(|_| store.nodes.len() == 1);
             only.map(|node| node.address.ip()).filter(IpAddr::is_loopback)
         });
@@ -194,9 +196,9 @@ impl Admission {
         let Placement { address, vtep, nat } = place(manager, from, &request, role).await?;
         let description = NodeDescription { nat, joining: true, ..request.description };
         description.check().map_err(invalid)?;
-        // Check here that all nodes are new enough for a node behind NAT. The store checks this
-        // too, but while a manager runs an older release, its error would not name the nodes to
-        // upgrade.
+        // A node behind NAT may join only if all nodes run a release that supports NAT. The store
+        // checks that too. But while any manager runs an older release, the store's error would not
+        // name the nodes to upgrade.
         let nat_check =
             manager.raft.read(|store| nat.map_or(Ok(()), |nat| store.check_nat(node, nat)));
         nat_check.map_err(|rejection| invalid(rejection.to_string()))?;

@@ -1,4 +1,5 @@
-//! Resolves the addresses that the operator gives a node, against those that its machine has.
+//! Chooses and validates a node's listen, advertised and data path addresses, from the operator's
+//! input and the machine's interfaces.
 
 use std::{
     collections::BTreeSet,
@@ -23,7 +24,7 @@ use super::{
 };
 use crate::{options::Options, rpc::messages::ManagerAddress};
 
-/// Ends every message about a cluster on a loopback address.
+/// The pointer to the manual that ends every message about a cluster on a loopback address.
 pub(super) const ONE_MACHINE: &str = "See /usr/share/doc/mesh/docs/install.md#one-machine";
 
 /// The node's addresses, as far as the request or the configuration specifies them.
@@ -50,8 +51,8 @@ impl NodeAddresses {
                  1:1 NAT, give the private one here, and the public one as --advertise-addr"
             )));
         }
-        // A loopback listen address overrides the configured `advertise_addr`, where the node could
-        // not be reached.
+        // A node that listens only on loopback is not reachable at the configured `advertise_addr`,
+        // so it advertises the loopback address instead.
         let local = listen.filter(IpAddr::is_loopback);
         let advertise =
             resolve(&requested.advertise)?.or(local).or(options.advertise_addr).or(listen);
@@ -76,7 +77,7 @@ impl NodeAddresses {
     }
 }
 
-/// Whether an address is this host's. `own` are the addresses of its links.
+/// Whether an address belongs to this host. `own` lists the addresses of the host's interfaces.
 pub(super) fn is_own(own: &BTreeSet<(String, IpAddr)>, ip: IpAddr) -> bool {
     // All of 127.0.0.0/8 is local, and Debian maps the hostname to 127.0.1.1.
     ip.is_loopback() || own.iter().any(|(_, own)| *own == ip) || (is_local(ip) && !is_broadcast(ip))
@@ -89,7 +90,7 @@ fn is_broadcast(ip: IpAddr) -> bool {
     socket.connect((ip, MANAGER_PORT)).is_err_and(|it| it.kind() == ErrorKind::PermissionDenied)
 }
 
-/// Whether an address can name one machine beyond its own link.
+/// Whether this is a unicast address that is not link-local.
 pub(super) fn is_unicast(ip: IpAddr) -> bool {
     let is_special = match ip {
         IpAddr::V4(v4) => v4.is_link_local() || v4.is_broadcast(),
@@ -110,9 +111,10 @@ pub(super) fn source_towards(ip: IpAddr) -> std::io::Result<IpAddr> {
     Ok(socket.local_addr()?.ip())
 }
 
-/// Returns the private addresses of a cluster's only manager, if it advertises an address that this
-/// host does not have. No other node can verify the result. `private` is the address that the
-/// operator chose or that the node had before.
+/// Detects 1:1 NAT for a cluster's only manager, which has no other node to test its address.
+///
+/// If this host lacks the advertised address, NAT is assumed and the private addresses are
+/// returned. `private` is the private address that the operator chose or that the node had before.
 pub(super) fn assumed_nat(
     (public, vtep): (IpAddr, IpAddr),
     private: Option<IpAddr>,
@@ -129,7 +131,8 @@ pub(super) fn assumed_nat(
     Ok(Some(Nat { address, vtep, outbound_only: false }))
 }
 
-/// Guesses the private address to which a public one is mapped: the source of the route to it.
+/// Guesses which private address 1:1 NAT maps to `public`. The guess is the source address of this
+/// host's route to `public`.
 fn private_for(public: IpAddr) -> Result<IpAddr, MembershipError> {
     let all = interface_addresses().map_err(failed)?;
     let mut subnets = all.filter_map(|entry| {
@@ -151,9 +154,11 @@ fn private_for(public: IpAddr) -> Result<IpAddr, MembershipError> {
     )))
 }
 
-/// The advice for a node that advertises a private address, although a manager behind NAT has a
-/// public one. This happens after a join at that manager's private address, since the manager then
-/// sees and calls back the node's private address.
+/// Returns advice if this node advertises a private address while a manager behind NAT advertises a
+/// public one. Nodes outside the private network cannot reach this node then.
+///
+/// That happens when a node joins through the manager's private address, because the manager then
+/// sees and verifies only the node's private address.
 pub(super) fn private_address_advice(
     (advertised, nat): (IpAddr, Option<Nat>),
     managers: &[ManagerAddress],
@@ -169,8 +174,8 @@ pub(super) fn private_address_advice(
     })
 }
 
-/// Lists the host's addresses, except the gateways of local networks. Those are on the containers'
-/// links, and no other machine reaches them.
+/// Lists the host's addresses, except the gateway addresses of node-local container networks. Those
+/// are on the containers' veths, where no other machine can reach them.
 pub(super) fn interface_addresses() -> nix::Result<impl Iterator<Item = InterfaceAddress>> {
     Ok(getifaddrs()?.filter(|entry| endpoint_of(&entry.interface_name).is_none()))
 }
@@ -191,8 +196,9 @@ pub(super) fn ensure_reachable(address: IpAddr) -> Result<(), MembershipError> {
     )))
 }
 
-/// Checks that an address has the family of the advertised one, and is loopback only if the
-/// advertised one is. The advertised address alone then shows whether other nodes can join.
+/// Checks that `address` has the same family as the advertised address. It may be a loopback
+/// address only if the advertised address is one too. That way, the advertised address alone shows
+/// whether other nodes can join.
 pub(super) fn ensure_compatible(
     kind: &str,
     address: IpAddr,
@@ -214,7 +220,8 @@ pub(super) fn ensure_compatible(
     )))
 }
 
-/// Lists this host's addresses with their links, except loopback and link-local addresses.
+/// Lists this host's addresses with their interface names, except loopback and link-local
+/// addresses.
 pub(super) fn host_addresses() -> Result<BTreeSet<(String, IpAddr)>, MembershipError> {
     let all = interface_addresses().map_err(failed)?;
     let all = all.filter_map(|entry| Some((entry.interface_name, ip_of(entry.address?)?)));
@@ -242,10 +249,12 @@ fn resolve_among(
     }
 }
 
-/// Chooses the address to advertise if the operator names none. IPv6 counts only without IPv4.
+/// Chooses the address to advertise if the operator names none. IPv6 is considered only if the host
+/// has no IPv4 address.
 ///
-/// Of several public addresses this takes the one on the default route. If any of several is
-/// private, the operator may want the cluster on that network and must choose.
+/// If the host has several addresses and all are public, this picks the source address of the
+/// default route. If one is private, this fails, because only the operator knows whether the
+/// cluster belongs on that private network.
 pub(super) fn default_address() -> Result<IpAddr, MembershipError> {
     // Find the source address of the default route. This anycast address is retired (RFC 7526), so
     // no host has a more specific route to it.

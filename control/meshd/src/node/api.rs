@@ -121,7 +121,8 @@ impl Node {
         done.map_err(|error| ApiError::internal(error.to_string()))?
     }
 
-    /// Changes the membership; one change at a time.
+    /// Makes this node a cluster member by running `start`. Fails if it is a member already, or if
+    /// another join or leave is in progress.
     async fn become_member(
         &self,
         start: impl Future<Output = Result<Arc<Member>, MembershipError>>,
@@ -136,8 +137,8 @@ impl Node {
                 let (node, dataplane) = (member.identity().node, member.dataplane.clone());
                 self.set_state(State::Active(member));
                 drop(changing);
-                // Wait for the first check of the host, so that the caller can be shown any
-                // problems.
+                // Wait until the host has been checked for problems such as blocking firewall
+                // rules, so that the client can show them right away.
                 dataplane.wait_for_advice().await;
                 Ok(node)
             }
@@ -320,7 +321,8 @@ impl NodeApi for Node {
         if !leadership.has_quorum {
             return None;
         }
-        // A voter's number can differ from its node's number.
+        // Map raft voter numbers to node numbers. They can differ, because each promotion to
+        // manager assigns a new voter number.
         let nodes: BTreeMap<NodeNumber, NodeNumber> = manager
             .raft
             .read(|store| store.nodes.values().map(|n| (n.voter(), n.number)).collect());
@@ -427,8 +429,8 @@ impl NodeApi for Node {
                  upgrade them first. See /usr/share/doc/mesh/docs/install.md#upgrade"
             )));
         }
-        // Count only external CAs that are not in the spec yet, because clients send the current
-        // root's external CAs back unchanged.
+        // Count only external CAs that are not in the cluster's spec yet, because clients repeat
+        // the existing ones in their update.
         let adds_external = external.iter().any(|ca| !cluster.spec.external_cas.contains(ca));
         if adds_external && manager.raft.read(|store| !store.users.is_empty()) {
             return Err(ApiError::bad_request(super::remote_api::NO_EXTERNAL_CA));

@@ -49,20 +49,25 @@ use self::{
 use super::{dataplane, persist::read_all};
 use crate::{options::Options, rpc::messages::AttachmentsRequest};
 
-/// The interval between polls for namespaces that have ended.
+/// How often to check whether attached network namespaces still exist.
 const TICK: Duration = Duration::from_secs(1);
-/// How often the store is compared with the node even if no difference is known. A write that timed
-/// out may have been applied late, or a backup may have been restored.
+/// How often this node's attachments are compared with the store even if no difference is known.
+/// They can diverge unnoticed if a write that timed out is applied late, or if a backup is
+/// restored.
 const COMPARE_EVERY: Duration = Duration::from_secs(30);
-/// How long to wait for the records of new leases.
+/// How long to wait for a newly leased endpoint to arrive in the revision stream.
 const RECORDS_TIMEOUT: Duration = Duration::from_secs(10);
-/// How long a detach waits for the managers. After that, they are updated in the background.
+/// How long a detach waits for the managers to release its lease. After that, the release is
+/// retried in the background.
 const DETACH_TIMEOUT: Duration = Duration::from_secs(2);
-/// The number of locks that containers are hashed to, which bounds concurrent changes.
+/// The number of locks that serialize changes to attachments. A container's id is hashed to pick
+/// its lock, so this also bounds the number of concurrent changes.
 const LOCK_COUNT: usize = 256;
-/// The maximum number of concurrent updates to the managers, which write them in one batch.
+/// The maximum number of attachment updates in flight to the managers. Sending them concurrently
+/// lets the managers write them in one batch.
 const UPDATES_MAX: usize = 32;
-/// The number of servers that a `resolv.conf` holds. Services have the same limit.
+/// The maximum number of DNS servers per attachment, which is what `resolv.conf` allows. Services
+/// have the same limit.
 const DNS_SERVERS_MAX: usize = 3;
 
 /// The attachments of this node.
@@ -78,7 +83,8 @@ pub(crate) struct Attached {
     containers_changed: watch::Sender<()>,
     boot: String,
     files: Files,
-    /// See [`mesh_api::pending_detaches`].
+    /// The directory in which clients queue detach requests while the daemon is down. See
+    /// [`mesh_api::pending_detaches`].
     detaches: PathBuf,
     managers: Managers,
     records: watch::Receiver<Arc<RecordSet>>,
@@ -128,7 +134,8 @@ impl Attached {
         of_this_boot.map(|record| (record.task(), record.path.clone())).collect()
     }
 
-    /// Removes ended attachments, and keeps the store in step with the node. Runs until aborted.
+    /// Removes attachments whose namespace is gone, and keeps the store in sync with this node's
+    /// attachments. Runs until aborted.
     pub(super) async fn run(self: Arc<Self>) {
         self.resume().await;
         // Run both loops concurrently. Each unresponsive manager delays a comparison with the store
@@ -274,7 +281,8 @@ impl Attached {
         };
         let has_failed = &AtomicBool::new(false);
         let update_store = |(container, id): (String, TaskId)| async move {
-            // The list may be stale by now, but the update sends the current state.
+            // The list of differences may be stale by now. That is harmless, because `update_store`
+            // reads the attachment again under the lock.
             let _guard = self.lock_container(&container).await;
             self.update_store(&container, id)
                 .await
@@ -464,8 +472,10 @@ impl Attached {
         Err(error)
     }
 
-    /// Waits for the records of an attachment's leases. Its rules, and the records of its networks'
-    /// services and other endpoints, arrive in the same delta or before.
+    /// Waits until the revision stream has delivered the endpoints of an attachment's leases.
+    ///
+    /// By then the node also has the attachment's network policy rules, and the services and other
+    /// endpoints of its networks. Those never arrive later than the attachment's own endpoints.
     async fn wait_for_records(&self, record: &Record) -> Result<(), ManagerError> {
         let has = |set: &RecordSet, lease: &EndpointLease| {
             lease.kind.network().is_none_or(|on| set.endpoints.contains_key(&(on, lease.endpoint)))
@@ -478,7 +488,8 @@ impl Attached {
         Ok(())
     }
 
-    /// Plugs in the leased interface, and then reports to its service that it is running.
+    /// Plugs in the leased interface. If the interface backs a service, then tells the managers
+    /// that it is ready for traffic.
     async fn finish(&self, mut record: Record, key: &AttachmentKey) -> Result<(), AttachError> {
         self.save(&record)?;
         namespace::prepare(&record.path).await?;
@@ -500,9 +511,10 @@ impl Attached {
         network.map(|network| network.subnets().collect()).unwrap_or_default()
     }
 
-    /// Returns the attachment of the request's container, or creates one without interfaces. A
-    /// namespace can have only one owner, since the data plane would remove the first owner's
-    /// interfaces.
+    /// Returns the attachment of the request's container, or creates one without interfaces.
+    ///
+    /// Fails if the namespace belongs to another container or task, because plugging it in again
+    /// would remove that owner's interfaces.
     fn claim(&self, request: &Attach, observed: &NamespaceState) -> Result<Record, AttachError> {
         let AttachmentKey { container, interface, .. } = &request.key;
         let conflict = |why: String| {
@@ -601,7 +613,8 @@ impl Attached {
         let Some((record, _)) = self.find(&key) else { return Ok(()) };
         let id = record.attachment.id;
         self.unplug(record, &key.interface).await?;
-        // The next attachment may need the same address or port.
+        // Release the lease right away, because the next attachment may need the same address or
+        // port.
         let _ = timeout(DETACH_TIMEOUT, self.update_store(&key.container, id)).await;
         Ok(())
     }

@@ -27,9 +27,11 @@ use crate::{
     tls::ServerTls,
 };
 
-/// The interval between attempts to encrypt the keys, and between checks for a restarted store.
+/// How long to wait before retrying a failed rewrite of the keys on disk. It is also the interval
+/// for checking whether a stopped raft store has restarted.
 const RETRY: Duration = Duration::from_secs(5);
-/// An unlock waits this long for a quorum, so that the next command finds one.
+/// How long `swarm unlock` waits for a quorum, so that the operator's next command does not fail
+/// for lack of a leader.
 const QUORUM_TIMEOUT: Duration = Duration::from_secs(3);
 
 impl Machine {
@@ -55,15 +57,17 @@ impl Machine {
         Ok(identity)
     }
 
-    /// Records the lock state of the identity on disk.
+    /// Remembers, in memory, the autolock state of the identity file.
     pub(super) fn set_lock(&self, lock: Lock) {
         *self.lock() = lock;
     }
 }
 
 impl Node {
-    /// Whether the node waits for the unlock key. This takes precedence over any other error, so a
-    /// copied state directory is first unlocked and then recovered.
+    /// Whether the node waits for the unlock key.
+    ///
+    /// A locked node is reported as locked even if it has another error. For example, a manager
+    /// started from a copied state directory must be unlocked before it can be recovered.
     pub(super) fn is_locked(&self) -> bool {
         match self.state() {
             State::Active(member) => member.identity().is_locked(),
@@ -99,7 +103,8 @@ impl Node {
 }
 
 impl Member {
-    /// Starts the parts that need the keys.
+    /// Starts the components that could not run while the keys were locked, such as the RPC server
+    /// and raft.
     async fn start_unlocked(&self, identity: Identity) -> Result<()> {
         let _role = self.leaving.lock().await;
         let settings = Arc::clone(&self.settings.borrow());

@@ -14,10 +14,12 @@ use crate::rpc::RpcClient;
 /// to notice rising load, and they must fit into 15 s even if a hanging node makes each one time
 /// out.
 const PROBE_TIMEOUT: Duration = Duration::from_millis(2_500);
-/// The maximum number of concurrent calls to one node. Other calls share the connection.
+/// The maximum number of concurrent measurement calls to one node. The limit leaves room for other
+/// RPCs on the same connection.
 const CALLS_MAX: usize = 16;
 
-/// Runs until aborted. This is a separate task, so that a slow node delays no other leader loop.
+/// Runs the autoscaler until aborted. It has its own async task, so that waiting for a slow node's
+/// measurements does not delay the leader's other work.
 pub(super) async fn run(manager: &Manager, client: &RpcClient) {
     let mut ticks = interval(INTERVAL);
     ticks.set_missed_tick_behavior(MissedTickBehavior::Delay);

@@ -203,8 +203,8 @@ pub(crate) async fn join(
             .map_err(failed)?
             .cluster,
         role: answer.role,
-        // These roots include the one whose digest is in the join token. The response was verified
-        // against that root.
+        // These root certificates can be trusted: the manager's response was verified against the
+        // root whose digest is in the join token. That root is among them.
         ca_pem: answer.keys.roots.concat(),
         cert_pem: answer.cert_pem,
         key_pem,
@@ -304,7 +304,8 @@ async fn start_joined(
         )));
     }
     if let Some((raft, _)) = raft {
-        // Until it knows the leader, a new manager would report that there is none.
+        // Wait until the new manager knows the leader, or the operator's next command would fail
+        // with "no leader".
         let mut leadership = raft.leadership();
         let has_leader = leadership.wait_for(|leadership| leadership.leader.is_some());
         let _ = tokio::time::timeout(LEADER_TIMEOUT, has_leader).await;
@@ -337,7 +338,7 @@ pub(super) async fn begin(
 
 /// Deletes the state of a member that did not start, and returns the error for the operator.
 async fn roll_back(machine: &Machine, error: &anyhow::Error) -> MembershipError {
-    // The parts that did start have changed the kernel, and have started processes.
+    // A partial start may have left kernel state and helper processes behind, so remove them.
     if let Err(error) = member::sweep(machine).await {
         tracing::warn!(error = error_chain(&error), "cannot clean up after a failed join");
     }
@@ -398,9 +399,10 @@ impl Joiner<'_> {
         })
     }
 
-    /// Sends the join request to one manager, and meanwhile answers the connection by which the
-    /// manager checks this node's address. The outer error is a local failure, so trying another
-    /// manager would not help.
+    /// Sends the join request to one manager. The manager connects back to check this node's
+    /// address, so this also listens for that connection.
+    ///
+    /// The outer error is a local failure, so trying another manager would not help.
     async fn ask(
         &self,
         manager: SocketAddr,

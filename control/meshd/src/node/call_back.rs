@@ -1,5 +1,5 @@
-//! Both ends of the call back, by which a manager checks a joining node's address.
-//! [`mesh_control::admission`] decides what follows from it.
+//! Both ends of the *call back*: a manager connects to a joining node to check that it is reachable
+//! at its address. [`mesh_control::admission`] interprets the result.
 //!
 //! The joining node listens on the ports that it will have as a member. It proves in a TLS
 //! handshake that it has the key of its join request. It then sends the local address at which the
@@ -33,11 +33,12 @@ use crate::{
 const CONNECT_TIMEOUT: Duration = Duration::from_millis(3500);
 /// How long each side waits for the other once they are connected.
 const ANSWER_TIMEOUT: Duration = Duration::from_secs(3);
-/// The longest time that a call back takes.
+/// The longest that a manager's check of a joining node's address can take.
 pub(super) const LONGEST: Duration = CONNECT_TIMEOUT.saturating_add(ANSWER_TIMEOUT);
 /// The number of connections that a joining node answers at a time.
 const CONCURRENT_MAX: usize = 64;
-/// The timeout and poll interval for the previous membership's listener to release its port.
+/// `(timeout, retry interval)` for binding a port that is in use. If the node has just left a
+/// cluster, its old listener may still hold the port.
 const RELEASE: (Duration, Duration) = (Duration::from_secs(1), Duration::from_millis(20));
 
 /// The listeners of a joining node. Dropping them frees the ports.
@@ -47,9 +48,10 @@ pub(super) struct Listeners {
 }
 
 impl Listeners {
-    /// Listens at `nodes`, which has the port that every node serves, and if possible also at the
-    /// managers' port. The second is optional because a worker does not need it, and this node does
-    /// not know yet which role its token grants.
+    /// Listens at `nodes`, the address of the RPC port that every node serves.
+    ///
+    /// Also tries to listen on the `managers` port, because this node does not know yet which role
+    /// its token grants. That may fail, since a worker does not need the port.
     pub(super) async fn bind(
         nodes: SocketAddr,
         managers: Option<u16>,
@@ -74,7 +76,7 @@ impl Listeners {
         Ok(Self { sockets, tls: call_back::server(key_pem)?.into() })
     }
 
-    /// Answers call backs until it is dropped.
+    /// Answers the managers' address checks until the future is dropped.
     pub(super) async fn serve(&self) -> Infallible {
         let accept = stream::poll_fn(|context| {
             let mut polled = self.sockets.iter().map(|socket| socket.poll_accept(context));
@@ -126,7 +128,8 @@ pub(super) async fn call(
 
 enum Peer {
     Joiner(IpAddr),
-    /// The node that the certificate names. It is not verified, and only used in an error message.
+    /// An existing node answered. Its id comes from an unverified certificate, and is used only in
+    /// an error message.
     Node(NodeId),
 }
 
@@ -175,7 +178,7 @@ mod tests {
         let handler = Handler::new(tokio::sync::watch::channel(Arc::default()).1, "/none".into());
         let member = RpcServer::bind(any, tls, Arc::new(handler)).await.unwrap();
         assert_eq!(call(member.address(), &key, name_of).await, Answer::Node("w1".into()));
-        // This socket holds a port, and does not listen.
+        // Bind a port without listening on it, so that a connection to it is sure to be refused.
         let closed = TcpSocket::new_v4().unwrap();
         closed.bind(any).unwrap();
         let refused = call(closed.local_addr().unwrap(), &key, name_of).await;

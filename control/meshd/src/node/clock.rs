@@ -6,9 +6,10 @@ use std::{
 };
 
 static START: LazyLock<Instant> = LazyLock::new(Instant::now);
-/// See [`set_ahead`].
+/// The simulated clock skew that [`set_ahead`] adds to the wall clock in tests.
 static AHEAD: OnceLock<Duration> = OnceLock::new();
-/// An offset that lets callers subtract up to an hour right after startup.
+/// The monotonic clock starts at this value, so that callers can subtract up to an hour from it
+/// without underflow.
 const HEAD_START: Duration = Duration::from_secs(3600);
 
 /// Returns the monotonic time since an hour before the daemon's start.
@@ -16,8 +17,8 @@ pub(crate) fn monotonic() -> Duration {
     START.elapsed() + HEAD_START
 }
 
-/// Moves [`wall_ms`] forward, to simulate clock skew. All nodes of a lab share one wall clock, and
-/// no namespace can change it.
+/// Moves [`wall_ms`] forward, to simulate clock skew in tests. All nodes of a test cluster run on
+/// one machine, and Linux namespaces cannot give them different wall clocks.
 pub(crate) fn set_ahead(by: Duration) {
     let _ = AHEAD.set(by);
 }

@@ -1,4 +1,5 @@
-//! This node's containers as others see them: the [`api`], [`events`], and the managers.
+//! Exposes this node's containers: their details through the [`api`], their lifecycle as
+//! [`events`], and their resource usage to the managers.
 
 mod api;
 mod describe;

@@ -34,13 +34,14 @@ use super::{
 };
 use crate::{options::Options, rpc::messages::CounterValue};
 
-/// How long `swarm init` and `swarm join` wait for the first advice about this machine.
+/// How long `swarm init` and `swarm join` wait for the first check of this machine for problems,
+/// such as blocking firewall rules.
 const FIRST_ADVICE_TIMEOUT: Duration = Duration::from_secs(3);
 
-/// The number of a node outside any cluster.
+/// The node number that the data plane uses while the node is in no cluster.
 pub(crate) const STANDALONE_NODE: NodeNumber = NodeNumber::MIN;
 
-/// The facts about a member that the engine needs.
+/// The settings of a cluster member that the data plane needs.
 #[derive(Debug, Clone, Copy)]
 pub(crate) struct Facts {
     /// The node's number.
@@ -51,7 +52,8 @@ pub(crate) struct Facts {
     pub(crate) vxlan_port: u16,
     /// The address range of the tasks' gateway interfaces (`gw0`).
     pub(crate) gateway_range: GatewayRange,
-    /// Whether published ports answer on all links when `publish_on` is not set.
+    /// Whether published ports answer on all interfaces, rather than only the uplink, when
+    /// `publish_on` is not set.
     pub(crate) publishes_everywhere: bool,
     /// Whether published ports also answer at local addresses that are assigned to no interface,
     /// such as the addresses of `local` routes.
@@ -93,7 +95,8 @@ pub(crate) struct Inputs {
 }
 
 impl Inputs {
-    /// The inputs of a node that neither probes nor encrypts.
+    /// Builds the inputs for a node outside a cluster, which has no peers to probe and no encrypted
+    /// networks.
     pub(crate) fn without_peers(records: AllRecords) -> Self {
         let withdrawn = watch::channel(BTreeSet::new()).1;
         let encryptor = ForEngine {
@@ -137,11 +140,11 @@ pub(crate) struct Handle {
     host_routes: watch::Receiver<HostRoutes>,
     underlay_mtu: watch::Receiver<Mtu>,
     flows: watch::Receiver<(u64, u64)>,
-    /// Gives the engine the path MTU to each peer on unencrypted networks, where it is lower than
-    /// expected.
+    /// Tells the data plane which peers have a lower path MTU than expected on the unencrypted
+    /// path, and what it is.
     pub(super) clear_path_mtu: watch::Sender<BTreeMap<NodeNumber, Mtu>>,
-    /// Counts packets that may have gone to other nodes. Updated only while an unencrypted overlay
-    /// exists.
+    /// A rough count of the packets sent to other nodes: the sum of the BPF counters `to_tunnel`
+    /// and `mesh_in`. It is updated only while an unencrypted overlay exists.
     pub(super) traffic: watch::Receiver<u64>,
     held_ports: watch::Receiver<BTreeMap<String, String>>,
     advice: watch::Receiver<Vec<String>>,
@@ -168,7 +171,8 @@ impl Handle {
         self.ipvs.clone()
     }
 
-    /// Waits for the first check of the machine, at most for [`FIRST_ADVICE_TIMEOUT`].
+    /// Waits until the machine has first been checked for problems such as blocking firewall rules,
+    /// but at most for [`FIRST_ADVICE_TIMEOUT`].
     pub(crate) async fn wait_for_advice(&self) {
         let _ = timeout(FIRST_ADVICE_TIMEOUT, self.advice.clone().changed()).await;
     }
@@ -194,8 +198,8 @@ impl Handle {
         &self.flows
     }
 
-    /// Watches the published ports that a local program had bound first. Each maps a port such as
-    /// `22/tcp` to that program.
+    /// Watches the published ports that a local program had bound before mesh could publish them.
+    /// The map leads from a port such as `22/tcp` to the program's name.
     pub(crate) fn held_ports(&self) -> watch::Receiver<BTreeMap<String, String>> {
         self.held_ports.clone()
     }
@@ -242,12 +246,13 @@ impl Handle {
         self.ask(|done| Request::Held { task, netns: netns.to_owned(), done }).await
     }
 
-    /// Sends new flows to other backends instead of this task. Succeeds if it is not plugged in.
+    /// Takes a task out of load balancing, so that new flows go to its service's other tasks. A
+    /// task that is not plugged in is not an error.
     pub(crate) async fn close(&self, task: TaskId) -> Result<()> {
         self.ask(|done| Request::Close { task, done }).await?
     }
 
-    /// Unplugs a task. Succeeds if it is not plugged in.
+    /// Removes a task's interfaces. A task that is not plugged in is not an error.
     pub(crate) async fn detach(&self, task: TaskId) -> Result<()> {
         self.ask(|done| Request::Detach { task, done }).await?
     }
@@ -276,7 +281,8 @@ impl Handle {
         self.ask(|done| Request::Converge { done }).await?
     }
 
-    /// Stops the driver, and leaves the kernel's state and the leases to its successor.
+    /// Stops the driver. The kernel's state and the persisted list of plugged-in tasks remain, for
+    /// the next driver to take over.
     pub(crate) async fn stop(&self) {
         // An error means that the driver has stopped already.
         let _ = self.ask(|done| Request::Stop { done }).await;

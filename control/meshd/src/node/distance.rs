@@ -17,7 +17,8 @@ pub(super) fn combined(clear: &Distances, encrypted: &Distances) -> Distances {
     encrypted.iter().chain(clear).map(|(peer, distance)| (*peer, *distance)).collect()
 }
 
-/// Keeps the timeouts of calls, and the distance of the farthest manager, up to date.
+/// Whenever the peers' round-trip times change, passes them to the RPC client, which scales its
+/// timeouts by them. Also publishes the round-trip time to the farthest manager.
 pub(super) async fn publish(
     mut distances: watch::Receiver<Distances>,
     mut records: watch::Receiver<Arc<RecordSet>>,
@@ -41,7 +42,7 @@ pub(super) async fn publish(
     }
 }
 
-/// Keeps raft's timers in line with the distance of the farthest manager.
+/// Scales raft's timers by the round-trip time to the farthest manager, whenever that changes.
 pub(super) async fn pace(raft: &Raft, mut managers: watch::Receiver<Duration>) {
     loop {
         raft.set_distance(*managers.borrow_and_update());
@@ -56,9 +57,10 @@ fn farthest_manager(distances: &Distances, records: &RecordSet) -> Duration {
     managers.filter_map(|node| distances.get(&node.number).copied()).max().unwrap_or_default()
 }
 
-/// Returns the distance that RPC timeouts should assume for each node address. Calls to an
-/// outbound-only node go through a manager, so such a node counts as at least as far as the
-/// farthest manager.
+/// Returns the round-trip time that RPC timeouts should assume for each node address.
+///
+/// A node that accepts no connections (outbound-only) is called through a manager. So it gets at
+/// least the round-trip time to the farthest manager.
 fn by_address(distances: &Distances, records: &RecordSet) -> HashMap<IpAddr, Duration> {
     let through_manager = farthest_manager(distances, records);
     let mut by_address = HashMap::new();

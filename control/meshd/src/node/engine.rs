@@ -39,7 +39,8 @@ pub(crate) struct Engine {
     plumbing: Arc<Plumbing>,
     secrets: Arc<ClusterSecrets>,
     attached: watch::Sender<Option<Arc<Attached>>>,
-    /// The subnets of the local networks that users have created. The managers avoid them.
+    /// The subnets of the local networks that users have created. The managers avoid them when they
+    /// allocate subnets for overlays.
     pub(super) local_subnets: watch::Sender<BTreeSet<IpNetwork>>,
 }
 
@@ -63,8 +64,8 @@ impl Engine {
         };
         let executor = Arc::new(executor(machine)?);
         let agent = Agent::start_held(config, executor, Arc::clone(&plumbing) as _).await?;
-        // Register the tasks that outlived the last daemon before the resolver gets a snapshot. It
-        // closes the sockets of every task that the snapshot omits.
+        // Register the tasks that outlived the last daemon before the first snapshot goes to the
+        // resolver. The resolver closes the DNS sockets of every task that a snapshot omits.
         for task in agent.snapshot().tasks.values() {
             if let Some(netns) = &task.netns {
                 network.names.add(&task.assignment, netns);
@@ -91,8 +92,8 @@ impl Engine {
         self.attached.subscribe()
     }
 
-    /// Replaces the local store's networks and endpoints. A task that is assigned afterwards is
-    /// plugged in with them.
+    /// Replaces the local store's networks and endpoints. Tasks that are assigned after this call
+    /// are plugged in using the new records.
     pub(crate) fn set_local_records(&self, records: RecordSet) -> Generation {
         // Do not make the managers avoid the subnet of the default `bridge` network. Every node has
         // that network, even if it never runs a standalone container.
@@ -136,7 +137,7 @@ impl Engine {
         host_networks::routes()
     }
 
-    /// Serves the local store alone, on a node that has no membership to resume.
+    /// Enables networking for standalone containers, on a node that starts outside any cluster.
     pub(super) async fn run_standalone(&self) {
         self.network.run_standalone().await;
     }

@@ -13,7 +13,7 @@ pub(crate) enum MembershipError {
     /// The cluster's state does not allow the request.
     #[error("{0}")]
     Conflict(String),
-    /// This machine or a manager has failed.
+    /// The operation failed on this machine or on a manager.
     #[error("{0}")]
     Failed(String),
     #[error(transparent)]

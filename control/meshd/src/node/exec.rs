@@ -1,5 +1,7 @@
-//! Relays the streams of a command in a task. On the task's node they run between the executor and
-//! its callers, and on a manager between the RPC stream and the API.
+//! Forwards the input and output of a command that is executed in a task.
+//!
+//! On the task's node, this connects the executor to the caller. On a manager, it connects the API
+//! client to the RPC stream from that node.
 
 use std::time::Duration;
 
@@ -21,14 +23,15 @@ use crate::rpc::{
 };
 
 const CHUNK: usize = 32 << 10;
-/// The default capacity of a pipe. A terminal holds no more than that either.
+/// The default capacity of a pipe. It is also an upper bound on the output that a terminal buffers.
 const PIPE_CAPACITY: usize = 64 << 10;
-/// After a command has exited, streams that are silent for this long count as closed. Only
-/// processes that the command left behind still hold them open.
+/// After a command has exited, its output counts as complete once nothing has arrived for this
+/// long. End of file may never come, because background processes can keep the streams open.
 const DRAIN_TIMEOUT: Duration = Duration::from_millis(100);
 
-/// The most output that can be unread when a command exits. At that moment the shim may enlarge an
-/// attached client's pipe, so that a slow client loses nothing.
+/// Returns a pipe's current capacity, which bounds the output that is still unread when a command
+/// exits. It can exceed the default, because the shim may enlarge the pipe at the exit so that a
+/// slow client loses nothing.
 fn capacity(stream: &pipe::Receiver) -> usize {
     let bytes = fcntl(stream, FcntlArg::F_GETPIPE_SZ).ok();
     bytes.and_then(|bytes| bytes.try_into().ok()).unwrap_or(PIPE_CAPACITY)
@@ -72,7 +75,8 @@ async fn run(
 ) -> ExecOutput {
     let ExecSession { stdin, mut stdout, mut stderr, terminal, mut control } = session;
     let mut stdin = Some(stdin);
-    // Pending input. The command may never read it, and its output must still be relayed.
+    // Input that the command has not read yet. It may never do so, so writing this must not block
+    // the forwarding of output.
     let mut pending_input = Bytes::new();
     let (mut out, mut err) = (vec![0; CHUNK], vec![0; CHUNK]);
     let (mut out_open, mut err_open) = (true, true);
@@ -119,7 +123,8 @@ async fn run(
                         // A closed terminal needs no resizing, so errors are ignored.
                         let _ = terminal.as_ref().map(|t| t.resize(size.columns, size.rows));
                     }
-                    // A terminal has no end of file: the user ends the input with a key.
+                    // Do not close a terminal at the end of the input. There, the user signals end
+                    // of file with Ctrl-D.
                     Some(ExecInput::Eof) if terminal.is_some() => {}
                     Some(ExecInput::Eof) => stdin = None,
                     None => return disconnected(),
@@ -249,7 +254,7 @@ pub(crate) fn bridge(
                 Err(error) => ExecOutput::Failed(error.to_string()),
             };
             let last = message.is_last();
-            // Dropping the reader signals to the node that the caller is gone.
+            // Returning drops `reader`, which tells the task's node that the caller is gone.
             if outputs.send(message).await.is_err() || last {
                 return;
             }
@@ -267,7 +272,7 @@ pub(crate) fn bridge(
                 return;
             }
         }
-        // The API dropped its end: the command is abandoned, which kills it.
+        // The API client is gone. Close the RPC stream, so that the task's node kills the command.
         reading.abort();
     });
     node_api::ExecSession { input, output }

@@ -69,7 +69,8 @@ pub(crate) fn describe(facts: &EngineFacts, options: &Options) -> NodeDescriptio
     }
 }
 
-/// Loads the containers' AppArmor profile, and returns what confines a container by default.
+/// Loads the containers' AppArmor profile. Returns the default security options, in the format of
+/// `docker info`.
 fn security() -> Vec<String> {
     let apparmor = apparmor::is_enabled().then(|| match apparmor::load() {
         Ok(()) => "name=apparmor",

@@ -73,9 +73,9 @@ use crate::{
     },
 };
 
-/// Changes that follow each other within this time are batched into one update.
+/// Store changes that follow each other within this time are sent to a node as one session update.
 const BATCH_GAP: Duration = Duration::from_millis(1);
-/// The longest time for which a batch of changes is delayed.
+/// The longest that a session update is delayed to batch further store changes.
 const BATCH_DELAY: Duration = Duration::from_millis(5);
 /// How long a call waits for this manager to catch up with the leader.
 const CATCH_UP_TIMEOUT: Duration = Duration::from_secs(3);
@@ -85,7 +85,7 @@ const OLD_COPY: &str = "the node knows a later state of the cluster than the man
     manager's state directory was restored from a copy, run `swarm init --force-new-cluster` there";
 const STARTING: &str = "the node is still starting";
 
-/// The parts of a member that has started.
+/// The components of a fully started cluster member that RPC handlers use.
 pub(super) struct Parts {
     pub(super) agent: AgentHandle,
     pub(super) volumes: Volumes,
@@ -95,7 +95,7 @@ pub(super) struct Parts {
     pub(super) reached: watch::Receiver<BTreeSet<NodeNumber>>,
     pub(super) mtu_discovery: MtuDiscovery,
     pub(super) resolver: Arc<Resolver>,
-    /// The name servers that the resolver was given.
+    /// The upstream name servers to which the resolver forwards queries.
     pub(super) upstreams: Vec<SocketAddr>,
     pub(super) flows: traffic::Sources,
     pub(super) client: RpcClient,
@@ -110,8 +110,8 @@ pub(super) struct Parts {
 /// whose component is not ready is told to retry.
 #[derive(Default)]
 pub(super) struct Stages {
-    /// Answers gossip's anti-entropy calls, and the calls by which peers test whether they reach
-    /// this node at its private address.
+    /// `Answers` serves gossip's anti-entropy calls. `Finder` serves peers that test whether they
+    /// can reach this node at its private address.
     pub(super) control: Option<(Answers, Arc<Finder>)>,
     /// Answers key exchanges. It is set before `parts`, because the data plane's startup waits for
     /// the keys.
@@ -189,17 +189,20 @@ impl Handler {
         pick(&stages).clone().ok_or_else(|| unavailable(STARTING))
     }
 
-    /// Returns the member's parts, once all have started.
+    /// Returns the agent, the data plane and the other components that RPC handlers use. Fails
+    /// while the node is still starting.
     pub(super) fn parts(&self) -> Result<Arc<Parts>, RpcError> {
         self.stage(|stages| &stages.parts)
     }
 
-    /// Returns a caller's number. It comes from the records, never from the caller.
+    /// Looks up a caller's node number in the cluster's records, so that a caller cannot claim
+    /// another node's number.
     fn number_of(&self, caller: NodeId) -> Option<NodeNumber> {
         self.records.borrow().nodes.values().find(|node| node.id == caller).map(|it| it.number)
     }
 
-    /// Sets the manager that serves calls from now on.
+    /// Sets the `Manager` that serves manager RPCs from now on, or `None` if this node is not a
+    /// manager.
     pub(crate) fn set_manager(&self, manager: Option<Arc<Manager>>) {
         *self.manager.write().unwrap_or_else(PoisonError::into_inner) = manager;
     }
@@ -232,9 +235,11 @@ impl Handler {
     }
 
     /// Refuses a caller that may not take part in raft. The store decides, so a demoted or removed
-    /// node is refused. An unknown caller is refused only by the leader, whose store is complete: a
-    /// new manager has no store until the leader contacts it, and a lagging manager may not know
-    /// its leader yet.
+    /// node is refused.
+    ///
+    /// Only the leader also refuses a caller that is missing from its store. Other managers must
+    /// accept such a caller, because it may be their leader: a new manager's store is empty until
+    /// the leader contacts it, and a lagging store may not list the leader yet.
     fn check_raft_peer(&self, caller: NodeId) -> Result<(), RpcError> {
         let manager = self.manager()?;
         let is_leader = manager.raft.leadership().borrow().me_leader;
@@ -243,7 +248,8 @@ impl Handler {
             let is_allowed = store.may_be_manager(caller) && (known || !is_leader);
             (is_allowed, store.nodes.get(&caller).map(Node::voter))
         });
-        // A manager that is being demoted takes part until the others no longer need its vote.
+        // A manager that is being demoted may still make raft calls until the other managers no
+        // longer need its vote.
         if is_allowed || number.is_some_and(|number| manager.raft.takes_part(number)) {
             return Ok(());
         }
@@ -284,7 +290,8 @@ impl Handler {
         }));
         let encryptor = self.stage(|stages| &stages.encryptor)?;
         for (name, value) in encryptor.drops().await {
-            // The programs and the packet process drop packets for some of the same reasons.
+            // The BPF programs and the packet process share some drop reasons, so add up counters
+            // of the same name.
             match counters.iter_mut().find(|counter| counter.name == name) {
                 Some(counter) => counter.value = counter.value.wrapping_add(value),
                 None => counters.push(CounterValue { name: name.into(), value, is_drop: true }),
@@ -305,20 +312,22 @@ impl Handler {
         Ok(PathsResponse { advice, ..encryptor.paths(request.probe, &records, &reached).await })
     }
 
-    /// Returns the manager if `node` is in the cluster. `NotFound` is final: the node was removed.
+    /// Returns this node's `Manager`, after checking that `node` is in the cluster. A `NotFound`
+    /// error means that `node` was removed, so it should not retry.
     async fn manager_knowing(&self, node: NodeId) -> Result<Arc<Manager>, RpcError> {
         let manager = self.manager()?;
         let known = || manager.raft.read(|store| store.nodes.contains_key(&node));
         if known() {
             return Ok(manager);
         }
-        // Fail at once if this manager is still joining and has no store. Its own node calls it
-        // first, and must move on quickly: the store arrives only after the node has reported to
-        // another manager and become `Ready`.
+        // Fail at once if this manager is still joining and its store is empty. A joining manager
+        // first tries to open its session with itself, and must quickly move on to another manager.
+        // It receives the store only after it has reported there and become `Ready`.
         if manager.raft.read(|store| store.cluster.is_none()) {
             return Err(unavailable(STARTING));
         }
-        // A lagging manager may not know a new node yet.
+        // This manager's store may be too far behind to list a new node, so catch up and check
+        // again.
         manager.raft.read_barrier().await.map_err(unavailable)?;
         if known() {
             return Ok(manager);
@@ -328,8 +337,8 @@ impl Handler {
     }
 }
 
-/// Keeps only the statuses of the node's own tasks, once each, and truncates their texts. Every
-/// manager stores each report.
+/// Keeps one status for each of the node's own tasks, and truncates its texts. This bounds the size
+/// of the report, which every manager must store.
 fn sanitize_statuses(
     store: &Store,
     node: NodeId,
@@ -340,7 +349,8 @@ fn sanitize_statuses(
         store.tasks.get(task).is_some_and(|task| task.node == Some(node)) && seen.insert(*task)
     });
     for (_, status) in &mut statuses {
-        // Nodes of older releases pass on container output unfiltered.
+        // Sanitize the texts here too, because nodes of older releases copy raw container output
+        // into them.
         status.clean();
         for text in [&mut status.message, &mut status.err] {
             text.truncate(text.floor_char_boundary(TEXT_MAX));
@@ -393,8 +403,9 @@ impl RpcHandler for Handler {
         request: SessionRequest,
     ) -> Result<BoxStream<'static, NodeUpdate>, RpcError> {
         let manager = self.manager()?;
-        // A lagging manager would send stale tasks, and a partitioned manager would never learn
-        // that it or the node was removed.
+        // Catch up with the leader before opening the session. A lagging manager would send stale
+        // tasks, and a partitioned manager would not know if it or the calling node had been
+        // removed.
         catch_up(&manager).await?;
         self.manager_knowing(from.node).await?;
         // This store has just caught up with the leader. A node can have a higher revision only if
@@ -448,7 +459,8 @@ impl RpcHandler for Handler {
     ) -> Result<ReportResponse, RpcError> {
         let manager = self.manager_knowing(from.node).await?;
         manager.record_heartbeats(&[from.node]);
-        // The caller's certificate may be older than its role, so check the store too.
+        // The caller may have been demoted since its certificate was issued, so check its role in
+        // the store too.
         let voter = manager.raft.read(|store| {
             let node = store.nodes.get(&from.node)?;
             (node.spec.role == Role::Manager).then(|| node.voter())
@@ -477,7 +489,8 @@ impl RpcHandler for Handler {
             manager.record_clear_only(from.node, known(request.clear_only));
             manager.record_missed(from.node, known(missed), known(request.sealed_only));
         }
-        // A report that a manager forwards carries no acknowledgement of its own.
+        // `acked` is `Revision::MIN` when a follower only forwards other nodes' reports. That must
+        // not overwrite the revision that the follower has acknowledged.
         if request.acked > Revision::MIN {
             manager.record_ack(from.node, request.acked);
         }
@@ -525,8 +538,8 @@ impl RpcHandler for Handler {
             .read(|store| Some((store.nodes.get(&from.node)?.clone(), store.cluster.clone()?)))
             .ok_or_else(|| unavailable("the node or its cluster is gone"))?;
         // A stale voter number means that the node was demoted and promoted again since it got its
-        // certificate. It must first become a worker. That deletes its store, so refuse until its
-        // old vote is removed from raft.
+        // certificate. Give it a worker's certificate first, to complete the demotion. Becoming a
+        // worker deletes the node's store, so refuse until raft has removed its old vote.
         let role = match request.voter {
             Some(voter) if voter != node.voter() => Role::Worker,
             _ => node.spec.role,
@@ -686,12 +699,12 @@ struct Feed {
     revision: Revision,
     held: BTreeSet<Scope>,
     tasks: NodeTasks,
-    /// The feature level of the daemon that opened this session. The store may still hold the level
-    /// of the release that the node ran before.
+    /// The feature level of the node's release, as reported when it opened this session. The level
+    /// in the store may date from before an upgrade or downgrade.
     level: Level,
     managers: Vec<ManagerAddress>,
     keys: Option<(ClusterKeys, SharedSpec)>,
-    /// The revision up to which the node has the names of services.
+    /// The revision at which the list of service names was last brought up to date for this node.
     names_revision: Option<Revision>,
 }
 
@@ -709,8 +722,9 @@ impl SharedSpec {
 }
 
 impl Feed {
-    /// Builds the update with everything that the node lacks. Returns `None` if the node has left
-    /// the cluster, or if this node is no longer a manager.
+    /// Builds the session's next update, with everything that its node has not been sent yet.
+    /// Returns `None` if that node has left the cluster, or if the local node is no longer a
+    /// manager.
     fn next_update(&mut self, manager: &Manager) -> Option<NodeUpdate> {
         if manager.is_closed() {
             return None;
@@ -755,8 +769,8 @@ pub(super) fn address(node: &Node) -> ManagerAddress {
     ManagerAddress { node: node.id, number: node.voter(), address: node.address, private }
 }
 
-/// Lists the managers' addresses for nodes. They are sorted, so a new leader does not change the
-/// list.
+/// Lists the managers' addresses, to be sent to nodes. The list is sorted, so that it stays the
+/// same when the leader changes.
 pub(super) fn addresses(manager: &Manager) -> Vec<ManagerAddress> {
     let mut managers: Vec<ManagerAddress> = manager.managers().iter().map(address).collect();
     managers.sort_unstable();

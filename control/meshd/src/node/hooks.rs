@@ -1,8 +1,7 @@
 //! Hooks: the operator's programs, called before and after each attach and detach.
 //!
-//! Each attachment that hooks were called for is persisted until its detach. The next daemon
-//! therefore does not repeat the calls, and can call the detach hooks for a task that it has never
-//! seen.
+//! Once hooks have been called for an attachment, it is recorded on disk until its detach. So a
+//! restarted daemon does not repeat the attach hooks, and can still call the detach hooks.
 
 mod call;
 mod protocol;
@@ -38,7 +37,8 @@ pub(crate) struct Hooks {
     limit: Duration,
     records_dir: PathBuf,
     runs: Semaphore,
-    /// Includes attachments made without hooks, so that a hook installed later sees their detach.
+    /// All current attachments. This includes those made while no hook was installed, so that a
+    /// hook installed later is called for their detach.
     known: Mutex<BTreeMap<TaskId, Attachment>>,
 }
 
@@ -58,9 +58,11 @@ impl Hooks {
         Self { dir, limit, records_dir, runs: Semaphore::new(RUNS_MAX), known }
     }
 
-    /// Runs `plug`, which gives the namespace exactly the interfaces of `wanted`, and calls the
-    /// hooks for each interface that this adds or removes. `held` yields the interfaces that an
-    /// earlier daemon plugged in; it is awaited only if there is no record of the task.
+    /// Runs `plug`, and calls the hooks for each interface that it adds or removes. `plug` must
+    /// give the namespace exactly the interfaces of `wanted`.
+    ///
+    /// `held` yields the interfaces that an earlier daemon plugged in. It is awaited only if no
+    /// attachment is recorded for the task.
     ///
     /// # Errors
     /// The error of `plug`, or of the first hook that fails. The caller must roll back, by a detach
@@ -73,7 +75,8 @@ impl Hooks {
     ) -> Result<()> {
         let task = wanted.task;
         let mut earlier = self.known().get(&task).cloned();
-        // The task has a new namespace, as after a reboot.
+        // If the task has a new namespace, as after a reboot, first call the detach hooks for the
+        // old one.
         if earlier.take_if(|earlier| !earlier.shares_namespace(&wanted)).is_some() {
             self.detach(task, async { Ok(()) }).await?;
         }
@@ -115,7 +118,8 @@ impl Hooks {
         self.persist(wanted).await
     }
 
-    /// Runs `unplug` between the detach hooks, even if they fail.
+    /// Calls the `before-detach` hooks, runs `unplug`, and calls the `after-detach` hooks. A
+    /// failing hook does not stop the detach.
     ///
     /// # Errors
     /// The error of `unplug`.
@@ -134,8 +138,8 @@ impl Hooks {
         Ok(())
     }
 
-    /// Like [`Hooks::detach`], for an `unplug` that removes every attachment except those of the
-    /// tasks that stay.
+    /// Like [`Hooks::detach`], but for many tasks at once. `unplug` must detach every task for
+    /// which `stays` returns false.
     ///
     /// # Errors
     /// The error of `unplug`.
@@ -200,8 +204,8 @@ impl Hooks {
         }
     }
 
-    /// Writes an attachment to disk and syncs it. What a hook has created elsewhere survives a
-    /// power cut, so the record that triggers the detach hooks must survive too.
+    /// Writes an attachment to disk and syncs it. A hook may create external state that survives a
+    /// power cut. This file must survive too, or the detach hooks would never clean that state up.
     async fn persist(&self, mut attachment: Attachment) -> Result<()> {
         attachment.on_disk = true;
         let task = attachment.task;

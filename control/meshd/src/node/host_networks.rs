@@ -1,4 +1,5 @@
-//! The addresses that this host uses itself. The managers lease subnets that avoid them.
+//! Finds the routes and DNS servers that this host uses. The managers choose subnets that do not
+//! overlap them.
 
 use std::{
     collections::BTreeSet,
@@ -27,8 +28,8 @@ pub(super) fn upstreams() -> Vec<SocketAddr> {
     nameservers(&std::fs::read_to_string("/etc/resolv.conf").unwrap_or_default())
 }
 
-/// The host's DNS servers, except loopback and link-local ones. A network's subnet that contained
-/// one of these addresses would conflict with it.
+/// The host's DNS servers, except loopback and link-local ones. New subnets must avoid these
+/// addresses.
 pub(super) fn dns_servers() -> BTreeSet<IpAddr> {
     remote_servers(|path| std::fs::read_to_string(path).unwrap_or_default())
 }
@@ -74,7 +75,8 @@ pub(super) fn routes() -> HostRoutes {
     })
 }
 
-/// Counts the subnets of local networks as routes of the host.
+/// Adds the subnets of this node's local container networks to the host's routes, so that new
+/// subnets avoid them too.
 pub(super) fn with_local(routes: &HostRoutes, local: &BTreeSet<IpNetwork>) -> HostRoutes {
     HostRoutes { main: &routes.main | local, extra: routes.extra.clone() }
 }

@@ -43,7 +43,7 @@ const PULLS_MAX: usize = 3;
 pub(crate) struct NodeImages {
     pub(crate) store: Store,
     pub(crate) registry: Registry,
-    /// The holds that keep each task's image from being removed.
+    /// For each task, the guards that keep its image from being removed.
     held: Mutex<BTreeMap<TaskId, Vec<Hold>>>,
 }
 
@@ -169,8 +169,8 @@ fn pull_failure(error: &PullError) -> Failure {
     Failure::new(cause, mesh_types::with_sources(error))
 }
 
-/// Protects the images of the tasks in a directory from removal, for as long as the returned holds
-/// live.
+/// Protects the images of all tasks under the directory `tasks` from removal, until the returned
+/// guards are dropped.
 fn held(store: &Store, tasks: &Path) -> std::io::Result<BTreeMap<TaskId, Vec<Hold>>> {
     let mut held = BTreeMap::new();
     let entries = match std::fs::read_dir(tasks) {
@@ -182,7 +182,7 @@ fn held(store: &Store, tasks: &Path) -> std::io::Result<BTreeMap<TaskId, Vec<Hol
         let Some(task) = entry.file_name().to_str().and_then(|name| name.parse().ok()) else {
             continue;
         };
-        // A task whose files are damaged is lost, and needs no image.
+        // Skip a task whose spec cannot be read. It cannot be resumed, so it needs no image.
         let spec = TaskDir::read_json::<ShimSpec>(&TaskDir::new(entry.path()).spec());
         if let Some(container) = spec.ok().flatten().and_then(|spec| spec.container) {
             held.insert(task, store.hold_layers(&container.layers, &format!("task {task}")));
@@ -223,7 +223,8 @@ impl Images for NodeImages {
         }
         for _ in 0..PULLS_MAX {
             let image = self.pull(&task.spec, progress).await?;
-            // The image may have been removed since the pull.
+            // This fails if the image has been removed since the pull. The loop then pulls it
+            // again.
             if let Ok(hold) = self.store.hold(image.id, &holder) {
                 self.held().insert(task.id, vec![hold]);
                 return Ok(());
@@ -255,9 +256,10 @@ impl Images for NodeImages {
     }
 }
 
-/// Chooses a task's image among the images that are kept for it (`held`). After a restart of the
-/// daemon these are all images with the task's layers, so prefer the image that the task's spec
-/// names.
+/// Chooses a task's image from `held`, the images that are protected from removal on its behalf.
+///
+/// There can be several, because a restarted daemon protects every image that has the task's
+/// layers. `named`, the image that the task's spec names, is preferred.
 fn choose_image(
     mut held: Vec<mesh_image::Image>,
     named: Option<&mesh_image::Image>,
@@ -268,7 +270,8 @@ fn choose_image(
 
 /// Extracts an image's health check.
 fn health(config: &Config) -> ImageHealth {
-    // `Shell` is a Docker extension, like the health check, and is needed only for that check.
+    // Read `Shell` from the raw JSON. It is a Docker extension to the image format, and only the
+    // health check needs it.
     let json: Value = serde_json::from_str(&config.json).unwrap_or_default();
     let shell = json.pointer("/config/Shell").cloned();
     let shell = shell.and_then(|shell| serde_json::from_value(shell).ok()).unwrap_or_default();
@@ -332,8 +335,8 @@ mod tests {
         let [a, b, other] = ["a", "b", "other"].map(image);
         let choose = |named| choose_image(vec![a.clone(), b.clone()], named).unwrap().id;
         assert_eq!([choose(Some(&a)), choose(Some(&b))], [a.id, b.id]);
-        // If the task's image name now refers to an unrelated image or to none, the first held
-        // image is chosen.
+        // If the task's image name now refers to an unrelated image or to none, the first candidate
+        // must be chosen.
         assert_eq!([choose(Some(&other)), choose(None)], [a.id; 2]);
         assert!(choose_image(Vec::new(), Some(&a)).is_none());
     }

@@ -32,7 +32,8 @@ fn gateway(lease: &EndpointLease, records: &RecordSet) -> Option<IpAddr> {
     }
 }
 
-/// Whether the records have all that [`specs`] needs.
+/// Whether this node has received the network and subnet of each of the task's leases. [`specs`]
+/// fails without them.
 pub(super) fn are_known(task: &TaskAssignment, records: &RecordSet) -> bool {
     task.leases.iter().all(|lease| gateway(lease, records).is_some())
 }
@@ -45,8 +46,10 @@ pub(super) fn has_ipv6_egress(task: &TaskAssignment, records: &RecordSet) -> boo
     })
 }
 
-/// The lease of the interface that has the task's default route. That is the gateway interface
-/// `gw0`, or else the task's first interface on a local network that is not internal.
+/// Returns the lease of the interface that has the task's default route.
+///
+/// That is the gateway interface `gw0` if the task has one. Otherwise it is the first interface on
+/// a local network, skipping internal networks.
 pub(super) fn default_route_lease<'a>(
     task: &'a TaskAssignment,
     records: &RecordSet,
@@ -64,8 +67,8 @@ pub(super) fn specs(
     records: &RecordSet,
     underlay: Mtu,
 ) -> Result<Vec<InterfaceSpec>> {
-    // Use the largest MTU that any tunnel allows, which is VXLAN's over IPv4. The data plane
-    // accounts for the larger overhead of other tunnels.
+    // Assume VXLAN over IPv4, which has the least overhead of all tunnels and so gives the largest
+    // MTU. The data plane accounts for the larger overhead of other tunnels.
     let inside = underlay.inside_vxlan(false);
     let default_route_lease = default_route_lease(task, records);
     let spec = |lease: &EndpointLease| -> Result<InterfaceSpec> {

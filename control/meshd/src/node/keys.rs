@@ -31,15 +31,16 @@ use crate::{
     tls::Expect,
 };
 
-/// The timeout of a key request. An answer takes a handshake and at most two key installations.
+/// The timeout of a key request to a peer. It must cover a handshake and up to two key
+/// installations on that peer.
 const CALL_TIMEOUT: Duration = Duration::from_secs(5);
-/// The delay before a failed installation is retried.
+/// The delay before retrying when keys could not be installed in the encryption backend.
 const RETRY_DELAY: Duration = Duration::from_millis(500);
 /// How often the SAs' packet counts are polled. This also bounds the time until the loss of a BPF
 /// SA is noticed.
 ///
-/// The interval is short enough for key rotation: when that is due, a BPF SA can still send 2^31
-/// packets, which takes minutes even at the highest packet rate.
+/// An SA cannot run out of sequence numbers between polls. A BPF SA has 2^31 packets left when its
+/// rotation becomes due, which lasts minutes even at the highest packet rate.
 const POLL_INTERVAL: Duration = Duration::from_secs(5);
 /// The maximum number of queued requests from other nodes.
 const REQUESTS_MAX: usize = 256;
@@ -83,7 +84,8 @@ pub(crate) struct Inputs {
     /// restarted daemon must not guess, because each change of this value renegotiates the keys
     /// with every peer.
     pub(crate) bpf: watch::Receiver<Option<BpfAbility>>,
-    /// The tables that an earlier daemon installed, if they are still in use.
+    /// The peers and keys that an earlier daemon installed in the encryption backend, if they are
+    /// still in use.
     pub(crate) restored: Option<Tables>,
 }
 
@@ -121,7 +123,7 @@ impl Drop for Task {
 }
 
 impl Handle {
-    /// Answers another node's request.
+    /// Answers another node's key exchange request.
     ///
     /// # Errors
     /// Too many requests are queued, or this node is stopping.
@@ -172,8 +174,8 @@ pub(crate) fn start(
     let (requests, inbox) = mpsc::channel(REQUESTS_MAX);
     let random = SystemRandom::new();
     let entropy = Box::new(move |bytes: &mut [u8]| {
-        // Never make keys without entropy. The kernel's generator is ready long before meshd
-        // starts.
+        // Panic rather than make keys without entropy. This should not happen, because the kernel's
+        // generator is ready long before meshd starts.
         random.fill(bytes).expect("the kernel has random bytes");
     });
     let settings = settings(inputs.settings.borrow().encryption);
@@ -221,13 +223,15 @@ struct Driver {
     client: RpcClient,
     install: Arc<dyn Install>,
     publish: watch::Sender<Arc<BTreeMap<NodeNumber, Status>>>,
-    /// The peers' requests that wait for an answer, by token.
+    /// The reply channels of the peers' pending key requests. The map's key is the token by which
+    /// the keyring refers to a request.
     waiting: HashMap<u64, oneshot::Sender<Answer>>,
     next_token: u64,
     work: JoinSet<JobResult>,
-    /// Whether an installation is running. Only one may run at a time.
+    /// Whether keys are being installed in the encryption backend. Only one installation may run at
+    /// a time.
     installing: bool,
-    /// The earliest time at which a failed installation is retried.
+    /// The earliest time to retry a failed installation of keys.
     retry_at: Option<Instant>,
 }
 
@@ -288,7 +292,8 @@ impl Driver {
     /// Tells the keyring which peers need keys. If this node was `removed` from the cluster, it
     /// requests no keys, since every peer would refuse and log each request.
     fn update_wanted(&mut self, removed: bool) {
-        // There are no records, as when the persisted ones are unreadable. Keep the installed keys.
+        // If the node has no records, as when its persisted copy is unreadable, it cannot tell
+        // which peers need keys. Keep the installed keys.
         if self.view.revision == Revision::MIN {
             return;
         }
@@ -325,7 +330,8 @@ impl Driver {
         }
     }
 
-    /// Carries out the keyring's outputs: installations, answers and calls.
+    /// Performs the actions that the keyring requests: installing keys, answering peers and calling
+    /// peers.
     fn process_outputs(&mut self, now: Duration) {
         if self.retry_at.is_some_and(|at| at <= Instant::now()) {
             self.retry_at = None;
@@ -404,7 +410,8 @@ async fn install_peers(install: Arc<dyn Install>, generation: u64, peers: Vec<Pe
 fn failure(error: CallError) -> Failure {
     let why = error.to_string();
     match error {
-        // A peer refuses a call before it reads the request, so the request had no effect.
+        // A refused request also counts as unsent, because a peer refuses a call before it reads
+        // the request.
         CallError::Unreachable { .. } | CallError::Refused(_) => Failure::Unsent(why),
         CallError::Broken { .. } | CallError::Timeout { .. } => Failure::Unknown(why),
     }

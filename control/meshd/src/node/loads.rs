@@ -9,8 +9,9 @@ use mesh_types::{
     record::{NetworkRecord, RecordSet},
 };
 
-/// Counts the flows that this node has balanced. `clear` and `encrypted` are the nodes that are
-/// unreachable over the clear and the encrypted data path.
+/// Counts the flows that this node has sent to each backend of `service`. `clear` and `encrypted`
+/// hold the nodes that are unreachable over the unencrypted and the encrypted data path,
+/// respectively.
 pub(super) fn count(
     engine: &Engine,
     records: &RecordSet,

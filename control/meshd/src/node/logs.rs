@@ -132,7 +132,7 @@ pub(crate) fn bridge(mut reader: FrameReader<LogsOutput>) -> mpsc::Receiver<Logs
         loop {
             let message = tokio::select! {
                 message = reader.next() => message,
-                // Dropping the reader signals to the node that the receiver is gone.
+                // Returning drops `reader`, which tells the task's node to stop sending logs.
                 () = sender.closed() => return,
             };
             let message = match message {

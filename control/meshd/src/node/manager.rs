@@ -39,18 +39,21 @@ use tokio::{
 
 use super::clock;
 
-/// The interval at which the leader checks liveness.
+/// The interval at which the leader checks which nodes are alive.
 const TICK: Duration = Duration::from_millis(500);
-/// How long the leader batches acknowledgements, which arrive from several nodes at about one time.
+/// How long the leader waits after a node acknowledges a revision. Other nodes' acknowledgements
+/// tend to follow closely, and are then handled together.
 const BATCH_DELAY: Duration = Duration::from_millis(5);
 /// The number of events that are kept for later queries.
 const EVENTS_MAX: usize = 2048;
 /// How long changes are batched before events are derived from them.
 const EVENTS_BATCH_DELAY: Duration = Duration::from_millis(20);
-/// The interval between polls for warnings. A shorter-lived warning may produce no event.
+/// How often the cluster's warnings are polled to derive events. A warning that comes and goes
+/// between two polls produces no event.
 const WARNINGS_EVERY: Duration = Duration::from_secs(2);
 
-/// A manager's share of the control plane.
+/// The control plane state of a manager node: its raft store, and what it tracks in memory about
+/// other nodes.
 pub(crate) struct Manager {
     /// The replicated store.
     pub(crate) raft: Raft,
@@ -67,7 +70,8 @@ pub(crate) struct Manager {
     /// The sender of the event feed, until the task that publishes events takes it.
     feed_tx: Mutex<Option<watch::Sender<Number>>>,
     closed: AtomicBool,
-    /// See [`Manager::is_behind`].
+    /// The nodes that have reported a higher revision than this store's. See
+    /// [`Manager::is_behind`].
     ahead: Mutex<BTreeSet<NodeId>>,
 }
 
@@ -77,12 +81,13 @@ impl std::fmt::Debug for Manager {
     }
 }
 
-/// One view of the store for a session.
+/// The changes to send on a node's session, taken from one consistent read of the store.
 #[derive(Debug)]
 pub(crate) struct View {
     /// The changes since the node's revision.
     pub(crate) delta: Delta,
-    /// The changes to the node's tasks. `None` if there are none, or if this manager lags the node.
+    /// The changes to the node's tasks. `None` if there are none, or if this manager's store is
+    /// behind the node's revision.
     pub(crate) tasks: Option<TaskSet>,
 }
 
@@ -116,7 +121,7 @@ impl Manager {
         self.closed.store(true, Ordering::Relaxed);
     }
 
-    /// See [`Manager::close`].
+    /// Whether this node has stopped being a manager. See [`Manager::close`].
     pub(crate) fn is_closed(&self) -> bool {
         self.closed.load(Ordering::Relaxed)
     }
@@ -131,7 +136,8 @@ impl Manager {
         lock(&self.ahead).contains(&node)
     }
 
-    /// Proposes a command with this node's clock, on whichever manager leads.
+    /// Proposes a command, timestamped with this node's clock. If another manager is the leader,
+    /// the proposal is forwarded to it.
     ///
     /// # Errors
     /// As [`Raft::propose`].
@@ -161,8 +167,8 @@ impl Manager {
         drop(liveness);
     }
 
-    /// Records the network latency on the path of each node's heartbeats. A node that is in `nodes`
-    /// but not in `distances_ms` gets zero.
+    /// Records the network latency that delays each node's heartbeats. A node that is in `nodes`
+    /// but not in `distances_ms` gets a latency of zero.
     pub(crate) fn set_distances(&self, nodes: &[NodeId], distances_ms: &[(NodeId, u32)]) {
         let reported: BTreeMap<_, _> = distances_ms.iter().copied().collect();
         let mut liveness = lock(&self.liveness);
@@ -195,9 +201,9 @@ impl Manager {
     ) -> Result<(), ProposeError> {
         description.copied = lock(&self.copies).is_copied(node, clock::monotonic());
         let mut description = description.at(self.raft.read(|store| store.level));
-        // Drop warnings about a peer that is down, or every node would write such a warning to the
-        // raft log, and later clear it. Nodes repeat such warnings, so one that persists is written
-        // once the peer is back.
+        // Drop warnings about a peer that is known to be down. Otherwise every node would cause two
+        // raft writes, to set its warning and to clear it. Nodes resend their warnings, so one that
+        // still applies is stored once the peer is back.
         self.raft.read(|store| {
             let is_down = |peer: NodeId| store.nodes.get(&peer).is_none_or(Node::is_down);
             description.warnings.retain(|warning| !warning.peer.is_some_and(is_down));
@@ -247,8 +253,8 @@ impl Manager {
         }
     }
 
-    /// Records that node `reporter` gets no answer from the data paths of `peers`, and only
-    /// encrypted answers from `encrypted_only`.
+    /// Records the failed data-path probes of node `reporter`. The nodes in `peers` do not answer
+    /// it. The nodes in `encrypted_only` answer only its encrypted probes.
     pub(crate) fn record_missed(
         &self,
         reporter: NodeId,
@@ -262,7 +268,8 @@ impl Manager {
         }
     }
 
-    /// Records which of the peers that a node cannot reach still answer it in the clear.
+    /// Records the `peers` that answer the unencrypted probes of node `reporter`, but not its
+    /// encrypted probes.
     pub(crate) fn record_clear_only(&self, reporter: NodeId, peers: Vec<NodeId>) {
         lock(&self.liveness).reaches_clear_only(reporter, peers.into_iter().collect());
     }
@@ -306,8 +313,11 @@ impl Manager {
         Ok(())
     }
 
-    /// Marks a node that announced its leave as down at once, so that its tasks are replaced. A
-    /// node that never had a session is rolling back a failed join, and is removed.
+    /// Handles a node's announcement that it is leaving. The node is marked as down at once, so
+    /// that its tasks are replaced.
+    ///
+    /// A node that never had a session is removed instead, because it is rolling back a failed
+    /// join.
     pub(crate) async fn record_leave(&self, node: NodeId) -> Result<(), ProposeError> {
         if self.raft.read(|store| store.nodes.get(&node).is_some_and(|it| it.description.joining)) {
             return self.propose(Command::RemoveNode { id: node, force: true }).await.map(drop);
@@ -351,7 +361,7 @@ impl Manager {
         managers
     }
 
-    /// Runs until aborted.
+    /// Runs the manager's background loops until aborted.
     pub(crate) async fn run(self: Arc<Self>, forward: impl ReportForwarder) {
         tokio::join!(
             self.pulse_liveness(),
@@ -366,7 +376,8 @@ impl Manager {
         self.events.clone()
     }
 
-    /// Derives events from the store's changes and warnings. All subscriptions end when this does.
+    /// Derives cluster events from the store's changes and warnings. All event subscriptions end
+    /// when this future ends.
     async fn run_events(&self) {
         let Some(feed_tx) = lock(&self.feed_tx).take() else { return };
         tokio::select! {
@@ -403,8 +414,9 @@ impl Manager {
         }
     }
 
-    /// Calls [`Liveness::pulse`] regularly, even while the leader's loops wait for the store. A gap
-    /// would look like a paused machine, and reset all nodes' timeouts.
+    /// Calls [`Liveness::pulse`] regularly, even while the leader's loops wait for the store.
+    /// `Liveness` takes a gap between calls to mean that this machine was paused, and restarts
+    /// every node's heartbeat timeout.
     async fn pulse_liveness(&self) {
         let mut ticks = tokio::time::interval(TICK);
         loop {
@@ -423,7 +435,8 @@ impl Manager {
         let mut wake = Instant::now();
         let mut to_leader = Distance::default();
         loop {
-            // Both channels close when raft stops, for example on a full disk, so only `Ok` counts.
+            // Both channels close when raft stops, for example on a full disk. Match only `Ok`, or
+            // this loop would spin from then on.
             tokio::select! {
                 Ok(()) = revisions.changed() => {}
                 Ok(()) = leadership.changed() => {}
@@ -464,7 +477,8 @@ impl Manager {
             let levels = lock(&self.levels).clone();
             let level = |member| levels.get(member).copied().unwrap_or_default();
             memory.members = members.map(|member| (*member, level(member))).collect();
-            // Mark the current revision as seen, so that any later change wakes the next round.
+            // Mark the current revision as seen, so that any later change runs the leader's loops
+            // again.
             revisions.borrow_and_update();
             let began = std::time::Instant::now();
             if let Some(at) = self.round(leading.term, &mut memory).await {
@@ -475,8 +489,9 @@ impl Manager {
         }
     }
 
-    /// Reconciles the voters while this node leads. This is separate from the leader's loops,
-    /// because a call to an unreachable manager is slow to fail and must not delay them.
+    /// Keeps raft's voters in line with the managers in the store, while this node leads. This runs
+    /// apart from the leader's other loops, because a call to an unreachable manager is slow to
+    /// fail and must not delay them.
     async fn run_voters(&self) {
         let mut revisions = self.raft.watch();
         let mut leadership = self.raft.leadership();
@@ -495,7 +510,8 @@ impl Manager {
         }
     }
 
-    /// Runs one round of the leader's loops. Returns the latest time for the next round, if any.
+    /// Runs each of the leader's control loops once. Returns the time by which they must run again,
+    /// if any.
     async fn round(&self, term: u64, memory: &mut LeaderMemory) -> Option<Instant> {
         let reports = self.raft.read(|store| {
             let (now, now_ms) = (clock::monotonic(), clock::wall_ms());
@@ -538,12 +554,13 @@ impl Manager {
         let proposed = self.raft.propose_leading(term, proposal).await;
         list::LEADER_COMMANDS.count(&[if proposed.is_ok() { "done" } else { "failed" }]);
         if let Err(error) = proposed {
-            // The next round decides again from the state at that time.
+            // No retry is needed: the leader's loops run again, and decide afresh from the store.
             tracing::warn!(%error, "a leader's proposal failed");
         }
     }
 
-    /// Moves the voters one change closer to the goal: every live manager votes, and no other node.
+    /// Adds or removes at most one raft voter. Repeated calls make every live manager a voter, and
+    /// remove all nodes that are not managers.
     async fn align_voters(&self, voters: &BTreeSet<NodeNumber>, learners: &BTreeSet<NodeNumber>) {
         let recent: BTreeSet<NodeId> =
             lock(&self.liveness).recent(clock::monotonic(), HEARTBEAT * 2).into_iter().collect();
@@ -592,9 +609,10 @@ pub(crate) struct FollowerReport {
     pub(crate) reporters: Vec<NodeId>,
     /// The nodes whose data paths answered.
     pub(crate) reached: Vec<NodeId>,
-    /// For each node, the peers whose data paths do not answer it. Nodes with none are omitted.
+    /// For each node, the peers that do not answer its data-path probes. Nodes without such peers
+    /// are omitted.
     pub(crate) missed: Vec<(NodeId, Vec<NodeId>)>,
-    /// For each node, the peers that answer it encrypted but not in the clear.
+    /// For each node, the peers that answer its encrypted probes but not its unencrypted ones.
     pub(crate) encrypted_only: Vec<(NodeId, Vec<NodeId>)>,
     /// For each node, those of its peers in `missed` that still answer its unencrypted probes.
     pub(crate) clear_only: Vec<(NodeId, Vec<NodeId>)>,

@@ -1,4 +1,4 @@
-//! A node that is in a cluster: its parts, and the order in which they start.
+//! The components that run while a node is in a cluster, and the order in which they start.
 
 use std::{
     collections::{BTreeMap, BTreeSet},
@@ -77,7 +77,7 @@ pub(crate) struct Member {
     /// Calls other nodes.
     pub(crate) client: RpcClient,
     engine: Arc<Engine>,
-    /// The engine's agent.
+    /// The agent that runs this node's tasks.
     pub(crate) agent: AgentHandle,
     /// The namespaces attached through CNI.
     pub(super) attached: Arc<Attached>,
@@ -95,14 +95,14 @@ pub(crate) struct Member {
     pub(super) encryptor: Arc<Encryptor>,
     /// Measures the path MTU to peers.
     pub(super) mtu_discovery: MtuDiscovery,
-    /// Lets a manager that recovers the cluster read what this node has seen, and point it at new
-    /// managers.
+    /// Used when a manager recovers the cluster. It lets that manager query this node's last known
+    /// cluster state, and give this node the new managers' addresses.
     pub(super) manager_tracker: Arc<ManagerTracker>,
     /// The node's current warnings.
     pub(super) warnings: watch::Receiver<Vec<NodeWarning>>,
     /// What the node reports about itself.
     pub(super) description: watch::Sender<NodeDescription>,
-    /// Listens for the calls that every node answers.
+    /// The listener for the RPCs that workers and managers both serve.
     pub(super) server: RpcServer,
     parts: Mutex<Option<ManagerParts>>,
     /// Held while the node changes its role. The value is true once the node is leaving.
@@ -129,7 +129,8 @@ impl Drop for Tasks {
     }
 }
 
-/// Builds a manager's raft configuration: the log's directory and key, and the voter.
+/// Builds a manager's raft configuration from the log's directory and encryption key, and the
+/// manager's voter number and address.
 pub(super) fn raft_config(
     options: &Options,
     identity: &Identity,
@@ -138,8 +139,8 @@ pub(super) fn raft_config(
     RaftConfig::new(options.raft_dir(), identity.voter, address, identity.data_key)
 }
 
-/// Starts a manager's raft in its directory. `resume` means that the identity is already saved, so
-/// the store must exist.
+/// Starts a manager's raft. Set `resume` if the node has run as this manager before: a missing
+/// store is then an error.
 pub(crate) async fn start_raft(
     options: &Options,
     identity: &Identity,
@@ -147,7 +148,8 @@ pub(crate) async fn start_raft(
     client: &RpcClient,
     resume: bool,
 ) -> Result<Raft> {
-    // After a recovery this start erases the old log, so the new identity must be durable.
+    // Sync the state directory first. After a cluster recovery, starting raft erases the old log,
+    // so the manager's new identity must already be safe on disk.
     let synced = async { tokio::fs::File::open(&options.state_dir).await?.sync_all().await };
     synced.await.context("syncing the state directory")?;
     let mut config = raft_config(options, identity, address);
@@ -165,9 +167,11 @@ pub(crate) async fn start_raft(
 }
 
 impl Member {
-    /// Starts all parts. `raft` is given if `swarm init` or `swarm join` has already started it.
-    /// After a failure, the engine may be unable to plug in tasks until another start or a
-    /// [`sweep`].
+    /// Starts all components of a cluster member. `raft` is given if `swarm init` or `swarm join`
+    /// has already started it.
+    ///
+    /// After a failure, the node may be unable to plug in tasks until this is called again or
+    /// [`sweep`] cleans up.
     pub(crate) async fn start(
         machine: &Machine,
         identity: Identity,
@@ -251,13 +255,14 @@ impl Member {
             dataplane.clone(),
             agent.clone(),
         ));
-        // Nothing below can fail, so the cluster's tasks may start and stop again.
+        // Let the engine start and stop the cluster's tasks only now, when the rest of the startup
+        // can no longer fail.
         engine.join(running, Arc::clone(&attached), secrets).await;
         tasks.spawn(Arc::clone(&attached).run());
         let (dir, pairs) = (options.state_dir.clone(), options.flow_metrics_pairs as usize);
         tasks.spawn(Arc::clone(&handler.traffic).run(flows.clone(), dir, pairs));
-        // A node that has just joined has no records yet. An empty member list would make it
-        // declare every node that it has met dead, and gossip would spread that.
+        // A node that has just joined has no records yet. Given an empty member list, gossip would
+        // declare all known peers dead and spread that to other nodes.
         if !watched.borrow().nodes.is_empty() {
             gossip.update_members(expected(&watched.borrow()));
         }
@@ -387,12 +392,12 @@ impl Member {
         self.settings.borrow().removed
     }
 
-    /// Locks the parts that only a manager has.
+    /// Locks the components that run only on a manager. The value is `None` on a worker.
     pub(super) fn parts(&self) -> MutexGuard<'_, Option<ManagerParts>> {
         self.parts.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
-    /// Returns the node's manager, if the node is one.
+    /// Returns this node's `Manager`, or `None` if the node is not a manager.
     pub(crate) fn manager(&self) -> Option<Arc<Manager>> {
         self.parts().as_ref().map(|parts| Arc::clone(&parts.manager))
     }
@@ -534,7 +539,7 @@ fn encryption_facts(
     }
 }
 
-/// The nodes that the store knows.
+/// Lists the nodes in the cluster's records, which are the only members that gossip may accept.
 fn expected(records: &RecordSet) -> BTreeMap<NodeNumber, Expected> {
     let gossip = |ip| SocketAddr::new(ip, GOSSIP_PORT);
     records
@@ -544,8 +549,8 @@ fn expected(records: &RecordSet) -> BTreeMap<NodeNumber, Expected> {
         .collect()
 }
 
-/// Splits peers into those that answer probes and those that do not. A recovering peer stays in
-/// `silent` until it has proved stable, but already counts as reached here.
+/// Splits peers into those that answer probes and those that do not. A recovering peer is in both
+/// `silent` and `reached` until it has proved stable. Such a peer counts as answering.
 fn answers(silent: &BTreeSet<NodeNumber>, reached: &BTreeSet<NodeNumber>) -> Answers {
     Answers { reached: reached.clone(), missed: silent - reached }
 }
@@ -569,13 +574,14 @@ fn delayed<T: Clone + Send + Sync + 'static>(
             tokio::time::sleep_until(due).await;
             sender.send_replace(value);
         }
-        // Keep the sender open, or receivers would conclude that the records have ended.
+        // Never return, because that would drop `sender`, and its receivers would see a closed
+        // channel.
         std::future::pending::<()>().await;
     });
     receiver
 }
 
-/// A value derived from two others, and kept up to date.
+/// Returns a channel that holds `combine(a, b)`, and is updated whenever either input changes.
 fn merged<A, B, C>(
     mut a: watch::Receiver<A>,
     mut b: watch::Receiver<B>,
@@ -614,7 +620,7 @@ async fn follow_mtu(mut underlay: watch::Receiver<Mtu>, encryptor: Arc<Encryptor
     }
 }
 
-/// The cluster's keys that this node holds.
+/// The root certificates and gossip keys that this node currently has.
 struct Keys {
     identity: watch::Receiver<Arc<Identity>>,
     gossip: watch::Receiver<GossipKeys>,
@@ -634,7 +640,8 @@ impl Keys {
     }
 }
 
-/// Keeps the node's description up to date with its keys and what its data plane finds.
+/// Keeps the description that this node reports to the managers up to date. It covers the node's
+/// keys, port conflicts, encryption support, balancer and advice for the operator.
 async fn describe(
     mut keys: Keys,
     dataplane: dataplane::Handle,

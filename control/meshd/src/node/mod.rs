@@ -118,12 +118,14 @@ struct Machine {
     lock: Mutex<Lock>,
     /// Empty only on a machine that cannot run tasks. The daemon stays up to report why.
     engine: OnceCell<Arc<Engine>>,
-    /// Empty without an engine, and while the local store cannot be read.
+    /// The standalone containers. Unset if the engine could not start, or while the local store
+    /// cannot be read.
     standalone: OnceCell<Arc<Standalone>>,
 }
 
 impl Machine {
-    /// Returns the engine, after starting it and the local store if that has not succeeded yet.
+    /// Returns the engine. First starts the engine and opens the local store, unless earlier calls
+    /// have done so.
     async fn start_engine(&self) -> Result<Arc<Engine>> {
         let is_new = !self.standalone.initialized();
         let engine = self.engine.get_or_try_init(|| Engine::start(self)).await?;
@@ -221,7 +223,8 @@ impl Node {
         Ok(node)
     }
 
-    /// Returns when the daemon must restart, with the reason.
+    /// Waits until the daemon must restart because the node's address has changed, and returns the
+    /// reason.
     pub async fn must_restart(&self) -> String {
         loop {
             let member = match self.state() {
@@ -243,7 +246,8 @@ impl Node {
     }
 }
 
-/// Creates the state directory for root alone: it holds keys, tokens and the tasks' environments.
+/// Creates the state directory with access for root only, because it holds keys, tokens and the
+/// tasks' environment variables.
 fn private_dir(path: &std::path::Path) -> std::io::Result<()> {
     std::fs::create_dir_all(path)?;
     std::fs::set_permissions(path, std::fs::Permissions::from_mode(0o700))

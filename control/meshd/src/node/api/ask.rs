@@ -19,8 +19,10 @@ use crate::{
     },
 };
 
-/// Puts a query to `node`, or by default to this node. Only managers may call nodes, so the queries
-/// that workers also support are answered without an RPC when they are for this node.
+/// Sends a query to `node`, or by default to this node.
+///
+/// Only managers may make these RPCs. So a query that must also work on a worker is answered
+/// without an RPC if it is for this node.
 pub(super) async fn ask(
     this: &Node,
     node: Option<NodeId>,
@@ -126,7 +128,8 @@ fn trace_failed(error: anyhow::Error) -> ApiError {
     ApiError::unavailable(error_chain(&error))
 }
 
-/// Converts a call's error. A peer's refusal keeps the wording of a local refusal.
+/// Converts an RPC error to an API error. If the peer refused the call, its message is passed on
+/// unchanged, so it reads the same as a refusal by this node.
 pub(super) fn call_failed(peer: &Peer, error: &CallError) -> ApiError {
     match error {
         CallError::Refused(refusal) => ApiError::internal(refusal.message.clone()),
@@ -134,7 +137,8 @@ pub(super) fn call_failed(peer: &Peer, error: &CallError) -> ApiError {
     }
 }
 
-/// Converts the error of a call that went to many nodes. The message names the node.
+/// Converts an RPC error to an API error that names the peer. This suits queries that are sent to
+/// many nodes.
 fn unanswered(Peer { name, .. }: &Peer, error: &CallError) -> ApiError {
     ApiError::unavailable(match error {
         CallError::Refused(refusal) => format!("node {name} refused: {refusal}"),

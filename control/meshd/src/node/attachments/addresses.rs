@@ -1,4 +1,5 @@
-//! The addresses that a runtime asks for, and those that an attachment's interfaces must have.
+//! Parses the IP addresses that a container runtime requests, and computes the addresses that an
+//! attachment's interfaces must have.
 
 use std::net::{IpAddr, Ipv6Addr};
 
@@ -13,8 +14,10 @@ use mesh_types::{
 use super::AttachError;
 
 /// Parses the requested addresses into the primary address and, for a dual-stack network, the
-/// additional IPv6 address. A prefix length, if given, must match the subnet's. The store checks
-/// everything else, even if this node does not have the network's record yet.
+/// additional IPv6 address.
+///
+/// A prefix length, if given, must match the subnet's. The remaining checks are left to the store,
+/// which knows the network even if this node has not received its record yet.
 pub(super) fn requested(
     request: &Attach,
     subnets: &[Subnet],
@@ -58,9 +61,9 @@ pub(super) fn requested(
 
 /// The addresses that the interface of `lease` must have.
 ///
-/// The gateway interface `gw0` also needs an IPv6 address if one of the attachment's `leases` has
-/// IPv6 on a network that is not internal. If no such address is leased, it is derived from the
-/// endpoint's id.
+/// The gateway interface `gw0` also needs an IPv6 address if the attachment has IPv6 on a network
+/// that is not internal. If the lease of `gw0` has no IPv6 address, one is derived from its
+/// endpoint id.
 pub(super) fn expected(
     lease: &EndpointLease,
     leases: &[EndpointLease],

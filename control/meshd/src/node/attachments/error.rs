@@ -9,7 +9,8 @@ pub(super) enum AttachError {
     /// The request is invalid.
     #[error("{0}")]
     Invalid(String),
-    /// The namespace has another owner, or other interfaces than the request expects.
+    /// The namespace belongs to another container or task, or its interfaces are not what the
+    /// request expects.
     #[error("{0}")]
     Conflict(String),
     /// The container has no such interface.

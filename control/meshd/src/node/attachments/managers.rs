@@ -30,7 +30,7 @@ use crate::{
     tls::Expect,
 };
 
-/// A manager that takes longer is skipped.
+/// How long to wait for one manager before trying the next.
 const CALL_TIMEOUT: Duration = Duration::from_secs(5);
 
 /// Answers a request on a manager. `node` comes from the caller's certificate, so no node can act

@@ -82,8 +82,8 @@ fn inspect_blocking(path: &Path, interface: &str) -> io::Result<NamespaceState> 
         let routes = fs::read_to_string("/proc/thread-self/net/route")?;
         let is_default = |line: &str| line.split_whitespace().nth(7) == Some("00000000");
         let has_default_route = routes.lines().any(is_default);
-        // `/sys` shows the node's links in every namespace, but this file follows the thread's
-        // namespace.
+        // Read the MTU from `/proc/sys`, which follows this thread's network namespace. `/sys`
+        // would still show the host's interfaces.
         let mtu = fs::read_to_string(format!("/proc/sys/net/ipv6/conf/{interface}/mtu"));
         let mtu = mtu.ok().and_then(|mtu| mtu.trim().parse().ok()).unwrap_or(0);
         Ok(NamespaceState { id, links, addresses, mtu, has_default_route })

@@ -1,5 +1,7 @@
-//! The attachments of standalone containers. They are leased, persisted and compared with the store
-//! like all others, but the agent plugs them in, together with the container's local interfaces.
+//! The overlay attachments of standalone containers.
+//!
+//! Like CNI attachments, they are leased, persisted and kept in sync with the store. The difference
+//! is that the agent plugs them in, together with the container's interfaces on local networks.
 
 use std::{collections::BTreeMap, path::PathBuf, sync::atomic::Ordering, time::Duration};
 
@@ -16,7 +18,7 @@ use super::{Attached, AttachmentsRequest, DETACH_TIMEOUT, ManagerError, Record};
 
 /// How long `swarm leave` waits for containers to be disconnected from their overlays.
 const DISCONNECT_TIMEOUT: Duration = Duration::from_secs(10);
-/// How long the creation of an overlay waits for its record.
+/// How long to wait for a newly created overlay network to arrive in the revision stream.
 const NETWORK_TIMEOUT: Duration = Duration::from_secs(1);
 
 impl Attached {
@@ -35,19 +37,21 @@ impl Attached {
         standalone.map(|record| (record.attachment.id, record.attachment.leases.clone())).collect()
     }
 
-    /// Fires when the store has changed or ended a container's leases, and when the node leaves.
+    /// Returns a channel that fires when the store changes or ends a container's leases, and when
+    /// the node leaves the cluster.
     pub(in crate::node) fn watch_containers(&self) -> watch::Receiver<()> {
         self.containers_changed.subscribe()
     }
 
-    /// Waits briefly for the record of a new network.
+    /// Waits briefly for a newly created network to arrive in the revision stream.
     pub(in crate::node) async fn wait_for_network(&self, id: NetworkId) {
         let mut records = self.records.clone();
         let _ =
             timeout(NETWORK_TIMEOUT, records.wait_for(|it| it.networks.contains_key(&id))).await;
     }
 
-    /// Leases a container's overlay interfaces. An unchanged spec needs no manager.
+    /// Leases a container's overlay interfaces. If the spec is unchanged, returns the existing
+    /// leases without contacting a manager.
     pub(in crate::node) async fn lease_container(
         &self,
         id: TaskId,

@@ -1,4 +1,5 @@
-//! A node's record of each attachment, persisted in one file each for the next daemon.
+//! Persists each of this node's attachments in a file of its own, so that they survive a restart of
+//! the daemon.
 
 use std::{fs, io, path::PathBuf};
 
@@ -16,7 +17,7 @@ use serde::{Deserialize, Serialize};
 
 use super::namespace;
 
-/// The name of the subdirectory of the state directory.
+/// The subdirectory of the state directory that holds the attachments' files.
 pub(in crate::node) const DIR: &str = "attachments";
 
 /// The record of one attached namespace.
@@ -25,7 +26,8 @@ pub(super) struct Record {
     /// The attachment as the store has it or should have it.
     pub(super) attachment: Attachment,
     pub(super) path: PathBuf,
-    /// The namespace that `path` referred to. The id is valid only during `boot`.
+    /// The id of the namespace that was at `path` when it was attached. It is valid only while the
+    /// machine's boot id equals `boot`.
     pub(super) netns: NetnsId,
     pub(super) boot: String,
     /// The request that created each interface.
@@ -58,7 +60,8 @@ impl Record {
             }
     }
 
-    /// The spec that the store should have, with the bindings that the runtime asked for.
+    /// The spec that the store should have. It includes the port bindings that the container
+    /// runtime requested, even if an older manager dropped them.
     pub(super) fn spec(&self) -> AttachmentSpec {
         let mut spec = self.attachment.spec.clone();
         for interface in &mut spec.interfaces {
@@ -138,11 +141,13 @@ impl Record {
     }
 }
 
-/// The directory of the records. A power cut may lose the files, but it also ends the namespaces.
+/// The directory with one file per attachment. The files are not synced, because a power cut that
+/// loses them also destroys the namespaces.
 pub(super) struct Files(pub(super) PathBuf);
 
 impl Files {
-    /// Whether the store may have attachments of this node.
+    /// Whether the store may have attachments of this node. The directory shows that, because it is
+    /// created before the first lease is requested.
     pub(super) fn is_used(&self) -> bool {
         self.0.exists()
     }

@@ -21,7 +21,8 @@ use tokio::{sync::mpsc, time::timeout};
 use super::describe::Sources;
 use crate::node::{engine::Engine, exec, images::NodeImages, logs, standalone::Standalone};
 
-/// How long a removal waits for an exited task to be unplugged.
+/// How long the removal of an exited task's container waits for its network interfaces to be
+/// removed.
 const UNPLUG_TIMEOUT: Duration = Duration::from_secs(10);
 
 /// The containers of this node.
@@ -147,8 +148,9 @@ impl NodeContainers {
         &self,
         is_wanted: impl Fn(TaskId, &str, Option<Phase>) -> bool,
     ) -> Result<Vec<Container>, ApiError> {
-        // Read the local store before the agent's view. The store learns of a start from the agent,
-        // so every container that it lists as running has its process id in the later view.
+        // Read the local store first, and the agent's snapshot second. The store learns of each
+        // start from the agent. So if the store lists a container as running, the snapshot has its
+        // process id.
         let mut stored = self.standalone.as_ref().map(|it| it.containers()).unwrap_or_default();
         let view = self.engine.agent().snapshot();
         stored.retain(|container| {

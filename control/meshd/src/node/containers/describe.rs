@@ -47,7 +47,8 @@ impl Sources {
         Some(Container { created_ms, started_ms, end, ..common })
     }
 
-    /// Describes a standalone container, even one without files, so that it can be removed.
+    /// Describes a standalone container. This works even if its task directory is missing, so that
+    /// users can still see and remove it.
     pub(super) fn standalone(
         &self,
         stored: Arc<mesh_local::Container>,
@@ -139,9 +140,9 @@ fn interfaces(assignment: &TaskAssignment, records: &RecordSet) -> Vec<Interface
     interfaces.collect()
 }
 
-/// The addresses at which each host port of a task answers. For a port that is bound to an
-/// interface, this lists the interface's addresses, because Docker's typed clients accept only IP
-/// addresses there.
+/// Returns the IP addresses at which each host port of a task answers. If a port is bound to an
+/// interface, the name is replaced with that interface's addresses, because Docker's client
+/// libraries reject anything but an IP address.
 fn host_addresses(
     task: &TaskAssignment,
     records: &RecordSet,

@@ -1,5 +1,5 @@
-//! Derives Docker's container events from the differences between successive views of this node's
-//! tasks. The local store records the events of standalone containers itself.
+//! Derives Docker's container events by comparing successive snapshots of the agent's tasks.
+//! Standalone containers are skipped, because the local store records their events.
 
 use std::sync::Arc;
 
@@ -8,7 +8,7 @@ use mesh_server::{containers::attributes, events::LocalEvents};
 use mesh_types::TaskId;
 use tokio::sync::watch;
 
-/// The phase of a container in one view.
+/// How far a container has got in its lifecycle.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
 enum Phase {
     Created,
@@ -59,14 +59,17 @@ fn publish_changes(before: &AgentView, now: &AgentView, events: &LocalEvents) {
     for (phase, task) in containers(now) {
         let id = task.assignment.id;
         let earlier = container(before, id);
-        // An unchanged task is the same allocation in both views.
+        // Skip unchanged tasks. Both snapshots share the same `Arc` for those, so comparing
+        // pointers is enough.
         if earlier.is_some_and(|(_, earlier)| std::ptr::eq(earlier, task)) {
             continue;
         }
-        // A container that runs again starts over with `create`.
+        // If the phase went backwards, the container was started again, so its events begin again
+        // with `create`.
         let old = earlier.map(|(old, _)| old).filter(|old| *old <= phase);
         let steps = [(Phase::Created, "create"), (Phase::Running, "start"), (Phase::Ended, "die")];
-        // A short-lived container may never have been seen as created or running.
+        // Emit an event for every phase passed since the last snapshot. A short-lived container can
+        // go through several in between.
         for (_, action) in steps.iter().filter(|(step, _)| Some(*step) > old && *step <= phase) {
             let mut attributes = attributes(&task.assignment);
             if let Some(code) = task.status.exit_code.filter(|_| *action == "die") {

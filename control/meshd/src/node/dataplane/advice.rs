@@ -1,5 +1,5 @@
-//! Advice for the operator about this machine: firewalls that block traffic, and features that the
-//! engine cannot provide.
+//! Advice for the operator about this machine: firewalls that block traffic, and data plane
+//! features that are unavailable on it.
 
 use std::{collections::BTreeSet, time::Duration};
 
@@ -19,29 +19,31 @@ const FIREWALLS_CHANGED: Duration = Duration::from_secs(5);
 /// its uplink.
 const ONE_LINK: &str = "published ports answer on the underlay's link alone, as before this \
     node's upgrade: set `publish_on` in meshd.toml to `all`, or to links and addresses";
-/// Why published ports do not answer at an address, and what to do.
+/// The advice when published ports stay closed at some addresses because the node keeps an earlier
+/// release's behaviour.
 const LEGACY_ADDRESSES: &str = "as before this node's upgrade: set `publish_on` in meshd.toml to \
     `all`, or to links and addresses. If it is `all` already, set it to `0.0.0.0/0,::/0`";
 const UNLISTED_ADDRESSES: &str = "since a link's name does not cover `local` routes: add the \
     addresses to `publish_on` in meshd.toml";
 /// The maximum number of addresses or ports that the advice lists.
 const LISTED_MAX: usize = 8;
-/// The advice when the kernel does not consult mesh before a program binds a port.
+/// The advice when mesh cannot stop host programs from binding a published port.
 const UNGUARDED: &str = "programs that bind a published port get no error, and receive no traffic \
                          on it";
 /// The advice when the kernel may choose a published port as an ephemeral port.
 const UNRESERVED: &str = "programs that ask for any port may be given a published one, and \
                           receive no traffic on it";
-/// The advice when the owners of ports cannot be determined.
+/// The advice when meshd cannot find out which ports host programs have bound.
 const OWNERS_UNKNOWN: &str = "new published ports may not answer on this node, since meshd cannot \
     check whether programs have bound them";
 /// The advice when IPVS is configured but not in use.
 const NO_IPVS: &str = "published ports are balanced by eBPF until IPVS is available";
-/// The advice when the kernel refuses the table that masquerades IPv6.
+/// The advice when the kernel rejects the nftables table that masquerades IPv6.
 const NO_NAT6: &str = "tasks' IPv6 connections to the outside are refused, since this kernel \
     cannot masquerade IPv6: use a kernel with CONFIG_NF_TABLES_IPV6 and NAT, and restart meshd";
 
-/// Checks the machine periodically.
+/// Periodically checks the machine for problems, such as blocking firewall rules, and publishes
+/// advice for the operator.
 pub(super) struct Adviser {
     publish_on: PublishOn,
     published: watch::Sender<Vec<String>>,
@@ -71,7 +73,7 @@ impl Adviser {
         }
     }
 
-    /// Starts a check if one is due.
+    /// Starts a background check of the host's firewall rules and listening sockets, if one is due.
     pub(super) fn check(&mut self, engine: &mut Engine) {
         let why = engine.without_ipvs();
         if why != self.without_ipvs {

@@ -1,4 +1,5 @@
-//! The engine's thread: schedules reconciliation rounds, and publishes their results to the node.
+//! The thread that runs the data plane's `Engine`. It schedules reconciliation rounds, and
+//! publishes their results to the rest of the daemon.
 
 use std::{
     collections::{BTreeMap, BTreeSet},
@@ -38,26 +39,30 @@ use crate::{
     rpc::messages::CounterValue,
 };
 
-/// How often the driver checks whether a periodic reconciliation round is due. Damaged kernel state
-/// is repaired within two ticks. Only the BPF maps of a node with thousands of records take longer.
+/// How often the driver checks whether a periodic reconciliation round is due.
+///
+/// Damaged kernel state is normally repaired within two ticks. BPF maps with thousands of entries
+/// can take longer, because each tick checks only part of them.
 const TICK: Duration = Duration::from_secs(1);
 /// The delay, instead of [`TICK`], after a reconciliation round that did not converge. The
 /// obstacle, such as a BPF program that the kernel is still releasing, is often gone in a moment.
 const RETRY: Duration = Duration::from_millis(100);
-/// See [`Handle::expect_attach`].
+/// How long to delay reconciling new records while an announced attach has yet to arrive. See
+/// [`Handle::expect_attach`].
 const EXPECTED_ATTACH_TIMEOUT: Duration = Duration::from_millis(10);
-/// The maximum number of consecutive rounds at the [`RETRY`] interval.
+/// How many times in a row a failed reconciliation is retried after [`RETRY`]. Further attempts
+/// wait for the next [`TICK`].
 const RETRIES_MAX: u32 = 5;
 
 /// How many times [`Engine::check_maps`] runs in one tick. The checks stop early if an input
 /// changes.
 const CHECKS_PER_TICK: usize = 8;
-/// The maximum number of failures of network policy that become warnings. The log has all.
+/// How many network policy failures are reported as node warnings. The rest appear only in the log.
 const POLICY_WARNINGS_MAX: usize = 8;
 
 const RECORDS_LOST: &str = "this node's records are lost, and no manager has sent them again yet";
 
-/// An engine whose programs and maps are loaded, but which has attached nothing yet.
+/// A data plane engine that has loaded its BPF programs and maps, but has not attached them yet.
 pub(crate) struct Loaded {
     pub(crate) engine: Engine,
     ports: PersistedPorts,
@@ -66,7 +71,7 @@ pub(crate) struct Loaded {
     balancer: Balancer,
 }
 
-/// Opens the engine. `facts` is `None` outside a cluster.
+/// Loads the data plane's BPF programs and maps. `facts` is `None` outside a cluster.
 ///
 /// # Errors
 /// The machine lacks something that the engine needs. Nothing has been changed then.
@@ -87,7 +92,7 @@ pub(crate) async fn load(options: &Options, facts: Option<Facts>) -> Result<Load
     Ok(Loaded { engine, ports, publish_on, inherited_all, balancer })
 }
 
-/// Starts driving the engine.
+/// Starts the thread that runs the data plane's reconciliation rounds.
 ///
 /// # Errors
 /// The engine's thread cannot be started.
@@ -210,12 +215,12 @@ struct Driver {
     /// The leases of detached tasks whose interfaces are not removed yet. If the node has lost its
     /// persisted records, the removal waits until a manager sends them again.
     leaving: Vec<Lease>,
-    /// The owners of published ports, as last persisted.
+    /// Which service or host program has each published port, as last written to disk.
     ports: PersistedPorts,
     ports_file: PathBuf,
     held_ports: watch::Sender<BTreeMap<String, String>>,
     records: AllRecords,
-    /// The records that the engine has.
+    /// The version of the records that was last passed to `engine`.
     engine_version: Version,
     name_gate: NameGate,
     /// Nodes that do not answer probes on the unencrypted data path.
@@ -232,15 +237,17 @@ struct Driver {
     /// Recent failures and when each was logged, so that each is logged about once a minute.
     logged_failures: BTreeMap<String, Instant>,
     publish_on: PublishOn,
-    /// See [`PersistedPorts::inherits_all`].
+    /// Whether `publish_on = "all"` keeps the narrower meaning that it had in release 2. See
+    /// [`PersistedPorts::inherits_all`].
     inherited_all: bool,
     adviser: Adviser,
-    /// See [`Handle::ipvs`]. `ipvs_netns` holds the name even while IPVS does not balance.
+    /// Publishes the name of IPVS's network namespace while IPVS balances published ports, and
+    /// `None` otherwise. `ipvs_netns` always holds the name.
     ipvs: watch::Sender<Option<String>>,
     ipvs_netns: String,
     failure: watch::Sender<Option<String>>,
     policy_failures: watch::Sender<Vec<String>>,
-    /// The number of consecutive rounds that did not converge.
+    /// The number of consecutive reconciliation rounds that did not converge.
     failed_rounds: u32,
 }
 
@@ -251,8 +258,9 @@ impl Driver {
         // A request that was received while collecting a batch but did not belong in it. It is
         // served next.
         let mut next = None;
-        // Whether anything happened since the last tick. Rounds between ticks rely on the kernel's
-        // notifications, and do not read its state again.
+        // Whether anything happened since the last tick. If so, the next tick reconciles again,
+        // because the rounds between ticks trust the kernel's notifications instead of rereading
+        // its state.
         let mut busy = false;
         // Loading the BPF programs leaves some 17 MiB free in the middle of the heap, so the heap
         // is trimmed once.
@@ -354,8 +362,8 @@ impl Driver {
                         value,
                         is_drop: counter.is_drop(),
                     });
-                // Not a BPF counter: it counts the objects that were restored after an outside
-                // change.
+                // Add `healed`, which is not a BPF counter. It counts the kernel objects that were
+                // repaired after another program changed them.
                 let healed = CounterValue {
                     name: "healed".to_owned(),
                     value: self.engine.healed(),
@@ -387,7 +395,8 @@ impl Driver {
         }
     }
 
-    /// Plugs in `first` and the attaches queued directly behind it. Returns the next request.
+    /// Plugs in `first` together with the attach requests queued directly behind it. If another
+    /// kind of request ends the batch, it is returned for the caller to serve.
     async fn attach_waiting(
         &mut self,
         first: Attach,
@@ -404,10 +413,11 @@ impl Driver {
         next
     }
 
-    /// Plugs in a batch of tasks in one round.
+    /// Plugs in a batch of tasks in a single reconciliation round.
     async fn attach(&mut self, mut batch: Vec<Attach>) {
-        // Without the cluster's records, a task's network policy rules are unknown. So no task may
-        // join the cluster's networks, even if the node has no other task that could be affected.
+        // Without the cluster's records, network policy rules are unknown, so no task may join the
+        // cluster's networks. If tasks are on those networks already, refuse to plug in any new
+        // interface, because the reconciliation would delete their rules.
         if self.records.lack_cluster() {
             let is_frozen = self.lacks_records();
             let waiting = batch.extract_if(.., |it| is_frozen || need_cluster(&it.interfaces));
@@ -439,7 +449,7 @@ impl Driver {
         self.persist_leases();
     }
 
-    /// Unplugs a batch of tasks in one round.
+    /// Unplugs a batch of tasks in a single reconciliation round.
     async fn detach(&mut self, batch: Vec<(TaskId, oneshot::Sender<Result<()>>)>) {
         let leases: Vec<_> =
             batch.iter().filter_map(|(task, _)| self.leases.remove(task)).collect();
@@ -484,7 +494,8 @@ impl Driver {
     }
 
     fn persist_leases(&self) {
-        // No sync is needed, because a power cut ends the attachments too.
+        // No fsync is needed, because a power cut also destroys the interfaces that the file
+        // describes.
         persist(&self.leases_file, &self.leases, write_unsynced);
     }
 
@@ -504,7 +515,8 @@ impl Driver {
         containers.chain(held.map(entry)).collect()
     }
 
-    /// Publishes the ports that local programs hold, and logs each new one.
+    /// Reports which published ports are blocked because a local program bound them first. Logs
+    /// each new conflict.
     fn publish_held_ports(&self) {
         let held = self.held();
         for (port, program) in &held {
@@ -527,7 +539,7 @@ impl Driver {
         update(&self.ipvs, uses_ipvs.then(|| self.ipvs_netns.clone()));
     }
 
-    /// Persists the owners of published ports, if they changed.
+    /// Writes to disk which service or host program has each published port, if that has changed.
     fn persist_ports(&mut self) {
         if self.engine.ports().eq(&self.ports.ports)
             && self.ports.has_settings(&self.publish_on, self.inherited_all)
@@ -577,7 +589,8 @@ impl Driver {
             return;
         }
         self.unplug_leaving().await;
-        // Mark the inputs before reading them, so that a concurrent change causes another round.
+        // Mark the inputs as seen before reading them, so that a concurrent change triggers another
+        // reconciliation round.
         self.records.mark_unchanged();
         self.withdrawn.mark_unchanged();
         self.encryptor.mark_unchanged();
@@ -602,8 +615,8 @@ impl Driver {
             update(&self.applied, self.engine_version.records.revision);
             update(&self.applied_local, self.engine_version.local.generation);
         }
-        // Skip both steps while the records are incomplete. They depend on the published ports and
-        // the tasks' outbound addresses, which come from the records.
+        // Do not persist the published ports or check the host's firewall while the cluster's
+        // records are missing. Those records supply the ports and the tasks' outbound addresses.
         if is_complete {
             // The revision is already acknowledged, so no caller waits for this write.
             self.persist_ports();
@@ -611,7 +624,8 @@ impl Driver {
         }
     }
 
-    /// Looks for damage in a part of the large maps.
+    /// Compares the next few thousand entries of the large BPF maps with their expected values.
+    /// Stops early if the records or the peers' reachability change.
     fn check_maps(&mut self) {
         for _ in 0..CHECKS_PER_TICK {
             self.engine.check_maps();
@@ -623,7 +637,7 @@ impl Driver {
         }
     }
 
-    /// Gives the engine all its inputs.
+    /// Passes the current records, peer reachability and other inputs to the data plane engine.
     async fn update_engine(&mut self) {
         let version = self.records.version();
         let records = Arc::clone(&version.records);
@@ -639,7 +653,7 @@ impl Driver {
         self.engine.set_clear_path_mtu(self.clear_path_mtu.borrow().clone());
     }
 
-    /// Logs a round's repairs and failures, and returns whether the round converged.
+    /// Logs the repairs and failures of a reconciliation round, and returns whether it converged.
     fn log_round(&mut self, report: Report) -> bool {
         if report.healed > 0 {
             tracing::warn!(

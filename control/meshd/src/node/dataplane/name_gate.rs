@@ -1,6 +1,7 @@
-//! Delays a new network policy rule that allows a DNS name, until the resolver has written the
-//! name's known addresses to the kernel's map. If the rule came first, it would reset the open
-//! connections that it is meant to allow.
+//! Delays new network policy rules that allow a DNS name.
+//!
+//! The resolver must first write the name's known addresses to the BPF map. Otherwise the rule
+//! would reset the open connections that it is meant to allow.
 
 use std::{collections::BTreeSet, time::Duration};
 
@@ -8,8 +9,8 @@ use mesh_dns::{control::Status, snapshot::patterns_of};
 use mesh_types::{record::RecordSet, traffic::Identity};
 use tokio::{sync::watch, time::timeout};
 
-/// How long new rules wait for the resolver. They must apply within a second even if the resolver
-/// is down.
+/// How long new network policy rules wait for the resolver. It is short, because rules must take
+/// effect within a second even if the resolver is down.
 const RESOLVER_TIMEOUT: Duration = Duration::from_millis(500);
 
 /// The resolver's status, which is `None` while it is not connected.
@@ -28,8 +29,8 @@ impl NameGate {
         Self { resolver, passed: BTreeSet::new() }
     }
 
-    /// Waits until the resolver has these records, if they add a DNS name to the network policy
-    /// rules of a workload on this node.
+    /// Checks whether `records` add a DNS name to the network policy rules of a workload on this
+    /// node. If so, waits until the resolver has received them.
     pub(super) async fn pass(
         &mut self,
         records: &RecordSet,

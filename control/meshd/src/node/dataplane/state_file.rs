@@ -7,22 +7,24 @@ use mesh_linux::PublishOn;
 use mesh_types::error_chain;
 use serde::{Deserialize, Serialize, de::DeserializeOwned};
 
-/// The file of the current leases.
+/// The file that lists the plugged-in tasks and their interfaces.
 pub(super) const LEASES: &str = "leases.json";
-/// The file of the owners of published ports. It must also survive a reboot.
+/// The file that records which service or host program has each published port. It must survive a
+/// reboot.
 pub(super) const PORTS: &str = "ports.json";
 
 /// The contents of [`PORTS`].
 #[derive(Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub(super) struct PersistedPorts {
-    /// Where the ports were published. [`PublishOn::Assigned`] is stored as `All`: release 2 cannot
-    /// read `Assigned`, and its `All` has that meaning.
+    /// The `publish_on` setting that was in effect. [`PublishOn::Assigned`] is stored as `All`,
+    /// because release 2 cannot parse `Assigned` and uses `All` for the same behaviour.
     publish_on: PublishOn,
     /// Whether `All` in `publish_on` really means [`PublishOn::All`], rather than `Assigned`. It is
     /// `None` in a file that release 2 wrote.
     #[serde(default)]
     at_routes: Option<bool>,
-    /// See [`Self::inherits_all`].
+    /// Whether `publish_on = "all"` keeps the narrower meaning that it had in release 2. See
+    /// [`Self::inherits_all`].
     #[serde(default)]
     inherited_all: bool,
     pub(super) ports: Vec<PublishedPort>,
@@ -40,22 +42,23 @@ impl PersistedPorts {
         Self { publish_on, at_routes, inherited_all, ports }
     }
 
-    /// Whether `publish_on` is set to `all`, and has been since the node ran release 2. The setting
-    /// then keeps its narrower meaning of that release (`Assigned`), so that an upgrade exposes
-    /// ports on no new address.
+    /// Whether `publish_on` has been set to `all` ever since the node ran release 2.
+    ///
+    /// In that release, `all` covered only addresses that are assigned to an interface. The setting
+    /// keeps that meaning, so that an upgrade does not expose ports on new addresses.
     pub(super) fn inherits_all(&self, chosen: Option<&PublishOn>) -> bool {
         let from_release_2 = self.publish_on == PublishOn::All && self.at_routes.is_none();
         chosen == Some(&PublishOn::All) && (self.inherited_all || from_release_2)
     }
 
-    /// Whether this release wrote the file, with these settings.
+    /// Whether the file already holds these settings in this release's format.
     pub(super) fn has_settings(&self, publish_on: &PublishOn, inherited_all: bool) -> bool {
         self.at_routes.is_some()
             && self.inherited_all == inherited_all
             && self.publish_on() == *publish_on
     }
 
-    /// Where the ports were published.
+    /// The `publish_on` setting that was in effect when the file was written.
     pub(super) fn publish_on(&self) -> PublishOn {
         match &self.publish_on {
             PublishOn::All if self.at_routes != Some(true) => PublishOn::Assigned,
@@ -64,16 +67,18 @@ impl PersistedPorts {
     }
 }
 
-/// The default matches the behaviour of the releases that wrote no such file.
+/// Releases that did not write `ports.json` published ports only on the uplink, so that is the
+/// default.
 impl Default for PersistedPorts {
     fn default() -> Self {
         Self::new(PublishOn::Uplink, false, Vec::new())
     }
 }
 
-/// Reads a file that an earlier daemon persisted, or returns the default. Without the files, the
-/// agent attaches every running task again and the ports' owners are looked up again, which at most
-/// interrupts traffic for a moment.
+/// Reads a state file of the previous daemon, or returns the default if it is missing or damaged.
+///
+/// Losing a file interrupts traffic for a moment at most. The agent attaches every running task
+/// again, and meshd checks again which ports host programs have bound.
 pub(super) fn read_persisted<T: DeserializeOwned + Default>(path: &Path) -> T {
     let bytes = std::fs::read(path).unwrap_or_default();
     // The file is missing, or a power cut came before its contents reached the disk.

@@ -27,7 +27,8 @@ const DATAGRAMS: (u32, Duration) = (3, Duration::from_millis(800));
 pub(super) const RESOLVER: Ipv4Addr = Ipv4Addr::new(127, 0, 0, 11);
 /// The maximum number of listening sockets that are reported for one task.
 const LISTENERS_MAX: usize = 1024;
-/// How many more times an occupied accept queue is read, and the pause before each reading.
+/// `(count, interval)` of the extra samples that are taken of a non-empty accept queue, to see
+/// whether it drains.
 const QUEUE_READINGS: (u32, Duration) = (10, Duration::from_millis(50));
 
 pub(super) async fn run(netns: Option<PathBuf>, what: CheckKind) -> Outcome {
@@ -133,7 +134,8 @@ pub(super) async fn ping(netns: Option<PathBuf>, to: IpAddr) -> Outcome {
     ping_scoped(netns, SocketAddr::new(to, 0)).await
 }
 
-/// Pings a socket address, which can name the link of a link-local address. Its port must be 0.
+/// Pings an address. It takes a `SocketAddr`, whose scope id can select the interface for a
+/// link-local address. The port must be 0.
 pub(super) async fn ping_scoped(netns: Option<PathBuf>, peer: SocketAddr) -> Outcome {
     let to = peer.ip();
     let (family, protocol, echo, reply) = match to {
@@ -141,15 +143,15 @@ pub(super) async fn ping_scoped(netns: Option<PathBuf>, peer: SocketAddr) -> Out
         IpAddr::V6(_) => (AddressFamily::Inet6, SockProtocol::IcmpV6, 128, 129),
     };
     let id: u16 = rand::random();
-    // The type and code 0, the checksum, the id, sequence number 0 (RFC 792, RFC 4443). The kernel
-    // replaces the checksum of ICMPv6.
+    // Build an ICMP echo request: type, code 0, checksum, id and sequence number 0 (RFC 792, RFC
+    // 4443). For ICMPv6, the kernel overwrites the checksum.
     let kind = u16::from_be_bytes([echo, 0]);
     let (sum, carry) = kind.overflowing_add(id);
     let request = [kind, !(sum + u16::from(carry)), id, 0].map(u16::to_be_bytes).concat();
     let open = move || Ok(socket(family, SockType::Raw, SockFlag::SOCK_CLOEXEC, protocol)?.into());
     let began = Instant::now();
     let read = move |packet: &[u8]| {
-        // Only for IPv4 does a raw socket pass on the IP header.
+        // A raw IPv4 socket delivers the IP header too, while an IPv6 socket does not.
         let header = if to.is_ipv4() { usize::from(packet.first()? & 0xf) * 4 } else { 0 };
         let icmp = packet.get(header..)?;
         let is_reply = icmp.first() == Some(&reply) && icmp.get(4..6)? == id.to_be_bytes();
@@ -163,7 +165,7 @@ pub(super) async fn ask_for_root(server: SocketAddr) -> Outcome {
     ask(None, server, |id| ask::question(id, None)).await
 }
 
-/// Sends a name server the query that `question` builds for an id.
+/// Sends a DNS query to a name server. `question` builds the query from a random transaction id.
 async fn ask(
     netns: Option<PathBuf>,
     server: SocketAddr,

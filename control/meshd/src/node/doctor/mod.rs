@@ -1,5 +1,6 @@
-//! A node's checks for `meshctl doctor`: its [`paths`], the managers, its name servers, its
-//! gateways, and the requested [`checks`]. The node contacts only what it is configured with.
+//! The checks that a node runs for `meshctl doctor`. It tests its data [`paths`], the managers, its
+//! name servers and its gateways, and runs the [`checks`] in the request. It contacts no
+//! third-party hosts of its own choosing.
 
 mod checks;
 mod paths;
@@ -118,7 +119,7 @@ pub(super) async fn answer(
     Ok(DoctorResponse { clock_ms, node: node?, outcomes, publishes_elsewhere, addresses, queues })
 }
 
-/// The workloads that enforce outbound rules.
+/// The workloads whose outbound network policy rules are enforced, rather than only audited.
 fn enforcing_outbound(handler: &Handler) -> BTreeSet<Identity> {
     let records = handler.records.borrow();
     let closed = records.policies.values().filter(|it| it.outbound.is_some());
@@ -128,7 +129,7 @@ fn enforcing_outbound(handler: &Handler) -> BTreeSet<Identity> {
 /// Where the node's published ports answer.
 struct PublishAddresses {
     vtep: IpAddr,
-    /// The node's addresses except loopback, each with whether ports answer there.
+    /// Maps each of the node's non-loopback addresses to whether published ports answer there.
     answers: BTreeMap<IpAddr, bool>,
 }
 
@@ -153,7 +154,7 @@ impl PublishAddresses {
         let found = running.filter_map(|entry| {
             let ip = ip_of(entry.address?)?;
             let publishes = ip.is_loopback() || *self.answers.get(&ip)?;
-            // An IPv4 address may have a label, such as `eth0:1`.
+            // Strip any IPv4 address label from the interface name: `eth0:1` becomes `eth0`.
             let link = entry.interface_name.split(':').next()?.to_owned();
             Some(NodeAddress { ip, link, publishes })
         });
@@ -259,7 +260,7 @@ async fn ping_from_task(tasks: Vec<PathBuf>, to: IpAddr) -> Option<Outcome> {
             continue;
         }
         match checks::ping(Some(netns), to).await {
-            // The task has ended.
+            // The task has ended in the meantime, so try the next one.
             Outcome::Untried(_) => {}
             outcome => return Some(outcome),
         }
@@ -267,8 +268,10 @@ async fn ping_from_task(tasks: Vec<PathBuf>, to: IpAddr) -> Option<Outcome> {
     None
 }
 
-/// The namespaces of those interfaces whose IPv6 packets the data plane masquerades. Routes do not
-/// show that: a task that has IPv6 only for its published ports has a default route too.
+/// Returns the namespaces of the interfaces whose IPv6 packets are masqueraded.
+///
+/// This asks the data plane, because a task's routes are misleading: it also has an IPv6 default
+/// route if it uses IPv6 only for published ports.
 async fn masqueraded6(
     dataplane: &dataplane::Handle,
     interfaces: Vec<(EndpointId, PathBuf)>,

@@ -28,7 +28,8 @@ use crate::{
     rpc::RpcError,
 };
 
-/// How long to watch for packets. A peer that gets no answer probes at least once a second.
+/// How long to capture incoming probes. That is enough to see every peer whose probes go
+/// unanswered, because such a peer retries at least once a second.
 const CAPTURE_TIME: Duration = Duration::from_millis(1500);
 /// A NAT keepalive, which the ESP port drops silently (RFC 3948 section 2.3).
 const KEEPALIVE: [u8; 1] = [0xff];
@@ -104,7 +105,8 @@ pub(super) async fn diagnose(handler: &Handler, own: NodeNumber) -> Result<NodeF
     })
 }
 
-/// Sends a datagram to a silent peer, to check whether it can leave this node at all.
+/// Sends a datagram to a peer that does not answer probes, to check whether sending already fails
+/// on this node.
 fn diagnose_silence(from: IpAddr, to: SocketAddr, datagram: &[u8]) -> TunnelState {
     let sent = UdpSocket::bind((from, 0)).and_then(|socket| {
         socket.set_nonblocking(true)?;
@@ -127,11 +129,13 @@ async fn capture_matching(own: NodeNumber, v6: bool) -> io::Result<BTreeSet<Seen
         let Ok(Ok(length)) = ready?.try_io(|socket| socket.get_ref().receive(&mut head)) else {
             continue;
         };
-        // A VPN's link has no Ethernet header.
+        // Also try 14 bytes earlier, because packets on a VPN interface may have no Ethernet
+        // header.
         let parse_at = |payload: usize| probe::seen(own, head.get(payload..length)?);
         seen.extend(parse_at(payload).or_else(|| parse_at(payload - 14)));
     }
-    // Closing a packet socket blocks until the kernel's readers are done.
+    // Close the socket on a blocking thread, because closing a packet socket waits for an RCU grace
+    // period in the kernel.
     tokio::task::spawn_blocking(move || drop(socket));
     Ok(seen)
 }

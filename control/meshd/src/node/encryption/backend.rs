@@ -22,7 +22,7 @@ use crate::options::{BackendChoice, Options};
 
 /// The TAP's name.
 const LINK: &str = mesh_linux::TAP_NAME;
-/// In measurements, more queues than this gained nothing.
+/// The maximum number of TAP queues. More queues were no faster in benchmarks.
 const QUEUES_MAX: usize = 4;
 
 /// This node's encryption backend. It keeps running when dropped, since packets need no daemon.
@@ -36,11 +36,11 @@ pub(crate) struct Backend {
 #[derive(Debug, Clone)]
 enum Kind {
     User(Arc<Vtep>),
-    /// `None` after the teardown.
+    /// The kernel (XFRM) encrypts. The value is `None` once the backend has been shut down.
     Kernel(Arc<Mutex<Option<KernelEncryptor>>>),
 }
 
-/// What has already been logged.
+/// The restarts and failures that have been logged, so that each is logged only once.
 #[derive(Debug, Default)]
 struct Logged {
     restarts: u64,
@@ -67,7 +67,8 @@ async fn blocking<T: Send + 'static>(
 }
 
 impl Backend {
-    /// Starts the backend that the options select, or reconnects to it.
+    /// Starts the encryption backend that the options select, or reconnects to it if it is still
+    /// running.
     ///
     /// # Errors
     /// The machine lacks a requirement. The error names the remedy.
@@ -104,7 +105,7 @@ impl Backend {
         .await
     }
 
-    /// Removes any backend that an earlier daemon left behind.
+    /// Removes any packet process or XFRM state that an earlier daemon left behind.
     pub(super) async fn sweep(options: &Options) -> Result<()> {
         let dir = dir(options);
         blocking(move || {
@@ -114,7 +115,7 @@ impl Backend {
         .await
     }
 
-    /// Describes the encrypted link for the engine.
+    /// Describes the network device that carries encrypted networks, for the data plane engine.
     pub(super) fn link(&self) -> EncryptedLink {
         let kind = match &self.kind {
             Kind::User(vtep) => {
@@ -125,7 +126,7 @@ impl Backend {
         EncryptedLink { kind, mtu: *lock(&self.mtu) }
     }
 
-    /// The link's name and MTU.
+    /// The name and MTU of the network device that carries encrypted networks.
     pub(super) fn name_and_mtu(&self) -> (String, Mtu) {
         let name = match &self.kind {
             Kind::User(vtep) => vtep.link(),
@@ -142,7 +143,8 @@ impl Backend {
         }
     }
 
-    /// Returns the tables that this or an earlier daemon installed last.
+    /// Returns the encryption tables (endpoints, peers and keys) that are installed in the backend.
+    /// They may come from an earlier daemon.
     pub(super) fn tables(&self) -> Option<Tables> {
         match &self.kind {
             Kind::User(vtep) => vtep.tables(),
@@ -150,7 +152,8 @@ impl Backend {
         }
     }
 
-    /// Returns once packets are encrypted and decrypted with these tables.
+    /// Installs new tables of endpoints, peers and keys. Returns once packets are encrypted and
+    /// decrypted with them.
     pub(super) async fn install(&self, tables: Tables) -> Result<()> {
         let kind = self.kind.clone();
         let installed = blocking(move || match kind {
@@ -176,8 +179,8 @@ impl Backend {
         }
     }
 
-    /// Logs each new failure once. A failure affects only some pairs of nodes, so it is not an
-    /// error.
+    /// Logs each new failure to install XFRM state once. Such a failure affects only the traffic
+    /// with some peers, so the installation as a whole still succeeds.
     fn log_failures(&self, installed: Installed) {
         let failures: BTreeSet<String> = installed.failures.into_iter().collect();
         let mut logged = lock(&self.logged);
@@ -272,9 +275,11 @@ impl Backend {
         }
     }
 
-    /// Undoes changes that other programs made to the packet process's TAP device, or to the kernel
-    /// backend's SAs and policies. Returns whether there were any. The kernel backend's network
-    /// device is left to the engine, which created it.
+    /// Undoes changes that other programs made to the packet process's TAP device, or to the XFRM
+    /// SAs and policies. Returns whether anything was repaired.
+    ///
+    /// The VXLAN device that XFRM uses is not checked here, because the data plane engine creates
+    /// and repairs it.
     pub(super) async fn heal(&self) -> Result<bool> {
         let kind = self.kind.clone();
         let healed = blocking(move || match kind {
@@ -305,7 +310,7 @@ impl Backend {
 }
 
 fn user(options: &Options, facts: Facts, mtu: Mtu, bpf: &bpf::Local) -> Result<Kind> {
-    // Only one backend can own the ESP port.
+    // Remove any XFRM backend first, because the packet process needs its ESP port.
     KernelEncryptor::sweep(&dir(options)).context("removing the kernel's encryption state")?;
     let config = mesh_vtep::Config {
         node: facts.node,
@@ -324,9 +329,9 @@ fn user(options: &Options, facts: Facts, mtu: Mtu, bpf: &bpf::Local) -> Result<K
         )
     });
     let vtep = opened?;
-    // If encryption in BPF has just been turned off, nothing is handed over, and the packet process
-    // keeps the previous daemon's maps. It still needs the replay windows in them, because each
-    // peer sends on its BPF SA until new keys are negotiated.
+    // Give the packet process the BPF encryption maps. If encryption in BPF has just been turned
+    // off, there are none, and the process keeps the previous daemon's maps. It still needs their
+    // replay windows, because peers keep sending on their BPF SAs until new keys are negotiated.
     bpf.hand_over(|maps| vtep.use_maps(maps));
     Ok(Kind::User(Arc::new(vtep)))
 }

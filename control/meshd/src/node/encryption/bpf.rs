@@ -21,8 +21,8 @@ use crate::{
     options::{BackendChoice, Options},
 };
 
-/// Whether the engine should load the BPF programs with their encryption code, which takes the
-/// verifier some time.
+/// Whether to load the BPF programs with their encryption code. It is left out where it cannot be
+/// used, because it is slow to verify.
 pub(crate) fn is_wanted(options: &Options, vtep: IpAddr) -> bool {
     options.encrypt_in_bpf && options.encryption_backend != BackendChoice::Kernel && vtep.is_ipv4()
 }
@@ -32,7 +32,7 @@ pub(crate) fn is_wanted(options: &Options, vtep: IpAddr) -> bool {
 pub(crate) enum Refusal {
     /// The kernel refused the BPF programs that encrypt, for this reason.
     Programs(String),
-    /// The packet process did not get the maps, for this reason.
+    /// The BPF encryption maps could not be passed to the packet process, for this reason.
     Maps(String),
 }
 
@@ -50,7 +50,7 @@ pub(crate) struct Local {
     /// The BPF maps of peers and of inbound SAs, if the BPF programs were loaded with their
     /// encryption code.
     maps: Option<(OwnedFd, OwnedFd)>,
-    /// Why the packet process did not get the maps.
+    /// Why the BPF encryption maps could not be passed to the packet process.
     maps_error: OnceLock<String>,
 }
 
@@ -66,8 +66,9 @@ impl Local {
         }
     }
 
-    /// Calls `send` with duplicates of the maps, if there are any. A failure only turns the BPF
-    /// path off, because the packet process can carry all traffic without the maps.
+    /// Calls `send` with duplicate descriptors of the BPF encryption maps, if those are loaded. A
+    /// failure only turns encryption in BPF off, because the packet process can carry all traffic
+    /// without the maps.
     pub(super) fn hand_over(&self, send: impl FnOnce((OwnedFd, OwnedFd)) -> io::Result<()>) {
         let Some((peers, inbound)) = &self.maps else { return };
         let result = peers.try_clone().and_then(|peers| send((peers, inbound.try_clone()?)));
@@ -77,7 +78,8 @@ impl Local {
         }
     }
 
-    /// What failed, if the programs or their maps cannot be used.
+    /// Returns why the BPF encryption programs or their maps cannot be used, or `None` if nothing
+    /// failed.
     pub(super) fn refusal(&self) -> Option<Refusal> {
         match self.attached.borrow().as_ref().unwrap_or(&self.loaded) {
             BpfPath::Refused(why) => Some(Refusal::Programs(why.clone())),
@@ -114,8 +116,10 @@ impl Local {
         BpfAbility { sends, receives: sends || by_kernel }
     }
 
-    /// Watches [`Self::ability`], which changes if the kernel refuses a BPF program that is loaded
-    /// on first use. A background task updates the channel until the last receiver is dropped.
+    /// Watches whether this node can send and receive on BPF SAs ([`Self::ability`]).
+    ///
+    /// That can change, because some BPF programs are loaded only on first use, and the kernel may
+    /// reject them. A background task updates the channel until the last receiver is dropped.
     pub(super) fn watch_ability(
         self: Arc<Self>,
         backend: BackendKind,
@@ -136,11 +140,11 @@ impl Local {
     }
 }
 
-/// The facts that decide whether the BPF programs or the encryption backend encrypt the non-bulk
-/// packets to one peer.
+/// The facts that decide whether packets to one peer can be encrypted in BPF. If not, the packet
+/// process or XFRM encrypts them all.
 #[derive(Debug, Clone, Copy)]
 pub(super) struct ToPeer {
-    /// See [`Local::state`].
+    /// Whether this node can encrypt in BPF at all. See [`Local::state`].
     pub(super) local: BpfState,
     /// The cipher that the cluster's settings name.
     pub(super) configured_suite: Option<Suite>,
@@ -149,12 +153,13 @@ pub(super) struct ToPeer {
     pub(super) has_sa: Option<bool>,
     /// Whether the BPF maps currently allow the BPF programs to encrypt packets to the peer.
     pub(super) sending: bool,
-    /// Whether the map of peers has no room for the peer.
+    /// Whether this peer was left out of the BPF map of peers because the map is full.
     pub(super) no_room: bool,
 }
 
 impl ToPeer {
-    /// Returns the path's state. Of several obstacles, it names the one to fix first.
+    /// Returns whether packets to this peer are encrypted in BPF, or else why not. If there are
+    /// several reasons, it returns the one to fix first.
     pub(super) fn state(self) -> BpfState {
         match self {
             Self { local, .. } if local != BpfState::On => local,

@@ -41,27 +41,32 @@ use crate::{
     rpc::{RpcClient, messages::PathsResponse},
 };
 
-/// The delay before a failed installation is retried.
+/// The delay before retrying a failed update of the encryption backend's endpoints and keys.
 const INSTALL_RETRY: Duration = Duration::from_millis(500);
 /// How long changes to endpoints are batched, since they tend to come together.
 const BATCH_DELAY: Duration = Duration::from_millis(10);
-/// How often the encrypted link is checked, which is as often as the engine checks other links.
+/// How often the encryption backend and its network device are checked for changes by other
+/// programs. The data plane checks its own devices at the same interval.
 const HEAL_INTERVAL: Duration = Duration::from_secs(1);
 /// The interval between polls of the traffic to each peer.
 const USAGE_INTERVAL: Duration = Duration::from_secs(2);
 /// How often a node that cannot encrypt tries again, in case the missing feature has appeared.
 const RETRY: Duration = Duration::from_secs(10);
-/// A peer counts as busy if it is sent more than this between two polls. Probes alone send less.
+/// A peer counts as busy if this node sends it more than this many bytes between two polls. The
+/// path MTU to a busy peer is checked sooner. Probes alone stay below this limit.
 const BUSY_BYTES: u64 = 256 << 10;
-/// A peer also counts as busy if, between two polls, this node sends it this many bytes more than
-/// it receives from it. That catches a stalled upload, which stays below [`BUSY_BYTES`]. Probes do
-/// not trigger it, because their replies have the same size.
+/// A peer also counts as busy if the bytes sent to it exceed the bytes received by this much
+/// between two polls.
+///
+/// That catches a stalled upload, which stays below [`BUSY_BYTES`]. Probes do not trigger it,
+/// because their replies have the same size.
 const UNANSWERED_BYTES: u64 = 512;
 
-/// The engine's inputs about the encrypted link, and its one output.
+/// The channels between encryption and the data plane driver. The driver writes `attached` and
+/// reads the others.
 #[derive(Debug, Clone)]
 pub(crate) struct ForEngine {
-    /// The link, or `None` if this node cannot encrypt.
+    /// The network device that carries encrypted networks, or `None` if this node cannot encrypt.
     pub(crate) link: watch::Receiver<Option<EncryptedLink>>,
     /// Peers that do not answer encrypted probes, or that have no keys with this node.
     pub(crate) withdrawn: watch::Receiver<BTreeSet<NodeNumber>>,
@@ -81,7 +86,8 @@ impl ForEngine {
             changed = self.path_mtu.changed() => changed.is_err(),
         };
         if ended {
-            // The senders are dropped before the driver stops, which must not count as a change.
+            // At shutdown, the senders are dropped before the data plane driver stops. Wait
+            // forever, so that the driver does not take a closed channel for a change.
             std::future::pending::<()>().await;
         }
     }
@@ -106,7 +112,8 @@ pub(crate) struct Facts {
     pub(crate) outbound_only: bool,
 }
 
-/// Installs peers and their keys, on behalf of key negotiation.
+/// The interface through which key negotiation installs peers and their keys in the encryption
+/// backend.
 #[async_trait]
 pub(crate) trait Install: Send + Sync {
     /// Returns once packets are encrypted and decrypted for exactly these peers.
@@ -152,10 +159,11 @@ struct InstallRequest {
 }
 
 impl Encryptor {
-    /// Starts the encryption backend or reconnects to it, and continues from the records and the
-    /// tables that were installed before. If encryption is unavailable, the node keeps running,
-    /// refuses tasks of encrypted networks, and retries. `reached` holds the peers that answer
-    /// unencrypted probes.
+    /// Starts the encryption backend, or reconnects to a running one and keeps its installed
+    /// endpoints and keys. `reached` holds the peers that answer unencrypted probes.
+    ///
+    /// If encryption is unavailable, the node keeps running but refuses tasks of encrypted
+    /// networks. The start is then retried in the background.
     pub(crate) async fn start(
         options: &Options,
         (facts, bpf): (Facts, bpf::Local),
@@ -263,7 +271,7 @@ impl Encryptor {
         self.probes.wait_for_verdicts().await;
     }
 
-    /// Returns the engine's inputs.
+    /// Returns the channels through which the data plane driver follows the state of encryption.
     pub(crate) fn for_engine(&self) -> ForEngine {
         ForEngine {
             link: self.links.link.subscribe(),
@@ -273,7 +281,7 @@ impl Encryptor {
         }
     }
 
-    /// Watches the revision up to which the backend knows the endpoints.
+    /// Watches the latest revision whose endpoints are installed in the encryption backend.
     pub(crate) fn installed(&self) -> watch::Receiver<Revision> {
         self.installed.clone()
     }
@@ -355,7 +363,8 @@ impl Encryptor {
         self.backend().map_or(BpfState::NoKeys, |backend| self.bpf.state(backend.ability().0))
     }
 
-    /// The failure that keeps this node off the BPF path, if that is the only obstacle.
+    /// Returns the error that keeps this node from encrypting in BPF. Returns `None` if there is
+    /// none, or if the node's configuration rules out encryption in BPF anyway.
     pub(crate) fn bpf_refusal(&self) -> Option<bpf::Refusal> {
         self.bpf.refusal().filter(|_| self.bpf_state() == BpfState::Refused)
     }
@@ -365,8 +374,8 @@ impl Encryptor {
         self.facts.esp.port()
     }
 
-    /// For each peer, the NAT problem that is the likely cause if it does not answer probes. Peers
-    /// that NAT does not affect are omitted.
+    /// Maps each peer to the NAT problem to suspect if that peer does not answer probes. Peers that
+    /// NAT does not affect are omitted.
     pub(crate) fn obstacles(&self) -> BTreeMap<NodeNumber, Obstacle> {
         let view = Arc::clone(&self.view.borrow());
         let (Ok(backend), Some(keys)) = (self.backend(), self.keys()) else {
@@ -380,8 +389,8 @@ impl Encryptor {
         keys.pairs().into_iter().filter_map(obstacle).collect()
     }
 
-    /// Watches the path MTU to each peer that needs no relay. Only those paths measure the links
-    /// between two nodes.
+    /// Watches the path MTU to each directly reached peer. Peers reached through a relay node are
+    /// left out, because their path MTU also depends on that third node.
     pub(crate) fn direct_mtu(&self) -> watch::Receiver<BTreeMap<NodeNumber, Mtu>> {
         self.probes.direct_mtu.clone()
     }
@@ -423,7 +432,8 @@ impl Encryptor {
         self.links.publish(&backend);
     }
 
-    /// Stops and removes the backend, as when the node leaves its cluster.
+    /// Stops the encryption backend and removes its kernel state, as when the node leaves its
+    /// cluster.
     pub(crate) async fn shutdown(&self) -> Result<()> {
         match self.backend() {
             Ok(backend) => backend.shutdown().await,
@@ -464,16 +474,16 @@ impl Tasks {
     }
 }
 
-/// Publishes the encrypted link to the rest of the node.
+/// Tells the rest of the daemon which network device carries encrypted networks.
 #[derive(Debug, Clone, Default)]
 struct Links {
     link: watch::Sender<Option<EncryptedLink>>,
-    /// The link's name and MTU.
+    /// The network device's name and MTU.
     name_and_mtu: watch::Sender<Option<(String, Mtu)>>,
 }
 
 impl Links {
-    /// Publishes the current link, and returns whether it changed.
+    /// Publishes the encryption backend's current network device, and returns whether it changed.
     fn publish(&self, backend: &Backend) -> bool {
         update(&self.name_and_mtu, Some(backend.name_and_mtu()));
         update(&self.link, Some(backend.link()))
@@ -484,7 +494,7 @@ async fn open(options: &Options, facts: Facts, bpf: &Arc<bpf::Local>) -> Opened 
     Backend::open(options, facts, bpf).await.map(Arc::new).map_err(|error| error_chain(&error))
 }
 
-/// Retries until a backend starts.
+/// Keeps trying to start the encryption backend until that succeeds.
 async fn retry(
     options: &Options,
     facts: Facts,
@@ -502,7 +512,8 @@ async fn retry(
     }
 }
 
-/// Repairs the backend when needed, gives it the path MTUs, and monitors its traffic.
+/// Runs the encryption backend's maintenance loops. They undo other programs' changes to its kernel
+/// state, pass it new path MTUs, and poll its traffic counters.
 async fn supervise(backend: Arc<Backend>, links: Links, probes: Arc<probe::Handle>) {
     let follows = follow_path_mtus(Arc::clone(&backend), probes.path_mtu.clone());
     tokio::join!(heal_link(Arc::clone(&backend), links), follows, poll_usage(backend, probes));
@@ -521,7 +532,7 @@ async fn follow_path_mtus(
     }
 }
 
-/// Periodically checks the backend and its link, and repairs them.
+/// Periodically undoes changes that other programs made to the TAP device or the XFRM state.
 async fn heal_link(backend: Arc<Backend>, links: Links) {
     let mut last_error = String::new();
     loop {
@@ -531,7 +542,8 @@ async fn heal_link(backend: Arc<Backend>, links: Links) {
             Ok(true) => {
                 tracing::warn!("healed the encryption backend, which someone else had changed");
                 if links.publish(&backend) {
-                    // The new link has the old name, so notify the receivers explicitly.
+                    // The device was recreated with the same name and MTU, so `publish` saw no
+                    // change on this channel. Notify its receivers anyway.
                     links.name_and_mtu.send_replace(Some(backend.name_and_mtu()));
                 }
             }
@@ -548,7 +560,8 @@ async fn heal_link(backend: Arc<Backend>, links: Links) {
     }
 }
 
-/// Reports the peers to which tasks send traffic, since their path MTU matters most.
+/// Polls the traffic counters, and tells path MTU discovery which peers are busy, so that it checks
+/// them sooner.
 async fn poll_usage(backend: Arc<Backend>, probes: Arc<probe::Handle>) {
     let mut before: BTreeMap<NodeNumber, Usage> = BTreeMap::new();
     loop {
@@ -565,7 +578,7 @@ async fn poll_usage(backend: Arc<Backend>, probes: Arc<probe::Handle>) {
         if !busy.is_empty() {
             probes.busy(busy);
         }
-        // The path through another relay may have another MTU.
+        // Measure the path MTU again for each peer whose relay node has changed.
         let relay_before = |peer: &NodeNumber| before.get(peer).and_then(|usage| usage.relay);
         let moved = now.iter().filter(|(peer, usage)| usage.relay != relay_before(peer));
         let moved: BTreeSet<_> = moved.map(|(peer, _)| *peer).collect();
@@ -590,21 +603,23 @@ pub(super) async fn follow_records(
         let new = super::records::pass_over(records.endpoints.len(), || View::new(own, &records));
         view.send_replace(Arc::new(new));
     }
-    // Keep the sender open, or receivers would conclude that the records have ended.
+    // Never return, because that would drop `view`, and its receivers would see a closed channel.
     std::future::pending::<()>().await;
 }
 
-/// The clock for the keys' ages. A restart of meshd does not reset it.
+/// The time since boot. Key ages are measured with it, because a restart of meshd does not reset
+/// it.
 fn since_boot() -> Duration {
     Duration::from_nanos(mesh_linux::monotonic_ns())
 }
 
-/// Combines endpoints and peers into tables, and installs one version at a time.
+/// Combines the endpoints from the records with the peers' negotiated keys, and installs the result
+/// in the encryption backend. Only one installation runs at a time.
 struct Installer {
     node: NodeNumber,
     backend: Option<Arc<Backend>>,
     view: watch::Receiver<Arc<View>>,
-    /// The view that was installed last.
+    /// The endpoints and routes that were last installed in the encryption backend.
     last: Option<Arc<View>>,
     peers: Vec<Peer>,
     keyed: watch::Sender<BTreeMap<NodeNumber, KeyInfo>>,
@@ -612,7 +627,8 @@ struct Installer {
 }
 
 impl Installer {
-    /// Continues from the tables that the backend already has.
+    /// Starts using `backend`. Any endpoints and keys that an earlier daemon installed in it become
+    /// the current state.
     fn adopt(&mut self, backend: Arc<Backend>) {
         let restored = backend.tables();
         self.last = restored.as_ref().map(|tables| {
@@ -679,10 +695,12 @@ impl Installer {
         self.last.as_ref().is_some_and(|last| last.has_same_tables(view))
     }
 
-    /// Installs the current view, with `peers` or else with the previous peers.
+    /// Installs the current endpoints and the keys in `peers` in the encryption backend. If `peers`
+    /// is `None`, the installed keys are kept.
     async fn install(&mut self, peers: Option<Vec<Peer>>) -> Result<()> {
         let view = Arc::clone(&self.view.borrow_and_update());
-        // The persisted records were unreadable, so keep the installed endpoints.
+        // If the node has no records, because its persisted copy was unreadable, keep the endpoints
+        // that are installed.
         let lacks_records = view.revision == Revision::MIN && self.last.is_some();
         if let Some(backend) = &self.backend
             && (peers.is_some() || !(self.is_installed(&view) || lacks_records))

@@ -5,7 +5,8 @@ use mesh_types::record::NodeRecord;
 
 const USE_PROCESS: &str = "set `encryption_backend = \"user\"`";
 
-/// Why an outbound-only node refuses the kernel's backend.
+/// The error message for a node that accepts no incoming connections (outbound-only) but tries to
+/// encrypt with XFRM.
 pub(super) fn kernel_on_outbound_only() -> String {
     format!(
         "this node is outbound-only, and the `kernel` backend neither keeps NAT mappings open nor \
@@ -13,16 +14,19 @@ pub(super) fn kernel_on_outbound_only() -> String {
     )
 }
 
-/// The likely cause, related to NAT, if a peer does not answer encrypted probes.
+/// The NAT problem that most likely keeps a peer from answering encrypted probes.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(crate) enum Obstacle {
-    /// The peer is outbound-only, and this node encrypts in the kernel.
+    /// The peer accepts no incoming connections, and this node encrypts with XFRM, which cannot
+    /// follow the peer's NAT mapping.
     OwnKernel,
-    /// This node is outbound-only, and the peer encrypts in the kernel.
+    /// This node accepts no incoming connections, and the peer encrypts with XFRM, which cannot
+    /// follow this node's NAT mapping.
     PeerKernel,
-    /// Both nodes are outbound-only, so they can reach each other only through a relay.
+    /// Neither node accepts incoming connections, so they need a third node to relay their packets.
     NoRelay,
-    /// The peer is outbound-only, so its packets must arrive here first.
+    /// The peer accepts no incoming connections, so this node cannot send to it before it has
+    /// received a packet from it.
     PeerMustSendFirst,
 }
 
@@ -34,7 +38,8 @@ pub(super) struct End {
 }
 
 impl Obstacle {
-    /// Returns `None` if NAT explains nothing on this route.
+    /// Returns the NAT problem to suspect if a peer on this route does not answer, or `None` if NAT
+    /// is not a likely cause.
     pub(super) fn diagnose(route: Route, own: End, peer: Option<BackendKind>) -> Option<Self> {
         let is_kernel = |backend| backend == Some(BackendKind::Kernel);
         match route {

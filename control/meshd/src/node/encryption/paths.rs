@@ -20,7 +20,7 @@ use mesh_vtep::BpfStats;
 use super::{Obstacle, View, bpf::ToPeer, probe::Measurement};
 use crate::rpc::messages::{PathReport, PathState};
 
-/// The traffic to and from a peer since it was installed in the backend.
+/// The traffic to and from a peer since the peer was added to the encryption backend.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Default)]
 pub(super) struct Usage {
     pub(crate) tx_packets: u64,
@@ -29,7 +29,7 @@ pub(super) struct Usage {
     pub(crate) rx_bytes: u64,
     pub(crate) replay_drops: u64,
     pub(crate) auth_drops: u64,
-    /// The relay through which the peer answers, if it needs one.
+    /// The node that relays packets to this peer, if the peer cannot be reached directly.
     pub(crate) relay: Option<NodeNumber>,
     pub(crate) forwarded_packets: u64,
     pub(crate) forwarded_bytes: u64,
@@ -64,7 +64,8 @@ impl From<Status> for Negotiation {
     }
 }
 
-/// Returns the peers that have keys for sending.
+/// Returns the peers to which this node can send encrypted packets, each with a description of its
+/// keys.
 pub(super) fn keyed(peers: &[Peer]) -> BTreeMap<NodeNumber, KeyInfo> {
     let keyed = peers.iter().filter_map(|peer| {
         let sa = peer.tx.first()?;
@@ -84,11 +85,12 @@ pub(super) struct PathFacts<'a> {
     pub(super) negotiations: &'a BTreeMap<NodeNumber, Negotiation>,
     pub(super) usage: &'a BTreeMap<NodeNumber, Usage>,
     pub(super) measurements: &'a BTreeMap<NodeNumber, Measurement>,
-    /// The peers that get no new flows.
+    /// The peers whose tasks are left out of load balancing, because they do not answer encrypted
+    /// probes or have no keys with this node.
     pub(super) withdrawn: &'a BTreeSet<NodeNumber>,
     /// The peers that answer unencrypted probes.
     pub(super) reached: &'a BTreeSet<NodeNumber>,
-    /// For each peer, the NAT problem that is the likely cause if it does not answer probes.
+    /// Maps each peer to the NAT problem to suspect if that peer does not answer probes.
     pub(super) obstacles: &'a BTreeMap<NodeNumber, Obstacle>,
     /// This node's ESP port.
     pub(super) port: u16,

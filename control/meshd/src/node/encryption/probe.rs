@@ -46,16 +46,18 @@ const NO_ADDRESS: IpAddr = IpAddr::V4(Ipv4Addr::UNSPECIFIED);
 pub(super) struct Inputs {
     pub(super) own: NodeNumber,
     pub(super) limits: Limits,
-    /// The link's name and MTU, or `None` if this node cannot encrypt.
+    /// The name and MTU of the device that carries encrypted networks, or `None` if this node
+    /// cannot encrypt.
     pub(super) link: watch::Receiver<Option<(String, Mtu)>>,
     pub(super) view: watch::Receiver<Arc<View>>,
-    /// The peers that have keys for sending.
+    /// The peers for which this node has sending keys.
     pub(super) keyed: watch::Receiver<BTreeMap<NodeNumber, KeyInfo>>,
     pub(super) accusations: watch::Receiver<Accusations>,
     pub(super) backend: watch::Receiver<Opened>,
-    /// Whether this daemon's BPF programs can encrypt, or `None` until they are attached. Before
-    /// that, the packet process would encrypt the probes meant for the BPF path, so replies would
-    /// not prove that the BPF path works.
+    /// Whether this daemon's BPF programs can encrypt, or `None` until they are attached.
+    ///
+    /// Probing the BPF path must wait for that. The packet process would encrypt any earlier probe,
+    /// so a reply would prove nothing about BPF.
     pub(super) attached: watch::Receiver<Option<BpfPath>>,
 }
 
@@ -75,9 +77,9 @@ enum Request {
     Now(oneshot::Sender<BTreeMap<NodeNumber, Measurement>>),
     /// Requests the measurements after a new path MTU search.
     Search(oneshot::Sender<BTreeMap<NodeNumber, Measurement>>),
-    /// Traffic flows to these peers.
+    /// Tasks are sending traffic to these peers, so check their path MTU sooner.
     Busy(BTreeSet<NodeNumber>),
-    /// The paths to these peers may have changed.
+    /// The paths to these peers may have changed, so measure their path MTU at once.
     Suspect(BTreeSet<NodeNumber>),
 }
 
@@ -98,7 +100,7 @@ pub(super) struct Handle {
     /// The `silent` peers that this node reports to other nodes. In a large cluster, only a few
     /// nodes monitor each peer, on behalf of the rest.
     pub(super) reported: watch::Receiver<BTreeSet<NodeNumber>>,
-    /// The path MTU to each peer that needs no relay.
+    /// The path MTU to each peer that is reached directly, not through a relay node.
     pub(super) direct_mtu: watch::Receiver<BTreeMap<NodeNumber, Mtu>>,
     /// Peers whose paths keep losing packets.
     pub(super) lossy: watch::Receiver<BTreeSet<NodeNumber>>,
@@ -127,13 +129,14 @@ impl Handle {
 
     /// Reports the peers to which traffic flows, so that their path MTU is checked sooner.
     pub(super) fn busy(&self, peers: BTreeSet<NodeNumber>) {
-        // If the queue is full, it holds a recent report already.
+        // Drop the report if the queue is full, since the queue then holds a recent one already.
         let _ = self.requests.try_send(Request::Busy(peers));
     }
 
     /// Starts a path MTU search to these peers at once.
     pub(super) fn suspect(&self, peers: BTreeSet<NodeNumber>) {
-        // If the queue is full, the paths are probed in their regular turn.
+        // Drop the request if the queue is full. The periodic path MTU check will still cover these
+        // peers.
         let _ = self.requests.try_send(Request::Suspect(peers));
     }
 }
@@ -158,7 +161,8 @@ pub(super) fn start(inputs: Inputs) -> Handle {
     let (requests, inbox) = mpsc::channel(16);
     let driver = Driver {
         probes: Probes::new(inputs.own, inputs.limits),
-        // ESP pads to four bytes (RFC 4303 section 2.4).
+        // Search in steps of four bytes, because ESP pads packets to a multiple of four (RFC 4303
+        // section 2.4).
         paths: PathMtus::new(Mtu::MIN).in_steps_of(4),
         prover: Prover::new(inputs.own, inputs.backend.clone()),
         keyed: BTreeMap::new(),
@@ -196,11 +200,11 @@ pub(super) fn start(inputs: Inputs) -> Handle {
 struct Driver {
     inputs: Inputs,
     probes: Probes,
-    /// Path MTU discovery. Its sizes include the extra header of relayed packets, so direct and
-    /// relayed paths have the same maximum.
+    /// Path MTU discovery. For a peer behind a relay node, the measured size includes the relay
+    /// header. So the search has the same upper bound for every peer.
     paths: PathMtus,
     prover: Prover,
-    /// The peers that have keys for sending.
+    /// The peers for which this node has sending keys.
     keyed: BTreeMap<NodeNumber, KeyInfo>,
     last_tick: Duration,
     socket: Option<AsyncFd<PacketSocket>>,
@@ -227,14 +231,16 @@ impl Driver {
         loop {
             let due = self.wake().saturating_sub(clock::monotonic());
             tokio::select! {
-                // Handle received replies before overdue timers.
+                // Handle received replies before overdue timers, so that a reply waiting in the
+                // socket does not count as lost.
                 biased;
                 received = receive(self.socket.as_ref()) => match received {
                     Ok(replies) => {
                         replies.into_iter().for_each(|reply| self.answered(reply));
                         self.prover.poll();
                     }
-                    // The link is gone, or has been replaced.
+                    // The network device is gone or has been replaced, so the socket must be
+                    // reopened.
                     Err(_) => self.socket = None,
                 },
                 changed = self.inputs.view.changed() => {
@@ -292,7 +298,7 @@ impl Driver {
         self.prover.retain(|peer| self.keyed.contains_key(peer));
     }
 
-    /// Returns the time of the next tick, unless an event comes first.
+    /// Returns when the next reachability probe or path MTU probe is due.
     fn wake(&self) -> Duration {
         let search = if self.paths.searching() { self.last_tick + PERIOD } else { Duration::MAX };
         self.probes.wake().min(search)
@@ -388,7 +394,8 @@ impl Driver {
             }
             let Some(socket) = &self.socket else { break };
             match socket.get_ref().send(&encrypted_request(self.inputs.own, peer, nonce, size)) {
-                // A full queue or an oversized packet has the same effect as a lost probe.
+                // Ignore send errors unless the device is gone. A full queue or an oversized packet
+                // just counts as a lost probe.
                 Ok(()) => {}
                 Err(error) if is_gone(&error) => self.socket = None,
                 Err(_) => {}
@@ -441,9 +448,9 @@ impl Driver {
         let mut direct = self.paths.found();
         let relayed = view.routes.outbound_peers.iter().copied();
         let relayed = relayed.filter(|peer| view.routes.to(*peer) == Route::Relayed);
-        // Subtract the relay's extra header from each relayed peer's MTU. Until probes have
-        // measured the path, start from the link's MTU, so that even the first packet has room for
-        // the header.
+        // Packets through a relay node carry an extra header, so subtract it from those peers'
+        // MTUs. If a path has not been measured yet, subtract it from the device's MTU, so that
+        // even the first packet fits.
         let relayed = relayed
             .filter_map(|peer| Some((peer, Route::Relayed.mtu(direct.remove(&peer).or(link)?))));
         let mut all: BTreeMap<_, _> = relayed.collect();
@@ -469,7 +476,8 @@ async fn receive(socket: Option<&AsyncFd<PacketSocket>>) -> io::Result<Vec<(Node
                     break;
                 }
                 Err(error) if is_gone(&error) => return Err(error),
-                // The link was briefly down, which the socket reports once.
+                // The network device was briefly down. The socket reports that error once, and
+                // remains usable.
                 Err(_) => break,
             }
         }
@@ -479,7 +487,7 @@ async fn receive(socket: Option<&AsyncFd<PacketSocket>>) -> io::Result<Vec<(Node
     }
 }
 
-/// Whether an error means that the socket's link no longer exists.
+/// Whether an error means that the socket's network device no longer exists.
 fn is_gone(error: &io::Error) -> bool {
     use nix::errno::Errno;
     let gone = [Errno::ENXIO, Errno::ENODEV].map(|errno| errno as i32);

@@ -24,7 +24,7 @@ pub(super) struct Prover {
     /// keep the results in order. It runs separately from probing, because it blocks while the
     /// packet process hangs or is replaced.
     writing: JoinSet<()>,
-    /// The verdict on each peer that was logged last.
+    /// The last probe result that was logged for each peer.
     logged: BTreeMap<NodeNumber, Verdict>,
 }
 
@@ -57,7 +57,8 @@ impl Prover {
         }
     }
 
-    /// Sends the probes that are due, and applies new verdicts.
+    /// Sends the probes that are due, and tells the packet process for which peers encryption in
+    /// BPF has started or stopped working.
     pub(super) fn poll(&mut self) {
         for (peer, nonce) in self.proofs.tick(clock::monotonic()) {
             if let Some(socket) = &self.socket {
@@ -92,7 +93,7 @@ impl Prover {
         }
     }
 
-    /// Forgets the peers that this node no longer needs.
+    /// Forgets the logged probe results of the peers that `is_wanted` rejects.
     pub(super) fn retain(&mut self, is_wanted: impl Fn(&NodeNumber) -> bool) {
         self.logged.retain(|peer, _| is_wanted(peer));
     }

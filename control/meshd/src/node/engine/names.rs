@@ -20,11 +20,12 @@ use crate::{
     options::Options,
 };
 
-/// The tasks that are plugged in.
+/// The tasks that have network interfaces, and so must be served by the DNS resolver.
 pub(in crate::node) struct Names {
     policy: Policy,
     tasks_dir: PathBuf,
-    /// An absolute path, because the resolver has another working directory.
+    /// The directory of the pinned BPF maps. The path is absolute, because the resolver process has
+    /// a different working directory.
     pin_dir: PathBuf,
     plugged: Mutex<BTreeMap<TaskId, Plugged>>,
 }
@@ -60,7 +61,7 @@ impl Names {
         self.plugged.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
-    /// Includes a task in the snapshots from now on, if it has interfaces.
+    /// Includes a task in future snapshots for the resolver, if the task has network interfaces.
     pub(in crate::node) fn add(&self, task: &TaskAssignment, netns: &Path) {
         if !has_interfaces(task) {
             return;
@@ -101,7 +102,7 @@ impl Names {
         self.lock().is_empty()
     }
 
-    /// Leaves everything but standalone containers out of the resolver's snapshots from now on.
+    /// Keeps only standalone containers in future snapshots for the resolver.
     pub(super) fn retain_standalone(&self) {
         self.lock().retain(|_, task| task.is_standalone);
     }
@@ -109,11 +110,12 @@ impl Names {
     /// Pushes the current state to the resolver. Each snapshot is complete, so the next push makes
     /// up for any that was missed.
     pub(super) fn push(&self, running: impl FnOnce() -> Option<Arc<Running>>) {
-        // Everything is read and sent under the lock: an older snapshot after a newer one would
-        // close a new task's sockets.
+        // Build and send the snapshot under the lock, so that snapshots cannot overtake each other.
+        // A stale snapshot would make the resolver close a new task's sockets.
         let plugged = self.lock();
         let Some(running) = running() else { return };
-        // The persisted records were unreadable, so leave the resolver with what it knows.
+        // If the cluster's records could not be read from disk, send nothing, so that the resolver
+        // keeps serving its last snapshot.
         if running.records.lack_cluster() && plugged.values().any(|task| task.needs_cluster) {
             return;
         }

@@ -1,8 +1,9 @@
 //! Starts and stops the data plane and the resolver, as the node joins and leaves clusters.
 //!
-//! Outside a cluster both start with the first container. A join or a leave replaces the data
-//! plane's driver as a restart of the daemon does: the pinned programs keep forwarding, and the new
-//! driver takes the leases over. The resolver process stays.
+//! Outside a cluster, both start with the first container. A join or a leave replaces the data
+//! plane's driver, just as a restart of the daemon does. The pinned BPF programs keep forwarding
+//! meanwhile, and the new driver takes over the containers' interfaces. The resolver process keeps
+//! running.
 
 use std::{
     collections::BTreeSet,
@@ -34,7 +35,8 @@ use crate::{
     options::Options,
 };
 
-/// How long a task waits for the node to join, or to resume its membership.
+/// How long plugging in a task waits for the node to finish joining a cluster or resuming its
+/// membership.
 const HELD_TIMEOUT: Duration = Duration::from_secs(30);
 const HELD: &str = "this node's networks wait until it has resumed its membership in the cluster: \
     `meshctl info` shows the reason, and `meshctl swarm leave --force` forgets the cluster";
@@ -45,7 +47,8 @@ const NAMES_BATCH_DELAY: Duration = Duration::from_secs(1);
 /// The node's data plane and resolver.
 pub(in crate::node) struct Network {
     options: Options,
-    /// The program that runs the resolver. Its path is read early, since an upgrade replaces it.
+    /// The path of meshd's executable, which also runs the resolver. It is read at startup, because
+    /// `current_exe` no longer gives a usable path once an upgrade has replaced the file.
     meshd: PathBuf,
     pub(in crate::node) local: watch::Sender<LocalRecords>,
     pub(in crate::node) names: Names,
@@ -53,11 +56,13 @@ pub(in crate::node) struct Network {
     /// Holds the resolver, and guards changes of `state`, which take the write lock. Plugging a
     /// task in takes the read lock, so that the data plane driver is not replaced meanwhile.
     changing: RwLock<ResolverSlot>,
-    /// The tasks that were unplugged while no driver ran.
+    /// The tasks that ended while no data plane driver was running. The next driver removes their
+    /// interfaces.
     unplugged: Mutex<BTreeSet<TaskId>>,
 }
 
-/// The resolver, from the start of the first driver until a teardown.
+/// The handle to the resolver. It is set when the data plane first starts, and cleared when the
+/// data plane is torn down.
 type ResolverSlot = Option<Arc<Resolver>>;
 
 #[derive(Clone)]
@@ -89,14 +94,15 @@ pub(in crate::node) struct Cluster {
     pub(in crate::node) advertised: IpAddr,
 }
 
-/// A guard that keeps the network from being replaced. Never hold two at once.
+/// A guard that keeps the data plane driver from being replaced. Never hold two at once: it is a
+/// read lock, so a writer queued between them would deadlock.
 pub(in crate::node) struct InUse<'a> {
     pub(in crate::node) running: Arc<Running>,
     _unchanged: RwLockReadGuard<'a, ResolverSlot>,
 }
 
 impl Network {
-    /// Creates a network in the `Held` state.
+    /// Creates the network in the `Held` state, in which no data plane may start yet.
     pub(super) fn new(options: &Options) -> Result<Self> {
         Ok(Self {
             options: options.clone(),
@@ -126,7 +132,7 @@ impl Network {
         AllRecords::standalone(dataplane::STANDALONE_NODE, self.local.subscribe())
     }
 
-    /// Returns the running network, and starts it if this is its first use.
+    /// Returns the running data plane and resolver, and starts them on first use.
     ///
     /// # Errors
     /// The machine lacks a requirement, or the node does not finish joining or resuming its
@@ -148,8 +154,8 @@ impl Network {
         }
     }
 
-    /// Unplugs a task. If no driver runs, the next driver does it, so that a container can always
-    /// stop.
+    /// Removes a task's interfaces. If no data plane driver is running, the removal is queued for
+    /// the next driver, so that a container can always stop.
     pub(in crate::node) async fn unplug(&self, task: TaskId) -> Result<()> {
         let _unchanged = self.changing.read().await;
         if self.names.remove(task) {
@@ -168,8 +174,8 @@ impl Network {
         self.unplugged.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
-    /// Leaves the `Held` state when the daemon starts outside a cluster, so that containers may use
-    /// the network. If the previous daemon left a data plane, this takes it over.
+    /// Lets containers use the network when the daemon starts outside a cluster. If the previous
+    /// daemon left a data plane in the kernel, this takes it over.
     pub(super) async fn run_standalone(&self) {
         let mut resolver = self.changing.write().await;
         self.state.send_replace(State::Idle);
@@ -205,7 +211,7 @@ impl Network {
         Ok(Running { records, cluster: Some(cluster), ..running })
     }
 
-    /// Lets tasks use the network of a member.
+    /// Makes a cluster member's newly started data plane available for plugging in tasks.
     pub(super) async fn serve(&self, running: Running) {
         let _changing = self.changing.write().await;
         self.publish(running).await;
@@ -220,7 +226,8 @@ impl Network {
     pub(super) async fn leave(&self, facts: Facts) -> Result<()> {
         let mut resolver = self.changing.write().await;
         let running = self.current();
-        // A join that failed early has not touched the network.
+        // If the standalone data plane is still running, a join failed before it replaced it. There
+        // is nothing to undo.
         if running.as_ref().is_some_and(|running| running.cluster.is_none()) {
             return Ok(());
         }
@@ -240,7 +247,8 @@ impl Network {
         removed.and(self.end_resolver(&mut resolver).await)
     }
 
-    /// Removes a data plane that nothing uses, when the daemon of a node outside a cluster ends.
+    /// Removes the data plane if the node is in no cluster and no container uses it. Called when
+    /// the daemon exits.
     pub(in crate::node) async fn remove_if_unused(&self) -> Result<()> {
         // If the lock is taken, a container is being plugged in, so the data plane is in use.
         let Ok(mut resolver) = self.changing.try_write() else { return Ok(()) };
@@ -256,8 +264,8 @@ impl Network {
         let leased = dataplane::leased(&self.options).unwrap_or_default();
         let inputs = Inputs::without_peers(self.local_records());
         let running = self.start(resolver, loaded, inputs).await?;
-        // Unplug everything that the last driver left plugged in and that is no longer known. After
-        // a membership is discarded, nothing else would unplug its tasks and attachments.
+        // The last driver may have left interfaces of tasks and CNI attachments that no longer
+        // exist. Unplug them here, because nothing else does after a membership is discarded.
         self.unplugged().extend(leased.into_iter().filter(|task| !self.names.has(*task)));
         let dataplane = running.dataplane.clone();
         self.publish(running).await;
@@ -283,7 +291,8 @@ impl Network {
             self.names.remove(*task);
         }
         self.state.send_replace(State::Running(Arc::clone(&running)));
-        // A detach fails only if the driver has stopped, which the next attach reports.
+        // Ignore errors. A detach fails only if the driver has stopped, and the next attach will
+        // report that.
         join_all(unplugged.into_iter().map(|task| running.dataplane.detach(task))).await;
     }
 
@@ -311,12 +320,12 @@ impl Network {
         remove_tree(&dir).with_context(|| format!("removing {}", dir.display()))
     }
 
-    /// Pushes a snapshot to the resolver, if one runs.
+    /// Sends the current names and tasks to the resolver, if it is running.
     pub(in crate::node) fn push_names(&self) {
         self.names.push(|| self.current());
     }
 
-    /// Pushes a snapshot after every change of the records or of the service names.
+    /// Updates the resolver after every change of the records or of the service names.
     pub(super) async fn follow_names(self: Arc<Self>) {
         let mut state = self.state.subscribe();
         loop {

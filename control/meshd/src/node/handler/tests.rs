@@ -1,6 +1,6 @@
-//! Aim: each caller gets exactly the access that the policy table gives to its certificate and its
-//! current state in the store. Method: a real listener, a store with one manager, and callers of
-//! every kind.
+//! Tests RPC access control. Each caller must get exactly the rights that the policy table grants,
+//! based on its certificate and its current role in the store. The tests make real connections to
+//! one manager, with callers of every kind.
 
 use std::{net::SocketAddr, path::PathBuf, time::SystemTime};
 
@@ -213,7 +213,8 @@ async fn access_follows_the_certificate_and_the_store() {
     fixture.record();
     let long_ago = SystemTime::now() - Duration::from_secs(30 * 24 * 3600);
     let expired = client(&fixture.cluster.node_since(3, Role::Manager, long_ago));
-    // A certificate with this cluster's names, signed by another root.
+    // `stranger` has a certificate with this cluster's names but from another root CA, so it must
+    // be rejected.
     let mut stranger = Cluster::new(1).node(3, Role::Manager);
     stranger.ca_pem.clone_from(&fixture.cluster.root.cert_pem);
     let stranger = client(&stranger);
@@ -279,7 +280,7 @@ async fn access_follows_the_certificate_and_the_store() {
         }
     }
     assert!(fixture.counter("rpc_handshakes_refused") >= 3);
-    // The manager still works, and its store is unchanged.
+    // After all those calls, the manager must still accept sessions and list the same four nodes.
     assert_eq!(fixture.call(&manager, Route::Session).await, Answer::Allowed);
     assert_eq!(fixture.manager.raft.read(|store| store.nodes.len()), 4);
     fixture.stop().await;
@@ -417,8 +418,9 @@ async fn an_address_conflict_is_stored_in_the_nodes_description() {
     };
     let taken = new_node(1, Role::Manager).vtep;
     assert_eq!(open(1, None).await, (false, Some(taken), None));
-    // Outbound-only nodes may share an address, but claiming to be one must not avoid the conflict.
-    // Only the manager's check during the join makes a node outbound-only.
+    // Nodes that accept no connections (outbound-only) may share an address. A node that merely
+    // claims to be outbound-only must still get the conflict, because only the manager's check
+    // during the join grants that status.
     let claimed = Some(Nat { address: taken, vtep: taken, outbound_only: true });
     assert_eq!(open(1, claimed).await, (false, Some(taken), None));
     assert_eq!(open(3, None).await, (true, None, None));
@@ -531,7 +533,8 @@ async fn secrets_go_to_the_node_of_their_task_alone() {
     assert_eq!(refused(&worker, unused, 0).await, RpcErrorKind::Invalid, "not the task's");
     assert_eq!(refused(&other, id, 0).await, RpcErrorKind::Unavailable);
 
-    // The service no longer uses the secret, but an older task that uses it should still run.
+    // Remove the secret from the service and delete it, while an older task that uses it is still
+    // meant to run. A request for the secret must then get `Removed`.
     let known = |store: &Store| store.services[&service].clone();
     let before = fixture.manager.raft.read(known);
     let (version, mut spec) = (before.meta.version, Box::new(before.spec));

@@ -14,7 +14,8 @@ use crate::node::program::{self, Capture, OUTPUT_MAX, RunError};
 
 /// The maximum number of characters of a hook's output in the task's error.
 const QUOTE_MAX: usize = 512;
-/// The suffixes of editors' and package managers' leftovers, and of a disabled hook.
+/// Files with these suffixes are not run as hooks. They are disabled on purpose, or left over by
+/// editors and package managers.
 const IGNORED: [&str; 8] =
     ["~", ".disabled", ".dpkg-dist", ".dpkg-new", ".dpkg-old", ".dpkg-tmp", ".rpmnew", ".rpmsave"];
 
@@ -26,7 +27,7 @@ pub(super) struct HookFailure {
 }
 
 /// Lists the hooks, sorted by name. Files that are not executable are included, so that a forgotten
-/// `chmod` cannot silently skip a hook that guards something.
+/// `chmod` fails the attach instead of silently skipping the hook.
 pub(super) fn list(dir: &Path) -> Result<Vec<PathBuf>> {
     let paths = match fs::read_dir(dir) {
         Err(error) if error.kind() == io::ErrorKind::NotFound => return Ok(Vec::new()),

@@ -60,26 +60,28 @@ pub(in crate::node) struct Attachment {
     /// The namespace's inode. The path alone is ambiguous, since it holds a reusable process id.
     pub(super) inode: Option<u64>,
     pub(super) interfaces: Vec<Interface>,
-    /// Whether the attachment has a file, which must then be kept up to date.
+    /// Whether the attachment has been written to disk. If so, every later change must be written
+    /// too.
     pub(super) on_disk: bool,
 }
 
 #[derive(Debug, Clone, Serialize, Deserialize)]
 pub(super) struct Interface {
-    /// The network's name. A gateway interface (`gw0`) that belongs to no network has the name of
-    /// its kind here instead.
+    /// The network's name, or `gateway` for a gateway interface (`gw0`) that belongs to no network.
     pub(super) network: String,
     pub(super) kind: String,
     pub(super) spec: InterfaceSpec,
     /// The gateway of the spec's `address6`.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub(super) gateway6: Option<IpAddr>,
-    /// False from just before the first hook is called until the last hook has succeeded.
+    /// Whether the attach hooks have accepted this interface. It is false from just before the
+    /// first hook is called until the last has succeeded.
     pub(super) accepted: bool,
 }
 
 impl Interface {
-    /// Whether `spec` describes this interface. A change of the MTU does not make a new interface.
+    /// Whether `spec` describes this interface. Only the endpoint and the name are compared, so a
+    /// changed MTU still matches.
     pub(super) fn matches(&self, spec: &InterfaceSpec) -> bool {
         self.spec.endpoint == spec.endpoint && self.spec.ifname == spec.ifname
     }
@@ -99,7 +101,7 @@ impl Interface {
     }
 }
 
-/// The input of one call.
+/// The input for one run of a hook.
 pub(super) struct Request {
     pub(super) stage: Stage,
     pub(super) ifname: String,

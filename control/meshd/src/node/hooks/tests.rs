@@ -1,4 +1,5 @@
-//! Tests with small scripts as hooks, around an attach and a detach that only write a note.
+//! Tests hooks with small shell scripts. The attach and the detach are stubs that only append a
+//! line to the file `notes`, so that tests can check the order of calls.
 
 use std::{future::pending, io::Write, process::Command};
 
@@ -87,7 +88,8 @@ impl Fixture {
         Ok(writeln!(notes, "{text}")?)
     }
 
-    /// Returns the notes written since the last call.
+    /// Returns the lines that hooks and stubs have appended to the file `notes` since the last
+    /// call.
     fn notes(&self) -> String {
         let notes = fs::read_to_string(self.path("notes")).unwrap_or_default();
         let _ = fs::remove_file(self.path("notes"));
@@ -144,7 +146,8 @@ async fn a_hook_gets_the_variables_and_the_json_of_cni() {
         assert!(variables.contains(part) && !variables.contains("CARGO"), "{part}: {variables}");
     }
 
-    // The path now refers to another namespace.
+    // Replace the file that stands in for the namespace, as if its path had been reused. The detach
+    // hooks must then get an empty `CNI_NETNS`.
     fs::rename(fixture.path("text"), &netns).unwrap();
     fixture.detach(&hooks).await;
     let variables = read("before-detach.eth0.env");
@@ -239,7 +242,8 @@ async fn a_hook_that_hangs_is_killed_with_its_group() {
 
 #[tokio::test]
 async fn a_hooks_background_process_is_not_awaited() {
-    // The background process holds the output open until the test's directory is removed.
+    // The hook leaves a background process that keeps its output open until the test ends. The
+    // hook's failure must be reported without waiting for that process.
     let script = "(while [ -e netns ]; do sleep 0.1; done) & echo last words; exit 1";
     let why = Fixture::new(&[("a", script)]).refusal().await;
     assert!(why.ends_with("(exit status: 1): last words"), "{why}");
@@ -275,8 +279,8 @@ async fn a_restart_calls_no_hooks_for_existing_attachments() {
     assert_eq!(fixture.notes(), "plug");
     fixture.detach(&fixture.daemon()).await;
     assert_eq!(fixture.notes(), "a before-detach, unplug, a after-detach");
-    // The record is unreadable, but the interfaces are already plugged in. The task is treated as
-    // if it was attached before any hook was installed, so no hook may run.
+    // Corrupt the attachment's state file while its interfaces are plugged in. A new daemon must
+    // assume that the task was attached before any hook was installed, and run no hook.
     fs::write(fixture.daemon().file(TASK), "{").unwrap();
     fixture.attach(&fixture.daemon(), true).await.unwrap();
     assert_eq!(fixture.notes(), "plug");

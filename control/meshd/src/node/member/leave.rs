@@ -1,4 +1,5 @@
-//! How a membership ends: the order in which its parts stop, and the files that go with it.
+//! Leaving a cluster: stops the member's components in the right order, and deletes its state
+//! files.
 
 use std::{
     sync::{Arc, PoisonError},
@@ -22,12 +23,15 @@ use crate::{
 const VOTE_TIMEOUT: Duration = Duration::from_secs(5);
 /// How long tasks may take to end when the node leaves, beyond their own timeouts.
 const LEAVE_TIMEOUT: Duration = Duration::from_secs(30);
-/// How much longer than the tasks' own timeouts the node waits for the managers to end the tasks.
+/// How long a leaving node waits for the managers to unassign its tasks. The tasks' longest stop
+/// time is added to this.
 const RELEASE_TIMEOUT: Duration = Duration::from_secs(15);
 
 impl Member {
     /// Leaves the cluster: stops its tasks, removes its kernel state, and deletes the membership.
-    /// It continues after a failure and returns the first one, since the node is out either way.
+    ///
+    /// A failed step does not stop the later ones, since the node leaves either way. The first
+    /// error is returned.
     pub(crate) async fn leave(self: Arc<Self>) -> Result<()> {
         *self.leaving.lock().await = true;
         let mut first_error = None;
@@ -38,15 +42,17 @@ impl Member {
             }
         };
         self.attached.leave().await;
-        // The tasks need their network until they have stopped, however long they may take.
+        // Find the longest time that any task may take to stop. The waits below allow for it,
+        // because tasks need their network until they have stopped.
         let view = self.agent.snapshot();
         let tasks = view.tasks.values().chain(view.left.values());
         let tasks = tasks.filter(|task| task.assignment.standalone.is_none());
         let running = tasks.filter(|task| !task.status.state.is_final());
         let stop = running.map(|task| task.assignment.longest_stop()).max().unwrap_or_default();
         if self.announce_leave().await {
-            // The managers unassign the tasks, and each task's end must be reported while the
-            // session lasts. Otherwise the tasks' addresses stay leased until the node is removed.
+            // Keep the session open until the managers have unassigned the tasks and learned that
+            // each has ended. Otherwise the tasks' addresses would stay leased until the node is
+            // removed.
             self.agent.released(stop.saturating_add(RELEASE_TIMEOUT)).await;
             note("giving up the vote", self.give_up_vote().await);
         }
@@ -67,7 +73,8 @@ impl Member {
         first_error.map_or(Ok(()), Err)
     }
 
-    /// Gives up this manager's vote. Otherwise the last of two managers would have no quorum.
+    /// Removes this manager from raft's voters. Otherwise, in a cluster of two managers, the
+    /// remaining one would lose its quorum.
     async fn give_up_vote(&self) -> Result<()> {
         let Some(manager) = self.manager() else { return Ok(()) };
         let removed = manager.raft.remove_voter(manager.raft.number());
@@ -77,8 +84,8 @@ impl Member {
         Ok(())
     }
 
-    /// Announces the leave, so that the others need not wait for a timeout. This is best effort,
-    /// and returns whether a manager received the announcement.
+    /// Tells a manager that this node is leaving, so that the cluster need not wait for a heartbeat
+    /// timeout. This is best effort, and returns whether a manager received the message.
     async fn announce_leave(&self) -> bool {
         let managers = self.settings.borrow().managers.clone();
         let own = self.identity().node;
@@ -104,9 +111,9 @@ impl Member {
     }
 }
 
-/// Cleans up a membership that cannot be resumed, whose tasks, resolver and kernel state outlived
-/// the daemon. The state files are deleted last, because they are needed to find the running
-/// processes.
+/// Cleans up a membership that cannot be resumed: removes the tasks, resolver and kernel state that
+/// the previous daemon left. The state files are deleted last, because they are needed to find the
+/// running processes.
 pub(in crate::node) async fn sweep(machine: &Machine) -> Result<()> {
     let options = &machine.options;
     let engine = match machine.start_engine().await {
@@ -133,13 +140,15 @@ pub(in crate::node) fn remove_store(options: &Options) -> Result<()> {
     remove_tree(&dir).with_context(|| format!("removing {}", dir.display()))
 }
 
-/// Removes a member's persisted state. The engine removes the files of tasks with the tasks.
+/// Removes a member's persisted state. Each task's own files are not removed here, but by the
+/// engine when it removes that task.
 pub(in crate::node) fn forget(options: &Options) -> Result<()> {
     Identity::remove(&options.state_dir)?;
     persist::remove(&options.state_dir)?;
     remove_store(options)?;
     for dir in [options.tasks_dir(), options.logs_dir(), options.state_dir.join(hooks::STATE_DIR)] {
-        // This fails as long as standalone containers have files there.
+        // Remove the directory only if it is empty, because standalone containers may still have
+        // files in it.
         let _ = std::fs::remove_dir(dir);
     }
     let attached = options.state_dir.join(attachments::state_file::DIR);

@@ -1,4 +1,5 @@
-//! The stages in which a member's parts start. Add a new part to the stage that it belongs to.
+//! The stages in which a cluster member's components start: first RPC, gossip and raft, then the
+//! data plane. A new component belongs in one of these stages.
 
 use std::{collections::BTreeSet, net::SocketAddr, sync::Arc, time::Duration};
 
@@ -38,7 +39,7 @@ use crate::{
     tls::ServerTls,
 };
 
-/// The first stage: the parts that talk to other daemons.
+/// The first startup stage: the components that talk to other daemons.
 pub(super) struct Control {
     pub(super) client: RpcClient,
     pub(super) handler: Arc<Handler>,
@@ -75,8 +76,8 @@ impl Control {
         };
         // Start gossip now, so that a port conflict is found before the kernel is changed.
         let gossip = start_gossip(identity, settings, client.clone())?;
-        // An empty table makes gossip assume a long round trip to each peer until that peer is
-        // measured.
+        // Pass an empty set of round-trip times, so that gossip assumes a long round trip to each
+        // peer until it is measured.
         gossip.set_distances(Distances::new());
         handler.advance(|stages| stages.control = Some((gossip.answers(), finder)));
         let parts = match managers_server {
@@ -93,7 +94,7 @@ impl Control {
     }
 }
 
-/// The second stage: the parts that carry packets.
+/// The second startup stage: the components that carry tasks' packets.
 pub(super) struct Network {
     pub(super) probes: probe::Handle,
     pub(super) encryptor: Arc<Encryptor>,
@@ -122,7 +123,8 @@ impl Network {
             gossip.accusations(),
         )?;
         engine.network.hold().await;
-        // The packet process needs the engine's maps before it gets any keys.
+        // Load the data plane before starting encryption, because the packet process needs the BPF
+        // maps before it gets any keys.
         let loaded = dataplane::load(options, Some(facts)).await?;
         let bpf = bpf::Local::new(options, facts.vtep, &loaded.engine);
         let encryptor = Encryptor::start(
@@ -183,9 +185,10 @@ impl Network {
         Ok(Self { probes, encryptor, running, mtu_discovery, distances })
     }
 
-    /// Watches the unresponsive peers that this node reports to all other nodes. They are found by
-    /// unencrypted probes, except that outbound-only nodes have no unencrypted path and are judged
-    /// by encrypted probes.
+    /// Watches the unresponsive peers that this node reports to all other nodes.
+    ///
+    /// Most peers are judged by unencrypted probes. Peers that accept no connections
+    /// (outbound-only) have no unencrypted path, so they are judged by encrypted probes.
     pub(super) fn silent(
         &self,
         records: watch::Receiver<Arc<RecordSet>>,
