@@ -59,14 +59,14 @@ pub enum Decision {
     Reply(Vec<u8>),
     /// Forward the query to the upstream servers.
     Forward,
-    /// Try the name with each domain of the task's search list.
+    /// Try the name with each of the task's DNS search domains appended.
     Search,
     /// Send no reply: the message is not a query, or the reply cannot be encoded.
     Drop,
 }
 
-/// Decides how to handle a task's query. `rotation` may be any number; address lists are rotated by
-/// it.
+/// Decides how to handle a task's query. The addresses in a reply are rotated by `rotation` places,
+/// to spread clients over them. Any number is valid.
 #[must_use]
 pub fn answer(
     index: &Index,
@@ -105,14 +105,15 @@ pub fn answer(
         Found::Outside if client.forward => Decision::Forward,
         Found::Outside if question.name.is_root() => reply.negative(ResponseCode::NoError),
         Found::NoSuchName if search::applies(client, question) => Decision::Search,
-        // A task that may not resolve external names gets NXDOMAIN for them too. On any other code,
-        // some libraries retry for seconds.
+        // An external name also gets NXDOMAIN if the task may not resolve such names. With any
+        // other response code, some DNS libraries would retry for seconds.
         Found::NoSuchName | Found::Outside => reply.no_such_name(client),
     }
 }
 
-/// Builds the reply to a query that all upstream servers failed: a server's own error reply, or
-/// SERVFAIL. A client that uses EDNS also learns which servers failed, and how.
+/// Builds the reply for when no upstream server could answer a query. It is a server's own error
+/// reply if there was one, and SERVFAIL otherwise. A client that uses EDNS also learns which
+/// servers failed, and how.
 #[must_use]
 pub fn failure(query: &[u8], unanswered: &Unanswered) -> Option<Vec<u8>> {
     let Unanswered { failed, refusal } = unanswered;
@@ -216,8 +217,9 @@ fn resolve(index: &Index, client: &Client, question: &Query) -> Found {
         Lookup::Addresses(records) => {
             Found::Records(addresses(records.addresses(), question.query_type))
         }
-        // Treat an NS, SOA, DS or DNSKEY query for a single label as external. A recursive resolver
-        // in the task sends these for top-level domains, and no client sends them for a service.
+        // Treat an NS, SOA, DS or DNSKEY query for a single label as external. A task that runs its
+        // own recursive resolver sends such queries for top-level domains. No client sends them for
+        // a service name.
         Lookup::NoSuchName if index.is_top_level(key) && is_zone_query(question.query_type) => {
             Found::Outside
         }
@@ -333,7 +335,8 @@ impl Reply<'_> {
         self.explained(code, None)
     }
 
-    /// Replies NXDOMAIN, with an explanation if the name exists on another network.
+    /// Replies NXDOMAIN. If the name exists on a network that the task is not on, an EDNS client
+    /// also gets an extended error that says so.
     fn no_such_name(&self, client: &Client) -> Decision {
         let key = Key::from_labels(self.question.name.iter());
         let key = key.filter(|_| self.message.edns.is_some());

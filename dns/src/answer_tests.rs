@@ -78,7 +78,8 @@ pub(crate) fn endpoint(
     }
 }
 
-/// The client task is attached to `front`, then `Back.end`. It is not attached to `other`.
+/// Builds the snapshot that most tests use. The querying task is attached to the networks `front`
+/// and `Back.end`, in that order, but not to `other`.
 pub(crate) fn snapshot() -> Snapshot {
     let mut starting = endpoint(1, 3, 11, "web.3", "10.0.0.13");
     starting.state = EndpointState::Starting;
@@ -320,7 +321,8 @@ fn addresses_have_names() {
     let name = |address: &str| reply(pointer(address)).answers[0].data.to_string();
     assert_eq!(name("10.0.0.2"), "web.front.");
     assert_eq!(name("10.0.0.11"), format!("web.1.{}.front.", TaskId::from_bits(1)));
-    // Unnamed cluster addresses and private addresses are never looked up upstream.
+    // A reverse lookup must get NXDOMAIN, and not be forwarded, if the address is private or is a
+    // cluster address without a visible name.
     for address in ["10.0.0.99", "10.0.2.2", "10.9.9.9", "192.168.1.1", "127.0.0.1"] {
         let reply = reply(pointer(address));
         assert_eq!(reply.metadata.response_code, ResponseCode::NXDomain, "{address}");
@@ -328,7 +330,7 @@ fn addresses_have_names() {
     assert_eq!(pointer("192.0.2.1"), Decision::Forward);
 }
 
-/// Service 11, `web`, publishes two ports.
+/// Builds the sample snapshot, in which the service `web` also publishes a TCP port and a UDP port.
 fn with_ports() -> Snapshot {
     let mut all = snapshot();
     let port = |target, protocol| PortSpec { protocol, target, published: 8000 };
@@ -414,8 +416,8 @@ fn a_wildcard_alias_matches_all_names_below() {
     }
 }
 
-/// A recursive resolver in a task starts at the root, so it must be able to query top-level
-/// domains. Cluster names are still not forwarded.
+/// A task may run its own recursive resolver, so NS, DS and SOA queries for top-level domains must
+/// be forwarded. The same queries for cluster names must not be.
 #[test]
 fn zone_queries_for_top_level_domains_are_forwarded() {
     for kind in [RecordType::NS, RecordType::DS, RecordType::SOA] {

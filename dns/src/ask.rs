@@ -16,8 +16,9 @@ pub enum Reply {
     Error(String),
 }
 
-/// Builds an A query for `name`. Without a name, it asks for the root's name servers, which every
-/// resolver knows and which reveals nothing. Returns `None` if the name is invalid.
+/// Builds an A query for `name`, or returns `None` if the name is invalid. Without a name, the
+/// query asks for the root's name servers. Every resolver can answer that, and it discloses no
+/// private name.
 #[must_use]
 pub fn question(id: u16, name: Option<&str>) -> Option<Vec<u8>> {
     match name {

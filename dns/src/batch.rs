@@ -18,10 +18,11 @@ use std::{
 use mesh_types::TaskId;
 use nix::sys::mman::{MapFlags, ProtFlags, mmap, mmap_anonymous, munmap};
 
-/// Datagrams per batch. A larger batch delays the first reply without making the calls cheaper.
+/// The maximum number of datagrams in a batch. A larger batch would delay the first reply without
+/// lowering the cost per datagram.
 pub(crate) const BATCH: usize = 64;
-/// The longest query, in bytes. Larger datagrams are not expected (RFC 9715), and no query needs
-/// them.
+/// The maximum length of a query, in bytes. DNS over UDP avoids larger datagrams (RFC 9715), and no
+/// query needs more.
 pub(crate) const QUERY_MAX: usize = 1232;
 /// The buffer size for one query. It exceeds [`QUERY_MAX`] so that oversized queries are detected.
 const SLOT: usize = QUERY_MAX + 8;
@@ -48,7 +49,8 @@ struct Received {
     queries: [[u8; SLOT]; BATCH],
 }
 
-/// The buffers that all sockets share. A caller must not await between `receive` and `send`.
+/// The receive and send buffers, which the UDP sockets of all tasks share. A caller must not await
+/// between `receive` and `send`, or another socket's queries could overwrite the batch.
 pub(crate) struct Batch {
     received: NonNull<Received>,
     count: usize,
@@ -71,7 +73,7 @@ unsafe impl Send for Batch {}
 pub(crate) enum Outcome {
     /// Send this many bytes from the start of the reply buffer.
     Reply(usize),
-    /// Send nothing now: the query is dropped, or is answered elsewhere.
+    /// Send no reply with this batch. The query is either dropped, or forwarded and answered later.
     Done,
 }
 
@@ -162,8 +164,8 @@ impl Batch {
         Ok(self.count)
     }
 
-    /// Makes the queries that an earlier resolver left unanswered the current batch. Returns the
-    /// task that sent them, or `None` if there are no such queries.
+    /// Resumes the batch of queries that a previous resolver process received but did not answer.
+    /// Returns the task that sent them, or `None` if there are none.
     pub(crate) fn recover(&mut self) -> Option<TaskId> {
         let received = self.received();
         let [high, low] = received.task;
@@ -178,9 +180,9 @@ impl Batch {
         Some(TaskId::from_bits(u128::from(high) << 64 | u128::from(low)))
     }
 
-    /// Calls `decide` for each query of the batch, in order of arrival, with the query, its sender
-    /// and the buffer for the reply. A query longer than [`QUERY_MAX`] is truncated to one byte
-    /// more than that limit.
+    /// Calls `decide` for each query of the batch, in order of arrival. It gets the query, its
+    /// sender and a buffer for the reply. An oversized query is cut to [`QUERY_MAX`] + 1 bytes, so
+    /// that `decide` can still tell that it was too long.
     pub(crate) fn each(
         &mut self,
         mut decide: impl FnMut(&[u8], &Source<'_>, &mut [u8; QUERY_MAX]) -> Outcome,
@@ -229,7 +231,7 @@ impl Batch {
         self.forget();
     }
 
-    /// Clears the batch, so that no later resolver answers its queries again.
+    /// Clears the batch, so that a restarted resolver does not answer its queries again.
     pub(crate) fn forget(&mut self) {
         let count = self.count.min(BATCH);
         for header in &mut self.received().headers[..count] {
@@ -360,7 +362,8 @@ mod tests {
         for number in 1..=9 {
             assert_eq!(receive(&client), Some(vec![number]));
         }
-        // The queries are answered now, so the next resolver must not find them in the journal.
+        // The queries are answered now, so a restarted resolver must not recover them from the
+        // shared memory.
         drop(second);
         assert_eq!(Batch::shared(journal.as_fd()).unwrap().recover(), None);
     }

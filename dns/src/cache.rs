@@ -1,7 +1,7 @@
 //! Caches upstream replies for as long as their TTLs allow (RFC 1035 section 7.4, RFC 2308).
 //!
-//! A reply is looked up only by its whole question, so records for other names in the same reply
-//! are never used as answers (RFC 5452 section 6).
+//! A cached reply answers only the exact question that it was sent for. So records for other names
+//! in that reply cannot poison the cache (RFC 5452 section 6).
 
 use std::{
     collections::{HashMap, VecDeque},
@@ -34,13 +34,14 @@ const RD_FLAG: u8 = 0x01;
 /// The AD (authentic data) and CD (checking disabled) flags, in the fourth byte of the header.
 const AD_CD_FLAGS: u8 = 0x30;
 
-/// Everything that can change a reply: the servers, transport, flags, OPT record and question.
+/// The key of a cached reply. It holds everything that can affect the reply: whose upstream servers
+/// are asked, the transport, and the query's flags, OPT record and question.
 #[derive(Debug, Clone, PartialEq, Eq, Hash)]
 pub(crate) struct CacheKey(Arc<[u8]>);
 
 impl CacheKey {
-    /// Returns `None` for queries that are never cached. `owner` is the task, if the query goes to
-    /// that task's own servers instead of the node's.
+    /// Builds a query's key, or returns `None` if such a query is never cached. `owner` is the task
+    /// if it has its own DNS servers (`--dns`), and `None` if it uses the node's.
     pub(crate) fn new(owner: Option<TaskId>, over_tcp: bool, query: &[u8]) -> Option<Self> {
         let plain = PlainQuery::read(query)?;
         let &[_, _, query_flags0, query_flags1, ..] = query else { return None };
@@ -87,7 +88,8 @@ impl Cache {
             let field = reply.get_mut(*offset..)?.first_chunk_mut::<4>()?;
             *field = u32::from_be_bytes(*field).saturating_sub(age).to_be_bytes();
         }
-        // The reply must repeat this client's id and letter case.
+        // Copy the id and the question from this query, since the cached question may differ in
+        // letter case.
         reply.get_mut(..2)?.copy_from_slice(query.get(..2)?);
         let question = PlainQuery::read(query)?.question;
         let to = reply.get_mut(HEADER_LEN..HEADER_LEN + question.len())?;

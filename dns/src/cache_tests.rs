@@ -79,7 +79,7 @@ fn replies_are_cached_for_their_ttl() {
         }),
         0
     );
-    // The shortest TTL applies.
+    // A reply with several records must expire with the shortest of their TTLs.
     assert_eq!(
         cached_seconds(|m| {
             with_address(60)(m);
@@ -151,7 +151,8 @@ fn records_for_other_names_are_not_used_as_answers() {
     let mut cache = Cache::default();
     let other = query("xxx.example.test.", 7);
     cache.insert(key.clone(), &request, &reply(&other, with_address(60)), now);
-    // Additional records for other names are passed to the client, but never used as answers.
+    // The reply smuggles in an additional record for `bank.test`. The client gets the reply
+    // unchanged, but a query for `bank.test` must miss the cache.
     let poisoned = reply(&request, |message| {
         with_address(60)(message);
         let data = RData::A(A(Ipv4Addr::new(192, 0, 2, 66)));

@@ -12,8 +12,8 @@ use tokio::io::{AsyncRead, AsyncReadExt, AsyncWrite, AsyncWriteExt};
 
 use crate::{handover::SocketsOf, snapshot::Snapshot};
 
-/// The largest frame, in bytes. It holds 100,000 tasks that each have several dual-stack endpoints.
-/// Releases 1 and 2 accept a quarter of this.
+/// The maximum size of a frame, in bytes. It fits a snapshot of 100,000 tasks with several
+/// dual-stack endpoints each. Releases 1 and 2 accept only 64 MiB.
 pub(crate) const MAX_FRAME: usize = 256 << 20;
 
 /// A message from meshd to the resolver.
@@ -40,12 +40,12 @@ pub struct Status {
     pub pid: u32,
     /// The revision of the records that the resolver serves.
     pub revision: Revision,
-    /// The known tasks. The value is `None` once a task's sockets are open, and otherwise the
-    /// reason why they are not.
+    /// The state of each task's DNS sockets: `None` if they are open, and otherwise the reason why
+    /// they are not.
     pub tasks: BTreeMap<TaskId, Option<String>>,
     /// The query counters.
     pub counts: Counts,
-    /// The number of dropped queries of each task that exceeded its rate limit.
+    /// For each task that exceeded its rate limit, the number of queries that were dropped.
     pub limited: BTreeMap<TaskId, u64>,
     /// The upstream servers that are currently failing.
     pub failing: Vec<FailingServer>,
@@ -56,14 +56,15 @@ pub struct Status {
     /// Whether the resolver [records](crate::learn) the addresses of the DNS names in network
     /// policy rules. Resolvers of releases 1 and 2 do not.
     pub learns_names: bool,
-    /// Why the resolver cannot write the addresses of the DNS names in network policy rules to the
-    /// BPF map.
+    /// The error, if the resolver cannot write the BPF map `POLICY_RESOLVED`. That map holds the
+    /// addresses of the DNS names in network policy rules.
     pub learning_failure: Option<String>,
     /// The tasks whose sockets this frame carries. Each socket is sent once per connection.
     pub sockets: Vec<SocketsOf>,
 }
 
-/// An upstream server that failed a task's query and then a health check.
+/// An upstream DNS server that failed to answer a task's query, and then also failed a health
+/// check.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct FailingServer {
     /// The server's address.

@@ -1,8 +1,8 @@
 //! The fast path: answers A and AAAA queries for cluster names over UDP. It copies bytes from the
 //! query and the index, without building a message.
 //!
-//! It either gives the same reply as [`answer`](crate::answer) or leaves the query to that slow
-//! path. A property test compares the two.
+//! The general implementation, [`answer`](crate::answer), is the slow path. The fast path either
+//! gives the same reply or declines the query. A property test compares the two.
 
 use crate::{
     answer::{LOCALHOST, UDP_BYTES, UDP_BYTES_MAX},
@@ -26,8 +26,8 @@ const RESPONSE: u8 = 0x80;
 const RECURSION_AVAILABLE: u8 = 0x80;
 const CHECKING_DISABLED: u8 = 0x10;
 
-/// Writes the reply to a query and returns its length, or `None` if the query needs the slow path.
-/// `rotation` is as in [`answer`](crate::answer::answer).
+/// Writes the reply to a query and returns its length. Returns `None` if the query needs the slow
+/// path, [`answer`](crate::answer::answer). The reply's addresses are rotated by `rotation` places.
 pub(crate) fn answer(
     index: &Index,
     client: &Client,
@@ -103,7 +103,8 @@ impl Header<'_> {
         if self.has_opt { OPT_LEN } else { 0 }
     }
 
-    /// `counts` holds the numbers of answer records and authority records.
+    /// Writes the reply's header. `counts` holds the numbers of answer records and authority
+    /// records.
     fn write(&self, out: &mut Reply<'_>, code: u8, flags: u8, counts: [usize; 2]) -> Option<()> {
         let [id0, id1, query_flags0, query_flags1, ..] = *self.query else { return None };
         let flags0 = RESPONSE | AUTHORITATIVE | flags | query_flags0 & RECURSION_DESIRED;
@@ -122,7 +123,8 @@ struct Reply<'a> {
 }
 
 impl Reply<'_> {
-    /// Returns `None` if the bytes do not fit, which leaves the query to the slow path.
+    /// Appends bytes to the reply. Returns `None` if they do not fit, and the slow path then
+    /// answers the query.
     fn put(&mut self, bytes: &[u8]) -> Option<()> {
         let end = self.len + bytes.len();
         self.bytes.get_mut(self.len..end)?.copy_from_slice(bytes);

@@ -51,7 +51,8 @@ fn index() -> Index {
         snapshot.endpoints.push(sample::endpoint(2, 300 + id, 16, "many", &format!("fd00::{n}")));
     }
     snapshot.services[0].aliases.push("*.pages".to_owned());
-    // The client is a task of `web`, whose stack has the alias `shared` and a host name.
+    // Put `web` in a stack, and make the querying task one of its replicas. Give two tasks host
+    // names. The tests then also cover a stack's own aliases and host names.
     snapshot.services[0].stack = Some("shop".to_owned());
     snapshot.services[1].stack = Some("shop".to_owned());
     snapshot.endpoints.push(sample::endpoint(2, 1000, 11, "web.4", "10.0.1.250"));

@@ -24,15 +24,15 @@ use tokio::{
 
 use crate::{answer::Transport, netns};
 
-/// How long to wait for one upstream server. Most clients wait equally long.
+/// How long to wait for one upstream server. This is also the timeout of most DNS clients.
 pub const UPSTREAM_TIMEOUT: Duration = Duration::from_secs(5);
 /// The maximum number of upstream servers that are tried for one query.
 pub const MAX_UPSTREAMS: usize = 3;
-/// After this long without a reply, the query is sent again, in case a datagram was lost, and is
-/// also sent to the next server.
+/// If no reply arrives within this time, the query also goes to the next upstream server. It is
+/// repeated to the current server too, in case a datagram was lost.
 const RETRY_AFTER: Duration = Duration::from_secs(1);
 
-/// How a server failed a query.
+/// Why an upstream server gave no usable answer to a query.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum Failure {
     /// No reply arrived in time.
@@ -56,7 +56,7 @@ impl fmt::Display for Failure {
     }
 }
 
-/// The error when all servers failed a query.
+/// The error when no upstream server gave a usable answer to a query.
 #[derive(Debug, Clone, PartialEq, Eq, Default)]
 pub struct Unanswered {
     /// Each server that was tried, and how it failed.
@@ -92,7 +92,7 @@ pub async fn forward(
             Ok(Some((upstream, Err((failure, reply))))) => {
                 on_failure(upstream);
                 unanswered.failed.push((upstream, failure));
-                // Another server may still answer. If none does, the client gets this reply.
+                // Keep the first error reply. The client gets it only if no other server answers.
                 unanswered.refusal = unanswered.refusal.or(reply);
             }
             Ok(None) => return Err(unanswered),
@@ -302,7 +302,8 @@ mod tests {
         assert!(pending.accept(&good[..11]).is_none());
     }
 
-    /// Starts a server that answers only datagram number `answers` (from 1), after a delay.
+    /// Starts a DNS server that replies to only one datagram, after the delay `after`. `answers`
+    /// says which: 1 for the first, 2 for the second.
     async fn resolver(answers: usize, after: Duration) -> SocketAddr {
         let socket = UdpSocket::bind("127.0.0.1:0").await.unwrap();
         let address = socket.local_addr().unwrap();

@@ -78,7 +78,7 @@ pub fn snapshot() -> Snapshot {
         workload: Default::default(),
         links: Vec::new(),
     };
-    // More addresses than fit in a UDP reply.
+    // Give the service `many` more addresses than fit in a UDP reply without EDNS.
     let many = (10..80).map(|id| endpoint(2, id, 14, "many"));
     Snapshot {
         networks: vec![network(1, "front"), network(2, "Back.end"), network(3, "other")],
@@ -102,8 +102,8 @@ pub fn snapshot() -> Snapshot {
     }
 }
 
-/// Fuzzes a task's query. No path may panic, each reply must parse, fit and carry the query's id,
-/// and the fast path must agree with the slow path.
+/// Fuzzes the handling of a task's query, which must never panic. Each reply must parse, fit the
+/// size limit and carry the query's id. The fast path must agree with the slow path.
 pub fn query(index: &Index, task: TaskId, query: &[u8]) {
     let message_of = |bytes: &[u8]| {
         let message = Message::from_vec(bytes).expect("a reply is a message");

@@ -1,14 +1,17 @@
-//! Sockets that outlive the process that serves them.
+//! Passes the tasks' DNS sockets between meshd and the resolver, so that they survive a restart of
+//! either.
 //!
-//! Both meshd and the resolver hold every socket of every task. While one process is down, the
-//! other's descriptors keep the sockets bound. The kernel queues the tasks' queries, and the next
-//! resolver takes over the sockets with their queues. The descriptors are sent with the first byte
-//! of a [`control`](crate::control) frame (`SCM_RIGHTS`, unix(7)): a UDP socket and a TCP listener
-//! for each task that the frame names, in the same order. A peer that does not expect descriptors
-//! can still read the frame, and the kernel closes them.
+//! Both processes hold every socket of every task. While one is down, the other's descriptors keep
+//! the sockets bound. The kernel queues the tasks' queries, and the next resolver takes over the
+//! sockets with their queues.
 //!
-//! Queries that a resolver has received but not yet answered are in a [`journal`], which meshd
-//! creates and passes to each resolver in turn.
+//! The descriptors are sent with the first byte of a [`control`](crate::control) frame
+//! (`SCM_RIGHTS`, unix(7)). For each task that the frame lists, there is a UDP socket and then a
+//! TCP listener. A process that does not expect descriptors can still read the frame, and the
+//! kernel closes them.
+//!
+//! Queries that a resolver has received but not yet answered are kept in shared memory, the
+//! [`journal`]. meshd creates it and passes it to each resolver in turn.
 
 #![allow(unsafe_code, reason = "takes ownership of received descriptors")]
 
@@ -40,8 +43,8 @@ use crate::{
     control::{self, MAX_FRAME},
 };
 
-/// The maximum number of tasks whose sockets fit in one frame. The kernel passes up to 253
-/// descriptors at once.
+/// The maximum number of tasks whose sockets are sent in one control frame. Each task has two, and
+/// the kernel passes at most 253 descriptors at once.
 pub const PER_FRAME: usize = 100;
 const FDS_MAX: usize = 253;
 
@@ -55,7 +58,7 @@ pub fn journal() -> io::Result<OwnedFd> {
     Ok(journal)
 }
 
-/// Names a task whose sockets a frame carries.
+/// Identifies a task whose DNS sockets are attached to a control frame.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct SocketsOf {
     /// The task.
@@ -64,7 +67,7 @@ pub struct SocketsOf {
     pub netns: PathBuf,
 }
 
-/// Both sockets of one task.
+/// The UDP socket and the TCP listener on which one task's DNS queries arrive.
 #[derive(Debug)]
 pub struct Sockets {
     /// The task's network namespace, to which the sockets belong.

@@ -1,9 +1,11 @@
-//! Health checks of upstream DNS servers that failed a query.
+//! Health checks of upstream DNS servers that failed to answer a query.
 //!
 //! One failure proves little, because a single domain may be broken or slow. So a health check
 //! sends three queries: the failed query, a query for the root, and the last query that the server
-//! answered, since a server may know only private names. Checks repeat until the server answers one
-//! of these queries or a task's query. No checks are sent while no query fails.
+//! answered. The third is for servers that know only private names.
+//!
+//! Checks repeat until the server answers one of these queries or a task's query. A server is
+//! checked only after a failure.
 
 use std::{
     collections::{BTreeMap, btree_map::Entry},
@@ -26,19 +28,20 @@ use crate::{
 const SUSPECTS_MAX: usize = 64;
 /// How long a check waits for its replies. The pause after a check is equally long.
 const CHECK_TIMEOUT: Duration = Duration::from_secs(2);
-/// Checks of a server stop once it has not failed a task's query for this long.
+/// Health checks of a server stop this long after it last failed to answer a task's query.
 const STOP_CHECKS_AFTER: Duration = Duration::from_secs(300);
 /// A query for the root's name servers, with recursion desired.
 const ROOT: &[u8] = &[0, 0, 1, 0, 0, 1, 0, 0, 0, 0, 0, 0, 0, 0, 2, 0, 1];
 
-/// A server's address and the task that configured it, or `None` for a server of the node.
+/// Identifies an upstream server by its address and its owner. The owner is the task that
+/// configured it (`--dns`), or `None` for the node.
 type ServerKey = (SocketAddr, Option<TaskId>);
 
 #[derive(Debug)]
 struct Suspect {
     /// When the server last failed a task's query.
     last_failed: Instant,
-    /// The result of the last check.
+    /// How the last health check failed, if it did.
     failure: Option<Failure>,
     /// Whether the server has answered a task's query since it failed. That overrides the result of
     /// any check.
@@ -49,7 +52,8 @@ struct Suspect {
 #[derive(Debug, Default)]
 pub(crate) struct Health {
     suspects: BTreeMap<ServerKey, Suspect>,
-    /// The last query that each server in use has answered.
+    /// The last query that each configured server answered. Health checks repeat it, because the
+    /// server is known to resolve that name.
     last_answered: BTreeMap<ServerKey, Vec<u8>>,
 }
 
@@ -110,8 +114,8 @@ async fn monitor(shared: Arc<Shared>, key: ServerKey, query: Vec<u8>, transport:
             is_needed = !suspect.answered && suspect.last_failed.elapsed() < STOP_CHECKS_AFTER;
         }
         shared.status_changed.notify_one();
-        // Pause even after a successful check, so that a broken domain does not double the server's
-        // load.
+        // Pause even after a successful check. Otherwise every query for a broken domain would
+        // start a new check, and double the server's load.
         sleep(CHECK_TIMEOUT).await;
         if failure.is_none() || !is_needed {
             lock(&shared.health).suspects.remove(&key);
@@ -156,7 +160,7 @@ mod tests {
         vec![0, 7, 1, 0, 0, 1, 0, 0, 0, 0, 0, 0, 1, name, 0, 0, 1, 0, 1]
     }
 
-    /// A server that refuses all names but `i`.
+    /// Starts a DNS server that answers the name `i`, and replies REFUSED to all others.
     async fn private_server() -> SocketAddr {
         let socket = UdpSocket::bind("127.0.0.1:0").await.unwrap();
         let address = socket.local_addr().unwrap();

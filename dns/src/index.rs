@@ -67,7 +67,7 @@ const SEARCH_MAX: usize = 6;
 /// The result of looking up a name.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum Lookup<'a> {
-    /// The name exists and has these addresses, of which there may be none.
+    /// The name exists and has these addresses. The list may be empty.
     Addresses(Records<'a>),
     /// An internal name that does not exist for this task.
     NoSuchName,
@@ -86,18 +86,18 @@ pub enum Reverse {
     Outside,
 }
 
-/// The index of a network. It is also the number of the table with the names that all tasks on that
-/// network can see.
+/// A network's position in `Index::zones`. The network's main name table, which all its tasks can
+/// see, has the same number.
 type ZoneIndex = TableIndex;
 
-/// A table of names on one network.
+/// Identifies one of the name tables in `Names`, and the network that it belongs to.
 #[derive(Debug, Clone, Copy)]
 struct Table {
     zone: ZoneIndex,
     number: TableIndex,
 }
 
-/// A network.
+/// The DNS data of one network.
 #[derive(Debug)]
 struct Zone {
     /// The network's name as a [`Key`], or empty if it is not a valid DNS name.
@@ -130,8 +130,9 @@ impl Zone {
         }
     }
 
-    /// Whether this network may supply an address family that the network `first` lacks. A client's
-    /// choice of family must not move its traffic from an encrypted network to an unencrypted one.
+    /// Whether a name that was found on the network `first` may also get addresses from this
+    /// network. This network must have an address family that `first` lacks. It must also be
+    /// encrypted if `first` is, so that a client's choice of family cannot bypass encryption.
     fn complements(&self, first: &Self) -> bool {
         let adds_family = (self.has_ipv4 && !first.has_ipv4) || (self.has_ipv6 && !first.has_ipv6);
         adds_family && (self.encrypted || !first.encrypted)
@@ -154,7 +155,7 @@ struct SrvEntry {
 /// The target of one SRV record.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub(crate) struct Target {
-    /// A task's name, with its network.
+    /// The task's name, qualified with its network: `TASK.NETWORK`.
     pub(crate) name: String,
     pub(crate) port: u16,
     pub(crate) addresses: Vec<IpAddr>,
@@ -172,19 +173,20 @@ enum Match {
 #[derive(Debug, Clone, Default)]
 pub(crate) struct Client {
     zones: Vec<ZoneIndex>,
-    /// The name tables of the task's own stack, or of a container's `--link` aliases, in search
-    /// order.
+    /// The name tables that are searched first, in this order. For a task in a stack, they hold the
+    /// stack's names. For a standalone container, they hold its `--link` aliases.
     own: Vec<Table>,
     /// Whether the task may resolve external names.
     pub(crate) forward: bool,
-    /// The task's search list; empty if the task may not resolve external names.
+    /// The task's DNS search domains. Empty if the task may not resolve external names.
     pub(crate) search: Vec<Box<[u8]>>,
     /// The name of the task's service, if the records contain it.
     service: Option<String>,
 }
 
 impl Client {
-    /// Whether the search list applies to a name that the cluster does not have.
+    /// Whether to try the task's search domains for a name that does not exist in the cluster. They
+    /// apply only to a single label that is not a task id.
     pub(crate) fn searches(&self, key: &[u8]) -> bool {
         !self.search.is_empty() && labels(key).count() == 1 && !has_task_id(key)
     }
@@ -197,7 +199,7 @@ pub struct Index {
     names: Names,
     zones: Vec<Zone>,
     clients: HashMap<TaskId, Client>,
-    /// The view for tasks that are not in the snapshot.
+    /// Stands in for any task that is not in the snapshot. It is on no network.
     unknown_client: Client,
     /// The subnets, keyed by their first address. They do not overlap.
     subnets: BTreeMap<[u8; 16], (IpNetwork, ZoneIndex)>,
@@ -242,8 +244,9 @@ impl Index {
             let zones: Vec<_> =
                 view.networks.iter().filter_map(|network| numbers.get(network)).copied().collect();
             let stack = service.and_then(|service| service.stack.as_deref());
-            // A task with its own DNS servers (`--dns`) may always forward. They are queried from
-            // its namespace, so the queries reach only what the task could reach itself.
+            // A task with its own DNS servers (`--dns`) may always resolve external names. Those
+            // servers are queried from the task's namespace, so the queries reach only what the
+            // task could reach itself.
             let forward = view.forward || !view.servers.is_empty();
             let domains = view.search.iter().filter(|_| forward).take(SEARCH_MAX);
             let domains = domains.filter_map(|it| Key::from_text(it.trim_end_matches('.')));
@@ -280,7 +283,7 @@ impl Index {
         self.revision
     }
 
-    /// Whether this is a task of the node.
+    /// Whether the snapshot lists this task as running on this node.
     pub(crate) fn has_task(&self, task: TaskId) -> bool {
         self.clients.contains_key(&task)
     }
@@ -309,7 +312,8 @@ impl Index {
             Match::Missing => return Lookup::NoSuchName,
             Match::Unknown => {}
         }
-        // A name with `_` labels in front, as for SRV, is internal if the rest of the name is.
+        // A name that begins with underscore labels, such as `_ldap._tcp.NAME`, is forwarded only
+        // if `NAME` is external.
         if let Some(host) = host_of_attribute(key) {
             return match self.lookup(client, host) {
                 Lookup::Outside => Lookup::Outside,
@@ -322,11 +326,12 @@ impl Index {
         Lookup::Outside
     }
 
-    /// Returns the addresses of `name`, which is what `key` matched on the network `zone`.
+    /// Returns the addresses for the queried name `key`, which matched the entry `name` on the
+    /// network `zone`.
     ///
     /// If that network lacks IPv4 or IPv6, the task's other networks may supply the missing family.
-    /// They supply nothing for a key like `web.NETWORK`, which matches only on the network that it
-    /// names.
+    /// That does not apply to a qualified name like `web.NETWORK`, which matches on one network
+    /// only.
     fn records(
         &self,
         client: &Client,
@@ -370,8 +375,9 @@ impl Index {
         Match::Unknown
     }
 
-    /// Searches some networks of a task for a name: first the task's own stack or links, then the
-    /// names that all tasks share, then host names.
+    /// Searches the networks `zones` for a name. The names of the task's own stack, or its `--link`
+    /// aliases, come first. Next are the names that all tasks on a network can see, and last the
+    /// tasks' host names.
     fn search(&self, client: &Client, zones: &[ZoneIndex], key: &[u8]) -> Option<Match> {
         let in_stack = |key: &[u8]| {
             let mut tables = client.own.iter().filter(|table| zones.contains(&table.zone));
@@ -382,8 +388,8 @@ impl Index {
         }
         for &zone in zones {
             let Some(name) = self.find(zone, key) else { continue };
-            // If a wildcard alias matched and the task's own stack has the same wildcard, the
-            // stack's takes precedence.
+            // If the match is a wildcard alias, prefer the same wildcard from the task's own stack,
+            // if there is one.
             let matched = self.names.key(name);
             let own = if matched.starts_with(b"\x01*") { in_stack(matched) } else { None };
             return own.or(Some(Match::Name(zone, name)));
@@ -482,7 +488,7 @@ impl Index {
         unshared(key).or_else(|| self.zones.iter().zip(0..).find_map(on_network))
     }
 
-    /// Whether this is a name on some network, followed by the name of that network.
+    /// Whether `key` has the form `NAME.NETWORK`, where `NAME` exists on that network.
     fn is_qualified(&self, key: &[u8]) -> bool {
         let mut zones = self.zones.iter().zip(0..);
         zones.any(|(zone, number)| zone.strip(key).is_some_and(|host| self.has(number, host)))
@@ -492,7 +498,8 @@ impl Index {
         self.zones.get(zone as usize).map_or(&[], |zone| &zone.name)
     }
 
-    /// Looks up an address for a task.
+    /// Performs a reverse lookup for a task. Only addresses on the task's own networks resolve to a
+    /// name.
     pub(crate) fn reverse(&self, client: &Client, address: IpAddr) -> Reverse {
         let Some(number) = self.zone_of(address) else { return Reverse::Outside };
         let name = self
@@ -542,8 +549,9 @@ fn port_of(label: &[u8]) -> Option<u16> {
     Some(port)
 }
 
-/// Whether only mesh creates names of this form: a single label, `tasks.x`, or a name that ends in
-/// a task id. `tasks.x` has exactly two labels, because `tasks.example.com` is an external name.
+/// Whether a name has a form that is reserved for cluster names: a single label, `tasks.x`, or a
+/// name that ends in a task id. `tasks.x` must have exactly two labels, so `tasks.example.com` is
+/// external.
 fn has_internal_form(key: &[u8]) -> bool {
     let count = labels(key).count();
     let tasks = count == 2 && labels(key).next().is_some_and(|(_, label)| label == b"tasks");

@@ -1,5 +1,5 @@
-//! Lets outbound network policy rules name hosts by DNS name. When a task resolves such a name,
-//! this writes the answer's addresses to a map that the BPF programs read. [`ResolvedMap`]
+//! Supports DNS names in outbound network policy rules. When a task resolves such a name, this
+//! module writes the answer's addresses to a map that the BPF programs read. [`ResolvedMap`]
 //! abstracts that map and the kernel's clock.
 
 mod history;
@@ -22,13 +22,14 @@ use mesh_types::{TaskId, policy::NamePattern, traffic::Identity};
 use self::{history::History, reply::Reply};
 use crate::snapshot::Snapshot;
 
-/// The maximum number of addresses from past DNS answers that are written to the BPF map for one
-/// workload at once. Without a limit, a rule with a broad wildcard could evict the entries of all
-/// other workloads.
+/// Limits how many addresses are written for one workload when the BPF map is filled from past DNS
+/// answers. Without a limit, a rule with a broad wildcard could evict the entries of all other
+/// workloads.
 const SEEDS_MAX: usize = 4096;
 
-/// The BPF map `POLICY_RESOLVED`. For each workload and address, it lists the DNS name patterns in
-/// the workload's rules that resolved to that address.
+/// The BPF map `POLICY_RESOLVED`. Its key is a workload (a service or an attached container) and an
+/// address. Its value lists which DNS name patterns of the workload's rules resolved to that
+/// address.
 pub trait ResolvedMap: Send {
     /// Opens the map that is pinned in `pin_dir`, unless that same map is already open. Returns
     /// whether it opened the map.
@@ -49,39 +50,43 @@ pub trait ResolvedMap: Send {
     /// The kernel rejects the call.
     fn put(&self, workload: Identity, address: IpAddr, names: &Resolved) -> io::Result<()>;
 
-    /// The time on the clock by which entries expire.
+    /// The current time in seconds, on the kernel clock that the entries' expiry times refer to.
     fn now_secs(&self) -> u32;
 }
 
-/// The task whose own servers gave an answer, or `None` for the node's servers.
+/// Which upstream servers gave an answer: a task's own servers (`--dns`), or the node's servers if
+/// this is `None`.
 type Source = Option<TaskId>;
 
-/// An address in an answer, and until when new connections may use it.
+/// An address from a DNS answer. Network policy allows new connections to it until `until_secs`.
 #[derive(Debug, Clone, Copy)]
 struct Grant {
     address: IpAddr,
     until_secs: u32,
 }
 
-/// A workload that has a task on this node, and DNS names in its outbound rules.
+/// A service or attached container that runs on this node and has DNS names in its outbound network
+/// policy rules.
 #[derive(PartialEq, Eq)]
 struct Workload {
     patterns: Vec<NamePattern>,
-    /// The servers that its tasks use. The answers of other servers are ignored for this workload.
+    /// The upstream DNS servers that the workload's tasks use. Answers from other servers are
+    /// ignored for this workload.
     sources: BTreeSet<Source>,
 }
 
 impl Workload {
-    /// The ids of the patterns that cover a name.
+    /// The ids of the workload's DNS name patterns that match `name`.
     fn matching(&self, name: &str) -> Vec<u32> {
         self.patterns.iter().filter(|it| it.matches(name)).map(NamePattern::id).collect()
     }
 
-    /// Adds the name patterns `ids` to a map entry, or postpones their expiry.
+    /// Adds the name patterns `ids` to a BPF map entry. For those that it already has, this extends
+    /// their expiry time.
     ///
-    /// If the entry overflows, patterns that are in no rule any more are evicted first, and then
-    /// those that expire soonest. Unless the answer has expired, `ids` are evicted last, because
-    /// the client is about to connect.
+    /// If the entry overflows, patterns that no rule uses any more are evicted first, and then
+    /// those that expire soonest. `ids` are evicted last, because the client is about to connect.
+    /// They get no such priority if `until_secs` has already passed.
     fn merge(&self, entry: &Resolved, ids: &[u32], until_secs: u32, now_secs: u32) -> Resolved {
         let mut names: Vec<_> = entry.iter().copied().filter(|name| name.id != 0).collect();
         for &id in ids {
@@ -105,12 +110,13 @@ impl Workload {
 pub(crate) struct Learner {
     map: Box<dyn ResolvedMap>,
     pin_dir: PathBuf,
-    /// The tasks of `workloads`.
+    /// Maps each task to its key in `workloads`. Only tasks with DNS names in their rules are
+    /// listed.
     tasks: HashMap<TaskId, Identity>,
     workloads: HashMap<Identity, Workload>,
     history: History,
-    /// Why the map may lack entries. The error is cleared only after all entries have been
-    /// rewritten.
+    /// The error that may have left the BPF map incomplete. It is cleared only after all entries
+    /// have been rewritten.
     failure: Option<String>,
 }
 
@@ -151,7 +157,7 @@ impl Learner {
     }
 
     /// Records the addresses in an upstream server's reply. Call this before the task gets the
-    /// reply, so that its rules already allow them when it connects.
+    /// reply, so that network policy already allows those addresses when the task connects.
     pub(crate) fn forwarded(&mut self, task: TaskId, source: Source, reply: &[u8]) {
         let Some(reply) = Reply::read(reply, self.map.now_secs()) else { return };
         let written = self.allow(task, &reply);
@@ -159,9 +165,9 @@ impl Learner {
         self.history.insert(source, reply);
     }
 
-    /// Records the addresses in a cached reply, if the task's rules contain DNS names. For other
-    /// tasks there is nothing to do, because the reply entered the history when it was first
-    /// forwarded.
+    /// Records the addresses in a cached reply, if the task's network policy rules contain DNS
+    /// names. Other tasks need no map entries, and `history` already got the reply when it came
+    /// from the upstream server.
     pub(crate) fn cached(&mut self, task: TaskId, source: Source, reply: &[u8]) {
         if self.tasks.contains_key(&task) {
             self.forwarded(task, source, reply);
@@ -173,7 +179,7 @@ impl Learner {
         self.failure.clone()
     }
 
-    /// After a failure, tries to write all remembered answers.
+    /// If an update of the BPF map has failed, tries to fill the map again from past DNS answers.
     pub(crate) fn retry(&mut self) {
         if self.failure.is_some()
             && self.map.follow(&self.pin_dir).and_then(|_| self.seed_all()).is_ok()

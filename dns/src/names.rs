@@ -10,12 +10,13 @@ use hashbrown::HashTable;
 
 use crate::wire::{CLASS_IN, TYPE_A, TYPE_AAAA};
 
-/// The length of an A record whose name points to the question (RFC 1035 section 4.1.4).
+/// The length of an A record whose name is a compression pointer to the question (RFC 1035 section
+/// 4.1.4).
 pub(crate) const A_LEN: usize = 16;
-/// The length of an AAAA record whose name points to the question.
+/// The length of an AAAA record whose name is a compression pointer to the question.
 pub(crate) const AAAA_LEN: usize = 28;
-/// The maximum number of addresses in one answer, and the maximum that is stored for a name in each
-/// address family. No client needs more.
+/// The maximum number of addresses in one answer. It also limits how many addresses of each family
+/// are stored for a name. No client needs more.
 pub(crate) const MAX_ADDRESSES: usize = 2048;
 
 /// The number of a table of names. The same name may be in several tables.
@@ -32,7 +33,7 @@ pub struct Records<'a> {
 }
 
 impl Records<'_> {
-    /// Takes each family that these records lack from `other`.
+    /// Fills in the A records or the AAAA records from `other`, if `self` has none of that type.
     pub(crate) fn or(self, other: Self) -> Self {
         Self {
             a: if self.a.is_empty() { other.a } else { self.a },
@@ -49,7 +50,8 @@ impl Records<'_> {
     }
 }
 
-/// The offset and count of a set of address records. Names can share a set, as a task's names do.
+/// Locates a name's encoded A and AAAA records, each by offset and count. Several names can share a
+/// set, such as a task's name and its id.
 #[derive(Debug, Clone, Copy)]
 pub(crate) struct Set {
     a: (u32, u16),
@@ -178,7 +180,7 @@ impl Names {
         self.sets.get(self.entries.get(name as usize)?.set as usize)
     }
 
-    /// The key of a name.
+    /// A name's labels, in lower case and in DNS wire format.
     pub(crate) fn key(&self, index: NameIndex) -> &[u8] {
         name(&self.entries, &self.keys, index).1
     }

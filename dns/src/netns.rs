@@ -32,7 +32,8 @@ pub(crate) async fn open(netns: PathBuf) -> io::Result<TaskSockets> {
     on_new_thread(move || open_here(&netns)).await
 }
 
-/// Opens a UDP socket in a task's namespace, connected to one of the task's own servers.
+/// Opens a UDP socket in a task's namespace, and connects it to one of the task's own DNS servers
+/// (`--dns`).
 pub(crate) async fn connect_udp(netns: PathBuf, server: SocketAddr) -> io::Result<UdpSocket> {
     on_new_thread(move || {
         enter(&netns)?;
@@ -45,7 +46,7 @@ pub(crate) async fn connect_udp(netns: PathBuf, server: SocketAddr) -> io::Resul
     .await
 }
 
-/// Like [`connect_udp`], but over TCP.
+/// Opens a TCP connection from a task's namespace to one of the task's own DNS servers (`--dns`).
 pub(crate) async fn connect_tcp(
     netns: PathBuf,
     server: SocketAddr,

@@ -1,4 +1,4 @@
-//! The loops that serve a task's sockets.
+//! The loops that receive and answer DNS queries on each task's UDP and TCP sockets.
 
 use std::{
     collections::{BTreeMap, HashMap, VecDeque},
@@ -41,8 +41,9 @@ use crate::{
 const MAX_FORWARDS: usize = 1024;
 /// The maximum number of forwarded UDP queries in flight for one task.
 const MAX_FORWARDS_PER_TASK: usize = 256;
-/// How long a whole search list may take. Clients wait 5 s, and must still get NXDOMAIN for a
-/// missing service while the node's DNS servers are down.
+/// The time limit for trying a name with all of a task's search domains. It is below the clients'
+/// timeout of 5 s, so that a missing service still gets NXDOMAIN while the node's DNS servers are
+/// down.
 const SEARCH_TIMEOUT: Duration = Duration::from_secs(2);
 /// The maximum number of TCP connections of one task. At the limit, the oldest connection is
 /// closed.
@@ -50,11 +51,11 @@ const MAX_CONNECTIONS: usize = 64;
 /// How long a TCP connection may be idle (RFC 7766 section 6.2.3: a few seconds).
 const IDLE_TIMEOUT: Duration = Duration::from_secs(10);
 
-/// The state that the loops of all tasks share.
+/// The state that the query loops of all tasks share.
 pub(crate) struct Shared {
     serving: ArcSwap<ServingState>,
-    /// This mutex and those below are never contended, because one thread handles all queries. This
-    /// one is locked once per batch.
+    /// Locked once per batch of queries. No mutex in this struct is ever contended, because one
+    /// thread handles all queries.
     buffers: Mutex<Buffers>,
     forwards: Arc<Semaphore>,
     cache: Mutex<Cache>,
@@ -70,11 +71,11 @@ pub(crate) struct Shared {
 
 struct Buffers {
     batch: Batch,
-    /// Picks the rotation of address lists. A counter would not do: a client that alternates A and
-    /// AAAA queries would see only every second rotation.
+    /// Picks how far the addresses in a reply are rotated. With a counter instead, a client that
+    /// alternates A and AAAA queries would see only every second rotation.
     rng: SmallRng,
-    /// A journal (shared query buffers) in which an earlier resolver left unanswered queries of
-    /// this task. It replaces `batch` once those queries are answered or discarded.
+    /// Shared buffers in which a previous resolver process left unanswered queries, and the task
+    /// that sent them. These buffers replace `batch` once the queries are answered or discarded.
     unanswered_batch: Option<(TaskId, Batch)>,
 }
 
@@ -82,8 +83,8 @@ struct Buffers {
 pub(crate) struct ServingState {
     pub(crate) index: Index,
     pub(crate) upstreams: Vec<SocketAddr>,
-    /// The namespace and servers of each task that has its own servers. They are queried from that
-    /// namespace.
+    /// For each task with its own DNS servers (`--dns`): its network namespace, and those servers.
+    /// They are queried from that namespace.
     pub(crate) own_servers: HashMap<TaskId, (PathBuf, Vec<SocketAddr>)>,
     /// The maximum number of queries per second for one task; 0 means no limit.
     pub(crate) rate_limit: u32,
@@ -96,7 +97,7 @@ impl ServingState {
     }
 }
 
-/// The sockets that the loops of one task serve.
+/// The sockets on which one task's DNS queries arrive.
 pub(crate) struct OpenSockets {
     pub(crate) netns: PathBuf,
     udp: UdpSocket,
@@ -109,7 +110,7 @@ impl OpenSockets {
     }
 }
 
-/// The loops that serve one task. Dropping this value aborts them.
+/// The UDP and TCP query loops of one task. Dropping this value aborts them.
 pub(crate) struct Loops([AbortHandle; 2]);
 
 impl Drop for Loops {
@@ -159,7 +160,8 @@ impl Shared {
     pub(crate) fn serve(&self, serving: ServingState) {
         let before = self.serving.swap(Arc::new(serving));
         let now = self.serving();
-        // The new servers may answer differently from the old ones.
+        // Clear the cache if the upstream servers changed, because the new ones may answer
+        // differently.
         if before.upstreams != now.upstreams || before.own_servers != now.own_servers {
             lock(&self.cache).clear();
             lock(&self.health).retain_in_use(&now);
@@ -172,8 +174,8 @@ impl Shared {
         (*lock(&self.counts), lock(&self.limited).clone())
     }
 
-    /// Calls the [`Learner`], if there is one. While it cannot write its BPF map, each call
-    /// schedules a status report to meshd, and the writes are retried before that report.
+    /// Calls the [`Learner`], if there is one. If its last write to the BPF map failed, this also
+    /// schedules a status report to meshd. The write is retried just before that report.
     pub(crate) fn learn<T>(&self, call: impl FnOnce(&mut Learner) -> T) -> Option<T> {
         let mut learner = lock(self.learner.as_ref()?);
         let result = call(&mut learner);
@@ -187,9 +189,9 @@ impl Shared {
         self.serving.load()
     }
 
-    /// Stores received queries in a journal (memory that outlives this process) from now on. If an
-    /// earlier resolver left unanswered queries there, the switch waits until their task's sockets
-    /// are served.
+    /// Switches the receive buffers to a journal: shared memory that outlives this process. If a
+    /// previous resolver left unanswered queries there, the switch is delayed until they can be
+    /// answered on their task's socket.
     pub(crate) fn take_journal(&self, journal: OwnedFd) -> io::Result<()> {
         let mut batch = Batch::shared(journal.as_fd())?;
         let mut buffers = self.buffers();
@@ -200,7 +202,8 @@ impl Shared {
         Ok(())
     }
 
-    /// Discards the journal's unanswered queries if their task no longer exists.
+    /// Discards the queries that a previous resolver process left unanswered, if the task that sent
+    /// them no longer exists.
     pub(crate) fn discard_orphaned_queries(&self, exists: impl Fn(TaskId) -> bool) {
         let mut buffers = self.buffers();
         if let Some((_, mut batch)) = buffers.unanswered_batch.take_if(|(task, _)| !exists(*task)) {
@@ -211,7 +214,8 @@ impl Shared {
 
     /// Waits until no forwarded query is in flight.
     pub(crate) async fn wait_for_forwards(&self) {
-        // Acquiring all permits instead would cause new queries to be dropped during the wait.
+        // Poll instead of acquiring all permits, which would cause new queries to be dropped during
+        // the wait.
         while self.forwards.available_permits() < MAX_FORWARDS {
             sleep(Duration::from_millis(1)).await;
         }
@@ -238,7 +242,8 @@ impl Shared {
         rotation(&mut self.buffers().rng)
     }
 
-    /// Resolves a query for which [`answer`] decided to forward or to search.
+    /// Resolves a query that [`answer`] could not answer from the cluster's names. Depending on
+    /// `decision`, it forwards the query or tries the task's search domains.
     async fn resolve_external(
         self: &Arc<Self>,
         task: TaskId,
@@ -358,7 +363,8 @@ impl TokenBucket {
     }
 }
 
-/// A query that needs upstream servers, with its sender and the decision about it.
+/// A query that needs upstream servers, its sender, and either `Decision::Forward` or
+/// `Decision::Search`.
 type ToForward = (Vec<u8>, SocketAddr, Decision);
 
 /// The query counts of one batch.
@@ -447,7 +453,8 @@ async fn serve_udp(shared: Arc<Shared>, task: TaskId, open: Arc<OpenSockets>) {
         for (query, from, decision) in to_forward.drain(..) {
             let permit = Arc::clone(&shared.forwards).try_acquire_owned();
             let (Ok(permit), true) = (permit, forwards.len() < MAX_FORWARDS_PER_TASK) else {
-                // Drop the query, as UDP allows.
+                // Too many forwarded queries are in flight, so drop this one. The client will
+                // retry.
                 lock(&shared.counts).crowded += 1;
                 continue;
             };
@@ -466,7 +473,8 @@ async fn serve_udp(shared: Arc<Shared>, task: TaskId, open: Arc<OpenSockets>) {
                 let (serving, mut buffers) = (shared.serving(), shared.buffers());
                 handled =
                     buffers.answer_waiting(&serving, task, socket, &mut bucket, &mut to_forward)?;
-                // A partial batch emptied the queue, so another receive call is unnecessary.
+                // If the batch was not full, the socket's queue is empty. Report `WouldBlock` to
+                // tokio now, which saves another `recvmmsg` call.
                 if handled.queries < BATCH { Err(io::ErrorKind::WouldBlock.into()) } else { Ok(()) }
             }),
             Err(error) => Err(error),
@@ -491,7 +499,8 @@ async fn serve_tcp(shared: Arc<Shared>, task: TaskId, open: Arc<OpenSockets>) {
         while connections.try_join_next().is_some() {}
         oldest_first.retain(|connection| !connection.is_finished());
         if connections.len() >= MAX_CONNECTIONS {
-            // Idle connections must not lock out new connections.
+            // At the limit, close the oldest connection, so that idle connections cannot lock out
+            // new ones.
             if let Some(oldest) = oldest_first.pop_front() {
                 oldest.abort();
             }
@@ -542,8 +551,8 @@ mod tests {
     use super::*;
     use crate::answer::tests as sample;
 
-    /// Clients alternate A and AAAA queries, so their A queries see only every second rotation.
-    /// Each address must still come first sometimes.
+    /// Clients alternate A and AAAA queries, so their A queries get only every second value of
+    /// `rotation`. Each address must still come first in some of those replies.
     #[test]
     fn every_address_comes_first_at_some_time() {
         let shared = Shared::new(None).unwrap();
@@ -561,8 +570,8 @@ mod tests {
         timeout(IDLE_TIMEOUT, shared.wait_for_forwards()).await.unwrap();
     }
 
-    /// After NXDOMAIN, glibc repeats the resolver's search. The cache must answer that, although
-    /// the test's server replies REFUSED, which has no TTL.
+    /// After NXDOMAIN, glibc tries the same search domains that the resolver just tried. The cache
+    /// must answer those queries, even though the upstream reply was REFUSED and so had no TTL.
     #[tokio::test]
     async fn a_client_that_repeats_the_search_causes_no_second_query() {
         let server = UdpSocket::bind("127.0.0.1:0").await.unwrap();

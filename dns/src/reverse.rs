@@ -16,7 +16,8 @@ pub(crate) struct ReverseName {
     pub(crate) address: IpAddr,
     /// The prefix length: how many bits of the address the name specifies.
     pub(crate) bits: u8,
-    /// Whether other labels precede the numbers, which makes this a subdomain of the range's name.
+    /// Whether the name has extra labels before the address part, as in
+    /// `foo.1.0.0.10.in-addr.arpa`.
     pub(crate) is_subdomain: bool,
 }
 

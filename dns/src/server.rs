@@ -1,8 +1,9 @@
 //! The process `meshd dns`, which serves all tasks of the node on one thread.
 //!
-//! It exits on request, never because meshd exited. Each snapshot lists the tasks. A task's sockets
-//! are opened, with retries, and are closed when the task is gone. meshd hands over the sockets of
-//! an earlier resolver, including the queries that were queued in the meantime.
+//! It exits only on request, and keeps running if meshd exits. Each snapshot from meshd lists the
+//! node's tasks. The resolver opens sockets for each new task, retries if that fails, and closes
+//! them when the task is gone. After a restart, it gets the previous resolver's sockets from meshd,
+//! with the queries that were queued in the meantime.
 
 use std::{
     collections::{BTreeMap, HashMap},
@@ -46,7 +47,7 @@ pub(crate) const RETRY: Duration = Duration::from_millis(100);
 const REPORT_DELAY: Duration = Duration::from_millis(500);
 /// Snapshots are saved no more often than this.
 const SAVE_INTERVAL: Duration = Duration::from_millis(500);
-/// How long SIGTERM waits for the answers to forwarded queries.
+/// After SIGTERM, how long the resolver waits for the answers to forwarded queries before it exits.
 const SHUTDOWN_TIMEOUT: Duration = Duration::from_secs(1);
 
 /// The paths that the resolver uses.
@@ -66,7 +67,8 @@ pub fn run(config: &RunConfig) -> io::Result<()> {
     run_with(config, None)
 }
 
-/// Like [`run`], and writes the addresses of the names in outbound rules to `map`.
+/// Like [`run`], but also supports DNS names in outbound network policy rules, by writing their
+/// addresses to `map`.
 ///
 /// # Errors
 /// As [`run`].
@@ -83,7 +85,7 @@ pub fn run_with(config: &RunConfig, map: Option<Box<dyn ResolvedMap>>) -> io::Re
     runtime.block_on(serve_with(config, map))
 }
 
-/// The body of [`run`], inside a runtime.
+/// Like [`run`], for a caller that already has a tokio runtime.
 ///
 /// # Errors
 /// As [`run`].
@@ -91,7 +93,7 @@ pub async fn serve(config: &RunConfig) -> io::Result<()> {
     serve_with(config, None).await
 }
 
-/// The body of [`run_with`], inside a runtime.
+/// Like [`run_with`], for a caller that already has a tokio runtime.
 ///
 /// # Errors
 /// As [`run`].
@@ -290,7 +292,8 @@ impl Resolver {
                 Step::Incoming(Incoming::Plain(Request::Snapshot(snapshot))) => {
                     let snapshot = Arc::new(*snapshot);
                     self.apply(Arc::clone(&snapshot)).await;
-                    // Close the handed-over sockets that no task of this snapshot uses.
+                    // Close the previous resolver's remaining sockets, which no task in this
+                    // snapshot needs.
                     self.inherited.clear();
                     self.shared.discard_orphaned_queries(|task| self.tasks.contains_key(&task));
                     let when = Instant::now() + SAVE_INTERVAL;
@@ -302,7 +305,8 @@ impl Resolver {
                         tracing::warn!(%error, "cannot map the journal: a crash loses queries");
                     }
                 }
-                // These requests are meaningless without descriptors.
+                // Ignore these requests if they arrive without the descriptors that they are meant
+                // to pass.
                 Step::Incoming(Incoming::Plain(Request::Sockets(_) | Request::Journal)) => {}
                 Step::Incoming(Incoming::Plain(Request::Shutdown)) => {
                     while self.saving.join_next().await.is_some() {}
@@ -321,9 +325,9 @@ impl Resolver {
                     while self.saving.join_next().await.is_some() {}
                     self.save();
                     while self.saving.join_next().await.is_some() {}
-                    // Wait for forwarded queries as the last step before the exit. A query that was
-                    // forwarded during a later step would be lost, because the next resolver would
-                    // not know about it.
+                    // Wait for the answers to forwarded queries, and do so last. Queries are still
+                    // forwarded during every `await`, and any that is in flight at the exit is
+                    // lost.
                     let _ = timeout(SHUTDOWN_TIMEOUT, self.shared.wait_for_forwards()).await;
                     return Ok(());
                 }
@@ -333,10 +337,12 @@ impl Resolver {
 
     /// Serves a snapshot from now on.
     async fn apply(&mut self, snapshot: Arc<Snapshot>) {
-        // Indexing a large snapshot is slow. Meanwhile, queries are answered from the old index.
+        // Indexing a large snapshot is slow, so do it on another thread. Meanwhile, queries are
+        // answered from the old index.
         let to_index = Arc::clone(&snapshot);
         let Ok(index) = spawn_blocking(move || Index::new(&to_index)).await else { return };
-        // A query that the resolver forwarded to itself would never be answered.
+        // Remove the resolver's own address from the upstream servers. A query that it forwarded to
+        // itself would never be answered.
         let not_itself = |server: &&SocketAddr| server.ip() != netns::RESOLVER_ADDRESS;
         let upstreams = snapshot.upstreams.iter().filter(not_itself).copied().collect();
         let own_servers = snapshot.tasks.iter().filter(|view| !view.servers.is_empty());
@@ -348,8 +354,8 @@ impl Resolver {
         let own_servers = own_servers.collect();
         let rate_limit = snapshot.policy.rate_limit;
         self.shared.serve(ServingState { index, upstreams, own_servers, rate_limit });
-        // Write the addresses for the outbound rules' DNS names before reporting this revision.
-        // meshd waits for that report before it starts new tasks or enforces new rules.
+        // Update the BPF map for the DNS names in network policy rules before reporting this
+        // revision. Once meshd has that report, it starts new tasks and enforces the new rules.
         self.shared.learn(|learner| learner.apply(&snapshot));
 
         let desired: HashMap<TaskId, PathBuf> =
@@ -402,8 +408,8 @@ impl Resolver {
 
     fn handle_opened(&mut self, opened: Opened) {
         let Opened { task, netns, result } = opened;
-        // Close these sockets if the task has meanwhile gone, moved to another namespace, or
-        // received handed-over sockets.
+        // Discard the newly opened sockets if they are no longer needed. Meanwhile the task may
+        // have gone, moved to another namespace, or got the previous resolver's sockets from meshd.
         let waits = |known: &TaskEntry| matches!(known.state, SocketState::InProgress);
         let entry = self.tasks.get_mut(&task).filter(|known| known.netns == netns && waits(known));
         let Some(entry) = entry else { return };
@@ -454,7 +460,8 @@ impl Resolver {
                 );
             }
             drop(snapshot);
-            // Snapshots are allocated and freed whole, so most of the heap is free now.
+            // The snapshot that was just dropped took up most of the heap, so return that memory to
+            // the kernel.
             memory::trim();
         });
     }
@@ -466,7 +473,8 @@ impl Resolver {
         let state = |task: &TaskId, entry: &TaskEntry| match &entry.state {
             SocketState::Open { .. } => None,
             SocketState::Failed { error, .. } => Some(error.clone()),
-            // During a retry, the last error is more useful than "opening".
+            // While a failed attempt to open the sockets is retried, keep reporting its error,
+            // which is more useful than "opening".
             SocketState::InProgress => {
                 Some(before.get(task).cloned().flatten().unwrap_or_else(|| "opening".to_owned()))
             }

@@ -17,7 +17,8 @@ use serde::{Deserialize, Serialize};
 
 /// The default of [`Policy::ttl`].
 pub const TTL_DEFAULT: u32 = 5;
-/// The default of [`Policy::rate_limit`]: a third of the rate that one core can answer.
+/// The default of [`Policy::rate_limit`]. It is a third of the queries per second that one CPU core
+/// can answer.
 pub const RATE_LIMIT_DEFAULT: u32 = 100_000;
 
 /// All input of the resolver. It is encoded as JSON because the resolver may be older or newer than
@@ -55,12 +56,13 @@ pub struct Snapshot {
 pub struct NameRules {
     /// The directory of the node's pinned maps.
     pub pin_dir: PathBuf,
-    /// The patterns of each local workload that has any.
+    /// The DNS name patterns in the rules of each service or attached container on this node. Those
+    /// without patterns are left out.
     pub patterns: BTreeMap<Identity, Vec<NamePattern>>,
 }
 
 impl NameRules {
-    /// Collects the names in the rules of these tasks.
+    /// Collects the DNS names in the outbound network policy rules of these tasks.
     #[must_use]
     pub fn new(records: &RecordSet, tasks: &[TaskView], pin_dir: &Path) -> Self {
         let workloads: BTreeSet<_> = tasks.iter().map(|view| view.workload).collect();
@@ -107,19 +109,20 @@ pub struct TaskView {
     pub netns: PathBuf,
     /// The task's overlay and local networks, in the order of its interfaces.
     pub networks: Vec<NetworkId>,
-    /// Whether the task may resolve external names, which it may if it has a default route (through
-    /// its interface `gw0`). A task with only internal networks must not reach hosts outside the
-    /// cluster through its resolver either (CVE-2024-29018).
+    /// Whether the task may resolve external names, which requires a default route (through `gw0`).
+    /// Without this restriction, a task with only internal networks could use DNS queries to reach
+    /// hosts outside the cluster (CVE-2024-29018).
     pub forward: bool,
     /// The task's own servers (`--dns`), which replace the node's. They are queried from the task's
     /// namespace, so they receive only what the task could send itself. That makes them safe even
     /// for a task with only internal networks.
     #[serde(default)]
     pub servers: Vec<IpAddr>,
-    /// The domains in which the resolver looks for a single label that is not a cluster name.
+    /// The task's DNS search domains. The resolver tries them for a single-label name that does not
+    /// exist in the cluster.
     #[serde(default)]
     pub search: Vec<String>,
-    /// The service or the attachment whose network policy rules apply to the task.
+    /// The service or attached container whose network policy rules apply to the task.
     #[serde(default)]
     pub workload: Identity,
     /// The task's `--link` aliases for other containers, each with its network.

@@ -18,8 +18,9 @@ pub(crate) const TYPE_AAAA: u16 = 28;
 pub(crate) const TYPE_OPT: u16 = 41;
 pub(crate) const CLASS_IN: u16 = 1;
 
-/// A name in the form that the index compares: length-prefixed labels in lower case, without the
-/// root's zero byte. Lengths are below 64, so lowercasing never changes them.
+/// A DNS name, normalized for lookups: length-prefixed labels in lower case, without the root's
+/// zero byte. The whole buffer can be lowercased at once, because length bytes are below 64 and so
+/// are never letters.
 #[derive(Clone, Copy)]
 pub(crate) struct Key {
     bytes: [u8; KEY_MAX],
@@ -108,10 +109,12 @@ pub(crate) struct PlainQuery<'a> {
 }
 
 impl<'a> PlainQuery<'a> {
-    /// Returns `None` for a query in any other form, which needs the slow path.
+    /// Parses a query. Returns `None` unless it has exactly one question of class IN, and at most
+    /// an OPT record without options.
     pub(crate) fn read(query: &'a [u8]) -> Option<Self> {
         let (header, rest) = query.split_first_chunk::<HEADER_LEN>()?;
-        // Not a response, opcode 0, one question, no answers, no authorities.
+        // The message must be a query with opcode 0 and one question, and have no answer or
+        // authority records.
         if header[2] & 0xf8 != 0 || header[4..10] != [0, 1, 0, 0, 0, 0] || header[10] != 0 {
             return None;
         }

@@ -75,8 +75,9 @@ pub enum Record {
     Service(ServiceRecord),
     /// An endpoint.
     Endpoint(EndpointRecord),
-    /// A workload's network policy, in an `Arc` because it can have thousands of rules. Nodes of
-    /// releases 1 and 2 cannot read a message with this record or its key.
+    /// A workload's network policy. It is in an `Arc` because it can have thousands of rules. Nodes
+    /// of releases 1 and 2 cannot deserialize a message that contains this variant or
+    /// `RecordKey::Policy`.
     Policy(Arc<PolicyRecord>),
 }
 
@@ -99,8 +100,8 @@ impl Record {
 pub struct NodeRecord {
     /// The node's id.
     pub id: NodeId,
-    /// The node's number, used in BPF maps, in raft and in the MAC that routing mesh replies are
-    /// sent to.
+    /// The node's number. It identifies the node in BPF maps and in raft, and is part of the
+    /// destination MAC of routing mesh replies to the node.
     pub number: NodeNumber,
     /// The node's host name.
     pub name: String,
@@ -123,7 +124,7 @@ pub struct NodeRecord {
     /// Whether the node's release and kernel give IPv6 addresses to tasks.
     #[serde(default, skip_serializing_if = "std::ops::Not::not")]
     pub ipv6: bool,
-    /// The node's labels, by which services prefer backends near the caller.
+    /// The node's labels. A service can use them to prefer backends that are near the client.
     #[serde(default, skip_serializing_if = "Labels::is_empty")]
     pub labels: Labels,
 }
@@ -169,12 +170,13 @@ pub struct NetworkRecord {
     /// Whether packets between nodes are encrypted. A packet that cannot be encrypted is not sent.
     #[serde(default)]
     pub encrypted: bool,
-    /// The revision of the last key rotation request. The nodes that share the network replace all
-    /// older keys.
+    /// The revision at which a key rotation was last requested. The nodes that share the network
+    /// replace all keys that are older than that.
     #[serde(default)]
     pub rotated: Option<Revision>,
-    /// The settings of a network that belongs to this node alone. Its VNI is [local](Vni::local),
-    /// and its records are never in the revision stream.
+    /// The settings of a local network, which exists on one node only. `None` for an overlay. A
+    /// local network has a [local VNI](Vni::local), and its records are never in the revision
+    /// stream.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub local: Option<LocalOptions>,
 }
@@ -195,7 +197,7 @@ impl Default for LocalOptions {
 }
 
 impl NetworkRecord {
-    /// Whether the network belongs to this node alone.
+    /// Whether this is a local network, which exists on one node only.
     #[must_use]
     pub fn is_local(&self) -> bool {
         self.local.is_some()
@@ -237,7 +239,7 @@ pub struct ServiceRecord {
     pub vip6: Option<Ipv6Addr>,
     /// The service's published ports. They are set only on the ingress network.
     pub ports: Vec<PortSpec>,
-    /// The addresses and links at which `ports` answer.
+    /// Restricts `ports` to certain addresses or interfaces of the nodes.
     #[serde(default, skip_serializing_if = "Bindings::is_empty")]
     pub bindings: Bindings,
     /// Whether the service is meant to have no tasks. Once its last task is gone, connections to it
@@ -274,9 +276,9 @@ pub struct EndpointRecord {
     pub address: IpAddr,
     /// The endpoint's IPv6 address, on a dual-stack network.
     ///
-    /// A task's gateway interface (`gw0`) has one only if the task is on a routed network, whose
-    /// IPv6 addresses are reachable from outside the cluster. It is then the task's address on that
-    /// network.
+    /// For a task's gateway interface (`gw0`), this is set only if the task is on a routed network:
+    /// a network whose IPv6 addresses are reachable from outside the cluster. It then holds the
+    /// task's address on that network.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub address6: Option<Ipv6Addr>,
     /// The task that owns the endpoint.
@@ -291,7 +293,7 @@ pub struct EndpointRecord {
     /// the ingress network and on local networks.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
     pub host_ports: Vec<PortSpec>,
-    /// The addresses and links at which `host_ports` answer.
+    /// Restricts `host_ports` to certain addresses or interfaces of the node.
     #[serde(default, skip_serializing_if = "Bindings::is_empty")]
     pub bindings: Bindings,
     /// All DNS names of an attached container that is not a task. They need not be unique. Empty
@@ -333,8 +335,9 @@ pub enum EndpointState {
 pub struct Delta {
     /// The receiver's revision after it has applied this delta.
     pub to: Revision,
-    /// Scopes whose records the receiver must replace completely, because it has just subscribed or
-    /// its revision was compacted. All their records are in `upserts`.
+    /// The scopes whose records the receiver must replace completely. That is needed if it has just
+    /// subscribed, or if compaction has discarded the changes since its revision. All records of
+    /// these scopes are in `upserts`.
     pub reset: BTreeSet<Scope>,
     /// The scopes that the receiver is subscribed to from now on. It drops the records of all other
     /// scopes.
@@ -369,8 +372,9 @@ pub struct RecordSet {
     /// The network policies of the workloads whose inbound or outbound connections are restricted.
     #[serde(default, skip_serializing_if = "BTreeMap::is_empty")]
     pub policies: BTreeMap<Identity, Arc<PolicyRecord>>,
-    /// The nodes behind NAT whose records [`RecordSet::localize`] has rewritten to their private
-    /// addresses, each with its original NAT settings.
+    /// The nodes behind NAT that this node reaches at their private addresses.
+    /// [`RecordSet::localize`] has rewritten their records, and keeps their original NAT settings
+    /// here.
     #[serde(skip)]
     pub neighbours: BTreeMap<NodeNumber, Nat>,
 }

@@ -56,12 +56,12 @@ pub struct Rule {
     pub action: Action,
     /// The errno, if the action returns an error. The default is EPERM.
     pub errno_ret: Option<u16>,
-    /// The rule matches only if all these tests pass. If two tests check the same argument, any one
-    /// test is enough, as in runc.
+    /// Tests of the call's arguments. Normally the rule matches only if all tests pass. But if two
+    /// tests check the same argument, the rule matches if any test passes, as in runc.
     pub args: Option<Vec<Argument>>,
     /// The rule applies only if this condition holds.
     pub includes: Option<Condition>,
-    /// The rule applies only if no part of this condition holds.
+    /// The rule is skipped if any part of this condition holds.
     pub excludes: Option<Condition>,
 }
 
@@ -106,7 +106,7 @@ pub enum Comparison {
 pub struct Condition {
     /// Matches containers with these capabilities.
     pub caps: Option<Vec<String>>,
-    /// Matches these architectures, by Go's names.
+    /// Matches these architectures. They are named as in Go, such as `amd64`.
     pub arches: Option<Vec<String>>,
     /// Matches this kernel version, such as `4.8`, and later ones.
     pub min_kernel: Option<String>,

@@ -117,7 +117,8 @@ pub struct SecretRef {
 }
 
 impl SecretRef {
-    /// The file's path in the container. A relative target is resolved as Docker resolves it.
+    /// The file's path in the container. As in Docker, a relative target is under `/run/secrets`
+    /// for a secret, and under `/` for a config.
     #[must_use]
     pub fn path(&self) -> String {
         let dir = match self.kind {

@@ -1,4 +1,4 @@
-//! The network and service specs that users give, already parsed and validated at the edge.
+//! The network and service specs that users submit, after the API has parsed and validated them.
 
 use core::time::Duration;
 use std::{collections::BTreeMap, net::IpAddr};
@@ -34,7 +34,8 @@ pub struct NetworkSpec {
     /// The IPv6 settings, if the network has IPv6 addresses.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub ipv6: Option<Ipv6Spec>,
-    /// Addresses of the subnets that are never leased, by the names that the user gave them.
+    /// Reserved addresses in the network's subnets, which are never leased. The keys are names that
+    /// the user chose.
     #[serde(default, skip_serializing_if = "BTreeMap::is_empty")]
     pub aux_addresses: BTreeMap<String, IpAddr>,
     /// MTU of the tasks' interfaces, or `None` to derive it from the underlay.
@@ -74,13 +75,13 @@ pub struct ServiceSpec {
     pub update: UpdatePolicy,
     /// How tasks are replaced during a rollback to the previous spec.
     pub rollback: UpdatePolicy,
-    /// The API's own JSON for this spec, which `inspect` returns byte for byte. Only the API
-    /// interprets it.
+    /// The spec as JSON in the Docker API's format, which `inspect` returns byte for byte. Only the
+    /// API server interprets it.
     pub raw: Option<String>,
 }
 
 impl ServiceSpec {
-    /// The stack that the service belongs to, by the label that `stack deploy` sets.
+    /// The stack that the service belongs to, according to the label that `stack deploy` sets.
     #[must_use]
     pub fn stack(&self) -> Option<&str> {
         // A stack's name is a prefix of its services' names, which are DNS labels. So it cannot be
@@ -178,7 +179,8 @@ pub struct TaskSpec {
     pub runtime: Runtime,
     /// Overrides the image's entry point (Docker's `Command`).
     pub command: Vec<String>,
-    /// Arguments; for the process runtime `command` + `args` is the argument vector.
+    /// The command's arguments. For a host program, `command` followed by `args` is the whole
+    /// argument vector.
     pub args: Vec<String>,
     /// Environment variables, as `KEY=value`.
     pub env: Vec<String>,
@@ -217,8 +219,8 @@ pub struct TaskSpec {
     /// The container settings, if the task runs in a container.
     #[serde(default, skip_serializing_if = "Container::is_default")]
     pub container: Container,
-    /// Ports that are published only on the task's own node (`mode=host`). In an assignment, the
-    /// port numbers that the cluster chose are filled in.
+    /// Ports that are published only on the task's own node (`mode=host`). If the cluster chooses a
+    /// port number, it is filled in before the spec is sent to the node.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
     pub host_ports: Vec<PortSpec>,
     /// Whether the task runs in its node's network namespace (`--network host`).
@@ -247,7 +249,8 @@ pub struct UpdatePolicy {
     pub delay: Duration,
     /// What happens when too many of the new tasks fail.
     pub on_failure: FailureAction,
-    /// A new task that fails within this time counts as failed.
+    /// How long a new task is watched once it runs. If it ends by itself within this time, that
+    /// counts as a failure of the update.
     pub monitor: Duration,
     /// The fraction of tasks that may fail, in parts per million.
     pub max_failure_ppm: u32,
@@ -330,8 +333,8 @@ pub enum ConstraintKey {
     EngineLabel(String),
 }
 
-/// A node label over whose values tasks are spread, as `--placement-pref` gives it:
-/// `spread=node.labels.zone`. Nodes without the label form one group.
+/// Spreads tasks evenly over the values of a node label (`--placement-pref
+/// spread=node.labels.zone`). Nodes without the label form one group.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Spread {
     /// The label's key.

@@ -23,7 +23,7 @@ pub struct Standalone {
     pub stdin_once: bool,
     /// The container is removed when it ends, so its files need not survive a power cut.
     pub auto_remove: bool,
-    /// The columns and rows with which the program's terminal begins.
+    /// The initial size of the container's terminal, as columns and rows.
     pub console_size: Option<(u16, u16)>,
     /// The running container whose network namespace this one joins (`--network container:X`).
     pub network_of: Option<TaskId>,

@@ -1,7 +1,8 @@
 //! How long a task may take to stop: first its drain timeout, then its grace period.
 //!
-//! The drain timeout is a label of the service, because Docker's clients drop fields that they do
-//! not know. Changing it therefore replaces no task. Nodes receive it as [`TaskAssignment::drain`].
+//! The drain timeout is a service label and not a field of the spec, because Docker's clients drop
+//! fields that they do not know. Like any service label, it can be changed without replacing tasks.
+//! Nodes receive it as [`TaskAssignment::drain`].
 
 use std::time::Duration;
 
@@ -13,7 +14,7 @@ use crate::{
 
 /// The service label that holds the drain timeout.
 pub const DRAIN_LABEL: &str = "mesh.drain-timeout";
-/// How long open connections may take to end, unless the service sets a drain timeout.
+/// The default drain timeout: how long a stopping task's open connections may take to end.
 pub const DRAIN_DEFAULT: Duration = Duration::from_secs(10);
 /// The default time between the stop signal and SIGKILL, as in Docker.
 pub const GRACE_DEFAULT: Duration = Duration::from_secs(10);

@@ -5,8 +5,8 @@ use std::net::{IpAddr, Ipv4Addr, Ipv6Addr};
 
 use ipnetwork::{IpNetwork, Ipv4Network};
 
-/// The address range of tasks' gateway interfaces (`gw0`) on nodes that joined under release 1 or
-/// 2, and in the clusters that those releases created.
+/// The legacy address range of tasks' gateway interfaces (`gw0`). It applies in clusters that
+/// release 1 or 2 created, and on nodes that ran one of those releases when they joined.
 pub const NODE_LOCAL_RANGE: IpNetwork =
     IpNetwork::V4(match Ipv4Network::new_checked(Ipv4Addr::new(100, 127, 0, 0), 16) {
         Some(range) => range,

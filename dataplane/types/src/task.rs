@@ -128,9 +128,9 @@ pub struct TaskStatus {
     /// connections.
     #[serde(default, skip_serializing_if = "core::ops::Not::not")]
     pub unhealthy: bool,
-    /// Whether the container has a writable volume, including one that only its image declares. It
-    /// is `None` until the container is prepared, for a host program, and in reports from releases
-    /// 1 and 2.
+    /// Whether the container has a writable volume, including a volume that only its image
+    /// declares. It is `None` until the container is prepared. It is always `None` for a host
+    /// program, and from nodes of releases 1 and 2.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub writes_volume: Option<bool>,
 }
@@ -150,7 +150,7 @@ impl TaskStatus {
     }
 }
 
-/// The lease of one interface, made in the transaction that needed it.
+/// The endpoint id and the addresses that are leased to one interface of a task.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct EndpointLease {
     /// The endpoint's id, which also determines the MAC.
@@ -164,9 +164,9 @@ pub struct EndpointLease {
     /// (`gw0`) its prefix length is 128.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub address6: Option<Ipv6Network>,
-    /// The interface's name, if it differs from the default. Either a container runtime chose the
-    /// name, or the task has no network, so its gateway interface is called `eth0` instead of
-    /// `gw0`.
+    /// The interface's name, if it differs from the default. That happens in two cases. A container
+    /// runtime may choose the name. And if a task has no network, its gateway interface is called
+    /// `eth0` instead of `gw0`.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub name: Option<String>,
     /// The MAC that the user or a container runtime asked for: see [`InterfaceSpec::fixed_mac`].
@@ -193,8 +193,8 @@ impl EndpointLease {
     }
 }
 
-/// The name of the interface with the default route. Where that interface is called `eth0`, this is
-/// its alternative name.
+/// The name of a task's gateway interface, which has its default route. If that interface is called
+/// `eth0` instead, it gets this name as a kernel altname.
 pub const GATEWAY_IFNAME: &str = "gw0";
 
 /// What an interface of a task is for.
@@ -272,13 +272,15 @@ pub struct TaskSet {
 pub struct TaskAssignment {
     /// The task.
     pub id: TaskId,
-    /// `<service>.<slot>.<task id>`; for global services the node id stands for the slot.
+    /// The task's name: `<service>.<slot>.<task id>`. In a global service, the node id replaces the
+    /// slot.
     pub name: String,
     /// The task's service.
     pub service: ServiceId,
     /// The service's name.
     pub service_name: String,
-    /// The service's labels, if the task's templates may use them.
+    /// The service's labels, for expanding the templates in `spec`. Empty if the task does not have
+    /// templates enabled.
     #[serde(default)]
     pub service_labels: Labels,
     /// The task's slot. `None` for global services.
@@ -289,9 +291,8 @@ pub struct TaskAssignment {
     pub spec: TaskSpec,
     /// The leases of the task's interfaces.
     pub leases: Vec<EndpointLease>,
-    /// The desired state: `Ready`, `Running`, `Shutdown` or `Remove`. For a task that should stop,
-    /// this stays at `Running` until the nodes that balance to the task have stopped sending it new
-    /// connections.
+    /// The desired state: `Ready`, `Running`, `Shutdown` or `Remove`. When a task is to stop, this
+    /// stays at `Running` until the nodes' load balancers have stopped sending it new connections.
     pub desired: TaskState,
     /// How long open connections may take to end before the task gets its stop signal.
     #[serde(default)]
@@ -330,8 +331,8 @@ pub struct InterfaceSpec {
     /// Whether the default route uses this interface. The route uses the gateway interface (`gw0`)
     /// if there is one, and otherwise one interface on a local network.
     pub default_route: bool,
-    /// Whether the task may delete or replace its default route, as a VPN client does. Otherwise
-    /// the route is repaired.
+    /// Whether the task may delete or replace its default route, as a VPN client does. If this is
+    /// false, meshd restores the route.
     #[serde(default, skip_serializing_if = "core::ops::Not::not")]
     pub owns_route: bool,
     /// The interface's MTU.
@@ -340,13 +341,13 @@ pub struct InterfaceSpec {
     /// outside the namespace.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub fixed_mac: Option<Mac>,
-    /// Whether the task's sysctls disable IPv6 on this interface. A gateway interface (`gw0`) then
-    /// does not get the IPv6 address that is derived from its endpoint id.
+    /// Whether the task's sysctls disable IPv6 on this interface. If so, a gateway interface
+    /// (`gw0`) does not get its usual IPv6 address, which is derived from the endpoint id.
     #[serde(default, skip_serializing_if = "core::ops::Not::not")]
     pub ipv6_disabled: bool,
-    /// The number by which the BPF programs know the service or container that owns the interface.
-    /// It is used while the node has no record of the endpoint. A gateway interface (`gw0`) with a
-    /// node-local address never has a record.
+    /// Identifies the interface's service or container to the BPF programs. This field is a
+    /// fallback for when the node has no `EndpointRecord` for the interface. That is always the
+    /// case for a gateway interface (`gw0`) with a node-local address.
     #[serde(default)]
     pub identity: Identity,
 }

@@ -22,7 +22,8 @@ use crate::{
     task::TaskAssignment,
 };
 
-/// The maximum length of a result: the kernel's limit for one environment variable.
+/// The maximum length of an expanded template, in bytes. It is the kernel's limit for one
+/// environment variable.
 const RESULT_MAX: usize = 128 * 1024;
 /// The kernel's limit for the length of a host name.
 const HOSTNAME_MAX: usize = 64;
@@ -59,7 +60,7 @@ const LOOKUPS_MAX: usize = 16;
 /// times, and that string may be a whole secret or config.
 const REPEATED_MAX: usize = 32 << 20;
 
-/// The node of a task, as templates see it.
+/// The properties of a task's node that templates can use.
 #[derive(Debug, Clone, Copy)]
 pub struct NodeFacts<'a> {
     /// The node's host name.
@@ -95,7 +96,7 @@ pub fn expand(task: &TaskAssignment, node: NodeFacts<'_>) -> Result<TaskSpec, St
     Ok(spec)
 }
 
-/// A task, as templates see it.
+/// The properties of a task that templates can use.
 #[derive(Debug, Clone, Copy)]
 pub struct TaskFacts<'a> {
     /// The task's id.
@@ -362,8 +363,8 @@ fn join(args: &[Value]) -> gotmpl::Result<Value> {
     Ok(Value::String(texts.join(&separator).into()))
 }
 
-/// Go's `printf`, but it fails if the result could be too long. In the worst case each verb prints
-/// the longest value, or is padded to the maximum width.
+/// Go's `printf`, but it fails if the result could be too long. The estimate assumes that each `%`
+/// verb prints the longest argument, or is padded to the maximum width.
 fn printf(args: &[Value]) -> gotmpl::Result<Value> {
     if let [Value::String(format), values @ ..] = args {
         let lengths = values.iter().map(|value| value.to_string().len());
@@ -450,8 +451,9 @@ fn validate_list(nodes: &ListNode, extra: &[&str]) -> Result<(), ValidationError
     })
 }
 
-/// Validates a pipeline. An action may call only one of [`STRING_BUILDERS`], and only once, and may
-/// not declare variables. Otherwise a short template could exhaust the memory.
+/// Validates the pipeline of one `{{…}}` action. It may make at most one call to any of
+/// [`STRING_BUILDERS`], and may not declare variables. Otherwise a short template could exhaust the
+/// memory.
 fn validate_pipe(pipe: &PipeNode, extra: &[&str]) -> Result<(), ValidationError> {
     if !pipe.decl.is_empty() {
         return Err((pipe.pos, "variables are not supported".to_owned()));

@@ -1,8 +1,8 @@
 //! The messages that a manager and the nodes exchange while a packet is traced.
 //!
-//! Release 2 traces only IPv4 without SCTP. Its nodes are never asked to trace anything else. Its
-//! managers can read every report, because a node reports only packets of the filter's family and
-//! transport.
+//! Release 2 cannot trace IPv6 or SCTP, so nodes of that release are never asked to. A manager of
+//! release 2 can still read the reports of newer nodes, because they report only the address family
+//! and transport that it asked for.
 
 mod untagged;
 
@@ -39,9 +39,11 @@ pub struct TraceRequest {
 pub enum TraceStep {
     /// Attaches the tracing versions of the BPF programs.
     Begin {
-        /// Describes this trace to anyone who tries to start another trace while it runs.
+        /// A description of this trace. While the trace runs, anyone who tries to start another one
+        /// is shown this text.
         title: String,
-        /// Set for the sender's node, which opens a socket for this probe.
+        /// The packet to send. It is set only for the node that will send it, which opens the
+        /// socket in this step.
         probe: Option<Probe>,
     },
     /// Starts to record the packets that match the filter.
@@ -130,7 +132,7 @@ impl From<Protocol> for Transport {
 /// A packet that a node sends for a trace.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Probe {
-    /// The interface from whose namespace the probe is sent. `None` means the node's namespace.
+    /// The probe is sent from this endpoint's network namespace. `None` means the node's namespace.
     pub from: Option<EndpointId>,
     /// The kind of packet.
     pub transport: Transport,
@@ -148,7 +150,7 @@ pub enum ProbeResult {
     Answer,
     /// Nothing listens on the port.
     Refused,
-    /// Another error came back.
+    /// The socket reported an error other than a refused connection.
     Error(String),
     /// The sender's own kernel refused to send the packet.
     Unsent(String),
@@ -180,13 +182,13 @@ impl Filter {
 /// What one BPF program did with one packet.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Sighting {
-    /// The time, in nanoseconds of a clock that is local to this node.
+    /// When the program saw the packet, in nanoseconds. The clock is local to the reporting node.
     pub at_ns: u64,
     /// Where the program is attached.
     pub place: Place,
     /// The program's name.
     pub program: String,
-    /// The link's name.
+    /// The name of the network interface on which the program ran.
     pub link: String,
     /// The packet as the program received it.
     pub before: Packet,
@@ -211,9 +213,11 @@ pub enum Place {
     LinkOut,
     /// Packets that come back from the VXLAN device or from IPVS.
     Device,
-    /// Decrypted packets that arrive on the encrypted link.
+    /// Decrypted packets that arrive from the encrypted link, the device that carries the traffic
+    /// of encrypted networks.
     SealedIn,
-    /// Packets that leave by the encrypted link, before encryption.
+    /// Packets that are sent to the encrypted link, the device that carries the traffic of
+    /// encrypted networks. They are not encrypted yet.
     SealedOut,
     /// Packets that the host sends to itself.
     Loopback,
@@ -254,7 +258,8 @@ pub struct Packet {
     /// identifier takes the place of the client's port.
     #[serde(with = "untagged")]
     pub src: SocketAddr,
-    /// The destination, by the same rules as `src`.
+    /// The destination. For an ICMP error, this is the destination of the quoted packet. For an
+    /// echo, the identifier takes the place of the client's port.
     #[serde(with = "untagged")]
     pub dst: SocketAddr,
     /// The sender of an ICMP error.

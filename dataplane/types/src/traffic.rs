@@ -1,8 +1,8 @@
 //! Who talks to whom: the connections that a node's BPF programs count.
 //!
-//! Each connection is counted on one node, so a cluster's figures are the sums over its nodes. The
-//! exception is a connection that network policy rules in audit mode forbid but let through: each
-//! end whose rules forbid it counts it again.
+//! Each connection is counted on one node, so a cluster's figures are the sums over its nodes.
+//! There is one exception. In audit mode, network policy lets a forbidden connection through. Each
+//! end whose rules forbid the connection then counts it once more.
 
 use std::{
     net::{IpAddr, SocketAddr},
@@ -18,9 +18,9 @@ use crate::{
     record::{EndpointRecord, NO_SERVICE},
 };
 
-/// The number by which the BPF programs identify a service, or an attachment that has no service.
-/// Every node derives the same number from the service's or attachment's id, so nothing allocates
-/// it.
+/// The number by which the BPF programs identify a service, or an attached container that belongs
+/// to no service. Every node derives the same number from the service's or container's id, so the
+/// number needs no allocation.
 #[derive(
     Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash, Default, Serialize, Deserialize,
 )]
@@ -28,8 +28,8 @@ use crate::{
 pub struct Identity(u64);
 
 impl Identity {
-    /// The default. A task that release 1 or 2 attached has this identity in its leases until it is
-    /// attached again.
+    /// The default, for an unknown owner. Releases 1 and 2 recorded no identity, so the interfaces
+    /// that they attached have this value until they are attached again.
     pub const UNKNOWN: Self = Self(0);
 
     /// The identity of all tasks of a service.
@@ -38,8 +38,8 @@ impl Identity {
         Self::of_id(service.bits())
     }
 
-    /// The identity of a task or an attachment. If it belongs to a service, this is the service's
-    /// identity.
+    /// The identity of a task or an attached container. If it belongs to a service, this is the
+    /// service's identity.
     #[must_use]
     pub fn of_task(service: ServiceId, task: TaskId) -> Self {
         if service == NO_SERVICE { Self::of_id(task.bits()) } else { Self::of_service(service) }
@@ -75,13 +75,14 @@ impl Identity {
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash, Serialize, Deserialize)]
 #[serde(rename_all = "snake_case")]
 pub enum Peer {
-    /// A service or an attachment.
+    /// A service, or an attached container that belongs to no service.
     Workload(Identity),
     /// The host of the node that counted the connection.
     Node,
     /// An address outside the overlay networks, which may be another node's.
     Outside(IpAddr),
-    /// All addresses outside the overlay networks that the node had no room to count separately.
+    /// A catch-all for addresses outside the overlay networks. It is used when the node has no room
+    /// to count an address separately.
     OtherOutside,
 }
 
@@ -94,20 +95,20 @@ pub struct TrafficKey {
     pub destination: Peer,
     /// The transport protocol.
     pub protocol: Protocol,
-    /// The server's own port, after any translation. `None` stands for all ports that the node had
-    /// no room to count separately, as in a port scan.
+    /// The server's own port, after any translation. `None` is a catch-all that is used when the
+    /// node has no room to count a port separately, as during a port scan.
     pub port: Option<u16>,
-    /// The network policy rules that forbid the connections. A denied connection is counted only
-    /// under a key with a violation. A connection that audit mode lets through is also counted
-    /// under the same key without the violation.
+    /// Set if network policy rules forbid the connections. A denied connection is counted once,
+    /// under a key with this field set. A connection that audit mode lets through is counted twice:
+    /// with this field set, and with `None`.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub violation: Option<Violation>,
 }
 
-/// The counts of one key, since its entry was created.
+/// The connection counts for one [`TrafficKey`], since its BPF map entry was created.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct TrafficEntry {
-    /// What was counted.
+    /// The peers, protocol and port of the counted connections.
     pub key: TrafficKey,
     /// Attempts to connect, including the refused ones.
     pub connections: u64,
@@ -120,7 +121,7 @@ pub struct TrafficEntry {
     pub idle: Duration,
 }
 
-/// One reading of a node's counts.
+/// A snapshot of a node's connection counts.
 #[derive(Debug, Clone, PartialEq, Eq, Default)]
 pub struct TrafficCounts {
     /// The entries, ordered by key.
@@ -128,7 +129,7 @@ pub struct TrafficCounts {
     /// Connections that were counted under a catch-all key ([`Peer::OtherOutside`], or no port),
     /// because there was no room for their exact key.
     pub folded: u64,
-    /// Connections that are in no entry, because the table was full.
+    /// Connections that are missing from `entries`, because the BPF map was full.
     pub overflow: u64,
     /// How long the node has been counting. A restart of the daemon does not reset it.
     pub counting_for: Duration,
@@ -138,9 +139,10 @@ pub struct TrafficCounts {
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash, Serialize, Deserialize)]
 #[serde(rename_all = "snake_case")]
 pub enum Outcome {
-    /// The client's first packet passed.
+    /// The client's first packet was let through.
     Opened,
-    /// The connection was refused. If the server did that, an [`Outcome::Opened`] came before.
+    /// The connection was refused. If the refusal came from the server, an [`Outcome::Opened`]
+    /// event for the same connection precedes this event.
     Refused,
     /// The network policy rules of the client or the server dropped the connection.
     Denied,

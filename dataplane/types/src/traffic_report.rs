@@ -12,7 +12,7 @@ use serde::{Deserialize, Serialize};
 
 use crate::traffic::{Identity, Outcome, Peer, TrafficKey};
 
-/// The name of a service or an attachment.
+/// The name of a service or an attached container.
 #[derive(Debug, Clone, PartialEq, Eq, Default, Serialize, Deserialize)]
 #[serde(default)]
 pub struct WorkloadName {
@@ -20,7 +20,7 @@ pub struct WorkloadName {
     pub name: String,
     /// The stack that the service belongs to.
     pub stack: Option<String>,
-    /// Whether the workload is an attachment without a service.
+    /// Whether the workload is an attached container that belongs to no service.
     pub is_attachment: bool,
 }
 
@@ -28,7 +28,8 @@ pub struct WorkloadName {
 /// the names of removed services.
 pub type WorkloadNames = BTreeMap<Identity, WorkloadName>;
 
-/// Selects the connections from and to the workloads of one name, including removed workloads.
+/// Selects the connections to or from a service or attached container, by its name. Removed
+/// services and containers of that name match too.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Selector {
     /// The name.
@@ -37,7 +38,8 @@ pub struct Selector {
     pub identity: Option<Identity>,
 }
 
-/// Lists the services and attachments at the two ends of a key.
+/// Lists the identities of the key's source and destination. An end that is a node or an external
+/// address is skipped.
 pub fn workloads(key: &TrafficKey) -> impl Iterator<Item = Identity> + use<> {
     [key.source, key.destination].into_iter().filter_map(|peer| match peer {
         Peer::Workload(identity) => Some(identity),
@@ -62,7 +64,7 @@ impl AddAssign for Counts {
     }
 }
 
-/// Asks a node for its counts.
+/// Asks a node for its connection counts.
 #[derive(Debug, Clone, PartialEq, Eq, Default, Serialize, Deserialize)]
 #[serde(default)]
 pub struct TrafficRequest {
@@ -72,32 +74,34 @@ pub struct TrafficRequest {
     pub selector: Option<Selector>,
 }
 
-/// A node's counts within a window.
+/// A node's connection counts within the requested time window.
 #[derive(Debug, Clone, PartialEq, Eq, Default, Serialize, Deserialize)]
 #[serde(default)]
 pub struct TrafficReport {
-    /// The selected keys that had a packet within the window.
+    /// One row for each key that matches the request's selector and had a packet within its time
+    /// window.
     pub rows: Vec<TrafficRow>,
     /// The names of the workloads in `rows`.
     pub names: WorkloadNames,
-    /// How far back the node's history goes, whatever the request.
+    /// How far back the node's history of counts goes, regardless of the requested time window.
     pub watched: Duration,
-    /// How far back the counts go: the window, as closely as the history allows.
+    /// The period that the counts in `rows` cover. It is as close to the requested time window as
+    /// the node's history allows.
     pub covered: Duration,
-    /// How many keys the window or the selector excluded.
+    /// How many keys were left out of `rows` because of the request's time window or selector.
     pub filtered: u64,
     /// Connections within the window that are in no row, because the node had no room for their
     /// keys.
     pub unlisted: u64,
-    /// The host's addresses. Other nodes do not recognise them as a node's, and count them as
-    /// `Peer::Outside`.
+    /// The reporting node's own IP addresses. Other nodes do not know that these belong to a node,
+    /// so their reports list them as `Peer::Outside`.
     pub addresses: Vec<IpAddr>,
 }
 
-/// The counts of one key.
+/// The connection counts for one combination of peers, protocol and port.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
 pub struct TrafficRow {
-    /// What was counted.
+    /// The peers, protocol and port of the counted connections.
     pub key: TrafficKey,
     /// The connections that began within [`TrafficReport::covered`].
     pub counts: Counts,
@@ -113,7 +117,8 @@ pub struct TrafficRow {
 pub struct ConnectionsRequest {
     /// `None` asks for all workloads.
     pub selector: Option<Selector>,
-    /// Asks only for denied and audited connections.
+    /// Asks only for connections that network policy forbids, whether they were dropped or let
+    /// through in audit mode.
     pub violations_only: bool,
 }
 

@@ -20,11 +20,11 @@ pub struct Usage {
     pub system_ns: u64,
     /// How often the task was throttled at its CPU limit, and for how long in total.
     pub throttled: (u64, u64),
-    /// The number of periods of the CPU limit in which the task wanted to run. `None` without a CPU
-    /// controller, and from nodes of releases 1 and 2.
+    /// The number of CPU quota periods in which the task was runnable. `None` if its cgroup has no
+    /// CPU controller, or if the node runs release 1 or 2.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub cpu_periods: Option<u64>,
-    /// The time of all the node's CPUs, including idle time.
+    /// The CPU time of the whole node, summed over all CPUs and including idle time.
     pub node_ns: u64,
     /// The number of CPUs of the node.
     pub cpus: u32,
@@ -74,8 +74,8 @@ impl Usage {
         if total > 0.0 { used / total * f64::from(self.cpus) * 100.0 } else { 0.0 }
     }
 
-    /// The share of the periods since an earlier sample in which the kernel paused the task at its
-    /// CPU limit, in percent. `None` if the node counts no periods.
+    /// The percentage of CPU quota periods since `earlier` in which the kernel throttled the task.
+    /// `None` if the node does not report periods.
     #[must_use]
     pub fn throttled_percent(&self, earlier: &Self) -> Option<f64> {
         let periods = self.cpu_periods?.saturating_sub(earlier.cpu_periods?);

@@ -3,7 +3,7 @@
 
 use crate::spec::Labels;
 
-/// The maximum length of a file name.
+/// The maximum length of a volume's name, which is the kernel's limit for a file name.
 const NAME_MAX: usize = 255;
 
 /// The options of the `local` driver. Without any of them, a volume is a directory on its node.

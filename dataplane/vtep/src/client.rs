@@ -39,19 +39,22 @@ use crate::{
     usage::{self, PeerStats},
 };
 
-/// A log of more bytes than this is truncated when the next process starts.
+/// If the packet process's log file exceeds this many bytes, it is emptied when the process is next
+/// started.
 const LOG_MAX: u64 = 1 << 20;
 /// How often the control socket of a newly started process is polled.
 const POLL_INTERVAL: Duration = Duration::from_millis(1);
 /// The longest pause between attempts to start the process.
 const BACKOFF_MAX: Duration = Duration::from_secs(1);
-/// If a process exits sooner than this after its start, the restart is delayed by this long.
+/// If the packet process exits within this time of its start, meshd waits this long before
+/// restarting it.
 const UPTIME_MIN: Duration = Duration::from_millis(100);
 
 /// The configuration of a node's packet process.
 #[derive(Debug, Clone)]
 pub struct Config {
-    /// This node's number. The state of a process that ran for another node is not taken over.
+    /// This node's number. If a running packet process was configured with another number, its
+    /// state is not taken over.
     pub node: NodeNumber,
     /// The TAP's name, 15 bytes at most.
     pub link: String,
@@ -93,7 +96,8 @@ struct Inner {
     /// The TAP's interface index.
     ifindex: AtomicU32,
     link: Mutex<Link>,
-    /// Signalled when a restarted process has received the current tables, and at shutdown.
+    /// Signalled when a restarted packet process has received the current peers, keys and
+    /// endpoints, and at shutdown.
     tables_installed: Condvar,
     restarts: AtomicU64,
 }
@@ -101,16 +105,17 @@ struct Inner {
 #[derive(Debug, Default)]
 struct Link {
     taps: Vec<OwnedFd>,
-    /// The process that uses these resources, or that used them last.
+    /// The connection to the most recent packet process, which may have exited since.
     running: Option<Running>,
     tables: Option<(OwnedFd, Arc<Tables>)>,
-    /// The maps of the BPF path. Their entries are published and unpublished only while this lock
-    /// is held, so an entry that is found under the lock keeps belonging to the same peer.
+    /// The BPF maps of peers and SAs. Entries are added and removed only while the mutex around
+    /// this struct is held. So an entry cannot pass to another peer while the caller holds that
+    /// mutex.
     maps: Option<Arc<Maps>>,
     /// The path MTUs that probes have found.
     path_mtus: BTreeMap<NodeNumber, Mtu>,
-    /// `requested` counts the calls to install tables. `acknowledged` is its value when the
-    /// process last acknowledged tables.
+    /// The number of calls to `Vtep::install`. The packet process is up to date when `acknowledged`
+    /// has reached this number.
     requested: u64,
     acknowledged: u64,
     is_shut_down: bool,
@@ -153,14 +158,16 @@ impl Vtep {
         });
         let mut link = inner.link();
         inner.share_mtus(&link);
-        // A process that runs another binary keeps forwarding until its replacement is ready.
+        // Start a packet process unless one already runs the configured binary. After an upgrade,
+        // the old process keeps forwarding until its replacement is ready.
         if !link.running.as_ref().is_some_and(|running| running.runs(&inner.config.exe)) {
             inner.start(&mut link)?;
         }
         drop(link);
         let supervised = Arc::downgrade(&inner);
         thread::Builder::new().name("vtep".into()).spawn(move || {
-            // No strong reference is held during the wait, so this thread keeps nothing alive.
+            // Hold only a weak reference while waiting, so that dropping the `Vtep` frees its
+            // resources.
             while let Some(process) = supervised.upgrade().and_then(|inner| inner.process()) {
                 wait(&process);
                 if !supervised.upgrade().is_some_and(|inner| inner.replace()) {
@@ -171,8 +178,8 @@ impl Vtep {
         Ok(Self(inner))
     }
 
-    /// Kills the packet process that listens in this directory, if there is one. This frees its
-    /// link and its port, and erases its keys from the BPF maps.
+    /// Kills the packet process whose control socket is in `dir`, if there is one. This frees its
+    /// TAP and its UDP port, and erases its keys from the BPF maps.
     ///
     /// # Errors
     /// Fails if the process could not be killed, or does not exit in time.
@@ -192,8 +199,8 @@ impl Vtep {
         &self.0.config.link
     }
 
-    /// Returns the number of threads per direction, which is also the number of queues that this
-    /// node's SAs are spread over.
+    /// Returns the number of queues. Each has one sending and one receiving thread, and this node's
+    /// SAs are spread over them.
     #[must_use]
     pub fn queues(&self) -> usize {
         self.0.queues
@@ -280,16 +287,19 @@ impl Vtep {
         Ok(())
     }
 
-    /// Records in a peer's BPF map entry whether probes show that the peer receives what the BPF
-    /// programs send. This works without a running packet process. It does nothing if the peer has
-    /// no entry, and each new entry starts as unverified.
+    /// Sets a peer's `verified` flag in the BPF map. The flag means that probes encrypted by the
+    /// BPF programs reach the peer.
+    ///
+    /// This works without a running packet process. It does nothing if the peer has no map entry.
+    /// Each new entry starts as unverified.
     pub fn set_verified(&self, node: NodeNumber, verified: bool) {
         if let Some(peer) = self.0.link().maps.as_ref().and_then(|maps| maps.peer(node)) {
             peer.set_verified(verified);
         }
     }
 
-    /// Returns the tables that were installed last, by this meshd or an earlier one.
+    /// Returns the peers, keys and endpoints that were last passed to [`Self::install`], even if
+    /// that was before meshd restarted.
     #[must_use]
     pub fn tables(&self) -> Option<Tables> {
         let tables = self.0.link().tables.as_ref().map(|(_, tables)| Arc::clone(tables));
@@ -302,7 +312,8 @@ impl Vtep {
         self.0.restarts.load(Ordering::Relaxed)
     }
 
-    /// Sets the TAP's MTU, which is the largest inner IP packet that the underlay's link carries.
+    /// Sets the TAP's MTU. This is the size of the largest IP packet that still fits the underlay's
+    /// MTU after encapsulation.
     ///
     /// # Errors
     /// Fails if the link is gone.
@@ -312,9 +323,11 @@ impl Vtep {
         tap::set_mtu(&self.0.config.link, mtu)
     }
 
-    /// Sets the size of the largest inner IP packet that reaches each peer, through the peer's
-    /// relay if it needs one. For peers that are not in `mtus`, the TAP's MTU applies. A larger
-    /// packet is still sent, but its outer datagram is fragmented.
+    /// Sets each peer's path MTU, measured as the size of the inner IP packet. For a relayed peer,
+    /// it is the MTU of the path through the relay.
+    ///
+    /// Peers that are not in `mtus` get the TAP's MTU. A packet above the path MTU is still sent,
+    /// but its outer datagram is fragmented.
     pub fn set_path_mtus(&self, mtus: BTreeMap<NodeNumber, Mtu>) {
         let mut link = self.0.link();
         link.path_mtus = mtus;
@@ -339,8 +352,9 @@ impl Vtep {
 
     /// Returns how many packets each installed outbound SA has sent.
     ///
-    /// If a peer's BPF SA has lost its map entry or has sent 2³¹ packets, all outbound SAs of that
-    /// peer report `u64::MAX`, so that the two nodes get new keys.
+    /// A peer needs new keys if one of its SAs for the BPF programs has lost its map entry or has
+    /// sent 2³¹ packets. To trigger the key change, all outbound SAs of that peer then report
+    /// `u64::MAX`.
     #[must_use]
     pub fn sent(&self) -> BTreeMap<SaId, u64> {
         let link = self.0.link();
@@ -369,8 +383,8 @@ impl Vtep {
         &self.0.state
     }
 
-    /// Kills the process, stops restarting it, and erases its keys from the BPF maps. The link
-    /// disappears when this handle is dropped, because the handle holds its last descriptors.
+    /// Kills the packet process, stops restarting it, and erases its keys from the BPF maps. The
+    /// TAP remains until this handle is dropped, because the handle holds descriptors of it.
     ///
     /// # Errors
     /// Fails if the process could not be killed.
@@ -547,7 +561,8 @@ impl Inner {
         next.execute(&Request::Adopt(setup), &fds)
     }
 
-    /// Starts a process and connects to its control socket. The process has no resources yet.
+    /// Starts a packet process and connects to its control socket. The process stays idle until it
+    /// is given the TAP, the sockets and the shared memory.
     fn spawn(&self) -> io::Result<Running> {
         let Config { exe, dir, .. } = &self.config;
         // Remove the old socket, so that it is not mistaken for the new process's socket.

@@ -1,14 +1,14 @@
 //! The control protocol between meshd and the packet process. Each message is one packet on a unix
 //! socket, with descriptors attached.
 //!
-//! meshd may find a packet process of another version, which it then replaces with its own. So all
-//! versions must understand [`Request::Hello`] and its reply: [`Setup`], the order of the
-//! descriptors, the encoding of [`Tables`] and the layout of the counters. These may only gain
+//! meshd may find a packet process of another version, take over its state, and replace it. So all
+//! versions must understand [`Request::Hello`] and its reply. That covers [`Setup`], the order of
+//! the descriptors, the encoding of [`Tables`] and the layout of the counters. These may only gain
 //! fields that have a default.
 //!
-//! Releases 1 and 2 reject a reply with extra descriptors, so it does not carry the BPF maps: a
-//! meshd that knows [`Setup::maps`] asks for them with [`Request::Maps`]. All other messages pass
-//! between processes of the same version.
+//! The reply to `Hello` does not carry the BPF maps, because releases 1 and 2 reject extra
+//! descriptors. A newer meshd sees [`Setup::maps`] and fetches the maps with [`Request::Maps`]. All
+//! other messages pass between processes of the same version.
 
 #![allow(unsafe_code, reason = "takes ownership of received descriptors")]
 
@@ -27,12 +27,13 @@ use serde::{Deserialize, Serialize, de::DeserializeOwned};
 
 /// The longest message, in bytes.
 const MESSAGE_MAX: usize = 4096;
-/// The most descriptors in a message: the state, the tables, two BPF maps, and a TAP and a socket
-/// per queue.
+/// The maximum number of descriptors in a message. There is one each for the shared memory and the
+/// serialized `Tables`, two for the BPF maps, and a TAP descriptor and a socket for each queue.
 const FDS_MAX: usize = 4 + 2 * Queue::MAX;
 
-/// A process's configuration. Its descriptors are attached in this order: the state, the tables if
-/// there are any, the TAP of each queue, then the socket of each queue.
+/// A packet process's configuration. The descriptors are attached in this order: the shared memory
+/// (`State`), the serialized `Tables` if there are any, the TAP of each queue, then the socket of
+/// each queue.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub(crate) struct Setup {
     pub(crate) link: String,
@@ -55,7 +56,8 @@ pub(crate) enum Request {
     /// Starts forwarding with this configuration and the attached descriptors. The descriptors of
     /// the BPF maps come last, after the sockets.
     Adopt(Setup),
-    /// Installs the tables in the one attached descriptor.
+    /// Installs new peers, keys and endpoints. The attached memfd holds them as serialized
+    /// `Tables`.
     Install,
     /// Makes the process switch to the two attached BPF maps.
     UseMaps,
@@ -66,7 +68,8 @@ pub(crate) enum Request {
 pub(crate) enum Reply {
     /// The process's configuration, if it has one. The descriptors are attached.
     Hello(Option<Setup>),
-    /// The request has taken effect: no more packets are handled with the old tables.
+    /// The request has taken effect: no thread handles packets with the previous configuration any
+    /// more.
     Done,
     /// The request failed for this reason.
     Failed(String),
@@ -92,7 +95,8 @@ pub(crate) fn send(
 pub(crate) fn receive<T: DeserializeOwned>(socket: &impl AsFd) -> io::Result<(T, Vec<OwnedFd>)> {
     loop {
         match receive_one(socket) {
-            // With a receive timeout, every handled signal interrupts the call (signal(7)).
+            // Retry. The socket has a receive timeout, so any handled signal interrupts the call,
+            // even with `SA_RESTART` (signal(7)).
             Err(error) if error.kind() == io::ErrorKind::Interrupted => {}
             received => return received,
         }

@@ -10,11 +10,11 @@ use crate::{
 
 /// EtherType of probes (`mesh_dataplane::probe`).
 const PROBE: [u8; 2] = [0x88, 0xb5];
-/// Marks a routing mesh frame to a backend that came from a node other than the ingress node (the
-/// node that the client called).
+/// Marks a routing mesh frame that reached the backend's node indirectly: its sender is not the
+/// node that the client connected to.
 ///
-/// It replaces `06` as the first byte of the destination MAC. The mark appears only on the TAP,
-/// whose BPF programs cannot see which peer sent a frame.
+/// The mark replaces `06` as the first byte of the destination MAC. It appears only on the TAP. The
+/// BPF programs there need it, because they cannot see which peer sent a frame.
 const KIND_MESH_RELAYED: u8 = 0x0e;
 /// The length of an Ethernet header.
 const ETHERNET: usize = 14;
@@ -71,10 +71,10 @@ pub(crate) fn may_fragment(header: &[u8; ETHERNET]) -> bool {
 /// Checks that a peer may send a decrypted frame. A peer may send:
 /// - a frame from one of its endpoints to a local endpoint on the same network;
 /// - a routing mesh frame on the ingress network;
-/// - a probe in its own name.
+/// - a probe with the peer's own node number as its source.
 ///
-/// A routing mesh frame to a backend is marked with `KIND_MESH_RELAYED` unless it comes from the
-/// node that the client called.
+/// A routing mesh frame to a backend is marked with `KIND_MESH_RELAYED` if the peer is not the node
+/// that the client connected to.
 pub(crate) fn admit(lookup: &Lookup, peer: usize, vni: u32, frame: &mut [u8]) -> Result<(), Drop> {
     let Some(header) = frame.first_chunk_mut::<ETHERNET>() else { return Err(Drop::Inner) };
     let macs = Macs::of(header);
@@ -208,17 +208,21 @@ mod tests {
             let mut frame = header(dst, src, probe);
             admit(&lookup, peer, vni, &mut frame).map(|()| frame[0])
         };
-        // From the peer's endpoint to a local endpoint on the same network.
+        // A frame from the peer's endpoint to a local endpoint on the same network is accepted.
         assert_eq!(from(0, APP, (0x02, 16), (0x02, 32), false), Ok(0x02));
-        // The source is on another node; the network is wrong; the destination is not local.
+        // A frame is dropped if its source endpoint is not on the sending peer, if it names the
+        // wrong network, or if its destination is not local.
         assert_eq!(from(1, APP, (0x02, 16), (0x02, 32), false), Err(Drop::NotPeers));
         assert_eq!(from(0, INGRESS, (0x02, 16), (0x02, 32), false), Err(Drop::NotPeers));
         assert_eq!(from(0, APP, (0x02, 48), (0x02, 32), false), Err(Drop::NotHere));
-        // To a backend: from the ingress node; relayed by another node; on the wrong network.
+        // A routing mesh frame to a backend passes unchanged if the client connected to the sending
+        // peer. From another peer it gets the mark `0x0e`. Outside the ingress network it is
+        // dropped.
         assert_eq!(from(0, INGRESS, (0x06, 17), (0x0a, 2), false), Ok(0x06));
         assert_eq!(from(0, INGRESS, (0x06, 17), (0x0a, 3), false), Ok(0x0e));
         assert_eq!(from(0, APP, (0x06, 17), (0x0a, 2), false), Err(Drop::NotPeers));
-        // Back to the ingress node: allowed from the backend's node, or from an unknown backend.
+        // A backend's reply must be addressed to this node. It must also come from the backend's
+        // node, unless the backend is unknown.
         assert_eq!(from(0, INGRESS, (0x0a, 1), (0x06, 33), false), Ok(0x0a));
         assert_eq!(from(0, INGRESS, (0x0a, 1), (0x06, 99), false), Ok(0x0a));
         assert_eq!(from(1, INGRESS, (0x0a, 1), (0x06, 33), false), Err(Drop::NotPeers));

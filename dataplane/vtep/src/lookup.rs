@@ -52,15 +52,16 @@ pub(crate) enum Place {
     Here,
     /// On the peer with this index.
     Peer(usize),
-    /// On a node that is not a peer, or not yet.
+    /// On a node that is not among the configured peers, though it may be added later.
     Nowhere,
 }
 
-/// Stands in for the announced address of an outbound-only peer.
+/// The placeholder for the configured address of a peer that accepts no inbound connections (an
+/// outbound-only peer).
 ///
-/// A change of the announced address normally discards the address that was learned from the peer's
-/// packets. This placeholder never changes, so the learned address stays: it is newer than anything
-/// that the managers report.
+/// Normally, a new configured address discards the address that was learned from the peer's
+/// packets. This placeholder never changes, so the learned address is kept. It is more recent than
+/// any address that the managers report.
 const UNKNOWN: SocketAddr = SocketAddr::new(IpAddr::V4(Ipv4Addr::UNSPECIFIED), 0);
 
 /// A peer's current address. It follows the source of the peer's authentic packets, and is saved in
@@ -84,12 +85,13 @@ impl Address {
         self.changes.load(Ordering::Acquire)
     }
 
-    /// Returns `None` for an outbound-only peer that has sent nothing yet.
+    /// Returns the peer's address. It is `None` if the address must be learned from the peer's
+    /// packets, and none has arrived yet.
     pub(crate) fn get(&self) -> Option<SocketAddr> {
         self.with(|now| now)
     }
 
-    /// Calls `work` with the address, which does not change meanwhile.
+    /// Calls `work` with the peer's address, and holds the address's lock during the call.
     pub(crate) fn with<T>(&self, work: impl FnOnce(Option<SocketAddr>) -> T) -> T {
         let now = self.now.lock().unwrap_or_else(PoisonError::into_inner);
         work(Some(*now).filter(|now| *now != UNKNOWN))
@@ -118,7 +120,7 @@ pub(crate) struct RxEntry {
     pub(crate) spi: Spi,
     pub(crate) key: Arc<OpeningKey>,
     pub(crate) slot: Slot,
-    /// The peer's index.
+    /// The sending peer's index in `Lookup::peers`.
     pub(crate) peer: usize,
     /// The SA's index in the BPF map, if its replay window is there. `None` if the window is in the
     /// shared memory (`State`).
@@ -155,9 +157,9 @@ pub(crate) struct WindowGuard<'a> {
 impl WindowGuard<'_> {
     #[allow(unsafe_code, reason = "the window is in memory that outlives the process")]
     pub(crate) fn window(&mut self) -> &mut Window {
-        // SAFETY: all threads of this process share the SA's lock, whichever tables they use
-        // (`Lookup::new` carries it over). Another process uses the window only after this one has
-        // died.
+        // SAFETY: this guard holds the SA's lock. All threads share that lock even if they use
+        // different `Lookup`s, because `Lookup::new` carries it over. Another process uses the
+        // window only after this process has died.
         unsafe { self.state.window(self.sa.slot) }
     }
 }
@@ -190,7 +192,7 @@ pub(crate) struct Lookup {
     /// The VNI of the ingress network, or 0 if there is none.
     pub(crate) ingress: u32,
     pub(crate) outbound_only: bool,
-    /// The peers among which relays are chosen.
+    /// The peers that this node may use as relays, to reach peers that it cannot reach directly.
     pub(crate) relays: Vec<NodeNumber>,
     pub(crate) peers: Vec<PeerEntry>,
     nodes: Ids<usize>,
@@ -203,7 +205,8 @@ pub(crate) struct Lookup {
 }
 
 impl Lookup {
-    /// Returns the lookup that applies before the first tables. It sends and accepts nothing.
+    /// Returns a lookup without peers or SAs, with which every packet is dropped. It is used until
+    /// meshd sends a configuration.
     pub(crate) fn empty() -> Self {
         Self {
             node: 0,
@@ -219,8 +222,9 @@ impl Lookup {
         }
     }
 
-    /// Indexes the tables. Expanded keys, window locks and learned addresses are carried over from
-    /// `before` for the SAs and peers that remain. The tables must have been applied to `maps`.
+    /// Indexes the peers, SAs and endpoints in `tables`. SAs and peers that are also in `before`
+    /// keep their expanded keys, replay window locks and learned addresses. The caller must already
+    /// have written the SAs to `maps`, with `Writer::apply`.
     pub(crate) fn new(
         tables: &Tables,
         before: &Self,
@@ -243,8 +247,9 @@ impl Lookup {
                 Route::Learned | Route::Relayed => UNKNOWN,
             };
             let known = before.nodes.get(&peer.node.get()).and_then(|at| before.peers.get(*at));
-            // A neighbour (a peer that is reached at its private address) must not inherit a
-            // learned address. Its packets never update its address, so a wrong one would stay.
+            // A neighbour is a peer that is reached at its private address. Discard any address
+            // that was learned for it earlier. A neighbour's packets never update its address, so a
+            // wrong address would never be corrected.
             let follows = route != Route::Neighbour;
             let learned = || state.peer(peer.node).learned_address(announced).filter(|_| follows);
             let known = known.filter(|known| follows && known.address.announced == announced);
@@ -268,8 +273,8 @@ impl Lookup {
             for sa in peer.rx.iter().chain(&peer.bpf_rx) {
                 let slot = Slot::of(sa.spi);
                 let in_map = if state.rx_location(slot, sa.id) == Some(WindowLocation::Map) {
-                    // An SA that has lost its replay window would accept replays, so it is left
-                    // out.
+                    // Skip an SA whose BPF map entry is gone. Its replay window was in that entry,
+                    // so it would now accept replays.
                     let Some(at) = maps.and_then(|maps| maps.find_inbound(sa)) else { continue };
                     Some(at)
                 } else {
@@ -334,16 +339,16 @@ impl Lookup {
         self.nodes.get(&number).copied()
     }
 
-    /// Returns a node's index among the peers, if it can serve as a relay: it must be reachable
-    /// without a relay itself.
+    /// Returns a node's index among the peers, if the node can serve as a relay. That requires a
+    /// direct path to it.
     pub(crate) fn relay(&self, number: u64) -> Option<usize> {
         let is_direct = |peer: &PeerEntry| peer.route != Route::Relayed;
         self.node(number).filter(|at| self.peers.get(*at).is_some_and(is_direct))
     }
 
-    /// Whether this node relays packets from one peer to another, given by their indexes. Only
-    /// outbound-only nodes need a relay, so both peers must have a route that such a node can have:
-    /// `Learned` or `Neighbour`.
+    /// Whether this node may relay packets between the peers with these indexes. Relaying is only
+    /// for nodes that accept no inbound connections. The route to such a node is `Learned` or
+    /// `Neighbour`, so both peers must have one of those routes.
     pub(crate) fn relays_between(&self, from: usize, to: usize) -> bool {
         let may_need = |at: usize| {
             self.peers
@@ -366,7 +371,8 @@ mod tests {
     /// The number of endpoints per peer.
     const ENDPOINTS: u64 = 5;
 
-    /// Returns node numbers that are both close together and far apart, up to the largest.
+    /// Returns a test peer's node number. The numbers mix small values, widely spaced values and
+    /// values near the maximum, to exercise the hash function.
     fn number(peer: u64) -> u64 {
         let spread = [peer + 2, (peer + 2) << 8, (peer + 2) << 24, NodeNumber::MAX.get() - peer];
         spread[(peer % 4) as usize]
@@ -449,7 +455,8 @@ mod tests {
         let public = SocketAddr::from(([198, 51, 100, 1], 4500));
         let first = Lookup::new(&tables, &Lookup::empty(), &state, None);
         first.peers[0].address.set(public, state.peer(node));
-        // Check both cases: the same process gets new tables, and a restarted process does.
+        // Returns the peer's address in two cases: when a running packet process gets these tables,
+        // and when a restarted one gets them.
         let addresses = |tables: &Tables| {
             [&first, &Lookup::empty()]
                 .map(|it| Lookup::new(tables, it, &state, None).peers[0].address.get())
@@ -480,7 +487,8 @@ mod tests {
                     let spi = spi(peer, epoch, queue);
                     let sa = lookup.rx(spi).expect("an SA");
                     assert_eq!((sa.peer, sa.spi), (index, spi));
-                    // An SPI with the same slot but of another SA must not match.
+                    // An SPI that encodes the same slot number but differs in its other bits must
+                    // not find this SA.
                     let other = Slot::of(spi).spi(Queue(queue), (peer + 2) as u16);
                     assert!(lookup.rx(other.expect("an SPI")).is_none());
                 }

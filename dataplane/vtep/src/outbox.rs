@@ -21,22 +21,24 @@ use crate::{
 
 /// A batch is sent once it has this many bytes: one GSO frame, or a few hundred small packets.
 const BATCH_BYTES: usize = 48 << 10;
-/// The most sends in a batch. Small packets to many peers reach this limit first.
+/// The maximum number of messages in one `sendmmsg` batch. Small packets to many peers reach this
+/// limit before `BATCH_BYTES`.
 const BATCH_SENDS: usize = 64;
-/// The size of the packet buffer. It holds a batch and the GSO frame that overflows it: 64 KiB in
-/// segments of 500 bytes, plus the overhead of each segment.
+/// The size of the packet buffer. It must hold an almost full batch plus one more GSO frame. The
+/// allowance for that frame covers 64 KiB in segments of 500 bytes, with each segment's overhead.
 const BUFFER_LEN: usize = BATCH_BYTES + (256 << 10);
 /// A size limit that no datagram exceeds. Pass it for a datagram that must not be fragmented.
 pub(crate) const NO_FRAGMENTS: usize = usize::MAX;
 
-/// The packets that a thread has yet to send. They name peers by their index, so the outbox must be
-/// flushed before the tables change, and notified after they have changed.
+/// The packets that a thread has yet to send. They refer to peers by their index in the current
+/// `Lookup`. So the thread must call `flush` before it switches to a new `Lookup`, and
+/// `tables_changed` afterwards.
 pub(crate) struct Outbox<'a> {
     shared: &'a Shared,
     socket: &'a OwnedFd,
     sender: Sender,
     oversized: Oversized,
-    /// Selects among a peer's outbound SAs.
+    /// The thread's queue number, which selects the outbound SA that it uses for each peer.
     queue: usize,
     packets: Vec<u8>,
     used: usize,
@@ -65,7 +67,7 @@ impl<'a> Outbox<'a> {
         }
     }
 
-    /// Clears the addresses that were cached from the previous tables.
+    /// Clears the cached peer addresses, because a new `Lookup` may give the peers other indexes.
     pub(crate) fn tables_changed(&mut self) {
         self.addresses.clear();
     }
@@ -134,8 +136,8 @@ impl<'a> Outbox<'a> {
         }
     }
 
-    /// Adds another node's ESP packet for `peer`, unchanged. A packet of more than `limit` bytes is
-    /// fragmented.
+    /// Queues an ESP packet that this node relays to `peer`, without changing it. A packet of more
+    /// than `limit` bytes is fragmented.
     pub(crate) fn forward(
         &mut self,
         lookup: &Lookup,
@@ -170,7 +172,8 @@ impl<'a> Outbox<'a> {
         Ok(entry)
     }
 
-    /// Makes room for this many bytes.
+    /// Makes room for this many bytes in the packet buffer, by sending the queued packets if
+    /// necessary.
     fn reserve(&mut self, bytes: usize) -> Result<(), Drop> {
         if self.used + bytes > self.packets.len() {
             self.flush();
@@ -178,7 +181,8 @@ impl<'a> Outbox<'a> {
         if bytes > self.packets.len() { Err(Drop::TooBig) } else { Ok(()) }
     }
 
-    /// Reserves `count` sequence numbers of this thread's SA to a peer, and returns the first.
+    /// Reserves `count` sequence numbers for packets to a peer. Returns the outbound SA that this
+    /// thread uses, and the first number.
     fn reserve_sequences<'l>(
         &self,
         peer: &'l PeerEntry,
@@ -202,10 +206,10 @@ impl<'a> Outbox<'a> {
         }
     }
 
-    /// Sends all queued packets, and then the packet that was just written, as IP fragments.
+    /// Flushes the queued packets, and then sends the newest packet in the buffer as IP fragments.
     ///
-    /// The packet still counts towards the batch's size. Otherwise a stream of oversized packets
-    /// would not fill the batch, and the thread checks for new tables only between batches.
+    /// The fragmented packet still counts towards the batch's size. Otherwise a stream of oversized
+    /// packets would never end the batch, and the thread would never check for a new configuration.
     #[cold]
     fn send_in_fragments(
         &mut self,
@@ -222,8 +226,8 @@ impl<'a> Outbox<'a> {
         self.oversized.send(&mut self.sender, (socket, to), datagram, limit)
     }
 
-    /// Adds the packet that was just written to the previous send, if UDP GSO can split them again.
-    /// Otherwise starts a new send.
+    /// Queues the packet that was just written to the buffer. It joins the previous `Send` if both
+    /// fit in one UDP GSO message. Otherwise it starts a new `Send`.
     fn append(&mut self, peer: usize, len: usize) {
         let start = self.used;
         self.used += len;

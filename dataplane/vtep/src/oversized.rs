@@ -1,7 +1,8 @@
 //! Sends the datagrams that exceed the path MTU, as IP fragments through a raw socket.
 //!
-//! The UDP sockets cannot do this. Linux has no way to clear DF for one send, other threads send
-//! probes through the same socket meanwhile, and an IPv4 socket takes no fragment size.
+//! The UDP sockets cannot do this. Linux can clear DF only for a whole socket, which would also
+//! affect the probes that other threads send through it. An IPv4 socket also has no option for the
+//! fragment size.
 
 use std::{io, net::SocketAddr, os::fd::OwnedFd};
 

@@ -20,11 +20,12 @@ const BURST: Duration = Duration::from_millis(10);
 /// Frames of at most this many bytes count as small.
 pub(crate) const SMALL: usize = 512;
 
-/// More than this many small frames per [`BURST`] count as a stream.
+/// A thread that handles more than this many small frames per [`BURST`] loses real-time priority,
+/// so that the frames arrive in batches.
 const STREAM: u64 = 400;
-/// Replaces [`STREAM`] as the threshold if the thread was busy for more than a quarter of the time.
-/// Sequential requests can also reach this rate, but they leave the thread mostly idle, so they
-/// keep real-time priority.
+/// A lower limit that replaces [`STREAM`] if the thread was busy for more than a quarter of the
+/// time. Request-response traffic can also exceed this limit. But it leaves the thread mostly idle,
+/// so the thread keeps real-time priority.
 const BUSY_STREAM: u64 = 100;
 
 /// Manages the scheduling class of the thread that created it.
@@ -143,12 +144,15 @@ mod tests {
                 }
             };
             let (none, some) = (Duration::ZERO, Duration::from_millis(1));
-            // A flood: the thread never blocks.
+            // Under a flood the thread never blocks, so it must lose real-time priority. It must
+            // regain it once it blocks again.
             until(libc::SCHED_OTHER, 0, some, none);
             until(libc::SCHED_RR, 1, none, some);
-            // A stream of small packets, during which the thread blocks occasionally.
+            // Under a stream of small packets the thread must lose real-time priority, even though
+            // it blocks occasionally.
             until(libc::SCHED_OTHER, 100, 2 * some, some);
-            // Requests: many small frames too, but little work.
+            // Request-response traffic also has many small frames, but leaves the thread mostly
+            // idle. The thread must regain real-time priority.
             until(libc::SCHED_RR, 20, none, some);
         })
         .join()

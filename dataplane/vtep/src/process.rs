@@ -35,14 +35,14 @@ use crate::{
 /// The name of the control socket in the process's directory.
 pub(crate) const SOCKET: &str = "control.sock";
 
-/// Runs the packet process with its control socket in `dir`. The process exits when its link is
+/// Runs the packet process with its control socket in `dir`. The process exits when its TAP is
 /// removed.
 ///
 /// # Errors
 /// Fails if the process cannot listen on the control socket, or cannot serve a connection.
 pub fn run(dir: &Path) -> io::Result<()> {
-    // A thread that panics would leave its queue unread. So a panic ends the whole process, and the
-    // supervisor starts a new one.
+    // A thread that panics would leave its queue unread. So a panic ends the whole process, and
+    // meshd starts a new one.
     let default_hook = panic::take_hook();
     panic::set_hook(Box::new(move |panic| {
         default_hook(panic);
@@ -92,9 +92,11 @@ struct Work {
 }
 
 impl Work {
-    /// Applies these tables to the BPF maps, and then to the packet threads. With `None`, this
-    /// unpublishes all map entries: they can only be left over from an earlier process whose state
-    /// is lost.
+    /// Applies the peers, keys and endpoints in `tables`, first to the BPF maps and then to the
+    /// packet threads.
+    ///
+    /// `None` means that nothing is configured yet. Any map entries are then leftovers of an
+    /// earlier packet process whose state is lost, so they are all unpublished.
     fn apply(&mut self, tables: Option<&Tables>) {
         let Self { shared, writer, .. } = self;
         if let Some(writer) = writer {
@@ -127,8 +129,8 @@ impl Work {
 
 #[derive(Default)]
 struct Process {
-    /// Locked for the whole of a request. So whoever holds the lock knows that no packet thread
-    /// uses earlier tables.
+    /// Locked for the whole of each control request. So the lock's holder never sees a
+    /// half-finished update, in which some packet threads still use the previous configuration.
     work: Mutex<Option<Work>>,
     /// Signalled after each request, because it may have unpublished BPF map entries that must now
     /// be erased.
@@ -156,7 +158,8 @@ impl Process {
             drop(work);
             Programs.wait();
             work = self.work();
-            // The batch is invalid if the maps were replaced meanwhile.
+            // Erase nothing if the maps were replaced during the wait, because `batch` refers to
+            // the old maps.
             if let Some(writer) = writer(&mut work).filter(|it| Arc::ptr_eq(it.maps(), &maps)) {
                 writer.erase(batch);
             }
@@ -259,7 +262,7 @@ fn spawn_timers(work: &Work, events: Receiver<Event>) -> io::Result<()> {
     thread::Builder::new().name("timers".into()).spawn(timers).map(drop)
 }
 
-/// Ends the process because one of its threads has failed. The supervisor starts a new one.
+/// Ends the packet process because one of its threads has failed. meshd then starts a new process.
 fn exit(name: &str, error: &io::Error) {
     tracing::error!(%error, "thread {name} failed, so the packet process exits");
     std::process::exit(1);

@@ -1,5 +1,6 @@
-//! Relays packets between outbound-only peers: checks each packet's relay header (the envelope),
-//! and forwards the ESP packet behind it without decrypting it.
+//! Relays packets between two peers that both accept no inbound connections. It checks each
+//! packet's relay header (the envelope), and forwards the ESP packet behind it without decrypting
+//! it.
 
 use std::sync::atomic::Ordering;
 
@@ -12,8 +13,8 @@ use crate::{
     state::{Drop, State},
 };
 
-/// Relays consecutive datagrams whose relay headers (envelopes) use this SA. Each datagram in
-/// `datagrams` but the last has the length `segment`. Returns how many bytes were handled.
+/// Relays the datagrams at the start of `datagrams`, for as long as their relay headers name the SA
+/// `sa`. Each datagram but the last has the length `segment`. Returns how many bytes were consumed.
 pub(crate) fn run(
     (lookup, state): (&Lookup, &State),
     sa: &RxEntry,

@@ -1,4 +1,4 @@
-//! The rtnetlink requests about the TAP device for which there is no ioctl.
+//! Uses rtnetlink for the TAP operations that have no ioctl.
 //!
 //! Each request opens a socket of its own, so it acts in the calling thread's network namespace.
 
@@ -34,8 +34,8 @@ pub(crate) fn tx_dropped(name: &str) -> Option<u64> {
     parse_tx_dropped(&exchange(message).ok()?)
 }
 
-/// Parses only the statistics, because the library rejects a whole message if it cannot parse one
-/// of the attributes.
+/// Extracts `tx_dropped` from a link message. It parses only the statistics attribute, because the
+/// netlink crate rejects a whole message if it cannot parse any one attribute.
 fn parse_tx_dropped(body: &[u8]) -> Option<u64> {
     let header = LinkHeader::parse(body).ok()?;
     let statistics = NlasIterator::new(body.get(header.buffer_len()..)?)

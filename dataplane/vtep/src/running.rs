@@ -59,8 +59,8 @@ impl Running {
         Ok(Self { connection, pid, process })
     }
 
-    /// Returns whether the process runs exactly this file, and not a file that an upgrade has
-    /// replaced.
+    /// Whether the process is running the file that is now at `program`. This is false after an
+    /// upgrade has replaced that file.
     pub(crate) fn runs(&self, program: &Path) -> bool {
         let file = |path: &Path| fs::metadata(path).map(|file| (file.dev(), file.ino())).ok();
         file(format!("/proc/{}/exe", self.pid).as_ref()) == file(program)

@@ -29,12 +29,14 @@ use crate::{
     timers::Event,
 };
 
-/// The most buffers that one call fills. Each holds one packet, or a GRO batch of up to 64 KiB.
+/// The maximum number of buffers for one `recvmmsg` call. Each holds one packet, or a GRO batch of
+/// up to 64 KiB.
 const BUFFERS: usize = 32;
-/// Coalesced frames are written after this many bytes were decrypted, while they are still in the
-/// CPU's cache.
+/// After decrypting this many bytes, the thread writes the coalesced frames to the TAP, while they
+/// are still in the CPU's cache.
 const FLUSH_BYTES: usize = 32 << 10;
-/// The most frames in one coalescing batch: about as many small frames as the buffers hold.
+/// The maximum number of frames that wait to be coalesced. It is roughly the number of small frames
+/// that fit in the receive buffers.
 const FRAMES: usize = 2048;
 
 /// Forwards the packets that arrive at a socket to the TAP, until the socket fails.
@@ -89,11 +91,12 @@ struct Batch<'a> {
     shared: &'a Shared,
     state: &'a State,
     frames: Coalescer,
-    /// Packets that this node relays, and replies to echoes.
+    /// The packets that this receiving thread sends: relayed packets, and replies to keepalives and
+    /// relay tests.
     outbox: Outbox<'a>,
-    /// The echoes (keepalives and relay tests) among the current consecutive packets of one SA.
-    /// They are handled after those packets have updated the peer's address, so that replies go to
-    /// the right place.
+    /// Received echoes (keepalives and relay tests) that are not handled yet. They wait until the
+    /// consecutive packets of their SA have updated the peer's address, so that the replies go to
+    /// the new address.
     echoes: Vec<Echo>,
 }
 
@@ -111,7 +114,7 @@ pub(crate) struct Run {
 }
 
 impl Run {
-    /// Counts a packet of the run that was dropped.
+    /// Counts a dropped packet, both for its peer and in the total for its drop reason.
     pub(crate) fn dropped(&mut self, state: &State, drop: Drop) {
         self.replayed += u64::from(drop == Drop::Replay);
         self.forged += u64::from(drop == Drop::Forged);
@@ -128,7 +131,8 @@ enum Window<'a> {
     Shared(&'a bpf::Inbound),
 }
 
-/// How an authentic packet relates to those before it.
+/// How an authentic packet's sequence number compares with the numbers that its SA has already
+/// accepted.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 enum Arrival {
     Newest,
@@ -188,8 +192,8 @@ impl Batch<'_> {
                 Err(Reason::Keepalive) => return,
                 Err(_) => (envelope::parse(first).map(|header| header.spi), true),
             };
-            // Reject a relay envelope that names an SA of the BPF path. Only the peer's BPF
-            // programs send with such an SA, and they never use a relay.
+            // Reject a relay header that names an SA in the BPF map. Only the peer's BPF programs
+            // send with such an SA, and they never use a relay.
             let find = |spi| lookup.rx(spi).filter(|sa| !wrapped || sa.in_map.is_none());
             let sa = spi.ok_or(Drop::NotEsp).and_then(|spi| find(spi).ok_or(Drop::UnknownSpi));
             match sa {
@@ -273,8 +277,8 @@ impl Batch<'_> {
             let opened =
                 if arrival == Some(Arrival::Duplicate) { Err(Drop::Replay) } else { opened };
             let result = opened.and_then(|opened| {
-                // Ignore a probe from an unexpected address. Its sender counts it as lost. It is
-                // not counted as a drop here, because it is no task's packet.
+                // Ignore a probe that does not come from the peer's known address. The peer will
+                // count it as lost. This node counts no drop, because no task's packet was lost.
                 if is_stray {
                     return Ok(None);
                 }
@@ -350,7 +354,8 @@ impl Batch<'_> {
     }
 }
 
-/// The most parts in one write: two headers, and the most segments that the coalescer joins.
+/// The maximum number of iovecs in one write to the TAP: one for the virtio header, one for the
+/// frame's headers, and up to 128 coalesced segments.
 const PARTS: usize = 2 + 128;
 
 fn part(buffers: &[Box<[u8]>], place: Place) -> &[u8] {
@@ -358,11 +363,11 @@ fn part(buffers: &[Box<[u8]>], place: Place) -> &[u8] {
     buffers.get(place.buffer as usize).and_then(|b| b.get(range)).unwrap_or_default()
 }
 
-/// Whether a packet is a probe from the peer's BPF programs whose source address differs from the
-/// address of the peer's packet process.
+/// Whether a packet is a probe that the peer's BPF programs sent from an unexpected address. The
+/// expected address is the one that the peer's packet process sends from.
 ///
-/// This happens if the peer's host applies NAT only to packets from sockets. Such a probe must
-/// neither be answered nor update the peer's address, or that address would alternate between the
+/// The two differ if the peer's host applies NAT only to packets from sockets. Such a probe must
+/// not be answered or update the peer's address. Otherwise that address would alternate between the
 /// two sources.
 fn is_stray_probe(lookup: &Lookup, sa: &RxEntry, vni: u32, from: Option<SocketAddr>) -> bool {
     let is_elsewhere =

@@ -1,5 +1,5 @@
-//! The state that the process's threads share: the current tables, and the generation of the tables
-//! that each thread is using.
+//! The state that the packet process's threads share. It holds the current tables of peers, SAs and
+//! endpoints (`Lookup`), and tracks which generation of them each thread is using.
 
 use std::sync::{
     Arc, Mutex, PoisonError,
@@ -16,15 +16,17 @@ use crate::{
     timers::Event,
 };
 
-/// The most threads that use tables: one per queue and direction, one for the timers, and one that
-/// receives on the second source port (`SparePort`).
+/// The maximum number of threads that use a `Lookup`: one per queue and direction, one for the
+/// timers, and one that receives on the second source port (`SparePort`).
 const WORKERS_MAX: usize = 2 * Queue::MAX + 2;
-/// The most events that wait for the timers' thread.
+/// The capacity of the timer thread's event queue.
 const EVENTS_MAX: usize = 4096;
-/// The generation of a worker that is waiting for packets, and so uses no tables.
+/// A thread stores this in place of a generation number while it waits for packets, to show that it
+/// is using no `Lookup`.
 const IDLE: u64 = 0;
 
-/// The shared memory, the current tables, and the generation that each worker is using.
+/// The state that all threads share, including the current `Lookup` and the generation of the
+/// `Lookup` that each thread is using.
 #[derive(Debug)]
 pub(crate) struct Shared {
     pub(crate) state: State,
@@ -54,7 +56,8 @@ impl Shared {
         (shared, received)
     }
 
-    /// Wakes the timers' thread. If its queue is full, the thread is awake and the event is lost.
+    /// Sends an event to the timer thread, which wakes it. If the queue is full, the event is
+    /// dropped, but the thread is then awake anyway.
     pub(crate) fn notify(&self, event: Event) {
         let _ = self.events.try_send(event);
     }
@@ -63,8 +66,8 @@ impl Shared {
         Arc::clone(&self.lookup.lock().unwrap_or_else(PoisonError::into_inner))
     }
 
-    /// Installs new tables. When this returns, no worker uses older tables: idle workers load the
-    /// new tables when they wake.
+    /// Replaces the current `Lookup`, and waits until no thread uses an older one. Idle threads
+    /// pick up the new one when they wake.
     pub(crate) fn publish(&self, lookup: Lookup) {
         *self.lookup.lock().unwrap_or_else(PoisonError::into_inner) = Arc::new(lookup);
         let generation = self.generation.fetch_add(1, Ordering::SeqCst) + 1;
@@ -75,8 +78,8 @@ impl Shared {
                 std::thread::yield_now();
             }
         }
-        // Write the peers' addresses to the BPF map only now, when no worker can overwrite them
-        // with addresses from the old tables.
+        // Write the peers' addresses to the BPF map only after the wait. Before that, a thread
+        // could overwrite them with addresses from the old `Lookup`.
         self.update_destinations(&self.lookup());
         self.notify(Event::Tables);
     }
@@ -95,8 +98,8 @@ impl Shared {
     /// Passes a peer's current address on to the BPF programs.
     pub(crate) fn update_destination(&self, lookup: &Lookup, peer: &PeerEntry) {
         let Some(entry) = lookup.bpf_peer(peer) else { return };
-        // Read the port under the address's lock too. If threads race here, the last one then
-        // writes both the newest address and the newest port.
+        // Read the source port while holding the address's lock. If several threads race, the last
+        // one then writes both the newest address and the newest port.
         peer.address.with(|address| {
             let address = address.filter(|_| peer.route != Route::Relayed);
             entry.set_destination(address, self.source_port.load(Ordering::SeqCst));
@@ -104,7 +107,8 @@ impl Shared {
     }
 }
 
-/// One worker's view of the tables.
+/// One thread's reference to the current `Lookup`, which is refreshed at the start of each batch of
+/// packets.
 pub(crate) struct View<'a> {
     shared: &'a Shared,
     worker: usize,
@@ -118,8 +122,8 @@ impl<'a> View<'a> {
         Self { shared, worker, generation: 0, lookup: shared.lookup() }
     }
 
-    /// Starts a batch. Returns the tables for it, and whether they changed since the last batch.
-    /// The caller must call [`View::end`] after the batch.
+    /// Starts a batch of packets. Returns the `Lookup` to use, and whether it has changed since the
+    /// last batch. The caller must call [`View::end`] after the batch.
     pub(crate) fn begin(&mut self) -> (Arc<Lookup>, bool) {
         let Some(working) = self.shared.working.get(self.worker) else {
             return (self.shared.lookup(), true);

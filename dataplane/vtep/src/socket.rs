@@ -25,14 +25,15 @@ pub(crate) const SEGMENTS_MAX: usize = 64;
 pub(crate) const BYTES_MAX: usize = 65_000;
 /// The most bytes that one receive can return.
 pub(crate) const DATAGRAM_MAX: usize = 65_536;
-/// Received buffers that average more bytes than this indicate a bulk transfer.
+/// If the buffers of one `recvmmsg` call hold more than this many bytes on average, the traffic
+/// counts as a bulk transfer.
 const BULK: usize = 16 << 10;
 /// After this many `recvmmsg` calls that each received one packet, the next call offers more
 /// buffers, to find out whether more packets are queued.
 const LOOK_AHEAD_EVERY: u32 = 8;
 
-/// How long to wait for the port. A process whose link was removed needs time to exit and close its
-/// sockets.
+/// How long to wait for the ESP port to become free. An old packet process whose TAP was just
+/// removed needs time to exit and close its sockets.
 const BIND_TIMEOUT: Duration = Duration::from_secs(1);
 
 /// Creates the sockets of all queues.
@@ -122,8 +123,9 @@ pub(crate) fn local_address(socket: &OwnedFd) -> Option<SocketAddr> {
     from_sockaddr(&name).filter(|_| status == 0)
 }
 
-/// Makes a socket that was bound to port 0 give up its port. Its next send gets a new random port,
-/// and a thread that waits for packets then receives at that port (`__udp_disconnect`).
+/// Releases the port of a socket that was bound to port 0 (see the kernel's `__udp_disconnect`).
+/// The next send assigns a new random port. A thread that is blocked in a receive on the socket
+/// then receives on the new port.
 pub(crate) fn release_port(socket: &OwnedFd) -> io::Result<()> {
     let nowhere = libc::sockaddr { sa_family: libc::AF_UNSPEC as u16, sa_data: [0; 14] };
     let length = size_of::<libc::sockaddr>() as libc::socklen_t;
@@ -262,13 +264,14 @@ const NO_GSO_PERIOD: Duration = Duration::from_secs(1);
 pub(crate) enum WhenFull {
     /// The send blocks, which slows the sending tasks.
     Wait,
-    /// The send fails, because the thread has other work that must not wait for a slow link.
+    /// The send fails and its packets are dropped. This is for threads with other work, which a
+    /// slow link must not delay.
     Drop,
 }
 
 /// Sends batches of datagrams. Its buffers are reused from call to call.
 pub(crate) struct Sender {
-    /// The socket of the current call.
+    /// The socket that was passed to the current call of `send`.
     fd: libc::c_int,
     flags: libc::c_int,
     headers: Vec<libc::mmsghdr>,
@@ -343,8 +346,9 @@ impl Sender {
                 Some(libc::EIO) if first.count > 1 => {
                     self.no_gso_until = Some(Instant::now() + NO_GSO_PERIOD);
                 }
-                // The segments exceed the MTU (EMSGSIZE from Linux 6.13 on). The last segment may
-                // still fit, so they are sent singly.
+                // The segments exceed the MTU. Linux reports that as EINVAL before 6.13, and as
+                // EMSGSIZE since. Send them one by one, because the last segment may be short
+                // enough to fit.
                 Some(libc::EINVAL | libc::EMSGSIZE) if first.count > 1 => break,
                 _ => {
                     failed(first, error);
@@ -438,9 +442,9 @@ pub(crate) struct Receiver {
     parts: Vec<libc::iovec>,
     controls: Vec<Control>,
     names: Vec<libc::sockaddr_storage>,
-    /// How many buffers the next call offers to the kernel.
+    /// How many buffers the next `recvmmsg` call offers to the kernel.
     offered: usize,
-    /// The number of single-packet calls since the last call that polled for more packets.
+    /// Counts the `recvmmsg` calls that received only one packet, modulo `LOOK_AHEAD_EVERY`.
     single_calls: u32,
 }
 
@@ -509,10 +513,11 @@ impl Receiver {
         }
     }
 
-    /// Chooses how many buffers the next call offers. There are three aims. A single packet should
-    /// seldom wait while the kernel checks for more. A stream should get all buffers within a few
-    /// calls. A bulk transfer should get one buffer, which stays in the CPU's cache until it is
-    /// decrypted.
+    /// Chooses how many buffers the next `recvmmsg` call offers, according to the traffic:
+    /// - Isolated packets mostly get one buffer, so they do not wait while the kernel checks for
+    ///   more.
+    /// - A stream of packets gets all buffers within a few calls.
+    /// - A bulk transfer gets one buffer, which stays in the CPU's cache until it is decrypted.
     fn offer_after(&mut self, filled: usize) {
         let bytes: usize = self.headers.iter().take(filled).map(|h| h.msg_len as usize).sum();
         let offered = if bytes > filled * BULK {

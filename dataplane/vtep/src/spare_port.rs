@@ -1,8 +1,8 @@
-//! A second source port for an outbound-only node. The node switches to it if its NAT router keeps
-//! a mapping for the ESP port that no longer works.
+//! A second source port for a node that accepts no inbound connections. The node switches to it if
+//! its NAT router is stuck with a broken mapping for the ESP port.
 //!
 //! The ESP port stays open for peers that reach this node at its private address. All other peers
-//! reply to the source of this node's authentic packets, and so to whichever port is in use.
+//! follow the switch, because they reply to the source of this node's authentic packets.
 
 use std::{
     io,
@@ -42,9 +42,11 @@ impl SparePort {
         Some(name.map_or(0, |name| name.port()))
     }
 
-    /// Changes from the ESP port to a new random port, or back. The ESP port is used every second
-    /// time, because a firewall may block all other ports. Call this from one thread only. Returns
-    /// the socket if it was just created, and so needs a thread that receives from it.
+    /// Switches the source port from the ESP port to a new random port, or back. Every second call
+    /// returns to the ESP port, because a firewall may block all other ports.
+    ///
+    /// Call this from one thread only. If it creates the spare socket, it returns that socket, and
+    /// the caller must start a thread to receive from it.
     pub(crate) fn change(&self, local: IpAddr) -> io::Result<Option<&OwnedFd>> {
         if self.in_use.swap(false, Ordering::Relaxed) {
             return Ok(None);

@@ -1,8 +1,8 @@
 //! The state that outlives the packet process: sequence numbers, replay windows and statistics. It
 //! is a memfd that meshd and the packet process both map.
 //!
-//! A sequence number is taken from here *before* a packet is encrypted with it. So at whichever
-//! instruction a process is killed, its successor never reuses a number.
+//! A sequence number is reserved in this memory *before* a packet is encrypted with it. So no
+//! matter when the process is killed, its successor never reuses a number.
 
 #![allow(unsafe_code, reason = "memory that is shared with another process")]
 
@@ -31,15 +31,16 @@ use nix::{
 
 use crate::bpf::Counts;
 
-/// The first word of the memory, which identifies its layout. Memory with another layout is not
-/// taken over, and the keys are lost with it. So fields may only be added, at the end or in
-/// padding.
+/// The first word of the shared memory, which identifies its layout. meshd cannot take over memory
+/// with another layout, and then loses the keys too. To avoid that, change the layout only by
+/// adding fields at the end or in padding.
 const LAYOUT: u64 = 0x6d65_7368_0000_0002;
-/// The most peers. Each peer has its own counters.
+/// The maximum number of peers, which is the size of the table of per-peer counters.
 pub(crate) const PEERS: usize = 4096;
-/// The owner of an unused slot or entry.
+/// The value of `owner` in an unused SA slot or an unused entry of peer counters.
 const UNOWNED: u64 = 0;
-/// The owner of an entry whose peer was removed. A search continues past such an entry.
+/// The value of `PeerCounters::owner` after the peer was removed. Linear probing continues past
+/// such an entry.
 const TOMBSTONE: u64 = u64::MAX;
 
 /// Why packets were dropped.
@@ -54,7 +55,8 @@ pub enum Drop {
     NoKeys,
     /// The SA's sequence numbers are used up.
     Exhausted,
-    /// The packet fits no UDP datagram, or it exceeds the link's MTU and was not fragmented.
+    /// The packet is too large for a UDP datagram, or it exceeds the link's MTU and was not
+    /// fragmented.
     TooBig,
     /// The kernel refused to send the packet.
     NotSent,
@@ -74,7 +76,8 @@ pub enum Drop {
     NotHere,
     /// The TAP refused the frame.
     NotDelivered,
-    /// The peer is outbound-only, and has not yet sent the packet that shows its address.
+    /// The peer's address is unknown. The peer accepts no inbound connections, so it must send
+    /// first, and has not done so yet.
     NoAddress,
     /// The peer needs a relay, and none has been found.
     NoRelay,
@@ -167,7 +170,8 @@ const fn placed(id: SaId) -> u64 {
     !id.0
 }
 
-/// The highest counts that were read from a peer's entry in a BPF map. They outlive the map.
+/// A copy of a peer's counters from the BPF map, so that they survive when the map is replaced.
+/// Each holds the highest value read so far.
 #[repr(C)]
 struct SavedCounts([AtomicU64; 7]);
 
@@ -191,7 +195,8 @@ pub(crate) struct PeerCounters {
     /// The peer's packets that this node forwarded as a relay.
     pub(crate) forwarded_packets: AtomicU64,
     pub(crate) forwarded_bytes: AtomicU64,
-    /// The longest UDP payload that the path to the peer carries, or 0. Only meshd writes it.
+    /// The longest UDP payload that reaches the peer unfragmented, or 0 if it is not set. Only
+    /// meshd writes it.
     datagram_max: AtomicU64,
 }
 
@@ -227,12 +232,13 @@ impl PeerCounters {
         self.datagram_max.store(bytes as u64, Ordering::Relaxed);
     }
 
-    /// The relay through which packets go to the peer, whether or not it answers.
+    /// The node that is currently chosen to relay packets to the peer, even if the peer does not
+    /// answer through it.
     pub(crate) fn relay(&self) -> Option<NodeNumber> {
         NodeNumber::new(self.relay.load(Ordering::Relaxed) & !RELAY_WORKS).ok()
     }
 
-    /// The relay, if the peer answers through it.
+    /// The node that relays packets to the peer, but only if the peer answers through it.
     pub(crate) fn working_relay(&self) -> Option<NodeNumber> {
         NodeNumber::new(self.relay.load(Ordering::Relaxed).checked_sub(RELAY_WORKS)?).ok()
     }
@@ -255,8 +261,8 @@ impl PeerCounters {
         self.learned.iter().zip(words).for_each(|(word, to)| word.store(to, Ordering::Relaxed));
     }
 
-    /// Returns the address from which the peer last sent, unless its configured address
-    /// (`announced`) has changed since that was recorded.
+    /// Returns the saved source address of the peer's packets. Returns `None` if none was saved, or
+    /// if the peer's configured address (`announced`) has changed since.
     pub(crate) fn learned_address(&self, announced: SocketAddr) -> Option<SocketAddr> {
         let [high, low, port, stored] =
             self.learned.each_ref().map(|word| word.load(Ordering::Relaxed));
@@ -266,9 +272,9 @@ impl PeerCounters {
     }
 }
 
-/// Covers both addresses, so that a saved learned address becomes invalid when the announced
-/// address changes. It also detects a torn write, because a process may be killed between two
-/// words.
+/// Computes the checksum that is saved with a peer's learned address, `here`. It also covers the
+/// configured address, `announced`, so a change of that address invalidates the saved one. It
+/// detects a torn write too, since the process may be killed between two words.
 fn checksum(announced: SocketAddr, here: SocketAddr) -> u64 {
     let mut hasher = DefaultHasher::new();
     (announced, here).hash(&mut hasher);
@@ -281,11 +287,11 @@ struct Memory {
     drops: [AtomicU64; 63],
     peers: [PeerCounters; PEERS],
     tx: [TxSlot; Slot::COUNT],
-    /// An `UnsafeCell`, because each replay window is changed, under its SA's lock, while shared
-    /// references to this struct exist.
+    /// The inbound SAs' replay windows. They need an `UnsafeCell` because they are changed through
+    /// shared references, each under its SA's lock.
     rx: UnsafeCell<[RxSlot; Slot::COUNT]>,
-    /// Indexed like `peers`. Shared memory that release 2 created ends before this field, so
-    /// `State::open` extends it.
+    /// Each peer's saved BPF counters, at the same index as in `peers`. Shared memory that release
+    /// 2 created ends before this field, so `State::open` extends it.
     bpf: [SavedCounts; PEERS],
 }
 
@@ -409,9 +415,11 @@ impl State {
         std::array::from_fn(|at| saved[at].fetch_max(now[at], Ordering::Relaxed).max(now[at]))
     }
 
-    /// Claims entries for `peers`. Frees the entries of all other nodes except those in `before`,
-    /// whose packets may still be counted. Call this from one thread only, before any packet thread
-    /// learns of the new peers.
+    /// Gives each of `peers` an entry in the table of counters, and frees the entries of other
+    /// nodes. The previous peers (`before`) keep theirs for now, because threads may still be
+    /// counting their packets.
+    ///
+    /// Call this from one thread only, before any packet thread learns of the new peers.
     ///
     /// # Errors
     /// Fails if there are more than [`PEERS`] peers.
@@ -451,7 +459,8 @@ impl State {
     pub(crate) fn claim_tx(&self, slot: Slot, id: SaId) {
         let counter = self.tx(slot);
         if counter.owner.load(Ordering::Acquire) != id.0 {
-            // The order of these stores matters: see `take`.
+            // Clear the owner before resetting the counter. Otherwise a concurrent `take` for the
+            // previous SA could return a sequence number that it has already used.
             counter.owner.store(UNOWNED, Ordering::Relaxed);
             counter.next.store(0, Ordering::Release);
             counter.owner.store(id.0, Ordering::Release);
@@ -510,7 +519,7 @@ impl State {
         let owner = self.rx_owner(slot);
         if owner.load(Ordering::Acquire) != id.0 {
             // SAFETY: the pointer is within the mapping. No thread uses the window: a freed slot is
-            // not reused for a minute, so its previous SA is in no table any more.
+            // not reused for a minute, so no thread's `Lookup` still has the slot's previous SA.
             unsafe { (&raw mut (*self.rx(slot)).window).write(Window::new()) };
             owner.store(id.0, Ordering::Release);
         }
@@ -574,7 +583,7 @@ mod tests {
         let state = State::create().expect("memory");
         let mut before = BTreeSet::new();
         for round in 0..40 {
-            // Every second round uses numbers that collide in the table.
+            // Every second iteration uses node numbers that all hash to the same entry.
             let stride = if round % 2 == 0 { 1 } else { PEERS as u64 };
             let peers = nodes((0..300).map(|n| 1 + round * 1_000_003 + n * stride));
             state.set_peers(&peers, &before).expect("room");
@@ -586,14 +595,14 @@ mod tests {
                     "{peer}"
                 );
             }
-            // The peers of the previous tables keep their counters.
+            // The previous iteration's peers must still have their counters too.
             for peer in before.iter().chain(&peers) {
                 let counters = state.peer(*peer);
                 assert_eq!(counters.tx_packets.load(Ordering::Relaxed), peer.get(), "{peer}");
             }
             before = peers;
         }
-        // A peer that returns starts at 0 again.
+        // A peer that was removed and is added again must start with zeroed counters.
         let first = nodes(1..301);
         state.set_peers(&first, &before).expect("room");
         let sum = |peer: &NodeNumber| state.peer(*peer).tx_packets.load(Ordering::Relaxed);

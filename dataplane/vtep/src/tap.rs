@@ -15,7 +15,8 @@ use nix::sys::socket::{AddressFamily, SockFlag, SockType, socket};
 
 use crate::rtnl;
 
-/// The longest name of a link (`IFNAMSIZ` of netdevice(7), with its NUL).
+/// The maximum length of an interface name. `IFNAMSIZ` is one more, because it counts the final NUL
+/// (netdevice(7)).
 const NAME_MAX: usize = libc::IFNAMSIZ - 1;
 
 nix::ioctl_write_int!(tun_set_iff, b'T', 202);
@@ -49,12 +50,14 @@ pub(crate) fn create(name: &str, queues: usize, mtu: Mtu) -> io::Result<Vec<Owne
     Ok(fds)
 }
 
-/// Creates the TAP exclusively, and returns its first queue. An existing TAP of this name belongs
-/// to a packet process that can no longer be reached. That TAP is deleted, which ends the process.
+/// Creates the TAP with `IFF_TUN_EXCL`, and returns its first queue. If a TAP of this name exists,
+/// it belongs to a packet process that meshd can no longer reach. That TAP is deleted first, which
+/// makes the old process exit.
 fn first_queue(name: &str) -> io::Result<OwnedFd> {
     match queue(name, libc::IFF_TUN_EXCL) {
         Err(error) if error.raw_os_error() == Some(libc::EBUSY) => {
-            // Attaching fails if the link is not a TAP like ours. Such a link is left alone.
+            // Check that the existing interface is a TAP like ours, by attaching a queue to it. Any
+            // other interface makes this fail, and so is not deleted.
             drop(queue(name, 0)?);
             tracing::warn!("recreating the link {name}, which an unreachable packet process holds");
             rtnl::delete_link(name)?;
@@ -79,11 +82,12 @@ fn queue(name: &str, extra_flags: libc::c_int) -> io::Result<OwnedFd> {
     Ok(tun.into())
 }
 
-/// Keeps each flow on one queue, which the hash of the flow's packets selects.
+/// Attaches a BPF program that picks the TAP queue by the packet's flow hash, so that each flow
+/// stays on one queue.
 ///
 /// By default a TAP sends a flow to the queue on which its replies last arrived (`tun_flow_update`
-/// of drivers/net/tun.c). Both ends of a tunnel do this. If they disagree once, they swap queues on
-/// every round trip for the rest of the flow, and its packets are reordered.
+/// in drivers/net/tun.c). Both ends of a tunnel do this. If they once pick different queues, they
+/// swap queues on every round trip for the rest of the flow, which reorders its packets.
 ///
 /// # Errors
 /// Fails if the kernel refuses the BPF program.
@@ -229,8 +233,8 @@ impl<'a> Queue<'a> {
         Self { fd: fd.as_fd() }
     }
 
-    /// Reads one frame, preceded by its header. Blocks if `wait` is set; otherwise returns `None`
-    /// if the queue is empty.
+    /// Reads one frame, preceded by its `virtio_net_hdr`. If the queue is empty, this blocks when
+    /// `wait` is set, and returns `None` otherwise.
     ///
     /// # Errors
     /// Fails if the link is gone.
@@ -269,7 +273,7 @@ impl<'a> Queue<'a> {
         }
     }
 
-    /// Writes one frame from several buffers, starting with its header.
+    /// Writes one frame from several buffers, which must begin with its `virtio_net_hdr`.
     ///
     /// # Errors
     /// Fails if the link is down or gone, or if it rejects the frame.

@@ -1,6 +1,8 @@
-//! The timer thread of an outbound-only node. It keeps the NAT router's mappings open, and chooses
-//! a relay for each peer that needs one. It runs in the packet process, because traffic must keep
-//! flowing while meshd is down. On any other node this thread sleeps until the tables change.
+//! The timer thread, for nodes that accept no inbound connections (outbound-only nodes).
+//!
+//! It keeps the NAT router's mappings open, and chooses a relay for each peer that needs one. It
+//! runs in the packet process, because traffic must keep flowing while meshd is down. On any other
+//! node it sleeps until the configuration changes.
 
 use std::{
     collections::BTreeMap,
@@ -34,16 +36,17 @@ use crate::{
 /// What wakes the thread, apart from its timer.
 #[derive(Debug)]
 pub(crate) enum Event {
-    /// New tables are in use.
+    /// meshd has installed a new configuration of peers and keys.
     Tables,
-    /// A peer's reply to an echo arrived at this time.
+    /// A peer's reply to a keepalive or a relay test arrived at this time.
     Reply(NodeNumber, Echo, Instant),
 }
 
 /// A peer that needs a relay.
 struct Relayed {
     choice: Choice,
-    /// The packets sent to the peer so far, and the last tick at which their number had grown.
+    /// The first value is the number of packets sent to the peer so far. The second is when the
+    /// timer thread last saw that number grow.
     sent: (u64, Option<Duration>),
 }
 
@@ -96,7 +99,7 @@ pub(crate) fn run<'a>(
         view.end();
         priority.update(0);
         let ticked = Instant::now();
-        // Replies that have arrived are handled before a timer that is overdue.
+        // Handle queued echo replies before running the timers, even if the timers are overdue.
         loop {
             match events.recv_timeout(pause.saturating_sub(ticked.elapsed())) {
                 Ok(Event::Reply(peer, echo, at)) => {
@@ -114,7 +117,8 @@ pub(crate) fn run<'a>(
 }
 
 impl<'a> Timers<'a> {
-    /// The time in whole microseconds, as an echo carries it.
+    /// Converts `at` to the time since this thread started. It is rounded down to microseconds, the
+    /// precision of an echo's timestamp.
     fn time(&self, at: Instant) -> Duration {
         Duration::from_micros(at.saturating_duration_since(self.start).as_micros() as u64)
     }

@@ -21,8 +21,8 @@ use crate::{
 
 /// The most bytes that one read from the TAP returns.
 const FRAME_MAX: usize = VnetHdr::LEN + 65_536 + 14;
-/// The most frames that are read, including dropped frames, before the thread checks its tables and
-/// its priority again.
+/// After reading this many frames, the thread checks for a new configuration and updates its
+/// scheduling priority. Dropped frames count too.
 const BATCH_FRAMES: usize = 1024;
 
 /// Encrypts and sends the frames of one TAP queue, until the TAP is gone.
@@ -32,8 +32,8 @@ pub(crate) fn run(shared: &Shared, tap: &OwnedFd, socket: &OwnedFd, queue: usize
     let mut outbox = Outbox::new(shared, socket, queue, WhenFull::Wait);
     let mut frame = vec![0; FRAME_MAX];
     let mut priority = Priority::new();
-    // Set if the last batch had a single frame. The next frame is then probably alone too, so it is
-    // sent before the TAP is polled for more.
+    // Set if the last batch had only one frame. The next batch will probably have only one too, so
+    // its first frame is sent at once, before the TAP is polled for more.
     let mut alone = false;
     loop {
         let mut read = match tap.read(&mut frame, true) {
@@ -55,8 +55,8 @@ pub(crate) fn run(shared: &Shared, tap: &OwnedFd, socket: &OwnedFd, queue: usize
             }
             if outbox.is_full() || frames >= BATCH_FRAMES {
                 outbox.flush();
-                // Under a flood this loop never ends, so release the tables after each batch:
-                // `Shared::publish` may be waiting to replace them.
+                // Under a flood this loop never ends, so release the `Lookup` after each batch.
+                // `Shared::publish` may be waiting for this thread to switch to a new one.
                 view.end();
                 priority.update(small);
                 (frames, small) = (0, 0);

@@ -1,5 +1,5 @@
-//! A peer's traffic counters and key usage, in both the packet process and the BPF programs, as
-//! meshd reads them.
+//! Reads each peer's traffic counters and key usage for meshd, from both the packet process and the
+//! BPF programs.
 
 use std::sync::atomic::{AtomicU64, Ordering};
 
@@ -11,7 +11,8 @@ use crate::{
     state::{State, WindowLocation},
 };
 
-/// A BPF SA is replaced when it has used half of its sequence numbers.
+/// An SA of the BPF programs is replaced after this many packets, which is half of its sequence
+/// numbers.
 const BPF_PACKETS_MAX: u64 = 1 << 31;
 
 /// Counters of the traffic to and from one peer, summed over the packet process and the BPF
@@ -33,7 +34,8 @@ pub struct PeerStats {
     /// Authentic packets dropped because they held no valid frame, the peer may not send them, or
     /// their destination is not on this node.
     pub refused: u64,
-    /// The relay through which the peer answers, if it needs one and one works.
+    /// The node that relays packets to the peer. `None` if the peer needs no relay, or does not
+    /// answer through one.
     pub relay: Option<NodeNumber>,
     /// The peer's packets that this node forwarded as a relay.
     pub forwarded_packets: u64,
@@ -53,8 +55,8 @@ pub struct BpfStats {
     /// Whether the BPF programs encrypt for the peer now: they have its keys and its address, and
     /// probes show that their packets reach it.
     pub sending: bool,
-    /// Whether the peer has a BPF SA for sending, but other peers occupy all its candidate entries
-    /// in the map.
+    /// Whether the peer has an outbound SA for the BPF programs, but does not fit in `ESP_PEERS`.
+    /// That happens if other peers occupy all entries at which it could be stored.
     pub no_room: bool,
 }
 
@@ -86,15 +88,17 @@ pub(crate) fn stats(state: &State, maps: Option<&Maps>, peer: &Peer) -> PeerStat
     }
 }
 
-/// Returns how many packets each outbound SA of a peer has sent. If a BPF SA has lost its map entry
-/// or reached [`BPF_PACKETS_MAX`], all SAs report `u64::MAX`, so that the two nodes get new keys.
+/// Returns how many packets each outbound SA of a peer has sent.
+///
+/// The peer needs new keys if one of its SAs for the BPF programs has lost its map entry or reached
+/// [`BPF_PACKETS_MAX`]. To trigger the key change, all SAs then report `u64::MAX`.
 pub(crate) fn sent(state: &State, maps: Option<&Maps>, peer: &Peer) -> Vec<(SaId, u64)> {
     let bpf = peer.bpf_tx.iter().filter(|sa| state.is_tx_placed(sa.slot, sa.id));
     let bpf =
         bpf.map(|sa| (sa.id, maps.and_then(|it| it.taken(peer.node, sa)).unwrap_or(u64::MAX)));
     let mut sent: Vec<_> = bpf.collect();
-    // Only an SA of the current key generation needs new keys if it has lost its map entry. An
-    // older SA has already been replaced, and is removed within a minute.
+    // Check only the current generation of keys for lost map entries. An older SA has already been
+    // replaced, and will be removed within a minute.
     let epoch = peer.tx.first().map(|sa| sa.epoch);
     let is_inbound_lost = peer.bpf_rx.iter().filter(|sa| Some(sa.epoch) == epoch).any(|sa| {
         state.rx_location(Slot::of(sa.spi), sa.id) == Some(WindowLocation::Map)

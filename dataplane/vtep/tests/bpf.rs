@@ -141,7 +141,8 @@ impl Maps {
         self.inbound.get(index(generation))
     }
 
-    /// The peer's address and the local port.
+    /// Reads from the BPF map where the BPF programs would send: the peer's address, and the local
+    /// source port.
     fn destination(&self) -> Option<(SocketAddr, u16)> {
         let word = Some(self.peer().destination).filter(|word| *word != 0)?;
         let Destination { address_be, port_be, local_port_be } = Destination::decode(word);
@@ -212,12 +213,12 @@ fn tables(sends: u8, receives: &[u8]) -> Tables {
     }
 }
 
-/// Returns the peer's packet on the BPF SA of a generation.
+/// Builds a packet as the peer's BPF programs would encrypt it, with this generation of keys.
 fn packet(generation: u8, sequence: u64) -> Vec<u8> {
     seal(generation, sequence, VNI as u32, [2, 0, 0, 0, 0, 7, 2, 0, 0, 0, 0, 8, 0x88, 0xb6])
 }
 
-/// Returns the peer's probe on the first BPF SA.
+/// Builds a probe as the peer's BPF programs would encrypt it, with the first generation of keys.
 fn probe(sequence: u64) -> Vec<u8> {
     let kind = KIND_MESH_RETURN;
     seal(1, sequence, 0, [kind, 0, 0, 0, 0, 1, kind, 0, 0, 0, 0, 2, 0x88, 0xb5])
@@ -242,7 +243,8 @@ fn wait(until: impl Fn() -> bool) {
     }
 }
 
-/// A process that has maps, and the first generation of keys.
+/// The test fixture: a packet process with BPF maps and the first generation of keys, and a socket
+/// that acts as its peer.
 struct Test {
     vtep: Vtep,
     config: Config,
@@ -315,8 +317,9 @@ impl Test {
     /// Opens a new handle to the packet process without passing maps, as a restarted meshd does
     /// before it has loaded the BPF programs.
     fn reopen(&mut self, exe: PathBuf) {
-        // Two handles must not supervise one process. To drop the old handle first, replace it with
-        // the handle of a throwaway process.
+        // The old handle must be dropped before the new one is opened, or both would supervise the
+        // same process. `self.vtep` cannot be empty, so it briefly holds the handle of a throwaway
+        // process.
         let (link, dir) = ("stand-in".to_owned(), self.config.dir.join("stand-in"));
         let local = SocketAddr::new(NODE.ip(), 4600);
         self.vtep = Vtep::open(Config { link, dir, local, ..self.config.clone() }).unwrap();
@@ -364,8 +367,8 @@ fn the_destination_follows_the_peer(test: Test) {
     test.vtep.install(&changed).unwrap();
     assert_eq!(test.maps.destination(), None);
 
-    // The map must have no address for an outbound-only peer that has not sent yet, or that is
-    // reached through a relay.
+    // Make the peer one that accepts no inbound connections. The BPF map must have no address for
+    // it until its first packet arrives. The address must go again once the peer needs a relay.
     let mut changed = tables(1, &[1]);
     changed.routes.outbound_peers.insert(number(2));
     test.vtep.install(&changed).unwrap();
@@ -380,8 +383,8 @@ fn the_destination_follows_the_peer(test: Test) {
 fn a_probe_from_elsewhere_is_ignored(test: Test) {
     UdpSocket::bind("127.0.0.3:0").unwrap().send_to(&probe(2), NODE).unwrap();
     wait(|| test.maps.inbound(1).window[0] != 0);
-    // This probe from the real peer has a lower sequence number. So if the first probe had wrongly
-    // changed the peer's address, this one would not hide that by changing it back.
+    // Send a probe from the peer's real address. Its sequence number is lower, so it cannot update
+    // the stored address. A wrong update by the first probe would therefore still show.
     assert_eq!(test.send_from(&test.peer, &probe(1)), "accepted");
     assert_eq!((test.stats().rx_packets, test.maps.destination()), (1, Some((PEER, 4500))));
 }
@@ -421,7 +424,7 @@ fn keys_rotate_and_are_erased(test: Test) {
     wait(|| test.maps.keys() == [2, 3, 13]);
     assert!(test.stats().bpf.sending && !test.needs_keys());
 
-    // A peer that leaves and returns must be verified again.
+    // A peer that is removed and added again must start with its `verified` flag cleared.
     test.vtep.install(&Tables { peers: Vec::new(), ..tables(3, &[]) }).unwrap();
     wait(|| test.maps.keys().is_empty());
     test.vtep.install(&tables(4, &[])).unwrap();
@@ -468,7 +471,8 @@ fn restarts_lose_nothing(mut test: Test) {
     };
     assert_intact(&test, 2);
 
-    // An upgrade replaces the process before the new meshd has passed any maps.
+    // Simulate an upgrade, in which the new meshd replaces the packet process before it calls
+    // `use_maps`. The maps' entries must survive both steps.
     let (pid, exe) = (test.pid(), test.config.dir.join("upgraded"));
     fs::copy(&test.config.exe, &exe).unwrap();
     test.reopen(exe);

@@ -1,5 +1,5 @@
 //! The test acts as the peer of one packet process, and sends it replayed and forged datagrams.
-//! None of them may reach the link, each must be counted, and valid packets must pass throughout.
+//! None of them may reach the TAP, each must be counted, and valid packets must pass throughout.
 //!
 //! Everything runs over the loopback of a private network namespace. The test binary also serves as
 //! the packet process, so it has no harness.
@@ -131,13 +131,13 @@ impl Test {
         pids.find(is_it).expect("a process")
     }
 
-    /// Sends a valid packet, and waits until it reaches the link. There is only one queue, so all
+    /// Sends a valid packet, and waits until it reaches the TAP. There is only one queue, so all
     /// earlier packets have been processed by then.
     fn good(&mut self, packet: &[u8]) {
         self.peer.send(packet).unwrap();
         self.good += 1;
         self.wait("the good packet is on the link", |_| received() >= self.good);
-        // No other packet may have reached the link.
+        // Only the valid packets may have reached the TAP.
         assert_eq!(received(), self.good);
     }
 
@@ -166,7 +166,7 @@ impl Test {
     }
 }
 
-/// Returns how many frames the kernel has received from the link.
+/// Returns how many frames the packet process has delivered to the kernel through the TAP.
 fn received() -> u64 {
     let devices = fs::read_to_string("/proc/thread-self/net/dev").unwrap();
     let line = devices.lines().find_map(|line| line.trim().strip_prefix(LINK)?.strip_prefix(':'));
@@ -208,7 +208,8 @@ fn hostile(suite: Suite) {
     let (mut old, mut new) = (Sa::new(40, suite, 1), Sa::new(41, suite, 2));
     test.vtep.install(&tables(&[&old])).unwrap();
 
-    // Replay captured packets: at once, in reverse order, and to a restarted process.
+    // Replay 200 accepted packets three times: in order, in reverse order, and after a restart of
+    // the packet process. Every replay must be dropped.
     let captured: Vec<_> = (0..200).map(|_| old.packet()).collect();
     captured.iter().for_each(|packet| test.good(packet));
     assert_eq!(test.dropped(REPLAY), 0);
@@ -220,7 +221,8 @@ fn hostile(suite: Suite) {
     test.wait("another process", |stats| stats.restarts == 1);
     assert_eq!(test.drops(&captured, REPLAY, &old.packet()), 200);
 
-    // Replay them during a key rotation, and after the old keys are gone.
+    // The captured packets must also be dropped during a key rotation, and after the old keys are
+    // gone.
     test.vtep.install(&tables(&[&old, &new])).unwrap();
     assert_eq!(test.drops(&captured, REPLAY, &new.packet()), 200);
     // Packets of both SAs arrive out of order. All are accepted, and none counts as a replay.
@@ -233,16 +235,18 @@ fn hostile(suite: Suite) {
     assert_eq!(test.drops(&mixed, REPLAY, &old.packet()), 200);
     test.vtep.install(&tables(&[&new])).unwrap();
     assert_eq!(test.drops(&captured, UNKNOWN_SPI, &new.packet()), 200);
-    // Replay the old packets with the SPI of the new SA.
+    // Replay the old SA's packets with the new SA's SPI. They must fail authentication.
     let mut moved = captured.clone();
     moved.iter_mut().for_each(|packet| packet[..4].copy_from_slice(&spi(new.rx.spi)));
-    // Leave out the numbers that the new SA has used: the replay check would drop them first.
+    // Leave out the sequence numbers that the new SA has already used. Those packets would count as
+    // replays, not as forgeries.
     let used = usize::try_from(new.sequence).unwrap();
     moved.drain(..used);
     assert_eq!(test.drops(&moved, FORGED, &new.packet()), 200 - used as u64);
 
-    // Flip each bit of a packet that has not been sent yet. The drop reason varies: the SPI may
-    // become unknown, and the sequence number may become a used or a distant one.
+    // Send copies of a fresh packet, each with one bit flipped. All must be dropped. The reason
+    // varies, because a flip may also give an unknown SPI, or a sequence number that is used or far
+    // outside the replay window.
     let stats = |test: &Test| {
         [FORGED, REPLAY, UNKNOWN_SPI, NOT_ESP]
             .map(|reason| test.dropped(reason))

@@ -57,7 +57,8 @@ fn packets_follow_the_peer() {
     }
 }
 
-/// Returns a loopback address. Host 2 is the node; the other hosts are the peer and a stranger.
+/// Returns a loopback address that ends in `host`. The packet process uses host 2. The other hosts
+/// are for the peer and for an attacker.
 fn at(v6: bool, host: u8, port: u16) -> SocketAddr {
     let ip = if v6 {
         IpAddr::from(Ipv6Addr::new(0xfd00, 0, 0, 0, 0, 0, 0, host.into()))
@@ -79,8 +80,8 @@ fn keys(of: u8) -> KeyMaterial {
     KeyMaterial { key: [of; 32], salt: [of; 4] }
 }
 
-/// Builds the tables of node 1, whose endpoint 7 talks to endpoint 8 on node 2. `peer` is the
-/// announced address of node 2.
+/// Builds the configuration of node 1, whose endpoint 7 talks to endpoint 8 on node 2. `peer` is
+/// the configured address of node 2.
 fn tables(peer: SocketAddr) -> Tables {
     let epoch = Epoch::new(1).unwrap();
     let endpoint = |id, on| Endpoint {
@@ -217,7 +218,8 @@ fn follow(v6: bool) {
     test.vtep.install(&tables(announced.local_addr().unwrap())).unwrap();
     test.assert_reaches(&announced, &[&behind, &rebound, &stranger]);
 
-    // The peer is behind a NAT, which changes the peer's port midway.
+    // The peer sends through a NAT, first from `behind` and then from `rebound`. Packets to the
+    // peer must follow each change.
     let withheld = packet(3);
     let first = [packet(1), packet(2), packet(4)];
     test.send_and_wait(&behind, &first, true);
@@ -226,11 +228,13 @@ fn follow(v6: bool) {
     test.send_and_wait(&rebound, &second, true);
     test.assert_reaches(&rebound, &[&announced, &behind, &stranger]);
 
-    // The learned address survives a restart of the process.
+    // After a restart, the packet process must still send to the address that it learned from the
+    // peer's packets.
     test.signal(Signal::SIGKILL);
     test.assert_reaches(&rebound, &[&announced, &behind, &stranger]);
 
-    // A stranger cannot change the address by replays, or by forgeries with old or future numbers.
+    // An attacker must not be able to redirect the peer's traffic, either with replays or with
+    // forgeries that have old or future sequence numbers.
     test.send_and_wait(&stranger, &[&first[..], &second].concat(), false);
     let forged = |sequence: u64| {
         let mut packet = packet(sequence);
@@ -245,8 +249,8 @@ fn follow(v6: bool) {
     test.send_and_wait(&stranger, &[withheld], true);
     test.assert_reaches(&rebound, &[&announced, &behind, &stranger]);
 
-    // New tables with the same announced address keep the learned address. A different announced
-    // address overrides it.
+    // Configuring the same peer address again must keep the address that was learned from the
+    // peer's packets. Configuring a different address must override it.
     test.vtep.install(&tables(announced.local_addr().unwrap())).unwrap();
     test.assert_reaches(&rebound, &[&announced, &behind, &stranger]);
     test.vtep.install(&tables(behind.local_addr().unwrap())).unwrap();
@@ -267,8 +271,9 @@ fn follow(v6: bool) {
     test.send_and_wait(&announced, &[packet(42)], true);
     test.assert_reaches(&rebound, &[&announced, &behind, &stranger]);
 
-    // Nothing is sent to an outbound-only peer before its first packet arrives. After that, packets
-    // go to that packet's source, whatever address the managers report.
+    // Make the peer one that accepts no inbound connections. Nothing may be sent to it before its
+    // first packet arrives. After that, packets must go to that packet's source, whatever address
+    // is configured.
     changed.routes.outbound_peers = std::mem::take(&mut changed.routes.neighbours);
     test.vtep.install(&changed).unwrap();
     test.task.send(b"for the peer").unwrap();
@@ -282,7 +287,8 @@ fn follow(v6: bool) {
     test.vtep.install(&changed).unwrap();
     test.assert_reaches(&behind, &[&announced, &rebound, &stranger]);
 
-    // While the process is stopped, packets queue up, and the overflow is counted.
+    // While the packet process is stopped, the queues of the TAP and the socket overflow. The
+    // statistics must count both kinds of drop.
     let full = |reason: &str| {
         let drops = test.vtep.stats().drops;
         drops.iter().find(|(name, _)| *name == reason).unwrap().1

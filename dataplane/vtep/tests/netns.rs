@@ -81,7 +81,8 @@ fn ipv6_is_segmented_and_coalesced() {
     let mut testbed = Testbed::new(Family::V4);
     testbed.install(1, Suite::Aes256Gcm);
     testbed.use_inner_ipv6();
-    // The endpoints fragment this request and its reply.
+    // This ping exceeds the TAP's MTU, so the request and the reply cross the tunnel as IPv6
+    // fragments.
     testbed.ping(0, &["-c", "1", "-W", "2", "-s", "5000"]);
     testbed.iperf(&["-n", "20M"]);
     let packets: u64 = testbed.nodes[1].vtep.stats().peers.values().map(|it| it.rx_packets).sum();
@@ -96,8 +97,8 @@ fn ipv6_is_segmented_and_coalesced() {
     assert!(testbed.sh(0, "ethtool -k mesh-vtep").contains("tx-checksum-sctp: off [fixed]"));
 }
 
-/// The path's MTU is 1,320. It drops node 0's larger packets silently, so that node's kernel never
-/// learns the MTU, and the packet process must fragment them.
+/// The path has an MTU of 1,320, and silently drops larger packets from node 0. That node's kernel
+/// never learns the MTU, so the packet process must fragment such packets itself.
 fn oversized_packets_cross_a_path_with_a_low_mtu() {
     for family in [Family::V4, Family::V6] {
         let mut testbed = Testbed::new(family);
@@ -106,7 +107,8 @@ fn oversized_packets_cross_a_path_with_a_low_mtu() {
         let path = Mtu::new(1320).unwrap().inside_esp(family == Family::V6);
         for node in 0..2 {
             testbed.nodes[node].vtep.set_path_mtus([(number(1 - node), path)].into());
-            // On a real node the BPF programs pass frames to the TAP whatever its MTU.
+            // Raise the TAP's MTU so that oversized packets reach the packet process. On a real
+            // node, the BPF programs redirect them to the TAP regardless of its MTU.
             testbed.sh(node, "ip link set mesh-vtep mtu 65500");
         }
         let ping = |size: usize| {
@@ -162,7 +164,8 @@ fn a_flow_keeps_its_queue() {
         let sent = after.iter().map(|(id, sent)| sent - before.get(id).unwrap_or(&0));
         let (most, all) = (sent.clone().max().unwrap(), sent.sum::<u64>());
         println!("{most} of {all} packets by one queue");
-        // The few packets on the other queue may be from iperf3's control connection.
+        // Almost all packets must use one queue. A few may use the other, because iperf3's control
+        // connection is a separate flow.
         assert!(all > 30_000 && all - most < 100);
     }
 }
@@ -199,7 +202,8 @@ fn a_killed_process_is_replaced() {
     testbed.assert_no_drops();
 }
 
-/// `install` waits for the hung process to be replaced, and succeeds only once the tables apply.
+/// If the packet process hangs, `install` must wait until it is replaced and the new process has
+/// the new keys.
 fn a_hung_process_is_replaced() {
     let testbed = Testbed::new(Family::V4);
     testbed.install(1, Suite::Aes256Gcm);

@@ -30,8 +30,9 @@ fn dual_endpoint(id: u64, service: u128, name: &str, address: &str) -> EndpointR
     EndpointRecord { address6, ..endpoint(DUAL, id, service, name, address) }
 }
 
-/// `web` is on all three networks, and the network `dual` has an additional subnet. The client is
-/// on `networks`.
+/// Builds a snapshot with an IPv4, a dual-stack and an IPv6 network, and the service `web` on all
+/// three. The dual-stack network also has a second IPv4 subnet. The querying task is attached to
+/// `networks`.
 fn cluster(networks: &[u128]) -> Snapshot {
     let more = [("2001:db8::/64", "2001:db8::1"), ("198.51.100.0/24", "198.51.100.1")];
     let more_subnets = Vec::from(more.map(|(range, gateway)| Subnet {
@@ -63,7 +64,8 @@ fn cluster(networks: &[u128]) -> Snapshot {
     all
 }
 
-/// Returns the slow path's reply, after comparing it with the fast path's.
+/// Returns the reply to a query. If the fast path (`fast::answer`) also handles the query, this
+/// asserts that it gives the same reply.
 fn ask(snapshot: &Snapshot, name: &str, kind: RecordType) -> Message {
     let (index, request) = (Index::new(snapshot), query(name, kind).to_vec().unwrap());
     let slow = reply(answer(&index, client(), &request, Transport::Udp, 0));
@@ -78,7 +80,8 @@ fn data(records: &[Record]) -> String {
     records.iter().map(|record| record.data.to_string()).collect::<Vec<_>>().join(" ")
 }
 
-/// Checks each name's A and AAAA records. An empty text stands for NODATA.
+/// Checks the A, AAAA and ANY replies for each `(name, IPv4 addresses, IPv6 addresses)`. An empty
+/// string means that the reply must be NODATA.
 #[track_caller]
 fn check(snapshot: &Snapshot, expected: &[(&str, &str, &str)]) {
     for &(name, a, aaaa) in expected {

@@ -1,9 +1,11 @@
-//! Applies a task's search list to a single label that is not a cluster name.
+//! Applies a task's DNS search domains to a single-label name that does not exist in the cluster.
 //!
-//! Tasks have `ndots:0`, so that cluster names take precedence. musl then never uses the search
-//! list, so the resolver applies it: `db01` is answered as an alias of `db01.corp.example`. glibc
-//! accepts that answer too. If glibc gets no answer and searches by itself, it repeats the
-//! resolver's queries, and the cache answers them.
+//! Tasks have `ndots:0`, so that cluster names take precedence. With that option musl never uses
+//! the search domains, so the resolver does the search for it. For example, it answers `db01` with
+//! a CNAME to `db01.corp.example`.
+//!
+//! glibc accepts that answer too. If the search finds nothing, glibc repeats it by itself, and the
+//! cache answers those queries.
 
 use hickory_proto::{
     op::{Message, Query, ResponseCode},
@@ -37,15 +39,16 @@ pub(crate) fn queries(index: &Index, task: TaskId, query: &[u8]) -> Vec<Vec<u8>>
     index.client(task).search.iter().filter_map(|domain| in_domain(domain)).collect()
 }
 
-/// What a search has found so far.
+/// The result so far of trying a name with each DNS search domain.
 #[derive(Debug, Default)]
 pub(crate) enum Found {
     #[default]
     Nothing,
-    /// The name exists but has no address of the requested family. The search continues, but can no
-    /// longer end in NXDOMAIN: musl discards the answers for both families if either is NXDOMAIN.
+    /// The name exists in a search domain, but has no address of the requested family. The search
+    /// continues, but must no longer end in NXDOMAIN. musl discards both its A and AAAA answers if
+    /// either is NXDOMAIN.
     Name,
-    /// The reply that ends the search.
+    /// A reply that has addresses or is truncated. No further search domain is tried.
     Addresses(Box<Message>),
 }
 
@@ -165,8 +168,8 @@ mod tests {
             (concluded.metadata.response_code, Vec::from_iter(data).join(" "))
         };
         let mut upstream = query("db01.b.test.", RecordType::A);
-        // Without an address, the reply must have no CNAME either. A lone CNAME would end glibc's
-        // own search, though a later domain may have the host.
+        // If the upstream reply has no address, the task must not get a CNAME either. A lone CNAME
+        // would stop glibc from trying later search domains, which may have the host.
         assert_eq!(concluded(&upstream), (ResponseCode::NoError, String::new()));
         let (name, address) = (upstream.queries[0].name.clone(), A::new(192, 0, 2, 5));
         upstream.answers.push(Record::from_rdata(name, 60, RData::A(address)));

@@ -22,7 +22,8 @@ use crate::{
 /// A value for each service on each network.
 type PerService<T> = HashMap<(NetworkId, ServiceId), T>;
 
-/// The name tables on one network that only the tasks of one stack search.
+/// One stack's service names and host names on one network. Only that stack's tasks search these
+/// tables.
 #[derive(Clone, Copy)]
 struct StackTables {
     services: Option<Table>,
@@ -80,7 +81,8 @@ impl<'a> Builder<'a> {
         builder
     }
 
-    /// The tables of a stack's own names on these networks: services first, then host names.
+    /// Returns a stack's own name tables on these networks, in search order: all tables of service
+    /// names, then all tables of host names.
     pub(super) fn stack(&mut self, stack: &'a str, zones: &[ZoneIndex]) -> Vec<Table> {
         let tables: Vec<_> = zones.iter().map(|zone| self.stack_on(*zone, stack)).collect();
         let services = tables.iter().filter_map(|tables| tables.services);
@@ -96,8 +98,8 @@ impl<'a> Builder<'a> {
             for (_, link) in view.links.iter().filter(|(on, _)| on == network) {
                 let peers = endpoints.iter().filter(|it| it.network == *network);
                 for peer in peers.filter(|it| has_name(it, &link.container)) {
-                    // A link makes both the alias and the linked container's name resolve. On the
-                    // default network, that name would not resolve otherwise.
+                    // `--link` makes both the alias and the linked container's own name resolve. On
+                    // the default bridge network, container names do not resolve otherwise.
                     for name in [&link.alias, &peer.task_name] {
                         names.entry(name.to_ascii_lowercase()).or_default().push(peer);
                     }
@@ -186,7 +188,8 @@ impl<'a> Builder<'a> {
         Table { zone, number }
     }
 
-    /// Service names take precedence over aliases, whatever the order of the records.
+    /// Adds these services' names and aliases to a table. All names are added first, so that an
+    /// alias cannot hide another service's name.
     fn add_services(&mut self, table: Table, services: &[&ServiceRecord]) {
         let mut aliases: BTreeMap<String, Vec<&ServiceRecord>> = BTreeMap::new();
         for service in services {
@@ -292,9 +295,11 @@ impl<'a> Builder<'a> {
     }
 
     fn add_endpoints(&mut self, endpoints: &[EndpointRecord]) {
-        // The first entry for a name wins. Add tasks first, so that an attachment, which chooses
-        // its own names, cannot take a task's name. An endpoint on a local network resolves only by
-        // its aliases, and on the default network it has none.
+        // The first entry for a name wins. Add tasks first, so that an attached container, which
+        // chooses its own names, cannot take a task's name.
+        //
+        // An endpoint on a local network is never a task, even if it has no aliases, as on the
+        // default bridge network. It resolves only by its aliases.
         let (tasks, attached): (Vec<_>, Vec<_>) =
             endpoints.iter().partition(|it| it.aliases.is_empty() && !it.id.is_local());
         let mut named: Vec<_> = tasks.into_iter().map(|it| (it, self.add_task(it))).collect();
@@ -320,8 +325,8 @@ impl<'a> Builder<'a> {
         name
     }
 
-    /// Adds the names of attachments. A name that several attachments share resolves to all of
-    /// them. Returns each attachment with its primary name.
+    /// Adds the names of attached containers that are not tasks. A name that several containers
+    /// share resolves to all of them. Returns each endpoint with its primary name.
     fn add_attached<'e>(
         &mut self,
         attached: &[&'e EndpointRecord],
@@ -349,7 +354,8 @@ impl<'a> Builder<'a> {
         attached.iter().map(|endpoint| (*endpoint, first(endpoint))).collect()
     }
 
-    /// Adds the set of all addresses of these endpoints.
+    /// Stores the addresses of these endpoints as one set that names can resolve to, and returns
+    /// the set's number.
     fn add_set_of(&mut self, endpoints: &[&EndpointRecord]) -> Option<u32> {
         let owners = endpoints.iter().map(|endpoint| endpoint.task.bits());
         self.names.add_set(owners, merged(endpoints.iter().flat_map(|it| it.addresses())))

@@ -32,7 +32,8 @@ fn host(hostname: &str, network: u128, id: u64, service: u128, address: &str) ->
     EndpointRecord { hostname, ..endpoint(network, id, service, "task.1", address) }
 }
 
-/// Stacks `a` and `b` each have a `db` on `front`. The client belongs to `stack`.
+/// Builds a snapshot in which the stacks `a` and `b` each have a service with the alias `db` on the
+/// network `front`. The querying task belongs to `stack`.
 fn two_stacks(stack: Option<&str>) -> Snapshot {
     let mut all = snapshot();
     let member = |stack: &str, id, vip| ServiceRecord {
@@ -122,9 +123,9 @@ fn a_host_name_never_shadows_a_service() {
     check(&all, &[("web", "10.0.0.2"), ("git.example.com", "forwarded")]);
 }
 
-/// A dotted alias on a network that the caller is not on must still be forwarded upstream. A node
-/// knows only the networks of its own tasks, so otherwise the answer would depend on which other
-/// tasks run there.
+/// An alias such as `auth.example.com` must be forwarded upstream if the querying task is not on
+/// the alias's network. A node knows only the networks of its own tasks. So if the alias hid the
+/// external name, the answer would depend on which other tasks run on the node.
 #[test]
 fn a_dotted_name_on_another_network_hides_nothing() {
     let mut all = snapshot();
@@ -135,8 +136,8 @@ fn a_dotted_name_on_another_network_hides_nothing() {
     }
 }
 
-/// The resolver and meshd may be of different releases, so the newer fields must be left out of the
-/// JSON while they are unused.
+/// The fields `stack` and `hostname` must be left out of the JSON while they are unset, because the
+/// resolver may be of an older release than meshd.
 #[test]
 fn snapshots_without_stacks_and_host_names_keep_their_released_form() {
     let json = serde_json::to_string(&snapshot()).unwrap();

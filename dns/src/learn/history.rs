@@ -19,7 +19,7 @@ const GRANTS_MAX: usize = 32_768;
 
 type Key = (Source, Arc<str>);
 
-/// A bounded history of answers. It first forgets the name that was answered longest ago.
+/// A bounded history of DNS answers. When it is full, it evicts the least recently answered name.
 #[derive(Default)]
 pub(super) struct History {
     /// The names with their addresses, by the serial number of their last answer.
@@ -30,7 +30,8 @@ pub(super) struct History {
 }
 
 impl History {
-    /// Adds a reply's addresses to those that its name had before.
+    /// Adds a reply's addresses to the history. Addresses from earlier replies for the same name
+    /// are kept too.
     pub(super) fn insert(&mut self, source: Source, reply: Reply) {
         let key: Key = (source, reply.name.into());
         self.last_serial += 1;

@@ -11,14 +11,15 @@ use hickory_proto::{
 use super::Grant;
 use crate::wire::{Key, text};
 
-/// The minimum time for which an answer allows new connections. Many clients cache beyond the TTL.
+/// A DNS answer allows new connections for at least this many seconds, even if its TTL is shorter.
+/// Many clients cache answers beyond the TTL.
 const TTL_MIN_SECS: u32 = 300;
 /// The maximum number of CNAME records that are followed. The limit also ends a loop.
 const ALIASES_MAX: usize = 16;
 /// The maximum number of addresses that are taken from a reply, and that are remembered for a name.
 pub(super) const ADDRESSES_MAX: usize = 256;
 
-/// A reply that has addresses.
+/// The queried name and its addresses, parsed from a DNS reply that has at least one address.
 pub(super) struct Reply {
     /// The question's name, in lower case and without a final dot.
     pub(super) name: String,
@@ -40,8 +41,8 @@ impl Reply {
         if question.name.iter().any(|label| label.contains(&b'.')) {
             return None;
         }
-        // Keep the records up to the first that cannot be parsed. A truncated reply may end within
-        // a record, and clients still use the earlier records.
+        // Stop at the first record that cannot be parsed, but keep the earlier ones. A truncated
+        // reply may end in the middle of a record, and clients still use the complete records.
         let records: Vec<Record> =
             (0..header.counts.answers).map_while(|_| Record::read(&mut decoder).ok()).collect();
         let chain = std::iter::successors(Some(&question.name), |owner| {

@@ -64,7 +64,8 @@ impl ResolvedMap for Fake {
     }
 }
 
-/// A snapshot in which only [`client`] has rules.
+/// Builds a snapshot in which the task [`client`] has outbound rules for these DNS name patterns.
+/// No other task has rules.
 fn rules(patterns: &[&str]) -> Snapshot {
     let mut snapshot = snapshot();
     snapshot.tasks[0].workload = WEB;

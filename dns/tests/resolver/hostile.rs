@@ -52,7 +52,8 @@ fn ip(args: &str) {
     assert!(output.status.success(), "ip {args}: {}", String::from_utf8_lossy(&output.stderr));
 }
 
-/// The tasks' namespaces and a resolver that serves them. The first namespace is also the node's.
+/// The tasks' network namespaces, and a resolver that serves them. The resolver itself runs in the
+/// first task's namespace.
 struct Fixture {
     names: Vec<String>,
     dir: PathBuf,
@@ -308,7 +309,8 @@ async fn broken_queries_harm_nobody() {
             assert_eq!(reply.metadata.response_code, code, "{bad:?}");
             assert_served(&socket);
         }
-        // Datagrams that are not queries get no reply, especially responses.
+        // A DNS response must get no reply, and neither must a datagram that is shorter than a
+        // header.
         let mut response = query("web.", RecordType::A, 1);
         response[2] |= 0x80;
         for silent in [&response[..], &[], &[1; 11], &query("web.", RecordType::A, 1)[..11]] {
@@ -316,7 +318,8 @@ async fn broken_queries_harm_nobody() {
         }
         assert_served(&socket);
 
-        // A small query gets no large reply, so the resolver cannot amplify a flood.
+        // A UDP reply must stay within 1,232 bytes even if the client advertises 65,535, so that
+        // the resolver cannot amplify a flood.
         let mut greedy = Message::from_vec(&query("many.", RecordType::ANY, 3)).unwrap();
         let mut edns = Edns::new();
         edns.set_max_payload(65_535);
@@ -327,7 +330,8 @@ async fn broken_queries_harm_nobody() {
         assert!(length <= 1232, "{length} bytes");
         assert!(Message::from_vec(&buffer[..length]).unwrap().metadata.truncation);
 
-        // Over TCP, abort after half a length or half a message. Then open 1,000 idle connections.
+        // Abort TCP connections in the middle of the length prefix or of the message. Then open
+        // 1,000 idle connections. A new TCP query must still be answered.
         for half in [&[0][..], &[0, 40, 1, 2, 3]] {
             for _ in 0..100 {
                 let mut stream = TcpStream::connect(RESOLVER).unwrap();
@@ -340,7 +344,8 @@ async fn broken_queries_harm_nobody() {
         assert!(idle.len() > 100);
         assert_eq!(ask_over_tcp(&query("many.", RecordType::A, 4)).answers.len(), 200);
 
-        // Accepting the connections takes CPU time, but holding them must not.
+        // The idle connections must not keep the resolver busy. Measure up to ten times, because it
+        // may still be accepting them at first.
         let is_idle = |_| {
             let before = cpu();
             thread::sleep(Duration::from_millis(300));
@@ -362,8 +367,9 @@ fn cpu() -> Duration {
 /// The name, id and source port of each query that a server received.
 type QueryLog = Arc<Mutex<Vec<(String, u16, u16)>>>;
 
-/// Starts an upstream server that sends forged replies before each real reply: with a wrong id, a
-/// wrong question or a wrong source. `no.test.` does not exist, and `cut.test.` needs TCP.
+/// Starts an upstream server that sends forged replies before each real reply. The forgeries have a
+/// wrong id, question or source port. The real reply is NXDOMAIN for `no.test.`, and is truncated
+/// over UDP for `cut.test.`.
 fn start_server(netns: &str, address: &'static str, right: [u8; 4]) -> QueryLog {
     let queries = QueryLog::default();
     let (log, netns) = (Arc::clone(&queries), netns.to_owned());
@@ -535,7 +541,8 @@ async fn a_flood_is_limited_and_counted() {
         assert!(sent > 2000, "too few queries for a flood: {sent}");
         answered
     });
-    // The limit allows an initial burst of one second's worth, plus the rate for the elapsed time.
+    // The limit of 200 queries per second allows an initial burst of 200, and then 200 more per
+    // second of the flood.
     assert!((1..=400).contains(&answered), "{answered} answers");
     fixture.inside(1, || assert_served(&client()));
     let mut control = fixture.control.take().unwrap();

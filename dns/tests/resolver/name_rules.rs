@@ -31,7 +31,8 @@ const WEB: Identity = Identity::from_bits(u64::MAX);
 /// The upstream server's answer for every name.
 const ADDRESS: &str = "203.0.113.9";
 
-/// A map with the one entry for [`WEB`] and [`ADDRESS`].
+/// A stand-in for the BPF map `POLICY_RESOLVED`. It holds a single entry, for [`WEB`] and
+/// [`ADDRESS`].
 #[derive(Clone, Default)]
 struct OneEntry {
     names: Arc<Mutex<Resolved>>,
@@ -39,7 +40,7 @@ struct OneEntry {
 }
 
 impl OneEntry {
-    /// Evicts the entry, and returns whether it had the pattern.
+    /// Clears the entry, and returns whether it listed this DNS name pattern.
     fn take(&self, pattern: &str) -> bool {
         let id = pattern.parse::<NamePattern>().unwrap().id();
         std::mem::take(&mut *self.names.lock().unwrap()).iter().any(|name| name.id == id)
@@ -95,7 +96,8 @@ async fn every_kind_of_answer_reaches_the_map() {
     ip(&format!("-n {NETNS} addr add 192.0.2.2/32 dev lo"));
     start_upstream(NETNS);
 
-    // The resolver starts as after a crash, with only the last snapshot.
+    // Start the resolver as if it had crashed: it gets its rules from the saved state file, without
+    // meshd.
     let (socket, map) = (dir.join("control.sock"), OneEntry::default());
     let config = RunConfig { control_socket: socket.clone(), state_file: dir.join("last.json") };
     fs::write(&config.state_file, serde_json::to_vec(&with_rule(1, "*.a.test")).unwrap()).unwrap();

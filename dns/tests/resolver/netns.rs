@@ -1,6 +1,7 @@
 //! Tests the resolver as tasks see it: `dig` runs in one namespace, the resolver in a second, and
-//! an upstream server in a third. Needs root, `ip` and `dig`. The port rewrite on the task's `lo`
-//! is not tested here.
+//! an upstream server in a third. Needs root, `ip` and `dig`.
+//!
+//! These tests do not cover the BPF program that redirects a task's port 53 to the resolver's port.
 
 #![allow(clippy::unwrap_used, reason = "a failed step should fail the test")]
 
@@ -45,7 +46,7 @@ pub(crate) fn ip(args: &str) {
     assert!(output.status.success(), "ip {args}: {}", String::from_utf8_lossy(&output.stderr));
 }
 
-/// Removes the namespaces, also after a failed run.
+/// Removes the test's network namespaces and its directory, even if the test fails.
 struct Namespaces(PathBuf);
 
 impl Namespaces {
@@ -211,7 +212,7 @@ pub(crate) fn snapshot(replicas: u8, tasks: Vec<TaskView>) -> Snapshot {
         all_services: Vec::new(),
         sctp_ports: Vec::new(),
         name_rules: Default::default(),
-        // The first upstream server does not answer.
+        // The first upstream server does not answer, so the resolver must fall back to the second.
         upstreams: vec!["192.0.2.2:54".parse().unwrap(), "192.0.2.2:53".parse().unwrap()],
         policy: Policy::default(),
     }
@@ -296,8 +297,8 @@ async fn tasks_find_services_and_the_world() {
     assert!(dig(LATE, "web +short +time=1").contains("refused"));
     assert_eq!(dig(TASK, "web +short"), "10.0.0.2");
 
-    // The resolver keeps running without meshd, and a second resolver is refused. After a restart,
-    // the resolver serves its last snapshot.
+    // The resolver must keep answering after meshd disconnects, and a second resolver must fail to
+    // start. After a restart, the resolver must serve its saved snapshot.
     drop(control);
     assert_eq!(dig(TASK, "web +short"), "10.0.0.2");
     assert!(serve(&config).await.unwrap_err().to_string().contains("another resolver"));
@@ -310,8 +311,8 @@ async fn tasks_find_services_and_the_world() {
     let mut control = Control::connect(&config.control_socket).await;
     write_frame(&mut control.0, &Request::Shutdown).await.unwrap();
     resolver.join().unwrap();
-    // Close the connection, so that the next resolver can bind the task's sockets. The old
-    // resolver's descriptors are still queued in it, which keeps them bound.
+    // The control connection still holds unread descriptors of the task's sockets, which keep their
+    // port bound. Close it, so that the next resolver can bind that port.
     drop(control);
     assert!(!config.state_file.exists() && !config.control_socket.exists());
     std::fs::write(&config.state_file, saved_state).unwrap();
@@ -376,11 +377,12 @@ async fn queries_wait_for_the_next_resolver() {
     assert_eq!((task, &held.netns), (id, &view.netns));
     end.notify_one();
     first.join().unwrap();
-    // Remove the old control socket, so that this test cannot connect to it. A process that a
-    // parallel test forks may keep that listener open until it execs.
+    // Remove the old control socket's file, so that this test cannot connect to the dead resolver.
+    // Its listener may still be open: if a parallel test forks, the child holds it until it execs.
     std::fs::remove_file(&config.control_socket).unwrap();
 
-    // No resolver runs now, but neither UDP queries nor a TCP connection are refused.
+    // No resolver runs now. The test still holds the task's sockets, so UDP queries and a TCP
+    // connection must be queued, not refused.
     let (udp, mut tcp) = thread::spawn(|| {
         enter(ALONE);
         let udp = UdpSocket::bind("127.0.0.1:0").unwrap();
@@ -404,7 +406,8 @@ async fn queries_wait_for_the_next_resolver() {
     handover::send(&mut writer, &request, &held.fds()).await.unwrap();
     drop(held);
     write_frame(&mut writer, &Request::Snapshot(Box::new(snapshot(1, vec![view])))).await.unwrap();
-    // The new resolver sends the sockets back, for the next handover.
+    // The new resolver must send the sockets back, so that meshd could pass them on after another
+    // restart.
     while handover::receive::<Status>(&mut reader).await.unwrap().unwrap().1.is_empty() {}
     tokio::task::spawn_blocking(move || {
         udp.set_read_timeout(Some(TIMEOUT)).unwrap();
@@ -423,7 +426,8 @@ async fn queries_wait_for_the_next_resolver() {
     .await
     .unwrap();
 
-    // A removed task's sockets close once meshd has dropped its descriptors too.
+    // Remove the task. The test, which acts as meshd, no longer holds the task's sockets, so they
+    // must close and queries must be refused.
     write_frame(&mut writer, &Request::Snapshot(Box::new(snapshot(1, Vec::new())))).await.unwrap();
     while !handover::receive::<Status>(&mut reader).await.unwrap().unwrap().0.tasks.is_empty() {}
     assert!(dig(ALONE, "web +short +time=1").contains("refused"));

@@ -1,10 +1,10 @@
-//! The node's own settings.
+//! The node-wide settings that the BPF programs read.
 
 use crate::Addr;
 #[cfg(doc)]
 use crate::{Node, PORT_ROUTED, map};
 
-/// The node's own settings: the one entry of [`map::CONFIG`].
+/// The node-wide settings that the BPF programs read. This is the only entry of [`map::CONFIG`].
 #[repr(C)]
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Default)]
 pub struct Config {
@@ -14,29 +14,30 @@ pub struct Config {
     pub node: u64,
     /// The ingress network's VNI, or 0 if that network is missing or encrypted.
     pub ingress_vni: u32,
-    /// The underlay link.
+    /// The ifindex of the uplink, the node's interface to the underlay.
     pub uplink_ifindex: u32,
-    /// The VXLAN device, or 0 outside a cluster.
+    /// The ifindex of the VXLAN device, or 0 if the node is not in a cluster.
     pub vxlan_ifindex: u32,
-    /// The underlay's MTU, bytes.
+    /// The underlay's MTU, in bytes.
     pub uplink_mtu: u32,
-    /// VXLAN's port, network order.
+    /// VXLAN's UDP port, in network order.
     pub vxlan_port_be: u16,
     /// The uplink's MAC.
     pub uplink_mac: [u8; 6],
     /// A combination of the `CONFIG_*` flags.
     pub flags: u32,
-    /// The ifindex of the encrypted link. If it is 0, encrypted traffic to other nodes is dropped.
+    /// The ifindex of the encrypted link, the device that carries the traffic of encrypted
+    /// networks. If it is 0, such traffic to other nodes is dropped.
     pub sealed_ifindex: u32,
-    /// The two subnets from which a task's `gw0` (its interface for the default route) can get its
-    /// address: the node-local subnet and the ingress network's. From `gw0`, addresses in them are
-    /// reachable only through a published port.
+    /// The subnets of the tasks' gateway interfaces (`gw0`): the node-local subnet, and the ingress
+    /// network's subnet. A packet from `gw0` cannot reach an address in them directly, only through
+    /// a published port.
     pub gateway_subnets: [Subnet; 2],
     /// The ingress network's VNI if that network is encrypted, otherwise 0.
     pub sealed_ingress_vni: u32,
-    /// The MTU of the encrypted link, in bytes.
+    /// The MTU of the device that carries the traffic of encrypted networks, in bytes.
     pub sealed_mtu: u32,
-    /// ESP's UDP port, network order.
+    /// ESP's UDP port, in network order.
     pub esp_port_be: u16,
     /// Must be zero.
     pub pad: u16,
@@ -60,16 +61,18 @@ pub struct Subnet {
 pub const CONFIG_VIA_DEVICE: u32 = 1;
 /// Call `bpf_skb_change_type` before `redirect_peer`, as kernels before 6.15 require.
 pub const CONFIG_CHANGE_TYPE: u32 = 2;
-/// The encrypted link is a VXLAN device, and each packet's tunnel key carries the VNI and the peer.
-/// Without this flag the link is a TAP, and the packet process derives both from the MACs.
+/// Set if encrypted networks use a VXLAN device that the kernel encrypts. Each packet's tunnel key
+/// then carries the VNI and the peer. Without this flag they use the packet process's TAP, and that
+/// process derives the VNI and the peer from the MACs.
 pub const CONFIG_ENCRYPTED_DEVICE: u32 = 4;
 /// Set if the uplink has no Ethernet headers. Published ports then do not answer on it.
 pub const CONFIG_UPLINK_CLOSED: u32 = 8;
 /// This node is behind NAT.
 pub const CONFIG_BEHIND_NAT: u32 = 16;
-/// Some nodes have the same private IPv4 address: see [`Node::shared_be`].
+/// Set if nodes behind different NATs have the same private IPv4 address. See [`Node::shared_be`].
 pub const CONFIG_SHARED_ADDRESSES: u32 = 32;
-/// Some task uses its own IPv6 address outside the cluster: see [`PORT_ROUTED`].
+/// Set if any task's IPv6 address is routed to and from outside the cluster without NAT. See
+/// [`PORT_ROUTED`].
 pub const CONFIG_ROUTED: u32 = 64;
 
 const _: () = assert!(size_of::<Config>() == 136);

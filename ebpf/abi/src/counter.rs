@@ -3,8 +3,8 @@
 #[cfg(doc)]
 use crate::{map, prog, trace};
 
-/// The capacity of [`map::COUNTERS`]. A counter with a lower index can be added without a new
-/// version of the map.
+/// The capacity of [`map::COUNTERS`]. It has spare room, so adding a counter needs no new version
+/// of the map while the counter's index is below this.
 pub const COUNTERS_CAPACITY: u32 = 512;
 
 macro_rules! counters {
@@ -39,7 +39,7 @@ counters! {
     MeshIn = 3, "mesh_in";
     /// Replies from published ports that left the cluster at this node.
     MeshOut = 4, "mesh_out";
-    /// Packets of tasks handed to the host's routing.
+    /// Packets from tasks that were passed to the host's network stack for routing.
     ToHost = 5, "to_host";
     /// ARP requests that the BPF programs answered themselves.
     ArpAnswered = 6, "arp_answered";
@@ -52,44 +52,49 @@ counters! {
     /// Packets whose flow did not fit in the table of established flows (`FLOWS`). The flow stays
     /// in the table of unestablished flows (`FLOWS_NEW`), from which it may be evicted.
     FlowTableFull = 10, "flow_table_full";
-    /// ICMP errors translated and passed on.
+    /// ICMP errors about a flow to a VIP or a published port that were translated and passed on.
     IcmpRelayed = 11, "icmp_relayed";
     /// Other nodes' probes that the BPF programs answered themselves.
     ProbeReflected = 12, "probe_reflected";
     /// Packets to published ports that were sent to another backend because their backend left this
     /// node.
     MeshRebalanced = 13, "mesh_rebalanced";
-    /// Packets sent to the encrypted link.
+    /// Packets sent to the encrypted link, the device that carries the traffic of encrypted
+    /// networks.
     ToSealed = 14, "to_sealed";
-    /// Frames received from the encrypted link.
+    /// Frames received from the encrypted link, the device that carries the traffic of encrypted
+    /// networks.
     FromSealed = 15, "from_sealed";
     /// Packets to a published port that were passed to the host's stack, because they were replies
     /// to the host or to a masqueraded task.
     HostAnswer = 16, "host_answer";
     /// Packets that the BPF programs encrypted and sent.
     BpfEncrypted = 17, "bpf_encrypted";
-    /// Packets that the BPF programs decrypted and accepted. A packet trace shows this counter in
-    /// the later event of the program `from_sealed`, because no trace filter matches a packet that
-    /// is still encrypted.
+    /// Packets that the BPF programs decrypted and accepted.
+    ///
+    /// A trace filter cannot match a packet that is still encrypted. So a packet trace shows this
+    /// counter one step later, in the event of the program `from_sealed`.
     BpfDecrypted = 18, "bpf_decrypted";
-    /// Frames that [`prog::TO_TAP`] left to the packet process.
+    /// Frames that the program [`prog::TO_TAP`] did not encrypt itself, and passed to the packet
+    /// process.
     ToProcess = 19, "to_process";
-    /// Fragments that waited for the first fragment of their datagram.
+    /// Fragments that were buffered because they arrived before the first fragment of their
+    /// datagram.
     FragmentHeld = 20, "fragment_held";
-    /// Packets that were larger than the tunnel's MTU, so that the tunnel's packet was fragmented.
+    /// Packets that exceeded the tunnel's MTU, and whose outer packet was therefore fragmented.
     TunnelFragmented = 21, "tunnel_fragmented";
     /// IPv6 neighbour solicitations that the BPF programs answered themselves.
     NeighbourAnswered = 22, "neighbour_answered";
-    /// Messages that every IPv6 interface sends by itself and that need no answer here, such as
+    /// Routine IPv6 control messages that were ignored because they need no answer, such as
     /// multicast listener reports.
     NeighbourIgnored = 23, "neighbour_ignored";
-    /// Packets that no rule allows, and that passed because the rules are in audit mode.
+    /// Packets that network policy forbids, but that passed because the rules are in audit mode.
     PolicyAudited = 24, "policy_audited";
     /// The packet is truncated or has an invalid header.
     DropMalformed = 32, "malformed";
-    /// Source MAC is not the endpoint's.
+    /// The source MAC does not belong to the sending endpoint.
     DropSourceMac = 33, "source_mac";
-    /// Source address is not the endpoint's.
+    /// The source IP address does not belong to the sending endpoint.
     DropSourceAddr = 34, "source_address";
     /// Neither IPv4, IPv6 nor ARP.
     DropEtherType = 35, "ethertype";
@@ -105,16 +110,18 @@ counters! {
     DropTunnelSource = 40, "tunnel_source";
     /// The inner source endpoint is not on the node that sent the tunnel packet.
     DropTunnelOwner = 41, "tunnel_owner";
-    /// The VXLAN header is not one of ours, or names another network than the endpoint's.
+    /// The VXLAN header is not in the form that mesh sends, or its VNI does not match the
+    /// endpoint's network.
     DropTunnelVni = 42, "tunnel_vni";
     /// The packet exceeds the path MTU, and can be neither fragmented nor answered with ICMP.
     DropTooBig = 43, "too_big";
-    /// The first fragment of this fragment's datagram was dropped, or this fragment arrived before
-    /// it and could not be buffered.
+    /// A later fragment of a datagram cannot be forwarded. Either the first fragment was dropped,
+    /// or it has not arrived yet and the later fragment could not be buffered.
     DropFragment = 44, "fragment";
-    /// Connection tracking could not take a new flow.
+    /// A new flow could not be inserted into the connection-tracking map.
     DropFlowTable = 45, "flow_insert";
-    /// A protocol that cannot be balanced.
+    /// A packet to a VIP or a published port cannot be load-balanced, for example because it is not
+    /// TCP, UDP or SCTP.
     DropProtocol = 46, "protocol";
     /// A routing mesh frame for a port or endpoint that is not published on this node.
     DropMesh = 47, "mesh_unpublished";
@@ -122,18 +129,21 @@ counters! {
     DropHelper = 48, "helper_failed";
     /// A packet to or from a task's externally routed IPv6 address has used up its hop limit.
     DropTtl = 49, "ttl";
-    /// A task sent from `gw0`, its interface for the default route, to another task's `gw0`, which
-    /// is not allowed.
+    /// A task sent a packet from its gateway interface (`gw0`) directly to another task's gateway
+    /// interface, which is not allowed.
     DropGatewayPeer = 50, "gateway_peer";
     /// An IPv6 packet is from or for an interface that has no IPv6 address, or no IPv6 route out.
     DropIpv6 = 51, "ipv6";
-    /// An ARP request for an address that nobody has here, or an ARP reply that nobody asked for.
+    /// An ARP request for an address that is unknown on the task's network, or an unsolicited ARP
+    /// reply.
     DropArp = 52, "arp";
     /// A probe is malformed, or its MACs do not match its sender and this node.
     DropProbe = 53, "probe";
-    /// A task sent to a port reserved for nodes, where it could impersonate its node.
+    /// A task sent to a port that is reserved for traffic between nodes. Such a packet could let
+    /// the task impersonate its node.
     DropNodePort = 54, "node_port";
-    /// A packet of an encrypted network is for another node, but there is no encrypted link.
+    /// A packet of an encrypted network is for another node, but this node has no device for
+    /// encrypted traffic (`Config::sealed_ifindex` is 0).
     DropNoSeal = 55, "no_seal";
     /// A packet of an encrypted network used the unencrypted tunnel, or the reverse.
     DropClear = 56, "clear";
@@ -152,16 +162,16 @@ counters! {
     DropEspNotPeers = 62, "esp_not_peers";
     /// An authentic frame's destination is not on this node.
     DropEspNotHere = 63, "esp_not_here";
-    /// A neighbour solicitation for an address that nobody has here.
+    /// An IPv6 neighbour solicitation for an address that is unknown on the task's network.
     DropNeighbour = 64, "neighbour";
-    /// The inbound rules of the connection's server do not allow it.
+    /// The server's inbound network policy rules forbid the connection.
     DropPolicyInbound = 65, "policy_inbound";
-    /// The outbound rules of the connection's client do not allow it.
+    /// The client's outbound network policy rules forbid the connection.
     DropPolicyOutbound = 66, "policy_outbound";
 }
 
 impl Counter {
-    /// The first index that is a drop.
+    /// The index of the first drop reason. All higher indexes are drop reasons too.
     pub const FIRST_DROP: u32 = 32;
     /// The highest counter index plus one, rounded up to a multiple of 8 so that the counters fill
     /// whole words in a [`trace::Event`].

@@ -1,4 +1,5 @@
-//! Addresses, endpoints, ports and nodes: the entries that decide where a packet goes.
+//! The map entries that decide where a packet goes: addresses, endpoints, task veths (`Port`) and
+//! nodes.
 
 use crate::Addr;
 #[cfg(doc)]
@@ -38,19 +39,19 @@ pub const ADDR_GATEWAY: u32 = 3;
 pub struct Endpoint {
     /// The endpoint's IPv4 address, or zero.
     pub addr: Addr,
-    /// The VTEP of the endpoint's node, also if that is this node.
+    /// The VTEP address of the endpoint's node. It is set for local endpoints too.
     ///
-    /// It is copied from [`Node::vtep`] to save a look-up when a packet is sent, and when the
-    /// source of a tunnel packet is checked. It is zero on an encrypted network ([`EP_ENCRYPTED`]),
-    /// so that the endpoint can neither send nor receive in the clear.
+    /// This copy of [`Node::vtep`] saves a look-up, both when sending and when checking a tunnel
+    /// packet's source. It is zero on an encrypted network ([`EP_ENCRYPTED`]), so that the endpoint
+    /// can neither send nor receive unencrypted tunnel packets.
     pub vtep: Addr,
     /// The next hop towards `vtep` ([`Node::next_hop`]; unused for a local endpoint). Zero on an
     /// encrypted network.
     pub next_hop: Addr,
     /// The number of the endpoint's node.
     pub node: u64,
-    /// The endpoint's network, or 0 for a task's gateway interface (`gw0`) that only this node
-    /// knows.
+    /// The VNI of the endpoint's network. It is 0 for a gateway interface (`gw0`) with a node-local
+    /// address, which is on no network.
     pub vni: u32,
     /// The ifindex of the veth's host side, or 0 if the endpoint is not on this node.
     pub ifindex: u32,
@@ -69,30 +70,30 @@ pub const EP_INGRESS: u32 = 1;
 /// The endpoint gets no new flows, because its task is draining or its record is marked as removed
 /// (a tombstone).
 pub const EP_DRAINING: u32 = 2;
-/// The endpoint's node is unreachable through the tunnel, so flows to the endpoint that have seen
-/// no reply get a new backend.
+/// The endpoint's node is unreachable through the tunnel. A flow to the endpoint gets another
+/// backend if it has not had a reply yet.
 pub const EP_WITHDRAWN: u32 = 4;
-/// The endpoint's task is about to stop. It keeps its existing flows, but a new flow goes to
-/// another backend even if the node that forwarded the flow chose this endpoint. Only local
-/// endpoints have this flag.
+/// The endpoint's task is about to stop, but keeps its existing flows. If another node still
+/// forwards a new flow to it, this node picks a different backend. Only local endpoints have this
+/// flag.
 pub const EP_CLOSED: u32 = 8;
-/// The endpoint is on an encrypted network. Its packets to and from other nodes must pass the
-/// encrypting device (the encrypted link), never the clear tunnel.
+/// The endpoint is on an encrypted network. Its packets to and from other nodes must go through the
+/// encrypting device, never through the unencrypted tunnel.
 pub const EP_ENCRYPTED: u32 = 16;
 /// The endpoint is on this node and has network policy rules. Its [`Port`] has [`PORT_FILTERED`].
 pub const EP_FILTERED: u32 = 32;
 
-/// Value of [`map::PORTS`], keyed by the ifindex (u32) of a task veth's host side: the endpoint
-/// that may send on this link.
+/// Value of [`map::PORTS`]: describes a task's veth, and the endpoint that may send on it. The key
+/// is the ifindex (u32) of the veth's host side.
 #[repr(C)]
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct Port {
-    /// The only IPv4 source address that may be used, or zero.
+    /// The only IPv4 source address that the task may use on this veth, or zero if it has none.
     pub addr: Addr,
-    /// The endpoint's id. The only source MAC that may be used is derived from it.
+    /// The endpoint's id. The task must use the MAC that is derived from it as its source MAC.
     pub endpoint: u64,
-    /// The endpoint's network, or 0 for a task's gateway interface (`gw0`) that only this node
-    /// knows.
+    /// The VNI of the endpoint's network. It is 0 for a gateway interface (`gw0`) with a node-local
+    /// address, which is on no network.
     pub vni: u32,
     /// The largest IP packet that fits this network's tunnel, in bytes. An interface with IPv6 has
     /// an MTU of at least 1,280 even if this is lower.
@@ -101,7 +102,7 @@ pub struct Port {
     pub flags: u32,
     /// Must be zero.
     pub pad: u32,
-    /// The only IPv6 source address that may be used, or zero.
+    /// The only IPv6 source address that the task may use on this veth, or zero if it has none.
     pub addr6: Addr,
     /// The endpoint's [identity](Endpoint::identity).
     pub identity: u64,
@@ -131,19 +132,21 @@ pub const PORT_LOCAL: u32 = 32;
 #[repr(C)]
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct Node {
-    /// The node's VTEP address, or zero if this node has no clear tunnel to it.
+    /// The described node's VTEP address, or zero if the local node has no unencrypted tunnel to
+    /// it.
     pub vtep: Addr,
-    /// The next hop on the uplink, equal to `vtep` if the node is on-link. If it is zero, the VXLAN
-    /// device sends by the host's routes.
+    /// The next hop on the uplink, equal to `vtep` if the node is on-link. If it is zero, packets
+    /// go through the VXLAN device, which uses the host's routing table.
     pub next_hop: Addr,
     /// The path MTU to the node on the ingress network, or 0 to use the link's MTU.
     pub mtu: u32,
-    /// The node's private IPv4 address in network order if another node, behind a different NAT,
-    /// has the same address. Otherwise 0.
+    /// Normally 0. If another node behind a different NAT has the same private IPv4 address, this
+    /// is that address, in network order.
     pub shared_be: u32,
 }
 
-/// Set in a local network's VNI to look up the network's *ring* in [`map::ADDRESSES`].
+/// A bit that is added to a local network's VNI in a key of [`map::ADDRESSES`], to look up the
+/// network's *ring*.
 ///
 /// The ring is a circular list of the network's endpoints, along which broadcasts are copied. Each
 /// endpoint's address maps to the next endpoint. The broadcast addresses have entries of the kind

@@ -17,8 +17,8 @@
 
 use core::mem::size_of;
 
-/// The read-only variable (`u64`) that enables the BPF path. While it is 0, the verifier removes
-/// the cipher from the programs.
+/// The name of the read-only variable (`u64`) that enables encryption in the BPF programs. If it is
+/// 0, the verifier removes the cipher as dead code.
 pub const ENABLED: &str = "ESP_ENABLED";
 /// mmapable array of [`PEERS_CAPACITY`] [`Peer`] entries, searched by node number.
 pub const PEERS: &str = "ESP_PEERS";
@@ -34,20 +34,21 @@ pub const INBOUND_CAPACITY: u32 = 4096;
 /// taken, the peer or SA is not stored, and the packet process handles its packets.
 pub const PLACES: u32 = 4;
 
-/// The index of the `nth` entry of [`PEERS`] that may hold this node.
+/// The index of a node's `nth` candidate entry in [`PEERS`], which uses linear probing.
 #[must_use]
 pub const fn peer_index(node: u64, nth: u32) -> u32 {
     (node as u32).wrapping_add(nth) % PEERS_CAPACITY
 }
 
-/// The index of the `nth` entry of [`INBOUND`] that may hold this SPI, which is in host order.
+/// The index of an SPI's `nth` candidate entry in [`INBOUND`], which uses linear probing. `spi` is
+/// in host order.
 #[must_use]
 pub const fn inbound_index(spi: u32, nth: u32) -> u32 {
     ((spi >> 4) + nth) % INBOUND_CAPACITY
 }
 
-/// The highest sequence number of an SA with which the BPF programs encrypt. So the high half of
-/// the 64-bit extended sequence number is always 0.
+/// The highest sequence number that the BPF programs use. It fits in 32 bits, so the high half of
+/// their 64-bit extended sequence numbers is always 0.
 pub const SEQUENCE_MAX: u64 = u32::MAX as u64;
 
 /// The packet mark (`SO_MARK`) of a probe that tests encryption in the BPF programs. They encrypt
@@ -55,7 +56,7 @@ pub const SEQUENCE_MAX: u64 = u32::MAX as u64;
 /// mark go to the packet process.
 pub const PROBE_MARK: u32 = 0x6d00_0000;
 
-/// The secret part of an SA, as bytes in the order in which they were derived.
+/// An SA's key and salt, as raw bytes from the key derivation, without any byte swapping.
 #[repr(C, align(8))]
 pub struct Secret {
     /// The ChaCha20 key.
@@ -69,9 +70,9 @@ pub struct Secret {
 /// An outbound SA.
 #[repr(C)]
 pub struct Outbound {
-    /// The id of the keys, or 0 if the entry is erased. Only the packet process reads it.
+    /// The SA's id, or 0 if the entry is erased. The BPF programs do not read it.
     pub id: u64,
-    /// The last sequence number that was taken. The programs increment it atomically.
+    /// The last sequence number that was used. The BPF programs increment it atomically.
     pub sequence: u64,
     /// The keys.
     pub secret: Secret,
@@ -84,11 +85,11 @@ pub struct Outbound {
 /// A node with which this node shares keys.
 #[repr(C)]
 pub struct Peer {
-    /// The node's number, or 0 if the entry is not published.
+    /// The node's number. While it is 0, the BPF programs do not find this entry.
     pub node: u64,
     /// A [`Destination`], or 0 if only the packet process can reach the peer.
     pub destination: u64,
-    /// The SA in use: 1 or 2 for an entry of [`Peer::outbound`], or 0 for none.
+    /// The index of the active SA in [`Peer::outbound`] plus one, or 0 if no SA is active.
     pub active: u32,
     /// Non-zero while probes show that the peer receives what the BPF programs encrypt. While it is
     /// 0, they encrypt only those probes and leave other packets to the packet process.
@@ -99,7 +100,7 @@ pub struct Peer {
     pub tx_bytes: u64,
     /// Must be zero.
     pub pad: [u64; 3],
-    /// Packets that the programs decrypted and accepted.
+    /// Packets that the BPF programs decrypted and accepted.
     pub rx_packets: u64,
     /// Bytes in the inner frames of the packets counted in `rx_packets`.
     pub rx_bytes: u64,
@@ -116,8 +117,9 @@ pub struct Peer {
     pub outbound: [Outbound; 2],
 }
 
-/// Where a peer's ESP packets go, and from where they are expected. It fits in one word, so that
-/// the packet process can update it atomically when a NAT gives the peer a new address or port.
+/// The address to which a peer's ESP packets are sent, and from which its packets are expected. It
+/// fits in one word, so that the packet process can update it atomically when a NAT gives the peer
+/// a new address or port.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct Destination {
     /// The peer's IPv4 address.
@@ -149,12 +151,12 @@ impl Destination {
 /// An inbound SA.
 #[repr(C)]
 pub struct Inbound {
-    /// The SPI, or 0 if the entry is not published.
+    /// The SPI. While it is 0, the BPF programs do not find this entry.
     pub spi_be: u32,
     /// The sender's index in [`PEERS`]. The sender's entry stays valid for as long as this SA is
     /// published.
     pub peer: u32,
-    /// The id of the keys, or 0 if the entry is erased. Only the packet process reads it.
+    /// The SA's id, or 0 if the entry is erased. The BPF programs do not read it.
     pub id: u64,
     /// The keys.
     pub secret: Secret,
@@ -162,16 +164,16 @@ pub struct Inbound {
     /// packets to the packet process. A packet decrypted in BPF could otherwise overtake an earlier
     /// packet that is still queued for that process.
     pub held_until_ns: u64,
-    /// The replay [`window`], which the programs and the packet process share.
+    /// The replay [`window`], which the BPF programs and the packet process share.
     pub window: [u64; window::WORDS],
 }
 
 /// A replay window that needs no lock (RFC 4303 section 3.4.3, laid out as in RFC 6479).
 ///
 /// Sequence numbers form blocks of 32. Each word holds a block's number in its high half, and the
-/// block's bitmap in its low half. A word's block only ever grows, and a receiver changes the word
-/// with one compare-and-swap. So no number is accepted twice, even if a process is killed during an
-/// update. Zeroed memory is an empty window.
+/// block's bitmap in its low half. The block number in a word never decreases, and each update is
+/// one compare-and-swap. So no sequence number is accepted twice, even if a process is killed
+/// during an update. Zeroed memory is an empty window.
 pub mod window {
     /// The number of words in the window. Each covers a block of 32 sequence numbers, so a packet
     /// that is up to 63 blocks behind the newest packet is never too old.
@@ -200,7 +202,7 @@ pub mod window {
     }
 }
 
-/// The length of the longest inner frame that the programs encrypt or decrypt, in bytes.
+/// The maximum length of an inner frame that the BPF programs encrypt or decrypt, in bytes.
 pub const FRAME_MAX: usize = 1514;
 
 /// The packet format of [`prog::CIPHER_TEST`](crate::prog::CIPHER_TEST), which runs
@@ -222,7 +224,7 @@ pub const FRAME_MAX: usize = 1514;
 /// It calls the same functions as the attached programs. None of them is inlined, and the symbol of
 /// each contains [`SYMBOL`](cipher_test::SYMBOL). `ebpf/README.md` lists their conditional jumps.
 pub mod cipher_test {
-    /// The offset of the direction.
+    /// The offset of the byte that selects [`ENCRYPT`] or [`DECRYPT`].
     pub const DIRECTION: usize = 15;
     /// The offset of the key.
     pub const KEY: usize = 16;
@@ -254,7 +256,8 @@ pub mod cipher_test {
     /// Return value: the direction or a length is invalid, and the packet is unchanged.
     pub const MALFORMED: u32 = 2;
 
-    /// Part of the mangled symbol of every cipher function, and of no other function.
+    /// A substring that identifies the cipher's functions in the BPF object. It occurs in all their
+    /// mangled symbols, and in no other function's symbol.
     pub const SYMBOL: &str = "aead_";
 }
 

@@ -4,8 +4,8 @@ use crate::Addr;
 #[cfg(doc)]
 use crate::{map, migration};
 
-/// Key of the connection-tracking maps ([`map::FLOWS`], [`map::FLOWS_NEW`]): one direction of a
-/// flow, as seen at one kind of hook.
+/// Key of the connection-tracking maps ([`map::FLOWS`], [`map::FLOWS_NEW`]). It identifies one
+/// direction of a flow.
 #[repr(C)]
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash)]
 pub struct FlowKey {
@@ -13,7 +13,8 @@ pub struct FlowKey {
     pub src: Addr,
     /// Destination address.
     pub dst: Addr,
-    /// The network's VNI, or 0 for the underlay. See also [`FLOW_STATE_SCOPED`].
+    /// The network's VNI, or 0 for the underlay. In a [`FLOW_MESH`] entry with
+    /// [`FLOW_STATE_SCOPED`], it identifies the node that the client connected to instead.
     pub vni: u32,
     /// The source port, in network order.
     pub sport_be: u16,
@@ -21,13 +22,14 @@ pub struct FlowKey {
     pub dport_be: u16,
     /// IP protocol number.
     pub protocol: u8,
-    /// A `FLOW_*` constant: the direction, and the kind of hook that sees it.
+    /// A `FLOW_*` constant, such as [`FLOW_VIP`] or [`FLOW_MESH_REPLY`]. It gives the type of flow
+    /// and the direction.
     pub kind: u8,
     /// Must be zero.
     pub pad: u16,
 }
-/// Task to VIP, as the task sends it. If the task is its own backend (a hairpin flow), its replies
-/// also go to the VIP, and so have this kind too.
+/// Packets from a task to a VIP, before translation. If the task is its own backend (a hairpin
+/// flow), its replies also go to the VIP, and so have this kind too.
 pub const FLOW_VIP: u8 = 1;
 /// Backend to task: the replies of [`FLOW_VIP`], as they arrive at the client's node.
 pub const FLOW_VIP_REPLY: u8 = 2;
@@ -43,8 +45,9 @@ pub const FLOW_SELF: u8 = 5;
 /// address has replaced the client's.
 pub const FLOW_SELF_REPLY: u8 = 6;
 
-/// Replies to a flow that a host process or a masqueraded task opened from a source port that is
-/// also published. They belong to the host's stack, not to the routing mesh.
+/// Replies to an outgoing flow whose source port happens to be a published port. A host process or
+/// a masqueraded task opened the flow, so the replies must go to the host's stack, not to the
+/// routing mesh.
 ///
 /// The flow has one entry, keyed by the reply tuple and without a translation. For a broadcast or
 /// multicast request the key has ports but no addresses, because any host may reply.
@@ -54,14 +57,15 @@ pub const FLOW_HOST: u8 = 7;
 #[repr(C)]
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct Flow {
-    /// All fields that the packet path reads. They come first so that they lie next to the key.
+    /// The fields that the BPF programs read for each packet. They come first so that they lie next
+    /// to the key in memory.
     pub base: FlowValue,
     /// The time of the flow's first packet (CLOCK_MONOTONIC, nanoseconds). It is 0 if unknown, as
-    /// for a flow that began before a [migration] ended.
+    /// for a flow that began before the [migration] from an older version of the map had finished.
     pub started_ns: u64,
-    /// Reserved for the packets of this direction. Zero.
+    /// Reserved for a count of the packets in this direction. Always zero.
     pub packets: u64,
-    /// Reserved for the bytes of this direction. Zero.
+    /// Reserved for a count of the bytes in this direction. Always zero.
     pub bytes: u64,
 }
 
@@ -78,16 +82,18 @@ pub struct FlowValue {
     /// In a forward entry, the backend's endpoint. In a [`FLOW_SELF_REPLY`] entry, the client's
     /// endpoint, or 0 if the client is this host.
     pub endpoint: u64,
-    /// For [`FLOW_MESH_REPLY`], the number of the node that the client connected to. For
-    /// [`FLOW_SELF`] and [`FLOW_SELF_REPLY`], the IPv4 address that the client connected to, in
-    /// network order, or 1 for `::1`.
+    /// The meaning depends on the entry's kind:
+    /// - [`FLOW_MESH_REPLY`]: the number of the node that the client connected to.
+    /// - [`FLOW_SELF`] and [`FLOW_SELF_REPLY`]: the IPv4 address that the client connected to, in
+    ///   network order, or 1 for `::1`.
     pub node: u64,
-    /// When the last packet passed, to the second: CLOCK_MONOTONIC, nanoseconds.
+    /// The time of the last packet (CLOCK_MONOTONIC, nanoseconds). It is accurate only to about a
+    /// second.
     pub last_ns: u64,
     /// The port that replaces the destination (forward) or source (reply) port, in network order.
     pub port_be: u16,
-    /// The client's port in network order: in a forward entry as the backend sees it, and in a
-    /// reply entry as the client sent it.
+    /// The client's port, in network order. A forward entry has the port that the backend sees. A
+    /// reply entry has the client's original port.
     pub client_port_be: u16,
     /// A combination of the `FLOW_STATE_*` flags.
     pub state: u16,
@@ -101,20 +107,23 @@ pub const FLOW_STATE_REPLIED: u16 = 1;
 pub const FLOW_STATE_FIN: u16 = 2;
 /// The backend sent FIN.
 pub const FLOW_STATE_FIN_REPLY: u16 = 4;
-/// Client and backend are one task: both addresses are translated.
+/// The client and the backend are the same task, so both the source and the destination address are
+/// translated.
 pub const FLOW_STATE_HAIRPIN: u16 = 8;
-/// The flow has only one entry, as on an ingress node whose backend is remote.
+/// The flow has one entry instead of one for each direction. That is the case, for example, on the
+/// node that a client connected to if the backend is on another node.
 pub const FLOW_STATE_ALONE: u16 = 16;
 
-/// This is the reply entry of a hairpin flow.
+/// This is the reply entry of a hairpin flow, in which a task is its own backend.
 pub const FLOW_STATE_HAIRPIN_REPLY: u16 = 32;
 /// A RST was seen, and neither side has continued the connection since.
 pub const FLOW_STATE_RESET: u16 = 64;
-/// This node gave the flow its backend, and counts it in [`map::LOADS`].
+/// This node chose the flow's backend, and counts the flow towards that backend's load in
+/// [`map::LOADS`].
 pub const FLOW_STATE_COUNTED: u16 = 128;
-/// Another flow with the same tuple arrived through a different ingress node, which can happen if
-/// nodes behind different NATs have the same private address. To tell the flows apart, the key of
-/// this flow's [`FLOW_MESH`] entry holds its ingress node in place of a VNI.
+/// Another flow with the same tuple entered the cluster at a different node. That can happen if
+/// nodes behind different NATs have the same private address. To tell the flows apart, the `vni` in
+/// this flow's [`FLOW_MESH`] key holds the node at which it entered.
 pub const FLOW_STATE_SCOPED: u16 = 256;
 
 const _: () = {

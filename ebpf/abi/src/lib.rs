@@ -34,32 +34,35 @@ pub use self::{
     config::*, counter::*, deprecated::*, endpoint::*, flow::*, published::*, service::*,
 };
 
-/// The first [version](map::version) of every map. It also names the directory of the pinned BPF
-/// links (`v2/links`), so it never changes: every release must find the links that any other
-/// release has pinned.
+/// The lowest [version](map::version) that a map can have. It also names the directory of the
+/// pinned BPF links (`v2/links`). It must never change, because every release must find the links
+/// that any other release has pinned.
 pub const SCHEMA: u32 = 2;
 
 /// VXLAN's UDP port (RFC 7348).
 pub const VXLAN_PORT: u16 = 4789;
 /// VXLAN's UDP port inside ESP. Unencrypted packets to this port are dropped on underlay links.
 pub const ENCRYPTED_VXLAN_PORT: u16 = 4790;
-/// The managers' port and the gossip port. Tasks may not send to them on any node.
+/// The managers' port and the gossip port. A task may not send to these ports at any node's
+/// address.
 pub const NODE_PORTS: [u16; 2] = [2377, 7946];
-/// Where the resolver listens on 127.0.0.11 in every task; the program on the task's `lo` rewrites
-/// port 53 to it, so that a task may bind 0.0.0.0:53 itself.
+/// The port on which the resolver listens at 127.0.0.11 in every task. A BPF program on the task's
+/// `lo` rewrites port 53 to this port, so the task can still bind 0.0.0.0:53 itself.
 pub const RESOLVER_PORT: u16 = 10_053;
-/// Bytes that the clear overlay adds: outer IPv4, UDP, VXLAN, inner Ethernet.
+/// The overhead of the unencrypted tunnel on an IPv4 underlay, in bytes: the outer IPv4, UDP and
+/// VXLAN headers, and the inner Ethernet header.
 pub const ENCAP_LEN_V4: u32 = 20 + 8 + 8 + 14;
-/// Bytes that the clear overlay adds on an IPv6 underlay, whose IP header has 40 bytes.
+/// The overhead of the unencrypted tunnel on an IPv6 underlay, in bytes. The outer IP header has 40
+/// bytes instead of 20.
 pub const ENCAP_LEN_V6: u32 = ENCAP_LEN_V4 + 20;
 
-/// The /64 prefix of the IPv6 addresses of tasks' gateway interfaces (`gw0`). A task on a routed
-/// network uses its own, externally routed address there instead.
+/// The /64 prefix of the IPv6 addresses of tasks' gateway interfaces (`gw0`). If a task has an IPv6
+/// address that is routed from outside the cluster, its `gw0` uses that address instead.
 pub const GATEWAY_PREFIX: u64 = 0xfd7c_91e3_5b26_0000;
-/// Each node has an address in [`GATEWAY_PREFIX`], whose last 64 bits are the node's number with
-/// this bit set. That address replaces `::1` when the host connects to a published port on
+/// The bit that marks a node's own address in [`GATEWAY_PREFIX`]. The address's low 64 bits are
+/// this bit plus the node's number. It replaces `::1` when the host connects to a published port on
 /// loopback.
 pub const GATEWAY_NODE: u64 = 1 << 48;
 
-/// An address, IPv4 mapped into IPv6.
+/// An IP address. An IPv4 address is stored in its IPv4-mapped IPv6 form.
 pub type Addr = [u8; 16];

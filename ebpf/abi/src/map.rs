@@ -1,4 +1,4 @@
-//! Names of the maps, as in the object and under the pin directory.
+//! The names of the BPF maps, which are used both in the object file and for their pins in bpffs.
 
 /// The version of a map's layout. The map is pinned at `v<version>/maps/<name>`.
 ///
@@ -30,13 +30,15 @@ pub const VTEPS: &str = "VTEPS";
 pub const SERVICES: &str = "SERVICES";
 /// hash: `PublishedKey` -> `Published`.
 pub const PUBLISHED: &str = "PUBLISHED";
-/// hash: `BindingKey` -> the ifindex `u32` by which clients must arrive, or 0 for any link.
+/// hash: `BindingKey` -> ifindex `u32`. The published port answers only on that interface, or on
+/// all interfaces if the value is 0.
 pub const BINDINGS: &str = "BINDINGS";
-/// hash: `BindingKey` -> `Published`; the container that gets a port at one address, if several
-/// containers publish that port. The unspecified address matches all other addresses of its
-/// family.
+/// hash: `BindingKey` -> `Published`. If several containers publish the same port at different
+/// addresses, this selects the container. An entry for the unspecified address matches all other
+/// addresses of its family.
 pub const SHARED_PORTS: &str = "SHARED_PORTS";
-/// LRU hash: `AffinityKey` -> `Affinity`. The programs write it.
+/// LRU hash: `AffinityKey` -> `Affinity`; the backend that each client last used. The BPF programs
+/// write it.
 pub const AFFINITY: &str = "AFFINITY";
 /// array, mmapable: the services' backend tables, for every balancing algorithm. Each table is a
 /// slice of `u64`, whose offset and length are in `SERVICES`.
@@ -47,28 +49,31 @@ pub const LOCAL_ADDRS: &str = "LOCAL_ADDRS";
 /// LPM trie: `RangeKey` -> `u32`. If the value is [`super::ADDR_ANSWERS`], published ports answer
 /// at every address in the range, unless a host route forwards that address elsewhere.
 pub const LOCAL_RANGES: &str = "LOCAL_RANGES";
-/// hash: endpoint id `u64` -> the user-specified MAC (6 bytes) that the interface has instead of
-/// the MAC derived from the id.
+/// hash: endpoint id `u64` -> MAC (6 bytes). It lists the interfaces whose MAC the user chose. All
+/// other MACs are derived from the endpoint id.
 pub const FIXED_MACS: &str = "FIXED_MACS";
 /// array of one `Config`.
 pub const CONFIG: &str = "CONFIG";
 /// per-CPU array: `Counter` -> `u64`.
 pub const COUNTERS: &str = "COUNTERS";
-/// hash: `FlowKey` -> `Flow`; established flows. The programs write it, and user space removes
+/// hash: `FlowKey` -> `Flow`; established flows. The BPF programs write it, and user space removes
 /// the entries for which `mesh_ebpf_core::flow::expired` is true.
 pub const FLOWS: &str = "FLOWS";
-/// LRU hash: `FlowKey` -> `Flow`; half-open and closing flows. The programs write it.
+/// LRU hash: `FlowKey` -> `Flow`; half-open and closing flows. The BPF programs write it.
 pub const FLOWS_NEW: &str = "FLOWS_NEW";
-/// array: ifindex of a task's veth, modulo the capacity -> `u64`. The programs set it to
-/// non-zero once the task has sent to a VIP.
+/// array: ifindex of a task's veth, modulo the capacity -> `u64`. The BPF programs set it to
+/// non-zero once the task has sent to a VIP. Until then, packets to the task skip the flow look-up.
 pub const VIP_CLIENTS: &str = "VIP_CLIENTS";
-/// array: service index, modulo the capacity -> `u64`; the programs' round-robin counter.
+/// array: service index, modulo the capacity -> `u64`; the counter with which the BPF programs pick
+/// backends in round-robin order.
 pub const TURNS: &str = "TURNS";
-/// hash: endpoint id `u64` -> `Load`. The programs write it, and user space removes an entry
-/// together with its endpoint.
+/// hash: endpoint id `u64` -> `Load`; each backend's flow counts. The BPF programs write it, and
+/// user space removes an entry together with its endpoint.
 pub const LOADS: &str = "LOADS";
-/// hash: endpoint id `u64` -> `u64`; the number of the backend's open flows that user space has
-/// expired.
+/// hash: endpoint id `u64` -> `u64`; how many of the backend's flows user space removed as expired
+/// while they were still open. This is subtracted from the count in `LOADS` to give the backend's
+/// load.
 pub const EXPIRED: &str = "EXPIRED";
-/// hash of one entry at most: 0 `u32` -> the ifindex `u32` of the link to IPVS.
+/// hash of one entry at most: 0 `u32` -> ifindex `u32`. Packets that IPVS should balance are
+/// redirected to this interface, which leads to IPVS's network namespace.
 pub const IPVS: &str = "IPVS";

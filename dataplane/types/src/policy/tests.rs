@@ -1,4 +1,4 @@
-//! Tests of the rules' syntax and of the model.
+//! Tests how network policy rules are parsed and printed, and which connections they match.
 
 use std::net::{IpAddr, Ipv6Addr};
 

@@ -1,8 +1,9 @@
-//! Serializes addresses of both families so that IPv4 keeps the form of `Ipv4Addr` and
-//! `SocketAddrV4`, which release 2 reads and writes.
+//! Serializes IPv4 and IPv6 addresses in a way that is compatible with release 2, whose messages
+//! have `Ipv4Addr` and `SocketAddrV4` fields.
 //!
-//! In binary formats, serde puts the family's name before an `IpAddr`. Here the number of octets
-//! identifies the family instead. Text formats need no help.
+//! In binary formats, serde tags an `IpAddr` with its family. This module omits the tag, and tells
+//! the families apart by the number of octets. Text formats have no tag, so they use serde's normal
+//! form.
 
 use std::net::{IpAddr, SocketAddr};
 
@@ -11,7 +12,8 @@ use serde::{
     de::{DeserializeOwned, Error as _},
 };
 
-/// A value that consists of addresses.
+/// A value that consists of IP or socket addresses, and can be serialized without tags for their
+/// family.
 pub(super) trait Untagged: Copy + Serialize + DeserializeOwned {
     /// The same value with octets in place of each address.
     type Wire: Serialize + DeserializeOwned;

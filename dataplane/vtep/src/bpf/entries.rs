@@ -75,8 +75,8 @@ same_layout!(Peer: node, destination, active, verified, tx_packets, tx_bytes, pa
 same_layout!(Peer: rx_packets, rx_bytes, replayed, forged, refused, more_pad);
 same_layout!(Inbound: spi_be, peer, id, secret, held_until_ns, window);
 
-/// What the BPF programs counted for one peer: the packets and bytes sent, the packets and bytes
-/// received, and the packets that were replayed, forged and refused.
+/// The BPF programs' counters for one peer. In order: packets sent, bytes sent, packets received,
+/// bytes received, replayed packets, forged packets and refused packets.
 pub(crate) type Counts = [u64; 7];
 
 impl Peer {
@@ -142,8 +142,9 @@ impl Inbound {
         window::record(self.word(sequence).load(Ordering::Relaxed), sequence) != 0
     }
 
-    /// Records an authentic packet. Returns `false` if the number is a duplicate. Another receiver
-    /// may have recorded it since [`Self::check`].
+    /// Records an authentic packet's sequence number in the replay window. Returns `false` for a
+    /// duplicate: another thread or a BPF program may have recorded the number since
+    /// [`Self::check`].
     pub(crate) fn accept(&self, sequence: u32) -> bool {
         let record = |word| Some(window::record(word, sequence)).filter(|word| *word != 0);
         self.word(sequence).fetch_update(Ordering::Relaxed, Ordering::Relaxed, record).is_ok()

@@ -1,5 +1,5 @@
-//! Maps the BPF arrays `ESP_PEERS` and `ESP_INBOUND` into this process's memory, and looks up their
-//! published entries.
+//! Maps the BPF arrays `ESP_PEERS` and `ESP_INBOUND` into this process's memory, and finds the
+//! entries of peers and SAs in them.
 
 #![allow(unsafe_code, reason = "memory that is shared with the kernel and another process")]
 
@@ -116,17 +116,17 @@ impl Maps {
         self.inbound.at(index)
     }
 
-    /// The index of a node's published entry.
+    /// The index of a node's entry in `ESP_PEERS`, if it has one that the BPF programs can see.
     pub(crate) fn find_peer(&self, node: NodeNumber) -> Option<u32> {
         peer_indexes(node).find(|at| self.peer_at(*at).node.load(Ordering::Acquire) == node.get())
     }
 
-    /// A node's published entry.
+    /// A node's entry in `ESP_PEERS`, if it has one that the BPF programs can see.
     pub(crate) fn peer(&self, node: NodeNumber) -> Option<&Peer> {
         self.find_peer(node).map(|at| self.peer_at(at))
     }
 
-    /// The index of an SA's published entry.
+    /// The index of an SA's entry in `ESP_INBOUND`, if it has one that the BPF programs can see.
     pub(crate) fn find_inbound(&self, sa: &RxSa) -> Option<u32> {
         inbound_indexes(sa).find(|at| {
             let entry = self.inbound_at(*at);
@@ -155,7 +155,8 @@ pub(super) fn inbound_indexes(sa: &RxSa) -> impl Iterator<Item = u32> + Clone + 
     (0..PLACES).map(move |nth| esp::inbound_index(spi, nth))
 }
 
-/// Identifies what a descriptor refers to. All BPF maps share one inode, and differ in their ids.
+/// Returns a descriptor's inode and BPF map id. The inode alone cannot identify a map, because all
+/// BPF maps share one inode.
 fn identity(fd: &OwnedFd) -> io::Result<(u64, Option<String>)> {
     let info = fs::read_to_string(format!("/proc/self/fdinfo/{}", fd.as_raw_fd()))?;
     let id = info.lines().find_map(|line| line.strip_prefix("map_id:"));

@@ -81,7 +81,7 @@ enum Found {
     Inbound { spi: u32, at: u32 },
 }
 
-/// The panic payload that simulates a kill.
+/// The panic payload that simulates the map writer's process being killed.
 struct Killed;
 
 struct Model {
@@ -91,10 +91,11 @@ struct Model {
     stores: Cell<u32>,
     grace_periods: Cell<u32>,
     programs: RefCell<BTreeSet<Found>>,
-    /// The entries that the packet threads use. Unlike BPF programs, the threads keep using them
-    /// across grace periods, until they get new tables.
+    /// The map entries that the packet process's threads use. Unlike BPF programs, the threads keep
+    /// using an entry across RCU grace periods, until they get a new configuration.
     threads: RefCell<Vec<Found>>,
-    /// Each SPI with each sequence number that it was used with.
+    /// Every pair of SPI and sequence number that was used for encryption. No pair may be used
+    /// twice.
     nonces: RefCell<BTreeSet<(u32, u64)>>,
     /// The SPIs whose first packet was accepted.
     accepted: RefCell<BTreeSet<u32>>,
@@ -234,8 +235,8 @@ fn run_lifecycle(model: &Model, erases_between: bool) {
             }
             writer = model.writer();
         }
-        // The maps must hold only the SAs of `peers`. If a kill lost a peer's current SA, that peer
-        // must be reported as needing new keys.
+        // The maps must hold only the SAs of `peers`. A killed writer may have left a peer's
+        // current SA out of the maps. That peer must then be reported as needing new keys.
         let mut found = 0;
         for peer in peers {
             let tx = peer.bpf_tx.iter().filter(|sa| maps.taken(peer.node, sa).is_none());
@@ -256,7 +257,7 @@ fn run_lifecycle(model: &Model, erases_between: bool) {
 
 #[test]
 fn the_writer_may_be_killed_after_any_store() {
-    // Each run ends with erased maps, so the next can use them.
+    // Each call of `run_lifecycle` leaves the maps erased, so all calls can share one pair.
     let maps = Arc::new(Maps::in_memory());
     for erases_between in [false, true] {
         let whole = Model::new(&maps, &[]);
@@ -319,8 +320,9 @@ fn an_sa_that_does_not_fit_stays_with_the_process() {
     let no_room = |n| usage::stats(&state, Some(maps), &peer(n, n, &[n])).bpf.no_room;
     assert_eq!([4, 5].map(no_room), [false, true]);
 
-    // Once there is room, the outbound SA enters the map, because it was never used. The inbound SA
-    // must stay with the packet process, which already keeps its replay window.
+    // Remove the other peers to make room for peer 5. Its outbound SA must enter the map, because
+    // it was never used. Its inbound SA must stay out, because the packet process already keeps
+    // that SA's replay window.
     let [_, lookup] = [(); 2].map(|()| install(vec![peer(5, 5, &[5])]));
     assert!(maps.taken(node(5), &tx(5, 5)).is_some() && !in_map(&lookup, rx(5, 5).spi));
     assert_eq!(state.rx_location(Slot::of(rx(5, 5).spi), rx(5, 5).id), Some(WindowLocation::State));

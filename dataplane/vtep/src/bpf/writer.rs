@@ -72,12 +72,13 @@ enum Entry {
     Peer(u32),
 }
 
-/// Identifies the map entries that were unpublished up to some moment, and can be erased after one
-/// grace period.
+/// A serial number for map entries that were unpublished together. They and all earlier batches can
+/// be erased after one RCU grace period.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Default)]
 pub(crate) struct Batch(u64);
 
-/// The one writer of a pair of maps.
+/// Writes peers and SAs to the BPF maps `ESP_PEERS` and `ESP_INBOUND`. The maps must have only one
+/// writer at a time.
 #[derive(Debug)]
 pub(crate) struct Writer<R = Programs> {
     maps: Arc<Maps>,
@@ -85,12 +86,13 @@ pub(crate) struct Writer<R = Programs> {
     published: BTreeSet<Entry>,
     /// Entries that are no longer published, but that a BPF program may still be reading.
     retired: BTreeMap<Entry, Batch>,
-    /// The batch of the entries that were retired last.
+    /// The batch number of the entries that were unpublished most recently.
     batch: Batch,
 }
 
 impl<R: Readers> Writer<R> {
-    /// Takes over maps in any state. Their previous writer must have stopped.
+    /// Takes over the maps, in whatever state their previous writer left them. That writer must
+    /// have stopped.
     pub(crate) fn new(maps: Arc<Maps>, readers: R) -> Self {
         let (mut published, mut retired) = (BTreeSet::new(), BTreeMap::new());
         let mut note = |entry, is_published, is_erased: bool| {
@@ -123,11 +125,13 @@ impl<R: Readers> Writer<R> {
         &self.maps
     }
 
-    /// Publishes the BPF SAs of these peers, and unpublishes all others. It writes only what has
-    /// changed, and waits for a grace period only if it needs an entry that is not erased yet.
+    /// Publishes these peers' SAs for the BPF programs, and unpublishes all others.
     ///
-    /// The next call of any method may erase the unpublished entries, so the packet threads must
-    /// have switched to the new tables by then.
+    /// It writes only what has changed. It waits for an RCU grace period only if it must reuse an
+    /// entry that is not erased yet.
+    ///
+    /// The next call of any method may erase the unpublished entries. By then, the packet threads
+    /// must have switched to a `Lookup` that no longer refers to them.
     pub(crate) fn apply(&mut self, peers: &[mesh_esp::Peer], state: &State) {
         let mut wanted = BTreeSet::new();
         for peer in peers {
@@ -143,8 +147,8 @@ impl<R: Readers> Writer<R> {
             wanted.extend(rx.filter_map(|sa| self.inbound(at, sa, state)));
             wanted.extend(tx.and_then(|sa| self.outbound(at, sa, state)));
         }
-        // Retire entries last. The steps above may erase all retired entries to make room, while
-        // the packet threads still use the entries that are retired here.
+        // Unpublish the unwanted entries last. The loop above may erase unpublished entries to make
+        // room, and must not erase these, because the packet threads still use them.
         self.retire_all_but(wanted);
     }
 
@@ -154,8 +158,8 @@ impl<R: Readers> Writer<R> {
         self.erase_retired();
     }
 
-    /// The entries that wait to be erased, if there are any. Pass them to [`Self::erase`] after a
-    /// grace period that begins after this call.
+    /// Returns the newest batch of unpublished entries, or `None` if there is nothing to erase. The
+    /// caller must then wait for an RCU grace period before it passes the batch to [`Self::erase`].
     pub(crate) fn retired(&self) -> Option<Batch> {
         (!self.retired.is_empty()).then_some(self.batch)
     }
@@ -168,7 +172,7 @@ impl<R: Readers> Writer<R> {
         }
     }
 
-    /// Waits for a grace period, and erases all retired entries.
+    /// Waits for an RCU grace period, and then erases all unpublished entries.
     fn erase_retired(&mut self) {
         if let Some(batch) = self.retired() {
             self.readers.wait();
@@ -203,7 +207,8 @@ impl<R: Readers> Writer<R> {
         Some(at)
     }
 
-    /// Returns an inbound SA's entry, which is written if the SA is new and there is room.
+    /// Returns an inbound SA's map entry, after creating it if the SA is new. Returns `None` if the
+    /// map has no room, or if the SA is not new and has no entry.
     fn inbound(&mut self, peer: u32, sa: &RxSa, state: &State) -> Option<Entry> {
         let slot = Slot::of(sa.spi);
         match state.rx_location(slot, sa.id) {
@@ -222,7 +227,8 @@ impl<R: Readers> Writer<R> {
         Some(Entry::Inbound(at))
     }
 
-    /// Returns an outbound SA's entry. A new SA is written beside the one in use, and replaces it.
+    /// Returns an outbound SA's map entry. Each peer has two such entries. A new SA is written to
+    /// the unused one, which then becomes the active one.
     fn outbound(&mut self, at: u32, sa: &TxSa, state: &State) -> Option<Entry> {
         if state.is_tx_placed(sa.slot, sa.id) {
             let peer = self.maps.peer_at(at);
@@ -249,8 +255,8 @@ impl<R: Readers> Writer<R> {
                 Entry::Inbound(at) => self.store_half(&self.maps.inbound_at(at).spi_be, 0),
                 Entry::Outbound(at, side) => {
                     let peer = self.maps.peer_at(at);
-                    // If the peer's other outbound SA is active, the switch to it has already
-                    // unpublished this SA.
+                    // Clear `active` only if it still selects this SA. Otherwise the switch to the
+                    // peer's other SA has already unpublished it.
                     if peer.side() == Some(side) {
                         self.store_half(&peer.active, 0);
                     }

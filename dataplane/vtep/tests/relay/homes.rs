@@ -1,6 +1,8 @@
-//! A test bed: two outbound-only nodes (the *homes*) and two reachable nodes, each with a packet
-//! process. One NAT router joins them. It gives both homes the same public address with random
-//! ports, and passes nothing from one home to the other.
+//! A test bed with four nodes, each with a packet process. Two are publicly reachable. The other
+//! two (the *homes*) are behind NAT and accept no inbound connections.
+//!
+//! One NAT router connects all four. It gives both homes the same public address with random ports,
+//! and passes nothing from one home to the other.
 
 use std::{
     env, fs,
@@ -21,8 +23,8 @@ use mesh_vtep::{Config, PeerStats, Vtep};
 pub(crate) const RELAYS: [u8; 2] = [1, 2];
 pub(crate) const A: u8 = 3;
 pub(crate) const B: u8 = 4;
-/// An outbound-only node that shares keys with the other nodes but has no packet process. A test
-/// can send packets in its name.
+/// The number of a simulated node behind NAT. It shares keys with the other nodes but has no packet
+/// process, so a test can craft its packets.
 pub(crate) const ACTOR: u8 = 5;
 /// Pass this instead of a node's number to select the router's namespace.
 pub(crate) const ROUTER: u8 = 0;
@@ -59,7 +61,7 @@ fn tables(own: u8) -> Tables {
     let others = || (1..=ACTOR).filter(move |node| *node != own);
     let peer = |node: u8| Peer {
         node: number(node),
-        // The announced address of an outbound-only node leads nowhere.
+        // Nodes from `A` on are behind NAT, and cannot be reached at their configured address.
         address: if node < A { address(node) } else { ([198, 51, 100, 1], 4500).into() },
         tx: (0..QUEUES).map(|queue| sa(own, node, queue)).collect(),
         rx: (0..QUEUES)
@@ -100,7 +102,7 @@ pub(crate) fn until(what: &str, mut condition: impl FnMut() -> bool) -> Duration
 }
 
 impl Homes {
-    /// Builds the test bed, and waits until both outbound-only nodes have found a relay.
+    /// Builds the test bed, and waits until both nodes behind NAT have found a relay to each other.
     pub(crate) fn new() -> Self {
         static BEDS: AtomicU32 = AtomicU32::new(0);
         let name = format!("mvr-{}-{}", std::process::id(), BEDS.fetch_add(1, Ordering::Relaxed));
@@ -157,7 +159,8 @@ impl Homes {
             script +=
                 &format!("; ip neigh add 10.77.0.{peer} lladdr 02:00:00:00:00:0{peer} dev tap");
             if node >= A && peer >= A {
-                // On a real node the BPF programs report this MTU to the tasks.
+                // A relayed path has a lower MTU because of the relay header. On a real node the
+                // BPF programs report that MTU to the tasks. This test sets it on a route instead.
                 script += &format!("; ip route add 10.77.0.{peer} dev tap mtu 1372");
             }
         }
@@ -197,8 +200,8 @@ impl Homes {
         assert!(output.status.success(), "{script}: {output:?}");
     }
 
-    /// Gives the outbound-only nodes the public address 198.51.100.`host`. The router keeps its
-    /// existing NAT mappings, although nothing arrives at the old address any more.
+    /// Changes the NAT's public address to 198.51.100.`host`. The router keeps its existing
+    /// mappings, but they stop working because packets to the old address are dropped.
     pub(crate) fn set_public_address(&self, host: u8) {
         let script = format!(
             "nft 'flush chain t out
@@ -226,7 +229,7 @@ impl Homes {
         self.vtep(node).stats().peers[&number(peer)]
     }
 
-    /// The relay through which `to` answers `from`.
+    /// The relay that node `from` uses to reach node `to`, if `to` answers through it.
     pub(crate) fn relay(&self, from: u8, to: u8) -> Option<u8> {
         self.stats(from, to).relay.map(|relay| relay.get() as u8)
     }

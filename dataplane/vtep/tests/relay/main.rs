@@ -1,5 +1,5 @@
-//! Packet processes behind a masquerading router, and their relays. The tables are installed once,
-//! so everything here works without meshd.
+//! Tests relaying between packet processes behind a NAT router. Peers and keys are configured only
+//! once, so the tests also show that relaying works without meshd.
 //!
 //! The test binary also serves as the packet process, so it has no harness.
 #![expect(clippy::unwrap_used, reason = "a test")]
@@ -44,7 +44,7 @@ fn main() {
             let wanted = |name: &str| {
                 filters.is_empty() || filters.iter().any(|filter| name.contains(**filter))
             };
-            // The cases mostly wait, so they run side by side.
+            // The test cases spend most of their time waiting, so run them in parallel.
             thread::scope(|scope| {
                 for (name, case) in CASES.iter().filter(|(name, _)| wanted(name)) {
                     scope.spawn(move || {
@@ -79,8 +79,7 @@ fn transfer(homes: &Homes, from: u8, to: u8) -> f64 {
 
 fn two_homes_talk_through_a_relay() {
     let homes = Homes::new();
-    // A reachable node can send first, although the outbound-only node has sent nothing but
-    // keepalives.
+    // A public node must be able to ping a node behind NAT that has so far sent only keepalives.
     assert!(homes.ping(RELAYS[1], A, 1408) && homes.ping(RELAYS[0], B, 1408));
     assert_eq!((homes.relay(A, RELAYS[1]), homes.relay(RELAYS[1], A)), (None, None));
     assert!(homes.ping(A, B, 1372) && homes.ping(B, A, 1372));
@@ -104,7 +103,8 @@ fn two_homes_talk_through_a_relay() {
     assert_eq!(reassembled(), 1);
 }
 
-/// The link of `B` carries 1,300 bytes, and drops larger packets silently.
+/// The uplink of node `B` has an MTU of 1,300, and drops larger packets silently. Larger packets
+/// from `A` must still reach `B` through a relay, in fragments.
 fn oversized_packets_pass_a_relay() {
     let homes = Homes::new();
     homes.sh(B, "ip link set up0 mtu 1300");
@@ -116,7 +116,8 @@ fn oversized_packets_pass_a_relay() {
     }
     for (node, peer) in [(A, B), (B, A)] {
         set_path(node, peer, 1172);
-        // On a real node the BPF programs pass frames to the TAP whatever its MTU.
+        // Lift the MTU limits so that oversized packets reach the packet process. On a real node,
+        // the BPF programs redirect them to the TAP regardless of its MTU.
         homes.sh(node, &format!("ip route del 10.77.0.{peer}; ip link set tap mtu 65500"));
     }
     for size in [1172, 1173, 1280, 65_404] {
@@ -127,8 +128,8 @@ fn oversized_packets_pass_a_relay() {
     socket.send_to(&vec![0; 65_405 - 28], "10.77.0.4:9").unwrap();
     until("the packet is dropped", || homes.dropped(A, "esp_too_big") == 1);
 
-    // This relay header does not permit fragmentation, as for a path MTU probe. So the relay must
-    // drop the oversized packet.
+    // Send an oversized packet whose relay header forbids fragmentation, as the header of a path
+    // MTU probe does. The relay must drop it.
     let relay = RELAYS[0];
     assert!(homes.ping(relay, B, 100));
     let socket = homes.inside(ROUTER, || UdpSocket::bind("0.0.0.0:0")).unwrap();
@@ -168,8 +169,8 @@ fn another_relay_takes_over() {
     until("no relay is reported", || !arrives(3) && homes.relay(A, B).is_none());
 }
 
-/// Kills each packet process under load. A sequence number that was then used twice would show as a
-/// replay drop, on the relay or on the destination.
+/// Kills each packet process under load, and checks that its replacement reuses no sequence number.
+/// A reused number would show as a replay drop, on the relay or on the destination.
 fn no_number_is_used_twice() {
     let homes = Homes::new();
     let socket = homes.inside(A, || UdpSocket::bind("10.77.0.3:0")).unwrap();
@@ -178,8 +179,9 @@ fn no_number_is_used_twice() {
     thread::scope(|scope| {
         scope.spawn(|| {
             until("the last process was killed", || {
-                // Also send to the relays themselves: those packets take their sequence numbers
-                // from the same SA as the relay headers of the packets for `B`.
+                // Also send to the relays themselves. One SA protects both the packets to a relay
+                // and the relay headers of the packets for `B`, so the two compete for its sequence
+                // numbers.
                 for to in [B, RELAYS[0], RELAYS[1]].repeat(4) {
                     socket.send_to(&[0; 100], format!("10.77.0.{to}:9")).unwrap();
                 }
@@ -198,8 +200,8 @@ fn no_number_is_used_twice() {
     }
 }
 
-/// The public address changes while the outbound-only nodes are idle. The router keeps their old
-/// NAT mappings, which no longer work, so the nodes must switch to new source ports.
+/// The NAT's public address changes while the nodes behind it are idle. The router keeps their old
+/// mappings, which no longer work, so the nodes must switch to new source ports.
 fn a_home_returns_at_a_new_address() {
     let homes = Homes::new();
     // After the second address change, the NAT mappings of both the ESP port and the spare port are

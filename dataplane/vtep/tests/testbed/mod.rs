@@ -80,8 +80,8 @@ impl Testbed {
         for node in 0..2 {
             run("ip", &["netns", "add", &name(node)]);
             run("ip", &["-n", &name(node), "link", "set", "lo", "up"]);
-            // With `txrehash` on, each retransmission would change a flow's hash, and possibly its
-            // TAP queue.
+            // Disable `txrehash`. It changes a flow's hash on each retransmission, which could move
+            // the flow to another TAP queue.
             let disable_rehash = "echo 0 > /proc/sys/net/core/txrehash";
             run("ip", &["netns", "exec", &name(node), "sh", "-c", disable_rehash]);
         }
@@ -140,7 +140,8 @@ impl Testbed {
         run("ip", &["netns", "exec", &self.nodes[node].netns, "sh", "-ec", script])
     }
 
-    /// Does what a restarted meshd does, with `exe` as the program of the packet process.
+    /// Simulates a restart of meshd by dropping the node's `Vtep` handle and opening a new one.
+    /// `exe` is the binary of the packet process.
     pub(crate) fn reopen(&mut self, node: usize, exe: PathBuf) {
         let Node { netns, vtep, local, dir } = self.nodes.remove(node);
         drop(vtep);
@@ -161,8 +162,8 @@ impl Testbed {
         inside(netns, || Vtep::open(config)).unwrap()
     }
 
-    /// Installs new keys on both nodes, for receiving first and then for sending. Both nodes accept
-    /// the last two generations.
+    /// Installs a new generation of keys on both nodes, first for receiving and then for sending.
+    /// The nodes still accept packets with the previous generation's keys.
     pub(crate) fn install(&self, generation: u64, suite: Suite) {
         let key = |from: usize, queue: usize, generation: u64| KeyMaterial {
             key: [(from as u64 * 128 + queue as u64 * 64 + generation) as u8; 32],
@@ -227,7 +228,8 @@ impl Testbed {
         }
     }
 
-    /// Makes the packets that a node sends on one queue arrive on the peer's other queue.
+    /// Swaps a node's two outbound SAs, so that packets sent on queue 0 arrive on the peer's queue
+    /// 1, and vice versa.
     pub(crate) fn cross_queues(&self, node: usize) {
         let vtep = &self.nodes[node].vtep;
         let mut tables = vtep.tables().unwrap();
@@ -329,7 +331,8 @@ impl Testbed {
         run("ip", &["netns", "exec", netns, "ethtool", "-K", "up0", "tx", "off"]);
     }
 
-    /// Removes a node's directory, so that its packet process can no longer be found.
+    /// Removes the directory with a node's control socket, so that its packet process keeps running
+    /// but can no longer be reached.
     pub(crate) fn remove_dir(&self, node: usize) {
         fs::remove_dir_all(&self.nodes[node].dir).unwrap();
     }
