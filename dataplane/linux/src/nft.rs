@@ -21,7 +21,7 @@ const NFTA_TABLE_NAME: u16 = 1;
 const GETGEN: u16 = 10 << 8 | 16;
 const NFTA_GEN_ID: u16 = 1;
 
-/// Our table of each family.
+/// Our nftables tables, one for IPv4 and one for IPv6.
 #[derive(Debug)]
 pub(crate) struct NftTables {
     v4: Nft,
@@ -41,16 +41,18 @@ impl NftTables {
     }
 }
 
-/// One of our tables. All calls must come from the namespace that it was opened in, because `nft`
-/// works in its caller's namespace.
+/// One of our nftables tables. All calls must come from the network namespace in which it was
+/// opened, because the `nft` program acts on its caller's namespace.
 #[derive(Debug)]
 pub(crate) struct Nft {
     /// The table's family and name.
     table: (&'static str, &'static str),
     socket: Socket,
-    /// The body that we set last, and how `nft` printed it.
+    /// The table's body as we last passed it to `nft`, and the listing that `nft` printed right
+    /// afterwards.
     set: Option<(String, String)>,
-    /// The generation at which the table was last seen as we set it.
+    /// The ruleset generation at which the table was last found unchanged. While the generation
+    /// stays the same, the table need not be listed again.
     verified_at: Option<u32>,
 }
 
@@ -67,8 +69,8 @@ impl Nft {
         Some(u32::from_be_bytes(id.try_into().ok()?))
     }
 
-    /// Returns the body that we set, an empty string if the table differs from it, or `None` if the
-    /// table does not exist.
+    /// Returns the body that we last set, if the table is unchanged since. Returns an empty string
+    /// if the table differs, and `None` if it does not exist.
     pub(crate) fn observe(&mut self) -> Result<Option<String>, OpError> {
         let generation = self.generation();
         if let (Some((body, _)), Some(now)) = (&self.set, generation)
@@ -90,8 +92,8 @@ impl Nft {
         }
     }
 
-    /// Whether the kernel reports that there is no such table. Most nodes have no IPv6 table, and
-    /// running `nft` in every round to learn that would be slow.
+    /// Asks the kernel over netlink whether the table is missing. Most nodes have no IPv6 table,
+    /// and running `nft` in every reconciliation round to learn that would be slow.
     fn is_absent(&mut self) -> bool {
         let family = match self.table.0 {
             "ip" => libc::NFPROTO_IPV4,

@@ -18,9 +18,11 @@ use crate::netlink::Socket;
 
 /// `NETLINK_LISTEN_ALL_NSID`, which is both a socket option and a control message type.
 const LISTEN_ALL: i32 = 8;
-/// Links, filters, addresses, routes, rules and settings (`enum rtnetlink_groups`).
+/// The multicast groups (`enum rtnetlink_groups`) for changes to links, tc filters, addresses,
+/// routes, routing rules and per-link sysctls.
 const GROUPS: [i32; 10] = [1, 4, 5, 7, 8, 9, 11, 19, 24, 25];
-/// The receive buffer's size. Starting a few hundred tasks at once produces this much.
+/// The receive buffer's size in bytes. It has room for the notifications from starting a few
+/// hundred tasks at once.
 const RECEIVE_BUFFER: i32 = 8 << 20;
 
 /// The id (nsid) that the node's namespace has for another namespace. Notifications carry it.

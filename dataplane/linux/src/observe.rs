@@ -32,7 +32,7 @@ use crate::{
     },
 };
 
-/// A task's namespace in this round.
+/// A task's network namespace, opened for one reconciliation round.
 #[derive(Debug)]
 pub(crate) struct TaskNs {
     pub(crate) netns: Netns,
@@ -57,7 +57,7 @@ impl TaskNs {
     }
 }
 
-/// The kernel state that one round observed, and the handles to change it.
+/// The kernel state that one reconciliation round observed, and the handles to change it.
 #[derive(Debug, Default)]
 pub(crate) struct Round {
     pub(crate) links: LinkTable,
@@ -76,9 +76,11 @@ pub(crate) struct Kernel<'a> {
     pub(crate) task_cache: &'a mut TaskCache,
 }
 
-/// Reads all our state. `host` is the state of the node's namespace, and `tasks` are the namespaces
-/// of live attachments. If `change` is given, only the entries that it affects are read from the
-/// large maps.
+/// Reads all the kernel state that we manage.
+///
+/// `host` holds the links, addresses and routes of the node's namespace, and `tasks` the namespaces
+/// of the attached tasks. If `change` is given, only the entries that it affects are read from the
+/// large BPF maps.
 pub(crate) fn observe(
     Kernel { node_netns, socket, bpf, nft, task_cache }: Kernel<'_>,
     host: &Tables,
@@ -88,7 +90,8 @@ pub(crate) fn observe(
 ) -> Result<Round, OpError> {
     let mut round = Round::default();
     let veths = round.node_links(&host.links, desired);
-    // The maps come first, because `PORTS` shows which addresses of a task are ours.
+    // Read the BPF maps before the tasks' namespaces, because `PORTS` shows which of a task's
+    // addresses we assigned.
     round.maps(bpf, change)?;
     round.tasks = tasks.into_iter().map(|(id, netns)| (id, TaskNs::new(netns))).collect();
     let fixed = with_fixed_macs(desired);
@@ -131,7 +134,8 @@ fn with_fixed_macs(desired: &Desired) -> BTreeMap<EndpointId, NetnsId> {
     all.filter_map(|(key, _)| with_netns(key)).collect()
 }
 
-/// Describes a veth pair whose task end is not in an attached namespace.
+/// Describes a veth pair from its host end alone, as if the other end were in no attached task's
+/// namespace.
 fn unplugged(link: &Link) -> Veth {
     Veth {
         netns: None,
@@ -148,8 +152,9 @@ fn unplugged(link: &Link) -> Veth {
     }
 }
 
-/// A veth is ours if it has one of our names and carries our alias. The gateway's MAC also counts,
-/// because the daemon may have crashed before it set the alias.
+/// Returns a veth's endpoint if the veth is ours, which requires one of our names and our alias.
+/// `Mac::GATEWAY` is accepted in place of the alias, because the daemon may have crashed before it
+/// set the alias.
 fn our_veth(link: &Link) -> Option<EndpointId> {
     let ours = link.alias == LINK_ALIAS || link.mac == Some(Mac::GATEWAY);
     endpoint_of(&link.name).filter(|_| ours && link.kind == "veth")
@@ -536,7 +541,8 @@ fn settings<'a>(
 ) -> (Vec<(Key, Value)>, Vec<Key>) {
     let links: BTreeMap<&str, &Link> = links.map(|link| (link.name.as_str(), link)).collect();
     let (mut dumped, mut unread) = (Vec::new(), Vec::new());
-    // A namespace's sysctl keys are adjacent, so thousands of other namespaces can be skipped.
+    // The keys are sorted by namespace, so a range scan skips the sysctls of all other namespaces,
+    // which may number thousands.
     let first = Key::Sysctl { ns: namespace, veth: None, path: String::new() };
     for key in desired.objects.range(first..).map(|(key, _)| key) {
         let Key::Sysctl { ns, path, .. } = key else { break };
@@ -579,8 +585,8 @@ pub(crate) fn sysctl_path(path: &str) -> PathBuf {
     Path::new("/proc/sys").join(path)
 }
 
-/// Writes a sysctl in the calling thread's namespace. On a kernel without IPv6, writing an IPv6
-/// sysctl succeeds, since there is nothing to turn off.
+/// Writes a sysctl in the calling thread's namespace. A missing IPv6 sysctl is not an error if the
+/// kernel has no IPv6, since there is then nothing to turn off.
 pub(crate) fn write_sysctl(path: &str, value: &str) -> io::Result<()> {
     match fs::write(sysctl_path(path), value) {
         Err(error)

@@ -9,8 +9,8 @@ use std::{
 
 use tokio::io::unix::AsyncFd;
 
-/// A non-blocking socket that sends frames on one link. It receives the frames of one EtherType
-/// that arrive on that link and that the BPF programs there pass on.
+/// A non-blocking packet socket on one link. It receives incoming frames of one EtherType, unless a
+/// BPF program on the link has consumed them.
 #[derive(Debug)]
 pub struct PacketSocket(OwnedFd);
 
@@ -42,8 +42,10 @@ impl PacketSocket {
     }
 
     /// Opens a socket that receives the start of each incoming frame that has `bytes` at offset
-    /// `at`. It sees the frames of every link, before BPF programs and firewalls do. The offset
-    /// counts an Ethernet header, also on links that have none.
+    /// `at`.
+    ///
+    /// It sees the frames of every link, before BPF programs and firewalls do. `at` includes the 14
+    /// bytes of an Ethernet header, even on links that have none.
     ///
     /// # Errors
     /// Fails if permission is denied.

@@ -7,12 +7,13 @@ use std::{fs, io, os::fd::AsFd, path::Path, process::Command};
 
 use crate::{bpf_sys, error::Missing, netlink::Socket, netns, rtnl};
 
-/// What the kernel offers.
+/// The kernel's version-dependent features and quirks.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct Features {
     /// Whether programs attach as tcx links (6.6 and later) instead of clsact filters.
     pub tcx: bool,
-    /// `redirect_peer` needs `bpf_skb_change_type` before it (kernels before 6.15).
+    /// Whether the BPF programs must call `bpf_skb_change_type` before `bpf_redirect_peer`, as on
+    /// kernels before 6.15.
     pub change_type: bool,
 }
 
@@ -29,7 +30,8 @@ pub fn preflight(pin_dir: &Path) -> Vec<Missing> {
     }
 }
 
-/// Probes the kernel. `Err` is a requirement without which no other check can run.
+/// Probes the kernel, and returns its features and the unmet requirements. Returns `Err` if an
+/// unmet requirement, such as being root, prevents the other checks.
 pub(crate) fn probe() -> Result<(Features, Vec<Missing>), Missing> {
     let privileged = has_capability(CAP_NET_ADMIN) && has_capability(CAP_SYS_ADMIN);
     if !privileged {
@@ -151,8 +153,8 @@ fn bpffs(pin_dir: &Path) -> Option<Missing> {
     })
 }
 
-/// Mounts a bpffs so that `pin_dir` is on one: at `/sys/fs/bpf` if it is below that, else at
-/// `pin_dir` itself. Returns whether it mounted one.
+/// Mounts a bpffs unless `pin_dir` is already on one, and returns whether it did. The mount point
+/// is `/sys/fs/bpf` if `pin_dir` is below that directory, and otherwise `pin_dir` itself.
 ///
 /// # Errors
 /// Fails if mounting is not permitted or the kernel has no bpffs.

@@ -18,8 +18,8 @@ pub fn never_fragment(socket: &UdpSocket) -> io::Result<()> {
     }
 }
 
-/// Attaches a filter that accepts only frames with `bytes` at offset `at`, cut to 256 bytes. The
-/// offset counts an Ethernet header, whether or not the frame has one.
+/// Attaches a filter that accepts only frames with `bytes` at offset `at`, and truncates them to
+/// 256 bytes. `at` includes the 14 bytes of an Ethernet header, even if the frame has none.
 pub(crate) fn attach_match_filter(
     socket: &impl AsRawFd,
     at: usize,
@@ -34,7 +34,7 @@ pub(crate) fn attach_match_filter(
         step(libc::BPF_RET | libc::BPF_K, 0, 256),
         step(libc::BPF_RET | libc::BPF_K, 0, 0),
     ];
-    // The kernel copies the instructions during the call.
+    // The kernel copies the instructions during `setsockopt`, so `steps` need not outlive the call.
     let program = libc::sock_fprog { len: steps.len() as u16, filter: steps.as_mut_ptr() };
     set(socket, libc::SOL_SOCKET, libc::SO_ATTACH_FILTER, &program)
 }

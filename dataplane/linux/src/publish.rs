@@ -15,11 +15,12 @@ use crate::{
     underlay::is_link_local,
 };
 
-/// The maximum number of ranges in which published ports answer, besides the host's single
-/// addresses.
+/// The maximum number of address ranges in which published ports answer. The host's individual
+/// addresses do not count towards it.
 const RANGES_MAX: usize = 4096;
-/// Ranges that are excluded from publishing: "this network", loopback, link-local, and multicast.
-/// Like local addresses they are never forwarded, but clients do not connect to them.
+/// Ranges in which published ports never answer: "this network", loopback, link-local, and
+/// multicast. The kernel never forwards to them, so the BPF programs' route look-up would mistake
+/// them for local addresses.
 const SPECIAL: [([u8; 4], u8); 4] =
     [([0, 0, 0, 0], 8), ([127, 0, 0, 0], 8), ([169, 254, 0, 0], 16), ([224, 0, 0, 0], 3)];
 
@@ -36,7 +37,8 @@ pub enum PublishOn {
     /// As in release 1: at addresses that are assigned to a link, but only for packets that arrive
     /// on the uplink.
     Uplink,
-    /// At these addresses, within these prefixes, and at the addresses of links with these names.
+    /// Only at the listed addresses, prefixes and link names. A link name stands for that link's
+    /// addresses.
     Only(BTreeSet<String>),
 }
 
@@ -80,8 +82,8 @@ impl PublishOn {
 pub(crate) struct Places {
     pub(crate) addresses: BTreeMap<IpAddr, bool>,
     pub(crate) links: BTreeMap<String, (u32, BTreeSet<IpAddr>)>,
-    /// IPv4 ranges only. At a new IPv6 address, published ports answer only after a reconciliation
-    /// round has added it to `addresses`.
+    /// The IPv4 ranges, each with whether published ports answer in it. IPv6 has no ranges, so a
+    /// new IPv6 address answers only after a reconciliation round has added it to `addresses`.
     pub(crate) ranges: BTreeMap<IpNetwork, bool>,
     pub(crate) entrances: BTreeSet<u32>,
     /// The indexes of the links, other than the uplink, on which IPv6 clients reach published
@@ -110,8 +112,8 @@ impl Places {
             let ip = address.ip();
             let answers = publish.names_link(link) || named.iter().any(|range| range.contains(ip));
             let is_usable = !host.tentative.contains(&(link.index, address));
-            // Some hosts have one address on several links. Ports answer there if any of those
-            // links qualifies.
+            // Some hosts have one address on several links. Published ports answer at the address
+            // if they would on any one of those links.
             *places.addresses.entry(ip).or_insert(false) |= answers && is_usable;
             for name in link.altnames.iter().chain([&link.name]) {
                 let empty = (link.index, BTreeSet::new());
@@ -144,8 +146,8 @@ impl Places {
         places
     }
 
-    /// Adds the addresses that only a `local` route makes local, and the ranges in which the host
-    /// may get an address later.
+    /// Adds the addresses that are assigned to no link but have a `local` route. Also adds the
+    /// ranges in which the host may get an address later.
     fn local_routes(
         &mut self,
         host: &Tables,

@@ -43,7 +43,7 @@ pub(crate) enum ReserveOutcome {
     Unchanged,
     /// The set of ports to reserve has changed.
     Changed,
-    /// Someone had removed some of our ports from the list.
+    /// Other software had removed some of our ports from the list, and they were added again.
     Repaired,
 }
 
@@ -64,7 +64,8 @@ pub(crate) struct ReservedPorts {
 }
 
 impl ReservedPorts {
-    /// Opens the record of the ports that an earlier daemon reserved, or creates an empty one.
+    /// Opens the pinned map that lists the ports that an earlier daemon reserved, or creates an
+    /// empty one.
     pub(crate) fn open(pin_dir: &Path) -> io::Result<Self> {
         let pin = pin_dir.join(PIN);
         let ours = bpf_sys::open_pin(&pin).ok().filter(|fd| {
@@ -98,7 +99,8 @@ impl ReservedPorts {
         })
     }
 
-    /// Sets the ports to reserve. Only those in the ephemeral range are added to the list.
+    /// Sets the ports to reserve. Only ports in the ephemeral range are added to
+    /// `ip_local_reserved_ports`.
     pub(crate) fn publish(&mut self, ports: PortSet) {
         if self.published != ports {
             self.published = ports;
@@ -134,8 +136,8 @@ impl ReservedPorts {
         if surplus.is_disjoint(&listed) {
             write(&missing, false)?;
         } else {
-            // Write the ports that other software reserved before ours, so that they are not lost
-            // if the daemon dies between the writes.
+            // The first write replaces the whole list. It carries the ports that other software
+            // reserved, so that they are not lost if the daemon dies before the second write.
             write(&(&listed - &self.ours), true)?;
             write(&wanted, false)?;
         }
@@ -143,8 +145,8 @@ impl ReservedPorts {
         Ok(if repaired { ReserveOutcome::Repaired } else { ReserveOutcome::Changed })
     }
 
-    /// Selects the published ports that we should add to the list. A quarter of the ephemeral range
-    /// stays free, because otherwise no process on the host could open a connection.
+    /// Selects the published ports to add to `ip_local_reserved_ports`. A quarter of the ephemeral
+    /// range stays unreserved, so that the host's processes can still open connections.
     fn choose(&mut self, listed: &PortSet, range: RangeInclusive<u16>) -> PortSet {
         let foreign = listed - &self.ours;
         let limit = range.len() / 4 * 3;
@@ -156,7 +158,7 @@ impl ReservedPorts {
         chosen
     }
 
-    /// Records in the map which ports we have added to the list.
+    /// Records in the pinned map which ports we have added to `ip_local_reserved_ports`.
     fn record(&mut self, ports: PortSet) -> io::Result<()> {
         if self.ours != ports {
             let mut bits = vec![0; BITS];
@@ -189,14 +191,16 @@ impl ReservedPorts {
 /// The one key of the map.
 const KEY: [u8; 4] = [0; 4];
 
-/// Releases reserved ports that the host needs because its ephemeral range has shrunk. A starting
-/// daemon calls this, since without a free port it would fail before it opens an engine.
+/// Releases some reserved ports if the ephemeral range has shrunk and too few ports are left free.
+///
+/// The daemon calls this at start-up. Without a free ephemeral port it would fail before its first
+/// reconciliation round could release any.
 pub fn leave_free_ports(pin_dir: &Path) {
     if bpf_sys::open_pin(&pin_dir.join(PIN)).is_ok()
         && let Ok(mut reserved) = ReservedPorts::open(pin_dir)
     {
         reserved.publish(reserved.ours.clone());
-        // The engine reports the error later.
+        // Ignore any error: the first reconciliation round tries again and reports it.
         let _ = reserved.reconcile();
     }
 }
@@ -215,7 +219,7 @@ fn read_list() -> io::Result<String> {
     }
 }
 
-/// Writes ports to the list, either replacing its contents or adding to them.
+/// Writes ports to `ip_local_reserved_ports`, either replacing its contents or adding to them.
 fn write(ports: &PortSet, replace: bool) -> io::Result<()> {
     let list = OpenOptions::new().write(true).open(sysctl_path(LIST))?;
     // A write at offset 0 replaces the list, and a write at a later offset adds to it.

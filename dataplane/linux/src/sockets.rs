@@ -1,5 +1,5 @@
-//! Finds the host's listening processes. This runs for ports that are newly published on this node,
-//! and occasionally to find listeners that a published port shadows.
+//! Finds the host's listening processes, whose traffic a published port could take away. The search
+//! runs when a port is newly published on this node, and is repeated occasionally.
 
 use std::{
     collections::{BTreeMap, BTreeSet},
@@ -23,8 +23,8 @@ use crate::netlink::{NetlinkError, Reply, Request, Socket, attrs, u16_at, u32_at
 
 /// The socket tables of the calling thread's namespace.
 const TABLES: &str = "/proc/thread-self/net";
-/// A UDP client on an ephemeral port normally has its reply, and closes its socket, within this
-/// time.
+/// How long a UDP socket must stay open to count as a listener. A client on an ephemeral port
+/// normally gets its reply and closes its socket sooner.
 const UDP_CLIENT_GRACE: Duration = Duration::from_millis(100);
 /// The owner of a socket without a process, such as WireGuard's or a kernel file server's.
 const KERNEL: &str = "the kernel";
@@ -35,9 +35,9 @@ const UNCONNECTED: u32 = 1 << 7;
 /// The offset of the inode in `struct inet_diag_msg`. The attributes follow it.
 const INODE_AT: usize = 68;
 
-/// Finds the processes in the calling thread's namespace that listen on any of these ports. For
-/// each such port, it also returns where the mesh can still answer without taking the process's
-/// traffic.
+/// Finds the processes in the calling thread's namespace that listen on any of these published
+/// ports. For each conflict, it also returns at which addresses the published port can still answer
+/// without taking the process's traffic.
 ///
 /// `addresses` lists the node's addresses, each with whether published ports answer on it.
 ///
@@ -62,8 +62,8 @@ pub(crate) fn programs_at(
     }
     let names = names(&found.iter().map(|conflict| conflict.inode).collect());
     let mut programs = Programs::new();
-    // If several sockets share a port, keep the first: the sort order puts first the socket that
-    // restricts the published port the most.
+    // If several sockets share a port, keep the one that restricts the published port the most. It
+    // sorts first.
     for Conflict { port, family, remaining, inode } in found {
         let name = || names.get(&inode).map_or(KERNEL, String::as_str).to_owned();
         programs.entry((port, family)).or_insert_with(|| (remaining, name()));
@@ -71,7 +71,7 @@ pub(crate) fn programs_at(
     Ok(programs)
 }
 
-/// A socket that listens in one family where a published port would answer.
+/// A listening socket on the host that conflicts with a published port in one address family.
 #[derive(Debug, PartialEq, Eq, PartialOrd, Ord)]
 struct Conflict {
     port: PortKey,
@@ -115,8 +115,7 @@ fn dump_sockets(family: i32, protocol: Protocol, states: u32) -> Result<Vec<Repl
     Socket::open(libc::NETLINK_SOCK_DIAG)?.dump(&Request::new(SOCK_DIAG_BY_FAMILY, 0, &query))
 }
 
-/// Lists the accept queues in the calling thread's namespace that are not empty, by the inodes of
-/// their sockets.
+/// Lists the non-empty TCP accept queues in the calling thread's namespace, keyed by socket inode.
 ///
 /// # Errors
 /// Fails on a kernel without the module `tcp_diag`.
@@ -165,9 +164,9 @@ fn listener(protocol: Protocol, at: SocketAddr, inode: u64) -> Listener {
 /// Lists the listening sockets and the unconnected UDP sockets.
 fn listening_sockets() -> io::Result<Vec<Listener>> {
     let tables = Path::new(TABLES);
-    // For `/proc` the kernel walks the connections of all namespaces, which takes milliseconds on
-    // an idle host and seconds on a busy one. So `/proc` is only the fallback for kernels without
-    // the module `tcp_diag`.
+    // To list TCP sockets in `/proc`, the kernel walks the connections of all namespaces, which
+    // takes milliseconds on an idle host and seconds on a busy one. So ask over netlink, and use
+    // `/proc` only on kernels without the module `tcp_diag`.
     let mut found = dump_tcp_listeners().map_or_else(|| read_tcp_listeners(tables), Ok)?;
     found.extend(read_other_listeners(tables)?);
     Ok(found)
@@ -250,7 +249,7 @@ fn names(sockets: &BTreeSet<u64>) -> BTreeMap<u64, String> {
     // service is the one to name.
     processes.sort_by_key(|process| process.pid == 1);
     for process in processes {
-        // The process may exit at any time.
+        // Ignore errors, because the process may exit at any time.
         for fd in process.fd().into_iter().flatten().flatten() {
             if let FDTarget::Socket(inode) = fd.target
                 && sockets.contains(&inode)

@@ -41,7 +41,8 @@ const LISTEN_NS: u64 = 5_000_000_000;
 const POOLS: [u32; 4] =
     [state::ADDRESSES, state::EXTRA_PORTS, state::VIOLATION_ADDRESSES, state::VIOLATION_PORTS];
 
-/// Marks a socket's packets as probes: see [`Traffic::expect_probes`].
+/// Marks a socket's packets as probes, so that they can be left out of the connection counts: see
+/// [`Traffic::expect_probes`].
 ///
 /// # Errors
 /// Fails if the kernel rejects the call.
@@ -115,8 +116,9 @@ impl Traffic {
             Some(TrafficEntry {
                 key: decode_key(&key)?,
                 connections: counts.connections,
-                // Refusals can exceed connections: with a quota exhausted, a connection is counted
-                // under a catch-all key, but its exact key may exist by the time it is refused.
+                // Cap the refusals, which can exceed the connections. While a quota of entries is
+                // exhausted, a connection is counted under a catch-all key. Its refusal may then be
+                // counted under its exact key, if that entry has been created in between.
                 refused: counts.refused.min(counts.connections),
                 created_ns: counts.created_ns,
                 idle: since(counts.last_ns),
@@ -134,14 +136,14 @@ impl Traffic {
 
     /// Removes the entries that have been idle for `max_idle`, and returns their number.
     ///
-    /// Ten idle minutes are enough where space is short:
+    /// When space is short, some entries expire after only ten idle minutes:
     ///
-    /// - for all entries of a table that is three quarters full;
-    /// - where a quota of entries is exhausted, for addresses outside the cluster, and for ports
-    ///   that were called only once or always refused.
+    /// - If a map is three quarters full, all its entries do.
+    /// - If a quota of entries is exhausted, its least useful entries do. These are for addresses
+    ///   outside the cluster, and for ports that were called only once or always refused.
     ///
-    /// Each call recomputes the quotas' usage. If that races with the BPF programs, the next call
-    /// corrects it.
+    /// Each call recounts the entries that are charged to each quota. If that races with the BPF
+    /// programs, the next call corrects it.
     ///
     /// # Errors
     /// Fails if the kernel rejects a call.
@@ -152,7 +154,8 @@ impl Traffic {
         for table in [counts, violations] {
             let mut entries = dump::<Counts>(table)?;
             for key in expiry::expired(&entries, monotonic_ns(), max_idle) {
-                // A connection may have arrived since the table was read.
+                // Delete the entry only if it is unchanged, because a new connection may have been
+                // counted since the map was read.
                 let current = table.get(&bytes(&key))?.and_then(|value| parse::<Counts>(&value));
                 if current.as_ref() == entries.get(&key) {
                     table.delete(&bytes(&key))?;
@@ -177,7 +180,8 @@ impl Traffic {
         Ok(removed)
     }
 
-    /// Makes the programs report single connections until the result is dropped.
+    /// Makes the BPF programs report individual connections as events, until the subscription is
+    /// dropped.
     ///
     /// # Errors
     /// Fails with [`io::ErrorKind::ResourceBusy`] while there is another subscription.
@@ -194,7 +198,7 @@ impl Traffic {
     }
 }
 
-/// The events of single connections on a node.
+/// A subscription to events about individual connections on this node.
 #[derive(Debug)]
 pub struct Subscription(Traffic);
 

@@ -110,7 +110,7 @@ fn unforwarded(
     let used = |link: &&Link| {
         let own = |(index, address): &(u32, IpNetwork)| *index == link.index && address.is_ipv4();
         // A link that lost its address still has the forwarding that we enabled. Keep it listed, so
-        // that it stays barred from forwarding foreign traffic.
+        // that our nftables rules still stop it from forwarding traffic that is not the mesh's.
         let has_our_setting = || forwarding(link).is_some_and(|value| value == FORWARDING);
         link.index == uplink
             || routed.contains(&link.index)
@@ -125,7 +125,8 @@ fn unforwarded(
     found.map(|link| link.name.clone()).collect()
 }
 
-/// Whether a link's name can be written in an nft table. Every real link's name can.
+/// Whether a link's name is free of characters that are special in nftables rules. In practice,
+/// every name is.
 pub(crate) fn has_plain_name(link: &Link) -> bool {
     !link.name.contains(['"', '\\', '*'])
 }
@@ -148,7 +149,7 @@ pub(crate) fn restore_settings(socket: &mut Socket) {
     for setting in LOOPBACK_SETTINGS {
         let path = sysctl_path(&format!("net/ipv4/conf/lo/{setting}"));
         if fs::read_to_string(&path).is_ok_and(|value| value.trim_end() == LOOPBACK_ON) {
-            // If the sysctl cannot be written now, we cannot have written it earlier either.
+            // Ignore errors: if the sysctl is not writable, then it was not we who turned it on.
             let _ = fs::write(path, "0");
         }
     }
@@ -179,8 +180,9 @@ pub(crate) fn is_link_local(ip: IpAddr) -> bool {
     }
 }
 
-/// Finds the route from this node's VTEP to each other one. A VTEP without a route is omitted. It
-/// then counts as on-link, and neighbour discovery fails for it, as it should.
+/// Finds the route from this node's VTEP to each peer's VTEP. A peer without a route is omitted,
+/// and is then treated as on-link. Its address cannot be resolved there, so it stays unreachable,
+/// as intended.
 fn routes_to(
     socket: &mut Socket,
     own: IpAddr,
@@ -190,13 +192,14 @@ fn routes_to(
     vteps.filter_map(|vtep| Some((vtep, rtnl::route_to(socket, own, vtep).ok()??))).collect()
 }
 
-/// The networks that a node uses itself, excluding ours and the default route. A new network's
-/// subnet should not overlap any of them.
+/// The subnets that the host uses for its own networking, excluding the mesh's subnets and the
+/// default route. A new network's subnet should not overlap any of them.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
 pub struct HostRoutes {
-    /// The networks of its links, and the routes of its main table.
+    /// The subnets of the host's links, and the destinations in its main routing table.
     pub main: BTreeSet<IpNetwork>,
-    /// Its IPv4 addresses and next hops, and the IPv4 routes of its other tables.
+    /// The host's IPv4 addresses and next hops, and the IPv4 destinations in routing tables other
+    /// than the main one.
     pub extra: BTreeSet<IpNetwork>,
 }
 
@@ -211,9 +214,9 @@ pub fn read_host_routes() -> Result<HostRoutes, NetlinkError> {
 pub(crate) fn host_routes(Tables { links, addresses, routes, .. }: &Tables) -> HostRoutes {
     let ours: BTreeSet<u32> =
         links.iter().filter(|link| is_ours(link)).map(|link| link.index).collect();
-    // Also report addresses and next hops singly, so that new subnets can avoid them even if a host
-    // route covers the whole address pool. Skip IPv6: the pools are IPv4, and a host's IPv6
-    // addresses change often.
+    // Also report each address and next hop as a /32, so that new subnets can avoid them even if
+    // one of the host's routes covers the whole address pool. Skip IPv6: the pools are IPv4, and a
+    // host's IPv6 addresses change often.
     let single = |ip: IpAddr| (ip.is_ipv4() && !is_link_local(ip)).then(|| IpNetwork::from(ip));
     let mut found = HostRoutes::default();
     for (index, address) in addresses {

@@ -15,8 +15,8 @@ use crate::{
     rtnl,
 };
 
-/// The maximum number of threads that may wait at once. A wait can be long if something still
-/// references the link.
+/// The maximum number of background threads that may be blocked in `RTM_DELLINK` at once. The call
+/// can block for long if something still references the link.
 const WAITING_MAX: usize = 64;
 static WAITING: AtomicUsize = AtomicUsize::new(0);
 
@@ -51,7 +51,8 @@ fn delete_in_background(index: u32) -> Result<(), NetlinkError> {
         Permit::take().ok_or_else(|| io::Error::other("too many deletions are pending"))?;
     let mut receiver = Socket::route()?;
     receiver.join(&[libc::RTNLGRP_LINK.cast_signed()])?;
-    // Both handles share one socket, so that an error reply is received as well.
+    // Send on a clone of the receiving socket, so that `receiver` gets the kernel's error reply if
+    // the deletion fails.
     let mut sender = receiver.try_clone()?;
     thread::Builder::new().name("unlink".to_owned()).spawn(move || {
         let _ = sender.post(rtnl::deletion(index));

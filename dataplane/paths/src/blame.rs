@@ -1,23 +1,25 @@
-//! Determines which link causes a low path MTU, and writes the warning for it. Sizes are those of
-//! the underlay's IP packets, as `ip link` shows them.
+//! Determines whether a low path MTU is due to this node's uplink, a peer's uplink or the path
+//! between them, and writes the warning. All sizes refer to the underlay's IP packets, like the
+//! MTUs that `ip link` shows.
 
 use std::collections::{BTreeMap, BTreeSet};
 
 use mesh_types::{Mtu, NodeNumber, path::LinkResponse};
 
-/// The maximum number of peers with a low path MTU that are asked about their links at once. Paths
-/// to any further peers are left out of the warnings.
+/// If the path MTU to a peer is low, this node asks that peer about its uplink. It asks at most
+/// this many peers at once, and leaves the rest out of its warnings.
 const QUERIED_MAX: usize = 8;
-/// A node compares its MTU with the MTUs of this many other nodes.
+/// How many peers a node asks for their uplink's MTU, to detect that its own differs.
 const COMPARED: usize = 3;
-/// ESP pads to four bytes, so a size that only encrypted probes found may be this much too low.
+/// ESP pads packets to a multiple of four bytes. So a path MTU that was measured with encrypted
+/// probes may be up to this many bytes too low.
 const PADDING: u32 = 3;
 const MITIGATION: &str = "Tasks are told to send smaller packets";
 
 /// The path MTUs that this node has measured.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Measured {
-    /// The MTU of this node's own link.
+    /// The MTU of this node's uplink.
     pub mtu: Mtu,
     /// The path MTU to each peer that answers large probes.
     pub paths: BTreeMap<NodeNumber, Mtu>,
@@ -29,8 +31,9 @@ impl Measured {
         Self { mtu, paths: BTreeMap::new() }
     }
 
-    /// Computes the path MTU to each reachable peer from the largest inner packets that pass in the
-    /// clear and encrypted.
+    /// Computes the underlay's path MTU to each peer in `reached`. `clear` holds the largest inner
+    /// packet that gets through the unencrypted tunnel to each peer, and `encrypted` the same for
+    /// the encrypted tunnel.
     pub fn new(
         (mtu, v6): (Mtu, bool),
         reached: &BTreeSet<NodeNumber>,
@@ -53,33 +56,35 @@ impl Measured {
         Self { mtu, paths: reached.iter().filter_map(path).collect() }
     }
 
-    /// Whether the path MTU to `peer` is lower than the MTU of this node's link.
+    /// Whether the path MTU to `peer` is lower than the MTU of this node's uplink.
     pub fn has_low_mtu(&self, peer: NodeNumber) -> bool {
         self.paths.get(&peer).is_some_and(|carries| *carries < self.mtu)
     }
 
-    /// The paths whose MTU is lower than the MTU of this node's link.
+    /// The paths whose MTU is lower than the MTU of this node's uplink.
     pub fn low_mtu_paths(&self) -> impl Iterator<Item = (NodeNumber, Mtu)> {
         let paths = self.paths.iter().map(|(peer, carries)| (*peer, *carries));
         paths.filter(|(_, carries)| *carries < self.mtu)
     }
 
-    /// The size that this node's link really carries, if every path MTU is below the link's MTU.
-    /// Needs at least two paths, because a single path does not show which end limits it.
+    /// Returns the packet size that this node's uplink really carries, if every path MTU is below
+    /// the configured MTU. This takes at least two paths, because a single path does not show which
+    /// end limits it.
     pub fn own_link(&self) -> Option<Mtu> {
         let largest = self.paths.values().copied().max()?;
         (self.paths.len() > 1 && largest < self.mtu).then_some(largest)
     }
 
-    /// The peers to ask about their links, because [`Measured::explain`] needs their answers. With
-    /// `compare`, a few peers are included whatever their path MTU, so that the links' MTUs can be
-    /// compared.
+    /// The peers to ask for their uplink's MTU, which [`Measured::explain`] needs. These are the
+    /// peers with a low path MTU. With `compare`, a few more are asked, to detect MTUs that differ
+    /// between nodes.
     pub fn to_ask(&self, compare: bool) -> BTreeSet<NodeNumber> {
         let others = self.paths.keys().copied().take(if compare { COMPARED } else { 0 });
         self.low_mtu_paths().map(|(peer, _)| peer).take(QUERIED_MAX).chain(others).collect()
     }
 
-    /// The warnings that node `own` reports. Omits the causes that a peer reports itself.
+    /// Returns the MTU warnings for this node, `own`. A problem that a peer reports is omitted, so
+    /// that it appears only once in the cluster.
     pub fn explain(
         &self,
         own: NodeNumber,
@@ -142,8 +147,9 @@ impl Measured {
     }
 }
 
-/// Returns the answers of the peers that were just called. A peer that did not answer keeps its
-/// last answer, because a restarting daemon still has the same link.
+/// Merges the results of asking peers about their uplinks with the previous results, `last`. A peer
+/// that did not answer this time keeps its previous answer, because a daemon restart does not
+/// change its uplink.
 pub fn or_last(
     called: Vec<(NodeNumber, Option<LinkResponse>)>,
     mut last: BTreeMap<NodeNumber, LinkResponse>,
@@ -165,7 +171,8 @@ mod tests {
         NodeNumber::new(number).unwrap()
     }
 
-    /// The warnings of all nodes of a cluster, each cut at its first comma.
+    /// Simulates a cluster, and returns all nodes' warnings, each cut at its first comma. `mtus`
+    /// holds each node's uplink MTU, and `carries` gives the path MTU between two nodes.
     fn warnings(mtus: &[u32], carries: impl Fn(u64, u64) -> u32) -> Vec<String> {
         let nodes = || (1..).zip(mtus.iter().copied());
         let measured = |(own, size): (u64, u32)| {

@@ -1,9 +1,11 @@
-//! The *distance* of a peer: the part of its round-trip time that the path itself causes. A timeout
-//! for a peer is its value on a LAN plus a multiple of the distance.
+//! The *distance* of a peer: the part of its round-trip time that is due to the network path rather
+//! than to load. Each timeout for a peer is a base value for a LAN, plus a multiple of the
+//! distance.
 //!
-//! A mean would not do, because a busy node answers late and would inflate its peers' timeouts.
-//! Load only ever adds to a round trip, so the distance is based on the shortest of the latest few
-//! round trips. One quick answer brings it down, and only a series of slow ones raises it.
+//! The mean round-trip time is unsuitable, because a busy node answers late and would inflate its
+//! peers' timeouts. Load only ever adds to a round trip, so the distance is based on the shortest
+//! of the latest few round trips. One quick answer lowers the distance, and only a series of slow
+//! ones raises it.
 
 use std::{collections::BTreeMap, time::Duration};
 
@@ -19,10 +21,10 @@ const LAN: Duration = Duration::from_millis(10);
 const STEP: Duration = Duration::from_millis(50);
 /// The cap on a peer's distance. It bounds every timeout that grows with the distance.
 pub const MAX: Duration = Duration::from_secs(1);
-/// How many round trips are remembered.
+/// How many recent round-trip times are kept. The distance is based on the shortest.
 const SAMPLES: usize = 4;
 
-/// Estimates the distance of one peer.
+/// Estimates one peer's distance: its round-trip time beyond what is normal on a LAN.
 #[derive(Debug, Clone, Copy, Default)]
 pub struct Distance(Option<[Duration; SAMPLES]>);
 

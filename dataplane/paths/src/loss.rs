@@ -14,8 +14,8 @@ use mesh_types::path::Loss;
 
 /// A probe is lost once a probe that was sent this much later has been answered.
 const REORDERING: Duration = Duration::from_secs(2);
-/// If this many probes are waiting to be counted as answered or lost, the path is taken to be down
-/// and its measurement starts again.
+/// The maximum number of probes that are not yet counted as answered or lost. At this limit the
+/// path is considered down, and its loss measurement starts afresh.
 const PENDING_MAX: usize = 64;
 /// How many of the latest probes are counted. At the normal rate of one probe every 300 ms, they
 /// cover a minute.
@@ -32,12 +32,15 @@ const INCIDENT_SPAN: usize = 10;
 /// Loss is reported only if the window has at least this many incidents (short runs of lost
 /// probes).
 const INCIDENTS_MIN: usize = 3;
-/// A path becomes lossy with this many incidents and [`LOSSY_FROM`] lost probes in the window.
+/// A path is flagged as lossy once its recent probes show this many incidents (short runs of lost
+/// probes), and at least [`LOSSY_FROM`] of them were lost.
 const LOSSY_INCIDENTS: usize = 6;
 const LOSSY_FROM: usize = WINDOW * 5 / 100;
-/// A path stops being lossy when no probe is lost for a whole window, or for this many times the
-/// earlier average interval between gaps (runs of lost probes). A merely lower loss rate is not
-/// enough, because chance would then toggle the warning.
+/// How long a lossy path must lose no probe before its warning is cleared, as a multiple of its
+/// earlier average interval between runs of lost probes.
+///
+/// [`WINDOW`] probes without a loss are always enough. A merely lower loss rate is not, because
+/// chance would then toggle the warning.
 const ABSENT_GAPS: usize = 9;
 
 #[derive(Debug)]
@@ -66,7 +69,7 @@ struct Gaps {
     count: usize,
     lost: usize,
     incidents: usize,
-    /// The position after the last gap.
+    /// The index in the window of the first answered probe after the last lost one.
     end: usize,
 }
 

@@ -1,4 +1,5 @@
-//! Seeded simulations of one path, probed on the real schedule: what is loss, and what is not.
+//! Seeded simulations of one path that is probed on the real schedule. They check which missing
+//! answers count as packet loss.
 
 use std::{
     collections::BTreeSet,
@@ -20,13 +21,14 @@ struct Path {
     probes: Probes,
     now: u64,
     random: u64,
-    /// The answers on their way, by arrival time. Nonces rise, which keeps ties in order.
+    /// The answers in flight, as arrival time and nonce. Nonces increase, so answers with the same
+    /// arrival time stay in sending order.
     answers: BTreeSet<(u64, u64)>,
     nonce: u64,
     /// The share of probes that are lost, in percent.
     drops: u64,
     round_trip: Range<u64>,
-    /// The peer queues its answers until this time.
+    /// Simulates a stalled peer: no answer arrives before this time.
     stalled_until: u64,
 }
 
@@ -88,7 +90,7 @@ impl Path {
         self.drops = 0;
     }
 
-    /// Runs for a second, and returns whether the path is lossy then.
+    /// Simulates one second, and returns whether the path is then flagged as lossy.
     fn poll(&mut self) -> bool {
         self.run(1000);
         self.probes.lossy().contains(&PEER)

@@ -34,10 +34,10 @@ use mesh_types::{NodeNumber, net::Mtu};
 
 use crate::distance::Distances;
 
-/// The interval between routine checks of idle paths, which take turns.
+/// In each such interval, the MTU of one idle path is rechecked. The idle paths take turns.
 pub const TURN: Duration = Duration::from_secs(1);
-/// Once a tick has this many probes, it probes no further paths. Probes that overflow the socket
-/// buffer would be mistaken for loss on the path.
+/// Once a call to `tick` has produced this many probes, the remaining paths wait for the next call.
+/// A larger burst could overflow the socket buffer, which would be mistaken for loss on the path.
 const BURST_MAX: usize = 64;
 /// The smallest size that is probed. Every IPv4 host accepts it (RFC 791 section 3.1).
 const BASE_MTU: u32 = 576;
@@ -53,20 +53,22 @@ const PROBE_TIMEOUT: Duration = Duration::from_millis(300);
 const RETRY_INTERVAL: Duration = Duration::from_millis(90);
 /// A size fails after this many unanswered probes in a row (RFC 8899, MAX_PROBES).
 const TRIES: u8 = 3;
-/// A new path MTU is accepted when this many probes of that size were answered, while all the
-/// slightly larger probes sent with them were lost. Random loss of 50 % gives that result in one of
-/// 6561 attempts, and on a path with the full MTU few searches even get to this check.
+/// How many answers confirm a new path MTU. Each probe of that size is sent with a slightly larger
+/// one, and all the larger ones must be lost.
+///
+/// Even 50 % random loss produces that pattern only once in 6561 attempts. Besides, on a path with
+/// the full MTU, few searches get as far as this check.
 const PROOF_ANSWERS: u8 = 8;
-/// How long a result stays valid while the path carries traffic (RFC 8899, CONFIRMATION_TIMER).
+/// How often the MTU of a path that carries traffic is rechecked (RFC 8899, CONFIRMATION_TIMER).
 const CONFIRM_INTERVAL: Duration = Duration::from_secs(2);
 /// How often a path with a low MTU is probed for a larger size (RFC 8899, PMTU_RAISE_TIMER). The
-/// interval is short because a warning depends on the result.
+/// interval is short so that the operator's warning clears soon after the path is fixed.
 const RAISE_INTERVAL: Duration = Duration::from_secs(5);
-/// Routine checks send on average at most one probe in this time. Otherwise the number of probes in
-/// a cluster would grow with the square of its size.
+/// The minimum average interval between the probes of periodic MTU checks, over all peers. Without
+/// it, the number of probes in a cluster would grow with the square of its size.
 const PACE: Duration = Duration::from_millis(50);
-/// The pause between searches of a path that has never passed a large probe. The peer may run a
-/// release that does not answer them.
+/// The pause between MTU searches if the peer has never answered a large probe. It is long because
+/// the peer may run an older release that never answers them.
 const ERROR_BACKOFF: Duration = Duration::from_secs(60);
 /// After this many searches in a row without any answer, even a path that worked before pauses for
 /// [`ERROR_BACKOFF`] between searches.
@@ -74,12 +76,11 @@ const FAILED_SEARCHES_MAX: u32 = 4;
 /// A change on one path triggers a recheck of all paths, but at most once in this time, and no more
 /// often than [`PACE`] allows.
 const RECHECK_INTERVAL: Duration = Duration::from_secs(3);
-/// The longest time for which results go unreported because some path's MTU is in doubt and is
-/// being searched again. Without this bound a large cluster might never report, since some path is
-/// always in doubt.
+/// Results are withheld while any path's MTU is in doubt and is being measured again, but at most
+/// for this long. Otherwise a large cluster might never report, since some path is always in doubt.
 const REPORT_DELAY_MAX: Duration = Duration::from_secs(6);
 
-/// One round of a search.
+/// One step of a path MTU search, which probes several sizes at once.
 #[derive(Debug, Default)]
 struct Round {
     sizes: BTreeSet<u32>,
@@ -119,7 +120,7 @@ struct Path {
     busy: bool,
     reached: bool,
     distance: Duration,
-    /// The number of searches in a row in which nothing passed.
+    /// The number of consecutive searches in which no probe of any size was answered.
     failed_searches: u32,
 }
 
@@ -127,7 +128,7 @@ struct Path {
 #[derive(Debug)]
 struct Shared {
     max_size: u32,
-    /// Sizes are multiples of this.
+    /// Probe sizes are multiples of this many bytes.
     step: u32,
     /// The most recently found path MTU below `max_size`, as long as some path still has it.
     /// Searches try it early, because paths over the same link have the same MTU.
@@ -145,9 +146,10 @@ pub struct PathMtus {
     turn: (NodeNumber, Duration),
     /// When all paths were last rechecked.
     rechecked: Option<Duration>,
-    /// Routine checks have used up their probe budget until this time.
+    /// No periodic check starts before this time. Each check advances it by [`PACE`] per probe,
+    /// which limits the probe rate.
     paced: Duration,
-    /// Since when [`PathMtus::may_be_stale`] has been true at the end of every tick.
+    /// When [`PathMtus::may_be_stale`] became true, if it has stayed true after every tick since.
     uncertain_since: Option<Duration>,
 }
 
@@ -177,7 +179,8 @@ impl PathMtus {
         self
     }
 
-    /// Sets the largest size after the underlay's MTU has changed, and searches all paths again.
+    /// Updates the largest size to probe after the underlay's MTU has changed, and measures all
+    /// paths again.
     pub fn set_max_size(&mut self, max_size: Mtu) {
         let max_size = max_size.get();
         if std::mem::replace(&mut self.shared.max_size, max_size) == max_size {
@@ -189,8 +192,9 @@ impl PathMtus {
         }
     }
 
-    /// Sets the peers. Only those in `reached`, which answer small probes, are probed. A peer that
-    /// becomes reachable again is searched again, because its route may have changed.
+    /// Sets the peers. Only those in `reached`, which answer the small liveness probes, get MTU
+    /// probes. When a peer becomes reachable again, its path MTU is measured again, because its
+    /// route may have changed.
     pub fn set_peers(&mut self, peers: &BTreeSet<NodeNumber>, reached: &BTreeSet<NodeNumber>) {
         self.paths.retain(|number, _| peers.contains(number));
         for number in peers {
@@ -218,15 +222,15 @@ impl PathMtus {
         }
     }
 
-    /// Starts a search immediately, unless one is already running.
+    /// Starts measuring the path MTU to `peer` at once, unless a search is already running.
     pub fn search(&mut self, peer: NodeNumber) {
         if let Some(path) = self.paths.get_mut(&peer) {
             path.recheck(&self.shared);
         }
     }
 
-    /// Whether [`PathMtus::tick`] must be called every [`PERIOD`](crate::probe::PERIOD). Otherwise
-    /// every [`TURN`] is enough.
+    /// Whether a path MTU search is running or about to start. If so, [`PathMtus::tick`] must be
+    /// called every [`PERIOD`](crate::probe::PERIOD). Otherwise once per [`TURN`] is enough.
     #[must_use]
     pub fn searching(&self) -> bool {
         self.shared.changed || self.paths.keys().any(|peer| !self.settled(*peer))
@@ -239,16 +243,16 @@ impl PathMtus {
         self.shared.changed || self.paths.values().any(|path| path.reached && is_uncertain(path))
     }
 
-    /// Whether the results of [`PathMtus::found`] may be reported: either none is uncertain, or
-    /// some have been uncertain for too long to wait any more.
+    /// Whether the results of [`PathMtus::found`] may be reported. They are withheld while any may
+    /// be out of date, but only for a limited time.
     #[must_use]
     pub fn is_reportable(&self, now: Duration) -> bool {
         !self.may_be_stale()
             || self.uncertain_since.is_some_and(|at| now.saturating_sub(at) >= REPORT_DELAY_MAX)
     }
 
-    /// Ends the rounds that have timed out, and returns the probes to send now, each as peer, size
-    /// and nonce.
+    /// Advances the path MTU searches, and returns the probes to send now, each as peer, size and
+    /// nonce.
     pub fn tick(
         &mut self,
         now: Duration,
@@ -373,8 +377,8 @@ impl Round {
         if self.proves {
             return self.has_proved() || self.tries >= TRIES * PROOF_ANSWERS;
         }
-        // A round with many sizes only narrows the range for the next round, so it needs fewer
-        // tries.
+        // Send one try fewer if many sizes are probed at once. Such a round only narrows the range,
+        // and the next round probes its bounds again.
         self.tries >= TRIES - u8::from(self.sizes.len() > 3)
     }
 
@@ -382,7 +386,8 @@ impl Round {
         self.has_sent_all() && now.saturating_sub(self.at) >= PROBE_TIMEOUT + distance
     }
 
-    /// Returns the sizes and nonces of the probes that are due, `interval` after the previous ones.
+    /// Returns the size and nonce of each probe to send now. Returns none until `interval` has
+    /// passed since the previous probes.
     fn send(
         &mut self,
         now: Duration,
@@ -432,11 +437,12 @@ impl Path {
             Some(size) => size >= max_size || exact && (passes == self.found || round.has_proved()),
             None => fails.is_some_and(|fails| fails <= BASE_MTU),
         };
-        // Flag the change after the first round, so that the other paths are searched in parallel.
+        // If the first round already contradicts the known MTU, flag the change now. The other
+        // paths are then rechecked without waiting for this search to end.
         let is_reportable = passes.is_some() || self.failed_searches == 0;
         shared.changed |=
             rounds == 0 && is_reportable && self.found.is_some() && passes != self.found;
-        // If nothing passes, the size stays unchanged: the path may just be down for a moment.
+        // If no probe was answered, keep the previous MTU: the path may just be down for a moment.
         if over && passes.is_some() {
             self.found = passes;
             shared.hint = passes.filter(|passes| *passes < max_size).or(shared.hint);

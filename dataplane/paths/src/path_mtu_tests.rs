@@ -1,4 +1,4 @@
-//! Tests of the search, over simulated paths with a chosen MTU and loss rate.
+//! Tests path MTU discovery over simulated paths with a chosen MTU and loss rate.
 
 use proptest::prelude::*;
 
@@ -22,7 +22,7 @@ struct World {
     random_loss: (u64, u64),
     sent: u64,
     round_trip: Duration,
-    /// The answers on their way to a far node, each with its time of arrival.
+    /// The answers in flight from distant peers, as arrival time, peer and nonce.
     in_flight: Vec<(Duration, NodeNumber, u64)>,
 }
 

@@ -39,36 +39,37 @@ use crate::{
 pub const PERIOD: Duration = Duration::from_millis(100);
 /// The probe interval for a healthy peer.
 pub const ROUND: Duration = Duration::from_millis(300);
-/// A peer for which this node is not one of the assigned watchers is probed only once in this many
-/// rounds, or less often if [`TURN_MAX`] is reached.
+/// In a large cluster, a node monitors only some peers closely. It probes each of the others once
+/// in this many [`ROUND`]s, or less often if [`TURN_MAX`] is reached.
 const ROUNDS: usize = 10;
-/// The maximum number of peers that one round probes in rotation, on top of the peers that are
-/// probed in every round.
+/// Peers that this node does not monitor closely are probed in rotation. At most this many of them
+/// are probed per [`ROUND`].
 const TURN_MAX: usize = 32;
 /// A peer is withdrawn from load balancing when it is silent for this time plus its round-trip
 /// time. That is three unanswered probes in a row.
 const TIMEOUT: Duration = Duration::from_millis(300);
-/// A far peer's timeout is extended by this multiple of its distance. At a distance of 300 ms, the
-/// peer must then miss nine probes in a row.
+/// A far peer's timeout is extended by this multiple of its distance (its extra round-trip time).
+/// At a distance of 300 ms, the peer must miss nine probes in a row to time out.
 const DISTANCE_FACTOR: u32 = 3;
-/// The most that a peer's distance may add to its timeout, so that the crash of a far peer is still
-/// noticed soon.
+/// The cap on the extra timeout that a far peer gets, so that its crash is still noticed soon.
 const EXTENSION_MAX: Duration = Duration::from_millis(1200);
-/// The timeout for a peer that has never answered, so that its round-trip time is unknown (RFC 6298
-/// section 2).
+/// The timeout for a peer that has never answered, and whose round-trip time is therefore unknown
+/// (RFC 6298 section 2).
 const FIRST_TIMEOUT: Duration = Duration::from_secs(1);
-/// A tick that is later than this means that this node was stalled, so the peers are not to blame
-/// for missing answers.
+/// If a tick is late by more than this, this node itself was stalled. Missing answers then do not
+/// count against the peers.
 const STALL: Duration = Duration::from_millis(150);
 /// Answers to probes older than this are ignored.
 const PROBE_AGE_MAX: Duration = Duration::from_secs(2);
-/// A link that fails again within this time counts as flapping.
+/// A peer counts as flapping if it times out again within this time.
 const FLAP_WINDOW: Duration = Duration::from_secs(30);
-/// The initial and the maximum time for which a flapping peer must answer without a gap to be
-/// restored. Each further failure doubles the time. Other peers are restored by their first answer.
+/// How long a flapping peer must keep answering before it returns to load balancing. The time
+/// starts at the first value, and doubles with each further failure up to the second. A peer that
+/// does not flap returns with its first answer.
 const HOLD: (Duration, Duration) = (Duration::from_secs(1), Duration::from_secs(16));
-/// The maximum number of peers that are probed in every round because other nodes report them as
-/// silent. It keeps lying nodes from making every node probe every other at that rate.
+/// When other nodes report a peer as silent, this node probes it every [`ROUND`]. It does so for at
+/// most this many peers, so that false reports cannot make every node probe every other at that
+/// rate.
 const ACCUSED_MAX: usize = 256;
 /// A peer that has been silent this long counts as dead. Its watchers (the nodes assigned to
 /// monitor it) then probe it every [`ROUND`]. Other nodes probe it every [`DEAD_PERIOD`], since the
@@ -76,24 +77,27 @@ const ACCUSED_MAX: usize = 256;
 const DEAD_AFTER: Duration = Duration::from_secs(5);
 const DEAD_PERIOD: Duration = Duration::from_secs(1);
 
-/// Determines how many *watchers* a node has: the nodes that probe it in every round. All nodes of
-/// a cluster must use the same limits.
+/// Determines how many *watchers* a node has: the nodes that monitor it by probing it every
+/// [`ROUND`]. All nodes of a cluster must use the same limits.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct Limits {
-    /// With up to this many peers, every node watches every other.
+    /// With up to this many peers, every node probes every other each [`ROUND`].
     pub peers: usize,
-    /// With more peers, each node has this many watchers.
+    /// In a larger cluster, only this many nodes probe a given node each [`ROUND`]. They are its
+    /// watchers.
     pub watchers: usize,
-    /// This many watchers must report a peer as silent before other nodes probe it in every round.
+    /// How many of a peer's watchers must report it as silent before all other nodes probe it every
+    /// [`ROUND`] too.
     pub quorum: usize,
 }
 
 impl Limits {
-    /// Sixteen watchers for each node, in clusters of more than 129 nodes. If three watchers are
-    /// cut off together or lie, the only cost is extra probes.
+    /// In clusters of more than 129 nodes, each node is monitored by 16 others. If three of them
+    /// report it as silent, all nodes probe it. Three are enough, because wrong reports only cause
+    /// extra probes.
     pub const DEFAULT: Self = Self { peers: 128, watchers: 16, quorum: 3 };
 
-    /// Whether the cluster is too large for every node to watch every other.
+    /// Whether the cluster is too large for every node to probe every other each [`ROUND`].
     fn is_sharded(&self, nodes: usize) -> bool {
         nodes > self.peers + 1
     }
@@ -102,23 +106,24 @@ impl Limits {
 #[derive(Debug)]
 struct Peer {
     vtep: IpAddr,
-    /// Whether this node is one of the peer's watchers, the nodes assigned to probe it in every
-    /// round.
+    /// Whether this node is one of the peer's watchers, the nodes assigned to probe it every
+    /// [`ROUND`].
     watched: bool,
-    /// Whether enough of the peer's watchers report it as silent.
+    /// Whether enough of the nodes that monitor the peer report it as silent.
     accused: bool,
     /// The send times of the probes in flight, by nonce.
     sent: BTreeMap<u64, Duration>,
     /// When the peer was last probed.
     probed: Duration,
-    /// When the first unanswered probe was sent, if no later probe has been answered.
+    /// When the peer's silence began: the send time of the first probe after the last answered one.
+    /// `None` if no such probe was sent.
     silent: Option<Duration>,
     /// The round-trip time, smoothed as in RFC 6298.
     round_trip: Duration,
     distance: Distance,
     meter: Meter,
     withdrawn: bool,
-    /// Since when the peer has answered without a gap.
+    /// When the peer first answered after its latest timeout.
     answers_since: Option<Duration>,
     /// When the peer was last withdrawn from load balancing.
     failed: Option<Duration>,
@@ -138,8 +143,8 @@ pub struct Probes {
     immediate: BTreeSet<NodeNumber>,
     /// When the last round of probes began.
     round: Duration,
-    /// Peers that are not probed in every round are probed in rotation. This is the peer that was
-    /// picked last.
+    /// The peer that was probed last in the rotation. The rotation covers the peers that are not
+    /// probed every [`ROUND`].
     turn: NodeNumber,
 }
 
@@ -159,8 +164,8 @@ impl Probes {
     }
 
     /// Sets all nodes, including this one, with their tunnel endpoints. New peers are probed
-    /// immediately, because a node that has just started has not yet received any reports of silent
-    /// peers.
+    /// immediately: a node that has just started has no reports from other nodes yet, so it must
+    /// find dead peers itself.
     pub fn set_nodes(&mut self, nodes: &BTreeMap<NodeNumber, IpAddr>) {
         if self.nodes == *nodes {
             return;
@@ -177,8 +182,8 @@ impl Probes {
         }
     }
 
-    /// Sets the peers that are reported as silent, each with the nodes that report it. Only reports
-    /// from a peer's watchers, the nodes assigned to monitor it, count.
+    /// Sets the peers that are reported as silent, each with the nodes that report it. A report
+    /// counts only if its sender is assigned to monitor that peer.
     pub fn set_accused(&mut self, accusations: &BTreeMap<NodeNumber, BTreeSet<NodeNumber>>) {
         let mut accused = BTreeSet::new();
         if self.limits.is_sharded(self.nodes.len()) {
@@ -202,8 +207,9 @@ impl Probes {
         self.immediate.extend(peers);
     }
 
-    /// Like [`Probes::probe_now`], for peers to which no probe could be sent until now. Those that
-    /// have never answered no longer count as silent, and get their whole timeout.
+    /// Like [`Probes::probe_now`], for peers that could not be probed until now, for example for
+    /// lack of keys. If such a peer has never answered, its silence so far is forgotten and its
+    /// timeout starts afresh.
     pub fn start_over(&mut self, peers: impl IntoIterator<Item = NodeNumber>) {
         for number in peers {
             if let Some(peer) = self.peers.get_mut(&number).filter(|peer| !peer.is_known()) {
@@ -224,8 +230,8 @@ impl Probes {
         self.peers.values().filter_map(Peer::next).fold(self.round + ROUND, Duration::min)
     }
 
-    /// Withdraws the peers that have timed out from load balancing, and returns the probes to send
-    /// now.
+    /// Returns the probes to send now, each as peer, address and nonce. Peers that have timed out
+    /// are withdrawn from load balancing.
     pub fn tick(
         &mut self,
         now: Duration,
@@ -262,8 +268,8 @@ impl Probes {
         probes
     }
 
-    /// Starts a round. Of the peers that are not probed in every round, returns those whose turn it
-    /// is.
+    /// Starts a round of probes. Peers that this node does not monitor closely are probed in
+    /// rotation, and this returns the ones whose turn it is.
     fn take_turn(&mut self, now: Duration) -> BTreeSet<NodeNumber> {
         self.round = now;
         let rotating = self.peers.iter().filter(|(_, peer)| !peer.is_probed_every_round(now));
@@ -300,14 +306,15 @@ impl Probes {
         }
     }
 
-    /// Whether every peer has either answered or been withdrawn. Right after a start, the peers'
-    /// state is unknown.
+    /// Whether every peer has either answered a probe or timed out. This is false right after the
+    /// daemon starts.
     #[must_use]
     pub fn is_settled(&self) -> bool {
         self.peers.values().all(|peer| peer.is_known() || peer.withdrawn)
     }
 
-    /// Peers whose endpoints get no new flows.
+    /// The peers that are withdrawn from load balancing because their probes timed out. Their
+    /// backends get no new flows.
     #[must_use]
     pub fn withdrawn(&self) -> BTreeSet<NodeNumber> {
         self.peers.iter().filter(|(_, peer)| peer.withdrawn).map(|(number, _)| *number).collect()
@@ -331,7 +338,7 @@ impl Probes {
         known.map(|(number, peer)| (*number, peer.round_trip)).collect()
     }
 
-    /// The distance of each peer that has ever answered.
+    /// The distance (the round-trip time beyond a LAN's) of each peer that has ever answered.
     #[must_use]
     pub fn distances(&self) -> Distances {
         let distance = |(number, peer): (&NodeNumber, &Peer)| Some((*number, peer.distance.get()?));
@@ -383,7 +390,8 @@ impl Peer {
         self.distance.get().is_some()
     }
 
-    /// The extra time that a far peer gets to answer: normally its distance.
+    /// The extra time that a far peer gets to answer. It is normally the peer's distance: its
+    /// round-trip time beyond a LAN's.
     ///
     /// It is zero if the nodes that monitor the peer report it as silent, because they have already
     /// waited that long. A second wait would keep a crashed node in load balancing for too long.
@@ -402,10 +410,11 @@ impl Peer {
         (self.grace() * DISTANCE_FACTOR).min(EXTENSION_MAX)
     }
 
-    /// Keeps the time for which this node was stalled from counting as the peer's silence.
+    /// Postpones the peer's timeout after this node itself was stalled, since the peer is not to
+    /// blame for that time.
     ///
     /// The base timeout restarts, but the extra time that a far peer gets does not. Otherwise a
-    /// node that stalls often would take many seconds to withdraw a far peer.
+    /// node that stalls often would take many seconds to withdraw a far peer from load balancing.
     fn discount_stall(&mut self, now: Duration, stall: Duration) {
         if self.withdrawn || self.extension().is_zero() {
             self.silent = self.silent.filter(|_| self.withdrawn);
@@ -420,9 +429,9 @@ impl Peer {
         self.silent.is_some_and(|since| now.saturating_sub(since) >= self.timeout())
     }
 
-    /// Whether the peer is probed in every round. This includes a withdrawn or recently failed peer
-    /// even if no other node reports it, because only continued probing shows whether it is silent
-    /// or flapping.
+    /// Whether the peer is probed every [`ROUND`]. That includes any peer that timed out recently
+    /// or is still withdrawn from load balancing, because only continued probing shows whether it
+    /// is down or flapping.
     fn is_probed_every_round(&self, now: Duration) -> bool {
         let failed_recently = self.failed.is_some_and(|at| now.saturating_sub(at) < FLAP_WINDOW);
         self.watched || self.accused || self.withdrawn || failed_recently
@@ -464,8 +473,9 @@ impl Peer {
     }
 }
 
-/// The peers that node `own` watches (probes in every round): all of them, or a subset in a large
-/// cluster. Every node computes the same assignment, so each peer has enough watchers.
+/// The peers that node `own` is assigned to probe every [`ROUND`]: all of them, or a subset in a
+/// large cluster. Every node computes the same assignment, so each peer is monitored by enough
+/// nodes.
 fn watched(
     own: NodeNumber,
     nodes: &BTreeMap<NodeNumber, IpAddr>,
@@ -478,7 +488,7 @@ fn watched(
     others.filter(|peer| watchers(*peer, nodes, limits).contains(&own)).collect()
 }
 
-/// The nodes that are assigned to probe `peer` in every round, in a large cluster.
+/// The nodes that are assigned to probe `peer` every [`ROUND`], in a large cluster.
 fn watchers(
     peer: NodeNumber,
     nodes: &BTreeMap<NodeNumber, IpAddr>,
@@ -493,7 +503,8 @@ fn watchers(
     others.into_iter().map(|(_, other)| other).collect()
 }
 
-/// The rendezvous hash that ranks a peer's possible watchers. It uses the finaliser of splitmix64.
+/// The rendezvous hash that decides which nodes monitor `peer`: the lowest values win. It uses the
+/// finaliser of splitmix64.
 fn affinity(watcher: NodeNumber, peer: NodeNumber) -> u64 {
     let mut x = watcher.get().wrapping_mul(0x9e37_79b9_7f4a_7c15) ^ peer.get().rotate_left(32);
     x = (x ^ (x >> 30)).wrapping_mul(0xbf58_476d_1ce4_e5b9);

@@ -1,5 +1,5 @@
-//! Tests which probe answers, and which reports of other nodes, may withdraw a peer from load
-//! balancing or restore it.
+//! Tests when a peer is withdrawn from load balancing and when it returns, given this node's probes
+//! and other nodes' reports.
 
 use proptest::prelude::*;
 
@@ -37,8 +37,8 @@ impl Pair {
         Self { probes, now: ms(1000), next: 0, round_trip, in_flight: Vec::new() }
     }
 
-    /// Runs in steps of 10 ms; `up` says when the link carries packets. Returns how often the peer
-    /// was withdrawn.
+    /// Simulates `duration` in steps of 10 ms. `up` says when the link carries packets. Returns how
+    /// often the peer was withdrawn from load balancing.
     fn run(&mut self, duration: Duration, up: impl Fn(Duration) -> bool) -> usize {
         let until = self.now + duration;
         let mut failures = 0;
@@ -121,8 +121,8 @@ fn a_peer_that_could_not_be_probed_is_not_silent_when_probing_starts() {
     assert_eq!(pair.run(ms(3000), |_| true), 0);
 }
 
-/// Node 2 is near. All others are 150 ms away, with 30 ms of jitter, and 2 % of the packets are
-/// lost in each direction.
+/// A simulated cluster, as seen from node 1. Node 2 is near. The paths to all others have 150 ms of
+/// delay, 30 ms of jitter, and 2 % loss in each direction.
 struct Spread {
     probes: Probes,
     now: Duration,
@@ -137,7 +137,8 @@ impl Spread {
         Self { probes, now: ms(1000), random: seed, in_flight: BTreeSet::new() }
     }
 
-    /// Runs until a peer is withdrawn, and returns how long that took. `dead` answers nothing.
+    /// Runs until a peer is withdrawn from load balancing, and returns how long that took, or
+    /// `None` after `limit`. The peer `dead` never answers.
     fn until_withdrawn(&mut self, limit: Duration, dead: Option<u64>) -> Option<Duration> {
         let start = self.now;
         while self.now < start + limit {
@@ -195,7 +196,8 @@ fn a_far_peer_that_crashes_is_withdrawn_in_two_seconds_and_a_near_one_as_on_a_la
 fn a_flapping_link_does_not_flap_the_peer() {
     let mut pair = Pair::new(ms(10));
     pair.run(ms(1000), |_| true);
-    // A second up, a second down, for a minute.
+    // The link alternates between one second up and one second down. The peer must soon stay
+    // withdrawn, instead of returning each time.
     let start = pair.now;
     let failures = pair.run(ms(60_000), |now| (now - start).as_secs().is_multiple_of(2));
     assert!(failures <= 3, "{failures}");
@@ -253,7 +255,7 @@ fn every_node_of_a_large_cluster_has_enough_watchers() {
     assert!(watchers.values().all(|count| *count >= 8));
 }
 
-/// Small limits, so that a cluster of a few nodes already counts as large.
+/// Limits under which even a small test cluster has each node monitored by only some of the others.
 const FEW: Limits = Limits { peers: 2, watchers: 4, quorum: 2 };
 
 /// Sets up a cluster of twelve. Returns one node's probe state, a peer that this node is not
@@ -307,8 +309,8 @@ fn a_quorum_of_watchers_makes_other_nodes_probe() {
     let non_watchers: Vec<_> =
         (1..=12).map(number).filter(|n| *n != peer && !watchers.contains(n)).collect();
     run(&mut probes, ms(1000), ms(1100), |_| true);
-    // Neither a report from a single watcher of the peer, nor reports from nodes that do not watch
-    // it, may trigger a probe.
+    // Two kinds of reports must not trigger a probe: one from a single node that monitors the peer,
+    // and any number from nodes that do not monitor it.
     for by in [vec![watchers[0]], non_watchers] {
         probes.set_accused(&accuse(peer, &by));
         assert!(probes.wake() > ms(1100), "{by:?}");
@@ -317,7 +319,7 @@ fn a_quorum_of_watchers_makes_other_nodes_probe() {
     let probed = run(&mut probes, ms(1100), ms(1420), |p| p != peer);
     assert_eq!(probed[&peer], 4);
     assert_eq!(probes.withdrawn(), BTreeSet::from([peer]));
-    // This node is not a watcher of the peer, so it reports nothing.
+    // This node is not assigned to monitor the peer, so it must not report it as silent.
     assert!(probes.silent().is_empty());
 }
 
@@ -336,7 +338,8 @@ fn own_probes_override_the_reports_of_other_nodes() {
     assert_eq!(probes.withdrawn(), BTreeSet::from([peer]));
     run(&mut probes, ms(6000), ms(6200), |_| true);
     assert!(probes.withdrawn().is_empty());
-    // Once the peer is known not to flap, frequent probing is left to its watchers again.
+    // After the peer has been stable for `FLAP_WINDOW`, this node must go back to probing it only
+    // occasionally.
     run(&mut probes, ms(6200), ms(36_000), |_| true);
     assert!(run(&mut probes, ms(36_000), ms(39_000), |_| true)[&peer] <= 2);
 }
@@ -345,8 +348,8 @@ fn own_probes_override_the_reports_of_other_nodes() {
 fn non_watchers_also_detect_a_flapping_link() {
     let (mut probes, peer, watchers) = non_watcher();
     let mut failures = 0;
-    // The peer is down in every other second. Its watchers report it as silent while it is down,
-    // and retract their reports while it is up.
+    // The peer is down every other second. The nodes that monitor it report it as silent while it
+    // is down, and retract their reports while it is up.
     for second in 1..60 {
         let up = second % 2 == 0;
         let by = if up { &[] } else { &watchers[..] };
@@ -371,7 +374,8 @@ fn a_dead_peer_is_probed_rarely_until_its_watchers_see_it() {
 }
 
 proptest! {
-    /// A peer that answers is never withdrawn, whichever nodes report it.
+    /// A peer that answers probes is never withdrawn from load balancing, whichever nodes report it
+    /// as silent.
     #[test]
     fn no_report_withdraws_a_peer_that_answers(
         reports in prop::collection::vec(prop::collection::btree_map(

@@ -22,14 +22,15 @@ use mesh_types::{Epoch, NodeNumber};
 
 /// The shortest time after which a verified BPF path is tested again.
 const TRIAL_INTERVAL: Duration = Duration::from_secs(1);
-/// The most probes in one trial (one test of a peer's BPF path). With 1 % loss each way, one trial
-/// in 10^10 fails wrongly. A trial is bounded by this count and not by time, so a stall of this
-/// node cannot fail it.
+/// How many probes must go unanswered before a test of a peer's BPF path fails. With 1 % loss each
+/// way, one test in 10^10 fails wrongly. The limit is a count and not a deadline, so that a stall
+/// of this node cannot fail the test.
 const TRIES: u32 = 6;
 /// How long each probe waits for its answer on a LAN. For a far peer, half of its
 /// [distance](crate::distance) (its extra round-trip time) is added.
 const PROBE_TIMEOUT: Duration = Duration::from_millis(150);
-/// The initial and the maximum pause after a failed trial. Each failure doubles it.
+/// The pause before a peer's BPF path is tested again after a failure. It starts at the first
+/// value, and doubles with each further failure up to the second.
 const BACKOFF: (Duration, Duration) = (Duration::from_secs(1), Duration::from_secs(30));
 
 /// Whether tasks' packets to a peer may take the BPF path.
@@ -37,7 +38,8 @@ const BACKOFF: (Duration, Duration) = (Duration::from_secs(1), Duration::from_se
 pub enum Verdict {
     /// The peer receives the packets that the BPF programs encrypt.
     Verified,
-    /// The packet process must send everything.
+    /// The BPF path is not known to work, so the packet process must encrypt all traffic to the
+    /// peer.
     Unverified,
 }
 
@@ -46,35 +48,38 @@ struct Peer {
     /// The generation of the keys with which the BPF programs encrypt for this peer.
     keys: Epoch,
     verdict: Option<Verdict>,
-    /// The earliest start of the next trial.
+    /// The earliest time at which the peer's BPF path is tested again.
     next: Duration,
-    /// The pause after the last trial, if that failed.
+    /// The current pause between failed tests of the BPF path, or zero if the last test did not
+    /// fail.
     backoff: Duration,
 }
 
 #[derive(Debug)]
 struct Trial {
-    /// All probes of a trial have one nonce, so a late answer counts too.
+    /// The nonce that all probes of this trial share, so that a late answer to an earlier probe
+    /// counts too.
     nonce: u64,
     sent: u32,
     wait: Duration,
     due: Duration,
 }
 
-/// The proofs of all peers' BPF paths. Time is a [`Duration`] since any fixed moment.
+/// Tracks which peers are known to receive the packets that the BPF programs encrypt. Time is a
+/// [`Duration`] since any fixed moment.
 #[derive(Debug, Default)]
 pub struct Proofs {
     peers: BTreeMap<NodeNumber, Peer>,
     trials: BTreeMap<NodeNumber, Trial>,
-    /// The verdicts that the caller has not taken yet.
+    /// The verdicts that [`Proofs::take_verdicts`] has not returned yet.
     verdicts: BTreeMap<NodeNumber, Verdict>,
 }
 
 impl Proofs {
     /// Sets the peers for which the BPF programs can encrypt, each with the generation of its keys.
     ///
-    /// Returns the peers that are new or have new keys. The caller sends them an ordinary probe at
-    /// once, because its answer starts the test of the BPF path.
+    /// Returns the peers that are new or have new keys. The caller should send them a liveness
+    /// probe at once, because only its answer starts the test of the BPF path.
     pub fn set_peers(&mut self, peers: &BTreeMap<NodeNumber, Epoch>) -> Vec<NodeNumber> {
         for (number, _) in self.peers.extract_if(.., |number, _| !peers.contains_key(number)) {
             self.trials.remove(&number);
@@ -96,7 +101,7 @@ impl Proofs {
         changed
     }
 
-    /// Sets the peers whose ordinary probes fail.
+    /// Sets the peers whose liveness probes fail. Their BPF paths become unverified.
     pub fn set_failing(&mut self, failing: &BTreeSet<NodeNumber>) {
         for number in failing {
             let Some(peer) = self.peers.get_mut(number) else { continue };
@@ -108,7 +113,7 @@ impl Proofs {
         }
     }
 
-    /// Records that a peer answered an ordinary probe, and starts a test of its BPF path if one is
+    /// Records that a peer answered a liveness probe, and starts a test of its BPF path if one is
     /// due.
     pub fn reached(
         &mut self,
@@ -140,13 +145,14 @@ impl Proofs {
         true
     }
 
-    /// When [`Proofs::tick`] is due, or `None` if no trial runs.
+    /// When [`Proofs::tick`] is due, or `None` if no BPF path is being tested.
     #[must_use]
     pub fn wake(&self) -> Option<Duration> {
         self.trials.values().map(|trial| trial.due).min()
     }
 
-    /// Ends the trials that have failed. Returns the probes to send now, with their nonces.
+    /// Marks a BPF path as unverified once all its probes have gone unanswered. Returns the probes
+    /// to send now, each as peer and nonce.
     pub fn tick(&mut self, now: Duration) -> Vec<(NodeNumber, u64)> {
         let failed = self.trials.extract_if(.., |_, trial| trial.due <= now && trial.sent == TRIES);
         for (number, _) in failed {

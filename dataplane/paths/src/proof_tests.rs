@@ -10,7 +10,7 @@ const PEER: NodeNumber = NodeNumber::MIN;
 const STEP: Duration = Duration::from_millis(10);
 const SECOND: Duration = Duration::from_secs(1);
 
-/// A peer that answers an ordinary probe in every round.
+/// A simulated path to a peer that answers a liveness probe every `ROUND`.
 #[derive(Default)]
 struct Path {
     proofs: Proofs,
@@ -87,7 +87,8 @@ fn there_is_no_verdict_without_evidence() {
     path.reach();
     let [(_, nonce)] = path.proofs.tick(60 * SECOND)[..] else { panic!("no probe") };
     assert!(!path.proofs.answered(60 * SECOND, PEER, nonce + 1));
-    // This node stalls for a minute, which costs the trial one probe.
+    // This node stalls for a minute. That must count as one unanswered probe, and not fail the BPF
+    // path.
     assert_eq!(path.proofs.tick(120 * SECOND), [(PEER, nonce)]);
     assert!(path.proofs.take_verdicts().is_empty());
 }
@@ -126,7 +127,7 @@ fn new_keys_keep_the_verdict_and_are_tried_at_once() {
     path.reach();
     path.run(SECOND, |_| false);
     assert_eq!(path.verdict(), Some(Unverified));
-    // New keys also end the pause after a failure.
+    // New keys must be tested at once, even during the back-off after a failure.
     path.rotate(3);
     path.reach();
     path.run(STEP, |_| true);

@@ -13,16 +13,16 @@ pub const RECORDS_MAX: usize = 10_000;
 pub struct AuditRecord {
     /// When the request was answered, in nanoseconds since the epoch by the node's clock.
     pub time_nano: i64,
-    /// The name of the node that got the request. The node that collects the records fills it in,
-    /// so no node can submit records in another's name.
+    /// The name of the node that got the request. It is filled in by the node that collects the
+    /// records, so that no node can submit records in another's name.
     #[serde(skip_serializing_if = "String::is_empty")]
     pub node: String,
-    /// The caller's user name. A caller that is not a user is written with a prefix that no user
+    /// The caller's user name. Other callers, such as a local process, get a prefix that no user
     /// name can have, as in `uid:0`.
     pub user: String,
     /// The operation, as in `service update`.
     pub action: String,
-    /// The name of the object, if the request has one.
+    /// The name of the service, network or other object that the request acts on, if any.
     pub object: String,
     /// Selected parts of the request, none of them confidential.
     #[serde(skip_serializing_if = "BTreeMap::is_empty")]
@@ -85,20 +85,20 @@ impl fmt::Display for AuditResult {
     }
 }
 
-/// Asks a node for its newest records that meet all given conditions.
+/// Asks a node for its newest audit records that meet all given conditions.
 #[derive(Debug, Clone, PartialEq, Eq, Default, Serialize, Deserialize)]
 #[serde(default)]
 pub struct AuditRequest {
-    /// The earliest time.
+    /// The start of the period, inclusive, in nanoseconds since the Unix epoch.
     pub since_ns: Option<i64>,
     /// The end of the period. It is exclusive, so passing a page's oldest time fetches the next
     /// page.
     pub until_ns: Option<i64>,
     /// The caller.
     pub user: Option<String>,
-    /// Words that the action must have.
+    /// Words that must all appear in the record's action, such as `service update`.
     pub action: Option<String>,
-    /// The start of the object's name.
+    /// A prefix of the object's name.
     pub object: Option<String>,
     /// How the request ended.
     pub result: Option<AuditResult>,
@@ -133,7 +133,7 @@ pub struct AuditPage {
 }
 
 impl AuditPage {
-    /// Adds records, and keeps the newest `limit` of all.
+    /// Merges `records` into the page, and keeps only the newest `limit` records.
     pub fn merge(&mut self, records: impl IntoIterator<Item = AuditRecord>, limit: usize) {
         self.records.extend(records);
         self.records.sort_by_key(|record| record.time_nano);

@@ -1,4 +1,4 @@
-//! The settings of autoscaling. They are a label of the service, because Docker's clients drop
+//! The settings of autoscaling. They are stored in a service label, because Docker's clients drop
 //! fields that they do not know.
 
 use std::{
@@ -13,7 +13,7 @@ use crate::{duration::parse_nanos, spec::Labels, template::quoted};
 
 /// The service label that holds an [`Autoscale`], or [`OFF`].
 pub const AUTOSCALE_LABEL: &str = "mesh.autoscale";
-/// The value that means the same as no label.
+/// The label value that disables autoscaling, as if the label were absent.
 pub const OFF: &str = "off";
 
 const CALM_DEFAULT: Duration = Duration::from_secs(300);
@@ -23,7 +23,8 @@ const CALM_MAX: Duration = Duration::from_secs(24 * 3600);
 /// A measure of a task's load.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
 pub enum Metric {
-    /// CPU time, in percent of the task's reservation, else of its limit, else of one CPU.
+    /// CPU usage, in percent of the task's CPU reservation. Without a reservation it is relative to
+    /// the task's limit, and without either, to one CPU.
     Cpu,
     /// Established connections.
     Connections,
@@ -42,7 +43,7 @@ impl Metric {
         }
     }
 
-    /// The suffix of a value. Users may leave it out.
+    /// The unit that follows a value of this metric, such as `%`. Users may omit it.
     #[must_use]
     pub fn unit(self) -> &'static str {
         match self {
@@ -61,7 +62,7 @@ pub struct Autoscale {
     pub min: u64,
     /// The maximum number of replicas.
     pub max: u64,
-    /// The load that the average task should have.
+    /// The target for each metric, as an average over the service's tasks.
     pub targets: BTreeMap<Metric, u64>,
     /// How long the load must stay low enough for fewer replicas before the service scales down.
     pub calm: Duration,
@@ -100,7 +101,8 @@ impl Autoscale {
         replicas.max(self.min).min(self.max)
     }
 
-    /// Whether a target needs the counters of the load balancers.
+    /// Whether any target is based on connections, so that the autoscaler needs the nodes' flow
+    /// counts.
     #[must_use]
     pub fn counts_flows(&self) -> bool {
         self.targets.keys().any(|metric| *metric != Metric::Cpu)

@@ -105,7 +105,7 @@ impl FromStr for Algorithm {
     type Err = BalanceError;
 
     fn from_str(text: &str) -> Result<Self, Self::Err> {
-        // `lc` is `wlc` with equal weights.
+        // Accept IPVS's scheduler name `lc` too: it is `wlc` with equal weights.
         let name = if text == "lc" { "wlc" } else { text };
         let found = Self::ALL.into_iter().find(|it| it.name() == name || it.scheduler() == name);
         found.ok_or_else(|| BalanceError::Algorithm(text.to_owned()))
@@ -163,7 +163,8 @@ impl fmt::Display for Weight {
     }
 }
 
-/// The weights of a service's backends, written as a list: `2,big=8,web.3=1`.
+/// The weights of a service's backends. For example, `2,big=8,web.3=1` gives 8 to backends on the
+/// node `big`, 1 to the task `web.3`, and 2 to the rest.
 #[derive(Debug, Clone, PartialEq, Eq, Default, Serialize, Deserialize)]
 pub struct Weights {
     /// The weight of backends that are not in `named`. `None` means 1.
@@ -259,17 +260,18 @@ impl Affinity {
 #[derive(Debug, Clone, PartialEq, Eq, Default, Serialize, Deserialize)]
 #[serde(rename_all = "kebab-case")]
 pub enum Preference {
-    /// All backends.
+    /// No backend is preferred.
     #[default]
     None,
     /// The backends on the node itself.
     Node,
-    /// The backends on nodes that match the balancing node in the value of this node label.
+    /// The backends whose nodes have the same value for this label as the node that picks the
+    /// backend.
     Label(String),
 }
 
 impl Preference {
-    /// Whether all backends are equal.
+    /// Whether no backend is preferred.
     #[must_use]
     pub fn is_none(&self) -> bool {
         *self == Self::None
@@ -306,7 +308,7 @@ pub struct Balancing {
     pub algorithm: Algorithm,
     /// The backends' weights.
     pub weights: Weights,
-    /// Whether clients keep their backends.
+    /// If set, a client's new connections go to the same backend as its previous one.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub affinity: Option<Affinity>,
     /// Which backends are tried first.

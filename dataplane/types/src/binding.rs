@@ -1,7 +1,7 @@
-//! The addresses and links at which a service's published ports answer.
+//! The addresses and network interfaces at which a service's published ports answer.
 //!
-//! They are stored in a service label and nowhere else, because the stock CLI drops the address of
-//! `--publish` before it sends a spec.
+//! They are stored only in a service label, because Docker's CLI drops the address from `--publish`
+//! before it sends a spec.
 
 use std::{
     fmt,
@@ -29,7 +29,7 @@ pub enum BindingError {
          example"
     )]
     Place(String),
-    /// No client can connect to the address through a published port.
+    /// Published ports cannot answer at this kind of address, such as a multicast address.
     #[error("ports cannot be published on {0}: it is a multicast, broadcast or link-local address")]
     Unusable(IpAddr),
     /// The text after the address or link is not a valid port.
@@ -120,8 +120,8 @@ pub struct Binding {
     pub place: Place,
     /// The ports that clients connect to.
     pub published: Option<RangeInclusive<u16>>,
-    /// The ports that the tasks listen on. They let a binding select a port whose published number
-    /// the user cannot know, because the cluster chooses it.
+    /// The ports that the tasks listen on. This is how to select a port when the cluster chooses
+    /// its published number.
     pub target: Option<RangeInclusive<u16>>,
     /// The ports' protocol.
     pub protocol: Option<Protocol>,
@@ -136,7 +136,7 @@ impl Binding {
             && self.protocol.is_none_or(|protocol| protocol == port.protocol)
     }
 
-    /// Whether the binding names ports by number.
+    /// Whether the binding is limited to certain published or target port numbers.
     #[must_use]
     pub fn names_ports(&self) -> bool {
         self.published.is_some() || self.target.is_some()
@@ -205,16 +205,17 @@ impl Bindings {
         labels.get(BINDINGS_LABEL).map_or_else(|| Ok(Self::default()), |value| value.parse())
     }
 
-    /// Whether every port answers everywhere.
+    /// Whether there are no bindings, so that no published port is restricted to an address or a
+    /// link.
     #[must_use]
     pub fn is_empty(&self) -> bool {
         self.0.is_empty()
     }
 
-    /// Whether any binding names a link, or an address other than `0.0.0.0`.
+    /// Whether these bindings work only on a node whose release supports bindings.
     ///
-    /// A node of an earlier release ignores bindings and answers at all IPv4 addresses, which is
-    /// correct only for `0.0.0.0`.
+    /// An older node ignores them and answers at all IPv4 addresses. That is correct only if every
+    /// binding names `0.0.0.0`.
     #[must_use]
     pub fn needs_support(&self) -> bool {
         self.0.iter().any(|binding| binding.place != Place::Address(Ipv4Addr::UNSPECIFIED.into()))

@@ -1,7 +1,7 @@
-//! Why something failed: a [`Cause`] for programs, together with a text for people.
+//! Why something failed: a machine-readable [`Cause`], together with a message for people.
 //!
-//! Code decides by the cause and never by the text, so a message can be reworded freely, and a path
-//! or a program's output in it cannot be mistaken for a diagnosis.
+//! Code branches on the cause and never on the message. So a message can be reworded freely, and a
+//! file name or program output that it quotes cannot be mistaken for a diagnosis.
 
 use core::{error::Error, fmt::Write as _};
 
@@ -13,8 +13,8 @@ macro_rules! causes {
         #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash, Serialize, Deserialize)]
         pub enum Cause {
             $(#[doc = $doc] #[serde(rename = $name)] $cause,)*
-            /// Only the text explains the failure. Unknown causes of later releases deserialize as
-            /// this variant.
+            /// A failure without a specific cause, which only its message explains. Unknown causes
+            /// of later releases deserialize as this variant.
             #[serde(other, rename = "other")]
             Other,
         }
@@ -62,7 +62,7 @@ causes! {
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize, thiserror::Error)]
 #[error("{text}")]
 pub struct Failure {
-    /// The cause, for programs to decide by.
+    /// The machine-readable cause, for code to branch on.
     pub cause: Cause,
     /// The message for people.
     pub text: String,
@@ -95,8 +95,8 @@ pub fn error_chain(error: &impl AsRef<dyn Error>) -> String {
 
 /// Formats an error and all its sources as one line.
 ///
-/// Decides by text: many errors repeat their source in their own message, and only the text shows
-/// that. Such a source is printed once.
+/// Decides by text: many errors include their source's message in their own. Comparing the texts is
+/// the only way to avoid printing that message twice.
 #[must_use]
 pub fn with_sources(error: &dyn Error) -> String {
     let mut message = error.to_string();

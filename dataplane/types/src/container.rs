@@ -16,7 +16,8 @@ use crate::{
 #[derive(Debug, Clone, PartialEq, Eq, Default, Serialize, Deserialize)]
 #[serde(default)]
 pub struct Container {
-    /// A user name from the image's own files, or a numeric id. Either may end in `:group`.
+    /// The user to run as: a name from the image's `/etc/passwd`, or a numeric id. Either may be
+    /// followed by `:group`.
     pub user: Option<String>,
     /// The user's supplementary groups, by name or number.
     pub groups: Vec<String>,
@@ -50,8 +51,8 @@ pub struct Container {
     /// Directories and files to mount into the container.
     pub mounts: Vec<Mount>,
     /// Volumes that the node must refuse to mount if they have driver options, because such options
-    /// can expose any path of the node. The managers set this for specs from users with the
-    /// deployer role. Clients never see it.
+    /// can expose any path of the node. The managers set this field for specs from users with the
+    /// deployer role, and the API never shows it.
     #[serde(skip_serializing_if = "BTreeSet::is_empty")]
     pub plain_volumes: BTreeSet<String>,
     /// The secrets and configs that the container receives.
@@ -171,14 +172,16 @@ impl Container {
         })
     }
 
-    /// The first mount through which the container can leave files on its node.
+    /// The first writable bind mount or volume. Through it, the container can write files to its
+    /// node.
     #[must_use]
     pub fn writable_mount(&self) -> Option<&Mount> {
         let mut writable = self.mounts.iter().filter(|mount| !mount.read_only);
         writable.find(|mount| !matches!(mount.source, MountSource::Tmpfs { .. }))
     }
 
-    /// The name of the sysctl that disables IPv6 on this interface, if there is one.
+    /// If one of the container's sysctls disables IPv6 on the interface `link`, returns that
+    /// sysctl's name.
     #[must_use]
     pub fn ipv6_disabled_by(&self, link: &str) -> Option<String> {
         let names = ["all", "default", link].map(|it| format!("net.ipv6.conf.{it}.disable_ipv6"));
@@ -268,8 +271,8 @@ pub enum MountSource {
     Bind {
         /// The path on the node.
         path: String,
-        /// Mount propagation: which later mounts become visible on the other side. The default is
-        /// `rprivate`.
+        /// Mount propagation: whether later submounts on the node appear in the container, and vice
+        /// versa. The default is `rprivate`.
         propagation: Option<String>,
         /// Whether submounts are left out.
         non_recursive: bool,
@@ -331,7 +334,7 @@ impl Health {
 #[derive(Debug, Clone, PartialEq, Eq, Default, Serialize, Deserialize)]
 #[serde(default)]
 pub struct Privileges {
-    /// Prevents programs in the container from gaining privileges that their caller lacks.
+    /// Sets `no_new_privs`, so that executing a setuid program, for example, grants no privileges.
     pub no_new_privileges: bool,
     /// Disables the system call filter.
     pub seccomp_unconfined: bool,

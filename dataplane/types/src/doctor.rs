@@ -15,9 +15,10 @@ pub const ADDRESSES_MAX: usize = 256;
 /// Asks a node to run checks.
 #[derive(Debug, Clone, PartialEq, Eq, Default, Serialize, Deserialize)]
 pub struct DoctorRequest {
-    /// If set, the node checks everything that it depends on, including these managers.
+    /// If set, the node also checks its own environment and returns [`NodeFacts`]. The list holds
+    /// the managers that it should try to reach.
     pub node: Option<Vec<(NodeId, SocketAddr)>>,
-    /// Additional checks.
+    /// Individual checks to run, such as connections, pings and DNS queries.
     pub tries: Vec<NodeCheck>,
     /// Whether the node reports its addresses.
     #[serde(default)]
@@ -48,15 +49,15 @@ pub enum CheckKind {
     Resolve(String),
     /// Lists the listening sockets.
     Listeners,
-    /// Sends an ICMPv6 echo request. Nodes of release 2 cannot deserialize this variant, but they
-    /// run no task with IPv6 that would need it.
+    /// Sends an ICMPv6 echo request. Nodes of release 2 cannot deserialize this variant. They never
+    /// need it, because their tasks have no IPv6.
     Ping6(Ipv6Addr),
     /// Asks for the IPv6 addresses of a name. Nodes of release 2 cannot deserialize this variant.
     Resolve6(String),
 }
 
 impl CheckKind {
-    /// Sends an echo request of the address's family.
+    /// Returns the ping check for this address: `Ping` for IPv4, and `Ping6` for IPv6.
     #[must_use]
     pub const fn ping(to: IpAddr) -> Self {
         match to {
@@ -102,7 +103,7 @@ pub struct DoctorResponse {
     #[serde(default)]
     pub publishes_elsewhere: bool,
     /// The first [`ADDRESSES_MAX`] addresses of the node, if [`DoctorRequest::addresses`] was set.
-    /// Those of the uplink come before those of other links. Release 2 reports none.
+    /// The uplink's addresses come first. Nodes of release 2 report none.
     #[serde(default)]
     pub addresses: Vec<NodeAddress>,
     /// For each task with a [`CheckKind::Listeners`] check, the accept queues that stayed non-empty
@@ -124,7 +125,7 @@ pub struct AcceptQueue {
 }
 
 impl AcceptQueue {
-    /// Whether the kernel ignores new connections.
+    /// Whether the queue is full, so that the kernel ignores new connection attempts.
     #[must_use]
     pub const fn is_full(&self) -> bool {
         self.waiting > self.backlog
@@ -142,7 +143,8 @@ pub struct NodeAddress {
     pub publishes: bool,
 }
 
-/// The state of everything that a node depends on.
+/// What a node found when it checked its uplink, its peers, the managers, its name servers and its
+/// gateway.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct NodeFacts {
     /// The configured MTU of the node's uplink.
@@ -159,7 +161,7 @@ pub struct NodeFacts {
     pub managers: Vec<(NodeId, Option<String>)>,
     /// The upstream name servers of the node's resolver, each with the result of a query.
     pub servers: Vec<(SocketAddr, Outcome)>,
-    /// Whether the node's `/etc/resolv.conf` now lists different name servers.
+    /// Whether the node's `/etc/resolv.conf` now lists other name servers than the resolver uses.
     #[serde(default)]
     pub servers_changed: bool,
     /// The node's IPv4 default route.
@@ -204,14 +206,15 @@ pub enum TunnelState {
     Answered,
     /// The local kernel refuses to send the probes, with this error.
     NotSent(String),
-    /// Replies arrive at the node's link but do not reach its socket.
+    /// Replies arrive on the node's interface but are dropped before they reach its socket, for
+    /// example by a firewall.
     AnswersDropped,
     /// No reply arrives.
     Silent,
     /// The node has no keys to send with, for this reason.
     NoKeys(String),
-    /// The nodes have no such tunnel, because a node that accepts no inbound connections takes no
-    /// part in unencrypted networks.
+    /// The two nodes have no unencrypted tunnel. One of them accepts no inbound connections, and
+    /// such a node cannot use unencrypted networks.
     Unused,
 }
 
@@ -222,11 +225,12 @@ pub struct Gateway<A = Ipv4Addr> {
     pub link: String,
     /// The next hop, or the unspecified address if the route has none.
     pub address: A,
-    /// The result of a ping from the node.
+    /// The result of pinging the gateway from the node.
     pub from_node: Outcome,
     /// Whether the gateway's MAC is known. This is looked up only for IPv4.
     pub is_neighbour: bool,
-    /// The result of a ping from a task, if a task on this node has external connectivity.
+    /// The result of pinging the gateway from a task, if a task on this node has external
+    /// connectivity.
     pub from_task: Option<Outcome>,
 }
 

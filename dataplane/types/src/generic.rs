@@ -28,7 +28,7 @@ impl Units {
         }
     }
 
-    /// The names of the units. Counted resources have none.
+    /// The names of the units. This is empty for a resource that was declared by count.
     pub fn names(&self) -> impl Iterator<Item = &String> {
         let names = match self {
             Self::Count(_) => None,
@@ -70,8 +70,8 @@ impl fmt::Display for Units {
 pub struct Generic(pub BTreeMap<String, Units>);
 
 impl Generic {
-    /// The maximum number of resource kinds plus unit names on one node. It is limited because
-    /// every manager stores them.
+    /// The maximum number of resource kinds and unit names on one node, counted together. The limit
+    /// exists because every manager stores them.
     const NAMES_MAX: usize = 256;
     /// The maximum length of a kind or a name, in bytes.
     const NAME_MAX: usize = 128;
@@ -152,7 +152,8 @@ pub fn is_name(text: &str) -> bool {
     !text.is_empty() && !text.contains(is_forbidden)
 }
 
-/// Parses `KIND=NUMBER` or `KIND=NAME`. The name may be that of a CDI device.
+/// Parses `KIND=NUMBER` or `KIND=NAME`. The name may be a CDI device name, which contains a `=`
+/// itself.
 fn parse_term(term: &str) -> Option<(&str, Units)> {
     let (kind, value) = term.split_once('=')?;
     let (kind, value) = (kind.trim(), value.trim());

@@ -1,4 +1,4 @@
-//! What a container may use of its node beyond the defaults: privileges, devices and namespaces.
+//! A container's extra access to its node: privileges, devices and host namespaces.
 
 use core::{fmt, str::FromStr};
 
@@ -26,7 +26,8 @@ pub struct HostAccess {
     pub privileged: bool,
     /// The node's devices that appear in the container.
     pub devices: Vec<Device>,
-    /// Further devices that the container may open, if it creates or mounts their files.
+    /// Device cgroup rules. They let the container open further devices, but it must create or
+    /// mount the device files itself.
     pub device_rules: Vec<DeviceRule>,
     /// The container shares the node's PID namespace.
     pub pid: bool,
@@ -101,13 +102,13 @@ pub enum Device {
         /// What the container may do with the device.
         access: DeviceAccess,
     },
-    /// A name of the Container Device Interface, such as `nvidia.com/gpu=0`.
+    /// A device name in the Container Device Interface (CDI), such as `nvidia.com/gpu=0`.
     Cdi(String),
 }
 
 impl Device {
-    /// Builds a device from the parts that Docker's API has. An empty `target` means `source`, and
-    /// an empty `access` means `rwm`. `source` may be a CDI name.
+    /// Builds a device from the three fields of a device mapping in Docker's API. An empty `target`
+    /// defaults to `source`, and an empty `access` to `rwm`. `source` may be a CDI name.
     ///
     /// # Errors
     /// A message that shows the valid syntax.
@@ -192,7 +193,7 @@ pub fn is_cdi_name(text: &str) -> bool {
     text.len() <= NAME_BYTES_MAX && word(vendor, "_-.") && word(class, "_-.") && word(name, "_-.:")
 }
 
-/// What may be done with a device. Its text is a selection of the letters `rwm`.
+/// The permissions on a device, written as a subset of the letters `rwm`.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Default, Serialize, Deserialize)]
 pub struct DeviceAccess {
     /// Opening the device for reading.
@@ -204,7 +205,7 @@ pub struct DeviceAccess {
 }
 
 impl DeviceAccess {
-    /// `rwm`.
+    /// All permissions: `rwm`.
     pub const ALL: Self = Self { read: true, write: true, mknod: true };
 }
 
@@ -239,16 +240,17 @@ pub enum DeviceKind {
     Character,
 }
 
-/// Allows access to a set of devices. `None` matches any value.
+/// A device cgroup rule, which allows access to a set of devices. A field that is `None` matches
+/// any value.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
 pub struct DeviceRule {
     /// The kind of the devices.
     pub kind: Option<DeviceKind>,
-    /// Their major number.
+    /// The devices' major number.
     pub major: Option<u32>,
-    /// Their minor number.
+    /// The devices' minor number.
     pub minor: Option<u32>,
-    /// What is allowed.
+    /// The permissions that the rule grants.
     pub access: DeviceAccess,
 }
 
@@ -278,7 +280,7 @@ impl FromStr for DeviceRule {
     }
 }
 
-/// The access that a node grants to the tasks of services. The default is none.
+/// The privileges and devices that a node lets services' tasks use. The default is none.
 #[derive(Debug, Clone, PartialEq, Eq, Default, Serialize, Deserialize)]
 #[serde(default)]
 pub struct AllowedAccess {
@@ -296,7 +298,8 @@ impl AllowedAccess {
         *self == Self::default()
     }
 
-    /// Checks that the list is small enough for every manager to store.
+    /// Checks that each entry of `devices` is valid, and that the list is small enough for every
+    /// manager to store.
     ///
     /// # Errors
     /// A message that states the limit, or names the invalid entry.
@@ -351,7 +354,7 @@ impl AllowedAccess {
     }
 }
 
-/// What a task asks for and a node does not grant.
+/// A privilege or device that a task requests, but that its node does not grant.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum Denied<'a> {
     /// A privileged container.

@@ -73,7 +73,7 @@ macro_rules! long_id {
                 self.0
             }
 
-            /// The first 12 characters, as tables print ids.
+            /// The first 12 characters, which is how the CLI's listings show an id.
             #[must_use]
             pub fn short(self) -> String {
                 self.to_string()[..12].to_owned()
@@ -194,7 +194,7 @@ macro_rules! small_id {
             /// The largest value.
             pub const MAX: Self = Self($max);
 
-            /// Checks the range.
+            /// Creates an id, checking that `value` is in range.
             ///
             /// # Errors
             /// [`IdParseError::OutOfRange`] outside `MIN..=MAX`.
@@ -251,8 +251,8 @@ macro_rules! small_id {
     };
 }
 
-/// The largest 40-bit id. An id must fit into a MAC address whose first byte encodes the kind of
-/// frame.
+/// The largest 40-bit id. Ids must fit into the last five bytes of a MAC address, because the first
+/// byte encodes the kind of frame.
 const MAX_40: u64 = (1 << 40) - 1;
 /// The VNIs of networks that exist on one node only. They exceed the 24 bits of a VXLAN header, so
 /// no tunnel packet can address such a network.
@@ -266,9 +266,10 @@ small_id!(
     EndpointId, u64, "endpoint id", 1, MAX_40
 );
 small_id!(
-    /// A node's number: 40 bits, leased by the store and never reused. It is the node's raft id,
-    /// its index in BPF maps, and the low bytes of the MAC that routing mesh replies to this node
-    /// are sent to.
+    /// A node's number: 40 bits, leased by the store and never reused.
+    ///
+    /// It is the node's raft id and its index in BPF maps. It also forms the low bytes of the
+    /// destination MAC in routing mesh replies to this node.
     NodeNumber, u64, "node number", 1, MAX_40
 );
 small_id!(
@@ -305,14 +306,15 @@ impl Vni {
 }
 
 impl EndpointId {
-    /// The first id that a node leases for its local networks. A cluster counts up from 1, and
-    /// would need 17 years to get here at 1,000 endpoints a second.
+    /// The first endpoint id that a node leases for its local networks. The cluster's ids count up
+    /// from 1 and do not collide in practice: at 1,000 endpoints a second, they would take 17 years
+    /// to get here.
     pub const FIRST_LOCAL: Self = Self(1 << 39);
 
-    /// The endpoint id with this number on a node's local networks. `number` wraps around at 2^36.
+    /// Returns the endpoint id for this sequence number on a node's local networks.
     ///
-    /// So all these ids begin with the hexadecimal digit 8, and nft rules can match the endpoints'
-    /// interfaces by the name pattern `mv8*`.
+    /// `number` wraps around at 2^36, so that all these ids begin with the hexadecimal digit 8.
+    /// That lets nftables rules match their interfaces by the name pattern `mv8*`.
     #[must_use]
     pub const fn local(number: u64) -> Self {
         Self(Self::FIRST_LOCAL.0 + number % (1 << 36))

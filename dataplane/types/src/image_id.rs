@@ -10,12 +10,13 @@ const FULL_DIGITS: usize = 64;
 pub enum ImageId<'a> {
     /// `sha256:DIGITS`.
     Prefixed(&'a str),
-    /// Digits without a prefix. They are also a valid repository name.
+    /// Hexadecimal digits without a prefix. This form is ambiguous, because it is also a valid
+    /// repository name.
     Bare(&'a str),
 }
 
 impl<'a> ImageId<'a> {
-    /// Returns `None` for an ordinary name.
+    /// Parses an image name as an id. Returns `None` if it does not look like one.
     #[must_use]
     pub fn parse(image: &'a str) -> Option<Self> {
         let is_hex = |text: &str| text.bytes().all(|b| matches!(b, b'0'..=b'9' | b'a'..=b'f'));
@@ -23,7 +24,7 @@ impl<'a> ImageId<'a> {
             let fits = (1..=FULL_DIGITS).contains(&digits.len());
             return (fits && is_hex(digits)).then_some(Self::Prefixed(digits));
         }
-        // The stock CLI adds the default tag to every name that has no tag.
+        // Strip `:latest`, which Docker's CLI appends to every name without a tag, even to an id.
         let digits = image.strip_suffix(":latest").unwrap_or(image);
         ((SHORT_DIGITS..FULL_DIGITS).contains(&digits.len()) && is_hex(digits))
             .then_some(Self::Bare(digits))

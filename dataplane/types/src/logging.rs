@@ -1,7 +1,8 @@
-//! Where a task's output goes: log drivers and their options, by Docker's names.
+//! Log drivers and their options, which decide where a task's output goes. They have the same names
+//! as in Docker.
 //!
-//! [`Logging`] holds validated settings only. An unknown driver or option is rejected, with its
-//! name in the error, before it is used.
+//! [`Logging`] holds validated settings only. An unknown driver or option is rejected with an error
+//! that names it.
 
 use core::time::Duration;
 
@@ -13,9 +14,9 @@ pub const DRIVERS: [&str; 7] =
 
 /// How many bytes of a task's output a node retains by default.
 pub const RETAINED_BYTES: u64 = 20 << 20;
-/// The minimum to retain. Anything smaller has no room for a line.
+/// The lower limit for the retained output, in bytes. Anything smaller has no room for a line.
 const RETAINED_BYTES_MIN: u64 = 4 << 10;
-/// The default size of the buffer for a slow log server.
+/// How many bytes of output are buffered by default while a log server is slow.
 const BUFFER_BYTES: u64 = 1 << 20;
 const BUFFER_BYTES_MIN: u64 = 32 << 10;
 const BUFFER_BYTES_MAX: u64 = 256 << 20;
@@ -24,7 +25,7 @@ const BUFFER_BYTES_MAX: u64 = 256 << 20;
 const COMMON: [&str; 2] = ["mode", "max-buffer-size"];
 /// Options of the drivers that attach the task's metadata to each line.
 const METADATA: [&str; 3] = ["tag", "labels", "env"];
-/// Options for the local cache of the drivers that send output to a server.
+/// Options for the node's own copy of the output, with drivers that send it to a server.
 const CACHE: [&str; 3] = ["cache-disabled", "cache-max-size", "cache-max-file"];
 /// The fields that a tag may use in `{{.…}}`.
 const TAG_FIELDS: [&str; 6] = ["ID", "FullID", "Name", "ImageName", "DaemonName", "Hostname"];
@@ -81,9 +82,9 @@ pub enum LogServer {
 /// Where a log server listens.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub enum Address {
-    /// Host and port.
+    /// A host and a UDP port.
     Udp(String, u16),
-    /// Host and port.
+    /// A host and a TCP port.
     Tcp(String, u16),
     /// The path of a Unix stream socket on the node.
     Unix(String),
@@ -107,9 +108,9 @@ pub enum SyslogFormat {
 /// How GELF messages are compressed.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum Compression {
-    /// Docker's default.
+    /// gzip, which is Docker's default.
     Gzip,
-    /// Has smaller headers than gzip.
+    /// zlib, which has smaller headers than gzip.
     Zlib,
     /// No compression.
     None,
@@ -264,8 +265,9 @@ impl Options<'_> {
         bytes.map(Some).ok_or_else(|| format!("log option {key}={text}: use a size like 10m"))
     }
 
-    /// The total size of all log files. `size_key` and `files_key` name the options, and `bytes`
-    /// and `count` are their defaults.
+    /// Returns how many bytes of output to retain: the file size times the number of files. The
+    /// size is the option `size_key`, or `bytes` by default. The number is the option `files_key`,
+    /// or `count` by default.
     fn retention(
         &self,
         size_key: &str,

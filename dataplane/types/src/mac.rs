@@ -33,7 +33,8 @@ pub const KIND_MESH_RETURN: u8 = 0x0a;
 /// The meaning of a MAC in the overlay's format.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum MacKind {
-    /// The gateway: what a task's ARP for its gateway or a VIP resolves to.
+    /// The tasks' gateway. A task gets this MAC in ARP replies for its gateway address and for
+    /// VIPs.
     Gateway,
     /// An endpoint.
     Endpoint(EndpointId),

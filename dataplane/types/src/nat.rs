@@ -27,7 +27,8 @@ pub struct Nat {
 }
 
 impl NodeRecord {
-    /// Whether the node cannot be reached at [`Self::address`] until it has sent something.
+    /// Whether the node accepts no inbound connections, as behind a home router. At
+    /// [`Self::address`] it receives only replies to what it has sent.
     #[must_use]
     pub fn is_outbound_only(&self) -> bool {
         self.nat.is_some_and(|nat| nat.outbound_only)
@@ -35,9 +36,10 @@ impl NodeRecord {
 }
 
 impl RecordSet {
-    /// Rewrites the node records for use on node `own`, whose own record gets its local addresses.
+    /// Rewrites the node records so that they hold the addresses that work from node `own`. The
+    /// record of `own` gets its local addresses.
     ///
-    /// `neighbours` are nodes behind NAT that have answered at their private addresses. Their
+    /// `neighbours` are nodes behind NAT that `own` has reached at their private addresses. Their
     /// records get those addresses, as if there were no NAT.
     pub fn localize(&mut self, own: NodeNumber, neighbours: &BTreeSet<NodeNumber>) {
         for number in neighbours.iter().chain([&own]) {

@@ -64,7 +64,7 @@ impl Mtu {
     /// The standard MTU of Ethernet.
     pub const ETHERNET: Self = Self(1500);
 
-    /// Checks the range 68..=65535. The minimum is that of IPv4 (RFC 791).
+    /// Creates an MTU in the range 68..=65535. 68 is IPv4's minimum (RFC 791).
     ///
     /// # Errors
     /// A message that names the value and the range.
@@ -91,17 +91,18 @@ impl Mtu {
         Self(self.0.saturating_sub(overhead) & !3)
     }
 
-    /// The `gso_max_size`, in bytes, for a link with this MTU inside ESP: the largest frame that
-    /// the kernel should leave unsegmented. All TCP segments of such a frame fit in one send call,
-    /// which takes at most 64 segments (`UDP_MAX_SEGMENTS`) and at most the size of an IP packet.
+    /// The `gso_max_size`, in bytes, for an interface on an encrypted network with this MTU.
+    ///
+    /// It is chosen so that all encrypted segments of one GSO frame fit in a single UDP send. Such
+    /// a send takes at most 64 segments (`UDP_MAX_SEGMENTS`), and at most the size of an IP packet.
     #[must_use]
     pub const fn gso_inside_esp(self) -> u32 {
         let packets = 65_000 / (self.0 + 64);
         let packets = if packets < 64 { packets } else { 64 };
-        // Above this size TCP could produce one more segment. A segment has up to 72 bytes of
-        // headers, and TCP reserves at least 193 bytes of the frame: `MAX_TCP_HEADER` plus one.
-        // That constant (include/net/tcp.h) is 192 in kernels without wireless links and tunnels,
-        // and up to 320 in others.
+        // This is the largest size at which TCP still makes at most `packets` segments. Each
+        // segment loses up to 72 bytes of the MTU to headers. TCP also subtracts `MAX_TCP_HEADER`
+        // plus one from `gso_max_size`. That constant (include/net/tcp.h) is 192 in kernels without
+        // wireless links and tunnels, and up to 320 in others.
         let max_size = (packets + 1) * self.0.saturating_sub(72) + 192;
         if max_size < 65_536 { max_size } else { 65_536 }
     }
@@ -171,7 +172,8 @@ mod tests {
         for underlay in [576, 1280, 1500, 4000, 9000, 16_000, 65_535] {
             let mtu = Mtu::new(underlay).unwrap().inside_esp(false);
             let (headers, encrypted_len) = (72, mtu.get() + 64);
-            // `packets` is how many segments TCP makes of one frame, ignoring
+            // `reserve` is `MAX_TCP_HEADER` plus one, which depends on the kernel's configuration.
+            // `packets` is how many segments TCP makes of one GSO frame, ignoring
             // `tcp_bound_to_half_wnd`.
             for reserve in [193, 257, 321] {
                 let packets = (mtu.gso_inside_esp() - reserve) / (mtu.get() - headers);

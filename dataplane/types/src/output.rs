@@ -10,7 +10,7 @@ use crate::TaskId;
 pub struct LogsRequest {
     /// The tasks, each with the time to start from, in nanoseconds since the Unix epoch.
     pub tasks: Vec<(TaskId, i64)>,
-    /// Limits each task's existing output to this many last lines.
+    /// If set, only this many lines from the end of each task's existing output are sent.
     pub tail: Option<u64>,
     /// Whether to include standard output.
     pub stdout: bool,

@@ -46,7 +46,7 @@ pub struct PathReport {
     pub suite: Option<Suite>,
     /// The generation of the keys for outgoing packets.
     pub epoch: Option<Epoch>,
-    /// The age of those keys, in seconds.
+    /// The age of the keys for outgoing packets, in seconds.
     pub keys_age_secs: Option<u64>,
     /// Packets sent.
     pub tx_packets: u64,
@@ -54,7 +54,7 @@ pub struct PathReport {
     pub tx_bytes: u64,
     /// Packets received that passed authentication.
     pub rx_packets: u64,
-    /// Bytes of those packets, counted as inner Ethernet frames.
+    /// The bytes in `rx_packets`, counted as inner Ethernet frames.
     pub rx_bytes: u64,
     /// Packets dropped because they were duplicates or arrived too late.
     pub replay_drops: u64,
@@ -72,16 +72,18 @@ pub struct PathReport {
     /// The route to the peer.
     #[serde(default)]
     pub route: PathRoute,
-    /// Packets of the peer that the reporting node forwarded as a relay.
+    /// The peer's packets that the reporting node forwarded, as a relay between nodes that accept
+    /// no inbound connections.
     #[serde(default)]
     pub forwarded_packets: u64,
-    /// Bytes of those packets, counted as ESP packets.
+    /// The bytes in `forwarded_packets`, counted as ESP packets.
     #[serde(default)]
     pub forwarded_bytes: u64,
     /// The state and counters of the BPF path.
     #[serde(default)]
     pub bpf: BpfReport,
-    /// The packet loss. `None` while it is unknown, and from nodes of releases 1 and 2.
+    /// The packet loss. It is `None` until it has been measured. Nodes of releases 1 and 2 never
+    /// report it.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub loss: Option<Loss>,
 }
@@ -104,7 +106,7 @@ impl Loss {
     }
 }
 
-/// The BPF path from the reporting node to a peer.
+/// The state and counters of encryption in BPF, between the reporting node and one peer.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Default, Serialize, Deserialize)]
 #[serde(default)]
 pub struct BpfReport {
@@ -130,20 +132,20 @@ pub enum BpfState {
     /// The node's kernel refused the encrypting BPF programs, or its packet process did not get
     /// their maps.
     Refused,
-    /// The node encrypts with the kernel backend.
+    /// The node encrypts with the kernel's IPsec (XFRM) instead.
     KernelBackend,
-    /// The underlay is IPv6.
+    /// The underlay is IPv6, which the BPF path does not support.
     Ipv6,
     /// The cluster's cipher is set to AES, but the BPF programs implement only ChaCha20-Poly1305.
     AesNamed,
-    /// The packets go through a relay.
+    /// Packets to the peer go through a relay node, which the BPF path does not support.
     Relayed,
-    /// The pair has no keys.
+    /// The two nodes have not agreed on keys.
     NoKeys,
     /// The peer accepts no security association for the BPF path: its release is older, or its own
     /// BPF path is off.
     Peer,
-    /// The node's map of peers has no room for this one.
+    /// The node's BPF map of peers has no room for this peer.
     NoRoom,
     /// The probes of the BPF path get no answer.
     Unanswered,
@@ -187,7 +189,8 @@ pub enum PathRoute {
         /// The relay's name.
         name: String,
     },
-    /// Packets need a relay, but no relay reaches the peer.
+    /// Neither end accepts inbound connections, and no node that could relay their packets reaches
+    /// the peer.
     NoRelay,
 }
 

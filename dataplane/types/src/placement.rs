@@ -57,7 +57,7 @@ impl FromStr for Constraint {
             return Err(ConstraintParseError::NoValue(text.to_owned()));
         }
         let lower = key.to_ascii_lowercase();
-        // The prefix is matched in any case, but the label name after it keeps its case.
+        // The prefix is case-insensitive, but the label name after it is case-sensitive.
         let label = |prefix: &str| {
             let label = lower.starts_with(prefix).then(|| &key[prefix.len()..]);
             label.filter(|label| !label.is_empty()).map(str::to_owned)

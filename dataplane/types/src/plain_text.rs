@@ -32,7 +32,8 @@ pub fn plain_line(text: &str) -> String {
 /// Skips the rest of the sequence whose escape character was just read.
 fn skip_sequence(chars: &mut Peekable<Chars<'_>>) {
     if chars.next_if(|it| matches!(it, ']' | 'P' | 'X' | '^' | '_')).is_some() {
-        // A string, such as a window title. It ends with a bell or with another sequence.
+        // These characters start a control string, such as a window title. It ends with BEL or with
+        // another escape sequence.
         while chars.next_if(|it| !it.is_control()).is_some() {}
         chars.next_if_eq(&BELL);
         return;

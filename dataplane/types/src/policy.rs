@@ -23,10 +23,11 @@ use crate::{net::Protocol, traffic::Identity};
 pub const ALLOW_FROM: &str = "mesh.allow-from";
 /// The label with a service's outbound rules.
 pub const ALLOW_TO: &str = "mesh.allow-to";
-/// The label with a service's [`Mode`]. On a network its only value is [`DENY`].
+/// The label that sets a service's [`Mode`]. A network may have this label too, but only with the
+/// value [`DENY`].
 pub const POLICY: &str = "mesh.policy";
-/// The value of a network's [`POLICY`] label that denies its members all inbound and outbound
-/// connections that no rule allows.
+/// The value of a network's [`POLICY`] label that makes it deny by default. Its members may then
+/// open and accept only the connections that a rule allows.
 pub const DENY: &str = "deny";
 
 /// Which end of a connection a workload is.
@@ -62,11 +63,12 @@ pub enum Mode {
     /// The connection is denied.
     #[default]
     Enforce,
-    /// The connection is counted, and passes.
+    /// The connection is allowed, but counted as a violation.
     Audit,
 }
 
-/// Records that the rules of one end forbid a connection.
+/// Describes a connection's policy violation: whose rules forbid it, and whether they were
+/// enforced.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash, Serialize, Deserialize)]
 pub struct Violation {
     /// `Inbound` for the server's rules, and `Outbound` for the client's.
@@ -78,14 +80,14 @@ pub struct Violation {
 /// One rule, written `PEER[:PORT[-PORT][/PROTOCOL]]`.
 #[derive(Debug, Clone, PartialEq, Eq, PartialOrd, Ord, Hash, Serialize, Deserialize)]
 pub struct Rule {
-    /// The other end.
+    /// Whom the rule allows: the client in an inbound rule, and the server in an outbound rule.
     pub peer: RulePeer,
     /// The ports that the server listens on. `None` allows all ports, and protocols without ports
     /// too.
     pub ports: Option<PortRange>,
 }
 
-/// The other end, as a rule names it.
+/// The clients or servers that a rule allows.
 #[derive(Debug, Clone, PartialEq, Eq, PartialOrd, Ord, Hash, Serialize, Deserialize)]
 #[serde(rename_all = "snake_case")]
 pub enum RulePeer {
@@ -96,7 +98,8 @@ pub enum RulePeer {
     Stack(String),
     /// `label=KEY` or `label=KEY=VALUE`: all services with that label.
     Label(String, Option<String>),
-    /// `container=NAME`: the attached containers of that name that are not backends of a service.
+    /// `container=NAME`: the containers of that name that are attached to an overlay network.
+    /// Containers that are backends of a service are excluded.
     Container(String),
     /// An address or a range. It never matches a task on an overlay network.
     Range(IpNetwork),
@@ -104,7 +107,7 @@ pub enum RulePeer {
     Name(NamePattern),
     /// `outside`: all addresses of both families.
     Outside,
-    /// `own-node`: the host of the node where the connection is filtered.
+    /// `own-node`: the host on which the rule's workload runs.
     OwnNode,
     /// `any`: every peer.
     Any,
@@ -128,7 +131,7 @@ pub struct PortRange {
 pub struct NamePattern(String);
 
 impl NamePattern {
-    /// Whether the pattern covers a name, which may have capitals and a final dot.
+    /// Whether the pattern matches a DNS name, ignoring case and a trailing dot.
     #[must_use]
     pub fn matches(&self, name: &str) -> bool {
         let name = name.strip_suffix('.').unwrap_or(name).as_bytes();
@@ -139,8 +142,8 @@ impl NamePattern {
             && name[name.len() - suffix.len()..].eq_ignore_ascii_case(suffix.as_bytes())
     }
 
-    /// The pattern's number in the BPF maps: FNV-1a, with the top bit set to rule out zero. Pinned
-    /// maps hold the result, so the formula must not change.
+    /// The pattern's id in the BPF maps: its FNV-1a hash, with the top bit set so that it is never
+    /// zero. Pinned maps keep these ids across upgrades, so the formula must not change.
     #[must_use]
     pub fn id(&self) -> u32 {
         let step = |hash: u32, byte: u8| (hash ^ u32::from(byte)).wrapping_mul(0x0100_0193);

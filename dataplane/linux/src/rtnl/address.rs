@@ -19,8 +19,8 @@ pub(crate) fn addresses(socket: &mut Socket) -> Result<Vec<(u32, IpNetwork)>, Ne
     Ok(all.map(|(index, address, _)| (index, address)).collect())
 }
 
-/// Like [`addresses`], and whether each is tentative: duplicate address detection has not ended, or
-/// has found a duplicate.
+/// Like [`addresses`], but also returns whether each address is tentative, meaning that duplicate
+/// address detection is still running or has failed.
 pub(crate) fn addresses_with_state(
     socket: &mut Socket,
 ) -> Result<Vec<(u32, IpNetwork, bool)>, NetlinkError> {
@@ -39,7 +39,8 @@ fn parse_address(body: &[u8]) -> Option<(u32, IpNetwork, bool)> {
             _ => {}
         }
     }
-    // On a point-to-point link, `IFA_ADDRESS` is the peer's. IPv6 omits `IFA_LOCAL` on other links.
+    // Prefer `IFA_LOCAL`, because on a point-to-point link `IFA_ADDRESS` is the peer's address. On
+    // other links, IPv6 reports only `IFA_ADDRESS`.
     let address = IpNetwork::new(local.or(address)?, header.prefix_len).ok()?;
     let unusable = AddressHeaderFlags::Tentative | AddressHeaderFlags::Dadfailed;
     Some((header.index, address, header.flags.intersects(unusable)))

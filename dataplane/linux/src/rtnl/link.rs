@@ -26,12 +26,13 @@ pub(crate) struct Link {
     pub(crate) kind: String,
     pub(crate) mac: Option<Mac>,
     pub(crate) mtu: u32,
-    /// `gso_max_size`, bytes.
+    /// The largest GSO packet in bytes (`gso_max_size`).
     pub(crate) gso_max: u32,
-    /// `gso_max_segs`.
+    /// The maximum number of segments in a GSO packet (`gso_max_segs`).
     pub(crate) gso_segments: u32,
     pub(super) flags: LinkFlags,
-    /// A veth's peer or a macvlan's parent, by index in that link's namespace.
+    /// The interface index of a veth's peer or a macvlan's parent. The index may belong to another
+    /// namespace: see `peer_netns`.
     pub(crate) peer: Option<u32>,
     /// The peer's namespace, if it differs from this link's.
     pub(crate) peer_netns: Option<PeerId>,

@@ -38,8 +38,10 @@ impl VethEnd<'_> {
     }
 }
 
-/// Creates a veth pair in one message, with the host end up and the peer in another namespace. That
-/// message cannot bring the peer up, because `veth_open` (drivers/net/veth.c) finds no partner yet.
+/// Creates a veth pair in one message, with the host end up and the task end in `netns`.
+///
+/// The task end stays down. The kernel configures it before the two ends are connected, and
+/// `veth_open` (drivers/net/veth.c) fails on an unconnected end.
 pub(crate) fn add_veth(
     socket: &mut Socket,
     host: &VethEnd,
@@ -91,8 +93,8 @@ fn create(
 /// What to change on a link.
 #[derive(Debug, Default)]
 pub(crate) struct LinkChange<'a> {
-    /// Brings the link up or down. Either also enables ARP and clears the master: see
-    /// [`super::Link::is_usable`].
+    /// Whether to bring the link up or down. In both cases ARP is enabled and the master is cleared
+    /// too: see [`super::Link::is_usable`].
     pub(crate) up: Option<bool>,
     pub(crate) mtu: Option<u32>,
     pub(crate) mac: Option<Mac>,
@@ -139,7 +141,8 @@ pub(crate) fn deletion(index: u32) -> Request {
 
 /// Whether a notification with this type and body reports that the link has left its namespace.
 pub(crate) fn is_deletion_of(index: u32, kind: u16, body: &[u8]) -> bool {
-    // A bridge sends the same message type when a port leaves it, but with its own address family.
+    // Check the family, because a bridge also sends `RTM_DELLINK`, with `AF_BRIDGE`, when one of
+    // its ports merely leaves it.
     kind == libc::RTM_DELLINK
         && LinkHeader::parse(body)
             .is_ok_and(|link| link.interface_family == AddressFamily::Unspec && link.index == index)

@@ -18,11 +18,12 @@ use crate::netlink::{NetlinkError, Socket};
 
 /// The interval between a link's ARP requests or neighbour solicitations, in milliseconds.
 ///
-/// The kernel defaults to 3 probes, 1000 ms apart. A task would then wait a second if it contacted
-/// a new task just before its node learned of that task. The BPF programs answer the requests
-/// locally, so more probes cost little.
+/// A request for a new task's address goes unanswered until the node has learned of that task. With
+/// the kernel's default of 3 probes, 1000 ms apart, the caller would then wait a full second. The
+/// BPF programs answer the requests locally, so more probes cost little.
 const PROBE_INTERVAL: u64 = 100;
-/// The probes take three seconds in total, as by default.
+/// The number of requests before address resolution fails. They span three seconds, as with the
+/// kernel's defaults.
 const PROBES: u32 = 30;
 
 /// Permanent neighbour entries: link, address, MAC.

@@ -76,18 +76,19 @@ pub(crate) struct Route {
     pub(crate) metric: u32,
     pub(crate) metrics: Metrics,
     pub(crate) v4: bool,
-    /// Whether this is the result of a look-up, such as a path MTU that the kernel has learnt.
+    /// Whether this is a cached entry rather than a configured route. The kernel creates one when
+    /// it learns a path MTU, for example.
     is_cached: bool,
 }
 
 impl Route {
-    /// The destination, which is the whole family for a default route.
+    /// The destination, which is `0.0.0.0/0` or `::/0` for a default route.
     pub(crate) fn destination(&self) -> IpNetwork {
         let family = if self.v4 { Family::V4 } else { Family::V6 };
         self.to.unwrap_or_else(|| family.everything())
     }
 
-    /// Whether the route has the priority that [`add_route`] results in.
+    /// Whether the route has the kernel's default priority, as all routes from [`add_route`] do.
     pub(crate) fn has_default_priority(&self) -> bool {
         self.metric == if self.v4 { 0 } else { IPV6_PRIORITY }
     }

@@ -1,4 +1,5 @@
-//! The routing rules that send replies of published ports out by `gw0`.
+//! The routing rules that make a task's replies to clients of published ports leave through its
+//! gateway interface, `gw0`.
 
 use std::net::IpAddr;
 
@@ -16,15 +17,19 @@ use super::{
 };
 use crate::netlink::{NetlinkError, Socket};
 
-/// The table that the rules select. The number is far from those that programs commonly choose.
+/// The routing table that our rules select. Its number is unusual, to avoid the tables of other
+/// software.
 pub(crate) const REPLY_TABLE: u32 = 28_005;
-/// The number of [`mesh_dataplane::RouteTable::Receipt`].
+/// The routing table that only records which routes we have installed before: see
+/// [`mesh_dataplane::RouteTable::Receipt`].
 pub(crate) const RECEIPT_TABLE: u32 = 28_006;
-/// The last priority before the main table's rule. Rules that a task adds itself come first.
+/// Our rules' priority. They come right before the main table's rule, so rules that a task adds
+/// itself take precedence.
 const PRIORITY: u32 = 32_765;
 
-/// Whether the kernel has rules in a family (`CONFIG_IP_MULTIPLE_TABLES`, and its IPv6 equivalent).
-/// A kernel without them would put a route for [`REPLY_TABLE`] into the main table.
+/// Whether the kernel supports routing rules for an address family (`CONFIG_IP_MULTIPLE_TABLES`,
+/// and its IPv6 equivalent). A kernel that does not would put a route for [`REPLY_TABLE`] into the
+/// main table.
 pub(crate) fn are_supported(socket: &mut Socket, family: Family) -> bool {
     // A kernel that supports rules lists at least one: the rule for the main table.
     let listed = socket.dump(&request(&listing(family_of(family.unspecified())), 0));

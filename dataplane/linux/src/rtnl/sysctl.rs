@@ -1,5 +1,6 @@
-//! Reads the sysctls in `/proc/sys/net/ipv{4,6}/conf/LINK` that we set. Reading them from `/proc`
-//! is slow with many namespaces, because the kernel searches the files of all namespaces.
+//! Reads over netlink the per-link sysctls that we set (`/proc/sys/net/ipv{4,6}/conf/LINK`).
+//! Reading them from `/proc` is slow with many namespaces, because the kernel searches the files of
+//! all namespaces.
 
 use netlink_packet_core::{Parseable, parse_i32};
 use netlink_packet_route::link::{AfSpecInet, AfSpecInet6};

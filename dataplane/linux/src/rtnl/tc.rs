@@ -40,8 +40,8 @@ pub(crate) fn add_clsact(socket: &mut Socket, index: u32) -> Result<(), NetlinkE
     }
 }
 
-/// Lists the links that have the older `ingress` queueing discipline. It accepts an egress filter,
-/// but adds it to the ingress filters.
+/// Lists the links that have the older `ingress` queueing discipline instead of clsact. On such a
+/// link, the kernel silently attaches an egress filter to the ingress side.
 pub(crate) fn ingress_only(socket: &mut Socket) -> Result<BTreeSet<u32>, NetlinkError> {
     let message = RouteNetlinkMessage::GetQueueDiscipline(TcMessage::default());
     let links = dump(socket, &message, |body| {
@@ -93,7 +93,7 @@ pub(crate) fn delete_filter_at(
 pub(crate) struct Filter {
     /// Whether the filter has our priority and handle.
     pub(crate) ours: bool,
-    /// `tcm_info`.
+    /// The filter's priority and protocol (`tcm_info`).
     pub(crate) info: u32,
     pub(crate) handle: u32,
     /// The id of its program.
@@ -118,7 +118,8 @@ pub(crate) fn filters(
 
 fn parse_filter(body: &[u8]) -> Option<Filter> {
     let header = header_of_kind(body, TcFilterBpf::KIND)?;
-    // The kernel also lists each priority, as a message without options.
+    // Skip messages without options. The kernel sends one for each priority in use, and it
+    // describes no filter.
     let options =
         attributes_after(&header, body).find(|found| found.kind() == libc::TCA_OPTIONS)?;
     let (info, handle) = (header.info, u32::from(header.handle));

@@ -64,12 +64,13 @@ pub(crate) const PROGRAMS: &[(u32, &str, Place)] = &[
 const SHOT: i32 = 2;
 const REDIRECT: i32 = 7;
 
-/// The traced copy of the programs, for [`crate::Engine::set_traced`].
+/// A copy of the BPF programs with tracing enabled, for [`crate::Engine::set_traced`].
 pub struct Traced {
     pub(crate) ebpf: Ebpf,
     /// The ids of the loaded programs.
     pub(crate) ids: BTreeMap<&'static str, u32>,
-    /// The flow tables of an earlier release, if the programs use those too.
+    /// The flow maps of an earlier release, if the BPF programs still consult them during an
+    /// upgrade.
     pub(crate) source: Option<Source>,
 }
 
@@ -182,9 +183,9 @@ fn sighting(event: &Event, link: &str) -> Option<Sighting> {
     let before = packet(&event.before)?;
     let grew = |counter: &Counter| event.counted.get(*counter as usize).is_some_and(|by| *by != 0);
     let counted = || Counter::ALL.iter().copied().filter(grew);
-    // Report a packet that `to_tap` encrypted like one that it left to the packet process: as
-    // passed, with its inner headers, which the next node sees too. Managers of release 2 need that
-    // to follow the packet. Only the counters show who encrypted it.
+    // If `to_tap` encrypted the packet, report it as if it had gone to the packet process: as
+    // passed, and with its inner headers. The next node sees those headers too, and managers of
+    // release 2 need them to follow the packet. Only the counters show that BPF encrypted it.
     let is_encrypted = grew(&Counter::BpfEncrypted);
     // Keep the original headers also if the program changed the IP version. The trace filter has
     // matched only the original packet, and a manager of release 2 cannot parse IPv6 headers.

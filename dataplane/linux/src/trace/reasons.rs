@@ -1,4 +1,4 @@
-//! Describes each drop reason of the programs, as docs/drops.md does.
+//! Describes each reason for which the BPF programs drop a packet, as docs/drops.md does.
 
 use mesh_ebpf_abi::Counter;
 use mesh_types::trace::Reason;

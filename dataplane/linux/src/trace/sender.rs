@@ -13,11 +13,12 @@ use nix::{
     sys::socket::{self, AddressFamily, SockFlag, SockProtocol, SockType, SockaddrStorage},
 };
 
-/// The probe's payload, which identifies its origin to the receiver.
+/// The probe's payload. It tells whoever receives the packet which tool sent it.
 const PAYLOAD: &[u8] = b"meshctl trace\n";
 /// The size of the UDP or ICMP header.
 const HEADER: usize = 8;
-/// A raw socket receives all ICMP from its peer, so one poll reads at most this many packets.
+/// The maximum number of packets to read per poll. A raw socket receives all ICMP from its peer, so
+/// unrelated packets could otherwise keep the loop running.
 const READS_MAX: usize = 64;
 
 /// A socket for one probe.
@@ -32,9 +33,10 @@ pub struct Sender {
 
 #[derive(Debug)]
 enum Socket {
-    /// A TCP socket or an SCTP socket. Both are used in the same way.
+    /// A TCP or SCTP socket. `TcpStream` works for both, because they use the same system calls.
     Stream(TcpStream),
-    /// A UDP socket or a raw ICMP socket. Both are used in the same way.
+    /// A UDP or raw ICMP socket. `UdpSocket` works for both, because they use the same system
+    /// calls.
     Datagram(UdpSocket),
 }
 
@@ -64,7 +66,8 @@ impl Sender {
         let is_echo = probe.transport == Transport::Echo;
         if !is_echo {
             crate::mark_as_probe(&fd, probe.to.is_ipv6())?;
-            // Bind now, because the nodes must know the source port before the packet is sent.
+            // Bind now, because the nodes need the source port for their trace filters before the
+            // probe is sent.
             socket::bind(fd.as_raw_fd(), &SockaddrStorage::from(SocketAddr::new(any, 0)))?;
         }
         let socket = match probe.transport.connects() {
@@ -114,7 +117,8 @@ impl Sender {
                 Err(error) => match error.kind() {
                     io::ErrorKind::WouldBlock => None,
                     io::ErrorKind::ConnectionRefused => Some(ProbeResult::Refused),
-                    // The connection was accepted before it was reset.
+                    // These errors mean that the server accepted the connection and then reset it,
+                    // so the probe did arrive.
                     io::ErrorKind::ConnectionReset | io::ErrorKind::BrokenPipe => {
                         Some(ProbeResult::Answer)
                     }

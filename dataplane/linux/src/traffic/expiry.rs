@@ -1,4 +1,4 @@
-//! Decides which counts of connections to remove.
+//! Decides which idle entries to remove from the BPF maps that count connections.
 
 use std::{collections::BTreeMap, time::Duration};
 
@@ -12,8 +12,8 @@ const CROWDED_IDLE: Duration = Duration::from_secs(600);
 /// idle entries stay in the kernel, where they survive a restart of the daemon.
 const CROWDED_ENTRIES: usize = CAPACITY as usize / 4 * 3;
 
-/// How many entries are charged to each limit. A quota limits one workload or pair of peers, and a
-/// pool is shared by all.
+/// How many map entries are charged to each quota and pool. A quota limits the entries of one
+/// workload or pair of peers. A pool is a limit that all workloads share.
 #[derive(Default)]
 pub(super) struct Usage {
     pub(super) quotas: BTreeMap<Key, u64>,

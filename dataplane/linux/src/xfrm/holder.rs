@@ -29,7 +29,7 @@ const PID_FILE: &str = "esp-holder.pid";
 /// How long to wait for a killed process to exit, in milliseconds.
 const EXIT_TIMEOUT_MS: u16 = 5000;
 
-/// The socket, and the other process that holds it open.
+/// The ESP socket, and the idle process that keeps it open while the daemon is down.
 #[derive(Debug)]
 pub(crate) struct Holder {
     socket: UdpSocket,
@@ -42,8 +42,9 @@ pub(crate) struct Holder {
 }
 
 impl Holder {
-    /// Takes the ESP socket from the process that keeps it open (the holder), or opens the socket
-    /// and starts a holder. A holder whose socket has another address is killed.
+    /// Adopts the ESP socket from the process that an earlier daemon started to keep it open. If
+    /// there is none, opens a new socket and starts such a process. An earlier process whose socket
+    /// is not bound to `local` is killed and replaced.
     pub(crate) fn open(
         local: SocketAddr,
         directory: &Path,
@@ -95,7 +96,8 @@ impl Holder {
         fs::write(&self.pid_file, child.id().to_string())
     }
 
-    /// Kills the holder and closes the socket, so the kernel stops decrypting.
+    /// Closes the ESP socket and kills the process that keeps it open, so the kernel stops
+    /// decrypting.
     pub(crate) fn kill(mut self) -> io::Result<()> {
         if let Some(process) = &self.process {
             process.kill()?;
@@ -115,7 +117,7 @@ pub(crate) fn sweep(directory: &Path) -> io::Result<()> {
     remove_if_exists(&directory.join(PID_FILE))
 }
 
-/// Whether an earlier daemon left a process that holds a socket.
+/// Whether an earlier daemon left a process that keeps an ESP socket open.
 pub(crate) fn has_leftover_socket(directory: &Path) -> bool {
     find(directory).is_some()
 }
@@ -127,8 +129,8 @@ fn remove_if_exists(path: &Path) -> io::Result<()> {
     }
 }
 
-/// Finds an earlier daemon's holder and its socket. The pid may have been reused, so the socket's
-/// type is checked.
+/// Finds the process that an earlier daemon started to keep the ESP socket open, and that socket.
+/// The pid may have been reused, so this checks that the socket is set up for ESP in UDP.
 fn find(directory: &Path) -> Option<(Process, UdpSocket)> {
     let pid = fs::read_to_string(directory.join(PID_FILE)).ok()?;
     let process = Process::open(pid.trim().parse().ok()?).ok()?;

@@ -116,7 +116,8 @@ fn address_at(family: u16, bytes: &[u8], at: usize) -> Option<IpAddr> {
     address_of(bytes.get(at..at + len)?)
 }
 
-/// A lifetime without limits. The keyring counts usage and replaces keys long before any limit.
+/// Encodes an XFRM lifetime without limits. None are needed, because the daemon's keyring tracks
+/// each key's usage and replaces it in time.
 fn unlimited() -> [u8; LIFETIME] {
     let mut bytes = [0; LIFETIME];
     // The soft and hard limits on bytes and packets. The time limits stay 0, which means none.
@@ -226,7 +227,8 @@ impl Sa {
                     sa.window = u32_at(value, 20)?;
                     let long = |low, high| Some(u64::from(high?) << 32 | u64::from(low?));
                     let out = long(u32_at(value, 4), u32_at(value, 12))?;
-                    // An SA uses only one of the two counters, depending on its direction.
+                    // The kernel reports an outbound and an inbound sequence number. An SA advances
+                    // only the one for its direction, so take the larger.
                     usage.sequence = out.max(long(u32_at(value, 8), u32_at(value, 16))?);
                 }
                 _ => {}
@@ -278,7 +280,7 @@ pub(crate) enum Action {
 pub(crate) struct Policy {
     pub(crate) selector: Selector,
     pub(crate) action: Action,
-    /// The lowest wins.
+    /// Among the policies that match a packet, the one with the lowest value applies.
     pub(crate) priority: u32,
 }
 

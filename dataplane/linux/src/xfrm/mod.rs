@@ -86,14 +86,14 @@ pub struct KernelEncryptor {
     /// The SAs that have been created. Creating one a second time would reuse its sequence numbers.
     created: BTreeSet<SaId>,
     state: State,
-    /// The SAs that someone else removed or changed, as last reported in [`Installed::lost`].
+    /// The SAs that other software removed or changed, as last reported in [`Installed::lost`].
     lost: BTreeSet<SaId>,
 }
 
 /// The state that is persisted for the next daemon.
 #[derive(Debug, Clone, Default, Serialize, Deserialize)]
 struct State {
-    /// The last installed tables. The file contains them without keys.
+    /// The peers and SAs that were installed last. Their keys are zeroed in the persisted file.
     tables: Option<Tables>,
     sums: Totals,
 }
@@ -133,7 +133,8 @@ pub enum KernelError {
     /// `nft` refused the table that drops clear text.
     #[error("cannot update the nft table that drops cleartext: {0}")]
     Nft(OpError),
-    /// The kernel rejected a part of the desired state. The next installation retries that part.
+    /// The kernel rejected some of the desired state. The next call to `install` retries what was
+    /// rejected.
     #[error("XFRM: {0}")]
     Refused(String),
     /// A file could not be written.
@@ -163,8 +164,8 @@ impl KernelEncryptor {
         if found.is_empty() { Ok(()) } else { Err(found) }
     }
 
-    /// Opens the ESP port, blocks cleartext, and adopts an earlier daemon's state, which keeps
-    /// working unchanged.
+    /// Opens the ESP port and blocks cleartext. SAs and policies that an earlier daemon installed
+    /// are adopted unchanged, so their traffic continues.
     ///
     /// # Errors
     /// Fails if the port is taken or the kernel has no XFRM.
@@ -191,7 +192,8 @@ impl KernelEncryptor {
         holder::has_leftover_socket(directory)
     }
 
-    /// Removes everything that an earlier daemon left.
+    /// Removes what an earlier daemon left: the encrypted link, the SAs and policies, the nftables
+    /// table, the ESP socket and the state file.
     ///
     /// # Errors
     /// Returns the first removal that fails.
@@ -207,14 +209,15 @@ impl KernelEncryptor {
         remove_if_exists(path)
     }
 
-    /// The tables that this or an earlier daemon installed last. An earlier daemon's tables contain
-    /// only the SAs whose keys could be read back from the kernel.
+    /// The peers and SAs that were installed last. If an earlier daemon installed them, this
+    /// includes only the SAs whose keys could be read back from the kernel.
     #[must_use]
     pub fn tables(&self) -> Option<&Tables> {
         self.state.tables.as_ref()
     }
 
-    /// Installs these tables in place of any others. They are in effect when this returns.
+    /// Replaces our SAs and policies in the kernel with the ones that `tables` calls for. They are
+    /// in effect when this returns.
     ///
     /// # Errors
     /// Fails if the kernel's state cannot be read, or if the kernel rejects a part of the tables.
@@ -277,7 +280,7 @@ impl KernelEncryptor {
         Ok(observed)
     }
 
-    /// Returns the counters of each SA in the last installed tables.
+    /// Returns the kernel's counters for each SA that we have installed.
     ///
     /// # Errors
     /// Fails if the kernel's state cannot be read.
@@ -292,10 +295,11 @@ impl KernelEncryptor {
         Ok(desired.rx.into_iter().chain(desired.tx).filter_map(usage).collect())
     }
 
-    /// Returns each SA's latest sequence number, or [`LOST`] if someone removed or changed it.
+    /// Returns each SA's latest sequence number, or [`LOST`] if other software removed or changed
+    /// the SA.
     ///
-    /// The keyring needs [`LOST`] for the SAs on which a peer's BPF programs send. Failing probes
-    /// reveal the loss of any other SA, but this node's probes never use these.
+    /// Usually this node notices a lost SA because its probes fail. But its probes never use the
+    /// SAs on which a peer's BPF programs send, so only [`LOST`] tells the keyring about those.
     ///
     /// # Errors
     /// Fails if the kernel's state cannot be read.
@@ -315,7 +319,8 @@ impl KernelEncryptor {
             .for_peers(tables.iter().flat_map(|tables| tables.peers.iter().map(|peer| peer.node))))
     }
 
-    /// Removes all our SAs and policies, closes the port and kills its holder.
+    /// Removes all our SAs and policies, closes the ESP socket, and kills the process that keeps it
+    /// open.
     ///
     /// # Errors
     /// Returns the first removal that fails.
@@ -360,7 +365,8 @@ fn ids(tables: &Tables) -> BTreeSet<SaId> {
     rx.chain(tx).collect()
 }
 
-/// Fills the tables with the keys from the kernel, and drops the SAs that it has no keys for.
+/// Fills in each SA's keys from the kernel, because they are not persisted. Drops the SAs whose
+/// keys cannot be read.
 fn with_keys(mut tables: Tables, local: SocketAddr, observed: &Observed) -> Tables {
     for peer in &mut tables.peers {
         let find = |to: IpAddr, spi: Spi, keys: &mut KeyMaterial| {
@@ -419,7 +425,8 @@ fn remove_link() -> Result<(), OpError> {
 fn observe(socket: &mut Socket) -> Result<Observed, NetlinkError> {
     let mut observed = Observed::default();
     let replies = socket.dump(&Sa::dump());
-    // The replies contain the keys of all SAs, including those of other software.
+    // Erase the socket's buffer, because the replies contain the keys of all SAs, even other
+    // software's.
     socket.wipe();
     for mut reply in replies? {
         if let Some((sa, usage)) = Sa::parse(&reply.body).filter(|(sa, _)| plan::is_our_sa(sa)) {
@@ -489,7 +496,8 @@ fn missing(what: String, remedy: &str) -> Missing {
     Missing { what, remedy: remedy.to_owned() }
 }
 
-/// Creates one object of each kind in the calling thread's temporary namespace.
+/// Tries to create the SAs, policies and other objects that encryption needs, and returns what the
+/// kernel lacks. The calling thread must be in a temporary namespace.
 fn probe_features(v6: bool) -> Vec<Missing> {
     let mut found = Vec::new();
     let mut socket = match Socket::open(NETLINK_XFRM) {

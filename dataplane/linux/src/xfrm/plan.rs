@@ -20,11 +20,12 @@ use mesh_types::{NodeNumber, Spi};
 
 use super::message::{Action, Direction, Policy, Sa, Selector, Usage, WINDOW};
 
-/// The port of the inner VXLAN (see `mesh_dataplane`).
+/// The UDP port of the VXLAN packets that travel inside ESP.
 const PORT: u16 = ENCRYPTED_VXLAN_PORT;
 /// The first byte of our reqids. The other three bytes are the peer's node number.
 const REQID: u32 = 0x6d << 24;
-/// The lowest number wins, so foreign policies for other traffic between the nodes come after ours.
+/// The priority of the per-peer policies. The lowest number wins, so it is low to take precedence
+/// over other software's policies between the same nodes.
 const PEER_PRIORITY: u32 = 108;
 const FALLBACK_PRIORITY: u32 = 109;
 
@@ -59,7 +60,8 @@ pub(crate) struct Observed {
 }
 
 impl Observed {
-    /// Whether the kernel has this SA. If it hides the keys (lockdown), the other fields decide.
+    /// Whether the kernel has this SA. A kernel in lockdown mode hides the keys, so only the other
+    /// fields are compared there.
     pub(crate) fn has(&self, sa: &Sa) -> bool {
         self.sas.get(&key(sa)).is_some_and(|(found, _)| {
             let hidden = found.keys == KeyMaterial { key: [0; 32], salt: [0; 4] };
@@ -139,9 +141,9 @@ pub(crate) fn desired(local: SocketAddr, tables: &Tables, lost: &BTreeSet<SaId>)
             all.skipped.insert(peer.node, "its number does not fit in 24 bits");
             continue;
         };
-        // This includes the SAs on which the peer's BPF programs send. They are ordinary ESP with
-        // the peer's reqid, so the inbound policy covers them. This kernel only receives on such
-        // SAs.
+        // The inbound SAs include those on which the peer's BPF programs send. They carry ordinary
+        // ESP and have the peer's reqid, so the same inbound policy covers them. This node never
+        // sends on a BPF SA.
         for rx in peer.inbound().filter(|rx| !lost.contains(&rx.id)) {
             let sa = sa((remote, local), reqid, rx.spi, rx.suite, &rx.keys);
             all.rx.insert(rx.id, sa);
@@ -171,7 +173,7 @@ pub(crate) fn lost(
     rx.into_iter().chain(tx).filter(is_lost).map(|(id, _)| id).collect()
 }
 
-/// One step.
+/// One change to the kernel's SAs or policies.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub(crate) enum Op {
     SetPolicy(Policy),

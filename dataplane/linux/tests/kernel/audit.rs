@@ -1,5 +1,5 @@
-//! Tests a node with so many records that it plans only what changed, and checks its BPF maps a
-//! part at a time.
+//! Tests the engine with a very large number of records. It then plans only what changed, and
+//! checks its BPF maps for damage one part at a time.
 
 use std::{net::Ipv4Addr, sync::Arc};
 

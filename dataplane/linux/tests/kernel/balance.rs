@@ -1,4 +1,5 @@
-//! Compares the programs' balancing with a simple model, on random packets (`BPF_PROG_TEST_RUN`).
+//! Compares the BPF programs' load balancing with a simple model, on random packets
+//! (`BPF_PROG_TEST_RUN`).
 //!
 //! Flows start, continue and end in random order and reuse their ports, while the algorithm, the
 //! weights and the backends' states change. Every packet must go to the backend that the model
@@ -39,7 +40,8 @@ const PUBLISHED: SocketAddrV4 = SocketAddrV4::new(NODE, 8080);
 const UPLINK: [u8; 6] = [0x0e, 1, 2, 3, 4, 5];
 /// The task that calls the VIP. It is a backend too, so some of its flows are hairpins.
 const CLIENT: u8 = 1;
-/// The backends' endpoints on the overlay network. On the ingress network they are 100 higher.
+/// The backends' endpoint ids on the overlay network. Their ids on the `ingress` network are 100
+/// higher.
 const TASKS: [u8; 6] = [CLIENT, 11, 12, 13, 14, 15];
 const REDIRECT: i32 = 7;
 /// The capacity of the table of unestablished flows (`FLOWS_NEW`).
@@ -64,7 +66,8 @@ fn the_programs_balance_as_the_model_does() {
             run.change(Algorithm::ALL[phase % 5]);
             engine.set_records(run.records(&net.records()));
             let mut desired = engine.desired().unwrap();
-            // The test plays the part of IPVS, on a separate link.
+            // The test stands in for IPVS. It injects packets on `lb0` as if IPVS had already
+            // chosen their backend.
             let link = Program::Current(LinkRef::Index(if_nametoindex("lb0").unwrap()));
             desired.objects.insert(Key::Hook(Hook::FromIpvs), Value::Hook(link));
             assert!(engine.reconcile(&desired).await.is_converged());
@@ -73,7 +76,8 @@ fn the_programs_balance_as_the_model_does() {
                 run.compare_loads(&engine);
             }
             if phase % 7 == 6 {
-                // A day later, the collector removes the established flows.
+                // Run the flow collector as if a day had passed, so that all established flows
+                // expire.
                 while engine.collect_flows(monotonic_ns() + 86_400_000_000_000) > 0 {}
                 run.flows.retain(|flow| flow.stage != Stage::Established);
                 run.compare_loads(&engine);
@@ -115,7 +119,8 @@ fn forward_from_peer(engine: &Engine, flow: &Flow, called: SocketAddrV4, flags: 
     flow.send(engine, hook, &sent);
 }
 
-/// The address that the client calls moves to node 2, and back.
+/// A flow's packets enter the cluster at this node, then at node 2, then here again, as when a
+/// floating address moves. Replies must return through the node at which the last request entered.
 fn replies_follow_a_flow_to_another_ingress_node(engine: &Engine) {
     let flow = local_flow("203.0.113.1:4000".parse().unwrap());
     flow.send_request(engine, TCP_SYN);
@@ -129,7 +134,9 @@ fn replies_follow_a_flow_to_another_ingress_node(engine: &Engine) {
     flow.send_reply(engine, TCP_ACK);
 }
 
-/// One client port calls two nodes, so the second flow takes over the first flow's reply entry.
+/// A client closes a connection, and calls node 2 from the same port. That second flow reaches the
+/// same backend, and takes over the map entry for its replies. When a third flow replaces the
+/// closed one, it must not delete that entry.
 fn a_new_flow_keeps_a_reply_entry_that_another_flow_took_over(engine: &Engine) {
     let flow = local_flow("203.0.113.3:4000".parse().unwrap());
     flow.send_request(engine, TCP_SYN);
@@ -144,7 +151,9 @@ fn a_new_flow_keeps_a_reply_entry_that_another_flow_took_over(engine: &Engine) {
     assert_eq!(flow.send(engine, from_task(101), &reply)[30..34], PEER.octets());
 }
 
-/// One client port calls many node addresses, so each flow needs its own port towards the backend.
+/// A client calls 8,000 node addresses from one port, so each flow needs a different translated
+/// source port towards the backend. Each flow is reset at once and must release its port, or later
+/// flows would find none.
 fn flows_that_were_reset_give_up_their_ports(engine: &Engine) {
     let flow = local_flow("203.0.113.2:4000".parse().unwrap());
     for host in 0..if in_vm() { 0 } else { 8000 } {
@@ -214,7 +223,7 @@ struct Run {
 }
 
 impl Run {
-    /// xorshift64*.
+    /// Returns a random number below `end`, using xorshift64*.
     fn below(&mut self, end: usize) -> usize {
         self.random ^= self.random >> 12;
         self.random ^= self.random << 25;
@@ -335,7 +344,8 @@ impl Run {
         self.open_flow(engine, Flow { entrance, tcp, client, backend: 0, stage: Stage::Requested });
     }
 
-    /// Starts a flow that reuses an earlier flow's port. The earlier backend must not affect it.
+    /// Starts a flow that reuses an earlier flow's client port. If it gets another backend, packets
+    /// from the earlier backend must no longer be translated.
     fn begin_after(&mut self, engine: &Engine, earlier: Flow) {
         let backend = self.open_flow(engine, Flow { stage: Stage::Requested, ..earlier });
         if earlier.entrance == Entrance::Vip && earlier.backend != backend && !earlier.is_local() {
@@ -510,8 +520,8 @@ fn tunnelled(vni: u32, inner: &[u8]) -> ((Hook, String), Vec<u8>) {
     ((Hook::FromUplink, "up0".into()), frame(UPLINK, mac(ENDPOINT, 99), ends, None, &vxlan))
 }
 
-/// Builds a TCP segment with these flags, or else a UDP datagram. It has no checksums, because the
-/// programs do not verify them.
+/// Builds a TCP segment with `flags`, or a UDP datagram if that is `None`. It has no checksums,
+/// because the BPF programs do not verify them.
 fn frame(
     to: [u8; 6],
     from: [u8; 6],

@@ -1,5 +1,6 @@
-//! Tests the BPF path, on which the programs encrypt and decrypt single packets. The tests take the
-//! place of the packet process: they write the keys, and check the packets with `mesh_esp::wire`.
+//! Tests the BPF path, on which the BPF programs encrypt and decrypt non-GSO packets themselves.
+//! The tests take the place of the packet process: they write the keys into the maps, and check the
+//! packets with `mesh_esp::wire`.
 
 mod cipher;
 mod exchange;
@@ -60,7 +61,7 @@ impl Sa {
         packet
     }
 
-    /// The frame in a UDP payload, which must be authentic.
+    /// Decrypts a UDP payload, and returns the inner frame. Panics if authentication fails.
     fn decrypt(&self, packet: &[u8]) -> Vec<u8> {
         let mut packet = packet.to_vec();
         let sequence = wire::parse(&packet).unwrap().sequence_low.into();
@@ -79,7 +80,7 @@ fn pin(pins: &Path, name: &str) -> PathBuf {
 }
 
 /// One entry of a BPF map. A write replaces the whole entry and would undo a concurrent update by
-/// the programs, so write only while no packets flow.
+/// the BPF programs, so write only while no packets flow.
 struct Entry {
     map: RawMap,
     index: u32,
@@ -109,10 +110,10 @@ impl Entry {
     }
 }
 
-/// Where a [`Peer`] has the counter of its first SA.
+/// The offset in a [`Peer`] of the first outbound SA's sequence number.
 const SEQUENCE: usize = offset_of!(Peer, outbound) + offset_of!(Outbound, sequence);
 
-/// A node's entries for one peer.
+/// A node's SAs for one peer, and the BPF map entries that hold them.
 struct Keys {
     peer: Entry,
     inbound: Entry,

@@ -48,7 +48,7 @@ use crate::{
     xfrm,
 };
 
-/// The service of the tasks that are not backends.
+/// The service of all tasks that are not backends of `web`.
 pub(crate) const OTHER: ServiceId = ServiceId::from_bits(1);
 pub(crate) const OVERLAY_VNI: u32 = 5000;
 pub(crate) const INGRESS_VNI: u32 = 4096;
@@ -57,7 +57,7 @@ pub(crate) const CLIENT: Ipv4Addr = Ipv4Addr::new(198, 51, 100, 7);
 pub(crate) const ROUTER: Ipv4Addr = Ipv4Addr::new(192, 0, 2, 1);
 /// The capacity of each node's map of network policy rules.
 pub(crate) const POLICY_RULES: u32 = 8192;
-/// The MAC that [`Cluster::set_uplink_mac`] gives.
+/// The MAC that [`Cluster::set_uplink_mac`] assigns to a node's uplink.
 pub(crate) const UPLINK_MAC: [u8; 6] = [0x52, 0, 0, 0, 0, 1];
 /// The router's IPv6 address on the switch.
 const ROUTER6: Ipv6Addr = Ipv6Addr::new(0xfd00, 1, 0, 0, 0, 0, 0, 0xff);
@@ -65,7 +65,7 @@ const ROUTER6: Ipv6Addr = Ipv6Addr::new(0xfd00, 1, 0, 0, 0, 0, 0, 0xff);
 /// defaults allow.
 pub(crate) const NO_RATE_LIMITS: &str = "net.ipv4.icmp_ratelimit=0 net.ipv6.icmp.ratelimit=0";
 
-/// How a node sends and receives tunnel packets, and how its programs are attached.
+/// How a node sends and receives tunnel packets, and how its BPF programs are attached.
 #[derive(Debug, Clone, Copy, Default)]
 pub(crate) struct Mode {
     pub(crate) via_device: bool,
@@ -79,7 +79,7 @@ pub(crate) struct Mode {
 pub(crate) enum Encryption {
     #[default]
     None,
-    /// No encrypted link, with the clear tunnel over IPv6.
+    /// No encrypted link. The unencrypted VXLAN tunnel runs over IPv6.
     NoneV6,
     /// A TAP device, connected to the TAPs of the other nodes.
     Tap,
@@ -107,7 +107,7 @@ impl Encryption {
     }
 }
 
-/// A task of the cluster. Its overlay endpoint has number `id`, its `gw0` 100 + `id`.
+/// A task of the cluster. Its `eth0` has the endpoint id `id`, and its `gw0` has 100 + `id`.
 #[derive(Debug, Clone)]
 pub(crate) struct Task {
     pub(crate) netns: String,
@@ -134,7 +134,8 @@ pub(crate) struct Cluster {
     members: Vec<Member>,
     tasks: BTreeMap<&'static str, Task>,
     records: RecordSet,
-    /// The connection between the encrypted links, if there are any.
+    /// The simulated wire between the nodes' encrypted links, or `None` if the cluster is
+    /// unencrypted.
     wire: Option<EncryptedWire>,
     kernels: Vec<KernelEncryptor>,
     overlay: Overlay,
@@ -158,7 +159,7 @@ impl Cluster {
         Self::over(test, modes, &vec![Uplink::Ethernet; modes.len()])
     }
 
-    /// Like [`Self::new`], with an uplink for each node.
+    /// Like [`Self::new`], but takes the kind of uplink for each node.
     pub(crate) fn over(test: &str, modes: &[Mode], uplinks: &[Uplink]) -> Self {
         let prefix = format!("mesh-{test}-{}", std::process::id());
         let mut cluster = Self {
@@ -184,7 +185,7 @@ impl Cluster {
         cluster
     }
 
-    /// Gives a node its encrypted link, from its next round on.
+    /// Gives a node its encrypted link. This takes effect in the node's next reconciliation round.
     pub(crate) fn set_encryption(&mut self, number: u64, encryption: Encryption) {
         let (name, router) = (self.netns(&format!("n{number}")), self.netns("router"));
         let v6 = tunnel_end(number, encryption).is_ipv6();
@@ -271,12 +272,12 @@ impl Cluster {
         &self.records
     }
 
-    /// The cluster's records. Changes to them take effect in the next round.
+    /// The cluster's records. Changes to them take effect in the next reconciliation round.
     pub(crate) fn records_mut(&mut self) -> &mut RecordSet {
         &mut self.records
     }
 
-    /// The records as a node's daemon gives them to its engine.
+    /// The records localized for one node, as its daemon would pass them to its engine.
     fn records_of(&self, number: u64) -> Arc<RecordSet> {
         let mut records = self.records.clone();
         records.localize(node(number), &BTreeSet::new());
@@ -298,7 +299,7 @@ impl Cluster {
         self.wire.as_ref().expect("an encrypted cluster")
     }
 
-    /// A node's engine. Changes to it take effect in the next round.
+    /// A node's data plane engine. Changes to it take effect in the next reconciliation round.
     pub(crate) fn engine(&mut self, number: u64) -> &mut Engine {
         &mut self.members.iter_mut().find(|member| member.number == number).unwrap().engine
     }
@@ -353,8 +354,8 @@ impl Cluster {
             vxlan_port: 4789,
             esp_port: 4500,
             via_device: mode.via_device,
-            // The BPF cipher is slow to verify, so load it only on nodes with a TAP, which alone
-            // can use it.
+            // The verifier takes long to check the BPF cipher, so load it only where it can be
+            // used: on nodes with a TAP.
             encrypt_in_bpf: matches!(mode.encryption, Encryption::Tap),
             force_clsact: mode.clsact,
             gateway_range: "172.30.0.0/20".parse().unwrap(),
@@ -372,8 +373,8 @@ impl Cluster {
         self.members.push(Member { number, netns: name, pins, config, engine, uplink, tun });
     }
 
-    /// Simulates a daemon restart: the node gets a new engine with the old leases. The engine has
-    /// not run a round yet.
+    /// Simulates a daemon restart: the node gets a new engine, which inherits the attached tasks.
+    /// The new engine has not reconciled yet.
     pub(crate) fn restart(&mut self, number: u64) {
         let member = self.members.iter_mut().find(|member| member.number == number).unwrap();
         let mut engine = inside(&member.netns, || Engine::open(member.config.clone()).unwrap());
@@ -396,7 +397,7 @@ impl Cluster {
         result.unwrap_or_else(|cause| panic::resume_unwind(cause));
     }
 
-    /// Restarts a node with another `publish_on`, and runs a round on it.
+    /// Restarts a node with another `publish_on`, and reconciles it.
     pub(crate) fn publish_on(&mut self, number: u64, publish_on: PublishOn) {
         let member = self.members.iter_mut().find(|member| member.number == number).unwrap();
         member.config.publish_on = publish_on;
@@ -411,7 +412,7 @@ impl Cluster {
         netns::remove(&netns).unwrap();
     }
 
-    /// Sets the balancing labels of `web`, from the next round on.
+    /// Sets the load balancing labels of `web`. They take effect in the next reconciliation round.
     pub(crate) fn label(&mut self, labels: &[(&str, &str)]) {
         let labels = labels.iter().map(|(key, value)| (key.to_string(), value.to_string()));
         let balancing = mesh_types::balance::Balancing::from_labels(&labels.collect()).unwrap();
@@ -425,8 +426,8 @@ impl Cluster {
         format!("{}-{name}", self.prefix)
     }
 
-    /// Starts a task. A `backend` serves the published ports and the VIP. Other tasks get a
-    /// node-local `gw0`.
+    /// Starts a task. If `backend` is set, it serves the VIP and the published ports of `web`, and
+    /// its `gw0` is on the `ingress` network. Otherwise its `gw0` is node-local.
     pub(crate) fn add_task(&mut self, name: &'static str, on: u64, id: u64, backend: bool) {
         self.plug(name, on, self.interfaces(id, backend), backend);
     }
@@ -489,8 +490,8 @@ impl Cluster {
         mut interfaces: [InterfaceSpec; 2],
         service: ServiceId,
     ) {
-        // Set the policy identity only for `gw0`. The overlay interface must get it from its
-        // endpoint record.
+        // Set the network policy identity only on `gw0`. For the overlay interface, the engine must
+        // derive it from the endpoint's record.
         interfaces[1].identity = Identity::of_service(service);
         let netns = self.netns(name);
         let path = netns::create(&netns).expect("a namespace");
@@ -556,7 +557,7 @@ impl Cluster {
         side
     }
 
-    /// Publishes a port of `web` on every node, from the next round on.
+    /// Publishes a port of `web` on every node. This takes effect in the next reconciliation round.
     pub(crate) fn publish(&mut self, published: u16) {
         for protocol in [Protocol::Tcp, Protocol::Udp] {
             self.published().ports.push(PortSpec { protocol, target: 80, published });
@@ -568,7 +569,8 @@ impl Cluster {
         self.records.services.get_mut(&(INGRESS, WEB)).unwrap()
     }
 
-    /// Removes the service with its VIP and its ports, from the next round on.
+    /// Removes `web` with its VIP and its published ports. This takes effect in the next
+    /// reconciliation round.
     pub(crate) fn remove_service(&mut self) {
         self.records.services.clear();
     }
@@ -618,12 +620,13 @@ impl Cluster {
         }
     }
 
-    /// Sets whether the managers consider a node lost, from the next round on.
+    /// Sets whether the managers consider a node lost. This takes effect in the next reconciliation
+    /// round.
     pub(crate) fn set_lost(&mut self, number: u64, lost: bool) {
         self.records.nodes.get_mut(&node(number)).unwrap().lost = lost;
     }
 
-    /// Sets a node's unreachable peers, and runs a round on that node.
+    /// Tells a node which of its peers are unreachable, and reconciles it.
     pub(crate) fn set_withdrawn(&mut self, number: u64, others: &[u64]) {
         let member = self.members.iter_mut().find(|member| member.number == number).unwrap();
         let nodes: BTreeSet<_> = others.iter().map(|other| node(*other)).collect();
@@ -637,7 +640,7 @@ impl Cluster {
         self.round(number);
     }
 
-    /// Runs a round on one node, which must converge.
+    /// Runs a reconciliation round on one node, and asserts that it converges.
     pub(crate) fn round(&mut self, number: u64) -> Report {
         let report = self.drive(number, |engine| block_on(engine.round()));
         assert!(report.is_converged(), "n{number}: {:#?}", report.failures);
@@ -659,7 +662,7 @@ impl Cluster {
         })
     }
 
-    /// Runs a round on every node, so that all have applied the current records.
+    /// Reconciles every node, so that all have applied the current records.
     pub(crate) fn settle(&mut self) {
         for number in 1..=self.members.len() as u64 {
             self.round(number);
@@ -732,8 +735,8 @@ impl Drop for Cluster {
     }
 }
 
-/// A node per mode, two networks, and the service `web`: a VIP, and port 8080 published. Nobody
-/// listens on the target of port 8081.
+/// Builds the records for one node per mode, two networks, and the service `web`. The service has a
+/// VIP and publishes the ports 8080 and 8081. No server listens behind 8081.
 fn records(modes: &[Mode]) -> RecordSet {
     let encrypted = modes.iter().any(|mode| mode.encryption.is_enabled());
     let mut set = RecordSet::default();

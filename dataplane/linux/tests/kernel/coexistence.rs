@@ -17,18 +17,19 @@ use crate::{
     tun_link::TunLink,
 };
 
-/// The host on the nodes' second link.
+/// The address of an external host that is connected only to the nodes' second interface, `up1`.
 const SIDE: Ipv4Addr = Ipv4Addr::new(203, 0, 113, 99);
 
-/// Returns a cluster name and a mode for each way of attaching programs: tcx if available, and
-/// clsact. A virtual machine is slow, so it tests only its kernel's default. Linux 6.1 has no tcx.
+/// Returns a cluster name and a mode for each way of attaching BPF programs: the kernel's default,
+/// and clsact. Virtual machines are slow, so they test only the default. That still covers clsact,
+/// on Linux 6.1.
 fn attach_modes(test: &str) -> impl Iterator<Item = (String, Mode)> {
     let clsact = (format!("{test}-cls"), Mode { clsact: true, ..Mode::default() });
     [(test.to_owned(), Mode::default())].into_iter().chain((!in_vm()).then_some(clsact))
 }
 
-/// An operator's tc filters on the uplink's ingress and egress still drop packets, because our
-/// programs pass foreign traffic on to the next filter.
+/// An operator's tc filters on the uplink's ingress and egress still drop packets, because our BPF
+/// programs pass unrelated traffic on to the next filter.
 #[test]
 fn filters_behind_ours_still_run() {
     for (name, mode) in attach_modes("filter") {
@@ -38,7 +39,8 @@ fn filters_behind_ours_still_run() {
         let (node, router) = (cluster.netns("n1"), cluster.netns("router"));
         sh(&format!("tc -n {node} qdisc add dev up0 clsact 2>/dev/null || true"));
         for side in ["ingress", "egress"] {
-            // The filter drops datagrams from port 9999, and has no verdict on others.
+            // The filter drops datagrams from port 9999, and passes other packets on to the next
+            // filter.
             sh(&format!(
                 "tc -n {node} filter add dev up0 {side} pref 60000 protocol ip bpf direct-action \
                  bytecode '4,40 0 0 34,21 0 1 9999,6 0 0 2,6 0 0 4294967295,'"
@@ -104,9 +106,9 @@ fn answers_to_published_ports_arrive() {
     }
 }
 
-/// The BPF programs mark the packets that they send in `tc_index`. A task can set that mark too,
-/// and it survives a veth. The task's packet must still be inspected on the uplink's egress, or its
-/// reply would not arrive.
+/// The BPF programs mark their own packets in `tc_index`, so that the uplink's egress program can
+/// skip them. A task can set the same mark, and it survives the veth. The egress program must still
+/// track the task's packet, or the reply would go to the published port instead.
 #[test]
 fn a_mark_from_elsewhere_does_not_count() {
     let mut cluster = Cluster::new("mark", &[Mode::default()]);
@@ -114,7 +116,7 @@ fn a_mark_from_elsewhere_does_not_count() {
     cluster.add_task("c", 1, 3, false);
     cluster.settle();
     let task = cluster.netns("c");
-    // The class of a filter that matches becomes the packet's `tc_index`.
+    // Forge the mark with a match-all filter: its class id becomes the packet's `tc_index`.
     sh(&format!(
         "tc -n {task} qdisc add dev gw0 clsact &&
          tc -n {task} filter add dev gw0 egress bpf bytecode '1,6 0 0 4294967295,' classid :6d65"
@@ -147,7 +149,8 @@ fn publishing_a_port_cuts_no_connection_from_it() {
     assert_eq!(&text, b"late");
 }
 
-/// Replies arrive even if they are fragmented, or if they answer a broadcast, as in DHCP.
+/// The host sends from a port number that is published. It must get the replies even if they are
+/// fragmented, or if they answer a broadcast, as in DHCP.
 #[test]
 fn replies_to_broadcasts_and_fragmented_replies_arrive() {
     let mut cluster = Cluster::new("stranger", &[Mode::default()]);
@@ -221,7 +224,8 @@ fn links_without_ethernet_have_the_published_ports() {
     }
 }
 
-/// Replies to tasks may arrive on any link that the host routes by, even one without an address.
+/// Replies to a task's outgoing connections must be accepted on any link that the host has a route
+/// through, even one without an address.
 #[test]
 fn tasks_are_answered_by_links_without_an_address() {
     let mut cluster = Cluster::new("nameless", &[Mode::default()]);

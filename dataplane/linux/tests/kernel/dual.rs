@@ -32,15 +32,16 @@ const A: u8 = 1;
 const C: u8 = 3;
 const D: u8 = 4;
 
-/// The backend task and the port on which a [`Pair`] runs its server. [`PUBLISHED`] leads to this
-/// port.
+/// The backend task and the port on which a [`Pair`] runs its server. The port is published as
+/// [`PUBLISHED`].
 const BACKEND: (&str, u16) = ("a", 82);
 const PUBLISHED: u16 = 8082;
-/// The port of the server on the client's host.
+/// The port of a server outside the cluster, in the namespace `client`.
 const OUTSIDE: u16 = 53;
 
-/// Two nodes. The only backend `a` and the task `c` are on the first, and the task `d` is on the
-/// second. `a` serves port 80 in both families, and the client serves [`OUTSIDE`].
+/// A cluster of two nodes. Node 1 has the tasks `a` and `c`, and node 2 has `d`. `a` is the only
+/// backend, and serves port 80 in both families. The external host `client` serves the port
+/// [`OUTSIDE`].
 struct Fixture {
     _servers: [Server; 2],
     cluster: Cluster,
@@ -106,7 +107,7 @@ fn all_encrypted_by_a_process() {
     run("all-tap", Encryption::Tap, SCENARIOS);
 }
 
-/// This uses real XFRM if the kernel supports it.
+/// Uses real XFRM if the kernel supports it, and otherwise a route that simulates it.
 #[test]
 fn all_encrypted_by_the_kernel() {
     run("all-xfrm", if can_encrypt() { Encryption::Kernel } else { Encryption::Device }, SCENARIOS);
@@ -128,7 +129,8 @@ fn run(name: &str, encryption: Encryption, scenarios: &[Scenario]) {
     run_all(&mut fixture.cluster, "no offloads");
 }
 
-/// Takes each path once, which is quick enough for the emulated machine with the oldest kernel.
+/// Calls a task, a VIP and a published port once in each family. This subset is quick enough for
+/// the slow virtual machine that runs the oldest kernel.
 #[test]
 fn each_path_once() {
     let Fixture { cluster, .. } = &Fixture::new("once", Overlay::DualStack);
@@ -179,7 +181,7 @@ fn assert_udp_refused(cluster: &Cluster, from: &str, to: IpAddr, port: u16) {
     assert_eq!(result.map_err(|error| error.kind()), Err(ErrorKind::ConnectionRefused));
 }
 
-/// Sends enough over TCP, in both directions, that segments are merged.
+/// Transfers enough data over TCP, in both directions, that the kernel uses GSO packets.
 fn assert_carries_bulk(cluster: &Cluster, from: &str, to: IpAddr, port: u16) {
     cluster.step(format!("bulk TCP from {from} to port {port} of {to}"));
     Connection::open(&cluster.netns(from), to, port).unwrap().exchange(150_000).unwrap();

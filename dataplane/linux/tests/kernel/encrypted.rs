@@ -1,8 +1,8 @@
-//! Tests what encrypted networks must not let through, over a simulated wire between their links.
+//! Tests that encrypted networks let no cleartext or forged frames through.
 //!
 //! Threads stand in for the packet process. Like it, they carry frames from one node's TAP to
-//! another's according to the MACs. So the underlay should carry no traffic of an encrypted
-//! network.
+//! another's according to the MACs. They bypass the underlay, so any traffic of an encrypted
+//! network that appears there is a leak.
 
 use std::{
     collections::BTreeMap,
@@ -61,7 +61,7 @@ struct Shared {
     /// The node of each endpoint.
     owners: Mutex<BTreeMap<u64, u64>>,
     frames: AtomicU64,
-    /// The length of the longest frame that had no GSO segment size.
+    /// The length of the longest non-GSO frame carried so far.
     longest: AtomicU64,
 }
 
@@ -109,12 +109,12 @@ impl EncryptedWire {
         self.shared.write(number, &[&[0; HEADER], frame].concat());
     }
 
-    /// How many frames were carried.
+    /// How many frames have been carried between the TAPs.
     pub(crate) fn frames(&self) -> u64 {
         self.shared.frames.load(Ordering::SeqCst)
     }
 
-    /// The length of the longest frame, excluding those that were still to be segmented.
+    /// The length of the longest non-GSO frame carried so far.
     pub(crate) fn longest(&self) -> u64 {
         self.shared.longest.load(Ordering::SeqCst)
     }
@@ -171,8 +171,8 @@ impl Shared {
     }
 }
 
-/// Marks a routing mesh frame as relayed if its sender is not its ingress node, as the packet
-/// process does after decrypting.
+/// Marks a routing mesh frame as relayed if node `from` is not the node that the client called. The
+/// packet process does the same after decrypting.
 fn open(from: u64, frame: &mut [u8]) {
     if frame[0] == MESH_FORWARD && number_of(&frame[6..12]) != from {
         frame[0] = MESH_RELAYED;
@@ -189,7 +189,7 @@ pub(crate) fn open_tap() -> File {
     const IFF_NO_PI: i16 = 0x1000;
     const IFF_VNET_HDR: i16 = 0x4000;
     const TUNSETOFFLOAD: libc::c_ulong = 0x4004_54d0;
-    // Checksums and TCP segments of IPv4 and IPv6.
+    // `TUN_F_CSUM`, `TUN_F_TSO4` and `TUN_F_TSO6`.
     const OFFLOADS: libc::c_ulong = 1 | 2 | 4;
     let file = open_device(TAP, IFF_TAP | IFF_NO_PI | IFF_VNET_HDR);
     // SAFETY: this ioctl takes an integer, not a pointer.
@@ -228,7 +228,7 @@ impl Capture {
         Self(inside(netns, || socket(family, kind, SockFlag::SOCK_NONBLOCK, all).unwrap()))
     }
 
-    /// Counts the frames captured since the last call that contain the marker.
+    /// Counts the frames that contain [`MARKER`], among those captured since the last call.
     fn marked(&self) -> usize {
         let mut buffer = vec![0; 70_000];
         let mut found = 0;
@@ -252,7 +252,7 @@ fn cluster(name: &str, modes: [Mode; 3]) -> Cluster {
     cluster
 }
 
-/// Sends the marker from one task to another.
+/// Sends [`MARKER`] in a datagram from one task to another.
 fn send_marker(netns: &str, to: Ipv4Addr, port: u16) {
     inside(netns, || {
         let socket = UdpSocket::bind((Ipv4Addr::UNSPECIFIED, 0)).unwrap();
@@ -376,7 +376,7 @@ fn cleartext_is_dropped_without_peers_or_a_daemon() {
         eventually("all are dropped and counted", || dropped(&engine) == so_far);
         drop(engine);
         let so_far = send_all();
-        // The next daemon finds what the programs counted meanwhile.
+        // A new engine must see the drops that the BPF programs counted while no daemon ran.
         let engine = sandbox.engine();
         eventually("all are dropped and counted", || dropped(&engine) == so_far);
         assert_eq!(receive_within(&target, Duration::from_millis(50)), None);
@@ -403,7 +403,8 @@ fn without_a_link_nothing_leaves() {
         let before_that = cluster.counted(1, Counter::ToSealed);
         send_marker(&a.netns, d.address, 80);
         send_marker(&c.netns, b.address, 80);
-        // Call the routing mesh on the node without a link. The flows cover both backends.
+        // Call a published port on the node that has no encrypted link. With 20 source ports, some
+        // flows go to the remote backend, and those must be dropped.
         for port in 5000..5020 {
             inside(&client, || {
                 let socket = UdpSocket::bind((CLIENT, port)).unwrap();
@@ -428,7 +429,8 @@ fn without_a_link_nothing_leaves() {
     drop(servers);
 }
 
-/// A device without XFRM policies neither sends nor receives anything.
+/// If the XFRM policies are missing, the VXLAN device for encrypted networks must neither send nor
+/// receive anything.
 #[test]
 fn a_device_without_policies_passes_nothing() {
     for (name, clsact, encryption) in [
@@ -460,7 +462,7 @@ fn a_device_without_policies_passes_nothing() {
     }
 }
 
-/// Frames from the encrypted link are still validated against the endpoints.
+/// Even a decrypted frame must be dropped if it does not match the known endpoints.
 #[test]
 fn forged_frames_of_the_link() {
     let cluster = cluster("forged", [TAPS; 3]);
@@ -572,7 +574,8 @@ fn forged_frames_of_the_link() {
     assert_eq!(receive_within(&target, timeout()).as_deref(), Some(MARKER.as_bytes()));
 }
 
-/// The programs answer probes inside the tunnel, with a reply of the same size as the probe.
+/// The BPF programs answer path probes that arrive on the encrypted link. The reply has the same
+/// size as the probe.
 #[test]
 fn probes_inside() {
     for (name, encryption) in [
@@ -640,13 +643,13 @@ fn low_path_mtu(name: &str, encryption: Encryption) {
         let route = ip(&format!("-n {netns} route get {to}"));
         assert!(route.contains("mtu 1300"), "{route}");
         exchange_udp(&socket, 1272).unwrap();
-        // TCP segments fit in both directions, because the other side learns the path MTU as well.
+        // Bulk TCP must work in both directions, because the server learns the path MTU too.
         Connection::open(netns, to, port).unwrap().exchange(300_000).unwrap();
     }
     // This checks only nodes with a TAP, since a VXLAN device's packets do not cross the simulated
     // wire.
     assert!(cluster.encrypted_wire().longest() <= 1314, "{}", cluster.encrypted_wire().longest());
-    // A node whose path is not limited can use the link's full MTU.
+    // Node 2's path MTU was not lowered, so its task can still send full-size packets.
     ping(&cluster.task("b").netns, &a.address.to_string());
     let socket = udp(&cluster.task("b").netns, a.address, 80);
     exchange_udp(&socket, cluster.mtu() - 28).unwrap();

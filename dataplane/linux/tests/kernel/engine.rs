@@ -1,4 +1,5 @@
-//! Tests one node's engine: repairs, restarts, rejected requests and foreign objects.
+//! Tests one node's data plane engine: repairs, restarts, rejected requests, and kernel objects of
+//! other software.
 
 use std::{net::Ipv4Addr, sync::Arc, time::Instant};
 
@@ -25,7 +26,8 @@ fn run(name: &str, test: impl AsyncFnOnce(&mut Node) + Send) {
     net.inside(async |net| test(net).await);
 }
 
-/// Two tasks on one network reach each other, and a second round finds nothing to do.
+/// Two tasks on one network reach each other, and another reconciliation round finds nothing to
+/// change.
 #[test]
 fn tasks_of_a_node_reach_each_other() {
     run("ping", async |net| {
@@ -39,7 +41,8 @@ fn tasks_of_a_node_reach_each_other() {
         engine.attach(&b, &[net.eth0(3), net.gw0(4)]).await.unwrap();
         println!("second attach: {:?}", started.elapsed());
         ping(&net.name("a"), "10.0.0.3");
-        // ARP retries quickly, so a task that appears just after it was called is found soon.
+        // The task must retry ARP every 100 ms, so that it soon finds a peer that starts just after
+        // the first request.
         let command = format!("ip -n {} ntable show dev eth0", net.name("a"));
         assert_eq!(count(&command, "retrans 100 "), 1);
         let report = engine.round().await;
@@ -53,8 +56,8 @@ fn tasks_of_a_node_reach_each_other() {
     });
 }
 
-/// `Engine::follow` works from a cached copy of the maps. The copy must stay correct, and must not
-/// hide damage from `Engine::round`.
+/// `Engine::follow` reconciles against a cached copy of the BPF maps. The copy must stay correct,
+/// and a full `Engine::round` must still find damage to the real maps.
 #[test]
 fn quick_rounds_leave_nothing_undone() {
     run("quick", async |net| {
@@ -76,7 +79,8 @@ fn quick_rounds_leave_nothing_undone() {
     });
 }
 
-/// One round repairs a manual change and counts it. Each kind of object is tested once.
+/// Damages each kind of kernel object in turn. One reconciliation round must repair it and count
+/// the repair.
 #[test]
 fn corruption_heals() {
     run("heal", async |net| {
@@ -162,8 +166,9 @@ fn corruption_heals() {
     });
 }
 
-/// Our program is detached wherever a BPF link other than the pinned one attaches it. That includes
-/// an earlier daemon's program, which would otherwise run instead of the current one.
+/// Moves the pin of the uplink's BPF link elsewhere, which leaves our program attached by a stray
+/// link. The engine must detach it, even after a restart. Otherwise the old program would run
+/// instead of the current one.
 #[test]
 fn copies_of_programs_are_removed() {
     run("copies", async |net| {
@@ -190,7 +195,8 @@ fn copies_of_programs_are_removed() {
             assert_converged(&report);
             let removed = |op: &&String| op.starts_with("delete stray program");
             assert_eq!(report.applied.iter().filter(removed).count(), 1, "{:#?}", report.applied);
-            // Changes in the first round after a start do not count as repairs.
+            // Expect no repair count after a restart, because a new engine's first changes are not
+            // counted as repairs.
             assert!(restarts || report.healed >= 2, "{:#?}", report.applied);
             let report = engine.round().await;
             assert!(report.applied.is_empty(), "not stable: {:#?}", report.applied);
@@ -200,7 +206,8 @@ fn copies_of_programs_are_removed() {
     });
 }
 
-/// Earlier releases pinned a task's program. A pin that refers to another link is removed.
+/// Earlier releases pinned the BPF link on each task's veth. This test plants such a pin, but
+/// points it at the uplink's BPF link. The engine must remove the pin.
 #[test]
 fn a_wrong_task_pin_is_removed() {
     run("pinned", async |net| {
@@ -229,7 +236,8 @@ fn a_wrong_task_pin_is_removed() {
     });
 }
 
-/// Foreign objects stay unchanged, even if their names resemble ours, and do not make a round fail.
+/// Links, routes and nftables tables of other software stay unchanged, even if their names resemble
+/// ours. They do not make reconciliation fail either.
 #[test]
 fn foreign_objects_are_untouched() {
     run("foreign", async |net| {
@@ -258,7 +266,8 @@ fn foreign_objects_are_untouched() {
     });
 }
 
-/// After a teardown, the settings of `lo` that the host had enabled stay on, and the rest are off.
+/// A teardown turns off the sysctls of `lo` that the engine enabled, but keeps those that the host
+/// had enabled itself.
 #[test]
 fn settings_of_the_host_stay() {
     run("settings", async |net| {
@@ -334,7 +343,8 @@ fn published_ports_are_reserved() {
         let odd: Vec<u16> = (30_001..50_000).step_by(2).collect();
         engine.set_records(publish(&odd));
         assert_converged(&engine.round().await);
-        // The host's own port is adjacent to our last one, so the two form a single range.
+        // The host's own reservation, 50000, adds no entry to the list, because it merges into a
+        // range with our port 49999.
         assert_eq!(list().split(',').count(), odd.len());
         assert!(engine.unreserved().is_none());
         assert_converged(&engine.teardown().await);
@@ -343,8 +353,8 @@ fn published_ports_are_reserved() {
     });
 }
 
-/// A restarted daemon takes over: the maps keep their contents, the links stay attached, and no
-/// packet is lost.
+/// A restarted daemon adopts the kernel state: the BPF maps keep their contents, the interfaces
+/// stay unchanged, and no packet is lost.
 #[test]
 fn a_restart_cuts_nothing() {
     run("restart", async |net| {
@@ -367,8 +377,8 @@ fn a_restart_cuts_nothing() {
         engine.set_records(net.records());
         let report = engine.round().await;
         assert_converged(&report);
-        // A restart may replace only the BPF programs and the nft table. The table is rewritten
-        // because a new engine cannot verify it.
+        // A restart may replace only the BPF programs and the nftables table. The table is
+        // rewritten because a new engine has no earlier listing to compare it with.
         let others: Vec<_> = report
             .applied
             .iter()
@@ -382,8 +392,8 @@ fn a_restart_cuts_nothing() {
     });
 }
 
-/// When a task's namespace ends, so do its interfaces. The next round reports that and removes the
-/// task's map entries.
+/// Deleting a task's namespace deletes its interfaces too. The next reconciliation round must
+/// report that, and remove the task's BPF map entries.
 #[test]
 fn a_namespace_that_ends_is_reported() {
     run("gone", async |net| {
@@ -478,7 +488,8 @@ fn bad_attachments_are_refused() {
         assert!(error.contains("endpoint 1 is plugged into"), "{error}");
         let error = engine.attach("/proc/none".as_ref(), &[]).await.unwrap_err().to_string();
         assert!(error.contains("/proc/none"), "{error}");
-        // The kernel rejects a name that is taken inside the task, and nothing is left behind.
+        // The namespace already has an `eth0`, so the kernel rejects the veth. The failed
+        // attachment must leave nothing behind.
         sh(&format!("ip -n {} link add eth0 type veth peer name eth1", net.name("b")));
         let error = engine.attach(&b, &[net.eth0(3)]).await.unwrap_err().to_string();
         assert!(error.contains("mv0000000003"), "{error}");
@@ -538,12 +549,13 @@ fn replies_of_published_ports_have_their_own_route() {
         // `ingress`.
         let route_get = |to: &str| format!("ip -n {name} route get {to} from 10.255.0.2");
         assert_eq!(count(&route_get("10.255.0.77"), "via 10.255.0.254"), 1);
-        // The task's own links, as for nested containers, keep their routes.
+        // Links that the task creates itself, for example for nested containers, keep their routes.
         ip(&format!("-n {name} link add nested0 type veth peer name nested1"));
         ip(&format!("-n {name} address add 172.17.0.1/16 dev nested0"));
         ip(&format!("-n {name} link set nested0 up"));
         assert_eq!(count(&route_get("172.17.0.2"), "dev nested0"), 1);
-        // The first two changes reproduce the state in which an earlier release left a task.
+        // Each of these changes must be repaired. The first two also simulate a task from an
+        // earlier release, which had no routing rules for replies.
         for damage in ["rule del priority 32765", "route flush table 28005", "link set gw0 down"] {
             ip(&format!("-n {name} {damage}"));
             assert_converged(&engine.round().await);
@@ -579,11 +591,12 @@ fn a_gateway_with_another_name_is_also_gw0() {
     });
 }
 
-/// The engine does not reread every task's namespace in every round. One round must still repair
-/// damage in all of them.
+/// A reconciliation round normally rereads only a few of the tasks' namespaces. If all of them are
+/// damaged at once, one round must still repair them all.
 #[test]
 fn many_namespaces_heal_at_once() {
-    // With this many tasks, the pause between rounds outlasts a round even on a busy machine.
+    // The engine pauses between periodic rounds for one second per 50 tasks. Two seconds outlast a
+    // round even on a busy machine, so the test can see `is_round_due` return false.
     const TASKS: u64 = 100;
     run("many", async |net| {
         let mut engine = net.engine();
@@ -670,7 +683,8 @@ fn no_host_becomes_a_router() {
     });
 }
 
-/// Published ports answer at all addresses, at the named ones, or only on the uplink.
+/// Depending on `publish_on`, published ports answer at all addresses, only at the listed ones, or
+/// only on the uplink.
 #[test]
 fn ports_answer_where_they_should() {
     run("places", async |net| {
@@ -693,7 +707,8 @@ fn ports_answer_where_they_should() {
             assert!(underlay.entrances.iter().eq(&entrances), "{:?}", underlay.entrances);
             engine.set_records(net.records());
             assert_converged(&engine.round().await);
-            // Programs that the previous engine detached may linger for a moment.
+            // Allow a few reconciliation rounds, because BPF programs that the previous engine
+            // detached may linger for a moment.
             let mut rounds = 0;
             while !engine.round().await.applied.is_empty() {
                 rounds += 1;
@@ -725,8 +740,8 @@ fn a_firewall_in_the_way_is_named() {
     });
 }
 
-/// If another device has the data path port, the failure names the conflict and everything else
-/// still works.
+/// If another device already uses the VXLAN port, the error names the conflict, and the rest of the
+/// state is still applied.
 #[test]
 fn a_taken_port_is_reported() {
     run("port", async |net| {

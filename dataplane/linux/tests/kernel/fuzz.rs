@@ -1,5 +1,5 @@
-//! Fuzzes the programs as the kernel loaded them (`BPF_PROG_TEST_RUN`). Every frame must get a
-//! valid action, and every drop must increment exactly one counter.
+//! Fuzzes the loaded BPF programs in the kernel (`BPF_PROG_TEST_RUN`). Every frame must get a valid
+//! tc action, and every drop must increment exactly one drop counter.
 //!
 //! Each frame is a valid one with a few mutations, so that it gets past the first checks.
 //! `MESH_FUZZ_SECONDS` sets the duration, and `MESH_FUZZ_SEED` the seed.
@@ -33,8 +33,8 @@ pub(crate) const PASS: i32 = -1;
 pub(crate) const SHOT: i32 = 2;
 pub(crate) const STOLEN: i32 = 4;
 pub(crate) const REDIRECT: i32 = 7;
-/// The drop reasons for which the program may turn the packet into a reset or an ICMP error for its
-/// sender.
+/// The drop reasons for which a BPF program may answer the sender with a TCP reset or an ICMP
+/// error, instead of dropping silently.
 const ANSWERED: [Counter; 3] =
     [Counter::DropBackendGone, Counter::DropNoBackend, Counter::DropIpv6];
 /// The frame sizes that the kernel accepts (`bpf_test_init` in net/bpf/test_run.c).
@@ -70,7 +70,8 @@ fn fuzz(name: &str, mode: Mode) {
         let link = |name: &str| nix::net::if_::if_nametoindex(name).unwrap();
         let from_task = |id| (Hook::FromTask(endpoint(id)), link(&host_name(endpoint(id))));
         let mut hooks = vec![(Hook::FromUplink, link("up0"))];
-        // eth0 and gw0 of a backend, and of a task that is not a backend.
+        // Fuzz `eth0` and `gw0` of two tasks: a backend (endpoints 1 and 101), and a task that is
+        // not a backend (3 and 103).
         hooks.extend([1, 101, 3, 103].map(from_task));
         if mode.via_device {
             hooks.push((Hook::FromVxlan, link("mesh-vxlan")));
@@ -94,7 +95,8 @@ fn fuzz(name: &str, mode: Mode) {
     });
     println!("{runs} frames, seed {seed}\n{}", cluster.all_counters());
     assert!(runs > 1000, "only {runs} frames in {duration:?}");
-    // Valid traffic still works: the fuzzed flows can be evicted, and the tables are unchanged.
+    // Valid traffic must still work. The fuzzed flows must not crowd out new ones, and no frame may
+    // have corrupted a BPF map.
     let c = cluster.task("c");
     for to in [cluster.task("a").address, VIP] {
         assert_eq!(request_tcp(&c.netns, to, 80).client.ip(), c.address);
@@ -110,15 +112,16 @@ struct Fuzzer<'a> {
 
 impl Fuzzer<'_> {
     fn run(&mut self, hook: Hook, link: u32, frame: &[u8]) -> Result<(), String> {
-        // Skip the MAC kinds that the programs use for frames to their own node. `from_vxlan`
-        // trusts those if they have no tunnel key. Real frames from other hosts always have one,
-        // but `BPF_PROG_TEST_RUN` sets none.
+        // Skip the MAC kinds that mark frames which the BPF programs send to their own node.
+        // `from_vxlan` trusts such a frame if it has no tunnel key. A real frame from another host
+        // always has a tunnel key, but `BPF_PROG_TEST_RUN` sets none.
         let is_own = matches!(frame.first(), Some(&(mac::REPLAY | mac::REMAINDER | mac::DETOUR)));
         if hook == Hook::FromVxlan && is_own {
             return Ok(());
         }
         let action = match self.engine.test_run(hook, link, frame) {
-            // Newer kernels reject a truncated IP header.
+            // On newer kernels, `BPF_PROG_TEST_RUN` itself rejects a truncated IP header, so the
+            // program never runs.
             Err(error) if error.raw_os_error() == Some(EINVAL) && is_truncated(frame) => {
                 return Ok(());
             }
@@ -160,7 +163,7 @@ fn is_truncated(frame: &[u8]) -> bool {
     frame.len() < 14 + header
 }
 
-/// The gateway's MAC, the same everywhere.
+/// The MAC of the tasks' gateway, which is the same on every network and node.
 const GATEWAY: [u8; 6] = [2, 0, 0, 0, 0, 0];
 
 /// Gives first and later fragments different IP identifications. Otherwise a first fragment would
@@ -177,7 +180,7 @@ fn separate_fragments(frame: &mut [u8]) {
     frame[id_at] = u8::from(is_later);
 }
 
-/// The IPv6 address of whoever has this IPv4 address.
+/// Maps the IPv4 address of a task, a node or the client to its IPv6 address.
 fn counterpart(address: &[u8]) -> Vec<u8> {
     let v4 = Ipv4Addr::new(address[0], address[1], address[2], address[3]);
     octets(match v4.octets() {
@@ -235,7 +238,7 @@ impl Random {
         }
     }
 
-    /// Builds a packet that an endpoint may send, or occasionally an invalid one.
+    /// Builds a packet from the endpoint `from`. It is usually valid, but occasionally not.
     fn forged(&mut self, from: u8) -> Forged {
         let near = self.pick(&[1, 2, 3, 9]);
         let (vni, net) = match from {
@@ -284,7 +287,7 @@ impl Random {
         forged
     }
 
-    /// VXLAN from one node to another.
+    /// Builds a VXLAN frame for this node, usually from node 2.
     fn tunnelled(&mut self) -> Vec<u8> {
         let payload = [&[8, 0, 0, 0, 0, 0x13, 0x88, 0], &self.inner()[..]].concat();
         let mut payload = payload;
@@ -303,7 +306,8 @@ impl Random {
         self.vary(frame)
     }
 
-    /// A decrypted frame, which is occasionally marked as relayed.
+    /// Builds a frame as the packet process would deliver it after decryption. Some routing mesh
+    /// frames get the MAC kind `MESH_RELAYED`.
     fn decrypted(&mut self) -> Vec<u8> {
         let mut frame = self.inner();
         if frame[0] == 6 && self.below(2) == 0 {
@@ -312,7 +316,7 @@ impl Random {
         frame
     }
 
-    /// A probe inside the tunnel.
+    /// Builds a path probe as it would arrive on the encrypted link.
     fn probe_request(&mut self) -> Vec<u8> {
         let packet = self.pick(&[0, 0, 60, 1300]);
         probe::encrypted_request(node(self.pick(&[2, 2, 9])), node(1), self.next(), packet)
@@ -323,16 +327,17 @@ impl Random {
         self.vary(ethernet(UPLINK_MAC, 0x0800, &udp(CLIENT, to, &[0; 60])))
     }
 
-    /// From a task's endpoint.
+    /// Builds a frame that a task sends from the endpoint `id`.
     fn task_frame(&mut self, id: u8) -> Vec<u8> {
         match self.below(8) {
-            // A request for an address (RFC 826).
+            // An ARP request (RFC 826).
             0 => {
                 let mut arp = vec![0, 1, 8, 0, 6, 4, 0, 1, 2, 0, 0, 0, 0, id];
                 arp.extend([10, 0, 0, id, 0, 0, 0, 0, 0, 0, 10, 0, 0, self.pick(&[2, 200, 254])]);
                 ethernet([0xff; 6], 0x0806, &arp)
             }
-            // A message of neighbour discovery (RFC 4861 section 4), or something similar.
+            // A neighbour solicitation (RFC 4861 section 4), sometimes with the type of another
+            // neighbour discovery message.
             1 => {
                 let target = self.pick(&[2, 9, 200, 254]);
                 let mut ip = vec![0x60, 0, 0, 0, 0, 32, 58, 255];
@@ -352,7 +357,8 @@ impl Random {
                     frame[..6].copy_from_slice(&GATEWAY);
                 }
                 if id == 103 {
-                    // A node-local `gw0`.
+                    // Endpoint 103 is a node-local `gw0`, so its source address is not in the
+                    // `ingress` subnet.
                     frame[26..30].copy_from_slice(&[172, 30, 0, 3]);
                 }
                 self.vary(frame)
@@ -360,7 +366,7 @@ impl Random {
         }
     }
 
-    /// Randomly changes the protocol and the family of a UDP datagram in IPv4, and fragments it.
+    /// Takes an IPv4 UDP frame, and may turn it into TCP or ICMP, into IPv6, or into a fragment.
     fn vary(&mut self, mut frame: Vec<u8>) -> Vec<u8> {
         self.as_tcp(&mut frame);
         if self.below(2) == 0 {
@@ -395,7 +401,7 @@ impl Random {
         [&frame[..12], &[0x86, 0xdd][..], &header(next, rest.len())[..], &rest[..]].concat()
     }
 
-    /// Randomly turns a UDP datagram in IPv4 without options into TCP or ICMP.
+    /// Takes an IPv4 UDP frame without IP options, and may turn it into TCP or ICMP.
     fn as_tcp(&mut self, frame: &mut [u8]) {
         let (Some(protocol), flags) = (frame.get(23), self.pick(&[2, 16, 17, 18, 4, 0, 0xff]))
         else {
@@ -414,8 +420,8 @@ impl Random {
                 frame[23] = 1;
                 frame[34] = self.pick(&[0, 3, 3, 8, 11, 12]);
                 frame[35] = self.pick(&[0, 3, 4]);
-                // An ICMP error quotes a packet, which may match one of this node's flows in
-                // reverse.
+                // An ICMP error quotes the packet that caused it. Quote this frame's own IP header,
+                // so that the addresses may match one of the node's flows.
                 let quoted: Vec<u8> = frame[14..34].to_vec();
                 if let Some(quote) = frame.get_mut(42..62) {
                     quote.copy_from_slice(&quoted);

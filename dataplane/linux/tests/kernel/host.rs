@@ -8,12 +8,13 @@ use std::{
 
 use mesh_linux::netns::Netns;
 
-/// The timeout for something that should happen at once. A machine without KVM is slow.
+/// The timeout for something that should happen at once. It is longer in virtual machines, which
+/// are slow without KVM.
 pub(crate) fn timeout() -> Duration {
     Duration::from_secs(if in_vm() { 60 } else { 10 })
 }
 
-/// Whether this is a virtual machine of `cargo xtask test`.
+/// Whether the tests run in one of the virtual machines that `cargo xtask test` starts.
 pub(crate) fn in_vm() -> bool {
     std::env::var_os("MESH_TEST_VM").is_some()
 }

@@ -32,7 +32,8 @@ fn choose(cluster: &mut Cluster, nodes: &[u64]) -> bool {
     has_ipvs
 }
 
-/// Whether a node has IPVS's namespace, and the link to it.
+/// Returns whether the node's network namespace for IPVS exists, and whether the veth that leads
+/// there does.
 fn has_netns_and_link(cluster: &Cluster, node: u64) -> (bool, bool) {
     let links = ip(&format!("-n {} -o link", cluster.netns(&format!("n{node}"))));
     (Path::new("/run/netns").join(lb(cluster, node)).exists(), links.contains(" mesh-lb@"))
@@ -46,7 +47,8 @@ fn ipvsadm(netns: &str, args: &str) -> String {
     ip(&format!("netns exec {netns} ipvsadm {args}"))
 }
 
-/// Splits the output of `ipvsadm -Ln` for the published port into words, the service's line first.
+/// Returns the lines that `ipvsadm -Ln` prints for the published port, split into words. The first
+/// line is the virtual service, and the rest are its backends.
 fn listed(cluster: &Cluster, node: u64, options: &str) -> Vec<Vec<String>> {
     let text = ipvsadm(&lb(cluster, node), &format!("-Ln -t {}:{PORT} {options}", vtep(node)));
     let lines = text.lines().skip(2);
@@ -65,14 +67,15 @@ fn picked(cluster: &Cluster, node: u64) -> BTreeMap<u16, &'static str> {
     let flow = |line: &str| {
         let words: Vec<&str> = line.split_whitespace().collect();
         let ["TCP", _, port, _, _, backend, ..] = words[..] else { return None };
-        // 10.255.0.1 is `a`.
+        // The last byte of the address identifies the backend: 10.255.0.1 is `a`, and so on.
         let backend = usize::from_str_radix(backend, 16).unwrap() % 256 - 1;
         Some((u16::from_str_radix(port, 16).unwrap(), BACKENDS[backend]))
     };
     inside(&lb(cluster, node), read).lines().filter_map(flow).collect()
 }
 
-/// All scenarios of `wire` also pass on IPVS nodes, in a cluster that includes an eBPF node.
+/// Runs all scenarios of the module `wire` in a cluster where two nodes balance with IPVS and one
+/// with eBPF.
 #[test]
 fn the_wire_is_the_same() {
     let modes = [Mode::default(), Mode::default(), Mode { clsact: true, ..Mode::default() }];
@@ -83,12 +86,13 @@ fn the_wire_is_the_same() {
     }
 }
 
-/// `a` is on node 1, `b` and `c` are on node 2.
+/// Runs the IPVS scenarios with three backends: `a` on node 1, and `b` and `c` on node 2.
 #[test]
 fn it_balances_heals_and_is_removed() {
     let mut cluster = Cluster::new("ipvs", &[Mode::default(); 2]);
     let has_ipvs = choose(&mut cluster, &[1, 2]);
-    // Add the tasks out of endpoint order, and let node 1 learn of each one separately.
+    // Node 1 learns of the tasks one by one in descending id order, and node 2 of all at once.
+    // Their IPVS tables must still end up in the same order.
     for (task, on, id) in [("c", 2, 3), ("b", 2, 2), ("a", 1, 1)] {
         cluster.add_task(task, on, id, true);
         cluster.round(1);
@@ -130,7 +134,8 @@ fn listing(cluster: &mut Cluster) {
     assert_eq!(cluster.round(1).applied, [""; 0]);
 }
 
-/// Both nodes choose the same backend, even if one rebuilt its table while a backend was draining.
+/// Both nodes must choose the same backend for a flow, even if one rebuilt its IPVS table while a
+/// backend was draining.
 fn agreement(cluster: &mut Cluster) {
     let client = cluster.netns("client");
     cluster.set_state("b", EndpointState::Draining);
@@ -217,13 +222,14 @@ fn restart(cluster: &mut Cluster) {
     cluster.restart(1);
     cluster.engine(1).set_balancer(Balancer::Ipvs);
     let mut applied = cluster.round(1).applied;
-    // Every new engine replaces the programs and the nft table.
+    // Ignore the BPF programs and the nftables table, which every new engine replaces.
     applied.retain(|what| !what.contains("program") && !what.contains("nft table"));
     assert_eq!(applied, [""; 0]);
     assert!(requests.stop() > 0);
 }
 
-/// Switches to eBPF and back to IPVS, which must not take over a foreign namespace.
+/// Switches the balancer to eBPF and back to IPVS. In between, the test creates a namespace with
+/// the name that IPVS uses, and the engine must not adopt it.
 fn switch_balancer(cluster: &mut Cluster) {
     let (client, lb) = (cluster.netns("client"), lb(cluster, 1));
     cluster.engine(1).set_balancer(Balancer::Ebpf);

@@ -1,4 +1,5 @@
-//! Local networks, on a machine outside a cluster and while it joins and leaves one.
+//! Tests local (single-node) networks, on a machine outside a cluster and while it joins and leaves
+//! one.
 
 use std::{
     io::{Read, Write},
@@ -30,8 +31,8 @@ const BACK: u8 = 2;
 const INTERNAL: u8 = 3;
 const WITHOUT_ICC: u8 = 4;
 const UNMASQUERADED: u8 = 5;
-/// The network number of the uplink. Host 1 on it is the machine, and host 2 is the external
-/// namespace `world`.
+/// The `network` argument of `v4` and `v6` that selects the uplink's subnet. There, host 1 is the
+/// machine and host 2 is the external namespace `world`.
 const WIRE: u8 = 99;
 
 fn v4(network: u8, host: u8) -> IpAddr {
@@ -87,7 +88,8 @@ impl<'a> Machine<'a> {
         Self { host: net.prefix.clone(), net, engine, records: RecordSet::default() }
     }
 
-    /// Moves the uplink's peer to a namespace that routes everything to the machine.
+    /// Creates the external host `world` at the far end of the uplink, and returns its namespace.
+    /// It routes everything to the machine.
     fn world(&mut self) -> String {
         self.net.task("world");
         let (world, own, other) = (self.net.name("world"), v6(WIRE, 1), v6(WIRE, 2));
@@ -101,7 +103,7 @@ impl<'a> Machine<'a> {
         world
     }
 
-    /// Starts a container that has this host number on each of the networks.
+    /// Starts a container on these networks. `host` is the last part of its address on each.
     async fn run(&mut self, name: &str, networks: &[u8], host: u8) -> Container {
         let path = self.net.task(name);
         let mut specs = Vec::new();
@@ -154,7 +156,8 @@ impl<'a> Machine<'a> {
         self.settle().await;
     }
 
-    /// Replaces the engine, as a join or a leave does. `records` are those of the cluster.
+    /// Replaces the engine, as joining or leaving a cluster does. `records` are the cluster's
+    /// records, to which the local ones are added.
     async fn reopen(&mut self, config: EngineConfig, mut records: RecordSet) {
         records.networks.extend(self.records.networks.clone());
         for record in self.records.endpoints.values() {
@@ -168,7 +171,7 @@ impl<'a> Machine<'a> {
         self.settle().await;
     }
 
-    /// Runs a round, and asserts that it leaves nothing to do.
+    /// Reconciles, and asserts that a second round finds nothing to change.
     async fn settle(&mut self) {
         let report = self.engine.round().await;
         assert!(report.is_converged(), "{report:?}");
@@ -245,8 +248,8 @@ fn networks_are_isolated() {
         let inner = machine.run("inner", &[INTERNAL], 3).await.name;
         let lone = machine.run("lone", &[WITHOUT_ICC], 3).await.name;
         let _servers = [&back, &machine.host, &world].map(|it| Server::start_dual(it, it, 80));
-        // Isolation must hold even if the host turns forwarding on for every link and no round has
-        // run since.
+        // Isolation must hold even if the host turns forwarding on for every link and the engine
+        // has not reconciled since.
         sh("sysctl -qw net.ipv4.ip_forward=1");
         for at in FAMILIES {
             request_tcp(&inner, at(INTERNAL, 2), 80);
@@ -331,7 +334,8 @@ fn published_ports_answer_where_they_are_bound() {
         request_tcp(&host, Ipv4Addr::LOCALHOST, 8081);
         request_tcp(&peer.name, v4(BACK, 1), 8082);
 
-        // Loopback answers on a machine without any address or route, too.
+        // The published port must answer on 127.0.0.1 even if the machine has no other address and
+        // no route.
         ip("addr flush dev up0");
         machine.settle().await;
         request_tcp(&host, Ipv4Addr::LOCALHOST, 8080);
@@ -370,7 +374,8 @@ fn a_connection_outlives_a_join_and_a_leave() {
     });
 }
 
-/// A VPN client's traffic must not leave by `eth0`, whether its tunnel is up or down.
+/// A container that runs a VPN client replaces or deletes its default route. The engine must not
+/// restore it, or traffic would leak through `eth0`.
 #[test]
 fn a_container_keeps_the_default_route_that_it_chose() {
     Node::new("local-vpn").inside(async |net| {

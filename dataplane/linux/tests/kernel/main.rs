@@ -1,9 +1,9 @@
-//! Tests the engine and the programs against a real kernel. Nodes, tasks and clients are network
-//! namespaces, and each test has its own. The tests need root. Without it they fail, because a pass
-//! would claim something that was never tested.
+//! Tests the data plane engine and the BPF programs against a real kernel. Nodes, tasks and clients
+//! are network namespaces, and each test has its own. The tests need root. Without it they fail
+//! instead of being skipped, so that a pass always means that they ran.
 //!
-//! `cargo xtask test` also runs this executable in virtual machines with Linux 6.1, which has no
-//! tcx, and 6.12. It sets `MESH_TEST_VM` there.
+//! `cargo xtask test` also runs this executable in virtual machines, with `MESH_TEST_VM` set. Their
+//! kernels are Linux 6.12, and Linux 6.1, which has no tcx.
 
 #![allow(clippy::unwrap_used, reason = "a test fails by panicking")]
 

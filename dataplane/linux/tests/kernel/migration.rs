@@ -1,5 +1,6 @@
-//! Tests upgrades that change the version of a BPF map, pausing at each step. The end-to-end
-//! upgrade tests cannot pause, but they start from the real programs of earlier releases.
+//! Tests upgrades that change the version of a BPF map, pausing at each step. These tests simulate
+//! the old maps. The end-to-end upgrade tests start from real earlier releases instead, but cannot
+//! pause.
 
 use std::{
     collections::{BTreeMap, VecDeque},
@@ -34,7 +35,8 @@ use crate::{
     stack::OBJECT,
 };
 
-/// The number of idle entries in the old flow table. It is more than one migration step copies.
+/// The number of idle entries in the old flow table. It is large enough that copying them takes
+/// several migration steps.
 const IDLE_FLOWS: u16 = 1500;
 /// The IP protocol of the idle flow entries. No packet of the test uses it.
 const IDLE: u8 = 253;
@@ -43,7 +45,7 @@ const PROTOCOL_AT: usize = std::mem::offset_of!(FlowKey, protocol);
 const RELEASED: [(&str, usize); 4] =
     [(map::ENDPOINTS, 72), (map::PORTS, 40), (map::SERVICES, 32), (map::ADDRESSES, 16)];
 
-/// A loader that allocates no large map.
+/// A BPF loader that shrinks the large maps to one entry each.
 pub(crate) fn small_loader() -> EbpfLoader<'static> {
     let mut loader = EbpfLoader::new();
     let of_records = [map::ADDRESSES, map::ENDPOINTS, map::LOADS, map::EXPIRED, map::MAGLEV];
@@ -140,7 +142,7 @@ impl Load {
                     open.pop_front().unwrap().exchange(100).unwrap();
                     count.fetch_add(1, SeqCst);
                 }
-                // At this rate the clients do not run out of ports.
+                // Pace the connections, so that the clients do not run out of source ports.
                 thread::sleep(Duration::from_millis(2));
             }
             open.into_iter().for_each(|connection| connection.exchange(100).unwrap());
@@ -170,8 +172,8 @@ struct OpenFlows {
 }
 
 impl OpenFlows {
-    /// Checks the UDP flows, where no retransmission hides a loss, and opens more TCP and UDP
-    /// flows.
+    /// Checks that each UDP flow still reaches its backend, and opens more TCP and UDP flows. UDP
+    /// is checked because it has no retransmissions that could hide a lost packet.
     fn check_and_add(&mut self, calls: &[Call]) {
         for (socket, server) in &self.udp {
             assert_eq!(exchange_udp(socket, 5).unwrap().server, *server);
@@ -206,8 +208,8 @@ fn flows_survive_a_migration_and_restarts_during_it() {
     let mut idle = idle_flows(&old);
     idle.values_mut().for_each(|value| value.resize(size_of::<Flow>(), 0));
 
-    // Until the first `Engine::round`, all flows must stay in the old tables, where an earlier
-    // release's programs look for them.
+    // Until the first `Engine::round`, all flows must stay in the old flow maps, where an earlier
+    // release's BPF programs look for them.
     cluster.restart(1);
     assert!(cluster.drive(1, |engine| block_on(engine.follow())).is_converged());
     let (load, mut flows) = (Load::start(calls.clone()), OpenFlows::default());
@@ -241,7 +243,8 @@ fn flows_survive_a_migration_and_restarts_during_it() {
     load.stop();
     flows.tcp.into_iter().for_each(|connection| connection.exchange(100).unwrap());
 
-    // Nobody may have sent a reset. One would mean that a segment did not find its flow entry.
+    // No namespace may have sent a TCP reset, which would mean that a segment did not find its flow
+    // entry.
     for name in ["a", "b", "c", "caller", "client"] {
         assert_eq!(resets(&cluster.netns(name)), 0, "resets of {name}");
     }
@@ -252,8 +255,8 @@ fn flows_survive_a_migration_and_restarts_during_it() {
     // Copying the old table must not have recreated the entry of a closed connection.
     let is_tcp = |key: &Vec<u8>| i32::from(key[PROTOCOL_AT]) == libc::IPPROTO_TCP;
     eventually("all connections to be closed", || !entries(&new).keys().any(is_tcp));
-    // The last flows began after the migration, so the normal programs must have recorded their
-    // start time.
+    // The last flows began after the migration, so their entries must have a start time. That shows
+    // that the normal BPF programs have replaced the migrating ones.
     let started = |value: &Vec<u8>| value[size_of::<FlowValue>()..][..8] != [0; 8];
     assert!(entries(&new).values().any(started));
 }
@@ -291,8 +294,8 @@ fn other_maps_are_carried_over_and_later_versions_are_removed() {
         for ((name, _), before) in RELEASED.into_iter().zip(before) {
             assert_eq!(net.dump(name), before, "{name}, before any program is attached");
         }
-        // The previous daemon's programs are still attached and write to the old maps. Those writes
-        // must be carried over too.
+        // Simulate a write to an old map by the previous daemon's BPF programs, which are still
+        // attached. It must reach the new map too.
         turns.put(&second, &[2; 8]).unwrap();
         ping(&net.name("a"), "10.0.0.3");
         engine.restore(leases);

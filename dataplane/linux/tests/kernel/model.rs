@@ -1,8 +1,9 @@
 //! Compares `from_task` and `from_uplink` with a plain model, on random packets of both families
-//! (`BPF_PROG_TEST_RUN`). The action, the counters and every byte that leaves must match the model,
+//! (`BPF_PROG_TEST_RUN`). The action, the counters and every output byte must match the model,
 //! checksums included. `MESH_FUZZ_SEED` repeats a run.
 //!
-//! The programs run on node 1, which has the backend 1 and the caller 3. Node 2 has the backend 2.
+//! The BPF programs run on node 1, which has a backend (endpoint 1) and the calling task (endpoint
+//! 3). Node 2 has the other backend (endpoint 2).
 
 mod check;
 
@@ -30,7 +31,7 @@ const REMOTE: Mac = (ENDPOINT, 2);
 const CALLER: Mac = (ENDPOINT, 3);
 const LOCAL_GW0: Mac = (ENDPOINT, 101);
 
-/// The data in each fragment.
+/// The number of data bytes in each fragment.
 const PIECE: usize = 32;
 
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -84,8 +85,8 @@ struct Model {
     underlay: Family,
     /// The only backend that is ready.
     backend: Mac,
-    /// Maps a reply's source and destination to the address that the client called, and to the
-    /// ingress node.
+    /// The flows to published ports, keyed by a reply's source and destination. Each value holds
+    /// the address that the client called, and the number of the node that it called.
     flows: HashMap<(SocketAddr, SocketAddr), (SocketAddr, u8)>,
 }
 
@@ -170,7 +171,8 @@ impl Model {
         }
     }
 
-    /// Gives the local backend a packet that came to a published port of the node `ingress`.
+    /// Models the delivery of a packet to the local backend. The client sent it to a published port
+    /// on the node `ingress`.
     fn serve(&mut self, ingress: u8, mut packet: Packet) -> Outcome {
         let called = packet.to;
         packet.to = SocketAddr::new(packet.family().gw0(LOCAL.1), 80);
@@ -223,8 +225,8 @@ fn all_fragments(packet: &Packet) -> Vec<Part> {
     (0..packet.fragments(PIECE).len()).map(Part::Fragment).collect()
 }
 
-/// Gives a request at most one anomaly, and returns the parts to send. With two anomalies, the
-/// programs could report either.
+/// Gives a request at most one anomaly, such as truncation, and returns the parts to send. With two
+/// anomalies, the model could not predict which one the BPF programs report.
 fn vary(random: &mut Random, entrance: Entrance, frame: &mut Frame) -> Vec<Part> {
     let Frame { to, packet, .. } = frame;
     let (family, is_echo) = (packet.family(), matches!(packet.transport, Transport::Icmp(_)));

@@ -40,7 +40,8 @@ fn clear_tunnels_and_probes_cross_nat() {
     eventually("it is dropped", || cluster.counted(2, Counter::DropNodePort) == 1);
 }
 
-/// One client port calls all nodes. After NAT its flows differ in nothing but the ingress node.
+/// A client calls all three nodes from one source port. After NAT the flows have identical
+/// addresses and ports, so the backend's node must tell them apart by the node that was called.
 #[test]
 fn ingress_nodes_with_the_same_private_address_are_distinguished() {
     for (name, encryption) in [("same", Encryption::None), ("same-tap", Encryption::Tap)] {

@@ -90,7 +90,7 @@ fn send_by(socket: &impl AsRawFd, link: &str, frame: &[u8]) {
     assert_eq!(usize::try_from(sent), Ok(frame.len()), "{}", io::Error::last_os_error());
 }
 
-/// Sends hand-made IP packets for one destination by the routes of a namespace.
+/// Sends raw IP packets to `to`, using the namespace's routing table.
 pub(crate) fn send_packets(netns: &str, to: IpAddr, packets: &[Vec<u8>]) {
     let (domain, flags) = (Family::of(to).domain(), SockFlag::SOCK_CLOEXEC);
     let raw = inside(netns, || socket(domain, SockType::Raw, flags, SockProtocol::Raw).unwrap());
@@ -103,9 +103,11 @@ pub(crate) fn send_packets(netns: &str, to: IpAddr, packets: &[Vec<u8>]) {
 /// The next port for [`unique_port`]. It starts below the kernel's ephemeral range.
 static NEXT_PORT: AtomicU16 = AtomicU16::new(16_000);
 
-/// Returns a source port that no other client uses. The kernel sometimes reuses an earlier flow's
-/// port, and if both flows reach one backend, the later flow's port is translated. That is correct,
-/// but it would disturb most scenarios.
+/// Returns a source port that no other test client uses.
+///
+/// If the kernel chose the ports, it would sometimes reuse one. When both flows then reach the same
+/// backend, the mesh translates the later flow's port, and assertions about the client's port would
+/// fail.
 pub(crate) fn unique_port() -> u16 {
     NEXT_PORT.fetch_add(1, Ordering::Relaxed)
 }
@@ -123,7 +125,8 @@ impl Answer {
     fn parse(text: &str, own: SocketAddr) -> Self {
         let (server, client) = text.trim_end().split_once(' ').expect("an answer");
         let mut client: SocketAddr = client.parse().unwrap();
-        // A server of both families sees IPv4 clients at mapped addresses.
+        // A dual-stack server reports IPv4 clients as IPv4-mapped IPv6 addresses, so convert those
+        // back.
         client.set_ip(client.ip().to_canonical());
         Self { server: server.to_owned(), client, own }
     }
@@ -170,8 +173,8 @@ impl Server {
         Self { netns: netns.to_owned(), port, stop, threads: vec![tcp, udp] }
     }
 
-    /// Stops the server and waits until its sockets are closed. A child that another thread has
-    /// forked holds them until it execs.
+    /// Stops the server and waits until its sockets are closed. That can take a moment, because a
+    /// child process forked by another thread keeps copies of them until it execs.
     pub(crate) fn end(self) {
         let (netns, port) = (self.netns.clone(), self.port);
         drop(self);
@@ -207,7 +210,7 @@ fn serve_tcp(listener: &TcpListener, name: &str, stop: &AtomicBool) {
 }
 
 fn converse(mut stream: TcpStream, name: &str) -> io::Result<()> {
-    // Some clients keep their connection through a whole test.
+    // Use a long timeout, because some clients keep an idle connection open for a whole test.
     stream.set_read_timeout(Some(timeout() * 20))?;
     let client = stream.peer_addr()?;
     stream.write_all(format!("{name} {client}\n").as_bytes())?;
@@ -226,7 +229,7 @@ fn serve_udp(socket: &UdpSocket, name: &str, stop: &AtomicBool) {
     }
 }
 
-/// A TCP connection from a namespace that has received its server's greeting.
+/// The client side of a TCP connection, after the server's greeting has arrived.
 pub(crate) struct Connection {
     stream: TcpStream,
     pub(crate) answer: Answer,
@@ -275,8 +278,8 @@ impl Connection {
     }
 }
 
-/// Connects a socket in the calling thread's namespace from port `own`, which sockets to other
-/// peers may share. With 0, the kernel chooses the port.
+/// Connects a socket in the calling thread's namespace. `own` is the source port, or 0 to let the
+/// kernel choose. Sockets to different peers may share a source port.
 pub(crate) fn connected(kind: SockType, own: u16, to: SocketAddr) -> io::Result<OwnedFd> {
     let family = Family::of(to.ip());
     let socket = socket(family.domain(), kind, SockFlag::SOCK_CLOEXEC, None)?;
@@ -297,7 +300,8 @@ pub(crate) fn connect_in_time(socket: &OwnedFd, to: SocketAddr) -> io::Result<()
     Ok(connect(socket.as_raw_fd(), &SockaddrStorage::from(to))?)
 }
 
-/// Sends a reset for a connection from a namespace. It has no checksum, so its receiver drops it.
+/// Sends a forged TCP reset from a namespace. It has no checksum, so the BPF programs see it but
+/// the receiver's stack drops it.
 pub(crate) fn forge_reset(netns: &str, from: u16, to: SocketAddrV4) {
     const RST: u8 = 4;
     forge_segment(netns, from, to, RST);
@@ -428,15 +432,20 @@ pub(crate) fn snmp(netns: &str, layer: &str, counter: &str) -> u64 {
     values.split(' ').nth(at).unwrap().parse().unwrap()
 }
 
-/// The first byte of a MAC gives its kind: an endpoint, a frame that an ingress node forwards to a
-/// backend, a reply to that node, and a forwarded frame that another node relayed. Only a TAP
-/// delivers the last kind.
+/// The kinds of mesh MACs, which the first byte identifies:
+///
+/// - `ENDPOINT`: a task's interface.
+/// - `MESH_FORWARD`: a backend, in a frame from the node whose published port the client called.
+/// - `MESH_RETURN`: the node that the client called, in the backend's reply.
+/// - `MESH_RELAYED`: like `MESH_FORWARD`, but passed on by a third node. Only a TAP delivers this
+///   kind.
 pub(crate) const ENDPOINT: u8 = 0x02;
 pub(crate) const MESH_FORWARD: u8 = 0x06;
 pub(crate) const MESH_RETURN: u8 = 0x0a;
 pub(crate) const MESH_RELAYED: u8 = 0x0e;
 
-/// A VXLAN packet's UDP payload (RFC 7348, section 5) that carries a UDP datagram.
+/// A forged VXLAN packet (RFC 7348, section 5), from its VXLAN header on. The inner frame is a UDP
+/// datagram.
 #[derive(Debug, Clone, Copy)]
 pub(crate) struct Forged {
     pub(crate) vni: u32,
@@ -444,7 +453,7 @@ pub(crate) struct Forged {
     /// number.
     pub(crate) from: (u8, u8),
     pub(crate) to: (u8, u8),
-    /// Addresses and ports.
+    /// The inner datagram's source and destination, each as address and port.
     pub(crate) source: (Ipv4Addr, u16),
     pub(crate) target: (Ipv4Addr, u16),
     pub(crate) text: &'static str,
@@ -464,7 +473,7 @@ impl Forged {
         }
     }
 
-    /// From the client to a port of node 3, which chose `a`.
+    /// A client's packet for a published port of node 3, which forwards it to the backend `a`.
     pub(crate) fn forward(port: u16, text: &'static str) -> Self {
         Self {
             vni: INGRESS_VNI,
@@ -476,7 +485,7 @@ impl Forged {
         }
     }
 
-    /// A reply from a port of node 1 to the client, sent by a backend on node 2.
+    /// A reply from a backend on node 2, for a client that called a published port of node 1.
     pub(crate) fn back(port: u16, text: &'static str) -> Self {
         Self {
             from: (MESH_FORWARD, 102),

@@ -21,7 +21,7 @@ use mesh_types::{
 
 use crate::host::{block_on, count, ip};
 
-/// What a test does to a map.
+/// A way in which a test corrupts a BPF map.
 #[derive(Debug, Clone, Copy)]
 pub(crate) enum Damage {
     /// Removes its first entry.
@@ -58,8 +58,8 @@ pub(crate) fn vni(value: u64) -> Vni {
 }
 
 impl Node {
-    /// Creates the node's namespace with the uplink 192.0.2.1/24, whose peer is in the same
-    /// namespace.
+    /// Creates the node's namespace. Its uplink is a veth with the address 192.0.2.1/24, and the
+    /// other end stays in the same namespace.
     pub(crate) fn new(test: &str) -> Self {
         let prefix = format!("mesh-{test}-{}", std::process::id());
         let pins = PathBuf::from(format!("/sys/fs/bpf/{prefix}"));

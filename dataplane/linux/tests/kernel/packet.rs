@@ -21,7 +21,7 @@ pub(crate) enum Transport {
     UdpWithoutChecksum,
     /// A segment with these flags.
     Tcp(u8),
-    /// A message of this type, of ICMP or ICMPv6. The payload begins after the checksum.
+    /// An ICMP or ICMPv6 message of this type. The payload begins after the checksum.
     Icmp(u8),
 }
 
@@ -36,8 +36,8 @@ pub(crate) struct Packet {
     pub(crate) hop_limit: u8,
     /// IPv4's DF bit. Fragments never have it.
     pub(crate) dont_fragment: bool,
-    /// In IPv6, adds an extension header with this protocol number that holds only padding. In
-    /// IPv4, any `Some` adds eight bytes of no-op options instead.
+    /// In IPv6, adds an extension header of this type, filled with padding. In IPv4, any `Some`
+    /// adds eight bytes of no-op options instead.
     pub(crate) extension: Option<u8>,
 }
 
@@ -70,7 +70,8 @@ impl Packet {
         self.with_header(None, &self.message())
     }
 
-    /// The packet's fragments in order, with `size` bytes after the IP headers of each.
+    /// Splits the packet into fragments that each carry up to `size` bytes of data, and returns
+    /// them in order.
     pub(crate) fn fragments(&self, size: usize) -> Vec<Vec<u8>> {
         assert!(size.is_multiple_of(8) && self.extension.is_none(), "unsupported fragmentation");
         let message = self.message();

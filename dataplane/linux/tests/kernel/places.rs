@@ -126,7 +126,8 @@ fn forwarded_traffic_is_never_captured() {
     // processed them, so the counter can be checked.
     assert_eq!(request_tcp(&client, SINGLE, 8080).server, "behind");
     assert_eq!(cluster.counted(1, Counter::MeshIn), before);
-    // A floating address in a link's subnet needs no default route.
+    // The node now has no default route. A new address inside a link's subnet must still answer at
+    // once.
     ip(&format!("-n {node} addr add {FLOATING}/32 dev up0"));
     assert_served(&client, FLOATING);
 }
@@ -185,8 +186,8 @@ fn publish_on_restricts_and_an_upgrade_opens_nothing() {
         }
         assert_eq!(withheld(&mut cluster), named);
     }
-    // Of two addresses that the node gains later, the one listed in `PublishOn::Only` answers at
-    // once, and the unlisted one refuses.
+    // The node gains two addresses. The one that `PublishOn::Only` lists must answer at once, and
+    // the other must refuse connections.
     cluster.publish_on(1, only(&["192.0.2.100"]));
     let unnamed = Ipv4Addr::new(192, 0, 2, 101);
     for address in [FLOATING, unnamed] {

@@ -39,7 +39,8 @@ fn a_program_keeps_its_port() {
             assert_eq!(request_udp(&client, vtep(node), PORT).server, expected);
         }
     };
-    // The other node still reaches the backend, which runs on the same node as the process.
+    // Calls to node 1 reach the host process. Calls to node 2 still reach the backend, although it
+    // runs on node 1.
     both(["program", "a"]);
     assert_eq!(held(&cluster), [PORT, PORT]);
     program.end();
@@ -59,7 +60,7 @@ fn a_program_keeps_its_port() {
     both(["a", "a"]);
 }
 
-/// The published ports that processes on the first node hold.
+/// The published ports that node 1 leaves to host processes, because those bound them first.
 fn held(cluster: &Cluster) -> Vec<u16> {
     let held = |port: &&PublishedPort| port.answers == Answers::Nowhere;
     cluster.on(1, |engine| engine.ports().filter(held).map(|port| port.port).collect())
@@ -159,7 +160,8 @@ fn a_published_port_is_in_use() {
     });
 }
 
-/// A service without tasks refuses every client at once, from any location. The port stays in use.
+/// A service without tasks refuses connections at once, whether they come from a task, a node or an
+/// external host. Host processes still cannot bind its published port.
 #[test]
 fn a_service_without_tasks_refuses() {
     const PORT: u16 = 8080;

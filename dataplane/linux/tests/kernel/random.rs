@@ -2,7 +2,8 @@
 
 use std::time::SystemTime;
 
-/// The seed in `MESH_FUZZ_SEED`, or a new one. A test that fails shows it.
+/// Returns the seed in `MESH_FUZZ_SEED`, or a new one. It is printed, so that a failed test can be
+/// repeated.
 pub(crate) fn seed() -> u64 {
     let clock = SystemTime::now().duration_since(SystemTime::UNIX_EPOCH).unwrap();
     let from_env = std::env::var("MESH_FUZZ_SEED").ok().map(|seed| seed.parse().unwrap());

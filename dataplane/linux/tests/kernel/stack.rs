@@ -10,10 +10,12 @@ use object::{
 
 pub(crate) static OBJECT: &[u8] = aya::include_bytes_aligned!("../../../../ebpf/mesh.bpf.o");
 
-/// How much of the kernel's 512-byte stack a call chain may use. The rest is reserved for tracing
-/// and growth. If a change needs more, move its data into `Work`, the per-packet state that is kept
-/// off the stack. Or call its code directly from the program's entry point, so that the frames do
-/// not add up.
+/// How much of the 512-byte BPF stack a call chain may use. The rest is reserved for tracing and
+/// future growth.
+///
+/// If new code exceeds this, move its data into `Work`, the per-packet state that is kept off the
+/// stack. Or call it directly from the program's entry point, so that fewer stack frames are
+/// nested.
 const BUDGET: u64 = 448;
 
 const FRAME_POINTER: u8 = 10;
@@ -30,7 +32,7 @@ type Location = (usize, u64);
 #[derive(Default)]
 struct Function {
     name: String,
-    /// Bytes of its own frame.
+    /// The size of the function's own stack frame, in bytes.
     frame: u64,
     callees: Vec<Location>,
 }
@@ -49,7 +51,9 @@ fn functions(elf: &ElfFile64) -> BTreeMap<Location, Function> {
             let offset = i64::from(i16::from_le_bytes([bytes[2], bytes[3]]));
             let constant = i64::from(i32::from_le_bytes(bytes[4..].try_into().unwrap()));
             let is_copy = &mut copies_frame_pointer[usize::from(dst)];
-            // The low bits are the class: 1 loads into `dst`, 2 and 3 store, 4 and 7 compute.
+            // Find how far below the frame pointer the instruction reaches. The opcode's low three
+            // bits are its class: 1 is a load into `dst`, 2 and 3 are stores, and 4 and 7 are
+            // arithmetic.
             let reach = match operation & 7 {
                 1 if src == FRAME_POINTER => offset,
                 2 | 3 if dst == FRAME_POINTER => offset,
@@ -76,8 +80,8 @@ fn functions(elf: &ElfFile64) -> BTreeMap<Location, Function> {
     found
 }
 
-/// The bytes of the deepest chain of calls from a function, and that chain. Linux 6.1 rounds each
-/// frame up to 32 bytes (`check_max_stack_depth`).
+/// Finds the call chain from a function that uses the most stack. Returns its size in bytes and a
+/// listing of it. Frames are rounded up to 32 bytes, as in Linux 6.1 (`check_max_stack_depth`).
 fn deepest(functions: &BTreeMap<Location, Function>, from: Location) -> (u64, String) {
     let Function { name, frame, callees } = &functions[&from];
     let below = callees.iter().map(|callee| deepest(functions, *callee)).max();

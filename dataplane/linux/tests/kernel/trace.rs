@@ -50,19 +50,20 @@ fn traced_programs_report_while_they_are_asked_to() {
         assert_eq!((seen[0].action, seen[0].link.as_str()), (Action::Redirect, "mv0000000001"));
         assert_eq!(seen[0].counted, ["to_local"]);
 
-        // After the deadline the programs stop reporting, even if no daemon has removed them.
+        // After the filter's deadline the tracing programs must stop reporting, even if they are
+        // still attached.
         let all = Filter { flows: [(end("0.0.0.0:0"), end("0.0.0.0:0")); 2], ..filter };
         tap.set_filter(&all, Duration::ZERO).unwrap();
         ping(&net.name("a"), "10.0.0.3");
         assert_eq!(tap.take().unwrap().0, []);
 
-        // The wildcards of one family match no packet of the other.
+        // An IPv6 wildcard filter must not match IPv4 packets.
         let all6 = Filter { flows: [(end("[::]:0"), end("[::]:0")); 2], ..filter };
         tap.set_filter(&all6, Duration::from_secs(600)).unwrap();
         ping(&net.name("a"), "10.0.0.3");
         assert_eq!(tap.take().unwrap().0, []);
 
-        // The host's echo to itself passes the program on `lo`.
+        // A ping to `::1` goes through the BPF program on `lo`, so the IPv6 filter must report it.
         let probe = Probe { from: None, to: end("[::1]:0"), ..probe };
         let mut sender = Sender::open(probe, 78).unwrap();
         sender.send();

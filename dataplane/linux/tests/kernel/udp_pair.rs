@@ -1,4 +1,5 @@
-//! Two UDP sockets that one thread drives, so that a failure names the direction of the loss.
+//! A UDP client and server that one thread drives, so that a failing test can tell whether the
+//! request or the reply was lost.
 
 use std::{
     net::{IpAddr, UdpSocket},
@@ -22,11 +23,12 @@ pub(crate) const PIECE: usize = 1232;
 /// Who fragments a datagram, and in which order the fragments are sent.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(crate) enum Order {
-    /// The sender's stack fragments as its link requires.
+    /// The sender's kernel fragments the datagram to fit the MTU.
     Stack,
     Forward,
     Reversed,
-    /// The first fragment is neither sent first nor last.
+    /// The test sends the fragments in a mixed order, with the one at offset 0 somewhere in the
+    /// middle.
     Shuffled,
 }
 
@@ -43,8 +45,8 @@ pub(crate) struct Pair<'a> {
 }
 
 impl<'a> Pair<'a> {
-    /// Opens a socket in the namespace `client` that is connected to `to`, and binds `port` in the
-    /// namespace `server`. Nothing is sent yet.
+    /// Opens both sockets without sending anything. The socket in the namespace `client` is
+    /// connected to `to`, and the one in the namespace `server` is bound to `port`.
     pub(crate) fn open(
         cluster: &'a Cluster,
         client: &str,

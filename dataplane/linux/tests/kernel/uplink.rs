@@ -1,5 +1,5 @@
-//! The ways in which a test cluster's node is connected. In each of them the node's interface is
-//! named `up0`, and other nodes reach the node at the address [`vtep`].
+//! The kinds of uplink that a test node can have. With every kind, the interface is named `up0`,
+//! and other nodes reach the node at the address [`vtep`].
 
 use std::net::Ipv4Addr;
 
@@ -21,7 +21,7 @@ pub(crate) enum Uplink {
     Ethernet,
     /// Like `Ethernet`, with the minimum MTU of IPv6.
     LowMtu,
-    /// A TUN device with this MTU, whose other end is the router's.
+    /// A TUN device with this MTU, connected to a TUN device on the router.
     Tun(u32),
     /// The node has the address [`PRIVATE`], behind a gateway of its own that does 1:1 NAT.
     Nat,
@@ -36,12 +36,13 @@ impl Uplink {
         }
     }
 
-    /// The namespace of the gateway of a node behind NAT.
+    /// The name of the namespace that does NAT for this node.
     pub(crate) fn gateway(node: &str) -> String {
         format!("{node}-nat")
     }
 
-    /// Connects the namespace `node` to the router. The link lives as long as the result.
+    /// Connects the namespace `node` to the router. For a TUN uplink, the caller must keep the
+    /// returned `TunLink`, because dropping it cuts the connection.
     pub(crate) fn connect(
         self,
         number: u64,

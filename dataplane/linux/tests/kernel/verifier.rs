@@ -1,6 +1,6 @@
-//! Checks the verifier's work on each program against a budget. The kernel's limit is a million
-//! instructions, and the verifier of Linux 6.1 needs more of them than later ones. The count also
-//! decides how long a daemon takes to start.
+//! Checks how many instructions the verifier processes for each BPF program, against a budget. The
+//! kernel's limit is a million, and Linux 6.1 processes more than later kernels. The count also
+//! determines how long a daemon takes to start.
 
 use aya::{Ebpf, programs::Program};
 use mesh_ebpf_abi::{esp, prog};
@@ -29,7 +29,8 @@ const BUDGETS: &[(&str, u32)] = &[
     (prog::BIND6, 1_000),
 ];
 
-/// The budgets of the programs that contain the cipher while the BPF path is on.
+/// The budgets that apply when encryption in BPF is enabled, for the programs that then include the
+/// cipher.
 const WITH_CIPHER: &[(&str, u32)] =
     &[(prog::FROM_UPLINK, 285_000), (prog::FROM_BARE, 265_000), (prog::TO_TAP, 130_000)];
 

@@ -31,8 +31,8 @@ pub(crate) fn assert_probed(cluster: &Cluster, (own, from): (u64, IpAddr), peer:
     assert_eq!(probe::decode_reply(&reply), Some((node(peer), 7)));
 }
 
-/// Both uplinks are Ethernet, but the nodes reach each other only through a VPN with a lower MTU,
-/// whose routes are in a table of their own.
+/// Both uplinks are Ethernet, but the nodes reach each other only through a VPN. The VPN has a
+/// lower MTU, and its routes are outside the main routing table.
 #[test]
 fn peers_are_routed_through_a_link_without_ethernet() {
     let mut cluster = Cluster::new("detour", &[Mode::default(); 2]);
@@ -90,9 +90,9 @@ fn replies_adapt_to_a_low_mtu_link() {
     }
 }
 
-/// A packet that GRO has merged, or that came through a veth, is marked as needing checksum
-/// offload. If the packet is too big, the ICMP error about it must not be corrupted by an outgoing
-/// interface that still fills in that checksum.
+/// A packet from GRO or from a veth is marked as needing checksum offload. If it is too big, the
+/// BPF programs turn it into an ICMP error. The outgoing interface must not then write the original
+/// packet's checksum into that error.
 #[test]
 fn an_error_about_an_offloaded_packet_is_intact() {
     if in_vm() {
@@ -117,7 +117,7 @@ fn the_port_inside_esp_does_not_cross_a_vpn() {
     let mut cluster = Cluster::over("tun-4790", &[mode], &[Uplink::Tun(1280)]);
     cluster.settle();
     for (count, (from, to)) in (1..).zip([("client", vtep(1)), ("n1", CLIENT)]) {
-        // A drop at egress may be an error to the sender.
+        // Ignore the result, because `send` may fail when the egress program drops the packet.
         let _ = udp(&cluster.netns(from), to, 4790).send(b"clear");
         eventually("it is dropped", || cluster.counted(1, Counter::DropClearPort) == count);
     }

@@ -32,7 +32,7 @@ const CLSACT: Mode = Mode { via_device: false, clsact: true, encryption: Encrypt
 const ENCRYPTED: Mode = Mode { encryption: Encryption::Tap, ..DIRECT };
 const ENCRYPTED_CLSACT: Mode = Mode { encryption: Encryption::Tap, ..CLSACT };
 
-/// A transfer size that is large enough to show segmentation.
+/// A transfer size that is large enough to make TCP use GSO packets.
 fn bulk() -> usize {
     if in_vm() { 1_000_000 } else { 8_000_000 }
 }
@@ -67,7 +67,8 @@ fn encrypted() {
     run_in_new_cluster("encrypted", [ENCRYPTED, ENCRYPTED, ENCRYPTED_CLSACT]);
 }
 
-/// Encrypted networks over a VXLAN device, which the programs steer with tunnel keys.
+/// Encrypted networks over a VXLAN device. The BPF programs select each packet's destination node
+/// by setting its tunnel key.
 #[test]
 fn encrypted_device() {
     let device = Mode { encryption: Encryption::Device, ..DIRECT };
@@ -89,7 +90,7 @@ fn encrypted_kernel() {
     }
 }
 
-/// Encrypted networks over a VXLAN device and IPv6. The inner packets are unchanged.
+/// Encrypted networks over a VXLAN device on an IPv6 underlay. The inner packets are still IPv4.
 #[test]
 fn encrypted_device_v6() {
     let device = Mode { encryption: Encryption::DeviceV6, ..DIRECT };
@@ -99,7 +100,7 @@ fn encrypted_device_v6() {
     );
 }
 
-/// Every uplink is a VPN's: it has no Ethernet headers, and the minimum MTU of IPv6.
+/// Every uplink is a VPN interface, without Ethernet headers and with the minimum MTU of IPv6.
 #[test]
 fn over_tun() {
     run_over("tun", [DIRECT, DEVICE, CLSACT], [Uplink::Tun(1280); 3]);
@@ -114,7 +115,8 @@ fn ipv6_over_tun() {
     );
 }
 
-/// Real ESP crosses the VPN, if the kernel supports that.
+/// Encrypted networks over VPN uplinks. This uses real XFRM if the kernel supports it, and
+/// simulated encryption otherwise.
 #[test]
 fn encrypted_over_tun() {
     let encryption = if can_encrypt() { Encryption::Kernel } else { Encryption::Tap };
@@ -182,7 +184,7 @@ const SCENARIOS: &[(&str, Scenario)] = &[
     ("unplugged", unplugged),
 ];
 
-/// The scenarios that apply only to clear networks.
+/// The scenarios that apply only to unencrypted networks.
 const CLEAR_ONLY: &[&str] = &["strangers"];
 
 /// Sends requests until both backends have answered, and checks every answer.
@@ -213,7 +215,7 @@ fn overlay(cluster: &mut Cluster) {
     }
 }
 
-/// A GSO segment of up to 64 KiB passes the programs and the tunnel as one packet.
+/// A GSO packet of up to 64 KiB must cross the BPF programs and the tunnel without being segmented.
 fn segments(cluster: &mut Cluster) {
     let (a, d) = (cluster.task("a"), cluster.task("d"));
     let counts = |cluster: &Cluster| {
@@ -278,8 +280,9 @@ fn mesh(cluster: &mut Cluster) {
     }
 }
 
-/// One client port connects through three nodes. At least two flows reach the same backend, which
-/// sees a translated port for the later one. The flows are never confused.
+/// A client calls all three nodes from one source port. There are two backends, so at least two
+/// flows reach the same one. The later flow must get a translated source port, so that the flows
+/// stay distinct.
 fn one_port(cluster: &mut Cluster) {
     let client = cluster.netns("client");
     let own = unique_port();
@@ -302,9 +305,9 @@ fn one_port(cluster: &mut Cluster) {
     assert_eq!(answers(), first);
 }
 
-/// Tasks call published ports on every node, and the backend always sees the address of the
-/// caller's node. On the caller's own node the BPF programs translate the source, and towards other
-/// nodes masquerading does. One caller is a backend and may reach itself.
+/// Tasks call the published port on every node, and the backend must always see the address of the
+/// caller's node. The BPF programs translate the source if a task calls its own node, and
+/// masquerading does if it calls another. One caller is a backend and may reach itself.
 fn mesh_from_inside(cluster: &mut Cluster) {
     for task in [cluster.task("a"), cluster.task("c"), cluster.task("d")] {
         for node in 1..=3 {
@@ -343,7 +346,8 @@ fn mesh_from_nodes(cluster: &mut Cluster) {
     }
 }
 
-/// If nothing listens, the refusal finds its way back through every translation.
+/// If nothing listens on the backend's port, its TCP reset or ICMP error must reach the client,
+/// through a VIP as well as a published port.
 fn errors(cluster: &mut Cluster) {
     let (client, d) = (cluster.netns("client"), cluster.task("d"));
     let refused = |netns: &str, to: Ipv4Addr, port: u16| {
@@ -353,7 +357,7 @@ fn errors(cluster: &mut Cluster) {
         assert_eq!(error.raw_os_error(), Some(libc::ECONNREFUSED), "UDP {to}:{port}: {error}");
     };
     for (node, other) in [(1, 2), (3, 1)] {
-        // Different client ports reach both local and remote backends.
+        // Repeat with different client ports, to reach both local and remote backends.
         for _ in 0..6 {
             refused(&client, vtep(node), 8081);
             refused(&d.netns, vtep(other), 8081);
@@ -364,12 +368,14 @@ fn errors(cluster: &mut Cluster) {
     }
 }
 
-/// A packet that fills the link does not fit the tunnel, so the client learns the path MTU.
+/// A packet of the uplink's full MTU does not fit the tunnel. The node must send an ICMP error,
+/// from which the client learns the path MTU.
 fn path_mtu(cluster: &mut Cluster) {
     let client = cluster.netns("client");
     let before = cluster.counted(3, Counter::TooBigSent);
     let socket = udp(&client, vtep(3), 8080);
-    // Linux sets DF, and a connected socket learns the path MTU.
+    // Linux sets the DF bit by default, and a connected socket reports the ICMP error as
+    // `EMSGSIZE`.
     let error = exchange_udp(&socket, cluster.link_mtu().get() as usize - 28).expect_err("too big");
     assert_eq!(error.raw_os_error(), Some(libc::EMSGSIZE), "{error}");
     assert_eq!(cluster.counted(3, Counter::TooBigSent), before + 1);
@@ -406,9 +412,11 @@ fn strangers(cluster: &mut Cluster) {
     let forward = Forged::forward(9999, "not published");
     dropped(forward, &n3, end3, Counter::DropMesh);
     let impersonating = Forged { text: "in another's name", ..forward };
-    // A node may relay another node's packet to a different backend, but only for published ports.
+    // Node 2 sends in node 3's name. That is allowed when it passes a client's packet on to another
+    // backend, but this port is not published, so the packet must be dropped.
     dropped(impersonating, &n2, end2, Counter::DropMesh);
-    // A packet may be relayed only once, and only on behalf of a node of the cluster.
+    // Node 2 has already passed this packet on, so node 1 must not pass it on again. The next two
+    // packets must be dropped because their named or real sender is not a node.
     let twice =
         Forged { text: "twice", to: (MESH_FORWARD, 222), target: (vtep(3), 8080), ..forward };
     dropped(twice, &n2, end2, Counter::DropMesh);
@@ -438,7 +446,7 @@ fn strangers(cluster: &mut Cluster) {
     assert_eq!(receive_within(&target, Duration::from_millis(50)), None);
 }
 
-/// A node's programs answer valid probes from other nodes, and nothing else.
+/// A node's BPF programs answer a path probe only if it is valid and comes from another node.
 fn probes(cluster: &mut Cluster) {
     let [end2, end3] = [2, 3].map(|number| cluster.end(number));
     let socket = |netns: &str, from: IpAddr, to: u64| {
@@ -513,8 +521,8 @@ fn spoofing(cluster: &mut Cluster) {
     assert!(receive_within(&target, timeout()).is_some());
 }
 
-/// VLAN tags are dropped. A task's tag would select a VLAN of the underlay, and a tag inside a
-/// tunnel would select a VLAN in the task.
+/// VLAN-tagged frames are dropped. Otherwise a task's tag would select a VLAN of the underlay, and
+/// a tag inside a tunnel would select a VLAN in the receiving task.
 fn tags(cluster: &mut Cluster) {
     let (a, b, c) = (cluster.task("a"), cluster.task("b"), cluster.task("c"));
     let receivers =
@@ -533,7 +541,7 @@ fn tags(cluster: &mut Cluster) {
         frame
     };
     const TAG: [u8; 4] = [0x81, 0x00, 0x00, 0x05];
-    // From a task to a task on its own node, and to one on another node.
+    // Send a tagged frame to a task on the same node, and to a task on another node.
     for to in [&a, &b] {
         let before = cluster.counted(c.on, Counter::DropEtherType);
         send_frame(&c.netns, "eth0", &frame(to, &TAG)[8..]);
@@ -704,7 +712,7 @@ fn lost(cluster: &mut Cluster) {
     cluster.set_withdrawn(3, &[]);
 }
 
-/// A node with one task that calls `web`, and a node with the only backend.
+/// Builds two nodes. Node 1 has the task `caller`, and node 2 has the only backend of `web`.
 fn one_backend(name: &str) -> (Cluster, Server) {
     let mut cluster = Cluster::new(name, &[Mode::default(); 2]);
     cluster.add_task("caller", 1, 1, false);
@@ -725,8 +733,9 @@ fn a_lost_backend_of_a_removed_service_resets() {
     assert_reset(connection);
 }
 
-/// A TCP segment of a flow that the node does not know may belong to a live connection of a
-/// draining backend. So the node must drop the segment without sending a reset.
+/// A node receives a TCP segment for which it has no flow entry, while the only backend is
+/// draining. The segment may belong to a live connection to that backend, so the node must drop it
+/// without sending a reset.
 #[test]
 fn a_draining_backend_prevents_the_reset() {
     const ACK: u8 = 0x10;

@@ -38,7 +38,8 @@ pub(crate) const PORT: u16 = 4500;
 const SERVER: u16 = 7777;
 pub(crate) const SUITES: [Suite; 2] = [Suite::Aes256Gcm, Suite::Chacha20Poly1305];
 
-/// Whether this kernel can encrypt. In a virtual machine it must.
+/// Whether this kernel can encrypt with XFRM. Panics if it cannot in a test virtual machine, whose
+/// kernel is known to support it.
 pub(crate) fn can_encrypt() -> bool {
     let families = [address(1, false), address(1, true)];
     match families.into_iter().try_for_each(KernelEncryptor::probe) {
@@ -76,8 +77,8 @@ fn keys(from: u64, to: u64, epoch: u64) -> KeyMaterial {
     KeyMaterial { key, salt: [from as u8, to as u8, epoch as u8, 9] }
 }
 
-/// Builds a node's tables. `tx` is the key epoch that it sends with, and `rx` lists the epochs that
-/// it accepts from its peers.
+/// Builds a node's encryption tables. `tx` is the key epoch that it sends with, and `rx` lists the
+/// epochs that it accepts from its peers.
 pub(crate) fn tables(
     own: u64,
     others: &[(u64, SocketAddr)],
@@ -174,7 +175,8 @@ impl Pair {
         if self.v6 { 1388 } else { 1408 }
     }
 
-    /// Builds a node's tables from its sending epoch and its accepted epochs.
+    /// Builds a node's encryption tables. `tx` is the key epoch that it sends with, and `rx` lists
+    /// the epochs that it accepts.
     fn tables(&self, own: u64, tx: Option<u64>, rx: &[u64]) -> Tables {
         let other = 3 - own;
         tables(own, &[(other, self.local(other))], self.suite, tx, rx)
@@ -191,13 +193,14 @@ impl Pair {
             mac = Mac::from(MacKind::Endpoint(endpoint(number))),
             mtu = self.mtu(),
         ));
-        // The link's own IPv6 packets would be counted along with the tests' packets.
+        // Disable IPv6 on the link, or its autoconfiguration packets would be counted along with
+        // the tests' packets.
         let quiet = || fs::write("/proc/sys/net/ipv6/conf/encrypted/disable_ipv6", "1");
         inside(&netns, quiet).unwrap();
         self.link(number, "encrypted");
     }
 
-    /// Gives a link the endpoint's address, and a neighbour entry for the other endpoint.
+    /// Gives a link the node's overlay address, and a static neighbour entry for the other node's.
     fn link(&self, number: u64, link: &str) {
         let (netns, other) = (self.netns(number), 3 - number);
         ip(&format!("-n {netns} addr add {}/24 dev {link}", inner(number)));
@@ -289,7 +292,7 @@ impl End {
         });
     }
 
-    /// The kernel's counters.
+    /// The kernel's counters for each SA.
     fn stats(&mut self) -> BTreeMap<SaId, Usage> {
         match &mut self.encryptor {
             Encryptor::Kernel(kernel) => kernel.stats().unwrap(),
@@ -434,7 +437,8 @@ fn clear_drops(netns: &str, chain: &str) -> u64 {
     words[at + 1].parse().unwrap()
 }
 
-/// Builds the VXLAN payload of a datagram from the endpoint of node `from` to the other endpoint.
+/// Builds a VXLAN header and an inner UDP datagram, from the overlay address of node `from` to the
+/// other node's.
 fn vxlan_payload(from: u64, text: &'static str) -> Vec<u8> {
     let to = 3 - from;
     Forged {
@@ -535,7 +539,8 @@ fn clear_text_and_other_keys_are_dropped() {
     send_frame(&a, "up0", &clear);
     eventually("dropped: it came in clear text", || clear_drops(&b, "input") == 3);
 
-    // Reloading the firewall opens no gap either: the policies remain, and the table is restored.
+    // If a firewall reload flushes our nftables table, the XFRM policies must still drop cleartext,
+    // and `heal` must restore the table.
     inside(&b, || match &mut two.encryptor {
         Encryptor::Kernel(kernel) => {
             kernel.heal().unwrap();
@@ -553,7 +558,8 @@ fn clear_text_and_other_keys_are_dropped() {
     let has_link = || inside(&a, || if_nametoindex("mesh-esp").is_ok());
     ip(&format!("-n {a} link add mesh-esp type vxlan id {VNI} dstport 4791"));
     assert!(has_link());
-    // None of the above was delivered. After the teardown, a cleartext frame does arrive.
+    // After the teardown a cleartext frame does arrive. It must be the listener's first datagram,
+    // which proves that all earlier ones were dropped.
     one.end();
     two.end();
     assert!(!has_link());
@@ -564,9 +570,9 @@ fn clear_text_and_other_keys_are_dropped() {
     assert_eq!(String::from_utf8_lossy(&datagram[..len]), "without policies");
 }
 
-/// The kernel must decrypt packets as a peer's BPF programs encrypt them: with ChaCha20-Poly1305
-/// although the peer's other SAs use AES, without an outer UDP checksum, and with extended sequence
-/// numbers whose high half is 0.
+/// The kernel must decrypt the packets that a peer's BPF programs encrypt. These use
+/// ChaCha20-Poly1305 even if the peer's other SAs use AES. They have no outer UDP checksum, and the
+/// high half of their extended sequence number is 0.
 #[test]
 fn the_kernel_receives_a_bpf_sa() {
     if !can_encrypt() {
@@ -617,7 +623,8 @@ fn the_kernel_receives_a_bpf_sa() {
         assert_eq!(second.tables(), Some(&now));
         arrives((1 << 31) + 1, "after a restart");
 
-        // A removed SA is reported, and not recreated with an empty replay window.
+        // A removed SA must be reported as lost. It must not be recreated, because its empty replay
+        // window would accept old packets.
         let (from, to) = (address(1, false), address(2, false));
         sh(&format!("ip xfrm state delete src {from} dst {to} proto esp spi {}", sa.spi.get()));
         assert_eq!(second.heal().unwrap().lost, BTreeSet::from([sa.id]));
@@ -666,7 +673,7 @@ fn a_restart_cuts_nothing() {
         let installed = second.install(&now).unwrap();
         assert_eq!(installed.lost, BTreeSet::from([id(1, 2, 1), id(2, 1, 1)]));
         assert_eq!(count("ip xfrm state", "src"), 0);
-        // Policies are recreated.
+        // Unlike SAs, removed policies are recreated.
         sh("ip xfrm policy flush");
         assert!(second.heal().unwrap().changed);
         assert!(!second.heal().unwrap().changed);

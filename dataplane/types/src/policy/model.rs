@@ -1,22 +1,23 @@
-//! What a workload's rules allow. `policy check` answers from this model, and tests compare the BPF
-//! programs with it.
+//! A model of which connections a workload's rules allow. `meshctl policy check` answers from it,
+//! and tests compare the BPF programs with it.
 
 use std::net::IpAddr;
 
 use super::{Direction, PolicyRecord, PortRange, ResolvedRule, Rule, RulePeer};
 use crate::{net::Protocol, traffic::Identity};
 
-/// All that is known of the other end of a connection. A rule may match any part of it.
+/// What is known about the other end of a connection. A rule needs to match only one of these
+/// fields.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Default)]
 pub struct Remote<'a> {
     /// The peer's identity. It is known if the connection uses an overlay network, or a published
     /// port of the client's own node.
     pub workload: Option<Identity>,
-    /// Whether the peer is the node's own host.
+    /// Whether the peer is the host on which the workload runs.
     pub is_own_node: bool,
     /// The peer's address, unless it is reached over an overlay network.
     pub address: Option<IpAddr>,
-    /// The DNS name by which the workload has found the peer.
+    /// The DNS name that the workload resolved to get the peer's address.
     pub name: Option<&'a str>,
 }
 
@@ -39,14 +40,15 @@ impl Remote<'_> {
 pub enum Decision<'a> {
     /// No policy restricts this direction, so the connection is allowed.
     Open,
-    /// This is the first rule that allows the connection.
+    /// The connection is allowed. The value is the first rule that allows it.
     Allowed(&'a Rule),
     /// No rule allows the connection.
     Forbidden,
 }
 
 impl PolicyRecord {
-    /// Decides a connection to the server's `port`, which is `None` for a protocol without ports.
+    /// Decides whether the rules for `direction` allow a connection with `remote`. `port` is the
+    /// server's port, or `None` for a protocol without ports.
     #[must_use]
     pub fn decide(
         &self,
@@ -64,7 +66,7 @@ impl PolicyRecord {
 }
 
 impl ResolvedRule {
-    /// Whether the rule names this peer, on any port.
+    /// Whether the rule's peer matches `remote`. The rule's ports are not checked.
     #[must_use]
     pub fn selects(&self, remote: &Remote) -> bool {
         match &self.rule.peer {

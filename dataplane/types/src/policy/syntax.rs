@@ -1,7 +1,6 @@
-//! The text of rules, as users write it in labels.
+//! Parses and prints network policy rules, as users write them in labels.
 //!
-//! A text that could mean two things is refused, because a misread rule would allow or block the
-//! wrong traffic.
+//! Ambiguous input is rejected, because a misread rule would allow or block the wrong traffic.
 
 use std::{
     fmt,
@@ -14,7 +13,7 @@ use ipnetwork::IpNetwork;
 use super::{ALLOW_FROM, ALLOW_TO, DENY, Direction, Mode, NamePattern, PortRange, Rule, RulePeer};
 use crate::{net::Protocol, template::quoted};
 
-/// The value of a label that has no rules.
+/// The label value for an empty list of rules, which denies all connections in that direction.
 const NONE: &str = "none";
 /// The maximum length of one part of a DNS name (RFC 1035 section 2.3.4), and so of the name of a
 /// service, a stack or a container.
@@ -25,9 +24,9 @@ const DNS_NAME_MAX: usize = 253;
 /// Why rules cannot be parsed. The message names the label, the rule, and what to write instead.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct RuleError {
-    /// `None` for a rule that was parsed outside a label.
+    /// Identifies the label that has the error. `None` for a rule that was parsed outside a label.
     direction: Option<Direction>,
-    /// `None` if the label is wrong as a whole.
+    /// The invalid rule, or `None` if the label is wrong as a whole.
     rule: Option<String>,
     reason: String,
 }
@@ -120,7 +119,7 @@ fn is_number(text: &str) -> bool {
     !text.is_empty() && text.bytes().all(|byte| byte.is_ascii_digit())
 }
 
-/// Unlike `str::parse`, this takes no sign.
+/// Parses a decimal number. Unlike `str::parse`, this rejects a leading sign.
 fn parse_number<T: FromStr>(text: &str) -> Option<T> {
     text.parse().ok().filter(|_| is_number(text))
 }
@@ -149,8 +148,8 @@ fn parse_peer(text: &str) -> Result<RulePeer, String> {
     }
 }
 
-/// Whether a text is meant as an address. No top-level domain is a number or a single letter, so
-/// `10.0.0.300` and `10.0.0.x` are not DNS names.
+/// Whether a text looks like an IPv4 address, even a mistyped one such as `10.0.0.300` or
+/// `10.0.0.x`. It cannot be a DNS name, because no top-level domain is a number or a single letter.
 fn is_like_ipv4(text: &str) -> bool {
     let mut parts = text.trim_end_matches('.').split('.');
     let (first, last) = (parts.next().unwrap_or_default(), parts.next_back().unwrap_or_default());
@@ -200,7 +199,8 @@ fn parse_name(text: &str) -> Result<String, String> {
     ))
 }
 
-/// Splits a text that can be read as an IPv6 address or range with a port after it.
+/// Tries to read a text as an unbracketed IPv6 address or range, followed by `:PORT`. Callers use
+/// this to detect ambiguous input.
 fn split_ipv6_port(text: &str) -> Option<(IpNetwork, PortRange)> {
     let (range, ports) = text.rsplit_once(':')?;
     Some((parse_range(range).ok()?, parse_ports(ports).ok()?))

@@ -13,15 +13,17 @@ use crate::{
     rtnl::{self, rules},
 };
 
-/// Answers a dump with these objects, and returns what `call` makes of them.
+/// Runs `call` on a fake socket that answers a dump with `objects`, and returns the result.
 fn listed<T>(objects: &[Vec<u8>], call: impl FnOnce(&mut Socket) -> Result<T, NetlinkError>) -> T {
-    // The socket accepts any type that is not one of netlink's own.
+    // The message type 16 is arbitrary: the socket treats every type as data, except netlink's
+    // control types.
     let mut replies: Vec<_> = objects.iter().map(|body| (16, body.clone())).collect();
     replies.push((3, vec![0; 4]));
     exchange(&replies, call).0.unwrap()
 }
 
-/// Attributes of all types but `needed`, each with three bytes, which fit no number or address.
+/// Builds a malformed attribute for each type from 1 to 99, skipping the types in `needed`. Each
+/// value is three bytes long, which is the wrong size for any integer or address.
 fn odd_attributes(needed: &[u16]) -> Vec<u8> {
     let others = (1..100).filter(|kind| !needed.contains(kind));
     others.flat_map(|kind| attr(kind, &[0xff; 3])).collect()
@@ -79,7 +81,8 @@ fn vxlan_options_survive_odd_ones() {
 #[test]
 fn sysctls_are_read_from_shorter_and_longer_lists() {
     for count in [27, 100] {
-        // Each value is its own index.
+        // Set each sysctl to its position in the list, so that the result shows which position was
+        // read.
         let values = words(&(0..count).collect::<Vec<u32>>());
         let ipv4 = nest(2, &[attr(1, &values)]);
         let ipv6 = nest(10, &[odd_attributes(&[2]), attr(2, &values)]);

@@ -1,4 +1,4 @@
-//! The type, flags and bytes of requests.
+//! Tests the type, flags and bytes of the rtnetlink requests that we send.
 
 use std::{
     io,

@@ -28,7 +28,8 @@ fn keys(number: u64, epoch: u64) -> KeyMaterial {
     KeyMaterial { key: [number as u8; 32], salt: [epoch as u8; 4] }
 }
 
-/// Builds a peer with these key epochs for sending and receiving.
+/// Builds a peer. `tx` is the key epoch that this node sends with, and `rx` lists the epochs that
+/// it accepts.
 fn peer(number: u64, tx: Option<u64>, rx: &[u64]) -> Peer {
     let suite = Suite::Aes256Gcm;
     Peer {
@@ -101,7 +102,7 @@ fn verdict(kernel: &Observed, direction: Direction, other: IpAddr) -> Option<(Ac
     Some((policy.action, exists))
 }
 
-/// Foreign IPsec between the same nodes.
+/// A kernel in which other software has set up IPsec between the same two nodes.
 fn foreign() -> Observed {
     let mut kernel = Observed::default();
     let spi = Spi::new(300).unwrap();
@@ -130,8 +131,8 @@ fn generations() -> impl Strategy<Value = Vec<Peer>> {
 }
 
 proptest! {
-    /// Between any two sets of tables, the plan converges and never lets cleartext pass. After
-    /// every step, the SA that an outbound policy requires exists.
+    /// A plan from any set of peers and keys to any other must converge, and never let cleartext
+    /// pass. After every step, each outbound policy's SA must exist.
     #[test]
     fn plans_converge_and_never_pass_cleartext(before in generations(), after in generations()) {
         let mut kernel = foreign();

@@ -1,4 +1,5 @@
-//! Tests the programs' ChaCha20-Poly1305 against other implementations, through `cipher_test`.
+//! Tests the BPF implementation of ChaCha20-Poly1305 against other implementations, by running the
+//! BPF program `cipher_test`.
 
 use aya::{
     Ebpf,
@@ -38,7 +39,8 @@ impl Cipher {
         Self(ebpf)
     }
 
-    /// Returns the text and the tag that the program leaves, or `None` if it found a forgery.
+    /// Encrypts or decrypts in BPF. Returns the resulting text and tag, or `None` if authentication
+    /// failed.
     fn run(
         &self,
         direction: u8,
@@ -98,7 +100,7 @@ fn the_cipher_agrees_with_other_implementations() {
 fn wycheproof_vectors(cipher: &Cipher) {
     let set = TestSet::load(TestName::ChaCha20Poly1305).unwrap();
     let (mut valid, mut invalid) = (0, 0);
-    // The other groups have nonces of other sizes, which the cipher does not support.
+    // Use only the test vectors with 96-bit nonces, because the cipher supports no other size.
     for test in set.test_groups.iter().filter(|it| it.nonce_size == 96).flat_map(|it| &it.tests) {
         let context = Context { key: &test.key, nonce: &test.nonce, aad: &test.aad };
         let encrypted = [&test.ct[..], &test.tag[..]].concat();
@@ -115,8 +117,8 @@ fn wycheproof_vectors(cipher: &Cipher) {
     assert!(valid >= 200 && invalid >= 50, "{valid} valid, {invalid} invalid");
 }
 
-/// The lengths alternate between long and short, so that each run finds the previous run's bytes in
-/// the programs' scratch space.
+/// Compares the cipher with a reference at every text length. Long and short lengths alternate, to
+/// catch any use of stale bytes that the previous run left in the scratch buffer.
 fn every_length(cipher: &Cipher) {
     for run in 0..=format::TEXT_MAX {
         let len = if run % 2 == 0 { format::TEXT_MAX - run / 2 } else { run / 2 };

@@ -69,7 +69,7 @@ impl Capture {
         Self(socket)
     }
 
-    /// Returns the ESP packets of a node since the last call.
+    /// Returns the ESP packets from `source` that were captured since the last call.
     fn esp_from(&self, source: Ipv4Addr) -> Vec<Vec<u8>> {
         let (mut buffer, mut found) = (vec![0; 2048], Vec::new());
         while let Ok(len) = recv(self.0.as_raw_fd(), &mut buffer, MsgFlags::empty()) {
@@ -101,9 +101,9 @@ fn tasks_talk_over_the_bpf_path() {
     super_frames_that_arrive(&pair);
 }
 
-/// A task offloads its checksums to the link. The programs must finish them before they encrypt,
-/// and must keep the kernel from writing them into the encrypted packet later. A veth verifies
-/// nothing, so the test decrypts the packets itself.
+/// A task leaves its checksums to offload. The BPF programs must complete them before encrypting,
+/// and must keep the kernel from writing them into the encrypted packet later. A veth verifies no
+/// checksum, so the test decrypts the packets and checks them itself.
 fn checksum_offload(pair: &Pair) {
     let Pair { cluster, keys, .. } = pair;
     let (a, b) = (cluster.task("a"), cluster.task("b"));
@@ -134,8 +134,9 @@ fn checksum_offload(pair: &Pair) {
     assert_eq!(pair.counted(Counter::DropEspForged), [0, 0]);
 }
 
-/// A virtual machine may offload the checksum of a packet inside its own tunnel to its link. The
-/// programs cannot find that checksum, so the packet process must get the frame as it was.
+/// A virtual machine that runs its own tunnel may leave the inner packet's checksum to offload. The
+/// BPF programs cannot locate that checksum, so they must pass the frame to the packet process
+/// unchanged.
 fn a_checksum_inside_the_payload(pair: &Pair) {
     let (a, b) = (pair.cluster.task("a"), pair.cluster.task("b"));
     let sink = inside(&b.netns, || UdpSocket::bind((b.address, 9001)).unwrap());
@@ -161,7 +162,7 @@ fn super_frames_that_leave(pair: &Pair) {
     let sink = inside(&b.netns, || UdpSocket::bind((b.address, 9000)).unwrap());
     let sender = udp(&a.netns, b.address, 9000);
     setsockopt(&sender, UdpGsoSegment, &200).unwrap();
-    // Returns how many of these datagrams the programs encrypted.
+    // Sends datagrams of these lengths, and returns how many packets the BPF programs encrypted.
     let encrypted_of = |lengths: &[usize]| {
         let before = pair.counted(Counter::BpfEncrypted)[0];
         lengths.iter().for_each(|len| assert_eq!(sender.send(&[7; 600][..*len]).unwrap(), *len));

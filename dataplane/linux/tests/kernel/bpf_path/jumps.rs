@@ -7,8 +7,8 @@ use object::{Object, ObjectSection, ObjectSymbol, SymbolKind, read::elf::ElfFile
 
 use crate::stack::OBJECT;
 
-/// The opcodes of each function's conditional jumps, in their order. Before you change this list,
-/// read the function and make sure that no jump depends on a key or on the text.
+/// The opcodes of each cipher function's conditional jumps, in order. Before you change this list,
+/// read the function's disassembly and make sure that no jump depends on a key or on the message.
 const JUMPS: [(&str, &[u8]); 9] = [
     ("aead_absorb", &[0x25, 0x3d, 0xa5]),
     ("aead_chacha_block", &[0x15]),
@@ -23,9 +23,10 @@ const JUMPS: [(&str, &[u8]); 9] = [
 
 const CALL: u8 = 0x85;
 
-/// The low bits of an opcode are its class, and the high bits its operation.
+/// Whether a BPF opcode is a conditional jump. Its low three bits are the class, and its high four
+/// bits the operation.
 fn is_conditional_jump(opcode: u8) -> bool {
-    // The exceptions are the plain jump, the call and the return.
+    // Classes 5 and 6 are jumps. All are conditional except `ja` (0), `call` (8) and `exit` (9).
     matches!(opcode & 7, 5 | 6) && !matches!(opcode >> 4, 0 | 8 | 9)
 }
 

@@ -44,7 +44,8 @@ fn start(net: &Node, encrypt_in_bpf: bool) -> Engine {
     engine
 }
 
-/// Runs a round, and returns the verbs of its operations that mention `what`.
+/// Runs a reconciliation round. For each applied operation that mentions `what`, returns its first
+/// word, such as "create".
 async fn changes(engine: &mut Engine, what: &str) -> Vec<String> {
     let report = engine.round().await;
     assert!(report.is_converged(), "{:#?}", report.failures);
@@ -52,7 +53,7 @@ async fn changes(engine: &mut Engine, what: &str) -> Vec<String> {
     matching.map(|op| op.split(' ').next().unwrap().to_owned()).collect()
 }
 
-/// Lists the pins of the BPF path, relative to the node's directory.
+/// Lists the pins that belong to encryption in BPF, relative to the node's pin directory.
 fn pins_of_the_path(net: &Node) -> Vec<String> {
     let found = sh(&format!("cd {} && ls -d v*/*/*", net.pins.display()));
     let ours = found.lines().filter(|path| path.contains("ESP_") || path.contains("to-tap"));
@@ -82,7 +83,8 @@ fn follow_the_setting(name: &str, clsact: bool) {
     net.clsact = clsact;
     net.inside(async |net| {
         let _tap = open_tap();
-        // Keys in an earlier version of a map are neither copied nor kept.
+        // Plant keys in an earlier version of the map. The engine must remove that map without
+        // copying them.
         let earlier = net.pins.join("v2/maps").join(esp::PEERS);
         pin_peers(&earlier, MMAPABLE);
         RawMap::open(&earlier).unwrap().put(&[0; 4], &[7; size_of::<esp::Peer>()]).unwrap();
@@ -140,8 +142,8 @@ fn follow_the_setting(name: &str, clsact: bool) {
     });
 }
 
-/// Makes `ESP_PEERS` read-only, so that the verifier refuses the programs that encrypt. The node
-/// must still work without them.
+/// Makes `ESP_PEERS` read-only, so that the verifier rejects the BPF programs that encrypt. The
+/// node must still work without them.
 #[test]
 fn a_refused_path_leaves_a_working_node() {
     Node::new("esp-refused").inside(async |net| {

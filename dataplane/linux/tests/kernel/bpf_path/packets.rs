@@ -41,7 +41,7 @@ const HEADERS: usize = 42;
 
 /// A mesh MAC in short form: its first byte, which gives its kind, and the endpoint or node number.
 type Mac = (u8, u8);
-/// The endpoints of the overlay network on this node, on the peer, and on node 3.
+/// The MACs of three overlay endpoints: one on this node, one on the peer, and one on node 3.
 const LOCAL: Mac = (ENDPOINT, 1);
 const REMOTE: Mac = (ENDPOINT, 9);
 const THIRD: Mac = (ENDPOINT, 8);
@@ -119,7 +119,8 @@ impl Rig {
         self.engine.counters().into_iter().find(|(it, _)| *it == counter).unwrap().1
     }
 
-    /// Runs `to_tap`. Returns the outer frame, or `None` if the frame goes on untouched.
+    /// Runs `to_tap`. Returns the encrypted frame, or `None` if it passed the frame unchanged to
+    /// the packet process.
     fn send(&self, frame: &[u8]) -> Option<Vec<u8>> {
         match self.engine.test_rewrite(Hook::ToTap(self.tap), self.tap, frame).unwrap() {
             (REDIRECT, outer) => Some(outer),
@@ -131,8 +132,8 @@ impl Rig {
     /// Checks that `to_tap` produces the same packet for a frame as the packet process would.
     fn assert_encrypts(&self, frame: &[u8], vni: u32) {
         let (sequence, len) = (self.keys.peer.word(SEQUENCE) + 1, frame.len());
-        // Retry, because `to_tap` leaves frames that come in quick succession to the packet process
-        // until they pause.
+        // Retry: during a burst, `to_tap` passes frames to the packet process, and it encrypts
+        // again only after a pause.
         let mut outer = None;
         eventually(&format!("a frame of {len} bytes is encrypted"), || {
             outer = self.send(frame);
@@ -142,14 +143,15 @@ impl Rig {
         let payload = self.keys.tx.encrypt(sequence, vni, frame);
         assert!(outer[HEADERS..] == payload, "{len} bytes: {outer:02x?}");
         let (packet, expected) = (&outer[14..], datagram(OWN, PEER, &payload));
-        // The version and length, the protocol, and then the addresses and the UDP header.
+        // Compare these fields of the outer headers: IP version through total length, the protocol,
+        // and the addresses with the UDP header.
         for field in [0..4, 9..10, 12..28] {
             assert_eq!(packet[field.clone()], expected[field], "{len} bytes");
         }
         assert_eq!((&outer[12..14], checksum(&packet[..20])), (&[8, 0][..], 0), "{len} bytes");
     }
 
-    /// The peer's next packet.
+    /// Encrypts a frame as the peer would, with its next sequence number.
     fn packet(&mut self, vni: u32, frame: &[u8]) -> Vec<u8> {
         self.received += 1;
         self.keys.rx.encrypt(self.received, vni, frame)
@@ -221,8 +223,8 @@ fn every_kind_of_frame(rig: &Rig) {
     rig.assert_encrypts(&frame((MESH_FORWARD, 101), (MESH_RETURN, 2), 81), INGRESS_VNI);
 }
 
-/// Tests the frames that `to_tap` must leave to the packet process. Once an obstacle is removed,
-/// the same frame must be encrypted, which rules out other causes.
+/// Tests each condition under which `to_tap` must leave a frame to the packet process. Once the
+/// condition is lifted, the same frame must be encrypted, which proves that it was the cause.
 fn frames_for_the_process(rig: &Rig) {
     let good = frame(LOCAL, REMOTE, 100);
     let untouched = |what: &str, frame: &[u8]| {
@@ -289,7 +291,8 @@ fn packets_for_the_process(rig: &mut Rig) {
 }
 
 fn forgeries(rig: &mut Rig) {
-    // Far from all earlier numbers, so that no flipped bit produces a used sequence number.
+    // Jump far beyond all earlier sequence numbers. Otherwise a flipped bit could produce a used
+    // number, and the packet would count as a replay instead of a forgery.
     rig.received = 0x5555_0000;
     let inner = frame(REMOTE, LOCAL, 47);
     let packet = rig.packet(OVERLAY_VNI, &inner);
@@ -322,8 +325,8 @@ fn replays(rig: &mut Rig) {
     assert_eq!(rig.keys.peer.word(offset_of!(Peer, replayed)), 3);
 }
 
-/// The BPF programs must accept and drop the same authentic packets as `frame::admit` does in the
-/// packet process.
+/// After decrypting a packet, the BPF programs must make the same decision to accept or drop it as
+/// `frame::admit` does in the packet process.
 fn guards(rig: &mut Rig) {
     use Counter::{DropEspInner, DropEspNotHere, DropEspNotPeers};
     let between = |from, to| frame(from, to, 70);
@@ -364,7 +367,9 @@ fn guards(rig: &mut Rig) {
         let packet = rig.packet(vni, &inner);
         rig.assert_drops(what, &packet, reason);
     }
-    // The frame leaves room for three bytes of padding. Offsets are in the encrypted part.
+    // Corrupt one plaintext field at a time and encrypt again, so that the packet still
+    // authenticates. The offsets count from the start of the plaintext. A 63-byte frame gets three
+    // bytes of padding.
     let inner = frame(REMOTE, LOCAL, 63);
     for (what, at) in [
         ("the inner port", 3),
@@ -386,7 +391,8 @@ fn guards(rig: &mut Rig) {
     }
 }
 
-/// Several CPUs never send the same sequence number, and never accept the same packet.
+/// CPUs that run concurrently must never send with the same sequence number, and only one of them
+/// may accept a given packet.
 fn races(rig: &mut Rig) {
     let count = if in_vm() { 20 } else { 300 };
     let inner = frame(REMOTE, LOCAL, 64);

@@ -18,7 +18,7 @@ use proptest::{
 
 use crate::host::in_vm;
 
-/// How far a number may lag behind the highest one and still be accepted.
+/// How far a sequence number may lag behind the highest one received and still be accepted.
 const LAG: u32 = (WORDS as u32 - 1) * 32;
 
 struct Window([AtomicU64; WORDS]);
@@ -40,7 +40,8 @@ impl Window {
     }
 }
 
-/// A random walk with repeats, reordering and jumps, from either end of the range or its middle.
+/// Generates sequence numbers with repeats, reordering and jumps. They start at 0, near `u32::MAX`,
+/// or at a random value.
 fn sequences() -> impl Strategy<Value = Vec<u32>> {
     let start = prop_oneof![Just(0), any::<u32>(), Just(u32::MAX - 3000)];
     let step = prop_oneof![
@@ -81,7 +82,8 @@ proptest! {
         }
     }
 
-    /// Each thread offers all numbers, in an order of its own.
+    /// Several threads receive the same sequence numbers in different orders. No number may be
+    /// accepted twice.
     #[test]
     fn racing_receivers_accept_a_number_once_between_them(sequences in sequences()) {
         const THREADS: usize = 3;

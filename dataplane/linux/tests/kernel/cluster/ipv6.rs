@@ -48,7 +48,8 @@ impl Cluster {
         self
     }
 
-    /// Sets whether published ports answer on IPv6, from the next round on.
+    /// Sets whether published ports answer on IPv6. This takes effect in the next reconciliation
+    /// round.
     pub(crate) fn publish_ipv6(&mut self, on: bool) {
         self.records.networks.get_mut(&INGRESS).unwrap().publish_ipv6 = on;
     }
@@ -81,7 +82,7 @@ impl Cluster {
 }
 
 impl Overlay {
-    /// Gives these families to an interface of the overlay network that has IPv4.
+    /// Converts an IPv4-only overlay interface to the address families that `self` stands for.
     pub(super) fn configure(self, eth0: &mut InterfaceSpec) {
         let address = format!("{}/64", on_overlay(eth0.endpoint.get() as u16));
         match self {

@@ -1,4 +1,5 @@
-//! What a test cluster prints when its test fails: the last step, and where packets went in it.
+//! The report that a test cluster prints on failure: the test's last step, and the packet counters
+//! that rose during it.
 
 use std::{fmt::Display, fs, path::Path};
 
@@ -7,10 +8,10 @@ use mesh_linux::netns::Netns;
 
 use super::Cluster;
 
-/// Parts of the names under which a namespace's own stack counts lost packets.
+/// Substrings that identify the counters of lost packets in `/proc/net/snmp` and `snmp6`.
 const LOSSES: [&str; 6] = ["Errors", "Fails", "Discards", "NoRoutes", "NoPorts", "Truncated"];
 
-/// What a test is doing.
+/// The step that a test is in, for the failure report.
 #[derive(Default)]
 pub(super) struct Step {
     what: String,
@@ -19,7 +20,8 @@ pub(super) struct Step {
 }
 
 impl Cluster {
-    /// Names what the test does next. A failure shows the name, and what was counted since.
+    /// Starts a named step of the test. If the test fails, the report shows the name and the
+    /// counters that have risen since.
     pub(crate) fn step(&self, what: impl Display) {
         let counters = self.members.iter().map(|member| member.engine.counters()).collect();
         *self.step.lock().unwrap() = Step { what: what.to_string(), counters };
@@ -55,7 +57,7 @@ impl Cluster {
         text
     }
 
-    /// All counters that are not zero, for messages.
+    /// Formats each node's non-zero counters, for assertion messages.
     pub(crate) fn all_counters(&self) -> String {
         let members = self.members.iter();
         members
@@ -79,8 +81,8 @@ fn line(number: u64, counters: &[(Counter, u64)]) -> String {
     format!("n{number}:{}\n", counters.iter().map(word).collect::<String>())
 }
 
-/// The packets that a namespace's stack has lost, for example to a wrong checksum. This runs while
-/// a test panics, so it must not panic itself.
+/// Formats the counts of packets that a namespace's network stack has dropped, for example for a
+/// wrong checksum. This runs while a test panics, so it must not panic itself.
 fn losses(netns: &str) -> Option<String> {
     let read = |file: &str| fs::read_to_string(format!("/proc/thread-self/net/{file}"));
     let netns = Netns::open(&Path::new("/run/netns").join(netns)).ok()?;

@@ -34,14 +34,14 @@ fn add_backend(cluster: &mut Cluster, name: &'static str, on: u64, id: u64) -> S
     Server::start_dual(name, &cluster.netns(name), 80)
 }
 
-/// The backends that answer eight new flows, as one text: `a+b`.
+/// Opens eight flows, and returns the names of the backends that answered, joined as in `a+b`.
 fn backends(cluster: &Cluster, (from, to, port): Call) -> String {
     let answers = (0..4).flat_map(|_| request_both(cluster, from, to, port));
     let names: BTreeSet<_> = answers.map(|answer| answer.server).collect();
     Vec::from_iter(names).join("+")
 }
 
-/// The calls that the second node balances.
+/// Two calls for which node 2 picks the backend: one to the VIP, and one to a published port.
 fn calls(family: Family) -> [Call; 2] {
     [("d", family.vip(), 80), ("client", family.node(2), 8080)]
 }

@@ -51,8 +51,8 @@ fn on_loopback() {
         for (node, task, number) in [("n1", "c", 1), ("n2", "d", 2)] {
             request_both(cluster, node, bound.localhost(), 8080);
             assert_refused(cluster, node, other.localhost(), 8080);
-            // Loopback clients are translated to the node's address, but that must not open the
-            // port at the node's address.
+            // A loopback client's connection is translated to the node's address internally. Direct
+            // calls to that address must still be refused.
             for from in ["client", node, task] {
                 assert_refused(cluster, from, bound.node(number), 8080);
             }

@@ -61,7 +61,7 @@ pub(super) fn large_to_the_outside(cluster: &mut Cluster) {
     }
 }
 
-/// A node's own datagrams pass the programs of its uplink and of its `lo`.
+/// A node's own large datagrams must get through the BPF programs on its uplink and on `lo`.
 pub(super) fn large_of_the_host(cluster: &mut Cluster) {
     for family in Family::BOTH {
         assert_carries_all(cluster, "client", (family.node(1), 9000), ("n1", 9000));
@@ -78,7 +78,8 @@ pub(super) fn large_of_the_host(cluster: &mut Cluster) {
     }
 }
 
-/// The client's link has room for 1,500 bytes, and the tunnel from the second node has less.
+/// A client sends packets that fit its 1,500-byte link, but not the tunnel from node 2 to the
+/// backend. Node 2 must fragment them or answer with an ICMP error.
 pub(super) fn too_big_for_the_tunnel(cluster: &mut Cluster) {
     let (client, mtu) = (cluster.netns("client"), cluster.mtu());
     let sizes = |cluster: &Cluster| {
@@ -108,11 +109,13 @@ pub(super) fn too_big_for_the_tunnel(cluster: &mut Cluster) {
     assert_eq!(sizes(cluster), [0, 1]);
 }
 
-/// Fragments whose first fragment never arrives overflow the table in which they wait for it. Other
-/// flows must keep working.
+/// The BPF programs store fragments in a map until their first fragment arrives. This test
+/// overflows that map with orphans, whose first fragment never comes. Other flows must keep
+/// working.
 #[test]
 fn a_flood_of_orphans_harms_no_flow() {
-    // The host's stack gets copies of some fragments. This number stays below its reassembly limit.
+    // The host's network stack gets copies of some orphans, so keep their number below its
+    // reassembly limit.
     const ORPHANS: u64 = 1000;
     let Fixture { cluster, .. } = &Fixture::new("orphans", Overlay::DualStack);
     for family in Family::BOTH {
@@ -141,8 +144,8 @@ fn a_flood_of_orphans_harms_no_flow() {
             established.exchange(5, Order::Stack);
             assert_eq!(cluster.counted(2, Counter::FlowNew), flows, "the flow was evicted");
             drop(established);
-            // Build the fragments ourselves, because the kernel could choose the same IP
-            // identification as a waiting orphan.
+            // Build the fragments ourselves, because the kernel could pick the same IP
+            // identification as one of the stored fragments from the flood.
             let new = Pair::open(cluster, from, to, BACKEND);
             new.exchange(DATAGRAM_MAX, Order::Forward);
             new.exchange(DATAGRAM_MAX, Order::Shuffled);

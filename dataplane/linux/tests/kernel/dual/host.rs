@@ -27,8 +27,9 @@ fn advertise(cluster: &Cluster, lifetime: u16) {
     send_frame(&cluster.netns("router"), "switch", &frame);
 }
 
-/// Linux drops the routes that it has from advertisements when a link begins to forward, and by
-/// default ignores advertisements from then on.
+/// When forwarding is enabled on a link, Linux deletes the routes from router advertisements and by
+/// default ignores further ones. The host must keep its default route although the mesh enables
+/// forwarding.
 #[test]
 fn the_host_keeps_its_route_from_advertisements() {
     const SHORT: u16 = 2;

@@ -1,4 +1,5 @@
-//! Tests IPv6 along each path, and the refusals that let a client fall back to IPv4.
+//! Tests IPv6 between tasks, through VIPs and published ports, and to external hosts. Also tests
+//! the refusals that let a client fall back to IPv4.
 
 use std::{
     io::ErrorKind,
@@ -96,8 +97,8 @@ pub(super) fn add_routed(cluster: &mut Cluster) -> IpAddr {
     own
 }
 
-/// A task on the first node talks to external hosts under its own IPv6 address, whichever node the
-/// router sends the task's packets to.
+/// A task on node 1 talks to external hosts under its own IPv6 address. This must work whether the
+/// router delivers packets for that address to node 1 or to node 2.
 pub(super) fn routed(cluster: &mut Cluster) {
     let own = add_routed(cluster);
     let _server = Server::start_dual("r", &cluster.netns("r"), 9000);
@@ -197,7 +198,7 @@ fn ports_answer_on_ipv6_only_while_that_is_set() {
 
     cluster.step("the backend gets an ICMPv6 error for other IPv6 destinations");
     let socket = udp(&cluster.netns("a"), V6.client(), OUTSIDE);
-    // A UDP socket ignores some kinds of ICMPv6 errors unless it asks for all.
+    // Without `IPV6_RECVERR`, a UDP socket does not report some kinds of ICMPv6 errors.
     setsockopt(&socket, Ipv6RecvErr, &true).unwrap();
     let error = exchange_udp(&socket, 5).expect_err("no way out");
     assert_ne!(error.kind(), ErrorKind::WouldBlock);

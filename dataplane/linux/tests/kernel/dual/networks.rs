@@ -1,4 +1,4 @@
-//! Tests networks of other shapes: without IPv4, and with subnets that were added later.
+//! Tests overlay networks that have no IPv4, or that gained subnets after their creation.
 
 use std::net::IpAddr;
 

@@ -47,14 +47,14 @@ const SERVICES: [(&str, ServiceId); 3] = [("web", WEB), ("api", OTHER), ("db", D
 const B: u8 = 2;
 const R: u8 = 5;
 
-/// The ports on which all tasks, both hosts and the outside client answer probes.
+/// The ports on which all tasks, both nodes and the external host answer test connections.
 const PORTS: [u16; 2] = [80, 81];
 /// A port for a scenario's own server.
 const SPARE: u16 = 82;
 /// A port without a server.
 const CLOSED: u16 = 83;
-/// A server port that is higher than its clients' ports. It catches code that takes the end with
-/// the higher port for the client.
+/// A server port that is higher than its clients' ports. It catches code that assumes that the
+/// client has the higher port.
 const HIGH: u16 = 50_051;
 /// A port of `web` plus this offset is its published port. [`HOST_OFFSET`] gives its host port in
 /// the same way.
@@ -77,7 +77,8 @@ fn identity(service: &str) -> Identity {
     Identity::of_service(SERVICES.iter().find(|it| it.0 == service).unwrap().1)
 }
 
-/// The record that a manager would send. `api` and `db` form a stack.
+/// Builds the policy record that a manager would send for these labels. Any `stack=` rule resolves
+/// to `api` and `db`.
 fn record((service, from, to): Labels, mode: Mode) -> PolicyRecord {
     let resolve = |rule: Rule| {
         let workloads = match &rule.peer {
@@ -145,7 +146,7 @@ impl Site {
         ip(&format!("-n {router} route replace {}/64 via {}", V6.task(0), V6.node(node)));
     }
 
-    /// Replaces all policies, from the next round on.
+    /// Replaces all network policies. This takes effect in the next reconciliation round.
     fn stage(&mut self, records: impl IntoIterator<Item = PolicyRecord>) {
         let keyed = records.into_iter().map(|record| (record.workload, Arc::new(record)));
         self.cluster.records_mut().policies = keyed.collect();

@@ -29,7 +29,7 @@ fn open(family: Family) -> nix::Result<OwnedFd> {
 }
 
 /// Opens an SCTP socket that is bound to a single address. Otherwise it would announce all its
-/// addresses to its peer, and those are not behind the VIP.
+/// addresses to its peer, which could then use them and bypass the VIP.
 fn bound(netns: &str, address: IpAddr, port: u16) -> OwnedFd {
     let socket = inside(netns, || open(Family::of(address)).unwrap());
     bind(socket.as_raw_fd(), &SockaddrStorage::from(SocketAddr::new(address, port))).unwrap();
@@ -50,7 +50,7 @@ fn assert_served(cluster: &Cluster, listener: &TcpListener, from: (&str, IpAddr)
     connect_in_time(&socket, SocketAddr::new(to, PORT)).unwrap();
     let (client, (server, seen)) = (TcpStream::from(socket), listener.accept().unwrap());
     assert_eq!(seen.ip(), own);
-    // The stack merges the packets of the longer message, as it does TCP's segments.
+    // The longer message makes the kernel send SCTP GSO packets.
     for len in [5, 20_000] {
         for (mut sender, mut receiver, what) in
             [(&client, &server, "request"), (&server, &client, "reply")]

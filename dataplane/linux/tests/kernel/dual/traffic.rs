@@ -1,4 +1,5 @@
-//! Tests that connections are counted once and under the right peers, also during floods.
+//! Tests that each connection is counted once, with the right client and server, even during
+//! floods.
 
 use std::{
     collections::BTreeMap,
@@ -42,7 +43,7 @@ pub(super) fn key(source: Peer, destination: Peer, protocol: Protocol, port: u16
     TrafficKey { source, destination, protocol, port: Some(port), violation: None }
 }
 
-/// One connection of TCP and one of UDP.
+/// The expected counts for one TCP and one UDP connection.
 fn both(source: Peer, destination: Peer, port: u16, refused: u64) -> Totals {
     [Tcp, Udp].map(|protocol| (key(source, destination, protocol, port), (1, refused))).into()
 }
@@ -57,7 +58,7 @@ pub(super) fn totals(cluster: &Cluster) -> Totals {
     totals
 }
 
-/// Asserts that `work` adds exactly this to the counts of the whole cluster.
+/// Asserts that `work` raises the cluster's connection counts by exactly `expected`.
 #[track_caller]
 pub(super) fn assert_adds<T>(
     cluster: &Cluster,
@@ -141,7 +142,8 @@ pub(super) fn each_connection_is_counted_once(cluster: &mut Cluster) {
     }
 }
 
-/// The second node uses IPVS if the kernel has it.
+/// Tests the counts for calls that involve a host, a host port, or a service without backends. Node
+/// 2 uses IPVS if the kernel has it.
 #[test]
 fn hosts_host_ports_and_missing_backends() {
     let Fixture { cluster, .. } = &mut Fixture::new("traffic-edge", Overlay::DualStack);
@@ -225,7 +227,7 @@ fn floods_are_folded_and_displace_no_services() {
     assert!(first.expire(Duration::ZERO).unwrap() >= after.len());
     assert_adds(cluster, both(Peer::Outside(V4.client()), WEB, 80, 0), call);
 
-    // A full table loses counts and reports that, but it drops no packet.
+    // Fill the map of counts. New connections must still work, and must be reported as overflow.
     let table = RawMap::open(&cluster.pin(1, abi::COUNTS)).unwrap();
     for nth in 0..u128::from(abi::CAPACITY) {
         let _ = table.put(&[nth.to_ne_bytes(), [0; 16]].concat(), &[0; 32]);
@@ -270,7 +272,8 @@ fn counts_outlive_the_daemon_and_events_need_a_listener() {
         assert_eq!((seen, lost), (vec![event(Outcome::Opened), event(Outcome::Refused)], 0));
     }
 
-    // Each of these connections is opened and refused.
+    // Each connection causes two events, opened and refused, so this burst overflows the event
+    // queue by ten.
     let syn =
         |port| Packet::new((V4.task(D), port), (V4.vip(), 81), Transport::Tcp(TCP_SYN), vec![]);
     let burst: Vec<_> =

@@ -1,4 +1,5 @@
-//! Runs the programs on the model's frames, and compares the bytes and the counters.
+//! Runs the BPF programs on the model's frames, and compares their output and counters with the
+//! model's prediction.
 
 use mesh_dataplane::{Hook, host_name};
 use mesh_ebpf_abi::{Counter, VXLAN_PORT};
@@ -36,7 +37,7 @@ impl Frame {
     }
 }
 
-/// What a program did with a frame.
+/// What a BPF program did with a frame.
 struct Run {
     input: Vec<u8>,
     action: i32,
@@ -44,7 +45,7 @@ struct Run {
     counted: Vec<Counter>,
 }
 
-/// The programs of node 1. They must be run in its namespace.
+/// The BPF programs of node 1. They must be run in that node's namespace.
 pub(super) struct Programs<'a> {
     engine: &'a Engine,
     underlay: Family,
@@ -56,8 +57,8 @@ impl<'a> Programs<'a> {
         Self { engine, underlay, counters: engine.counters() }
     }
 
-    /// Sends a part of a frame, and returns the expected outcome that matches. Panics if none
-    /// matches.
+    /// Runs the BPF program on a frame or a part of it, and returns which of the acceptable
+    /// `outcomes` occurred. Panics if none did.
     pub(super) fn check(
         &mut self,
         entrance: Entrance,
@@ -103,7 +104,7 @@ impl<'a> Programs<'a> {
         Run { input, action, output, counted }
     }
 
-    /// The IP packet that carries a part of a frame from one node to another.
+    /// Builds the VXLAN packet that carries a frame, or a part of it, from one node to another.
     fn tunnel(&self, [from, to]: [u64; 2], frame: &Frame, part: Part) -> Vec<u8> {
         let vni = if frame.from.0 == ENDPOINT { OVERLAY_VNI } else { INGRESS_VNI };
         let payload = [vec![8, 0, 0, 0], (vni << 8).to_be_bytes().to_vec(), frame.bytes(part)];
@@ -112,7 +113,8 @@ impl<'a> Programs<'a> {
         Packet::new((ends[0], 50_000), (ends[1], VXLAN_PORT), transport, payload.concat()).bytes()
     }
 
-    /// A tunnel packet without the fields that its sender chooses freely, such as the source port.
+    /// Zeroes the fields of a tunnel packet that its sender chooses freely, such as the source
+    /// port, so that packets can be compared.
     fn essentials(&self, packet: &[u8]) -> Vec<u8> {
         let is_free = |at: usize| match self.underlay {
             Family::V4 => matches!(at, 4..=8 | 10..=11 | 20..=21),
@@ -127,7 +129,8 @@ impl<'a> Programs<'a> {
         // Storing a fragment may evict another one. That drop does not concern this frame.
         let is_own_drop = |it: &Counter| it.is_drop() && !(is_held && *it == Counter::DropFragment);
         let drops: Vec<_> = counted.iter().copied().filter(is_own_drop).collect();
-        // A datagram may be counted once, or with each of its fragments.
+        // Do not require the counter for later fragments, because a fragmented datagram may be
+        // counted only once.
         let is_sent = |counter: &Counter| {
             *action == REDIRECT
                 && (counted.contains(counter) || matches!(part, Part::Fragment(1..)))

@@ -34,8 +34,9 @@ fn open_connections_follow_the_rules() {
     ]);
 }
 
-/// The connections open before any policy exists, so the BPF programs have not recorded which end
-/// is the server. They must work that out, or they would compare the rule with the client's port.
+/// A service's first policy must reset only the open connections that it forbids. The BPF programs
+/// did not track these connections, so they must infer which end is the server. Otherwise they
+/// would compare the rule with the client's port.
 pub(super) fn a_first_label_resets_only_forbidden_connections(site: &mut Site) {
     let paths = each_kind();
     for (from, to, ports, first) in [

@@ -1,4 +1,4 @@
-//! Open connections of which a test holds both ends.
+//! Helpers for open connections. The test owns both the client's socket and the server's.
 
 use std::{
     collections::BTreeMap,
@@ -52,7 +52,8 @@ impl Streams {
             let listen = || bind(&cluster.netns(path.server()), port, TcpListener::bind);
             let listener: &TcpListener = listeners.entry(path.server()).or_insert_with(listen);
             setsockopt(listener, ReceiveTimeout, &limit).unwrap();
-            // A client's port is in the kernel's ephemeral range, and below `HIGH`.
+            // The offset puts the client's port in the kernel's ephemeral range but below `HIGH`,
+            // so that a server on `HIGH` has the higher port.
             let own = unique_port() + 17_000;
             let connect = || connected(SockType::Stream, own, path.to(port));
             let ends = inside(&cluster.netns(path.from), connect)

@@ -1,4 +1,5 @@
-//! Tests that each violation is counted once, under its peers and the rules that forbid it.
+//! Tests that each policy violation is counted once, with the right client, server and rule
+//! direction.
 
 use std::{net::IpAddr, time::Duration};
 
@@ -45,7 +46,7 @@ fn violations_are_counted() {
     ]);
 }
 
-/// One connection of TCP and one of UDP to the port [`SPARE`].
+/// The expected counts for one TCP and one UDP connection along `path` to the port [`SPARE`].
 fn both(path: &Path, violation: Option<Violation>) -> Totals {
     let peer = |name| match workload(name) {
         Some(identity) => Peer::Workload(identity),
@@ -146,8 +147,8 @@ fn expected_probes_are_not_counted(site: &mut Site) {
     assert_eq!(counted_probes(), 0);
 }
 
-/// Allowed clients exhaust the quota of counted addresses, and then the table of allowed
-/// connections fills up. Denied connections must still be counted.
+/// Denied connections must still be counted during a flood of allowed ones. The flood first
+/// exhausts the quota for client addresses, and then the whole map of allowed connections.
 fn denials_survive_a_flood(site: &mut Site) {
     site.enforce(&[("web", "outside:83", OPEN)]);
     let first = traffic(&site.cluster, 1);

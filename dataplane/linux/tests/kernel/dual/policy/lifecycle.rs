@@ -1,4 +1,5 @@
-//! Tests that rules hold while tasks start, daemons stop, and maps fill up or are damaged.
+//! Tests that network policy stays enforced while tasks start, daemons stop, and BPF maps fill up
+//! or are damaged.
 
 use mesh_ebpf_abi::policy as abi;
 use mesh_types::{policy::Mode, traffic::Identity};
@@ -100,8 +101,8 @@ fn damaged_maps_heal(site: &mut Site) {
     streams.check(&site.cluster, End::Server);
 }
 
-/// A service whose new rules do not fit keeps its earlier ones. If it had none, its connections are
-/// denied.
+/// If a service's new rules do not fit in the BPF map, its earlier rules stay in force. If it had
+/// none, its connections are denied.
 fn a_full_map_is_reported(site: &mut Site) {
     let too_many = |service| {
         let mut record = record((service, "db:81", OPEN), Mode::Enforce);

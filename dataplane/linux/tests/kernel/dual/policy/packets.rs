@@ -92,8 +92,9 @@ fn fragments_follow_the_first(site: &mut Site) {
         let to = path.to(SPARE);
         let pair =
             Pair::open(&site.cluster, path.from, (to.ip(), to.port()), (path.server(), SPARE));
-        // Skip the reversed order on paths through the host's stack. Fragments that waited for the
-        // first one are not replayed to that stack, and a real task sends its fragments in order.
+        // Skip the reversed order on paths through the host's network stack. The BPF programs store
+        // fragments that precede the first one, and do not replay them to that stack. This is
+        // harmless, because a real task sends its fragments in order.
         if !matches!(path.target, Gateway(_) | Outside) {
             pair.exchange(3000, Order::Reversed);
         }
@@ -119,7 +120,7 @@ fn fragments_follow_the_first(site: &mut Site) {
     }
 }
 
-/// Reads a counter of the server's stack, for the path's family.
+/// Reads an SNMP counter in the server's namespace, for the path's address family.
 fn counted_by_server(site: &Site, path: &Path, layer: &str, counter: &str) -> u64 {
     let netns = site.cluster.netns(path.server());
     if path.family == V4 {
@@ -195,15 +196,17 @@ fn errors_about_denied_connections_are_dropped(site: &mut Site) {
     }
 }
 
-/// The "unreachable" error that the sender of a datagram would send about the reply.
+/// Builds an ICMP "destination unreachable" error from the sender of `request`. It quotes a reply
+/// to that request.
 fn error_about_reply(request: &Packet) -> Packet {
     let unreachable = Transport::Icmp(if request.family() == V4 { 3 } else { 1 });
     let reply = Packet::new(request.to, request.from, Transport::Udp, vec![0; 8]);
     Packet::new(request.from, request.to, unreachable, [vec![0; 4], reply.bytes()].concat())
 }
 
-/// An external packet with a node's address as its source must not match `own-node`. Real local
-/// clients get that address only after the rules are checked.
+/// An external packet that spoofs a node's address must not match an `own-node` rule. Real local
+/// clients are unaffected, because their source becomes the node's address only after the rules are
+/// checked.
 fn an_outside_client_cannot_pose_as_the_node(site: &mut Site) {
     site.enforce(&[("web", "own-node, api, db, 198.51.100.7, 2001:db8:c::7", OPEN)]);
     let (server, router) = (udp_server(&site.cluster, "a"), site.cluster.netns("router"));

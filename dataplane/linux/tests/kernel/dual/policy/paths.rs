@@ -15,7 +15,8 @@ use mesh_types::{
 use super::{A, B, C, D, HOST_OFFSET, PUBLISHED_OFFSET, R, identity};
 use crate::family::Family::{self, V4, V6};
 
-/// Each task's name, id, node and service. Only one scenario starts `new`.
+/// Each task's name, id, node and service. The task `new` does not exist at first: one scenario
+/// starts it.
 const TASKS: [(&str, u8, u64, &str); 6] = [
     ("a", A, 1, "web"),
     ("b", B, 2, "web"),
@@ -27,7 +28,7 @@ const TASKS: [(&str, u8, u64, &str); 6] = [
 pub(super) const NEW: u8 = 6;
 const HOSTS: [&str; 2] = ["n1", "n2"];
 
-/// The identity of a namespace, if it is a task.
+/// Returns the network policy identity of the named task, or `None` if the name is not a task's.
 pub(super) fn workload(name: &str) -> Option<Identity> {
     TASKS.iter().find(|task| task.0 == name).map(|task| identity(task.3))
 }
@@ -36,7 +37,7 @@ fn id_of(task: &str) -> u8 {
     TASKS.iter().find(|it| it.0 == task).unwrap().1
 }
 
-/// The node of a task or a host.
+/// Returns the node number for the name of a task or a node.
 fn node_of(name: &str) -> Option<u64> {
     let hosts = HOSTS.into_iter().zip(1..);
     let mut all = TASKS.iter().map(|task| (task.0, task.2)).chain(hosts);
@@ -49,15 +50,15 @@ pub(super) enum Target {
     /// A task's address on the overlay network.
     Task(&'static str),
     Vip,
-    /// A published port of this node.
+    /// A published port on the node with this number.
     Published(u64),
     /// A host port of `a`.
     HostPort,
-    /// A server on this node's host.
+    /// A host process on the node with this number.
     Host(u64),
     /// A task's `gw0`, which only its own host reaches.
     Gateway(&'static str),
-    /// The server behind the router.
+    /// The server outside the cluster, behind the router.
     Outside,
     /// The IPv6 address of the task `r`, which external hosts reach without NAT.
     Routed,
@@ -72,7 +73,7 @@ pub(super) struct Path {
     pub(super) name: Option<&'static str>,
 }
 
-/// Returns a path for each call in each address family in which its target exists.
+/// Returns an IPv4 and an IPv6 path for each call. `Target::Routed` gets only an IPv6 path.
 pub(super) fn paths(calls: &[(&'static str, Target)]) -> Vec<Path> {
     let in_family =
         |family| calls.iter().map(move |&(from, target)| Path { from, target, family, name: None });
@@ -120,7 +121,7 @@ pub(super) fn each_kind() -> Vec<Path> {
 }
 
 impl Path {
-    /// The namespace that answers.
+    /// The name of the namespace in which the server runs.
     pub(super) fn server(&self) -> &'static str {
         match self.target {
             Target::Task(name) | Target::Gateway(name) => name,
@@ -136,7 +137,8 @@ impl Path {
         matches!(self.target, Target::Published(node) if self.from == HOSTS[node as usize - 1])
     }
 
-    /// What the client calls to reach the server's own `port`.
+    /// Returns the address and port that the client must call to reach a server that listens on
+    /// `port`.
     pub(super) fn to(&self, port: u16) -> SocketAddr {
         let family = self.family;
         SocketAddr::from(match self.target {
@@ -154,7 +156,8 @@ impl Path {
         })
     }
 
-    /// Whether the rules of both ends let a connection to the server's own port pass.
+    /// Whether the client's and the server's rules both allow a connection. `port` is the port on
+    /// which the server listens, not the published one.
     pub(super) fn is_allowed(&self, records: &RecordSet, protocol: Protocol, port: u16) -> bool {
         let passes = |end, direction, remote: Remote, port| {
             workload(end).and_then(|it| records.policies.get(&it)).is_none_or(|policy| {

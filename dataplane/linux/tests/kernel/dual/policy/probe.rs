@@ -1,8 +1,7 @@
-//! Probes many paths at once, and compares the results with the model.
+//! Tries connections on many paths at once, and compares the results with the network policy model.
 //!
-//! One thread drives all clients and servers. A denial needs no timeout: probing ends when every
-//! probe that the model allows has its result, and the nodes have counted a drop for each remaining
-//! probe.
+//! One thread drives all clients and servers. Denials are detected without a timeout. Probing ends
+//! once every allowed probe has a result, and the nodes have counted a drop for each of the others.
 
 use std::{
     cell::Cell,
@@ -31,7 +30,7 @@ use crate::{
     host::{eventually, inside, timeout},
 };
 
-/// The probes of each path.
+/// The protocols and ports that are probed on each path.
 const COLUMNS: [(Protocol, u16); 4] =
     [(Tcp, PORTS[0]), (Tcp, PORTS[1]), (Udp, PORTS[0]), (Udp, PORTS[1])];
 /// How many paths are probed at once. More could overflow a queue, or the limit of open files.
@@ -48,7 +47,7 @@ enum Outcome {
 
 struct Probe {
     socket: OwnedFd,
-    /// The source port, which is also the payload of a datagram.
+    /// Identifies the probe. It is the source port, and for UDP also the payload.
     id: u16,
     expected: Outcome,
     outcome: Outcome,
@@ -56,7 +55,8 @@ struct Probe {
 
 pub(super) struct Prober {
     servers: Vec<(TcpListener, UdpSocket)>,
-    /// Each node's counters, by their pin, so that reading them needs no engine.
+    /// Each node's counter map. It is opened through its pin, so it can be read while the node has
+    /// no engine.
     counters: [PerCpuArray<MapData, u64>; 2],
     /// The next source port. It counts down from 50,000, because the range of `unique_port` is too
     /// small for all probes.
@@ -81,7 +81,7 @@ impl Prober {
         prober
     }
 
-    /// Answers the probes that reach a namespace.
+    /// Opens TCP and UDP servers in a namespace, to answer probes.
     pub(super) fn listen(&mut self, netns: &str) {
         let open = |port| {
             let at = (Ipv6Addr::UNSPECIFIED, port);
@@ -98,20 +98,20 @@ impl Prober {
         per_node.map(|per_cpu| per_cpu.iter().sum::<u64>()).sum()
     }
 
-    /// How many packets the rules have dropped.
+    /// How many packets network policy has dropped on both nodes together.
     pub(super) fn drops(&self) -> u64 {
         self.counted(Counter::DropPolicyInbound) + self.counted(Counter::DropPolicyOutbound)
     }
 
-    /// Waits until the rules have dropped a packet that `send` sends.
+    /// Calls `send`, and waits until network policy has dropped a packet.
     pub(super) fn assert_drops<T>(&self, what: &str, send: impl FnOnce() -> T) {
         let before = self.drops();
         send();
         eventually(&format!("the rules drop {what}"), || self.drops() > before);
     }
 
-    /// Asserts that exactly those probes are answered that the cluster's policies allow, and that
-    /// all others are dropped silently. Returns how many were answered.
+    /// Probes each path. Asserts that a probe is answered if the cluster's policies allow it, and
+    /// silently dropped if not. Returns how many were answered.
     #[track_caller]
     pub(super) fn check(&self, cluster: &Cluster, paths: &[Path]) -> usize {
         let mut answered = 0;

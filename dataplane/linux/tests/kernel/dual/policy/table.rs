@@ -1,4 +1,5 @@
-//! Compares the programs with the model, on every path and for generated rule sets.
+//! Compares the BPF programs' verdicts with the network policy model, on every path and for random
+//! rule sets.
 
 use mesh_ebpf_abi::map;
 use mesh_linux::{Balancer, Engine};
@@ -83,7 +84,7 @@ fn compare(site: &mut Site, sets: u64) {
             record((service, &from, &to), mode)
         });
         site.stage(records.into_iter().filter(|it| it.inbound.is_some() || it.outbound.is_some()));
-        // Use `Engine::follow` instead of a full round, as the daemon does after a change.
+        // Reconcile incrementally with `Engine::follow`, as the daemon does when records change.
         for node in [1, 2] {
             let report = site.cluster.drive(node, |engine| block_on(engine.follow()));
             assert!(report.is_converged() && report.policy_failures.is_empty(), "{report:#?}");
@@ -131,7 +132,7 @@ fn encrypted_by_the_kernel() {
     compare_briefly(Site::over("policy-xfrm", encryption));
 }
 
-/// This is quick enough for the emulated machine with the oldest kernel. The first node uses IPVS
+/// A short policy test for the slow virtual machine that runs the oldest kernel. Node 1 uses IPVS
 /// if the kernel has it.
 #[test]
 fn each_kind_of_path_once() {
