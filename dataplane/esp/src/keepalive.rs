@@ -114,8 +114,8 @@ mod tests {
 
     const IDLE: Traffic = Traffic { keys: SaId(1), sent: 0, received: 0 };
 
-    /// Simulates `millis` milliseconds with a tick every 100 ms. Returns the ticks' results, each
-    /// with its time in milliseconds.
+    /// Simulates `millis` milliseconds with a tick every 100 ms. For each tick at which something
+    /// was due, returns its time in milliseconds and what was due.
     fn run(
         peers: u64,
         millis: u64,

@@ -190,7 +190,7 @@ pub struct NodeUpdate {
     #[serde(default)]
     pub ended: BTreeSet<TaskId>,
     /// The tasks that were removed from the node. If this is `Some`, `assignments` holds only the
-    /// changed tasks. It is always `None` for a node of an older release, which would mistake the
+    /// changed tasks. It is always `None` for a node of release 1, which would mistake the
     /// changes for its complete set of tasks.
     #[serde(default)]
     pub gone: Option<BTreeSet<TaskId>>,

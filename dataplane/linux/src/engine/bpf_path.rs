@@ -1,5 +1,5 @@
-//! Supports encryption in the BPF programs: hands the ESP key maps to the packet process, and
-//! erases keys that a dead packet process left in them.
+//! Supports encryption in the BPF programs: provides the descriptors of the ESP key maps for the
+//! packet process, and erases keys that a dead packet process left in the maps.
 
 use std::os::fd::OwnedFd;
 

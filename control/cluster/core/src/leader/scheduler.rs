@@ -166,7 +166,7 @@ fn spread(round: &mut Round<'_>, service: ServiceId, tasks: &[&Task], usage: &mu
         .filter(|(_, (_, _, load, _))| *load < NODE_TASKS_MAX);
     let preferences = current.map_or(&[][..], |service| &service.spec.task.spread);
     let mut tree = SpreadTree::new(nodes, preferences);
-    // No capacity is freed while the scheduler runs. So once a task is refused, every equivalent
+    // No capacity is freed in one scheduling pass. So once a task is refused, every equivalent
     // task is refused for the same reason.
     type TaskClass = (Revision, Option<NodeId>, Option<NodeId>, Option<TaskId>);
     let mut refused: BTreeMap<TaskClass, Failure> = BTreeMap::new();
