@@ -93,7 +93,8 @@ impl Metric {
         self.change(labels, |value| value.number += 1.0);
     }
 
-    /// Sets a gauge, or a counter that is maintained elsewhere.
+    /// Sets a gauge. Also sets a counter whose total the caller already has, instead of
+    /// incrementing it.
     #[expect(clippy::cast_precision_loss, reason = "counts above 2^53 need not be exact")]
     pub fn set(&self, labels: &[&str], number: u64) {
         self.set_float(labels, number as f64);

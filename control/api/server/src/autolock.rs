@@ -52,8 +52,8 @@ pub(super) async fn key(State(node_api): State<Shared>) -> Result<Json<SwarmUnlo
 pub(super) async fn unlock(State(node_api): State<Shared>, body: Body) -> Result<(), ApiError> {
     let input: SwarmUnlock = body.parse()?;
     if !matches!(node_api.local().swarm, SwarmState::Locked) {
-        // `recall` fails on a node that is not a manager. As in Docker, that error takes precedence
-        // over "not locked".
+        // Read the store only to get an error if this node is not a manager. As in Docker, "not a
+        // manager" takes precedence over "not locked".
         node_api.recall(&mut |_| {})?;
         return Err(ApiError::not_locked());
     }

@@ -18,7 +18,8 @@ const CONCURRENCY: usize = 64;
 /// How long to wait for a node to learn of a service and check for port conflicts. A slower node's
 /// conflicts are missing from the response, but appear later in `service ps` and `status`.
 const NODE_TIMEOUT: Duration = Duration::from_secs(3);
-/// The timeout of one RPC. It gives up on an unresponsive node sooner than [`NODE_TIMEOUT`] would.
+/// The timeout of one RPC. It is shorter than [`NODE_TIMEOUT`], so that an unresponsive node delays
+/// the response less.
 const CALL_TIMEOUT: Duration = Duration::from_secs(1);
 /// The pause between two calls to a node.
 const POLL_INTERVAL: Duration = Duration::from_millis(50);

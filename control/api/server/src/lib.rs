@@ -225,8 +225,8 @@ async fn finish(
     response
 }
 
-/// Returns the metrics label for an HTTP method. Clients may invent methods, so all others share
-/// the label `other`.
+/// Returns the metrics label for an HTTP method. Unlisted methods share the label `other`, so that
+/// clients cannot create new series by inventing methods.
 fn method_name(method: &Method) -> &'static str {
     match method.as_str() {
         "GET" => "GET",

@@ -112,7 +112,7 @@ pub(super) async fn service(
     start(node_api, target, options, is_raw(tty, &headers))
 }
 
-/// `GET /tasks/{id}/logs`. A name like `web.1` means the slot, with its earlier and later tasks.
+/// `GET /tasks/{id}/logs`. A name like `web.1` selects all tasks of that slot, past and future.
 pub(super) async fn task(
     State(node_api): State<Shared>,
     access: Access,
@@ -334,8 +334,8 @@ struct FollowState {
 /// A message from one of the streams that are being followed.
 enum StreamUpdate {
     Lines(Vec<LogLine>),
-    /// A node's log stream has ended. The first field has its tasks, in their state when the stream
-    /// was opened. The second says whether the stream failed.
+    /// A node's log stream has ended. The first field lists the stream's tasks, as they were when
+    /// it was opened. The second says whether the stream failed.
     End(Vec<PlacedTask>, bool),
 }
 
@@ -358,8 +358,9 @@ impl Collector {
         self.send_backlog(&mut sources, &mut next).await?;
         if self.options.follow {
             if self.options.tail.is_some() {
-                // If a task has sent no line yet, set its resume point to the time of this request.
-                // Otherwise reopening its stream would send the old lines that `tail` skipped.
+                // When a task's log stream is reopened, it resumes at the time in `next`. If the
+                // task has sent no line yet, use the time of this request. Otherwise reopening
+                // would send the old lines that `tail` skipped.
                 for task in sources.iter().flat_map(|source| &source.tasks) {
                     next.entry(task.task).or_insert(begun_ns.max(since_ns));
                 }
@@ -417,8 +418,8 @@ impl Collector {
     ) -> Result<(), Disconnected> {
         let mut lines = Vec::new();
         loop {
-            // To know which line is the earliest, wait until every source has delivered a line or
-            // has no existing lines left.
+            // The earliest line can be picked only once each node's stream has a line waiting, or
+            // has sent all its existing lines. Wait for that.
             for source in &mut *sources {
                 while source.waiting.is_empty() && !source.caught_up {
                     if !lines.is_empty() {

@@ -117,7 +117,8 @@ pub(super) async fn list(
     Ok(Json(networks))
 }
 
-/// Whether a service joins a network, or a task or an attachment is on it.
+/// Whether a network is in use: a service's spec lists it, or a task or an attached container has
+/// an address on it.
 fn used(store: &Store, id: NetworkId) -> bool {
     let joins = |to: &[NetworkAttachment]| to.iter().any(|attachment| attachment.network == id);
     store.services.values().any(|service| joins(&service.spec.networks))

@@ -104,11 +104,12 @@ pub trait NodeApi: Send + Sync + 'static {
     /// acknowledged.
     async fn catch_up(&self) -> Result<(), ApiError>;
 
-    /// Prepares a rotation to the root certificate `root`, and tests it with the `external` CAs.
-    /// Returns `None` if `root` already signs the cluster's certificates.
+    /// Prepares a rotation to the root certificate `root`, and checks that nodes would get working
+    /// certificates. Returns `None` if `root` already signs the cluster's certificates.
     ///
-    /// It also prunes `external`: a CA stays only if it signs for `root`, or for an older root that
-    /// is still in use.
+    /// `external` lists the CA servers that sign in place of the managers. They take part in the
+    /// check. A server is removed from the list unless it signs with `root`, or with an older root
+    /// that is still in use.
     ///
     /// # Errors
     /// 400 if nodes would not get working certificates.
@@ -473,7 +474,8 @@ pub struct KnownManager {
 pub struct Leadership {
     /// The managers that vote. A manager that has left, or was just admitted, does not vote.
     pub voters: BTreeSet<NodeNumber>,
-    /// How many votes make a quorum. A removed node's vote counts until raft has dropped the node.
+    /// How many votes make a quorum. A manager that was removed from the cluster still counts as a
+    /// voter for this, until it has also left the raft group.
     pub quorum: usize,
     /// The leader.
     pub leader: NodeNumber,
@@ -663,8 +665,9 @@ impl ExecOutput {
         !matches!(self, Self::Stdout(_) | Self::Stderr(_))
     }
 
-    /// Converts the final item to an exit status. If the process never ran, it follows the shell's
-    /// convention: 127 if the program does not exist, and 126 for any other failure.
+    /// Converts the last item of a command's output to an exit status. If the process never ran,
+    /// the status follows the shell's convention: 127 if the program does not exist, and 126 for
+    /// any other failure.
     #[must_use]
     pub fn status(&self) -> i32 {
         match self {
@@ -696,7 +699,7 @@ pub struct NodeStats {
 pub struct Counter {
     /// A name in snake case. A drop counter is named after the reason for the drop.
     pub name: String,
-    /// Packets or events since the BPF programs were loaded.
+    /// The number of packets or events that were counted since the BPF programs were loaded.
     pub value: u64,
     /// Whether it counts dropped packets.
     pub is_drop: bool,

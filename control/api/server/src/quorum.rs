@@ -99,8 +99,9 @@ mod tests {
     #[test]
     fn a_removal_needs_a_quorum_of_all_and_a_demotion_of_the_rest() {
         let number = |n: u64| NodeNumber::new(n).unwrap();
-        // Nodes `1..=voters` are raft voters, and nodes `1..=answer` respond to the probe.
-        // `demoted` and `removed` say whether `node` may be demoted or removed.
+        // In each row, nodes `1..=voters` are raft voters and nodes `1..=answer` are reachable.
+        // `demoted` and `removed` are the expected results: whether `node` may be demoted, and
+        // whether it may be removed.
         for (voters, answer, quorum, node, demoted, removed) in [
             (2, 2, 2, 1, true, false),
             (2, 2, 2, 2, true, false),

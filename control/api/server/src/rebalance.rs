@@ -90,8 +90,9 @@ fn plan(
             }
             Err(Immovable::Mode) => {}
             Err(reason) => rows.push(to_api(store, service, &Moves::new(), reason.to_string())),
-            // Do not store a plan without moves, unless it has to replace an earlier plan and clear
-            // that plan's error.
+            // The service needs no moves, so there is nothing to store. If it has an earlier
+            // rebalancing plan, the next arm stores the empty plan anyway, to clear the earlier
+            // plan and its error.
             Ok(moves) if moves.is_empty() && !store.rebalances.contains_key(&id) => {}
             Ok(moves) => {
                 rows.push(to_api(store, service, &moves, String::new()));

@@ -181,7 +181,8 @@ impl Filters {
             if !known.contains(&key.as_str()) {
                 return Err(ApiError::bad_request(format!("invalid filter '{key}'")));
             }
-            // The CLI sends a map of maps, docker-py a map of lists.
+            // Docker's CLI sends a filter's values as `{"value": true}`, and docker-py sends them
+            // as a list.
             let values: BTreeSet<String> = match values {
                 Value::Object(set) => set
                     .into_iter()

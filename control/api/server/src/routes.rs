@@ -234,8 +234,8 @@ fn table() -> Vec<Row> {
         row(POST, "/mesh/users/{id}/issue", Admin, (Manager, JSON), users::issue),
         row(GET, "/mesh/self", Viewer, (Manager, 0), users::inspect_self),
         row(POST, "/mesh/self/renew", Viewer, (Manager, JSON), users::renew),
-        // Backup requires nothing of the node, so that it also works without a quorum. Restore
-        // needs no body limit here, because its handler reads the body itself.
+        // Backup requires `Nothing` rather than `Manager`, so that it also works without a quorum.
+        // The body limit of 0 does not apply to restore, whose handler reads the body itself.
         row(GET, "/mesh/swarm/backup", Admin, (Nothing, 0), backup::create),
         row(POST, "/mesh/swarm/restore", Admin, (Nothing, 0), backup::restore),
     ]
@@ -263,8 +263,8 @@ pub(super) fn escape_slashes_in_name(mut request: Request) -> Request {
         let name = uri.path().strip_prefix(start)?.strip_suffix(end)?;
         Some((end.len(), format!("{start}{}{end}", name.replace('/', "%2F"))))
     };
-    // Prefer the route with the longest suffix after the name. Otherwise a suffix like `/json`
-    // would be taken as part of the name.
+    // Several routes may match. Prefer the one with the longest fixed text after the object's name.
+    // Otherwise the `/json` in `/containers/a/b/json` could be taken as part of the name.
     let escaped = rules().filter_map(escaped).max_by_key(|(length, _)| *length);
     let query = uri.query().map_or(String::new(), |query| format!("?{query}"));
     if let Some(uri) = escaped.and_then(|(_, path)| format!("{path}{query}").parse().ok()) {

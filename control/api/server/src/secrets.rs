@@ -23,10 +23,12 @@ use super::{
     wait_while,
 };
 
-/// How long the removal of a secret or config waits for a service update to finish replacing it.
+/// How long a request to remove a secret or config waits if a service update is still replacing
+/// that object.
 ///
-/// Clients consider an update done once its tasks run. But for a moment longer the update can still
-/// be rolled back, which would need the old secret or config.
+/// Clients consider an update done once its new tasks run, and may then remove the old secret or
+/// config. But the update can still be rolled back for a moment longer, and a rollback would need
+/// the old object.
 const UPDATE_TIMEOUT: Duration = Duration::from_secs(30);
 
 /// Whether a request is about secrets or configs, according to its path.

@@ -97,8 +97,9 @@ fn warnings(outcome: Outcome, extra: Vec<String>) -> Option<Vec<String>> {
     (!all.is_empty()).then_some(all)
 }
 
-/// Stores the registry credentials that the client sent (`--with-registry-auth`), for nodes to pull
-/// with. If the client sent none, the previous credentials are kept.
+/// Puts the registry credentials that the client sent (`--with-registry-auth`) into the spec, so
+/// that nodes can pull the image. If the client sent none, the previous credentials are kept unless
+/// the registry has changed.
 fn authorize(
     spec: &mut ServiceSpec,
     headers: &HeaderMap,
@@ -155,8 +156,9 @@ fn preserve_task_spec(spec: &mut ServiceSpec, before: &ServiceSpec) {
     };
     if template(before).is_some_and(|old| template(spec) == Some(old)) {
         let input = std::mem::replace(&mut spec.task, before.task.clone());
-        // These fields come from outside `TaskTemplate`, so they may have changed although the
-        // template has not. Take their new values.
+        // The old task spec was just restored because `TaskTemplate` is unchanged. But the fields
+        // below derive from other parts of the service spec, such as its ports and labels, so take
+        // their new values.
         (spec.task.host_ports, spec.task.host_network) = (input.host_ports, input.host_network);
         spec.task.container.reads_api = input.container.reads_api;
         if HostAccess::from_labels(&spec.labels) != HostAccess::from_labels(&before.labels) {

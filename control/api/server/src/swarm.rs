@@ -45,8 +45,9 @@ pub(super) async fn init(
     let node = if request.spec.external_cas.is_empty() {
         node_api.init(request).await?
     } else {
-        // Spawn the work, so that it completes even if the client disconnects. Otherwise the
-        // cluster could be left with its temporary, generated root certificate.
+        // Spawn the work, so that it completes even if the client disconnects. The cluster starts
+        // with a generated root certificate, and a cancellation would leave that in place of the
+        // external CA's root.
         let joined = tokio::spawn(init_with_external_ca(node_api, request)).await;
         joined.map_err(|error| ApiError::internal(error.to_string()))??
     };

@@ -14,7 +14,8 @@ use futures::StreamExt as _;
 use hyper::body::{Frame, SizeHint};
 use tokio::{sync::oneshot, time::timeout};
 
-/// How long a body is drained. After that the response is sent anyway.
+/// The time limit for reading and discarding the rest of a request's body. After it, the response
+/// is sent anyway.
 const DRAIN_TIMEOUT: Duration = Duration::from_secs(10);
 
 /// Receives the unread part of a body once the handler has dropped the body.
@@ -45,7 +46,8 @@ struct ReturnOnDrop {
 impl Drop for ReturnOnDrop {
     fn drop(&mut self) {
         if let Some(sender) = self.sender.take() {
-            // The receiver may be gone, because the body is drained only after an error response.
+            // The receiver may be gone: it waits for the unread body only if the response was an
+            // error.
             let _ = sender.send(mem::take(&mut self.body));
         }
     }

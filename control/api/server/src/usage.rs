@@ -47,7 +47,8 @@ pub(super) async fn disk(State(node_api): State<Shared>) -> Result<Json<Value>, 
     })))
 }
 
-/// `POST /build/prune`, which `docker system prune` calls.
+/// `POST /build/prune`. There is no build cache to prune, but `docker system prune` calls this
+/// route.
 pub(super) async fn prune_builds() -> Json<Value> {
     Json(json!({"CachesDeleted": null, "SpaceReclaimed": 0}))
 }

@@ -45,8 +45,9 @@ pub trait Issuer: Send + Sync {
 
     /// Renews `held`, the user's current certificate in PEM.
     ///
-    /// Returns the digest of `held` and the certificate to use from now on. That certificate is not
-    /// always new: it may have been issued before this call.
+    /// Returns the digest of `held` and the certificate to use from now on. If the user already has
+    /// a certificate for the same key, from the current root and with over half its lifetime left,
+    /// that one is returned instead of a new one.
     ///
     /// # Errors
     /// 400 if `held` is not a valid certificate of this user.

@@ -24,10 +24,10 @@ use super::{
 
 /// Lists the cluster's warnings, or only this node's if the store cannot be read.
 ///
-/// The parameter `service` selects the warnings of that service and of the nodes that run its
-/// tasks. The parameter `network` lists the subnets that overlap that network's subnet. That list
-/// is available as soon as the network exists, whereas the nodes take some seconds to report an
-/// overlap.
+/// With the query parameter `service`, lists the warnings of that service and of the nodes that run
+/// its tasks. With `network`, lists the subnets that overlap that network's subnet. These overlaps
+/// are available as soon as the network exists, whereas the nodes take some seconds to report them
+/// as warnings.
 pub(super) async fn list(
     State(node_api): State<Shared>,
     access: Access,

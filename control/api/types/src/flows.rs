@@ -94,13 +94,14 @@ pub struct Flow {
 #[derive(Debug, Clone, PartialEq, Eq, Default, Serialize, Deserialize)]
 #[serde(rename_all = "PascalCase", default)]
 pub struct FlowViolation {
-    /// The name of the service or attachment that the label belongs to. Empty if it is unknown.
+    /// The name of the service or attachment whose policy forbids the connection. Empty if it is
+    /// unknown.
     pub workload: String,
     /// The client's `mesh.allow-to`, or the server's `mesh.allow-from`.
     pub label: String,
     /// Whether the rules were in audit mode, which counts forbidden connections but lets them pass.
     pub audit: bool,
-    /// When the label last forbade a connection, in RFC 3339.
+    /// When the policy rules in `label` last forbade a connection, in RFC 3339.
     pub last_seen: String,
 }
 

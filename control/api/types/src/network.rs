@@ -34,7 +34,8 @@ pub struct Network {
     /// Nodes with tasks on the network.
     #[serde(skip_serializing_if = "Vec::is_empty")]
     pub peers: Vec<NetworkPeer>,
-    /// A mesh extension, set for encrypted networks in `GET /networks/{id}`.
+    /// A mesh extension: how the responding node encrypts this network's traffic. Set only for
+    /// encrypted networks, in `GET /networks/{id}`.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub encryption: Option<EncryptionInfo>,
     /// The services on the network. Set only if the request has `verbose=true`.

@@ -86,9 +86,9 @@ pub struct NetworkPath {
     pub forwarded_packets: u64,
     /// The size of the `forwarded_packets`, in bytes.
     pub forwarded_bytes: u64,
-    /// `on` if the BPF programs encrypt single packets to this peer themselves, bypassing the
-    /// packet process. Otherwise the reason why not, such as `off` or `relayed`. Empty if the
-    /// daemon's release lacks the feature.
+    /// `on` if the BPF programs encrypt sparse traffic to this peer themselves, bypassing the
+    /// packet process. Otherwise this is the reason why they do not, such as `off` or `relayed`.
+    /// Empty if the daemon's release lacks the feature.
     #[serde(rename = "BPFPath")]
     pub bpf_path: String,
     /// How many of the sent packets were encrypted in BPF rather than by the packet process.

@@ -46,8 +46,8 @@ pub struct PolicyCheck {
     pub destination: String,
     /// The overall result: the strictest one in `ends`.
     pub result: PolicyResult,
-    /// The verdicts of the client's and then the server's rules. An end that is neither a service
-    /// nor an attached container has no entry.
+    /// The verdict of the client's rules, and then the verdict of the server's rules. Only services
+    /// and attached containers can have rules, so any other client or server has no entry.
     pub ends: Vec<PolicyEnd>,
     /// Caveats about the result, such as that the client and the server share no network.
     pub notes: Vec<String>,
@@ -73,7 +73,8 @@ pub enum PolicyResult {
 pub struct PolicyEnd {
     /// The name of the service or attachment.
     pub workload: String,
-    /// The client's `mesh.allow-to`, or the server's `mesh.allow-from`.
+    /// The name of the label whose rules were checked: `mesh.allow-to` for the client, or
+    /// `mesh.allow-from` for the server.
     pub label: String,
     /// What this end does with the connection.
     pub result: PolicyResult,
@@ -94,7 +95,8 @@ pub struct PolicyEnd {
 pub struct PolicySuggestion {
     /// The services, ordered by stack and name.
     pub services: Vec<SuggestedPolicy>,
-    /// How far back the request's `since` parameter reaches, in nanoseconds.
+    /// The requested period of traffic on which the suggestion is based, in nanoseconds. It reaches
+    /// back to the request's `since` parameter.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub window: Option<u64>,
     /// The nodes whose flows were read.
@@ -112,7 +114,8 @@ pub struct SuggestedPolicy {
     /// The stack that the service belongs to.
     #[serde(skip_serializing_if = "is_default")]
     pub stack: String,
-    /// The labels to set. Empty if the service cannot have rules.
+    /// The labels to set. Empty if the service is on the host's network, where policy rules do not
+    /// apply.
     pub labels: Map,
     /// What to consider before the labels are enforced.
     pub notes: Vec<String>,

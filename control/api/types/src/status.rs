@@ -90,7 +90,7 @@ pub struct StatusManager {
 pub struct GossipKey {
     /// The key's generation.
     pub epoch: u64,
-    /// Whether the next key is being distributed to the nodes.
+    /// Whether a new gossip key is being distributed to the nodes.
     pub rotating: bool,
 }
 

@@ -39,7 +39,8 @@ pub struct JoinTokens {
     pub manager: String,
 }
 
-/// The operator's settings of a cluster. Zero means "the default" in `POST /swarm/init`.
+/// The cluster settings that an operator can change. In `POST /swarm/init`, a field that is zero
+/// gets its default.
 #[derive(Debug, Clone, PartialEq, Eq, Default, Serialize, Deserialize)]
 #[serde(rename_all = "PascalCase", default)]
 #[allow(missing_docs, reason = "the Engine API's own fields")]

@@ -35,8 +35,8 @@ pub struct ComponentVersion {
     pub details: Map,
 }
 
-/// `GET /info`: the fields that Swarm clients read. The daemon adds the constant fields that other
-/// Docker clients expect.
+/// The response to `GET /info`. This type has only the fields that Swarm clients read. The daemon's
+/// JSON also has some fields with constant values, which other Docker clients expect.
 #[derive(Debug, Clone, PartialEq, Default, Serialize, Deserialize)]
 #[serde(rename_all = "PascalCase", default)]
 #[allow(missing_docs, reason = "the Engine API's own fields")]

@@ -90,7 +90,7 @@ pub struct NetworkAttachment {
     pub addresses: Vec<String>,
 }
 
-/// The description of a network that is embedded in a task.
+/// A network, in the form in which it appears inside a task's JSON.
 #[derive(Debug, Clone, PartialEq, Eq, Default, Serialize, Deserialize)]
 #[serde(rename_all = "PascalCase", default)]
 #[allow(missing_docs, reason = "the Engine API's own fields")]

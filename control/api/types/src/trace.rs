@@ -40,7 +40,8 @@ pub struct Trace {
     pub summary: String,
     /// What to do; empty if all is well.
     pub advice: String,
-    /// The time from the first step to the last, in microseconds, if one node saw both.
+    /// The time from the trace's first step to its last, in microseconds. `None` unless the same
+    /// node recorded both steps.
     pub round_trip: Option<u64>,
     /// Nodes that may be on the packet's path, but were not fully traced.
     pub unwatched: Vec<Unwatched>,

@@ -71,7 +71,8 @@ pub struct VolumeCreate {
     pub cluster_volume_spec: Option<ClusterVolume>,
 }
 
-/// The spec of a cluster volume. Its content is not read.
+/// The spec of a cluster volume. mesh does not support cluster volumes, so it reads none of the
+/// fields.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Default, Serialize, Deserialize)]
 pub struct ClusterVolume {}
 

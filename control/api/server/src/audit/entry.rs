@@ -40,8 +40,8 @@ pub(crate) struct Entry {
     needle: String,
     body: CapturedBody,
     execs: Option<Arc<Execs>>,
-    /// Whether the request's route is always audited, and the request has passed the route's
-    /// checks.
+    /// Set once the request has passed its route's checks and is handed to the handler. It stays
+    /// false on routes for which only refusals are audited.
     is_admitted: bool,
     status: Option<StatusCode>,
     record: AuditRecord,

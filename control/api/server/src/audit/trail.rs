@@ -37,7 +37,8 @@ pub(super) enum Class {
     Deployers,
     /// Requests that were refused or invalid.
     Rejected,
-    /// Refused connections and certificate renewals. Even a viewer can request a renewal.
+    /// Refused connections, and users' requests to renew their certificates. Renewals belong here
+    /// because even a viewer can request them, and so could flood another category.
     Logins,
 }
 

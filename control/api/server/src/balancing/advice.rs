@@ -96,7 +96,8 @@ fn unknown_names<'a>(store: &Store, service: &Service, weights: &'a Weights) -> 
     let attached = attached.filter(|it| it.services.values().any(|id| *id == service.id));
     let names: BTreeSet<&str> =
         store.nodes.values().map(Node::name).chain(attached.map(|it| &*it.spec.name)).collect();
-    // Any slot number is valid, since the service may be scaled up.
+    // In a replicated service, accept a weight for any slot number, because scaling up may create
+    // that slot later.
     let is_slot = |slot: &str| match service.spec.mode {
         ServiceMode::Global | ServiceMode::GlobalJob => {
             slot.parse::<NodeId>().is_ok_and(|node| store.nodes.contains_key(&node))
@@ -111,9 +112,9 @@ fn unknown_names<'a>(store: &Store, service: &Service, weights: &'a Weights) -> 
     named.filter(|name| !names.contains(name) && !is_task(name)).collect()
 }
 
-/// Warns about nodes that are too old for a balancing label, meaning that their feature level is
-/// `level` or lower. `how` says how they balance instead, and follows "continues to balance" in the
-/// warning.
+/// Warns about nodes whose release is too old to support a load-balancing label: those at feature
+/// level `level` or lower. `how` describes what they do instead. It completes the phrase "continues
+/// to balance ...".
 fn older_nodes(store: &Store, level: Level, how: &str) -> Option<String> {
     // While the cluster is at the first feature level, the store shows every node at that level,
     // even an upgraded one. So the warning cannot name the old nodes.

@@ -19,8 +19,10 @@ use crate::{
     request::Params,
 };
 
-/// `POST /containers/{id}/attach`. It attaches before it responds, because `docker run` starts the
-/// container as soon as it has the response, and early output would be lost.
+/// `POST /containers/{id}/attach`.
+///
+/// The response is sent only after the streams are attached. `docker run` starts the container as
+/// soon as it has the response, so the first output could otherwise be lost.
 pub(crate) async fn attach(
     State(node_api): State<Shared>,
     Path(id): Path<String>,

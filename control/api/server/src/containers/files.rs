@@ -33,8 +33,8 @@ const CREATED_AT_START: &[&str] = &[
     "/etc/resolv.conf",
     "/proc",
     "/sys",
-    // A directory is hidden from the diff only if no change below it remains, so `/etc` must come
-    // after its files.
+    // These paths are removed from the diff in order, and a directory is removed only if no change
+    // below it remains. So `/etc` must come after its files.
     "/etc",
 ];
 

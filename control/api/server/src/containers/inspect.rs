@@ -372,8 +372,8 @@ fn security_options(privileges: &Privileges) -> Vec<String> {
 fn config(container: &Container, ports: &[String]) -> api::ContainerConfig {
     let (spec, program) = (&container.assignment.spec, &container.program);
     let entrypoint = (!spec.command.is_empty()).then(|| spec.command.clone());
-    // Split `argv`: the entry point from the spec, if it has one, is shown as `Entrypoint`, and the
-    // rest as `Cmd`.
+    // Split `argv` into Docker's two fields. `Entrypoint` is the spec's `command`, if there is one,
+    // and `Cmd` is the rest.
     let own = entrypoint.as_ref().map_or(0, Vec::len).min(program.argv.len());
     api::ContainerConfig {
         hostname: program.hostname.clone(),

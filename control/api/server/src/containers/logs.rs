@@ -163,7 +163,8 @@ mod tests {
         let mut all = Vec::new();
         while let Some(bytes) = receiver.recv().await {
             all.extend_from_slice(&bytes);
-            // The forwarder may not stop by itself, so stop reading and close its channels.
+            // `forward_lines` keeps waiting for more lines unless one was past `until`. So stop
+            // after the first output, and end it by closing its channels.
             if all.len() > 1 {
                 break;
             }

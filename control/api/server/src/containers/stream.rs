@@ -81,7 +81,8 @@ impl Stream {
         }
     }
 
-    /// Wraps a socket from which the bytes in `read` have already been read.
+    /// Wraps a client's socket. `read` holds bytes that the HTTP server has already taken from the
+    /// socket, and reads return those first.
     fn socket(socket: UnixStream, read: Bytes) -> io::Result<Self> {
         let watched = std::os::unix::net::UnixStream::from(socket.as_fd().try_clone_to_owned()?);
         let watched = Arc::new(UnixStream::from_std(watched)?);
@@ -190,7 +191,8 @@ pub(super) fn media(frames: bool) -> &'static str {
     }
 }
 
-/// Reads `source` as a stream of chunks. `guard` is dropped together with the stream.
+/// Reads `source` as a stream of chunks, for a response body. `guard` is dropped together with the
+/// stream, which tells its receiver that the client is gone.
 fn chunks(
     source: impl AsyncRead + Send + Unpin,
     guard: oneshot::Sender<()>,

@@ -102,9 +102,10 @@ pub(crate) fn cipher_name(suite: Option<Suite>) -> &'static str {
     suite.map_or("auto", Suite::name)
 }
 
-/// Builds `TLSInfo` from the PEM of the trusted roots and of the issuer. If the issuer does not
-/// parse, its fields stay empty. That is no error for the client, because the certificates come
-/// from the store.
+/// Builds `TLSInfo` from the trusted root certificates and the issuer's certificate, both in PEM.
+///
+/// If the issuer's certificate does not parse, the issuer fields stay empty. The request does not
+/// fail, because the certificate comes from the store and not from the client.
 pub(crate) fn tls_info(trusted: &str, issuer: &str) -> TlsInfo {
     let mut info = TlsInfo { trust_root: trusted.to_owned(), ..TlsInfo::default() };
     let Ok((_, block)) = x509_parser::pem::parse_x509_pem(issuer.as_bytes()) else { return info };
@@ -238,9 +239,10 @@ fn apply_settings(spec: &mut ClusterSpec, input: &api::ClusterSpec) -> Result<()
     Ok(())
 }
 
-/// Stores the Swarm settings that mesh only displays and never acts on. A zero or the currently
-/// displayed value is not a change, because clients send those for fields that the user did not
-/// touch.
+/// Stores the Swarm settings that mesh only displays and never acts on.
+///
+/// A field is ignored if it is zero or equals the value that is currently displayed. Clients send
+/// one of those two when the user did not change the setting.
 fn set_inert(stored: &mut ClusterSpec, input: &api::ClusterSpec) {
     let current = spec(stored);
     let set = |setting: &mut Option<u64>, field: fn(&api::ClusterSpec) -> u64| {
@@ -460,7 +462,8 @@ mod tests {
         let old = ClusterSpec { reschedule_after_secs: 60, ..ClusterSpec::default() };
         let input = |change: &dyn Fn(&mut api::ClusterSpec)| {
             let mut input = spec(&old);
-            // Clear the fields that only mesh has, as Docker's clients would.
+            // Docker's clients do not know mesh's own fields and so omit them. Clear those fields
+            // to imitate such a client.
             input.orchestration.reschedule_after = None;
             input.encryption_config = EncryptionConfig::default();
             change(&mut input);

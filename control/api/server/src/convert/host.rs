@@ -13,7 +13,8 @@ use crate::ApiError;
 
 const MODE: &str = "host";
 
-/// Moves the host network and host ports from the client's lists to the task's spec.
+/// Removes the `host` network from the request's `networks`, and the ports with `mode=host` from
+/// its `ports`. Records both in the task's spec instead.
 pub(super) fn take(
     task: &mut TaskSpec,
     networks: &mut Vec<api::NetworkTarget>,
@@ -53,7 +54,8 @@ pub(super) fn target(task: &TaskSpec) -> Option<api::NetworkTarget> {
     task.host_network.then(target)
 }
 
-/// The host network, for clients that look it up before a service joins it.
+/// Returns the API object for the network `host`. It exists because clients inspect a network
+/// before they attach a service to it.
 pub(crate) fn network() -> api::Network {
     api::Network {
         name: HOST_NETWORK.into(),

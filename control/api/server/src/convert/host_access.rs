@@ -14,9 +14,9 @@ use crate::ApiError;
 
 /// Reads the privileged mode and the devices that a service's labels request.
 ///
-/// It may be that no node allows the requested access. A new service is then accepted, and waits
-/// for a node that does. But an update to such access is refused, because it would replace running
-/// tasks with tasks that cannot start.
+/// If no node allows them, a new service is still accepted, and waits for a node that does. But an
+/// update that newly requests them is refused, because it would replace running tasks with tasks
+/// that cannot start.
 pub(super) fn from_labels(store: &Store, spec: &api::ServiceSpec) -> Result<HostAccess, ApiError> {
     let requested = HostAccess::from_labels(&spec.labels).map_err(ApiError::bad_request)?;
     let denials =
@@ -35,9 +35,9 @@ pub(super) fn from_labels(store: &Store, spec: &api::ServiceSpec) -> Result<Host
     Ok(requested)
 }
 
-/// Whether the service's tasks get the read-only API socket.
+/// Whether the service's tasks get the read-only API socket, which the label `API_LABEL` requests.
 ///
-/// If an update leaves the label unchanged, the service keeps its current setting. An earlier
+/// If an update leaves that label unchanged, the service keeps its current setting. An earlier
 /// release may have stored the label without interpreting it, and such a label must neither enable
 /// the socket nor fail validation.
 pub(super) fn reads_api(store: &Store, spec: &api::ServiceSpec) -> Result<bool, ApiError> {

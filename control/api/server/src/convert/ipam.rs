@@ -16,12 +16,13 @@ use mesh_types::{
 
 use crate::ApiError;
 
-/// The driver options that enable an address family. Stack files need them, because `docker stack
-/// deploy` has no key for that.
+/// The driver options that turn IPv4 or IPv6 on or off. Stack files need them, because the Compose
+/// format of `docker stack deploy` has no key for enabling an address family.
 pub(super) const IPV4_OPTION: &str = "com.docker.network.enable_ipv4";
 pub(super) const IPV6_OPTION: &str = "com.docker.network.enable_ipv6";
 const ROUTED_OPTION: &str = "routed";
-/// The equivalent of [`ROUTED_OPTION`] in Docker's bridge driver.
+/// The option with which Docker's bridge driver chooses between `nat` and `routed` IPv6. It is
+/// accepted as an alternative to [`ROUTED_OPTION`].
 pub(super) const GATEWAY_MODE_OPTION: &str = "com.docker.network.bridge.gateway_mode_ipv6";
 /// The driver options that [`addressing`] reads.
 pub(super) const OPTIONS: [&str; 4] =
@@ -65,8 +66,8 @@ pub(super) fn addressing(request: &api::NetworkCreate) -> Result<Addressing, Api
 }
 
 /// Whether the request turns an address family on or off, through a field such as `EnableIPv6` or
-/// through a driver option. Older clients always send the field, so the option wins if the field
-/// equals `default`.
+/// through a driver option. Older clients send the field even if the user did not set it, so the
+/// option overrides a field that has its `default` value.
 fn family(
     field: Option<bool>,
     options: &Labels,

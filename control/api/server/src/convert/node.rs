@@ -103,8 +103,8 @@ fn tls_info(keys: &NodeKeys, cluster: &Cluster) -> api::TlsInfo {
     let both = next.is_some_and(|next| keys.trusts.contains(&next.id));
     let trusted = match (both, next, cluster.ca_id) {
         (true, Some(next), _) => format!("{current}{}", next.cert_pem),
-        // The node still trusts the previous root. That certificate is no longer stored, so show
-        // none.
+        // The node still trusts the root from before the last CA rotation. The store no longer has
+        // that certificate, so show no trusted root.
         (_, _, Some(known)) if keys.trusts.iter().any(|root| *root != known) => String::new(),
         _ => current.to_owned(),
     };

@@ -37,8 +37,8 @@ pub(super) fn resources(input: Option<&api::ResourceRequirements>) -> Result<Res
     })
 }
 
-/// Returns how many generic resources of each kind, such as GPUs, a task needs. Which units it gets
-/// is decided when it is scheduled.
+/// Returns how many generic resources of each kind, such as GPUs, a task needs. A spec gives only
+/// counts. The scheduler later picks the specific units.
 fn generic_counts(input: &[api::GenericResource]) -> Result<BTreeMap<String, u64>, ApiError> {
     let mut all = BTreeMap::new();
     for resource in input {

@@ -23,7 +23,8 @@ use super::{
     time, update, version,
 };
 
-/// Converts a service. `defaults` fills in what the user left out; `status` counts its tasks.
+/// Converts a stored service to the API's form. With `defaults`, fields that the user left out get
+/// their default values. With `status`, the result includes task counts.
 pub(crate) fn service(
     store: &Store,
     service: &Service,
@@ -131,7 +132,8 @@ fn endpoint_spec(spec: &ServiceSpec) -> api::EndpointSpec {
         EndpointMode::Vip => "vip",
         EndpointMode::Dnsrr => "dnsrr",
     };
-    // Clients send the spec back in updates, so its ports omit the read-only `PublishOn`.
+    // Pass no bindings, so that the ports omit `PublishOn`. That field is read-only, and clients
+    // send this spec back in updates.
     api::EndpointSpec { mode: mode.into(), ports: ports(&spec.ports, spec, &Bindings::default()) }
 }
 

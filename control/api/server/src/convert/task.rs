@@ -35,7 +35,9 @@ pub(crate) fn desired(task: &Task) -> TaskState {
     task.desired.max(floor)
 }
 
-/// Like [`desired`], but returns `Complete` for a job's task that should run or has completed.
+/// The desired state that the API reports for a task. It equals [`desired`], except that a job's
+/// task is meant to finish. Such a task shows `Complete` in place of `Running`, and keeps showing
+/// it after it has completed.
 pub(crate) fn goal(task: &Task) -> TaskState {
     match (task.iteration, desired(task), task.status.state) {
         (Some(_), TaskState::Running, _) | (Some(_), TaskState::Shutdown, TaskState::Complete) => {

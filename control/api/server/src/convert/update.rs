@@ -13,9 +13,9 @@ use crate::ApiError;
 /// Converts `UpdateConfig` or `RollbackConfig`. `prefix` is `update` or `rollback`, for naming the
 /// CLI's flags in errors.
 ///
-/// Omitted fields, and a `Monitor` of zero, get Swarm's defaults. The exception is `Parallelism`,
-/// which Go clients always send, even as zero. If it is missing it is read as 0, which means all
-/// tasks at once.
+/// Omitted fields get Swarm's defaults, and so does a `Monitor` of zero. Only an omitted
+/// `Parallelism` does not: it is read as 0, which means all tasks at once. Go clients always send
+/// that field, even when it is zero.
 pub(crate) fn policy(
     prefix: &str,
     input: Option<&api::UpdateConfig>,

@@ -29,8 +29,9 @@ pub(super) fn services<'a>(
     let stack = caller.and_then(|caller| caller.spec.stack());
     let rank = |it: &Service| (has_alias(it, caller), stack.is_some() && it.spec.stack() == stack);
     let best = owners.iter().map(|it| rank(it)).max();
-    // An alias takes precedence over an id prefix. As in mesh's DNS, an alias in the calling
-    // service's stack also takes precedence over a service's name.
+    // `name` may match both an alias and a service itself. A full service id always wins over the
+    // alias, and an id prefix never does. A service's name wins, unless the calling service sees
+    // the alias in its own stack, as in mesh's DNS.
     let is_exact = |it: &&Service| {
         it.id.to_string() == name
             || (it.spec.name.eq_ignore_ascii_case(name) && best != Some((true, true)))

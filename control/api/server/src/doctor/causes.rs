@@ -45,8 +45,9 @@ pub(super) struct Causes {
 }
 
 impl Causes {
-    /// Returns the fault that explains a test connection's outcome, if any, and whether the
-    /// explanation is certain. It is uncertain if the load balancer may have chosen a healthy task.
+    /// Returns the known fault that explains a test connection's outcome, if any, and whether the
+    /// explanation is certain. It is uncertain if only some of the service's tasks have the fault,
+    /// since the connection may have gone to a healthy task.
     pub(super) fn explain(
         &self,
         callee: Callee,

@@ -127,8 +127,8 @@ fn name_server(outcome: &Outcome) -> (Verdict, String) {
         Outcome::Resolved(_) | Outcome::Answered(_) | Outcome::Listeners(_) => {
             (Verdict::Ok, "it answers".to_owned())
         }
-        // The DNS server rejected the test query, which asks for the root zone. That is only a
-        // warning, because a healthy server that serves just its own zone does so too.
+        // The DNS server rejected the test query, which asks for the root zone. Only warn, because
+        // a healthy server also rejects that query if it serves just its own zone.
         Outcome::Denied(code) => (
             Verdict::Warning,
             format!(
@@ -142,9 +142,10 @@ fn name_server(outcome: &Outcome) -> (Verdict, String) {
     }
 }
 
-/// Whether the interface that leads to the node's IPv6 gateway has no IPv4 address. Such a node
-/// needs no IPv4 default route. Other interfaces are ignored, because even an IPv6-only host may
-/// have IPv4 on a local bridge.
+/// Whether the node is IPv6-only, and so needs no IPv4 default route.
+///
+/// It is if the interface towards its IPv6 gateway has no IPv4 address. Other interfaces are
+/// ignored, because even an IPv6-only host may have IPv4 on a local bridge.
 fn is_ipv6_only(gateway: Option<&Gateway<Ipv6Addr>>, addresses: &[NodeAddress]) -> bool {
     let is_ipv4 = |it: &NodeAddress| matches!(it.ip, IpAddr::V4(ip) if !ip.is_link_local());
     gateway.is_some_and(|out| !addresses.iter().any(|it| it.link == out.link && is_ipv4(it)))

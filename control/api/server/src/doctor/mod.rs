@@ -95,8 +95,8 @@ pub(super) async fn diagnose(
     Ok(Json(findings))
 }
 
-/// Whether an RPC to the node is worth trying: the node is up, or is only cut off from the
-/// managers.
+/// Whether an RPC to the node is worth trying. It is if the node is up, or if only its data path
+/// has failed while its daemon is still connected.
 fn is_callable(node: &Node) -> bool {
     !node.is_down() || node.is_cut_off()
 }
@@ -215,7 +215,8 @@ async fn faults_behind_ports(
 /// What the nodes reported after running a [`Plan`]'s checks.
 #[derive(Default)]
 struct PlanResults {
-    /// Findings that are already final, unlike the raw outcomes in `tried`.
+    /// Findings that are ready to report. In contrast, the outcomes in `tried` must still be turned
+    /// into findings.
     findings: Vec<Finding>,
     answers: Responses,
     tried: Vec<(Step, Outcome)>,
@@ -236,8 +237,8 @@ impl PlanResults {
     }
 }
 
-/// Runs a plan's steps on their nodes. With `managers`, each node also checks itself and its
-/// connections to those managers.
+/// Asks each node to run its share of the checks in `plan`. If `managers` is set, each node also
+/// checks its own host and its connections to those managers.
 async fn run(
     node_api: &Shared,
     plan: Plan,
@@ -246,8 +247,8 @@ async fn run(
     probes::announce(node_api, &plan).await;
     let Plan { nodes, findings } = plan;
     let calls = nodes.into_iter().map(|(id, (name, mut steps))| {
-        // A node runs at most `TRIES_MAX` checks and skips the rest. So the checks whose failure
-        // would be tolerated go last.
+        // A node runs at most `TRIES_MAX` checks and skips the rest. So put the least important
+        // checks last: those that are allowed to fail.
         steps.sort_by_key(|step| step.tolerance);
         let tries = steps.iter().map(|step| step.tried.clone()).collect();
         let (node, addresses) = (managers.clone(), managers.is_some());

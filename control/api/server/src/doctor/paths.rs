@@ -53,8 +53,8 @@ pub(super) fn is_unreachable(answers: &Responses, node: NodeId) -> bool {
     tunnels.peek().is_some() && tunnels.all(|tunnel| tunnel.state != TunnelState::Answered)
 }
 
-/// Returns each pair of a node and a service where the node cannot reach any of the service's
-/// running tasks over the ingress network.
+/// Finds the nodes that are cut off from a service: they reach none of its running tasks over the
+/// ingress network.
 pub(super) fn cut_off(
     store: &Store,
     answers: &Responses,
@@ -210,7 +210,8 @@ fn mtu_findings(
         );
         finding("mtu", (name, ""), Verdict::Warning, detail)
     } else if widest < mtu {
-        // The limit may be at the other end of each path, so do not attribute it to this link.
+        // All paths have a lower MTU than this node's interface. The peers' ends may be the cause,
+        // so report both values without blaming this node.
         let detail =
             format!("the link of {name} has MTU {mtu}; its paths carry up to {widest} bytes");
         finding("mtu", (name, ""), Verdict::Ok, detail)

@@ -59,7 +59,8 @@ pub(super) enum Tolerance {
 
 /// What one of the doctor's checks tests.
 pub(super) enum Purpose {
-    /// A published port. If the connection goes to a node's VTEP address, the field is that node.
+    /// A connection to a published port. If the check dials a node's VTEP address, this holds the
+    /// node's id.
     Port(Option<NodeId>),
     /// A connection or ping to a service's VIP, or to one of its tasks.
     Call,
@@ -70,8 +71,8 @@ pub(super) enum Purpose {
 }
 
 impl Plan {
-    /// Adds a node to the plan and returns its list of checks. The node gets the doctor's request
-    /// even if the list stays empty.
+    /// Adds a node to the plan and returns its list of checks. Even if the list stays empty, the
+    /// node is asked to run its standard checks, such as those of its data paths.
     pub(super) fn include(&mut self, node: NodeId, name: &str) -> &mut Vec<Step> {
         &mut self.nodes.entry(node).or_insert_with(|| (name.to_owned(), Vec::new())).1
     }

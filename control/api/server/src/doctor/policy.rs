@@ -92,8 +92,9 @@ fn client_of(store: &Store, node: NodeId, step: &Step) -> Option<(&'static str, 
     };
     let caller = store.nodes.get(&node)?;
     let is_own = step.callee.entry == Some(node);
-    // If the source address cannot be predicted, as behind NAT, use the unspecified address. The
-    // connection is then tried only if the policy allows every address.
+    // Predict the source address that the server will see. Where that is impossible, as behind NAT,
+    // use the unspecified address. `doctor` then makes the test connection only if the server's
+    // policy allows every address.
     let source = match target {
         _ if caller.description.nat.is_none() && is_own && !target.is_loopback() => target,
         _ if caller.description.nat.is_none() && caller.vtep.is_ipv4() == target.is_ipv4() => {

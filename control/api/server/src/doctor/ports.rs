@@ -58,8 +58,8 @@ pub(super) struct Planner<'a> {
     store: &'a Store,
     nodes: Vec<&'a Node>,
     addresses: &'a Addresses,
-    /// The nodes for which an IPv6 connection from another node is already planned. One per node is
-    /// enough, and more would slow the doctor down if they time out.
+    /// The nodes that are already the target of a planned IPv6 test connection from another node.
+    /// One test per node is enough, and more would slow the doctor down if they time out.
     called: BTreeSet<NodeId>,
     /// Whether the plan already has the finding that the cluster does not publish ports on IPv6.
     reported_ipv6_off: bool,
@@ -187,7 +187,8 @@ impl<'a> Planner<'a> {
 }
 
 impl Site<'_> {
-    /// Names the port in a finding. `suffix` is added to the service's name.
+    /// Formats the port for the doctor's report, as `node:80/tcp (service)`. `suffix` is appended
+    /// to the service's name.
     fn name(&self, suffix: &str) -> String {
         let PortSpec { published, protocol, .. } = self.port;
         format!("{}:{published}/{protocol} ({}{suffix})", self.node.name(), self.service.spec.name)

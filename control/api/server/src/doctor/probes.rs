@@ -10,12 +10,13 @@ use tokio::time::timeout;
 use super::{CONCURRENCY, is_callable, plan::Plan, read_stale};
 use crate::Shared;
 
-/// How long to wait for one node to acknowledge the announcement. It is short because the checks
-/// start only afterwards.
+/// How long to wait for a node to confirm that it expects the doctor's test connections. The wait
+/// is short, because it delays all the checks.
 const NODE_TIMEOUT: Duration = Duration::from_secs(2);
 
-/// Announces the test connections to all nodes, since load balancing may send them to any node. A
-/// node that misses the announcement counts them as ordinary traffic.
+/// Tells all nodes to leave the doctor's upcoming test connections out of their flow statistics.
+/// All must know, because load balancing may send a connection to any node. A node that misses the
+/// message counts the connections as ordinary traffic.
 pub(super) async fn announce(node_api: &Shared, plan: &Plan) {
     if !connects(plan) {
         return;

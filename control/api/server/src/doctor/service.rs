@@ -95,8 +95,8 @@ async fn check(
     let targets = TargetPorts { ports, ipv4_only };
     let plan = read_stale(node_api, |store| calls(store, service, caller, &targets, &addresses))?;
     let results = run(node_api, plan, None).await;
-    // A connection timed out, perhaps because the doctor's own connections filled a short accept
-    // queue. Inspect the tasks again to find out.
+    // If a test connection timed out, the doctor's own connections may have filled a short accept
+    // queue. The first inspection ran before them, so inspect the tasks' sockets again.
     if causes.full.is_empty() && results.tried.iter().any(|(_, it)| *it == Outcome::Silent) {
         causes = Causes::default();
         findings =

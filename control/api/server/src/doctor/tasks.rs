@@ -82,9 +82,9 @@ impl Inspection {
             };
             let mut rows = vec![expected.evaluate(to, sockets)];
             if rows.iter().any(|row| row.result == Verdict::Failed) {
-                // A task stays in the state `Starting` until it listens on its published ports. If
-                // it listens on no port, that is the real fault, so mark the finding about its
-                // state as `secondary`.
+                // A task stays in `Starting` until it listens on its published ports. So if it
+                // listens on no port, the finding that it is not running is only a symptom. Mark
+                // that finding as `secondary`.
                 if !is_running && open.is_empty() {
                     let own =
                         all.findings.iter_mut().filter(|it| it.check == "task" && it.to == *to);

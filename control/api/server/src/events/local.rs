@@ -56,8 +56,8 @@ impl LocalEvents {
             history.pop_front();
         }
         history.push_back(Arc::new(event));
-        // Increment `next` while the history is locked, so that readers always see the two in
-        // agreement.
+        // Increment `next` while the history is locked. Readers derive sequence numbers from `next`
+        // and the history's length, so both must change together.
         self.next.send_modify(|next| *next += 1);
     }
 

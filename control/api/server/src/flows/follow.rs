@@ -99,8 +99,8 @@ struct Follower {
     streams: SelectAll<BoxStream<'static, (Arc<QueriedNode>, Option<ConnectionBatch>)>>,
     /// The nodes whose stream is open or being opened.
     active: BTreeSet<NodeId>,
-    /// The nodes whose failure has been reported to the client, each with the earliest time for a
-    /// retry.
+    /// The nodes whose stream could not be opened or was lost, each with the earliest time for a
+    /// retry. The client has already been told about them.
     missing: BTreeMap<NodeId, Instant>,
 }
 
@@ -134,8 +134,8 @@ impl Follower {
     /// Opens a stream from every node, and returns the initial events for the client. The first
     /// event lists the nodes that answered.
     async fn start(&mut self) -> Vec<FlowEvent> {
-        // This fails only if the node is no longer a manager. The next periodic retry then fails
-        // too, and ends the stream.
+        // This fails only if the local node is no longer a manager. The error can be ignored,
+        // because `run` repeats the call periodically and ends the client's stream when it fails.
         let _ = self.call_nodes();
         let (mut nodes, mut events) = (Vec::new(), Vec::new());
         while let Some(result) = self.calls.next().await {
@@ -149,8 +149,8 @@ impl Follower {
         events
     }
 
-    /// Starts opening a stream from each node that has none. This needs no quorum, but fails if
-    /// this node is no longer a manager.
+    /// Requests a stream of connection events from each node that is not streaming yet. This needs
+    /// no quorum, but fails if the local node is no longer a manager.
     fn call_nodes(&mut self) -> Result<(), ApiError> {
         let mut nodes = Vec::new();
         self.node_api.recall(&mut |store| nodes = fan_out::nodes(store))?;
@@ -186,8 +186,9 @@ impl Follower {
     fn describe(&mut self, node: &QueriedNode, batch: &ConnectionBatch) -> Vec<FlowEvent> {
         let peers = &mut self.peers;
         if !batch.connections.iter().flat_map(|it| workloads(&it.key)).all(|it| peers.has(it)) {
-            // Reload the workloads' names if the store has changed. If it cannot be read, the names
-            // that the node sent with the batch are used.
+            // The batch mentions a workload whose name is not cached, so reload the names if the
+            // store has changed. If the store cannot be read, the names that came with the batch
+            // are used.
             let _ = self.node_api.recall(&mut |store| {
                 if store.revision != peers.revision {
                     *peers = Peers::from_store(store);

@@ -131,8 +131,9 @@ fn since(text: &str, now: Timestamp) -> Result<Option<Timestamp>, ApiError> {
 #[derive(Default)]
 struct Filter {
     selector: Option<Selector>,
-    /// The lookup error, if nothing in the store has this name. It is not returned at once, because
-    /// the nodes may still have flows of a removed service.
+    /// The "not found" error, if the store has no service or attachment of the requested name. The
+    /// request does not fail at once, because the nodes may still have flows of a removed service
+    /// with that name.
     missing: Option<ApiError>,
 }
 

@@ -24,8 +24,9 @@ pub(super) struct Peers {
     /// other machines may share its public or private address.
     nodes: BTreeMap<NodeId, FlowPeer>,
     advertised: BTreeMap<IpAddr, NodeId>,
-    /// The owner of each address that nodes have reported as their own. This supplements
-    /// `advertised`. `None` means that several nodes have the address, as with Docker's 172.17.0.1.
+    /// Maps addresses to the node that reported having them, so that a node is also recognised by
+    /// addresses that it does not advertise. `None` means that several nodes have the address, as
+    /// with Docker's 172.17.0.1.
     reported: BTreeMap<IpAddr, Option<NodeId>>,
 }
 

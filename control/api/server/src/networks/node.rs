@@ -1,4 +1,5 @@
-//! The interface to the networks that a node knows without a manager.
+//! The API server's access to a node's local networks and to the overlays that the node takes part
+//! in. The node knows both without asking a manager.
 
 use std::sync::Arc;
 

@@ -167,11 +167,12 @@ impl<'a> Query<'a> {
         if let End::Address(address) = self.server { self.node_at(address) } else { None }
     }
 
-    /// The connections that network policy checks if the client is on `node`.
+    /// Returns the connections that network policy would check, assuming that the client runs on
+    /// `node`.
     ///
     /// A call to another node's published port is checked as two connections. The first goes from
-    /// the client to that node's address. The second goes to the backend, whose rules see only the
-    /// source address.
+    /// the client to that node's address. The second goes to the backend, whose rules see only a
+    /// source address and not the client's identity.
     fn legs(&self, node: NodeId, address: IpAddr) -> Vec<Connection<'_>> {
         let (client, server) = (self.client.remote(address), self.server.remote(address));
         let direct = Connection::new(client, server, self.port);

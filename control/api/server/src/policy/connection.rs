@@ -11,8 +11,8 @@ use mesh_types::policy::{
 use super::workloads::{Port, Workload, Workloads};
 use crate::doctor::plan::listed;
 
-/// A suggested fix spells out the command that changes a policy label only if the label has fewer
-/// rules than this.
+/// The hint on how to allow a denied connection normally includes a complete command. The command
+/// is left out if the policy label already has this many rules.
 const COMMAND_RULES_MAX: usize = 16;
 
 /// A connection as one node's network policy filter sees it.
@@ -112,7 +112,7 @@ impl<'a> Connection<'a> {
     }
 }
 
-/// The most specific selector with which the rules of `owner` can match a peer.
+/// The narrowest selector that a network policy rule of `owner` could use to allow `peer`.
 pub(super) fn most_specific_peer(
     all: &Workloads,
     owner: &Workload,

@@ -227,9 +227,8 @@ impl Draft<'_> {
         if !has_passed {
             return Some(Remark::Refused);
         }
-        // A flow record has no DNS name, and sometimes no address. The node's filter knew both, so
-        // a rule for a name or an address range may have allowed the connection although it does
-        // not match the record.
+        // An existing rule for a DNS name or an address range may have allowed this connection. The
+        // flow record cannot confirm that, because it has no DNS name and sometimes no address.
         let may_match = |existing: &ResolvedRule| match existing.rule.peer {
             RulePeer::Name(_) => matches!(peer, RulePeer::Range(_) | RulePeer::Outside),
             RulePeer::Range(_) => matches!(peer, RulePeer::Outside | RulePeer::OwnNode),
@@ -239,8 +238,9 @@ impl Draft<'_> {
         (!is_reported && self.has_rule(ports, may_match)).then_some(Remark::Assumed)
     }
 
-    /// Handles published ports that no outside client has called. Publishing implies that such
-    /// clients are expected, so they are allowed unless the service already has inbound rules.
+    /// Suggests allowing external clients on published ports that none has used yet, since
+    /// publishing a port implies that they are expected. If the service already has inbound rules,
+    /// this only adds a note that the port is unreachable.
     fn add_unused_ports(&mut self) {
         use RulePeer::{Any, Outside, OwnNode, Range};
         let is_outside = |peer: &RulePeer| matches!(peer, Any | Outside | OwnNode | Range(_));
@@ -260,7 +260,7 @@ impl Draft<'_> {
         }
     }
 
-    /// Returns the new rules, and adds the remarks to `notes`.
+    /// Returns the rules to suggest, and appends the explanations for the user to `notes`.
     fn finish(mut self, notes: &mut Vec<String>) -> Vec<Rule> {
         if self.direction == Direction::Inbound {
             self.add_unused_ports();

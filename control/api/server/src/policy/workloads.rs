@@ -57,7 +57,8 @@ pub(crate) struct Workload {
     pub(crate) policy: PolicyRecord,
     /// The names of the workload's networks that have the label `mesh.policy=deny`.
     pub(crate) closed_by: Vec<String>,
-    /// For an attached container: the services that use some of its interfaces as backends.
+    /// The services for which this attached container is a backend. Each of a container's
+    /// interfaces can serve a different service. Empty if the workload is itself a service.
     pub(crate) serves: Vec<Identity>,
 }
 
@@ -115,8 +116,8 @@ impl Workloads {
             let served = spec.interfaces.iter().map(|it| attachment.services.get(&it.ifname));
             let owners: Vec<_> =
                 served.map(|it| it.map_or(own, |id| Identity::of_service(*id))).collect();
-            // If the attachment is a backend of services, its default-route interface (`gw0`) and
-            // its host ports count as part of the first of those services.
+            // If the container is a backend of any services, the first service's policy also covers
+            // the container's default-route interface (`gw0`) and its host ports.
             let gateway = owners.iter().copied().find(|it| *it != own).unwrap_or(own);
             self.by_name.insert((Kind::Attachment, spec.name.to_ascii_lowercase()), gateway);
             if owners.contains(&own) {
@@ -183,8 +184,8 @@ impl Workloads {
         })
     }
 
-    /// The selector with which a rule of `owner` can refer to `peer`. Returns `None` if a service
-    /// in the owner's stack shadows the peer's name.
+    /// Returns the selector that a policy rule of `owner` would use to name `peer`. Returns `None`
+    /// if the peer's name would instead resolve to another service in the owner's stack.
     pub(super) fn rule_peer(&self, owner: &Workload, peer: &Workload) -> Option<RulePeer> {
         if peer.kind == Kind::Attachment {
             return Some(RulePeer::Container(peer.name.clone()));

@@ -115,9 +115,10 @@ impl Evidence<'_> {
     fn hidden_by_subnet(&self) -> Option<Verdict> {
         let subnet = self.plan.subnet.as_ref().filter(|subnet| !subnet.is_taken)?;
         let last = self.journey.steps.last()?;
-        // Usually the ARP request or neighbour solicitation is dropped. On a task's default-route
-        // interface (`gw0`) those are always answered, so the packet itself is dropped, as
-        // `gateway_peer`.
+        // A packet to an unused address in the subnet ends in one of two ways. Usually the sender's
+        // ARP request or neighbour solicitation is dropped. But on a task's default-route interface
+        // (`gw0`), such requests are always answered, and the packet itself is dropped with the
+        // reason `gateway_peer`.
         let is_on_link = last.sighting.before.kind.asks_for_mac()
             || last.sighting.reason.as_ref().is_some_and(|it| it.name == "gateway_peer");
         (is_on_link && last.fate() == Fate::Dropped).then(|| {
@@ -143,8 +144,9 @@ impl Evidence<'_> {
         };
         let (node, (drop, is_answer)) = match self.plan.origin {
             // The nftables output chain can drop a packet from the host before any BPF program sees
-            // it. Look for such a drop only if the trace sent a probe. Without the probe's source
-            // port to filter by, the drop could belong to another sender.
+            // it. Look for such a drop only if the trace sent its own probe, because the drops are
+            // then filtered by the probe's source port. Otherwise the dropped packet could be
+            // another sender's.
             Origin::Node(node) if self.probed && self.journey.steps.is_empty() => {
                 let to = SocketAddr::new(*self.plan.addresses.first()?, self.plan.port);
                 (node, (self.firewalls.find(node, |it| it.dst == to)?, false))
@@ -196,10 +198,12 @@ impl Evidence<'_> {
         let fate = event.fate();
         let unwrapped = *place == Place::LinkIn && before.tunnelled && fate != Fate::Host;
         let enters = event.counted("mesh_in");
-        // The counter `mesh_in` covers both packets to published ports and packets to tasks'
-        // externally routed IPv6 addresses, so tell them apart by address. Check the source too:
-        // when a packet from a routed address is refused, the refusal sent back to the task also
-        // counts as `mesh_in`.
+        // The counter `mesh_in` counts packets to published ports, and also packets to routed
+        // addresses (tasks' IPv6 addresses that external clients reach directly). Tell the two
+        // apart by the destination.
+        //
+        // Check the source too. If a packet from a routed address is refused, the refusal goes back
+        // to that address, and so also counts as `mesh_in`.
         let has_task = |address| self.directory.routed_at(address).is_some();
         let is_refusal = reason.is_some() && has_task(before.src.ip());
         let is_routed = enters && (is_refusal || has_task(receiver(before)));
@@ -257,9 +261,9 @@ impl Evidence<'_> {
         if event.counted("tunnel_fragmented") {
             parts.push("the tunnel's packet is fragmented".to_owned());
         }
-        // While encryption in BPF is off, no BPF program runs at the TAP's egress to report the
-        // encryption. If the next step decrypts the packet, infer that the packet process encrypted
-        // it.
+        // If the trace's next step decrypts the packet but this step shows no encryption, infer
+        // that the packet process encrypted it. A BPF program on the TAP's egress normally reports
+        // that step, but it does not run while encryption in BPF is off.
         let was_decrypted = next.is_some_and(|next| next.sighting.place == Place::SealedIn);
         if was_decrypted && *place != Place::SealedOut && self.watched.contains(&event.node) {
             parts.push(BY_PROCESS.to_owned());
@@ -367,8 +371,9 @@ impl Evidence<'_> {
                 Fate::Out => !after.tunnelled && outside,
                 _ => false,
             };
-        // The kernel does not deliver every ICMP error to the probe's socket, so an error that
-        // reached the sender counts as an answer even if the socket saw nothing.
+        // The kernel does not deliver every ICMP error to the probe's socket. So an ICMP error
+        // counts as an answer if the trace saw it reach the sender, even if the socket received
+        // nothing.
         let is_error = after.kind.is_error();
         let received =
             self.probe_result.is_some_and(|received| !matches!(received, ProbeResult::Unsent(_)));
@@ -558,8 +563,8 @@ impl Evidence<'_> {
         verdict(TraceResult::Lost, summary, advice + &mtu_hint)
     }
 
-    /// The verdict if the packet's path ends at step `last`, which did not send it towards another
-    /// node.
+    /// The trace's verdict if the packet was last seen at step `last`, and was not on its way to
+    /// another node.
     fn stopped_verdict(&self, last: &NodeEvent, subject: &str) -> Verdict {
         use TraceResult::{Delivered, Lost, Unanswered, Unknown};
         let node = self.directory.node_name(last.node);

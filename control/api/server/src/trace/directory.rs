@@ -75,8 +75,8 @@ pub(super) struct Party {
     /// Empty if the task uses its host's network.
     pub(super) interfaces: Vec<Interface>,
     /// The network and subnet of the default-route interface (`gw0`). For a task with published
-    /// ports, the network is `ingress`. Other tasks get their address from the gateway range, and
-    /// the network is `None`.
+    /// ports, the network is `ingress`. For other tasks it is `None`, and the subnet is the range
+    /// reserved for `gw0` addresses.
     pub(super) gateway_subnet: Option<(Option<NetworkId>, IpNetwork)>,
     pub(super) host_ports: Vec<PortSpec>,
     /// The host addresses and interfaces that `host_ports` are bound to.
@@ -88,8 +88,8 @@ pub(super) struct Interface {
     pub(super) endpoint: EndpointId,
     /// The interface's network; `None` for the default-route interface (`gw0`).
     pub(super) network: Option<NetworkId>,
-    /// The IPv4 address comes first. For the default-route interface (`gw0`), an IPv6 address is
-    /// listed only if it is routed outside the cluster.
+    /// The interface's addresses, IPv4 first. For the default-route interface (`gw0`), an IPv6
+    /// address is listed only if hosts outside the cluster can reach it directly.
     pub(super) addresses: Vec<IpAddr>,
 }
 

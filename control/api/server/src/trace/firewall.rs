@@ -14,7 +14,8 @@ const DROPS_MAX: usize = 4096;
 #[derive(Debug, Default)]
 pub(super) struct Firewalls {
     drops: Vec<(NodeId, FirewallDrop)>,
-    /// The nodes whose firewalls may have dropped packets that are missing from `drops`.
+    /// The nodes for which `drops` may be incomplete, because they gave no firewall report or
+    /// because some of their drops were discarded at `DROPS_MAX`.
     incomplete: BTreeSet<NodeId>,
 }
 
@@ -40,9 +41,10 @@ impl Firewalls {
         self.drops.iter().rev().find(|(id, it)| *id == node && fits(it)).map(|(_, it)| it)
     }
 
-    /// Checks whether the node's firewall dropped `packet`, which a BPF program passed to the host,
-    /// or the host's answer to it. Returns the drop, and a flag that is true if the dropped packet
-    /// was an answer.
+    /// Looks for a drop of `packet` by the node's firewall, after a BPF program passed the packet
+    /// to the host. If `packet` is a request, a drop of its answer counts too.
+    ///
+    /// Returns the drop, and `true` if the dropped packet was an answer.
     pub(super) fn find_for_packet(
         &self,
         node: NodeId,

@@ -38,7 +38,7 @@ pub(super) enum Fate {
     Reflected,
     /// Sent the packet towards another node.
     Tunnel,
-    /// Delivered the packet to the task interface with this id.
+    /// The BPF program delivered the packet to the task interface with this id.
     Task(EndpointId),
     /// Delivered the packet to the host's loopback.
     Own,
@@ -46,9 +46,9 @@ pub(super) enum Fate {
     Ipvs,
     /// Left the packet to the host's network stack.
     Host,
-    /// Sent the packet to the interface that the host's routing table chose.
+    /// The BPF program sent the packet to the interface that the host's routing table chose.
     Routed,
-    /// Saw the packet at the egress of a host interface, and let it leave.
+    /// The BPF program saw the packet at the egress of a host interface, and let it leave.
     Out,
 }
 
@@ -101,9 +101,9 @@ impl NodeEvent {
         let Sighting { place, before: packet, action, .. } = &self.sighting;
         let at_origin = match (&plan.origin, place) {
             (Origin::Task(_, own), Place::Task) => {
-                // The source MAC normally identifies the sending task, but a task can forge it. A
-                // probe is identified by its source port, which is checked below, so it may have
-                // any MAC.
+                // The source MAC normally tells which task sent a packet, but the task can change
+                // it. If the trace sent a probe of its own, accept any MAC: the probe's source port
+                // identifies it, and is checked below.
                 own.iter().any(|id| Mac::from(*id) == packet.from_mac)
                     || (port.is_some() && !packet.kind.asks_for_mac())
             }
@@ -217,8 +217,9 @@ impl<'a> Journey<'a> {
 
     fn next_step(&self, last: &NodeEvent, events: &'a [NodeEvent]) -> Option<&'a NodeEvent> {
         let sent = &last.sighting.after;
-        // The comparison ignores the first byte of the destination MAC. The packet process changes
-        // that byte on its TAP, to mark a routing mesh frame that another node relayed.
+        // Matches the sent packet inside a tunnel. The first byte of the destination MAC is
+        // ignored, because the packet process changes it to mark a routing mesh frame that another
+        // node relayed.
         let in_tunnel = |Sighting { before, place, .. }: &Sighting| {
             let unwrapped = matches!(place, Place::Device | Place::SealedIn | Place::SealedOut);
             (before.tunnelled || unwrapped)
@@ -250,7 +251,8 @@ impl<'a> Journey<'a> {
     }
 }
 
-/// A packet's destination. An ICMP error goes to the sender of the packet that it quotes.
+/// Returns the address that a packet is going to. In an ICMP error, `src` and `dst` describe the
+/// quoted packet, so the error goes to `src`.
 pub(super) fn receiver(packet: &Packet) -> IpAddr {
     if packet.reporter.is_some() { packet.src.ip() } else { packet.dst.ip() }
 }

@@ -66,8 +66,8 @@ const POLL_INTERVAL: Duration = Duration::from_millis(100);
 const DNS_TIMEOUT: Duration = Duration::from_secs(3);
 /// The maximum number of nodes in one trace.
 const NODES_MAX: usize = 128;
-/// The maximum number of packet reports from BPF programs that a trace keeps after it has found its
-/// packet.
+/// The maximum number of packet sightings that a trace collects from the nodes. The limit applies
+/// only once the trace has picked the packet to follow.
 const SIGHTINGS_MAX: usize = 1 << 16;
 /// The maximum length of `from` and of `to`, in bytes.
 const NAME_MAX: usize = 300;
@@ -208,7 +208,8 @@ fn probe(plan: &Plan, watch: bool, size: Option<u64>) -> Result<Option<Probe>, A
 struct Nodes {
     node_api: Shared,
     id: u64,
-    /// The nodes that may have started tracing. The flag is true while the node still takes part.
+    /// The nodes that may have started tracing, each with whether it still takes part. A node drops
+    /// out when a request to it fails.
     participants: Vec<(NodeId, bool)>,
     /// The nodes whose packet reports are missing or incomplete, and why.
     unwatched: BTreeMap<NodeId, String>,
@@ -284,8 +285,9 @@ impl Tracer {
         if port.is_some() {
             self.nodes.round(|node| (Some(node) == origin).then_some(TraceStep::Send)).await;
         } else {
-            // Fetch the reports made so far, so that the loop below picks its packet only from
-            // newer ones. A packet that passed before all nodes were watching cannot be followed.
+            // Skip the packets that the nodes have reported so far. They may have passed before all
+            // nodes were watching, so their paths could be incomplete. The loop below picks the
+            // packet to follow from later reports.
             self.poll_reports(&mut reports).await;
             let waiting = format!("a packet from {} to {}", self.plan.from, self.plan.to);
             let _ = progress.send(TraceProgress { waiting, ..TraceProgress::default() }).await;

@@ -75,8 +75,8 @@ pub(super) fn shared_alias(
     })
 }
 
-/// A subnet of the sender that contains the destination address. A packet to such an address never
-/// leaves the cluster.
+/// Describes a trace whose destination address lies in one of the sending task's own subnets. A
+/// packet to such an address never leaves the cluster.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub(super) struct OwnSubnet {
     address: IpAddr,

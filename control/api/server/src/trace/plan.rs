@@ -56,7 +56,8 @@ pub(super) struct Plan {
     pub(super) client: Option<IpAddr>,
     pub(super) family: Family,
     pub(super) transport: Transport,
-    /// The possible destinations; a probe goes to the first. Empty means any address of a node.
+    /// The packet's possible destination addresses. If the trace sends its own packet, it uses the
+    /// first one. An empty list stands for any address of a node.
     pub(super) addresses: Vec<IpAddr>,
     /// The destination port; 0 for a ping.
     pub(super) port: u16,
@@ -87,7 +88,8 @@ enum Source<'a> {
 
 /// What a destination's name resolves to.
 enum Destination<'a> {
-    /// Addresses on one of the sender's networks, and their possible backends.
+    /// A destination on a network that the sender is attached to. The fields are the network, the
+    /// destination's addresses, and the tasks that may receive the packet.
     Overlay(NetworkId, Vec<IpAddr>, Vec<&'a Party>),
     /// An address of the given node, or of any node if none is given.
     Node(Option<&'a Host>, Option<IpAddr>),
@@ -143,8 +145,9 @@ impl Plan {
         match destination {
             Destination::Overlay(network, addresses, parties) => {
                 if let Source::Task(task) = source {
-                    // Take the client's address from the destination's family, which a DNS look-up
-                    // may have chosen. A trace filter cannot mix IPv4 and IPv6.
+                    // Pick the sender's address in the same family as the destination address,
+                    // because a trace filter cannot mix IPv4 and IPv6. That family may come from a
+                    // DNS look-up rather than from the user.
                     let family = addresses.first().copied().map(Family::of);
                     plan.client = task.address_on(network, family);
                 }
@@ -223,8 +226,11 @@ impl Plan {
         Ok(())
     }
 
-    /// Extends the plan to the backends behind a port of a node. If mesh publishes that port,
-    /// returns its description and the addresses at which it answers.
+    /// Plans a trace to a port of a node. If a service publishes that port, the nodes of its tasks
+    /// are watched too.
+    ///
+    /// Returns a description of the published port for messages, and the addresses on which it is
+    /// published. Returns `None` if mesh does not publish the port.
     fn target_published_port(
         &mut self,
         directory: &Directory,
@@ -262,17 +268,18 @@ impl Plan {
 
     /// Builds the filter that selects which packets the BPF programs report.
     ///
-    /// If the trace sends a probe, the filter matches its source port, `probe`. Otherwise it
-    /// matches the plan's sender. The filter is deliberately wider than the traced flow, because
-    /// NAT changes addresses and ports.
+    /// If the trace sends its own packet, `probe` is that packet's source port, and the filter
+    /// matches only on it. If the trace watches existing traffic, the filter matches the sender's
+    /// address. Either way it is deliberately wider than the traced flow, because NAT changes
+    /// addresses and ports.
     pub(super) fn filter(&self, probe: Option<u16>) -> Filter {
         let (end, any) = (SocketAddr::new, self.family.unspecified());
         let client = self.client.unwrap_or(any);
         let first = self.addresses.first().copied().unwrap_or(any);
         let flows = match probe {
             Some(port) => [(end(any, port), end(any, 0)); 2],
-            // The second flow covers a task that calls a VIP and is itself chosen as the backend.
-            // It then receives the packet with the VIP as the source.
+            // The second address pair matches when a task calls a VIP and is itself chosen as the
+            // backend. The task then receives its own packet with the VIP as the source.
             None if self.overlay => {
                 [(end(client, 0), end(any, self.port)), (end(first, 0), end(client, self.port))]
             }
@@ -366,8 +373,9 @@ fn destination<'a>(
         return destination;
     }
     let (mut service, party) = (service_named(directory, name), party_named(directory, name));
-    // As a last resort, try the services' aliases on all networks. Skip this for a name with a dot:
-    // to a sender that is not on the alias's network, that is an external DNS name.
+    // As a last resort, look for a service with this alias on any network. Skip that if the name
+    // contains a dot: the sender is not on the alias's network, so it would resolve such a name
+    // through external DNS.
     if service.is_none()
         && party.is_none()
         && host_named(directory, name).is_none()

@@ -70,8 +70,8 @@ impl Evidence<'_> {
 
     fn sender(&self) -> Option<&Workload> {
         let first = &self.journey.steps.first()?.sighting;
-        // An attached container may have a MAC that the user chose, which names no endpoint. So
-        // fall back to the source address.
+        // The source MAC normally identifies the sending endpoint. But an attached container may
+        // have a MAC that the user chose, so fall back to the source IP address.
         let by_address = || self.directory.workloads.at_address(first.before.src.ip());
         self.owner_of(first.before.from_mac).or_else(by_address)
     }

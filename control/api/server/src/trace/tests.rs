@@ -549,8 +549,9 @@ fn a_firewall_that_rejects_is_not_taken_for_a_closed_port() {
     events.push(event((2, 2, Place::Task), (error, error), Action::Redirect, &["to_tunnel"]));
     let trace = traced(&events, Some(ProbeResult::Refused), &[1, 2]);
     assert!(trace.summary.starts_with("a firewall rejected it, at web.1 on n2"), "{trace:?}");
-    // No BPF program sees a host's answer to its own task, so only the probe's socket reports the
-    // refusal. The trace must still blame n1's firewall.
+    // Now the firewall of the sender's own node, n1, rejects the packet. No BPF program sees a
+    // host's answer to its own task, so the only evidence is that the test connection was refused.
+    // The trace must still blame n1's firewall.
     let steps = [event((1, 1, Place::Task), (request, request), Action::Pass, &[])];
     let trace = traced(&steps, Some(ProbeResult::Refused), &[1, 2]);
     assert!(trace.summary.starts_with("the firewall of n1 rejected it"), "{trace:?}");

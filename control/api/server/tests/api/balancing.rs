@@ -166,8 +166,8 @@ async fn flows_are_summed_over_networks_and_the_nodes_that_answer() {
     let on_app = first.iter().find(|it| app["Id"] == it.network.to_string()).unwrap();
     assert_eq!(report["Backends"][0]["Addresses"], json!([on_app.address]));
 
-    // w1 cannot reach the backends on m1, and w2, which could, stops responding. So web.1 must now
-    // be shown as unreachable.
+    // So far web.1, which runs on m1, was reachable from w2 but not from w1. Now w2 stops
+    // responding, so web.1 must be shown as unreachable.
     let old = worker(&server, 3, NodeState::Ready, Level::FIRST).await;
     worker(&server, 4, NodeState::Down, Level::OWN).await;
     let stop = TaskChange::Desire { id: second[0].task, state: TaskState::Shutdown };

@@ -62,21 +62,22 @@ struct State {
     silent: bool,
     /// The node still knows a leader, but that leader no longer answers.
     behind: bool,
-    /// Each node's queued answers to requests for its flow counts, in reverse order. `None`
-    /// simulates a release that is too old for the request. A node with no answers left does not
-    /// respond.
+    /// Each node's prepared answers to requests for its flow counts, with the next answer last.
+    /// `None` simulates a release that is too old for the request. A node with no answers left does
+    /// not respond.
     loads: BTreeMap<NodeId, Vec<Option<LoadsResponse>>>,
     traffic: BTreeMap<NodeId, NodeTraffic>,
 }
 
-/// A fake node's state for traffic requests. A node without this state answers as if its release
-/// were too old for such requests.
+/// What a fake node needs to answer requests for traffic reports. A node that has no `NodeTraffic`
+/// answers as if its release were too old for such requests.
 #[derive(Debug, Default)]
 pub(crate) struct NodeTraffic {
     pub(crate) report: TrafficReport,
     /// The latest traffic request that the node received.
     pub(crate) request: TrafficRequest,
-    /// The sending end of the connection stream that was opened last.
+    /// Sends connection events to the client that most recently began to follow this node's
+    /// connections.
     pub(crate) follower: Option<mpsc::Sender<ConnectionBatch>>,
 }
 

@@ -573,7 +573,8 @@ async fn encrypted_paths_are_reported_with_their_faults() {
     let (_, unprobed) = server.get("/mesh/network-paths").await;
     assert_eq!(unprobed["Nodes"][0]["Paths"][0]["ProbedMTU"], 0);
 
-    // A node that has left is not shown as a peer, though the others still try to reach it.
+    // A node that has left the cluster must not appear in the path report, even though other nodes
+    // still try to reach it.
     let id = NodeId::from_bits(77);
     let new = NewNode::example(id, Role::Worker, ([192, 0, 2, 77], 7946).into());
     server.fake.propose(Command::AddNode(Box::new(new))).await.unwrap();

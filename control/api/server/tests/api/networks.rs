@@ -14,7 +14,8 @@ use tokio::time::timeout;
 
 use super::{Server, message, web};
 
-/// A timeout far shorter than the time for which a network's removal waits for tasks to stop.
+/// Removing a network may wait for its tasks to stop. This timeout is far shorter than that wait,
+/// so an answer within it shows that the server did not wait.
 const SHORT_TIMEOUT: Duration = Duration::from_secs(10);
 
 /// Starts a manager with one running task on the network `app`. The task changes state only when

@@ -155,7 +155,7 @@ async fn a_replaced_secret_is_removed_when_the_update_completes() {
     tokio::pin!(removed);
     let early = timeout(Duration::from_millis(100), &mut removed).await;
     assert!(early.is_err(), "the removal must wait for the update: {early:?}");
-    // A paused update may never resume, so the removal does not wait for it.
+    // Pause the update. It may never resume, so the secret's removal must stop waiting and fail.
     end(service, UpdateState::Paused).await;
     let (status, answer) = removed.await;
     let expected = "in use by the previous version of service web";

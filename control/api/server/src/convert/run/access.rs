@@ -61,8 +61,8 @@ pub(super) fn host_access(host: &api::HostSettings) -> Result<HostAccess, ApiErr
     }
     for request in &host.device_requests {
         devices.extend(cdi_names(request)?.into_iter().map(Device::Cdi));
-        // Keep one device more than the limit, so that validation still rejects a list that was too
-        // long.
+        // Bound the list's size while it grows. Keep one device more than the limit, so that the
+        // later validation still sees that there were too many.
         devices.truncate(DEVICES_MAX + 1);
     }
     let rules: Result<_, String> = host.device_cgroup_rules.iter().map(|it| it.parse()).collect();
@@ -77,7 +77,8 @@ pub(super) fn host_access(host: &api::HostSettings) -> Result<HostAccess, ApiErr
         ipc: host.ipc_mode == "host",
         uts: host.uts_mode == "host",
         cgroup: host.cgroupns_mode == "host",
-        // The CLI turns `--security-opt systempaths=unconfined` into two empty lists.
+        // The Docker CLI sends `--security-opt systempaths=unconfined` as empty `MaskedPaths` and
+        // `ReadonlyPaths` lists.
         unmasked: host.masked_paths.as_ref().is_some_and(Vec::is_empty),
     })
 }

@@ -1,4 +1,4 @@
-//! Tests of the conversion, from a request's JSON to the spec.
+//! Tests the conversion of a `docker run` request's JSON to a standalone container's spec.
 
 use mesh_types::{container::MountSource, host_access::Device};
 

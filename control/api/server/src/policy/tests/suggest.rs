@@ -6,8 +6,8 @@ use proptest::{collection::vec, prelude::*, sample::select};
 use super::*;
 use crate::policy::suggest::suggest;
 
-/// Builds one end of a flow from its name. An empty name stands for the external addresses that a
-/// node counted together instead of individually.
+/// Builds the source or the destination of a flow from its name. An empty name is the catch-all
+/// peer under which a node sums up the external addresses that it does not track individually.
 fn peer(name: &str) -> FlowPeer {
     let kind = match name {
         "box" => Kind::Attachment,

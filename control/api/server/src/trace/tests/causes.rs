@@ -1,12 +1,14 @@
-//! Tests that a trace points out a firewall chain that dropped the packet, a destination inside the
-//! sender's own subnet, and an alias that several services share.
+//! Tests that a trace points out three causes of trouble:
+//! - A firewall chain dropped the packet.
+//! - The destination address lies inside one of the sender's own subnets.
+//! - The destination name is an alias of several services.
 
 use mesh_types::trace::FirewallDrop;
 
 use super::*;
 
-/// Builds the trace of a probe from `front.1`. Only the first BPF program on the path reports the
-/// probe.
+/// Builds the trace of a test packet that the task `front.1` sends to `to`. Only the first BPF
+/// program on the path reports the packet, and its verdict is `action`.
 fn one_step(to: &str, kind: Kind, action: Action, firewalls: &Firewalls) -> Trace {
     let sent = packet(kind, ("172.30.0.9:40000", to), (Mac::from(endpoint(1)), Mac::GATEWAY));
     let mut steps = [event((1, 1, Place::Task), (sent, sent), action, &[])];

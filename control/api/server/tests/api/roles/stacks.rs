@@ -89,8 +89,9 @@ async fn an_image_that_the_registry_withholds_needs_a_grant() {
     let grant = format!("image={image}");
     let deployer = Client::deployer(&server, "shop", &[]).await;
     deployer.expect(201, CREATE, &service("shop", "public")).await;
-    // The private image must be refused although no service uses it: a node may still have a copy,
-    // which would run without a pull.
+    // The registry denies access to the image, so a deployer without a grant must be refused. That
+    // holds even though no service uses the image: a node may still have a copy, which would run
+    // without a pull.
     let spec = |image: &str| with_field(service("shop", "a"), "Image", json!(image));
     for image in [format!("{image}:2"), format!("{image}@sha256:{}", "a".repeat(64))] {
         let refusal = deployer.expect(403, CREATE, &spec(&image)).await;

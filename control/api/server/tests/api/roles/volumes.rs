@@ -1,5 +1,6 @@
-//! Tests a service's `plain_volumes`: the volumes that a node must refuse to mount if they have
-//! driver options.
+//! Tests a service's `plain_volumes`, which managers set for a deployer's service. A node refuses
+//! to mount these volumes if they have driver options, because such options can expose any host
+//! path.
 
 use mesh_control::model::UserRole;
 use mesh_server::NodeApi;
