@@ -65,8 +65,9 @@ fn flags(grants: &BTreeSet<Grant>) -> String {
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Claim {
     pub stack: String,
-    /// The volumes to claim. The caller must check that none of them exists on any node, because
-    /// the store does not know the nodes' volumes.
+    /// The volumes to claim. They must not exist yet, or the deployer would take over someone
+    /// else's data. The caller must check this on every node, because the store does not know the
+    /// nodes' volumes.
     pub volumes: BTreeSet<String>,
 }
 

@@ -48,7 +48,7 @@ pub enum Answer {
     Joiner(IpAddr),
     /// An existing node of this cluster answered. Holds its name.
     Node(String),
-    /// Something that accepts connections, but does not have the joining node's key.
+    /// Something accepted the connection, but it does not have the joining node's key.
     Stranger,
     /// The connection failed, for this reason.
     Nobody(String),

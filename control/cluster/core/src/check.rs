@@ -62,9 +62,10 @@ impl Command {
                 refuse(networks::spec_error(spec))?;
                 policy::check_network(store, spec)
             }
-            // While some manager lacks IPv6 support, refuse to publish ports on IPv6.
-            // `Command::fit` would refuse that too, but only this error names the nodes to upgrade.
-            // Once all managers support IPv6, `Store::apply` makes this check instead.
+            // Refuse to publish ports on IPv6 while some manager's release lacks IPv6. The general
+            // compatibility check (`Command::fit`) would refuse too, but its error does not name
+            // the nodes to upgrade. Once all managers support IPv6, `Store::apply` calls
+            // `check_publish_ipv6` instead.
             Self::UpdateCluster { spec, .. } if !store.level.has_ipv6() => {
                 store.check_publish_ipv6(spec)
             }
@@ -150,8 +151,9 @@ fn errors(spec: &ServiceSpec) -> Vec<String> {
     } = &spec.task;
     let mut errors = Vec::new();
     if spec.ports.len() > PORTS_MAX {
-        // An update is accepted if it causes no new error message. This message omits the port
-        // count, so that a service with too many ports can remove them a few at a time.
+        // Keep the actual port count out of this message. An update may keep an existing error only
+        // if the message stays the same, and a service with too many ports must be able to remove
+        // them a few at a time.
         errors
             .push(format!("too many published ports for one service: publish at most {PORTS_MAX}"));
     }
@@ -173,8 +175,9 @@ fn errors(spec: &ServiceSpec) -> Vec<String> {
             "invalid {field} {text}: it has {bytes} bytes, but may have at most {STRING_MAX}"
         ));
     }
-    // Some checks apply only to containers. Release 1 ran host programs with any value that the
-    // kernel accepts, and such specs must stay valid.
+    // Host programs get looser checks of their environment, working directory and host name than
+    // containers. Release 1 let them use any value that the kernel accepts, and such specs must
+    // stay valid.
     let is_container = *runtime == Runtime::Oci;
     let nameless = |entry: &&String| entry.starts_with('=') || (is_container && entry.is_empty());
     for entry in env.iter().filter(nameless) {
@@ -200,8 +203,8 @@ fn errors(spec: &ServiceSpec) -> Vec<String> {
     errors
 }
 
-/// Validates the load balancing labels one by one, so that a label that was already invalid does
-/// not hide an error in another.
+/// Validates each load balancing label separately, so that all errors are listed. An update
+/// tolerates errors that the service already had, and such an error must not hide a new one.
 fn balancing_errors(labels: &Labels) -> impl Iterator<Item = String> {
     let names =
         [ALGORITHM_LABEL, WEIGHT_LABEL, AFFINITY_LABEL, AFFINITY_TIMEOUT_LABEL, PREFER_LABEL];
@@ -235,7 +238,7 @@ fn rebalance_error(spec: &ServiceSpec) -> Option<String> {
 }
 
 fn hostname_error(name: &str, is_container: bool) -> Option<String> {
-    // Templates are validated separately, by expanding them.
+    // Skip a host name that is a template. `template::validation_errors` expands and validates it.
     if name.contains("{{") {
         return None;
     }

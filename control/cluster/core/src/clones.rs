@@ -8,16 +8,17 @@ use std::{collections::BTreeMap, time::Duration};
 
 use mesh_types::NodeId;
 
-/// How long a node counts as cloned after its reports last switched back to an earlier daemon.
+/// How long a node counts as cloned after two daemons were last seen to alternate in reporting
+/// under its id.
 ///
-/// The time is long because two machines with one IP address take turns slowly: only when their
-/// neighbours' ARP caches change.
+/// The time is long because clones that share an IP address alternate slowly. Only one is reachable
+/// at a time, until the neighbours' ARP caches switch to the other.
 const HOLD_TIME: Duration = Duration::from_secs(60);
 
-/// Tracks which daemons report to this manager under each node id.
+/// Detects cloned nodes: two daemons that report to this manager under the same node id.
 ///
-/// One manager's view is enough. A node's id determines the order in which it tries the managers,
-/// so clones choose the same one.
+/// Managers need not compare what they see. A node's id determines the order in which it tries the
+/// managers, so both clones report to the same manager.
 #[derive(Debug, Default)]
 pub struct CloneDetector(BTreeMap<NodeId, Daemons>);
 
@@ -25,8 +26,8 @@ pub struct CloneDetector(BTreeMap<NodeId, Daemons>);
 struct Daemons {
     latest: u64,
     previous: Option<u64>,
-    /// When the reports last switched back to a daemon that had seemed to be replaced. Such a
-    /// switch shows that two daemons are running.
+    /// When the `previous` daemon last reported again, after another daemon had reported under the
+    /// same node id. A restart cannot cause that, so it shows that two daemons are running.
     reappeared_at: Option<Duration>,
 }
 
@@ -51,8 +52,8 @@ impl CloneDetector {
         reappeared_at.is_some_and(|at| now.saturating_sub(at) < HOLD_TIME)
     }
 
-    /// Forgets removed nodes. Does nothing until there are more entries than `nodes`, the number of
-    /// nodes in the cluster.
+    /// Forgets the nodes that were removed from the cluster. `nodes` is the cluster's current size.
+    /// To save time, the scan is skipped unless the detector has more entries than that.
     pub fn prune(&mut self, nodes: usize, exists: impl Fn(&NodeId) -> bool) {
         if self.0.len() > nodes {
             self.0.retain(|node, _| exists(node));

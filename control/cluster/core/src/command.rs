@@ -159,7 +159,8 @@ pub enum Command {
         /// is ignored if that has changed, so a repeated command cannot skip a step.
         in_use: bool,
     },
-    /// Turns autolock on, replaces its key, or turns it off.
+    /// Sets the key that unlocks a restarted manager (Docker's autolock). `None` turns autolock
+    /// off.
     SetUnlockKey(Option<UnlockKey>),
     /// Raises the cluster's feature level (`Store::level`). All managers must already support the
     /// new level.
@@ -186,7 +187,8 @@ pub enum Command {
     Attach {
         /// The requesting node, which hosts the container's network namespace.
         node: NodeId,
-        /// A fresh id, or the id of one of the node's attachments.
+        /// A fresh id to create an attachment, or the id of the node's existing attachment that is
+        /// to change.
         id: TaskId,
         /// The complete desired state.
         spec: Box<AttachmentSpec>,
@@ -222,8 +224,8 @@ pub enum UserChange {
     /// Adds a renewed certificate. `replaces` is the digest of the old certificate, which must not
     /// have been revoked in the meantime.
     Renew { replaces: [u8; 32], certificate: UserCertificate },
-    /// Makes a user with the deployer role the owner of a stack and of new volumes. The stack must
-    /// be free, or already belong to that user.
+    /// Makes the user, who has the deployer role, the owner of a stack and of new volumes. The
+    /// stack's name must not be taken, unless this user already owns the stack.
     Claim { stack: String, volumes: BTreeSet<String> },
     /// Removes the user. Its stacks keep running.
     Remove,
@@ -371,7 +373,8 @@ pub enum TaskChange {
         /// command from starting a second run.
         version: Revision,
     },
-    /// Removes a task's move from the plan of a [`Command::Rebalance`].
+    /// Records that the move of one task to another node is over, and removes it from the pending
+    /// moves of a [`Command::Rebalance`].
     EndMove {
         service: ServiceId,
         task: TaskId,
@@ -384,7 +387,8 @@ pub enum TaskChange {
     /// step.
     Update {
         service: ServiceId,
-        /// The service's [`crate::model::Service::spec_version`].
+        /// The service's [`crate::model::Service::spec_version`] when the leader proposed this
+        /// step.
         spec_version: Revision,
         /// The next state. `RollbackStarted` restores the previous spec.
         state: UpdateState,

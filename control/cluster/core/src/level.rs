@@ -67,7 +67,8 @@ impl Level {
     /// The feature level of releases from before levels were introduced. It is assumed for a node
     /// that reports no level.
     pub const FIRST: Self = Self(1);
-    /// The level of this build. Release b079404 has level 1, and 3d94782 has level 2.
+    /// The feature level of this build. The release at commit b079404 has level 1, and the one at
+    /// 3d94782 has level 2.
     pub const OWN: Self = Self(3);
 
     #[must_use]
@@ -75,8 +76,8 @@ impl Level {
         self.0
     }
 
-    /// Whether task statuses in the log carry a cause. A new [`mesh_types::Cause`] needs a level of
-    /// its own: older managers would store it as `Other`.
+    /// Whether task statuses in the raft log carry a cause. Any variant added to
+    /// [`mesh_types::Cause`] needs a new level, because older managers would store it as `Other`.
     pub(crate) fn has_causes(self) -> bool {
         self >= Self(3)
     }
@@ -107,17 +108,18 @@ impl Level {
         self >= Self(3)
     }
 
-    /// Whether network policy is enforced. A node of an older release would leave its tasks
-    /// unprotected.
+    /// Whether this level supports network policy. A node of a lower level would ignore the rules
+    /// and leave its tasks unprotected.
     pub(crate) fn has_policy(self) -> bool {
         self >= Self(3)
     }
 
-    /// Removes the records and tombstones that a node of this feature level could not read.
+    /// Prepares a delta for a node of this feature level, by removing the records and tombstones of
+    /// newer features. The node could not decode them.
     ///
-    /// Such a node cannot join while the cluster uses a newer feature. But a member may be
-    /// downgraded, or a node may join after the feature's last use, while its tombstones still
-    /// exist.
+    /// A node cannot join while the cluster uses a feature that it lacks, but two cases remain. A
+    /// member may be downgraded. Or a node may join when the feature is no longer used but its
+    /// tombstones still exist.
     #[must_use]
     pub fn fit_delta(self, mut delta: Delta) -> Delta {
         if !self.has_policy() {
@@ -144,9 +146,9 @@ impl Level {
         self >= Self(3)
     }
 
-    /// Whether a task's gateway interface can be named `eth0` instead of `gw0`. A node of an older
-    /// release would not add `gw0` as an alternative name, and would pass the wrong name to its
-    /// hooks.
+    /// Whether a task's default-route interface can be named `eth0` instead of `gw0`. A node of an
+    /// older release would not keep `gw0` as an alternative name. It would also pass `eth0` to the
+    /// operator's network hook scripts, which expect `gw0`.
     pub(crate) fn renames_gateways(self) -> bool {
         self >= Self(3)
     }
@@ -203,8 +205,9 @@ impl Command {
     pub fn fit(mut self, level: Level) -> Result<Self, Rejection> {
         match &mut self {
             Self::Init(init) => init.first.description.downgrade(level),
-            // Do not strip the NAT fields, because a node behind NAT cannot work without them.
-            // Keeping them makes the requirement check below refuse the node.
+            // A node behind NAT is joining, but the cluster's level does not support NAT. Stripping
+            // the NAT fields would admit a node that cannot work. Keep them, so that the
+            // requirement check below refuses the join.
             Self::AddNode(new) if new.description.nat.is_some() && !level.has_nat() => {}
             Self::AddNode(new) | Self::RedeemJoinToken { node: new, .. } => {
                 new.description.downgrade(level);
@@ -232,13 +235,14 @@ impl Command {
                     }
                 }
             }
-            // Older managers accept and discard these settings, so do the same instead of failing.
+            // `inert` holds the Swarm settings that have no effect in mesh. Older managers accept
+            // and discard them, so discard them too instead of refusing the update.
             Self::UpdateCluster { spec, .. } if level < Level(3) => {
                 spec.inert = InertSettings::default();
             }
-            // Below feature level 3, published ports answer only on IPv4. Binding them to `0.0.0.0`
-            // is therefore redundant, and the binding can be dropped. Other bindings are refused
-            // below.
+            // The attachment binds its ports to `0.0.0.0` at most. Below feature level 3, published
+            // ports answer on all IPv4 addresses and no IPv6 address anyway, so drop the redundant
+            // bindings. Any other binding fails the requirement check below.
             Self::Attach { spec, .. } if level < Level(3) && !spec.bindings().needs_support() => {
                 spec.interfaces.iter_mut().for_each(|interface| interface.bindings.0.clear());
             }
@@ -316,15 +320,16 @@ fn service(spec: &ServiceSpec) -> Option<Requirement> {
     let job = mode.is_job().then_some(Requirement(Level(2), "a job"));
     let deadline = update.deadline.or(rollback.deadline);
     let deadline = deadline.map(|_| Requirement(Level(2), "a progress deadline"));
-    // An older manager would send the default drain timeout to its nodes. Workers need no upgrade,
-    // because they apply whatever timeout they receive.
+    // `--drain-timeout` needs upgraded managers, because an older manager would ignore it and send
+    // nodes the default timeout. Workers need no upgrade, because they apply whatever timeout they
+    // receive.
     let drain = stop::drain_timeout(labels).map(|_| Requirement(Level(3), "--drain-timeout"));
     let autoscale = Autoscale::from_labels(labels).map(|_| Requirement(Level(3), "--autoscale"));
     let rebalance =
         auto_rebalances(spec).then_some(Requirement(Level(3), "the label mesh.rebalance"));
-    // The labels for port bindings and network policy are left to `Command::check`. That function
-    // can read the store, so it can allow labels that the service already had under an older
-    // release.
+    // The labels for port bindings and network policy need a feature level too, but
+    // `Command::check` enforces that. Unlike this function it can read the store, so it can allow
+    // labels that the service already had under an older release.
     task(task_spec).max(job).max(deadline).max(drain).max(autoscale).max(rebalance).max(sctp(ports))
 }
 
@@ -380,8 +385,9 @@ fn task(spec: &TaskSpec) -> Option<Requirement> {
     let host_ports =
         (!host_ports.is_empty()).then_some(Requirement(Level(2), "--publish mode=host"));
     let host_network = host_network.then_some(Requirement(Level(2), "--network host"));
-    // Only the `sha256:` prefix marks an image id here. Plain hex digits, such as a commit hash,
-    // are also a valid image name, and nodes of older releases may already run such an image.
+    // Referring to an image by its id needs level 3. Count it as an id only if it starts with
+    // `sha256:`. Bare hex digits, such as a commit hash, are also a valid image name, and nodes of
+    // older releases may already run an image with such a name.
     let is_id = matches!(ImageId::parse(image), Some(ImageId::Prefixed(_)));
     let by_id = *runtime == Runtime::Oci && is_id;
     let by_id = by_id.then_some(Requirement(Level(3), "an image's id in place of its name"));
@@ -449,8 +455,8 @@ fn cluster(spec: &ClusterSpec) -> Option<Requirement> {
         reschedule_after_secs: _,
         encryption: _,
         external_cas,
-        // These settings require no feature level, because `Command::fit` clears them if the
-        // managers are too old.
+        // `inert` holds the Swarm settings that have no effect in mesh. They require no feature
+        // level, because `Command::fit` clears them if the managers are too old.
         inert: _,
         gateway_range,
         publish_ipv6,
@@ -509,7 +515,8 @@ impl NodeDescription {
         }
     }
 
-    /// The description without the fields that are newer than `level`.
+    /// Returns this node description without the fields that were introduced after the feature
+    /// level `level`.
     #[must_use]
     pub fn at(mut self, level: Level) -> Self {
         self.downgrade(level);
@@ -531,7 +538,8 @@ impl NodeStatus {
         }
     }
 
-    /// The status without the fields and values that are newer than `level`.
+    /// Returns this node status without the fields and values that were introduced after the
+    /// feature level `level`.
     #[must_use]
     pub fn at(mut self, level: Level) -> Self {
         self.downgrade(level);

@@ -77,8 +77,8 @@ fn new_features_wait_for_the_level() {
     assert_eq!(create.clone().fit(bench.store.level), Ok(create));
 }
 
-/// At level 1, `Disconnected` must be written as `Down`, because a leader of release 1 would never
-/// declare a disconnected node lost.
+/// At feature level 1, a manager of release 1 may become the leader, and it would never declare a
+/// `Disconnected` node lost. So that state must be written as `Down`.
 #[test]
 fn node_statuses_use_only_values_that_all_managers_know() {
     let new = NodeStatus {
@@ -213,8 +213,8 @@ fn a_drain_timeout_needs_new_managers_and_reaches_old_workers() {
     bench.apply(update(&bench, "90s").fit(Level(3)).unwrap()).unwrap();
     bench.run();
     assert_eq!(assigned(&bench), [(task, TaskState::Running, 90)], "the same task runs on");
-    // An earlier release stored the label without validating it. A service with an invalid value
-    // must use the default timeout, and must still accept updates.
+    // Store an invalid `mesh.drain-timeout`, as an earlier release without validation could have.
+    // The service must use the default timeout, and must still accept updates.
     bench.apply(update(&bench, "long")).unwrap();
     assert_eq!(assigned(&bench), [(task, TaskState::Running, 10)]);
     assert_eq!(update(&bench, "long").check(&bench.store), Ok(()));

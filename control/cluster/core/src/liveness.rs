@@ -55,8 +55,10 @@ const INITIAL_SILENCE: Duration = Duration::from_millis(2100);
 /// during the gap are then not held against the nodes.
 const STALL_THRESHOLD: Duration = Duration::from_secs(3);
 
-/// The heartbeats and probe results of all nodes. Times are [`Duration`]s on a clock that reads one
-/// hour when the daemon starts.
+/// The heartbeats and probe results of all nodes.
+///
+/// Times are [`Duration`]s on the daemon's monotonic clock. That clock starts at one hour, so that
+/// timeouts can be subtracted from it without underflow.
 #[derive(Debug, Default)]
 pub struct Liveness {
     last_heartbeat: BTreeMap<NodeId, Duration>,
@@ -74,7 +76,8 @@ pub struct Liveness {
     clear_only: Missed,
     /// The nodes that most other nodes cannot reach, and since when.
     cut_off_since: BTreeMap<NodeId, Duration>,
-    /// When most nodes became unreachable. `None` if there is no such outage now.
+    /// The start of the current outage, in which most nodes are unreachable. `None` if there is no
+    /// such outage.
     outage_since: Option<Duration>,
     last_pulse: Option<Duration>,
     /// When the nodes' timeouts last restarted, because this manager became the leader or resumed
@@ -170,12 +173,12 @@ impl Liveness {
         recent(&self.reached, now, window)
     }
 
-    /// The nodes that have sent no heartbeat for two seconds. A node with a long round-trip time
-    /// gets longer.
+    /// The nodes that have sent no heartbeat for two seconds. The limit is higher for a node with a
+    /// long round-trip time.
     ///
-    /// The scheduler avoids these nodes, and the leader does not wait for their acknowledgements.
-    /// The exception is a leader that has just been elected or was stalled: see
-    /// [`Self::listening`].
+    /// The scheduler avoids these nodes, and the leader normally does not wait for their
+    /// acknowledgements. It does wait just after its election or a stall, when heartbeats may not
+    /// have reached it yet (see [`Self::listening`]).
     pub fn silent(&self, store: &Store, now: Duration) -> BTreeSet<NodeId> {
         let is_silent = |node: &NodeId| {
             let limit = SILENT_AFTER + self.extension(node);
@@ -240,7 +243,8 @@ impl Liveness {
         }
     }
 
-    /// Evaluates all nodes, and returns the statuses that differ from the stored ones.
+    /// Judges from heartbeats and peers' probe reports whether each node is alive. Returns a report
+    /// for each node whose status in the store must change.
     pub fn verdicts(&mut self, store: &Store, now: Duration, now_ms: u64) -> Vec<NodeReport> {
         self.pulse(now);
         self.last_heartbeat.retain(|node, _| store.nodes.contains_key(node));
@@ -271,8 +275,9 @@ impl Liveness {
             let Some(verdict) = observed.evaluate(&node.status, lost_after) else { continue };
             let ports = || self.silent_ports(store, id, &paths);
             let mut status = verdict.status(store, node, ports, now_ms).at(store.level);
-            // The message names the ports that do not answer. A new leader does not know them until
-            // the nodes have reported, so it keeps the previous message.
+            // The status message of an unreachable node names the UDP ports that do not answer. A
+            // new leader does not know those ports until the other nodes have reported their
+            // probes, so it keeps the previous message.
             let still_cut = [status.silent, node.status.silent] == [Silent::DataPath; 2];
             if still_cut && observed.missed.is_none() {
                 status.message.clone_from(&node.status.message);
@@ -299,9 +304,12 @@ impl Liveness {
         credible.map(|(reporter, peers)| (*reporter, peers.clone())).collect()
     }
 
-    /// Adds the results of unencrypted probes to the `encrypted` verdict. Returns two verdicts: one
-    /// from all reports, and one from only [`Self::credible_encrypted_only`]. Outbound-only nodes
-    /// have no unencrypted tunnels, so reports from and about them are ignored.
+    /// Decides which nodes are unreachable when unencrypted probes count too. `encrypted` is the
+    /// verdict from encrypted probes alone.
+    ///
+    /// Returns two verdicts. The first uses all reports, and the second only those that
+    /// [`Self::credible_encrypted_only`] trusts. Outbound-only nodes have no unencrypted tunnels,
+    /// so reports from and about them are ignored.
     fn evaluate_with_clear(
         &self,
         store: &Store,
@@ -322,7 +330,8 @@ impl Liveness {
         (evaluate_with(&self.encrypted_only), evaluate_with(&self.credible_encrypted_only(&voters)))
     }
 
-    /// Records which nodes are unreachable for most others, and since when.
+    /// Evaluates the nodes' probe reports. Records which nodes most other nodes cannot reach, and
+    /// since when.
     fn evaluate_paths(&mut self, store: &Store, now: Duration) -> Paths {
         let live: BTreeSet<_> = self.recent(now, SILENT_AFTER).into_iter().collect();
         let encrypted = reachability::evaluate(&live, &self.missed);
@@ -367,7 +376,7 @@ impl Liveness {
     }
 }
 
-/// Each reporting node, with the peers that it named in its probe report.
+/// Pairs of a reporting node and the peers that left its probes unanswered.
 type PeerReports = Vec<(NodeId, Vec<NodeId>)>;
 
 /// Stores a node's report. Returns whether the report changed.
@@ -388,9 +397,11 @@ fn merge_reports(a: &Missed, b: &Missed) -> Missed {
     all
 }
 
-/// Whether any task in the cluster is on an unencrypted network. If this were checked per node, a
-/// node that drops unencrypted packets would count as healthy once its tasks had moved away, and
-/// would receive new tasks.
+/// Whether any task in the cluster is on an unencrypted network. Only then does a node count as
+/// unreachable for dropping unencrypted packets.
+///
+/// The check covers the whole cluster on purpose. If it were made per node, such a node would count
+/// as healthy once its tasks had moved away, and would receive new tasks.
 fn clear_networks_are_used(store: &Store) -> bool {
     let mut clear = store.networks.values().filter(|network| !network.spec.encrypted);
     clear
@@ -402,11 +413,10 @@ fn clear_networks_are_used(store: &Store) -> bool {
 struct Paths {
     /// Most nodes are unreachable.
     most_dead: bool,
-    /// Whether most nodes count as unreachable when those that answer only encrypted probes are
-    /// included.
+    /// Like `most_dead`, but a node that answers only encrypted probes also counts as unreachable.
     most_encrypted_only: bool,
-    /// The unreachable nodes, once most of the cluster has been unreachable for
-    /// `DATA_PATH_TIMEOUT`. Empty otherwise.
+    /// The nodes that are unreachable in a cluster-wide outage. Empty unless most nodes have been
+    /// unreachable for at least `DATA_PATH_TIMEOUT`.
     dead: BTreeSet<NodeId>,
     /// The nodes that are unreachable only for unencrypted packets.
     encrypted_only: BTreeSet<NodeId>,
@@ -435,7 +445,8 @@ struct Observations {
     /// Like `silent`, but it excludes any time before this manager became the leader or resumed
     /// after a stall.
     silent_since_reset: Duration,
-    /// The daemon counts as silent once `silent_since_reset` reaches this value.
+    /// The node's heartbeat timeout. Its daemon counts as down once `silent_since_reset` reaches
+    /// this value.
     timeout: Duration,
     /// The time since the node's data path last answered a probe.
     unreached: Duration,
@@ -460,7 +471,8 @@ struct Verdict {
 }
 
 impl Observations {
-    /// The verdict for a node whose stored status is `before`. `None` if there is no verdict yet.
+    /// Judges whether the node is alive, given its stored status `before`. Returns `None` if that
+    /// status must stay, for example because the node has left or is still joining.
     fn evaluate(self, before: &NodeStatus, lost_after: Duration) -> Option<Verdict> {
         let Self {
             silent,
@@ -488,8 +500,9 @@ impl Observations {
             Some(_) if is_cut_off => true,
             Some(_) if is_joining && !daemon_down => return None,
             Some(_) if was_missed => true,
-            // The daemon has just timed out and probes fail too, so assume that the node crashed.
-            // Any recent report that its data path answered dates from before the crash.
+            // The node's heartbeats have just timed out and its tunnels do not answer probes
+            // either, so assume that it crashed. Any recent report of a successful probe dates from
+            // before the crash.
             Some(_) if daemon_down && !was_silent => true,
             None if is_inconclusive && was_missed => true,
             _ => daemon_down && unreached >= DAEMON_TIMEOUT,
@@ -508,10 +521,10 @@ impl Observations {
         let duration = if daemon_down { silent } else { missed.unwrap_or_default() };
         let is_overdue =
             fully_silent >= lost_after || missed.is_some_and(|duration| duration >= lost_after);
-        // A lost node with a silent daemon is presumed dead, so even its tasks that write files are
-        // replaced. That is safe only after the daemon has been silent for all of `lost_after`. The
-        // full wait also applies if the node was already lost because of its data path, since such
-        // a node still runs its tasks.
+        // A node that is marked lost while its daemon is silent is presumed dead, so even its tasks
+        // that write files are restarted elsewhere. That is safe only after the daemon has been
+        // silent for all of `lost_after`. Wait that long even if the node was already lost because
+        // its tunnels stopped answering, since such a node still runs its tasks.
         let lost = match daemon_down {
             true => {
                 before.lost && before.silent != Silent::DataPath
@@ -525,8 +538,8 @@ impl Observations {
 }
 
 impl Verdict {
-    /// Converts the verdict to a status with a message. An existing `since_ms` is kept while the
-    /// node stays unreachable.
+    /// Converts the verdict to a node status with a message for users. If the node was already
+    /// unreachable, the status keeps the time at which that began (`since_ms`).
     fn status(
         self,
         store: &Store,

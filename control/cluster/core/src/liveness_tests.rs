@@ -118,8 +118,8 @@ fn a_crashed_node_is_never_reported_as_answering() {
 fn a_stalled_manager_disconnects_no_node() {
     let (mut liveness, mut store) = (Liveness::default(), store());
     assert_eq!(watch(&mut liveness, &mut store, &[NODE], 0..2), [READY]);
-    // The manager was paused for half a minute, and polls before it receives any heartbeat. It must
-    // not blame the node.
+    // The manager was paused for half a minute, and checks the nodes before any new heartbeat
+    // arrives. The gap is its own fault, so it must not mark the node as disconnected.
     assert_eq!(watch(&mut liveness, &mut store, &[], 32..35), []);
     // If heartbeats are still missing after the manager has resumed, the node must become
     // disconnected.
@@ -132,8 +132,9 @@ fn a_new_leader_briefly_waits_for_silent_nodes() {
     let (mut liveness, store) = (Liveness::default(), store());
     assert!(!liveness.listening(at(9)));
     liveness.lead(&store, at(10));
-    // The new leader has no heartbeat from the node yet. It must avoid the node for new tasks, but
-    // still wait for its acknowledgements.
+    // The new leader has no heartbeat from the node yet, so the node counts as silent and the
+    // scheduler avoids it. But `listening` must be true for a short time after the election, so
+    // that the leader still waits for the node to acknowledge revisions.
     assert!(liveness.silent(&store, at(11)).contains(&NODE) && liveness.listening(at(11)));
     assert!(!liveness.listening(at(12)));
 }
@@ -187,8 +188,8 @@ fn a_node_that_most_cannot_reach_is_cut_off_despite_heartbeats() {
     let message = &store.nodes[&NODE].status.message;
     assert!(message.ends_with("it cannot encrypt packets: UDP port 4500 is in use"), "{message}");
 
-    // A new leader has not received the peers' reports yet, and must leave the node's status
-    // unchanged.
+    // A new leader takes over, and has no reports yet that peers cannot reach the node. It must
+    // keep the node disconnected all the same.
     let mut liveness = Liveness::default();
     liveness.lead(&store, at(8));
     assert_eq!(watch(&mut liveness, &mut store, &all, 8..10), []);
@@ -203,8 +204,9 @@ fn a_node_that_most_cannot_reach_is_cut_off_despite_heartbeats() {
     assert_eq!(watch(&mut liveness, &mut store, &all, 27..28), [READY]);
 }
 
-/// A node with an unreachable data path still runs its tasks, also while its daemon restarts.
-/// Presuming it dead would start a second writer for each task that writes files.
+/// A node's data path is unreachable, and its daemon restarts. The node is then completely silent,
+/// but its tasks still run. If the leader presumed it dead and replaced the tasks, two copies of a
+/// task could write to the same files.
 #[test]
 fn a_node_that_is_cut_off_is_not_presumed_dead_while_its_daemon_restarts() {
     // Stop the daemon either just before the leader declares the node lost (at 14 s), or long after
@@ -383,8 +385,9 @@ fn with_outbound_only_nodes(liveness: &mut Liveness) -> (Store, Vec<NodeId>) {
     (store, all)
 }
 
-/// A peer may mistake an outbound-only node for an ordinary one, and send it unencrypted probes.
-/// Their failure must not count against the node.
+/// An outbound-only node, such as one behind a home router, can answer only encrypted probes. A
+/// peer may mistake it for an ordinary node and send it unencrypted probes. Their failure must not
+/// count against the node.
 #[test]
 fn only_encrypted_probes_count_for_an_outbound_only_node() {
     let mut liveness = Liveness::default();

@@ -68,14 +68,14 @@ pub struct Cluster {
     pub spec: ClusterSpec,
     /// The root certificate, PEM.
     pub ca_cert_pem: String,
-    /// The root key, PEM (PKCS #8). Empty if only an external CA has the key. The log is encrypted
-    /// at rest.
+    /// The root CA's private key, PEM (PKCS #8). Empty if only an external CA has the key. The PEM
+    /// itself is not encrypted, but the raft log that holds it is encrypted at rest.
     pub ca_key_pem: String,
     /// The secret of the worker token.
     pub worker_secret: [u8; 16],
     /// The secret of the manager token.
     pub manager_secret: [u8; 16],
-    /// The digest of the root certificate. Set once the root has been rotated.
+    /// The digest of the current root certificate. `None` until the root is first rotated.
     #[serde(default)]
     pub ca_id: Option<RootId>,
     /// The rotation of the root certificate that is in progress.
@@ -166,7 +166,7 @@ pub struct GossipKeys {
 #[derive(Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
 pub struct NextGossipKey {
     pub key: [u8; 32],
-    /// All nodes have the key, so it is used for encryption.
+    /// Whether nodes should now encrypt with this key. Set once all nodes have received it.
     pub in_use: bool,
 }
 
@@ -339,9 +339,11 @@ pub struct Network {
     pub spec: NetworkSpec,
     /// Leased when the network is created.
     pub vni: Vni,
-    /// Chosen by the user, or leased from the address pools.
+    /// The network's first subnet. It is leased from the cluster's address pools unless the user
+    /// chose it.
     pub subnet: IpNetwork,
-    /// Chosen by the user, or the subnet's first host address.
+    /// The gateway address of `subnet`. It is the subnet's first host address unless the user chose
+    /// another.
     pub gateway: IpAddr,
     /// The subnets besides `subnet`: the IPv6 subnet of a dual-stack network, and any IPv4 subnets
     /// that were added when the network was nearly full.
@@ -352,10 +354,10 @@ pub struct Network {
     /// Where the next search for a free address begins, so that a released address is not reused
     /// soon. A dual-stack network uses this cursor for IPv4.
     pub cursor: u128,
-    /// The search cursor for the IPv6 addresses of a dual-stack network.
+    /// Where the next search for a free IPv6 address begins, in a dual-stack network.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub cursor6: Option<u128>,
-    /// The revision at which a key rotation was last requested.
+    /// The revision at which a rotation of this network's encryption keys was last requested.
     #[serde(default)]
     pub rotated: Option<Revision>,
     /// Whether the label `mesh.policy=deny` is in effect. It is ignored if it was set under a
@@ -432,9 +434,9 @@ pub struct Service {
     /// Whether `previous_spec` has network policy labels that were in effect.
     #[serde(default, skip_serializing_if = "std::ops::Not::not")]
     pub previous_has_policy: bool,
-    /// The traffic directions in which an automatic rollback removed the service's network policy.
-    /// Such a rollback has no API response that could warn the user, so `meshctl status` warns
-    /// until the next update.
+    /// The directions (inbound, outbound) that an automatic rollback left unrestricted, because the
+    /// previous spec had no network policy for them. Such a rollback has no API response that could
+    /// warn the user, so `meshctl status` warns until the next update.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
     pub opened_by_rollback: Vec<Direction>,
     /// Set while the label `mesh.autoscale` is in effect. A label that was set under a release
@@ -458,8 +460,9 @@ impl Service {
             if (TaskState::Ready..=TaskState::Running).contains(&task.status.state) {
                 wanted.container.registry_auth.clone_from(&task_spec.container.registry_auth);
             }
-            // Ignore changed platforms if the task already has a node. They only say where the
-            // image can run, and a client may add them later for the same image.
+            // Ignore a change to the image's list of platforms if the task already has a node. The
+            // list only restricts scheduling, and a client may fill it in later without changing
+            // the image.
             if task.status.state > TaskState::Pending {
                 wanted.platforms.clone_from(&task_spec.platforms);
             }
@@ -553,7 +556,8 @@ pub struct Task {
     pub service_name: String,
     /// `None` for global services.
     pub slot: Option<u64>,
-    /// Set when the task is assigned, or from the start for a global service.
+    /// The task's node. It is `None` until the task is scheduled, except that a global service's
+    /// task has its node from the start.
     pub node: Option<NodeId>,
     /// The [`Service::spec_version`] that the task was created from.
     pub spec_version: Revision,
@@ -573,13 +577,13 @@ pub struct Task {
     pub status: TaskStatus,
     /// When the task's restart delay ends, in ms since the epoch. Its desired state may then
     /// advance from `Ready` or `Pending` to `Running`. The delay begins at the task's creation. If
-    /// the task fails, its successor's delay is computed from this one.
+    /// the task fails, the length of this delay is the basis for its replacement's backoff.
     pub start_at_ms: Option<u64>,
     /// The states that the task went through and their times (ms), newest last. Shown by `service
     /// ps` and `doctor`.
     pub history: Vec<(TaskState, u64)>,
-    /// The log index that created the task. It orders the tasks of a slot or node regardless of the
-    /// proposers' clocks.
+    /// The index of the raft entry that created the task. The tasks of one slot or node are ordered
+    /// by this index rather than by time, because managers' clocks may disagree.
     pub made: Revision,
     /// How many restarts in this slot or on this node led to this task. Only restarts within the
     /// restart policy's window count.
@@ -598,10 +602,11 @@ pub struct Task {
     /// The ports that the task holds on its node, from its assignment until it has ended.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
     pub host_ports: Vec<PortSpec>,
-    /// The host addresses and interfaces that `host_ports` are bound to. Normally these are read
-    /// from the service's label `mesh.publish-on`. They are copied into this field when the service
-    /// changes its host ports or is removed. Without the copy, a bound port would answer on all
-    /// addresses until the task has ended.
+    /// A copy of the host addresses and interfaces that `host_ports` are bound to.
+    ///
+    /// Normally the bindings are read from the service's label `mesh.publish-on`. They are copied
+    /// here when the service changes its host ports or is removed. Otherwise this task would lose
+    /// them, and its ports would answer on all addresses until it has ended.
     #[serde(default, skip_serializing_if = "Bindings::is_empty")]
     pub bindings: Bindings,
     /// The task's share of its node's generic resources.
@@ -616,8 +621,8 @@ pub enum Stop {
     /// The task should run.
     #[default]
     No,
-    /// The task's endpoints are draining. Some nodes may not know that yet, so its process keeps
-    /// running.
+    /// Nodes are being told to send the task no new connections. Some may not know yet, so its
+    /// process keeps running.
     Draining {
         /// The revision at which draining began.
         at: Revision,

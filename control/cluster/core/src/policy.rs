@@ -56,8 +56,10 @@ pub fn closing_networks(store: &Store, identity: Identity) -> Vec<String> {
     BTreeSet::from_iter(names).into_iter().collect()
 }
 
-/// A workload's networks that have the label `mesh.policy=deny`. A service is on a network as long
-/// as any of its tasks or attachments is, because they all share one policy identity.
+/// Returns those of a workload's networks that have the label `mesh.policy=deny`.
+///
+/// A service's networks include those that its live tasks and its attached backends are on, even if
+/// its spec no longer lists them. They all share the service's policy identity, and so its rules.
 pub(crate) fn denying_networks(store: &Store, workload: ObjectId) -> BTreeSet<NetworkId> {
     let mut members = vec![workload];
     if let ObjectId::Service(id) = workload {
@@ -123,9 +125,10 @@ pub fn service_in_name(name: &str, is_network: impl Fn(&str) -> bool) -> Option<
     }
 }
 
-/// Finds the peers in a service's rules that are written as an address range or DNS name inside one
-/// of the service's own networks. Such a rule allows nothing, because peers on those networks are
-/// matched by workload identity, not by address.
+/// Finds the peers in a service's policy rules that can never match.
+///
+/// These are address ranges and DNS names that point into one of the service's own networks.
+/// Traffic on those networks is matched by workload identity, not by address.
 pub(crate) fn ineffective_peers(
     store: &Store,
     service: &Service,
@@ -218,9 +221,11 @@ fn is_workload(attachment: &Attachment) -> bool {
     attachment.services.len() < attachment.spec.interfaces.len()
 }
 
-/// Pairs each of the object's `mesh.policy=deny` networks with the workloads that the object
-/// belongs to there. For a task, that is its service. The connections of these workloads are denied
-/// by default.
+/// Finds the workloads whose connections are denied by default because `object` is on a network
+/// with `mesh.policy=deny`. Returns (workload, network) pairs.
+///
+/// For a service or a live task, the workload is the service. For an attached container, it is each
+/// service that the container is a backend of, and also the container itself if it is a workload.
 fn closed_by(store: &Store, object: ObjectId) -> Vec<(ObjectId, NetworkId)> {
     let of_service = |id: ServiceId, joined: &[NetworkAttachment]| {
         Vec::from_iter(joined.iter().map(|it| (ObjectId::Service(id), it.network)))

@@ -137,8 +137,9 @@ mod tests {
                 now += Duration::from_millis(millis);
                 taken += u32::from(allowances.take(source, now).is_ok());
                 prop_assert!(total_rate.every * taken.saturating_sub(total_rate.burst) <= now);
-                // A source's burst refills in three seconds. In that time the total limit admits 15
-                // actions plus its own burst, which bounds the number of remembered sources.
+                // A source is forgotten once its burst has refilled, which takes at most three
+                // seconds. In that time the total limit admits 15 actions plus its burst of 10. So
+                // at most 25 sources are remembered.
                 prop_assert!(allowances.sources.len() <= 25);
             }
         }

@@ -1,5 +1,5 @@
-//! Fits a node's routes into its description, whose size is limited. An Internet router has far
-//! more routes than fit.
+//! Condenses a node's routes so that they fit into the size-limited description that the node
+//! reports to the managers. A host that is an Internet router has far more routes than would fit.
 
 use std::{collections::BTreeSet, time::Duration};
 
@@ -27,8 +27,11 @@ pub struct Backoff {
 }
 
 impl Backoff {
-    /// How long to wait before the next report. The pause doubles while routes keep changing.
-    /// `quiet` is the time from the end of the previous pause to the change that was just reported.
+    /// Returns how long the node must wait before it reports its routes again. The pause doubles
+    /// while they keep changing.
+    ///
+    /// `quiet` is how long the routes stayed unchanged after the previous pause ended. Once that
+    /// reaches `PAUSE_MAX`, the pause drops back to its minimum.
     pub fn pause(&mut self, quiet: Duration) -> Duration {
         let next = if quiet >= PAUSE_MAX { PAUSE_MIN } else { self.pause * 2 };
         self.pause = next.clamp(PAUSE_MIN, PAUSE_MAX);
@@ -55,8 +58,8 @@ pub fn condensed(routes: &BTreeSet<IpNetwork>, max: usize) -> BTreeSet<IpNetwork
         while networks.len() > max && longest > PREFIX_MIN {
             longest -= 1;
             let shorten = |net: IpNetwork| {
-                // Scale the limit for IPv6: as `longest` falls from 32 to 8 bits, the IPv6 limit
-                // falls from 128 to 8.
+                // `longest` is the maximum IPv4 prefix length. Scale it for IPv6, so that the range
+                // from 32 down to 8 bits becomes 128 down to 8.
                 let bits = if net.is_ipv4() { longest } else { (longest - 7) * 5 + 3 };
                 if include_private || !is_private(net) { widen(net, bits) } else { net }
             };
@@ -141,7 +144,8 @@ mod tests {
         }
     }
 
-    /// The full table of an Internet router, plus some private routes.
+    /// Condenses a routing table like an Internet router's. The result must fit the limit, cover
+    /// all routes but the default, and keep the private routes exact.
     #[test]
     fn a_full_routing_table_is_condensed() {
         const MAX: usize = 16_384;

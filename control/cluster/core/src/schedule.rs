@@ -1,7 +1,8 @@
 //! When a scheduled job runs.
 //!
-//! The schedule is a label, because Docker's clients have no field for it. The store checks only
-//! whether the label exists, so managers of different versions need not parse it in the same way.
+//! The schedule is a service label, because Docker's clients have no field for it. The store checks
+//! only that the label exists and never parses it. So the managers' stores stay identical even if
+//! their releases parse schedules differently.
 
 use chrono::DateTime;
 use croner::Cron;
@@ -25,7 +26,8 @@ pub fn next(schedule: &str, after_ms: u64) -> Result<u64, String> {
     Ok(next.ok_or("the schedule never fires")?.timestamp_millis().unsigned_abs())
 }
 
-/// A time in ms since the epoch, to the second: `2026-11-20T23:51:13Z`.
+/// Formats a time in ms since the epoch as UTC, without fractions of a second:
+/// `2026-11-20T23:51:13Z`.
 #[must_use]
 pub fn utc(ms: u64) -> String {
     let time = DateTime::from_timestamp((ms / 1000).cast_signed(), 0).unwrap_or_default();

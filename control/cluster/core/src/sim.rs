@@ -422,8 +422,8 @@ impl Sim {
     }
 }
 
-/// Checks that the leader never lets a stop-first successor start while its predecessor is known to
-/// run.
+/// Checks the stop-first update order: the leader must never start a new task while the task that
+/// it replaces is known to be running.
 fn check_stop_first(before: &Store, after: &Store) {
     let started = |task: &&Task| {
         let waited = before.tasks.get(&task.id).is_none_or(|was| was.desired < TaskState::Running);

@@ -107,7 +107,8 @@ pub struct Store {
     /// The tasks that hold host ports, by node.
     #[serde(default, skip_serializing_if = "BTreeMap::is_empty")]
     pub host_ports: BTreeMap<NodeId, BTreeSet<TaskId>>,
-    /// The rebalancing of each service for which one is scheduled, is in progress, or has failed.
+    /// The state of rebalancing, by service. A service has an entry only if its rebalancing is
+    /// scheduled, is in progress or has failed.
     #[serde(default, skip_serializing_if = "BTreeMap::is_empty")]
     pub rebalances: BTreeMap<ServiceId, Rebalance>,
     /// The temporary join tokens, including some that have expired or are used up.
@@ -241,8 +242,8 @@ impl Store {
     /// The ingress network.
     #[must_use]
     pub fn ingress(&self) -> Option<&Network> {
-        // This is called for every task and service with ports, so try the usual name before a
-        // scan.
+        // This runs for every task and service with published ports, so it must be cheap. Look up
+        // the default name `ingress` first, and scan all networks only if that fails.
         let by_name = self.networks.named("ingress").filter(|network| network.spec.ingress);
         by_name.or_else(|| self.networks.values().find(|network| network.spec.ingress))
     }

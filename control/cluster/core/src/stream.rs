@@ -32,9 +32,9 @@ use crate::{
     store::{ObjectId, Store},
 };
 
-/// The maximum number of tombstones of removed records, and also the maximum size of
-/// `RecordLog::gaps`. A node that is further behind than this history receives all its records
-/// again, instead of only the changes.
+/// How many removed records a `RecordLog` remembers, and also how many ranges of skipped revisions
+/// (`gaps`). Older ones are forgotten. A node that would need them receives all its records again,
+/// instead of only the changes.
 const TOMBSTONES_MAX: usize = 65_536;
 
 /// The records derived from a store, each with the revision of its last change, plus tombstones of
@@ -54,8 +54,8 @@ const TOMBSTONES_MAX: usize = 65_536;
 pub struct RecordLog {
     /// The store's revision at the last update.
     revision: Revision,
-    /// The log has no tombstones for this revision or earlier ones. A node that is further behind
-    /// must receive all its records again.
+    /// The log does not remember which records were removed at this revision or earlier. So a node
+    /// whose revision is below it must receive all its records again.
     floor: Revision,
     /// The cluster's feature level ([`Store::level`]) at the last update.
     level: Level,
@@ -308,7 +308,7 @@ fn with_host_ports(store: &Store, changes: &BTreeSet<ObjectId>) -> Vec<TaskId> {
 }
 
 fn node_record(node: &Node) -> Record {
-    // The operator's labels take precedence over the machine's own.
+    // Labels in the node's spec override the labels that its daemon reports (`engine_labels`).
     let mut labels = node.description.engine_labels.clone();
     labels.extend(node.spec.labels.clone());
     Record::Node(NodeRecord {
@@ -422,8 +422,9 @@ fn endpoint_records(store: &Store, task: &Task) -> Vec<Record> {
         .collect()
 }
 
-/// The records of an attachment: a container on an overlay network that is not a task. They look
-/// like a task's endpoints, so nodes of every release can read them.
+/// The endpoint records of an attachment, which is a container that joins an overlay network
+/// without being a task. They have the same form as a task's records, so nodes of every release can
+/// read them.
 fn attachment_records(store: &Store, attachment: &Attachment) -> Vec<Record> {
     let Attachment { id, node, spec, leases, services } = attachment;
     let Some(node) = store.nodes.get(node) else { return Vec::new() };

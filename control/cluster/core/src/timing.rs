@@ -15,15 +15,18 @@ pub const SNAPSHOT_ENTRIES: u64 = 5_000;
 pub struct Timers {
     /// The heartbeat interval, and the timeout of a heartbeat's response. The default is 200 ms.
     pub heartbeat: Duration,
-    /// The minimum time that a follower waits after its leader's lease has expired before it starts
-    /// an election. The default is 300 ms.
+    /// The minimum time that a follower waits before it starts an election, counted from the end of
+    /// the leader's lease. The default is 300 ms.
     pub election_min: Duration,
-    /// The maximum time that a follower waits after its leader's lease has expired before it starts
-    /// an election. It is also the length of that lease: a voter that has heard from its leader
-    /// within this time votes for no other candidate.
+    /// The maximum time that a follower waits before it starts an election, counted from the end of
+    /// the leader's lease.
     ///
-    /// The default is 550 ms. So a dead leader is replaced after 0.85–1.1 s, and a busy leader's
-    /// heartbeats may be that late without causing an election.
+    /// It is also the length of the leader's lease: after hearing from its leader, a voter refuses
+    /// other candidates for this long.
+    ///
+    /// The default is 550 ms. The lease and the wait then add up to 0.85–1.1 s. A dead leader is
+    /// replaced after that time, and a busy leader's heartbeats may be that late without causing an
+    /// election.
     pub election_max: Duration,
     /// The timeout of a proposal, including retries across changes of leader. The default is 5 s.
     pub propose: Duration,

@@ -53,8 +53,8 @@ impl JoinToken {
         equal(&self.digest, &root_digest(root_der))
     }
 
-    /// The role that the token grants. The joining node must check the digest itself, with
-    /// [`Self::pins`].
+    /// The role that the token's secret grants. This does not check the token's digest of the root
+    /// certificate. The joining node must do that, with [`Self::pins`].
     ///
     /// # Errors
     /// [`InvalidToken`] if the secret matches neither role.

@@ -194,7 +194,8 @@ impl Own<'_> {
         advice.chain(self.warnings.iter().cloned())
     }
 
-    /// The node's warnings, for callers that have no store.
+    /// Converts the local node's warnings to the form that users see. Unlike [`all`], this needs no
+    /// store, so it also works on a worker.
     #[must_use]
     pub fn to_warnings(&self) -> Vec<Warning> {
         merge(self.reported().map(|warning| (warning, self.node, self.name)))

@@ -91,8 +91,9 @@ pub(crate) fn swim_config(timings: &Timings, nodes: usize) -> foca::Config {
             .and_then(NonZeroU8::new)
             .unwrap_or(NonZeroU8::MAX),
         suspect_to_down_after: timings.suspicion,
-        // It is safe to forget a dead member early. A restarted daemon has a higher `Member::bump`,
-        // so it wins over any stale news of its earlier instance.
+        // It is safe to forget a dead member after only ten minutes. A restarted daemon has a
+        // higher instance number (`Member::bump`), so stale gossip about its previous instance
+        // cannot override it.
         remove_down_after: Some(Duration::from_secs(600)),
         max_packet_size: non_zero(MAX_DATAGRAM - OVERHEAD - 1),
         notify_down_members: true,

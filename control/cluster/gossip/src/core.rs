@@ -118,7 +118,8 @@ pub struct Gossip {
     events: VecDeque<Event>,
 }
 
-/// A foca timer. Timers are ordered by due time, and ties by the order that foca requires.
+/// A timer that foca has scheduled. Timers are sorted by due time. Timers that are due together
+/// fire in the order that foca requires, which is the `Ord` of its `Timer`.
 #[derive(Debug, PartialEq, Eq)]
 struct Scheduled {
     at: Duration,
@@ -360,7 +361,8 @@ impl Gossip {
 
     fn run_swim_timers(&mut self, now: Duration, timers: impl IntoIterator<Item = Timer<Member>>) {
         for timer in timers {
-            // Fails only for an interrupted probe cycle, which foca restarts by itself.
+            // Ignore the error. It only means that a SWIM probe cycle was interrupted, and foca
+            // starts the next cycle by itself.
             let _ = self.swim.handle_timer(timer, &mut self.effects);
             self.drain(now, None);
         }
@@ -372,8 +374,8 @@ impl Gossip {
         if !self.routes.needs_mapping(member) {
             return direct;
         }
-        // Datagrams for an outbound-only member are relayed by other members, which may be
-        // anywhere. So assume the largest known distance.
+        // A member behind NAT that accepts no connections gets its datagrams through other members,
+        // which may be far away. So assume the longest known round-trip time.
         known.values().copied().fold(direct, Duration::max)
     }
 
@@ -447,8 +449,8 @@ impl Gossip {
             .map_err(|error| Reject::Refused(error.to_string()))
     }
 
-    /// Replies with a SWIM announcement, which carries this node's instance and incarnation. The
-    /// peer answers the announcement with its list of members.
+    /// Sends a SWIM announcement to `to`, which tells it this node's current identity and
+    /// incarnation. The peer answers with its list of members.
     fn announce_to(&mut self, now: Duration, to: Member) -> Result<(), Reject> {
         let outcome = self.swim.announce(to, &mut self.effects);
         self.drain(now, None);

@@ -52,8 +52,8 @@ impl ExtendedProbe {
         }
     }
 
-    /// Keeps an expired foca timer for later if it would start the indirect probe or end the probe.
-    /// Any other timer is returned, to be run now.
+    /// Defers an expired timer of foca, the SWIM library, if it would start the indirect probe or
+    /// end this probe. Returns any other timer, which the caller must run now.
     pub(crate) fn hold(&mut self, timer: Timer<Member>) -> Option<Timer<Member>> {
         match timer {
             Timer::SendIndirectProbe { .. } => self.indirect = Some(timer),

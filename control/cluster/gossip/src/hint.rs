@@ -12,13 +12,13 @@ use std::{collections::BTreeMap, time::Duration};
 
 use mesh_types::{EndpointId, NodeNumber};
 
-/// The maximum number of hints that are stored from one node. Beyond that, all nodes evict the same
-/// hints, regardless of the order of arrival.
+/// The maximum number of hints that are stored for each node that makes them. Excess hints are
+/// evicted. The choice does not depend on their order of arrival, so all nodes keep the same hints.
 pub const MAX_PER_OWNER: usize = 1024;
 /// The number of members to which a hint is sent in each gossip interval.
 pub(crate) const FANOUT: usize = 4;
-/// The most hints in one datagram. With the sender and the encryption overhead, they take less than
-/// 1,000 bytes.
+/// The maximum number of hints in one datagram. Together with the sender's identity and the
+/// encryption overhead, they take less than 1,000 bytes.
 pub(crate) const PER_DATAGRAM: usize = 32;
 /// The most datagrams that are filled with hints in one gossip interval.
 const BATCHES_MAX: usize = 4;

@@ -11,8 +11,8 @@ pub struct Member {
     pub number: NodeNumber,
     /// The node's id.
     pub id: NodeId,
-    /// The address on which the daemon receives gossip. Behind NAT this is the public address,
-    /// which outbound-only members may share.
+    /// The address on which the daemon receives gossip. Behind NAT this is the public address, so
+    /// several members behind one router may have the same address.
     pub address: SocketAddr,
     /// Orders the instances of a node's daemon: a higher value replaces a lower one. A daemon sets
     /// it to the wall-clock time in milliseconds when it starts, and adds one when it learns that
@@ -39,8 +39,8 @@ impl foca::Identity for Member {
     }
 
     fn win_addr_conflict(&self, adversary: &Self) -> bool {
-        // The fields after `bump` only make the order total, so that all nodes pick the same
-        // winner.
+        // The newer instance of the daemon, which has the higher `bump`, wins. The other fields
+        // only break ties, so that all nodes pick the same winner.
         (self.bump, self.id, self.address) > (adversary.bump, adversary.id, adversary.address)
     }
 }
@@ -50,7 +50,8 @@ impl foca::Identity for Member {
 pub struct Expected {
     /// The node's id.
     pub id: NodeId,
-    /// The address to which `Hello` is sent while the node is not a member.
+    /// The address to which this node sends `Hello`, for as long as gossip does not list the
+    /// expected node as a member.
     pub address: SocketAddr,
 }
 

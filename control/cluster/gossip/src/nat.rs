@@ -19,14 +19,16 @@ use mesh_types::NodeNumber;
 
 use crate::member::Member;
 
-/// How many members relay datagrams to each outbound-only member.
+/// How many members forward gossip datagrams to each outbound-only member (one behind NAT that
+/// accepts no incoming connections).
 const FORWARDERS: usize = 3;
 /// How often an outbound-only member sends keep-alives. This is much shorter than the suspicion
 /// timeout. So if its NAT router forgets its mappings, the member reopens them before it is
 /// declared dead.
 pub(crate) const KEEPALIVE: Duration = Duration::from_millis(250);
-/// For this long after a datagram arrives from an outbound-only member, datagrams for that member
-/// go straight to its source address, not through a forwarder.
+/// How long the source address of an outbound-only member (one behind NAT) counts as fresh after
+/// its last datagram. While it is fresh, this node sends straight to that address, not through
+/// another member.
 const FRESH_FOR: Duration = Duration::from_millis(500);
 /// How long an outbound-only member's last source address stays in use. After that, its NAT mapping
 /// may be gone. Linux, for example, keeps an unanswered mapping for 30 s.
@@ -46,7 +48,8 @@ pub struct Topology {
 #[derive(Debug, Clone, Copy)]
 struct Source {
     address: SocketAddr,
-    /// The sender's `bump` and its datagram counter, which together show which datagram is newer.
+    /// Orders the sender's datagrams, so that the newest can be recognised. The first number is its
+    /// `bump`, which rises when its daemon restarts. The second is its datagram counter.
     order: (u64, u64),
     at: Duration,
 }
@@ -56,11 +59,11 @@ struct Source {
 pub(crate) struct Routes {
     topology: Topology,
     sources: BTreeMap<NodeNumber, Source>,
-    /// The time of the latest datagram or timer. The age of learned source addresses is measured
-    /// against it.
+    /// The current time, as of the last datagram or timer that was handled. It is used to compute
+    /// the age of the addresses in `sources`.
     pub(crate) now: Duration,
-    /// While a datagram is being handled, its sender and source address. Replies to an
-    /// outbound-only sender go straight to that address.
+    /// The sender and the source address of the datagram that is being handled, if any. Replies to
+    /// an outbound-only sender go straight to that address.
     pub(crate) reply_to: Option<(NodeNumber, SocketAddr)>,
     /// When the next keep-alives are due, if this node is outbound-only.
     pub(crate) next_keepalive: Option<Duration>,
@@ -80,8 +83,12 @@ impl Routes {
             && !self.topology.neighbours.contains_key(&number)
     }
 
-    /// Records the source address of an authentic datagram that is addressed to this node's current
-    /// instance. Only the sender's newest datagram counts, so a delayed datagram changes no route.
+    /// Records the source address of a datagram from a member behind NAT, so that this node can
+    /// send to it directly. Only the sender's newest datagram counts, so a delayed one changes
+    /// nothing.
+    ///
+    /// The datagram must be authentic, and addressed to this node's current gossip identity rather
+    /// than one from before a restart.
     pub(crate) fn learn(&mut self, from: &Member, count: u64, address: SocketAddr) {
         let (now, order) = (self.now, (from.bump, count));
         let is_older = |known: &Source| known.order < order || now > known.at + EXPIRES_AFTER;
@@ -114,9 +121,11 @@ impl Routes {
         (self.now <= source.at + age).then_some(source.address)
     }
 
-    /// Picks the members that relay datagrams to the outbound-only `node`, by rendezvous hashing.
-    /// So members that agree on who is active pick the same forwarders, and one forwarder's death
-    /// does not change the others.
+    /// Picks the members that forward gossip datagrams to `node`, which is behind NAT and accepts
+    /// no incoming connections.
+    ///
+    /// The choice uses rendezvous hashing. So all members with the same `active` list pick the same
+    /// forwarders, and if one forwarder dies, only that one is replaced.
     pub(crate) fn forwarders(
         &self,
         node: NodeNumber,
@@ -132,8 +141,11 @@ impl Routes {
     }
 }
 
-/// Mixes two numbers with the finalizer of SplitMix64. The result must not change between releases,
-/// or nodes would pick different forwarders.
+/// Ranks a member as a candidate for forwarding gossip to the outbound-only `node`. The lowest
+/// ranks are chosen.
+///
+/// The hash is the finalizer of SplitMix64. It must not change between releases, because all nodes
+/// must choose the same forwarders.
 fn rank(node: NodeNumber, forwarder: NodeNumber) -> u64 {
     let mixed = node.get().rotate_left(32) ^ forwarder.get();
     let mixed = (mixed ^ (mixed >> 30)).wrapping_mul(0xbf58_476d_1ce4_e5b9);

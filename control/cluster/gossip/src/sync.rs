@@ -31,7 +31,8 @@ const UPDATE_LEN: usize = 8 + 16 + 8 + 1 + 16 + 2 + 3;
 const HINT_LEN: usize = 1 + 8 + 8 + 8 + 1;
 /// The most members in a sync message: twice the largest cluster, to leave room for dead members.
 const MAX_MEMBERS: usize = 20_000;
-/// The most hints in a sync message: as many as fit into [`MAX_SYNC`] beside the members.
+/// The maximum number of hints (reports about endpoints and data paths) in a sync message. They may
+/// fill the part of [`MAX_SYNC`] that the longest member list leaves free.
 pub(crate) const MAX_HINTS: usize = (MAX_SYNC - 1024 - MAX_MEMBERS * UPDATE_LEN) / HINT_LEN;
 
 pub(crate) type Digest = [u8; 16];
@@ -67,8 +68,9 @@ pub(crate) struct FullState {
     pub(crate) hints: Vec<Hint>,
 }
 
-/// Hashes the state that two members must agree on: the instances of the active members, and the
-/// hints. Suspicions and dead members are left out, because they differ all the time without harm.
+/// Hashes the state that two members must agree on: the active members, and the hints (reports
+/// about endpoints and data paths). Suspicions and dead members are left out, because members often
+/// disagree about them and that does no harm.
 pub(crate) fn digest(active: &BTreeSet<Member>, hints: impl Iterator<Item = Hint>) -> Digest {
     let mut context = Context::new(&SHA256);
     let mut bytes = Vec::with_capacity(64);

@@ -1,10 +1,11 @@
-//! The inner format of a datagram: its payload after decryption.
+//! The format of a gossip datagram's payload, after decryption.
 //!
-//! The first byte says what follows: a foca packet, or one of the messages that mesh adds
-//! ([`Message`]). Integers are big endian. A member is encoded as its number (8 bytes), id (16),
-//! bump (8), address family (1 byte, with the value 4 or 6), IP address (4 or 16) and port (2).
+//! The first byte says what follows: a packet of the SWIM library foca, or one of the messages that
+//! mesh adds ([`Message`]). Integers are big endian. A member is encoded as its number (8 bytes),
+//! id (16), `bump` (8; it grows with each restart of the daemon), address family (1 byte, with the
+//! value 4 or 6), IP address (4 or 16) and port (2).
 //!
-//! A message that travels through a forwarder is preceded by an [`Envelope`].
+//! A message that is relayed through a third member is preceded by an [`Envelope`].
 
 use std::net::{IpAddr, Ipv4Addr, Ipv6Addr, SocketAddr};
 
@@ -28,7 +29,8 @@ const KEEPALIVE: u8 = 16;
 const FORWARD: u8 = 17;
 const FORWARDED: u8 = 18;
 
-/// Marks a message that travels to an outbound-only member through another member.
+/// Marks a message that is relayed through a third member, because its recipient is outbound-only
+/// (behind NAT, and not reachable directly).
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum Envelope {
     /// Asks the receiver to pass the message on to the node with this number.
@@ -47,7 +49,8 @@ impl Envelope {
         }
     }
 
-    /// Splits a payload into its envelope, if it has one, and its message.
+    /// Splits a gossip payload into the envelope and the message. Only a message that is relayed
+    /// through a third member has an envelope.
     ///
     /// # Errors
     /// [`DecodeError`] if the envelope is malformed.
@@ -83,7 +86,8 @@ pub enum Message {
     },
     /// The sender is leaving the cluster on purpose.
     Leaving(Member),
-    /// Hints that the sender spreads: its own, and those of other nodes.
+    /// Reports about endpoints and data paths (hints). The sender spreads its own reports, and
+    /// passes on other nodes' reports.
     Hints {
         /// The sender. The hints may have been made by other nodes.
         from: Member,

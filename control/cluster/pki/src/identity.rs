@@ -2,8 +2,9 @@
 //! `ca.pem` and `node.json`.
 //!
 //! The files change atomically: a new directory is written and then renamed into place. A crash
-//! leaves the old or the new identity, never a key without its certificate. With autolock,
-//! `keys.encrypted` replaces `key.pem` and the data key: see [`Lock`].
+//! leaves the old or the new identity, never a key without its certificate. With autolock, the
+//! private key and the key for data at rest are stored encrypted in `keys.sealed` instead: see
+//! [`Lock`].
 
 mod lock;
 
@@ -95,7 +96,8 @@ struct NodeFile {
     voter: Option<NodeNumber>,
     cluster: ClusterId,
     role: Role,
-    /// `None` with autolock, which stores the data key in `keys.encrypted` instead.
+    /// The key for data at rest. `None` with autolock, which stores it encrypted in the file
+    /// `keys.sealed` instead.
     data_key: Option<String>,
 }
 
@@ -124,7 +126,7 @@ fn io_at(path: &Path) -> impl FnOnce(io::Error) -> IdentityError {
     move |source| IdentityError::Io { path, source }
 }
 
-/// Generates a random data key.
+/// Generates a random [`Identity::data_key`], which encrypts the raft log and other data at rest.
 ///
 /// # Errors
 /// [`IdentityError::Io`] if the system's random source fails.
@@ -188,8 +190,8 @@ impl Identity {
             lock,
         };
         identity.check().map_err(|e| malformed(CERT, e))?;
-        // A crash may have left a directory with unencrypted keys. If it cannot be removed, the
-        // next `save` reports the error.
+        // Remove the temporary directories of an interrupted `save`, because they may hold
+        // unencrypted keys. A failure is ignored here, since the next `save` reports it.
         let _ = (remove_dir(&old), remove_dir(&new));
         Ok(Some(identity))
     }

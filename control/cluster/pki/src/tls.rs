@@ -130,7 +130,7 @@ fn store(roots: Vec<CertificateDer<'static>>) -> Result<RootCertStore, Error> {
     Ok(store)
 }
 
-/// Returns the root that directly signed `leaf`. The current time is ignored.
+/// Returns the root that directly signed `leaf`, even if `leaf` has since expired.
 pub fn issuer(leaf: &CertificateDer<'_>, roots: &[CertificateDer<'static>]) -> Option<RootId> {
     let (since, _) = pki::validity(leaf).ok()?;
     let issued_at = UnixTime::since_unix_epoch(since.duration_since(SystemTime::UNIX_EPOCH).ok()?);

@@ -73,9 +73,9 @@ impl Root {
         let key = SubjectPublicKeyInfo::from_der(key.der()).map_err(&failed)?;
         let mut params = leaf_params((name, UNIT, cluster), ExtendedKeyUsagePurpose::ClientAuth);
         set_validity(&mut params, now, lifetime);
-        // Undo the backdating that `set_validity` applies. Managers check only the expiry, so it is
-        // not needed. It would also make clients renew early, because they compute the renewal time
-        // from `not_before` and `not_after`.
+        // Undo the backdating of `not_before` by `set_validity`. A user's certificate does not need
+        // it, because managers check only the expiry. Backdating would also make clients renew
+        // early, because they compute the renewal time from `not_before` and `not_after`.
         params.not_before += BACKDATE;
         let cert = params.signed_by(&key, &self.issuer().map_err(&failed)?).map_err(&failed)?;
         let end = validity(cert.der())?.1.duration_since(UNIX_EPOCH).unwrap_or_default();
@@ -86,9 +86,9 @@ impl Root {
     /// Renews a user's certificate. The result has the same key as `current`, is signed by this
     /// root, and has over half its lifetime left.
     ///
-    /// If a certificate in `known` meets these conditions, it is reused. Otherwise a CI job that
-    /// always starts with the same old certificate would get a new one on each run, and push the
-    /// user's other certificates out of the store.
+    /// If a certificate in `known` meets these conditions, it is reused. The store keeps a limited
+    /// number of certificates per user. Without reuse, a CI job that always starts with the same
+    /// old certificate would get a new one on each run, and evict the user's other certificates.
     ///
     /// # Errors
     /// [`PkiError`] if the root or a certificate is unusable.

@@ -95,8 +95,8 @@ pub(crate) fn openraft(config: &RaftConfig) -> Result<Arc<Config>, ConfigError> 
         election_timeout_min: millis(timers.election_min),
         election_timeout_max: millis(timers.election_max),
         enable_pre_vote: Some(true),
-        // A restarted leader must win a new election instead of resuming its leadership. Standard
-        // raft works this way, so raft's safety proof applies.
+        // Turn off openraft's option that lets a restarted leader resume its leadership. It must
+        // win a new election, as in standard raft, so that raft's safety proof applies.
         enable_leader_restore: Some(false),
         snapshot_policy: SnapshotPolicy::LogsSinceLast(config.snapshot_entries),
         max_in_snapshot_log_to_keep: TRAILING_ENTRIES.min(config.snapshot_entries),

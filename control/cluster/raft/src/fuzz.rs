@@ -25,7 +25,8 @@ pub fn call(data: &[u8]) {
     }
 }
 
-/// Returns forwarded writes, as the fuzzer's seed corpus.
+/// Returns the fuzzer's seed corpus: encoded calls in which a follower forwards a write to the
+/// leader.
 #[must_use]
 pub fn examples() -> Vec<Vec<u8>> {
     let of = |command| {

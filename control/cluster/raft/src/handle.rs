@@ -439,7 +439,8 @@ impl Raft {
         self.0.shared.read(f)
     }
 
-    /// The log indexes of the writes that are remembered for deduplication.
+    /// The log indexes of recent writes, which the state machine remembers so that it does not
+    /// apply a retried write twice.
     #[cfg(test)]
     pub(crate) fn written_at(&self) -> BTreeSet<u64> {
         self.0.shared.written_at()
@@ -630,9 +631,12 @@ fn fresh_id() -> Result<WriteId, ProposeError> {
     Ok(id)
 }
 
-/// Keeps sending heartbeats at the LAN interval while openraft's clock is slowed for distant
-/// managers. Otherwise a follower with shorter timeouts would start elections. A follower has
-/// shorter timeouts if it measured a shorter round-trip time, or runs an older release.
+/// Sends extra heartbeats, so that the leader keeps to the LAN interval even when the managers are
+/// far apart.
+///
+/// For distant managers, openraft's clock is slowed, which stretches both its timeouts and its
+/// heartbeat interval. A follower's timeouts may be stretched less, if it measured a shorter round
+/// trip or runs an older release. Without the extra heartbeats, it would start elections.
 async fn run_extra_heartbeats(core: Core, clock: Clock, interval: Duration) {
     loop {
         clock.tick_while_slow(interval).await;
@@ -644,8 +648,8 @@ async fn run_extra_heartbeats(core: Core, clock: Clock, interval: Duration) {
     }
 }
 
-/// Watches openraft's metrics, publishes the leadership, and triggers a snapshot when the log has
-/// grown too much.
+/// Watches openraft's metrics, and sends changes of the leader or quorum to the `Leadership`
+/// channel. It also triggers a snapshot when the log has grown by `snapshot_bytes`.
 struct Watcher {
     core: Core,
     shared: Arc<Shared>,

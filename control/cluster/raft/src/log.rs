@@ -591,8 +591,9 @@ impl Writer {
                 let new = self.shared.create(next, bytes)?;
                 segment = (Arc::clone(&new.file), new.end, new.bytes, new.path.clone());
                 let mut state = self.shared.state();
-                // If the last file was empty but too small, the new file has replaced it under the
-                // same name.
+                // Files are named after their first index. So if the last file was empty but too
+                // small for this entry, the new file has just overwritten it. Drop it from the
+                // list.
                 let _ = state.segments.pop_back_if(|segment| segment.first == next);
                 state.segments.push_back(new);
             }
@@ -773,8 +774,8 @@ impl RaftLogStorage<Types> for LogStore {
     }
 
     async fn read_committed(&mut self) -> io::Result<Option<LogId>> {
-        // The commit index is saved without a sync, so after a power cut it may be missing or ahead
-        // of the log.
+        // The commit index is saved without a sync. After a power cut it may be missing, or point
+        // past the log's last entry. Report no commit index in both cases.
         let last = self.disk.log().log_state().last_log_id.map(|id| id.index);
         Ok(self.disk.committed().filter(|committed| Some(committed.index) <= last))
     }

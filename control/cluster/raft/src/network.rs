@@ -239,10 +239,10 @@ impl RaftNetworkV2<Types> for Peer {
         request: AppendEntriesRequest<Types>,
         option: RPCOption,
     ) -> Result<AppendEntriesResponse<Types>, RPCError<Types>> {
-        // Only an empty append on a LAN, such as a heartbeat, uses openraft's own timeout. An
-        // append with entries needs longer, because it waits for the peer's disk. An empty append
-        // to a distant manager needs longer too: it announces commits, so it must survive a TCP
-        // retransmission.
+        // openraft's own timeout is long enough only for an empty append, such as a heartbeat, on a
+        // LAN. An append with entries needs longer, because it waits for the peer's disk. An empty
+        // append to a distant manager needs time for a TCP retransmission, because it may announce
+        // a commit and should not be lost.
         let timeout = if request.entries.is_empty() && !self.network.clock.is_slow() {
             option.hard_ttl()
         } else {

@@ -29,7 +29,8 @@ use crate::{
 };
 
 const SEED: &str = "seed";
-/// Terms can restart at 1, because the new group reuses no voter number of the old group.
+/// The first term of the raft group that a recovery creates. It need not exceed the old group's
+/// terms, because the two groups have no voter number in common.
 const TERM: u64 = 1;
 /// A raft node that was just stopped releases its files within this time.
 const RELEASE_TIMEOUT: Duration = Duration::from_secs(10);
@@ -70,11 +71,13 @@ fn open_released(config: &RaftConfig) -> Result<Disk, DiskError> {
     }
 }
 
-/// Durably prepares a group whose only voter is `config.number`, which must never have been used.
-/// The new log continues after the store's revision. This function blocks.
+/// Writes the first snapshot of a new raft group durably to disk. This function blocks.
+///
+/// The group's only voter is `config.number`, which must be a number that no node has used before.
+/// The new log continues after the store's revision.
 ///
 /// # Errors
-/// The seed cannot be written. The old log is untouched.
+/// The snapshot cannot be written. The old log is untouched.
 pub fn stage(config: &RaftConfig, store: Store) -> Result<(), DiskError> {
     let path = path(&config.dir, config.number);
     let write = || -> Result<(), Box<dyn std::error::Error + Send + Sync>> {

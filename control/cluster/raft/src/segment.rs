@@ -52,7 +52,7 @@ pub(crate) fn put(out: &mut Vec<u8>, at: u32, batch: u32, ciphertext: &[u8]) -> 
 /// The result of scanning a segment file.
 #[derive(Debug, Default, PartialEq, Eq)]
 pub(crate) struct Scan {
-    /// The byte range of each encrypted entry, starting at the file's first index.
+    /// The byte range of each encrypted log entry in the file, in log order.
     pub(crate) records: Vec<Range<u32>>,
     /// The offset of the next record.
     pub(crate) end: usize,
@@ -195,9 +195,9 @@ mod tests {
             prop_assert_eq!(super::scan(&bytes, FIRST + 1, |_, _| true), Err(Damage::NotALog));
         }
 
-        /// Simulates a power cut by zeroing random sectors of the last batch. The scan must find
-        /// every record of the earlier batches, and may add only intact records of the last one.
-        /// Once the tail is zeroed, a second scan must find the same records.
+        /// Simulates a power cut by zeroing random sectors of the last write batch. The scan must
+        /// find every record of the earlier batches. From the last batch, it may return only intact
+        /// records. After the rest of the file is zeroed, a second scan must find the same records.
         #[test]
         fn a_torn_batch_loses_nothing_older(batches in batches(), missing: u64) {
             let (mut bytes, ends) = file(&batches);
@@ -231,8 +231,9 @@ mod tests {
             }
         }
 
-        /// Zeroes a sector in any batch but the last. The later batch proves that the sector had
-        /// been synced, so the scan must report corruption.
+        /// Zeroes a sector in any write batch but the last. A batch is written only after the
+        /// previous one is synced, so a power cut cannot explain the gap. The scan must report
+        /// corruption.
         #[test]
         fn a_lost_sector_is_detected(batches in batches(), at: prop::sample::Index) {
             let (mut bytes, ends) = file(&batches);

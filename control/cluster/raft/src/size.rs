@@ -19,12 +19,12 @@ use crate::{
 /// The size limit of one object in the store.
 ///
 /// A log entry can be twice as large, because it holds a service's spec both parsed and as JSON. An
-/// append to a follower can exceed [`crate::log::APPEND_BYTES`] by one such entry. The sum must
-/// stay within 16 MiB, the request size that every release accepts.
+/// append request to a follower can hold [`crate::log::APPEND_BYTES`] plus one such entry. That
+/// total must stay within 16 MiB, the request size that every release accepts.
 const OBJECT_BYTES: usize = 2 << 20;
 
-/// Each task stores a copy of its service's spec. This limits the total size of the copies for one
-/// service with a large spec.
+/// The maximum total size of the copies of one service's spec. Each task stores a copy. The limit
+/// applies only to large specs: see [`check_copies`].
 ///
 /// By default, the store also keeps five ended tasks for each replica. Even then the copies fit
 /// into 256 MiB, the snapshot size that every release accepts.
@@ -53,8 +53,9 @@ pub(crate) fn check(write: &Write) -> Result<usize, ProposeError> {
     Ok(entry)
 }
 
-/// Rejects a service if the copies of its spec, one in each task, would exceed [`COPIES_BYTES`].
-/// They could make the snapshot too large to send to a manager that must catch up.
+/// Rejects a service whose tasks would take too much space in the store. Each task holds a copy of
+/// the spec, and the copies may total [`COPIES_BYTES`]. More could make the snapshot too large to
+/// send to a manager that must catch up.
 ///
 /// `entry` is the size of the log entry. Entries of up to [`OBJECT_BYTES`] are not checked, because
 /// earlier releases accepted them with any number of tasks.
@@ -76,8 +77,8 @@ pub(crate) fn check_copies(
     }
 }
 
-/// Checks the total size of the spec's copies in a service's tasks. A service that is already over
-/// the limit may stay as large as it is, or shrink.
+/// Checks a service against [`COPIES_BYTES`], the limit on the copies of its spec that its tasks
+/// hold. A service that is already over the limit may stay as large as it is, or shrink.
 fn check_growth(
     spec: &ServiceSpec,
     old: Option<&ServiceSpec>,
@@ -138,8 +139,9 @@ mod tests {
         ServiceSpec { mode: ServiceMode::Replicated { replicas }, ..*spec(bytes, bytes) }
     }
 
-    /// Checks the size of a service creation and of a service update. For each, returns the size
-    /// that `TooLarge` reports, or `None` if the write is accepted.
+    /// Runs the size check on a service creation and on a service update. The spec has a label of
+    /// `label` bytes and raw JSON of `json` bytes. For each command, returns the size that
+    /// `TooLarge` reports, or `None` if the write is accepted.
     fn refused(label: usize, json: usize) -> [Option<usize>; 2] {
         let spec = spec(label, json);
         let id = ServiceId::from_bits(1);

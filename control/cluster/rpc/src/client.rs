@@ -303,8 +303,8 @@ impl RpcClient {
         Ok(answer.map_err(|e| broken(&mesh_types::with_sources(&*e)))?.to_bytes())
     }
 
-    /// Opens a session: a stream of updates that ends when either side drops it. The timeout
-    /// applies only to opening the stream.
+    /// Opens this node's session with a manager, which streams updates until either side drops the
+    /// stream. The timeout applies only to opening the stream.
     ///
     /// # Errors
     /// [`CallError`].

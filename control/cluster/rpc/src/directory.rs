@@ -57,8 +57,9 @@ impl Directory {
         self.nodes.get(&self.own?)
     }
 
-    /// Returns the private address of the node whose public address is `ip`, if that is this node
-    /// or a peer that has answered at its private address. Otherwise returns `ip`.
+    /// Translates a node's public address `ip` to its private address. This applies only to this
+    /// node, and to peers that have answered at their private address. Any other `ip` is returned
+    /// unchanged.
     #[must_use]
     pub fn localize(&self, ip: IpAddr) -> IpAddr {
         let is_near = |(id, node): &(NodeId, &BehindNat)| node.neighbour || self.own == Some(*id);
@@ -78,10 +79,10 @@ impl Directory {
         if node.neighbour {
             paths.insert(0, private);
         } else if self.is_manager(id) && self.own_node().is_some_and(|own| own.may_reach(node)) {
-            // Fall back to the manager's private address, although it is untested: a new node
-            // cannot test private addresses until it has reached a manager. The public address may
-            // fail if this node and the manager are behind the same router, because many routers
-            // lack hairpin NAT.
+            // Add the manager's private address as a fallback. If this node is behind the same
+            // router, the public address may fail, because many routers lack hairpin NAT. A private
+            // address is normally tested before use, but a new node cannot run that test until it
+            // has reached a manager.
             paths.push(private);
         }
         paths

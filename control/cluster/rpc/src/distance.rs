@@ -20,8 +20,9 @@ impl Distances {
         *self.0.write().unwrap_or_else(PoisonError::into_inner) = distances;
     }
 
-    /// Returns the timeout of a call to `address`. An unknown address is assumed to be as far away
-    /// as the farthest known one.
+    /// Returns the timeout for a call to `address`: `lan_timeout`, extended according to that
+    /// node's extra round-trip time. An unknown address gets the same timeout as the most distant
+    /// known node.
     pub(crate) fn extend(&self, address: IpAddr, lan_timeout: Duration) -> Duration {
         let distances = self.0.read().unwrap_or_else(PoisonError::into_inner);
         let distance = distances.get(&address).or_else(|| distances.values().max());

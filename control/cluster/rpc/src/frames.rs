@@ -142,8 +142,8 @@ impl<T: DeserializeOwned> FrameReader<T> {
     }
 }
 
-/// Writes messages into a body, which ends when the writer is dropped. Sending waits while the
-/// other side is slow.
+/// Writes messages into an HTTP body, which ends when the writer and all its clones are dropped.
+/// Sending waits if the receiver does not keep up.
 #[derive(Debug)]
 pub struct FrameWriter<T> {
     sender: mpsc::Sender<Bytes>,

@@ -95,7 +95,7 @@ pub enum Route {
     Recovery,
     /// A node behind NAT tries a peer's private address.
     Neighbour,
-    /// A manager carries a connection to an outbound-only node.
+    /// A manager relays an RPC connection to a node that accepts no inbound connections.
     Tunnel(TunnelCall),
 }
 
@@ -179,8 +179,8 @@ impl Route {
     #[must_use]
     pub fn body_limit(self) -> usize {
         match self {
-            // This leaves room for 100,000 running tasks of about 2 KiB each, plus the ended tasks
-            // that the store keeps.
+            // A snapshot holds the whole store. This limit fits 100,000 running tasks of about 2
+            // KiB each, plus the history of ended tasks.
             Self::Raft(RpcKind::Snapshot) => 1024 * MIB,
             Self::Raft(_) => 16 * MIB,
             Self::AntiEntropy => mesh_gossip::MAX_SYNC,
@@ -190,8 +190,8 @@ impl Route {
             Self::Trace | Self::Audit => 16 << 10,
             Self::TaskApi => 128 << 10,
             Self::Neighbour => 1 << 10,
-            // A tunnel's body is streamed and never buffered whole, so this limit does not apply to
-            // it.
+            // The body of an RPC tunnel is streamed and never buffered whole, so the size limit is
+            // not used.
             Self::Tunnel(_) => 0,
             Self::Report => 4 * MIB,
             Self::Join | Self::Session | Self::Exec | Self::Renew | Self::Logs => MIB,

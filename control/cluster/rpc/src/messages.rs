@@ -118,8 +118,8 @@ pub struct JoinResponse {
     pub keys: ClusterKeys,
     /// The address under which the cluster knows the node.
     pub address: SocketAddr,
-    /// The node's private addresses. The manager connects back to a joining node, and sets this if
-    /// it detects NAT or cannot reach the node.
+    /// The node's private addresses, if it is behind NAT. To find that out, the manager connects
+    /// back to the joining node. A node that it cannot reach also counts as behind NAT.
     #[serde(default)]
     pub nat: Option<Nat>,
     /// Whether the membership is provisional until the node opens its first session. The managers
@@ -186,7 +186,8 @@ pub struct NodeUpdate {
     pub delta: Delta,
     /// The node's tasks: see [`mesh_types::task::TaskSet`].
     pub assignments: Option<Vec<TaskAssignment>>,
-    /// Sent with `assignments`: the tasks that ended on this node and whose output is still needed.
+    /// The ended tasks whose output the receiving node must still keep. This is sent together with
+    /// `assignments`.
     #[serde(default)]
     pub ended: BTreeSet<TaskId>,
     /// The tasks that were removed from the node. If this is `Some`, `assignments` holds only the
@@ -225,8 +226,8 @@ pub struct ServiceNames {
 }
 
 impl ServiceNames {
-    /// Returns the names that may have changed since the revision `sent`, and advances `sent` to
-    /// the store's revision.
+    /// Returns the names of the services that may have changed since `sent`, the revision of the
+    /// last update to the node. Advances `sent` to the store's revision.
     pub fn since(store: &Store, sent: &mut Option<Revision>) -> Option<Self> {
         let changes = sent.replace(store.revision).and_then(|sent| store.changes(sent));
         let is_complete = changes.is_none();
@@ -456,8 +457,8 @@ pub struct RenewResponse {
 /// The request of [`Route::Neighbour`](super::Route::Neighbour).
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
 pub struct NeighbourRequest {
-    /// Whether this is a call back: the called node has just tried the caller's private address,
-    /// and this call tests the opposite direction.
+    /// Whether this call was triggered by a call in the opposite direction. When node A tries B's
+    /// private address, B calls A back with this flag set, to test that both directions work.
     pub reverse: bool,
 }
 
@@ -500,7 +501,7 @@ pub struct RecoveryResponse {
     /// The highest revision and ids that the node has seen. The recovered cluster continues above
     /// them, so that none is reused.
     pub seen: Marks,
-    /// The manager that the node follows, if that manager has a quorum.
+    /// The manager with which the node has its session, if that manager has a quorum.
     pub managed_by: Option<SocketAddr>,
 }
 
@@ -532,8 +533,9 @@ pub enum AttachmentsRequest {
     },
     /// Asks whether the cluster supports publishing a port on a single host address.
     ///
-    /// A manager of an older release would accept such a port in `Set`, and silently ignore the
-    /// address. It cannot decode this request, so the caller gets an error instead.
+    /// The caller must ask first, because a manager of an older release would accept such a port in
+    /// `Set` and silently ignore the address. That manager cannot decode `MayBind`, so the caller
+    /// gets an error instead.
     MayBind,
 }
 

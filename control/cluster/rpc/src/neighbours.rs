@@ -1,8 +1,8 @@
 //! Finds a node's neighbours: the peers behind NAT that it can reach at their private addresses.
 //!
-//! Two nodes are neighbours if each reaches the other's private address, and its calls arrive there
-//! from its own private address. A *trial* is a call that tests this. It checks both directions, so
-//! both nodes learn the result together.
+//! Two nodes are neighbours if each can connect to the other's private address, and the other sees
+//! the caller's private address as the source. A *trial* is a call that tests this. It checks both
+//! directions, so both nodes learn the result together.
 //!
 //! This module decides when to try which peer. It does no IO and reads no clock: its caller makes
 //! the trials and passes the time in.
@@ -47,7 +47,7 @@ pub struct Trial {
 pub enum Verdict {
     /// The private addresses work in both directions.
     Near,
-    /// The peer runs, but the private addresses do not work.
+    /// The peer is up, but the two nodes cannot communicate over their private addresses.
     Far,
     /// The peer was not reached at all. It may only be restarting, so the previous result for its
     /// private address stands.
@@ -84,9 +84,11 @@ impl Neighbours {
         Self { own, addresses: None, peers: BTreeMap::new(), persisted }
     }
 
-    /// Sets the records of the nodes behind NAT. The records must hold the public addresses, not
-    /// localized ones. If a peer's addresses have changed, its private address is due for a test at
-    /// once.
+    /// Sets the records of the nodes behind NAT. If a peer's addresses have changed, its private
+    /// address is due for a test at once.
+    ///
+    /// The records must still hold the public addresses. Do not pass localized records, in which
+    /// private addresses have been substituted.
     pub fn set_nodes(&mut self, now: Duration, nodes: &BTreeMap<NodeNumber, NodeRecord>) {
         let own = nodes.get(&self.own).and_then(|own| Some((own.address, own.nat?.address)));
         let moved = std::mem::replace(&mut self.addresses, own) != own;

@@ -33,14 +33,15 @@ pub enum Caller {
 pub enum Standing {
     /// No requirement.
     None,
-    /// The caller is in the store. Only a manager can check this.
+    /// The store must list the caller as a node. Only a manager can check this.
     Stored,
     /// The caller may take part in raft: the store allows it to be a manager, or it is being
     /// demoted and is still a raft member.
     Voice,
-    /// The called node's records list the caller as a node.
+    /// The caller must be a member of the cluster, according to the records that the called node
+    /// has received.
     RecordedNode,
-    /// The called node's records list the caller as a manager.
+    /// The caller must be a manager, according to the records that the called node has received.
     RecordedManager,
 }
 

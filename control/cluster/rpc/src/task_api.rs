@@ -1,4 +1,5 @@
-//! The messages of [`Route::TaskApi`](crate::Route::TaskApi), which carries one HTTP exchange.
+//! The messages of [`Route::TaskApi`](crate::Route::TaskApi), with which a node forwards one HTTP
+//! request from a task's read-only API socket to a manager, and gets the response.
 
 use bytes::Bytes;
 use mesh_types::TaskId;

@@ -1,5 +1,5 @@
-//! Aim: a caller can make exactly the calls that the policy table allows. Method: real listeners
-//! and clients on the loopback interface, with identities from two clusters.
+//! Tests that a caller can make exactly the calls that the table in `policy.rs` allows. The tests
+//! use real listeners and clients on the loopback interface, with certificates from two clusters.
 
 mod nat;
 
@@ -308,7 +308,8 @@ async fn a_joiner_can_only_join_and_only_its_tokens_cluster() {
     let answer = client::join(at, &key, cluster.digest(), &join_request(), TIMEOUT).await;
     assert!(matches!(answer, Err(CallError::Refused(e)) if e.message == "invalid join token"));
     assert_eq!(echo.calls.load(Ordering::SeqCst), 1);
-    // With another cluster's token, the handshake fails before the token is sent.
+    // A join token pins its cluster's root certificate. With another cluster's token, the TLS
+    // handshake must therefore fail before the token is sent.
     let other = Cluster::new(2).digest();
     let answer = client::join(at, &key, other, &join_request(), TIMEOUT).await;
     assert!(matches!(answer, Err(CallError::Unreachable { .. })), "{answer:?}");
@@ -708,7 +709,8 @@ async fn one_member_cannot_use_up_all_connections() {
     echo.refused(1).await;
     let other = client(&cluster.node(3, Role::Worker));
     call_raw(&other, server.address(), Expect::Manager, Route::AntiEntropy).await.unwrap();
-    // Once the node has closed its connections, it must be able to connect again.
+    // The node that hit the connection limit closes its connections. It must then be able to
+    // connect again.
     held.clear();
     let deadline = Instant::now() + TIMEOUT;
     let reconnecting = client(&greedy);

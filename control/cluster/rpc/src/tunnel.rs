@@ -15,7 +15,8 @@ use tokio::{
     sync::mpsc,
 };
 
-/// The header that names the node to reach, or the ticket to accept.
+/// The HTTP header that carries a tunnel call's argument. In an `Open` call it is the id of the
+/// node to reach. In an `Accept` call it is the ticket that identifies the waiting caller.
 pub(crate) const HEADER: &str = "mesh-tunnel";
 /// The maximum number of bytes that are forwarded at once: the size of the largest TLS record.
 const CHUNK: usize = 16 << 10;

@@ -69,8 +69,8 @@ const FREE_CAPABILITIES: &[&str] = &[
     "SETUID",
     "SYS_CHROOT",
 ];
-/// The log drivers that need no grant. All others write to a socket on the node, or connect from
-/// the node's own network.
+/// The log drivers that a deployer may use without a grant. All others would give access to the
+/// node: they write to one of its sockets, or connect from its network namespace.
 const FREE_LOG_DRIVERS: &[&str] = &["json-file", "local", "none"];
 /// The log options that need no grant if the spec names no log driver. They then go to the node's
 /// default driver, so they must be harmless with every driver.
@@ -120,8 +120,8 @@ impl<'a> Review<'a> {
             review.name(name);
         }
         review.trusted_labels(labels, before.map(|before| &before.labels));
-        // Check the host access that the labels ask for, even if the task spec does not have it
-        // yet: an admin's next update would put the labels into effect.
+        // Service labels can request access to the host. Check that request even if the task spec
+        // does not include the access yet: an admin's next update would put the labels into effect.
         review.host_access(&HostAccess::from_labels(labels).unwrap_or_default());
         review.task(task);
         review.ports(ports);
@@ -239,7 +239,8 @@ impl<'a> Review<'a> {
 
     /// Whether a name belongs to this stack, no matter what its `{{…}}` templates expand to.
     fn has_name(&self, name: &str) -> bool {
-        // Most names are case-insensitive, so the comparison with other stacks must be too.
+        // The names of most kinds of objects are case-insensitive, so ignore case when checking
+        // whether this name could belong to another stack.
         let lower = name.to_ascii_lowercase();
         let fixed = lower.split_once("{{").map(|(fixed, _)| fixed.trim_end());
         let may_belong_to = |other: String| {
@@ -264,11 +265,11 @@ impl<'a> Review<'a> {
         }
     }
 
-    /// Requires a grant to set a label that another user's policy rule selects. Such a label would
-    /// make that rule allow the deployer's service.
+    /// Checks for labels that a network policy rule of another user selects. Setting one needs a
+    /// grant, because that rule would then allow the deployer's service.
     ///
-    /// Labels that the service already has are exempt. Otherwise any deployer could block another's
-    /// updates by naming one of those labels in a rule.
+    /// Labels that the service already has are exempt. Otherwise a user could block updates of
+    /// someone else's service by naming one of its labels in a rule.
     fn trusted_labels(&mut self, labels: &Labels, before: Option<&Labels>) {
         for (key, value) in labels {
             let selects = |peer: &RulePeer| {
@@ -365,7 +366,8 @@ impl<'a> Review<'a> {
             node_names: _,
             cap_add,
             cap_drop: _,
-            // No grant is needed: validation admits only sysctls of the container's own namespaces.
+            // A deployer needs no grant to set sysctls: spec validation accepts only those that are
+            // confined to the container's own namespaces.
             sysctls: _,
             ulimits,
             oom_score_adj,

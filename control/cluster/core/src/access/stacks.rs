@@ -33,17 +33,20 @@ fn objects(store: &Store) -> impl Iterator<Item = (&String, &Labels)> {
     services.chain(removed).chain(networks).chain(secrets)
 }
 
-/// The stacks that exist but do not belong to this user. A stack exists if it has a stored object
-/// or a deployer.
+/// The stacks that exist but do not belong to this user. A stack exists if a stored object has its
+/// label, or if any user owns it or has been given rights to it.
 pub(super) fn foreign<'a>(store: &'a Store, user: &User) -> BTreeSet<&'a str> {
     let deployed = objects(store).filter_map(|(_, labels)| labels.get(STACK_LABEL));
     let owned = store.users.values().flat_map(|it| it.rights.stacks.iter().chain(it.owns.keys()));
     deployed.chain(owned).map(String::as_str).filter(|stack| !user.deploys(stack)).collect()
 }
 
-/// Whether the user may become the owner of a stack. `shop` and `shop_eu` cannot go to different
-/// users, because both could name a volume `shop_eu_data`. The store calls this while it applies
-/// the raft log, so it must be deterministic.
+/// Whether the user may become the owner of a stack.
+///
+/// The name must not overlap another user's stack. For example, `shop` and `shop_eu` overlap,
+/// because both could have a volume named `shop_eu_data`.
+///
+/// The store calls this while it applies the raft log, so it must be deterministic.
 pub(crate) fn is_free_for(store: &Store, user: &User, stack: &str) -> bool {
     let stack = stack.to_ascii_lowercase();
     let overlaps = |other: &str| {

@@ -21,11 +21,11 @@ pub fn inherit(spec: &mut ServiceSpec, before: &ServiceSpec) {
     container.plain_volumes = inherited.cloned().collect();
 }
 
-/// Fills in `plain_volumes` in a deployer's spec. Nodes refuse to mount those volumes if they have
-/// mount options.
+/// Fills in `plain_volumes` in a deployer's spec, with the volumes whose mount options the user has
+/// no grant for. A node refuses to mount a listed volume that has options.
 ///
-/// An update that only scales the service leaves the list unchanged. An update that only restarts
-/// it drops the volumes for which the user now has a grant.
+/// An update that only scales the service leaves the list unchanged. A forced restart adds nothing
+/// to the list, but removes the volumes for which the user now has a grant.
 pub fn restrict(user: &User, spec: &mut ServiceSpec, before: Option<&ServiceSpec>) {
     let ungranted: BTreeSet<_> = ungranted(user, &spec.task.container).cloned().collect();
     match before.filter(|before| only_scales(before, spec)) {
@@ -35,10 +35,12 @@ pub fn restrict(user: &User, spec: &mut ServiceSpec, before: Option<&ServiceSpec
     }
 }
 
-/// Checks that a stored spec gives this user no access to volume options without a grant.
+/// Checks that an existing service does not let this user use a volume's mount options without a
+/// grant.
 ///
-/// Every volume for which the user lacks a grant must be in `plain_volumes`, which forbids mount
-/// options. A spec that someone else wrote may not list them all.
+/// Nodes refuse mount options only for the volumes in `plain_volumes`. So that list must include
+/// every volume for which the user lacks a grant. It may not if a user with more rights wrote the
+/// spec.
 pub(super) fn check(user: &User, spec: &ServiceSpec) -> Result<(), Denial> {
     let container = &spec.task.container;
     let unrestricted =
@@ -55,8 +57,11 @@ pub(super) fn check(user: &User, spec: &ServiceSpec) -> Result<(), Denial> {
     Err(Denial::NotGranted { object, grants })
 }
 
-/// The volumes whose mount options the user may not use. The wildcard grant `volume=*` does not
-/// allow options, because the admin who gave it has not reviewed any particular volume.
+/// The container's volumes that this user may mount only if they were created without mount
+/// options.
+///
+/// A grant that names a volume lifts this restriction. The wildcard grant `volume=*` does not,
+/// because the admin who gave it has not reviewed any particular volume.
 fn ungranted<'a>(user: &'a User, container: &'a Container) -> impl Iterator<Item = &'a String> {
     let has_all = user.rights.allow(&GrantKind::VolumeOptions.of(""));
     container.volumes_without_options().filter(move |name| {

@@ -64,13 +64,17 @@ impl Governor {
         Self { settings, recent: VecDeque::new(), needed: BTreeMap::new(), calm_since: now }
     }
 
-    /// Restarts the wait before scaling down: no replica is removed for another `settings.calm`.
+    /// Restarts the wait before scaling down, so that no replica is removed until `settings.calm`
+    /// has passed from `now`.
     pub(super) fn restart_calm(&mut self, now: Duration) {
         self.calm_since = now;
     }
 
-    /// Records a load sample, and decides whether to scale. `replicas` is the current count. Until
-    /// a decision has been applied to that count, later calls return it again.
+    /// Records a load sample, and decides whether to scale. `replicas` is the service's current
+    /// replica count.
+    ///
+    /// Decisions are not remembered. While `replicas` and the load stay the same, later calls
+    /// return the same decision.
     pub(super) fn decide(
         &mut self,
         demand: Demand,
@@ -82,9 +86,9 @@ impl Governor {
         let mut sorted = Vec::from(self.recent.clone());
         sorted.sort_by(|a, b| b.compare(a));
         let median = *sorted.get(WINDOW / 2)?;
-        // Scaling up uses the median, so a burst or the start of a rise adds no tasks. Scaling down
-        // uses the higher of the mean and the median, so the same burst or rise does prevent the
-        // removal of tasks.
+        // Scaling up uses the median of the recent samples, so one or two high samples add no
+        // tasks. Scaling down uses the higher of the mean and the median, so one or two high
+        // samples can be enough to keep tasks from being removed.
         let mean = sorted.iter().map(|it| it.tasks).sum::<f64>() / sorted.len() as f64;
         let sustained = Demand { tasks: mean.max(median.tasks), ..median };
         self.needed.insert(self.settings.bound(sustained.replicas()), (now, sustained));

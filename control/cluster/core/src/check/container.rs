@@ -34,9 +34,9 @@ const SYSCTLS: &[&str] = &[
 const OWN_SYSCTLS: &[(&str, &str, &str)] =
     &[("ipv4", "rp_filter", "0"), ("ipv6", "accept_ra", "0")];
 
-/// Refuses a mount that conflicts with the read-only API socket, which the label `mesh.api` adds to
-/// a container. A bind mount of Docker's socket is allowed at that path, because the node replaces
-/// it with the read-only socket.
+/// Refuses a mount at the path of Docker's socket, where the label `mesh.api` puts mesh's read-only
+/// API socket. A bind mount of the host's Docker socket is allowed there, because the node replaces
+/// that mount with the read-only socket.
 fn api_socket_error(mount: &Mount) -> Option<String> {
     let is_socket = |path: &str| DOCKER_SOCKETS.map(Path::new).contains(&Path::new(path));
     let is_api = matches!(&mount.source, MountSource::Bind { path, .. } if is_socket(path));

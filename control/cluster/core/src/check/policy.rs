@@ -55,8 +55,10 @@ pub(super) fn check_network(store: &Store, spec: &NetworkSpec) -> Result<(), Rej
     Err(Rejection::Invalid(format!("invalid label {POLICY} of network {}: {reason}", spec.name)))
 }
 
-/// Refuses the policy labels until all managers support network policy. `Store::apply` cannot do
-/// that, because it must accept and ignore the labels as older managers do. Once all managers
+/// Refuses network policy labels until all managers support them.
+///
+/// This check must run before the command is proposed. Older managers accept and ignore the labels,
+/// so `Store::apply` must do the same, or the managers' stores would diverge. Once all managers
 /// support policy, `Store::apply` itself checks that every node can enforce it.
 fn check_level(store: &Store) -> Result<(), Rejection> {
     if store.level.has_policy() { Ok(()) } else { store.check_nodes_enforce() }

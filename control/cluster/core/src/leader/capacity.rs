@@ -22,7 +22,7 @@ use crate::{
 #[derive(Debug, Default)]
 pub(super) struct NodeLoads {
     tasks: BTreeMap<TaskId, (NodeId, ResourceSet)>,
-    /// The number of tasks, and the sum of their reservations.
+    /// For each node: how many tasks it has, and the total resources that they reserve.
     nodes: BTreeMap<NodeId, (usize, ResourceSet)>,
 }
 
@@ -60,8 +60,10 @@ pub(super) struct FreeCapacity {
 }
 
 impl FreeCapacity {
-    /// Computes the nodes' free capacity. `places` must include every service that has unassigned
-    /// tasks, so that capacity is reserved for their replacement tasks.
+    /// Computes the nodes' free capacity.
+    ///
+    /// `places` holds each service's tasks, grouped by slot or node. It must include every service
+    /// that has unassigned tasks, or no capacity is reserved for that service's replacement tasks.
     pub(super) fn new(
         store: &Store,
         loads: &NodeLoads,
@@ -75,8 +77,8 @@ impl FreeCapacity {
         }
         let all = places.values().flat_map(BTreeMap::values);
         let mut successors: Vec<_> = all.flat_map(|tasks| successors(tasks)).collect();
-        // Reserve for start-first replacements before all others. Each old task was stopped only
-        // because its replacement would then fit, so no other task may take that capacity.
+        // Reserve for start-first replacements before all others. A start-first update stops an old
+        // task early only to make room for its replacement, so no other task may take that room.
         successors.sort_by_key(|(new, _)| (new.replaces.is_none(), new.age()));
         for (new, old) in successors {
             capacity.reserve_for(store, old, new);
@@ -93,9 +95,11 @@ impl FreeCapacity {
         fits
     }
 
-    /// Like [`Self::reserve_for`], but for a successor that is not in the store yet. The
-    /// reservation lasts only for this call of `decide`. Returns the node and the amount taken from
-    /// its free capacity.
+    /// Reserves room on the node of `old` for a replacement task that need not be in the store yet.
+    /// The reservation lasts only for the leader's current pass (`decide`).
+    ///
+    /// Returns the node, and how much the replacement needs beyond what `old` frees. Returns `None`
+    /// if the replacement cannot run there.
     pub(super) fn hold(
         &mut self,
         store: &Store,
@@ -171,7 +175,8 @@ impl FreeCapacity {
 
     /// Whether `wanted` would fit on a node after the resources in `released` were freed.
     fn would_fit(&self, node: &Node, wanted: &ResourceSet, released: &ResourceSet) -> bool {
-        // Cap the result at the node's capacity, in case the node is overcommitted.
+        // An overcommitted node's free capacity is 0, not negative, so adding `released` can give
+        // more than the node has. Cap the sum at its capacity.
         let free = self.free(node.id).plus(released);
         lacking(&free.min(&node.capacity()), wanted).is_empty()
     }
@@ -181,8 +186,11 @@ impl FreeCapacity {
     }
 }
 
-/// Finds the replacement tasks of one slot or node that are waiting to be scheduled. Returns `(new,
-/// old)` pairs, oldest first. Each `old` task has been told to stop or has already ended.
+/// Pairs each unscheduled replacement task with the task that it replaces. `tasks` are the tasks of
+/// one slot or node.
+///
+/// Returns `(new, old)` pairs, oldest first. Each `old` task has been told to stop or has already
+/// ended.
 fn successors<'a>(tasks: &[&'a Task]) -> Vec<(&'a Task, &'a Task)> {
     let waits = |task: &Task| {
         // A task in the state `New` gets no reservation while it is blocked by an error, such as a

@@ -1,5 +1,5 @@
-//! Explains what each node lacks for one more task of a service. It lists every reason, whereas the
-//! scheduler's message counts only each node's first reason.
+//! Explains why a node cannot run one more task of a service. It lists all reasons for each node.
+//! The scheduler's own error message is shorter, and considers only the first reason per node.
 
 use std::collections::{BTreeMap, BTreeSet};
 

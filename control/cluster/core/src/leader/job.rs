@@ -38,8 +38,9 @@ impl<'a> Stage<'a> {
     fn classify(service: &Service, tasks: &[&'a Task], now_ms: u64) -> Self {
         let current = occupant(tasks).filter(|task| !service.outdates(task));
         let live = current.filter(|task| !task.status.state.is_final());
-        // A task may complete while it is being replaced, which makes its replacement unnecessary.
-        // If the replacement may already have started, let it finish anyway.
+        // A task may succeed after its replacement was created. The slot or node is then complete,
+        // unless the replacement may already have started. In that case, let the replacement finish
+        // first.
         let started = live.is_some_and(|task| {
             task.desired == TaskState::Running && task.status.state >= TaskState::Assigned
         });
@@ -70,7 +71,8 @@ pub(super) fn completed<'a>(service: &Service, tasks: &[&'a Task]) -> Option<&'a
     tasks.iter().rev().find(|task| service.is_completed_by(task)).copied()
 }
 
-/// Whether the service is a job that includes this slot or node.
+/// Whether `place` is one of a replicated job's slots, or an existing node in the case of a global
+/// job. Always false if the service is not a job.
 pub(super) fn has_place(store: &Store, service: &Service, place: Place) -> bool {
     match (service.spec.mode, place) {
         (ServiceMode::ReplicatedJob { completions, .. }, Place::Slot(slot)) => slot < completions,
@@ -90,8 +92,8 @@ pub(super) fn follow_schedule(round: &mut Round<'_>, service: &Service) {
         return round.wake(due_ms);
     }
     let run = JobProgress::of(round.store, service).unwrap_or_default();
-    // A task that no node accepts must not block future runs. So a run also counts as finished when
-    // only such tasks are left.
+    // A task for which the scheduler finds no node must not block the job's future runs. So a run
+    // also counts as finished when only such tasks are left.
     let live = || round.store.tasks.of(service.id).filter(|task| !task.status.state.is_final());
     let stuck =
         |task: &Task| task.status.state < TaskState::Assigned && !task.status.err.is_empty();
@@ -100,7 +102,7 @@ pub(super) fn follow_schedule(round: &mut Round<'_>, service: &Service) {
     }
 }
 
-/// Ends the tasks that are not part of the current run.
+/// Shuts down a job's tasks that are not part of its current run.
 pub(super) fn retire(round: &mut Round<'_>, service: &Service, places: &Places<'_>) {
     for (place, tasks) in places {
         let current = Stage::classify(service, tasks, round.now_ms).task().map(|task| task.id);
@@ -140,8 +142,8 @@ pub(super) fn replicated(
         }
     }
     // Wait for the previous run's tasks to end. Two runs at once would exceed `max_concurrent`, and
-    // might work on the same data. That includes tasks whose node's daemon is unreachable, because
-    // they keep running.
+    // might work on the same data. Wait even for a task on a node whose daemon is unreachable,
+    // because tasks keep running without their daemon.
     let may_still_run =
         |task: &Task| succession::blocks(round.store, task, task.node, round.now_ms);
     if places.values().flatten().any(|task| service.outdates(task) && may_still_run(task)) {
@@ -155,8 +157,8 @@ pub(super) fn replicated(
 
 /// Whether a global job may still start tasks on more nodes in its current run.
 ///
-/// A scheduled job may not once the run has tasks. Otherwise a node that joins the cluster at noon
-/// would run a job that is scheduled for the night.
+/// A job without a schedule always may. A scheduled job may only until its run has created tasks.
+/// Otherwise a node that joins the cluster at noon would run a job that is scheduled for the night.
 fn admits_more_nodes(store: &Store, service: &Service) -> bool {
     !service.spec.labels.contains_key(schedule::LABEL)
         || store.tasks.of(service.id).all(|task| service.outdates(task))

@@ -105,9 +105,9 @@ impl Needs<'_> {
         store: &'s Store,
         node: &Node,
     ) -> Option<&'s Network> {
-        // Look up the ingress network lazily, because that takes a search.
-        // `Store::unreachable_network` consumes the iterator only for the few nodes that may be
-        // unable to join a network.
+        // Finding the ingress network takes a search, so defer it to a lazy iterator. For most
+        // nodes, `Store::unreachable_network` returns without consuming the iterator, because they
+        // can join any network.
         let is_on_ingress =
             move |store: &&Store| self.on_ingress || store.any_routed(self.networks);
         let ingress = std::iter::once(store).filter(is_on_ingress).filter_map(Store::ingress);

@@ -31,8 +31,8 @@ pub(super) fn plan(round: &mut Round<'_>, all: &BTreeMap<ServiceId, Places<'_>>)
                 0
             };
             let current = occupant(tasks).filter(|_| service_exists);
-            // Keep the last failed replacement of the current task, because the next attempt's
-            // delay is computed from it.
+            // An attempt to replace the current task may have failed. Keep the task of the last
+            // such attempt, because the backoff before the next attempt is computed from it.
             let attempt = current.and_then(|task| restart::last_attempt(tasks, task));
             // Keep a job's completed task. Without it, the job would run again in this slot or on
             // this node.
@@ -57,8 +57,8 @@ pub(super) fn plan(round: &mut Round<'_>, all: &BTreeMap<ServiceId, Places<'_>>)
     }
 }
 
-/// Whether the slot was removed by scaling down, or the node was removed from the cluster. None of
-/// its ended tasks are kept then.
+/// Whether `place` is a slot that scaling down has removed, or a node that has left the cluster. No
+/// history of ended tasks is kept for such a slot or node.
 fn is_vacant(round: &Round<'_>, place: Place, tasks: &[&Task]) -> bool {
     match place {
         Place::Slot(_) => occupant(tasks).is_none(),

@@ -54,8 +54,10 @@ pub(super) fn start_due(store: &Store, now_ms: u64) -> (Vec<Command>, Option<u64
     (commands.collect(), later.iter().map(|(_, due_ms)| *due_ms).min())
 }
 
-/// Whether an update or rollback is running or paused. Automatic rebalancing must wait for it: no
-/// task can move meanwhile, so a plan made now would have no moves and leave a new node empty.
+/// Whether an update or rollback of the service is running or paused.
+///
+/// Automatic rebalancing must wait until it ends. No task may move during an update, so a plan made
+/// now would be empty, and the node whose arrival triggered the rebalancing would get no tasks.
 fn has_unfinished_update(service: &Service) -> bool {
     let finished = [UpdateState::Completed, UpdateState::RollbackCompleted];
     service.update.as_ref().is_some_and(|update| !finished.contains(&update.state))

@@ -38,8 +38,9 @@ pub(super) fn restart_verdict(task: &Task, now_ms: u64) -> Verdict {
         // restart policy says.
         return Verdict::Restart(Pause::NONE);
     }
-    // Check whether the restart policy's window had expired when the task ended, not whether it has
-    // now. That way the verdict never changes later.
+    // The count of restart attempts resets when the restart policy's window expires. Check for that
+    // at the time when the task ended, not at `now_ms`, so that the verdict cannot change as time
+    // passes.
     let attempts = if task.window_over(task.status.since_ms) { 0 } else { task.attempts };
     let should_restart = policy.should_restart(task.status.state) && !policy.is_spent(attempts);
     if should_restart { Verdict::Restart(pause_after(task, now_ms)) } else { Verdict::Done }
@@ -90,7 +91,8 @@ pub(super) fn ran(task: &Task) -> bool {
     task.running.is_some() || status.exit_code.is_some() || status.state == TaskState::Complete
 }
 
-/// The state of a slot or node, as far as it affects the pace of an update.
+/// The state of one replica slot (or one node, for a global service) in a rolling update. It tells
+/// the update whether to replace the task there, wait for it, or move on.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(super) enum PlaceState {
     /// The update need not wait for this slot or node.
@@ -134,9 +136,10 @@ pub(super) fn reconcile(
             PlaceState::Moving
         }
         (false, TaskState::Running) if round.serves(task) => PlaceState::Settled,
-        // The new task is waiting for an address, which the update may free by stopping other old
-        // tasks. So this task must not block the update. The update is still paced, because it also
-        // waits for old tasks that are stopping (see `stopping`).
+        // The new task is waiting for an IP address. The update may free one by stopping more old
+        // tasks, so this task must not hold up the update. That does not stop all old tasks at
+        // once, because each stopping task still counts against the update's parallelism (see
+        // `stopping`).
         (false, TaskState::New) if !task.status.err.is_empty() => PlaceState::Settled,
         (false, _) => PlaceState::Moving,
     }
@@ -155,8 +158,7 @@ pub(super) fn replace(
     round.create(service, place, tasks, pause, None);
 }
 
-/// Creates a task's successor without stopping the task. It keeps running until the successor
-/// serves traffic.
+/// Creates a successor for `task`. The old task keeps running until the successor serves traffic.
 pub(super) fn replace_start_first(
     round: &mut Round<'_>,
     service: &Service,
@@ -175,7 +177,8 @@ pub(super) fn last_attempt<'a>(tasks: &[&'a Task], task: &Task) -> Option<&'a Ta
     tasks.iter().rev().find(|other| other.replaces == Some(task.id)).copied()
 }
 
-/// The task that `occupant` will take over from, if that task is still live.
+/// The old task that `occupant` replaces in a start-first update. Returns `None` if the old task
+/// has ended or has been told to stop.
 pub(super) fn predecessor<'a>(tasks: &[&'a Task], occupant: &Task) -> Option<&'a Task> {
     let id = occupant.replaces?;
     let live = |task: &&&Task| {
@@ -208,10 +211,11 @@ pub(super) fn hand_over(round: &mut Round<'_>, service: &Service, old: &Task, ne
     }
 }
 
-/// Whether a start-first replacement is blocked, so that the old task must stop first.
+/// Whether a start-first replacement is blocked, so that the old task must stop first after all.
 ///
-/// If stopping the old task would make room for the new one, this reserves that capacity. If the
-/// old task must leave its node, it has to stop even if that makes no room.
+/// If the new task is waiting for a node, the old task stops in two cases:
+/// - It has to leave its node anyway.
+/// - Stopping it makes room for the new task. This function then reserves that capacity.
 fn is_stuck(round: &mut Round<'_>, old: &Task, new: &Task) -> bool {
     // A rebalancing move is optional: if its new task cannot start, the move is cancelled and the
     // old task keeps running.
@@ -263,9 +267,9 @@ pub(super) fn is_held(task: &Task) -> bool {
 /// Writes into a task's status that it is waiting out a restart backoff, and clears that message
 /// when the task is `due` to start.
 fn explain(round: &mut Round<'_>, task: &Task, before: Option<&Task>, due: bool) {
-    // Write no message on a start-first successor while a manager of release 1 could become the
-    // leader. That release treats any message as a lack of capacity, and would stop the old task to
-    // make room.
+    // Leave the status of a start-first replacement task empty while a manager of release 1 could
+    // become the leader. That release takes any error in the status to mean that no node has room,
+    // and would stop the old task to make room.
     if task.replaces.is_some() && round.store.level == Level::FIRST {
         return;
     }
@@ -275,7 +279,8 @@ fn explain(round: &mut Round<'_>, task: &Task, before: Option<&Task>, due: bool)
     }
     let start_ms = task.start_at_ms.unwrap_or(0);
     let seconds = start_ms.saturating_sub(task.meta.created_ms).div_ceil(1000);
-    // The reason comes first, because `docker service ps` truncates long messages.
+    // Put the previous task's error first, because `docker service ps` cuts off the end of a long
+    // message.
     let reason = before.map_or("", |before| &before.status.err);
     let colon = if reason.is_empty() { "" } else { ": " };
     let err = match due {

@@ -30,7 +30,8 @@ const ACK_TIMEOUT_MS: u64 = 10_000;
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(super) struct Pause {
     pub(super) ms: u64,
-    /// With `Ready`, the task is prepared but not started. With `Pending`, it is not scheduled.
+    /// The task's desired state during the pause. `Ready` lets a node prepare the task but not
+    /// start it. `Pending` keeps the task from being scheduled.
     pub(super) until: TaskState,
 }
 
@@ -106,8 +107,9 @@ impl<'a> Round<'a> {
     }
 
     /// Whether all nodes have applied `revision`, or `ACK_TIMEOUT_MS` has passed since `since_ms`.
-    /// If neither is true, the service is examined again in the next call of `decide`, at the
-    /// timeout at the latest.
+    ///
+    /// If neither is true, this queues the current service for the next call of `decide`, and
+    /// requests a wake-up for when the timeout expires.
     pub(super) fn is_applied(&mut self, revision: Revision, since_ms: u64) -> bool {
         let deadline = since_ms.saturating_add(ACK_TIMEOUT_MS);
         let is_applied =
@@ -169,8 +171,9 @@ impl<'a> Round<'a> {
         if replaces.is_none()
             && let Some(old) = earlier.iter().rev().find(|task| task.node.is_some())
         {
-            // Reserve the old task's capacity now, so that no other task takes it before a later
-            // call of `decide` schedules the new task.
+            // The new task succeeds `old`, but is scheduled only in a later call of `decide`.
+            // Reserve its share of `old`'s node now, so that no other task takes that capacity
+            // meanwhile.
             self.capacity.hold(self.store, old, service.id, service.into());
         }
         let id = TaskId::from_bits((self.new_id)());
@@ -218,8 +221,10 @@ impl<'a> Round<'a> {
         node.is_some_and(|node| node.status.lost && node.is_cut_off())
     }
 
-    /// Whether a task is stuck on a failed node, and so is presumed to serve no traffic. Either the
-    /// node is lost, or it became unreachable before the task started.
+    /// Whether a task is stuck on a failed node, and so is presumed to serve no traffic.
+    ///
+    /// That is true of every task on a node that is presumed dead. For a task that has not started
+    /// yet, it is enough that its node is down and has no time left to reconnect.
     pub(super) fn is_stranded(&self, task: &Task) -> bool {
         let assigned_node = task.node.filter(|_| task.status.state >= TaskState::Assigned);
         let is_absent = |node: &Node| {

@@ -1,5 +1,7 @@
-//! Assigns pending tasks to nodes that meet their requirements. Tasks are spread first over the
-//! values of the service's placement labels. Then the scheduler prefers the node with the fewest
+//! Assigns pending tasks to nodes that meet their requirements.
+//!
+//! Tasks are first spread evenly over the values of the node labels in the service's placement
+//! preferences, such as zones. Within such a group, the scheduler prefers the node with the fewest
 //! tasks of the service, then the fewest tasks overall, then the lowest id. Nodes on which the
 //! service keeps failing come last.
 
@@ -28,8 +30,10 @@ use crate::{
 /// [`FAILURE_WINDOW_MS`]. Both values match Swarm's.
 ///
 /// Without this rule a broken node, such as one with a full disk, would get every retry, because it
-/// has the fewest tasks. If a task failed before it ran, that one failure is enough, because the
-/// restart delay grows with each such failure.
+/// has the fewest tasks.
+///
+/// A single failure is enough if the task never ran. The restart delay grows with each such
+/// failure, so further attempts on that node would take too long.
 const FAILURES_MAX: usize = 5;
 const FAILURE_WINDOW_MS: u64 = 5 * 60 * 1000;
 
@@ -107,7 +111,8 @@ impl<'a> SpreadTree<'a> {
         }
     }
 
-    /// The best-ranked node that fits, taking the branch with the fewest tasks at each level.
+    /// Returns the best-ranked node that `fits` accepts. At each level of the spread tree, it
+    /// prefers the branch that has the fewest tasks of the service.
     fn best(&self, fits: impl Fn(&Rank) -> bool) -> Option<(Vec<&'a str>, Rank)> {
         let mut paths: Vec<&Vec<&str>> = self.leaves.keys().collect();
         let count = |path: &[&str]| self.replica_counts.get(path).copied().unwrap_or(0);
@@ -124,8 +129,8 @@ impl<'a> SpreadTree<'a> {
         find(false).or_else(|| find(true))
     }
 
-    /// Counts one more task of the service on a node. A node that becomes full is removed from the
-    /// tree.
+    /// Counts one more task of the service on a node. A node that reaches `NODE_TASKS_MAX` tasks is
+    /// no longer a candidate for further tasks.
     fn add_task(&mut self, path: &[&'a str], rank: Rank) {
         self.count(path, 1);
         let (ranks_last, replicas, task_count, node) = rank;
@@ -166,8 +171,8 @@ fn spread(round: &mut Round<'_>, service: ServiceId, tasks: &[&Task], usage: &mu
         .filter(|(_, (_, _, load, _))| *load < NODE_TASKS_MAX);
     let preferences = current.map_or(&[][..], |service| &service.spec.task.spread);
     let mut tree = SpreadTree::new(nodes, preferences);
-    // No capacity is freed in one scheduling pass. So once a task is refused, every equivalent
-    // task is refused for the same reason.
+    // Cache refusals by class of task. No capacity is freed during a scheduling pass, so once a
+    // task fits on no node, every equivalent task fails for the same reason.
     type TaskClass = (Revision, Option<NodeId>, Option<NodeId>, Option<TaskId>);
     let mut refused: BTreeMap<TaskClass, Failure> = BTreeMap::new();
     for task in tasks {

@@ -221,8 +221,9 @@ fn constraints_and_runtimes_choose_nodes() {
     assert_eq!(nodes("node.platform.os==linux", Runtime::Oci), [1]);
 }
 
-/// A client does not always get an image's platforms from the registry, so the list can change
-/// while the image stays the same. Such an update must replace no task.
+/// A client copies the image's platforms from the registry into the spec, but does not always get
+/// them. So an update can change the list of platforms while the image stays the same. Such an
+/// update must replace no task.
 #[test]
 fn platforms_alone_replace_no_task() {
     for (mode, left) in [(ServiceMode::Replicated { replicas: 2 }, 2), (ServiceMode::Global, 1)] {
@@ -248,8 +249,8 @@ fn platforms_alone_replace_no_task() {
     }
 }
 
-/// If the old task were not stopped, the new task would wait forever for the capacity that the old
-/// task holds.
+/// A start-first update normally starts the new task before it stops the old task. Here no node has
+/// room for both, so the old task must be stopped first. Otherwise the update would wait forever.
 #[test]
 fn start_first_stops_the_old_task_if_both_do_not_fit() {
     let full = |spec: &mut ServiceSpec| spec.task.resources.reserved.nano_cpus = 3 * CPU;
@@ -274,18 +275,20 @@ fn start_first_stops_the_old_task_if_both_do_not_fit() {
     }
 }
 
-/// Capacity that an update frees goes to the task's successor, even if other tasks are waiting.
+/// When an update stops a task, the freed CPUs must go to the task that replaces it, even if other
+/// tasks are waiting for them.
 #[test]
 fn an_update_keeps_freed_capacity_for_the_successor() {
     for order in [UpdateOrder::StartFirst, UpdateOrder::StopFirst] {
-        // `own` reserves 3 of the 4 CPUs, so its new task fits only in place of the old task.
+        // The service `own` reserves 3 of the node's 4 CPUs, so an update can start its new task
+        // only in place of the old task.
         let mut bench = Bench::with_nodes(1);
         let mut spec = reserving("own", 1, 3, 0);
         spec.update.order = order;
         let own = bench.create_service(9, spec);
         bench.run();
-        // `other` would normally get the freed CPUs first: it has a lower id, and its task waits
-        // longer than the new task of `own`.
+        // The service `other` competes for the CPUs that the update of `own` will free. It would
+        // normally get them first, because it has a lower id and its task has waited longer.
         let other = bench.create_service(1, reserving("other", 1, 2, 0));
         bench.run();
         assert_eq!((bench.running(own), bench.running(other)), (1, 0));
@@ -294,7 +297,8 @@ fn an_update_keeps_freed_capacity_for_the_successor() {
         let service = &bench.store.services[&own];
         assert_eq!(service.update.as_ref().unwrap().state, UpdateState::Completed, "{order:?}");
         assert_eq!((bench.running(own), bench.running(other)), (1, 0), "{order:?}");
-        // A task that fails also keeps its capacity for its successor.
+        // When a task fails, its replacement must also get the freed CPUs, ahead of the other
+        // service's waiting task.
         let task = bench.live(own)[0].id;
         bench.report(task, TaskState::Failed);
         run_until_idle(&mut bench);
@@ -330,7 +334,8 @@ fn two_updates_do_not_reserve_the_same_capacity() {
     assert!(ids.iter().all(|id| bench.running(*id) == 1));
 }
 
-/// No capacity is reserved for a successor that does not fit.
+/// An update asks for more CPUs than the node has, so its new task can never start. The old task's
+/// CPUs must not be kept for it, but must go to the other service's waiting task.
 #[test]
 fn a_successor_that_does_not_fit_reserves_nothing() {
     let mut bench = Bench::with_nodes(1);

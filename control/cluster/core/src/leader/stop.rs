@@ -42,8 +42,8 @@ fn may_have_connections(round: &Round<'_>, task: &Task) -> bool {
 fn orphan(round: &mut Round<'_>, task: &Task) {
     let assigned_node = task.node.filter(|_| task.status.state >= TaskState::Assigned);
     let Some(node) = assigned_node.and_then(|node| round.store.nodes.get(&node)) else { return };
-    // Skip a node whose data path is unreachable but whose daemon is connected, because it still
-    // reports on its tasks.
+    // A node also counts as lost if only its data path is unreachable. Do not orphan such a node's
+    // tasks, because its daemon is still connected and reports their state.
     let Some(since_ms) = node.lost_since_ms.filter(|_| !node.is_cut_off()) else { return };
     let deadline = since_ms.saturating_add(ORPHAN_AFTER_MS);
     if round.now_ms >= deadline {

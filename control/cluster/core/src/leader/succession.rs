@@ -37,9 +37,9 @@ impl Successor {
 
     /// The oldest of the `earlier` tasks that keeps the successor from starting.
     fn blocker<'a>(self, store: &Store, earlier: &[&'a Task], now_ms: u64) -> Option<&'a Task> {
-        // Ignore tasks that are older than the last task that ran, so that a task that drains for a
-        // long time does not delay restarts. Never ignore a task that needs exclusive access to its
-        // files.
+        // Tasks that are older than the most recent task that ran do not block the successor.
+        // Otherwise one task that drains for a long time would delay every later restart. The
+        // exception is a task that needs exclusive access to its files.
         let last_run = earlier.iter().rposition(|task| task.running.is_some()).unwrap_or(0);
         let found = earlier.iter().enumerate().find(|(index, old)| {
             Some(old.id) != self.replaces
@@ -68,27 +68,30 @@ pub(super) fn blocks(
         // wait for tasks that are still stopping after a scale-down.
         return stop_first || old.desired != TaskState::Remove;
     }
-    // The node's daemon is unreachable, so the old task cannot be stopped. A stop-first successor
-    // waits if the old task was reported as running. Without that report, the old task may never
-    // have reached the node. The successor then waits only if both tasks would write the same
-    // files, or if it is on the same node and could not start anyway.
+    // The daemon on the old task's node is unreachable, so the old task cannot be stopped. The
+    // successor waits in three cases:
+    // - It is on that same node, where it could not start anyway.
+    // - Both tasks would write the same files.
+    // - The service is stop-first, and the old task was reported as running. Without that report,
+    //   the old task may never have reached the node.
     let same_node = successor_node == Some(node.id) && old.status.state > TaskState::Assigned;
     same_node || is_exclusive(store, old) || (stop_first && old.status.state == TaskState::Running)
 }
 
-/// Whether a task writes files that no other task of its slot or node may use at the same time.
+/// Whether a task needs exclusive access to its files: it has a persistent mount, and its service
+/// updates stop-first. Its successor must then not start while it may still be running.
 pub(super) fn is_exclusive(store: &Store, task: &Task) -> bool {
     task.spec.container.has_persistent_mount()
         && update_order(store, task) == UpdateOrder::StopFirst
 }
 
-/// The time by which a task on a leaving node must have stopped. Only a task that needs exclusive
-/// access to its files has this deadline.
+/// The time by which a task must have stopped if its node is leaving the cluster. Returns `None`
+/// unless the task needs exclusive access to its persistent mounts.
 ///
-/// A node that leaves the cluster counts as lost at once, but still stops its tasks gracefully and
-/// reports when they end. The deadline allows twice the time of a graceful stop. If the node's
-/// session breaks, the node spends the first half waiting for the managers, and the second half
-/// stopping the tasks by itself.
+/// A leaving node counts as lost at once, but still stops its tasks gracefully and reports when
+/// they end. The deadline allows twice the time of a graceful stop, in case the node loses its
+/// connection to the managers. The node then spends the first half waiting for the managers, and
+/// the second half stopping the tasks by itself.
 pub(super) fn leave_deadline_ms(store: &Store, task: &Task) -> Option<u64> {
     let node = node_of(store, task).filter(|node| node.status.has_left())?;
     let since_ms = node.lost_since_ms.filter(|_| is_exclusive(store, task))?;
@@ -130,15 +133,19 @@ pub fn awaited_node<'a>(store: &'a Store, task: &Task) -> Option<&'a Node> {
     let place = store.tasks.at(task.service, task.place());
     let earlier: Vec<&Task> = place.take_while(|old| old.id != task.id).collect();
     let successor = Successor { node: task.node, replaces: task.replaces };
-    // Do not report a node that is leaving the cluster, because that wait has a deadline. Passing
-    // `u64::MAX` as the time treats the deadline as expired.
+    // Ignore an old task on a node that is leaving the cluster, because `task` waits for it only
+    // until a deadline. Passing `u64::MAX` as the current time makes that deadline count as
+    // expired.
     let old = successor.blocker(store, &earlier, u64::MAX)?;
     node_of(store, old).filter(|node| node.is_daemon_silent())
 }
 
-/// The node on which a scaled-down task may still be writing to its files, because the node's
-/// daemon is unreachable. If the service scales up again, the task gets no replacement until the
-/// node reports that it has ended.
+/// Returns the node of a task that a scale-down removed, if the task may still be writing to its
+/// persistent mounts. That is the case while the node's daemon is unreachable, because nothing can
+/// stop the task.
+///
+/// If the service scales up again, the task gets no replacement until the node reports that the
+/// task has ended.
 pub(crate) fn node_of_unstopped_writer<'a>(store: &'a Store, task: &Task) -> Option<&'a Node> {
     let node =
         node_of(store, task).filter(|node| node.is_daemon_silent() && !node.is_presumed_dead());

@@ -361,7 +361,8 @@ fn a_huge_service_is_created_in_several_transactions() {
             other => panic!("{other:?}"),
         })
         .collect();
-    // Each task takes two changes: its creation and its assignment.
+    // Each of the 5,000 tasks takes two changes: its creation and its assignment. They must be
+    // split into commands of at most `CHANGES_MAX` changes.
     let [max, last] = [CHANGES_MAX, 2 * 5000 - 4 * CHANGES_MAX];
     assert_eq!(sizes, [max, max, max, max, last]);
     for command in decision.commands {
@@ -396,9 +397,9 @@ fn a_draining_task_stops_once_all_nodes_have_acknowledged() {
     bench.memory.acked.insert(node_id(1), at);
     bench.settle();
     assert_eq!(assigned_state(&bench), TaskState::Running, "one of two nodes knows");
-    // Node 2 stops sending heartbeats. A newly elected leader (`listening`) cannot tell that yet,
-    // so it must wait for the node's acknowledgement. An established leader must stop the task
-    // without it.
+    // Node 2 stops sending heartbeats before it has acknowledged that the task is draining. A newly
+    // elected leader (`listening`) cannot yet tell that the node is silent, so it must keep the
+    // task running. An established leader must stop the task without waiting for node 2.
     bench.memory.silent.insert(node_id(2));
     bench.memory.listening = true;
     bench.settle();
@@ -528,8 +529,8 @@ fn a_daemon_that_comes_back_soon_starts_its_tasks() {
 /// The update must complete without waiting for them.
 #[test]
 fn a_rollout_skips_a_node_whose_daemon_is_down() {
-    // Replicated stop-first services are left out, because they do wait for the node.
-    // `succession_tests` covers them.
+    // A stop-first update of a replicated service does wait for a node whose daemon is down, so
+    // that combination is missing here. `succession_tests` covers it.
     for (order, mode) in [
         (UpdateOrder::StartFirst, replicas(3)),
         (UpdateOrder::StartFirst, ServiceMode::Global),
@@ -601,7 +602,8 @@ fn a_failing_update_rolls_back() {
         bench.settle();
         let message =
             format!("update rolled back due to failure or early termination of task {failed}");
-        // Start-first stopped no task, so its rollback has nothing to restore.
+        // Only a stop-first update has stopped an old task, so only its rollback is still in
+        // progress. A start-first rollback has no task to restore.
         if order == UpdateOrder::StopFirst {
             assert_eq!(status(&bench, web), (UpdateState::RollbackStarted, message));
         }

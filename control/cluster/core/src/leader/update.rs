@@ -70,8 +70,9 @@ pub(super) fn plan(
 ) {
     let Some((state, policy)) = service.active_rollout() else { return };
     for (place, tasks) in places {
-        // A task in state `New` has no address yet, and may never get one. So the update waits for
-        // it only if a progress deadline limits the wait.
+        // A task in state `New` is still waiting for its IP addresses, and never gets them if a
+        // subnet stays full. So the update waits for such a task only if a progress deadline limits
+        // the wait.
         let unallocated = occupant(tasks).filter(|task| task.status.state == TaskState::New);
         let awaited = unallocated.is_some_and(|task| service.deadline_ms(task).is_some());
         if awaited || restart::stopping(round, tasks) {
@@ -104,8 +105,8 @@ pub(super) fn plan(
         stable_ms = since_ms.saturating_add(monitor_ms).max(stable_ms);
         steps.push((*place, since_ms));
     }
-    // The update's delay also applies after a failed task. Otherwise an update that continues after
-    // failures would stop all tasks at once.
+    // Apply `--update-delay` after a failed task too. Otherwise an update that is set to continue
+    // after failures would stop all the old tasks without a pause.
     steps.extend(service.update_failures.iter().filter_map(|failure| {
         let task = round.store.tasks.get(&failure.task)?;
         Some((failed_place(failure)?, task.running.map_or(task.status.since_ms, |(_, ms)| ms)))
@@ -137,8 +138,9 @@ pub(super) fn plan(
     for place in states.outdated.iter().take(free) {
         let Some(tasks) = places.get(place) else { continue };
         let Some(task) = occupant(tasks) else { continue };
-        // A node with a silent daemon cannot start the new task, so a start-first handover would
-        // never finish.
+        // A global service's new task must run on the same node as the old one. If that node's
+        // daemon is unreachable, the new task cannot start and a start-first replacement would
+        // never finish, so use stop-first.
         let order = match place {
             Place::Node(node) if round.is_daemon_silent(*node) => UpdateOrder::StopFirst,
             _ => policy.order,

@@ -68,8 +68,9 @@ fn the_delay_follows_a_failed_task_too() {
     bench.settle();
     let new = bench.store.tasks.values().find(|task| task.spec_version == version).unwrap().id;
     bench.report(new, TaskState::Rejected);
-    // The update's delay is measured from the failed task, so that task must be kept even if the
-    // history limit is 0.
+    // The delay before the update's next step counts from a timestamp in the failed task. So the
+    // store must keep that task even with a history limit of 0, and the next old task must stop
+    // only after 3 s.
     bench.store.cluster.as_mut().unwrap().spec.task_history = 0;
     for (ms, left) in [(0, 2), (2999, 2), (1, 1)] {
         bench.now_ms += ms;

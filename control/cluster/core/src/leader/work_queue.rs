@@ -1,13 +1,13 @@
-//! Chooses the services that each call of `decide` examines, so that unchanged services cost
-//! nothing.
+//! Chooses the services that each call of the leader's `decide` examines, so that unchanged
+//! services cost nothing.
 //!
-//! A service leaves the queue once `decide` proposes no change for it, unless it is waiting for an
-//! acknowledgement, for capacity or for a lease. It is queued again when the service or one of its
-//! tasks changes, or when its wake-up time arrives.
+//! A service leaves the queue once `decide` proposes no change for it. It stays while it waits for
+//! nodes to acknowledge a revision, for capacity or for a lease. It is queued again when it or one
+//! of its tasks changes, or when its wake-up time arrives.
 //!
-//! All services are queued when a node or a cluster-wide setting changes. That also happens when a
-//! lagging node resumes its heartbeats, because the leader must then wait for its acknowledgements
-//! again.
+//! All services are queued when a node or a cluster-wide setting changes. They are also queued when
+//! the revision that all responsive nodes have acknowledged goes down. That happens when a silent
+//! node with an older revision resumes its heartbeats.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -30,8 +30,8 @@ pub(super) struct WorkQueue {
     /// The wake-up times of services, in ms since the epoch.
     wakes: BTreeMap<ServiceId, u64>,
     by_time: BTreeSet<(u64, ServiceId)>,
-    /// The next time at which the leader gives up on a disconnected daemon, and moves its unstarted
-    /// tasks to other nodes. All services are examined then.
+    /// The earliest deadline for a disconnected node to reconnect. When it passes, the leader
+    /// examines all services, to move that node's unstarted tasks elsewhere.
     reconnect_wake_ms: Option<u64>,
     pub(super) loads: NodeLoads,
 }
@@ -73,8 +73,8 @@ impl WorkQueue {
             .and_then(|(revision, _)| store.changes(revision))
             .filter(|changes| !matches!(changes.first(), Some(ObjectId::Node(_))));
         let Some(changes) = changes else {
-            // Any service may be affected, so reset the queue and examine them all. This also drops
-            // the state of removed services.
+            // The changes since the last call are unknown, or may affect any service. So reset the
+            // queue and examine all services. The reset also drops the state of removed services.
             *self = Self {
                 seen: self.seen,
                 acked,

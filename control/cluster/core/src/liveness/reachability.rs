@@ -1,6 +1,7 @@
-//! Finds the nodes that are cut off: most other nodes get no answer from their data path, but reach
-//! one another. The state of the daemon does not matter. This is a pure function of the nodes'
-//! reports.
+//! Finds the nodes that are cut off, as a pure function of the nodes' reports.
+//!
+//! A node is cut off if most other nodes reach one another but get no answer from its data path.
+//! Whether its daemon is running does not matter.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -47,7 +48,8 @@ mod tests {
         nodes.into_iter().map(NodeId::from_bits).collect()
     }
 
-    /// The verdict for nodes 1 to `count`, if packets pass only within these groups.
+    /// Evaluates a network partition: nodes 1 to `count` are split into `groups`, and each node
+    /// reaches only its own group.
     fn split(count: u128, groups: &[&[u128]]) -> Verdict {
         let missed = (1..=count).map(|reporter| {
             let reachable = groups.iter().find(|group| group.contains(&reporter)).unwrap();
@@ -78,7 +80,7 @@ mod tests {
         let missed = Missed::from([
             (NodeId::from_bits(1), set([2])),
             (NodeId::from_bits(2), set([1])),
-            // A stale report, from a node without recent heartbeats.
+            // Node 9 has no recent heartbeats, so its report is stale and must be ignored.
             (NodeId::from_bits(9), set([1, 2, 3])),
         ]);
         assert_eq!(evaluate(&set(1..=4), &missed), Verdict::default());

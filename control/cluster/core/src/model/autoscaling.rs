@@ -21,9 +21,11 @@ pub struct Scaled {
     pub reason: String,
     /// The time in ms since the epoch.
     pub at_ms: u64,
-    /// The consecutive versions of the service between which only the autoscaler made changes. This
-    /// change wrote the last of them. A user's update is accepted if it is based on any of these
-    /// versions.
+    /// The latest run of service versions that differ only by the autoscaler's changes. It ends
+    /// with the version that this decision wrote.
+    ///
+    /// A user's update may be based on any of these versions, so autoscaling does not make the
+    /// update fail as out of date.
     pub versions: RangeInclusive<Revision>,
 }
 

@@ -44,15 +44,16 @@ impl Node {
         platforms.is_empty() || platforms.iter().any(is_match)
     }
 
-    /// Whether the node has the task's runtime. Always true for a node that lists no runtimes,
-    /// because its release had only one.
+    /// Whether the node has the task's runtime. A node that lists no runtimes is of an older
+    /// release that had only one, and always passes this check.
     #[must_use]
     pub fn runs(&self, task: &TaskSpec) -> bool {
         let runtimes = &self.description.runtimes;
         runtimes.is_empty() || runtimes.contains(task.runtime.name())
     }
 
-    /// The privilege or device that the task asks for and the node does not grant.
+    /// Returns a privilege or device that the task asks for but the node does not allow, if there
+    /// is one.
     pub(crate) fn denies<'a>(&self, task: &'a TaskSpec) -> Option<Denied<'a>> {
         self.description.allowed_access.denies(&task.container.host_access)
     }

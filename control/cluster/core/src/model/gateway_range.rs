@@ -59,15 +59,16 @@ impl GatewayRange {
         usable().find(is_unrouted).or_else(|| usable().next()).unwrap_or_default()
     }
 
-    /// Checks the range against a new cluster's pools and its first node.
+    /// Checks that a new cluster can use this gateway range. The range must not contain a whole
+    /// address pool, or an address, route or DNS server of the first node.
     ///
     /// # Errors
     /// The message names what the range covers.
     pub fn check(self, spec: &ClusterSpec, first: &NodeDescription) -> Result<(), String> {
         let remedy = "choose another with `meshctl swarm init --gateway-range`, or with \
                       `gateway_range` in meshd.toml";
-        // Refuse the range only if it covers a whole pool. A larger pool stays usable, and only
-        // loses the subnets that lie inside the range.
+        // Refuse the gateway range only if it contains a whole address pool. A pool that is larger
+        // than the range stays usable, and only loses the subnets that lie inside the range.
         if let Some(pool) = spec.address_pools.iter().find(|pool| subnets::within(**pool, self.0)) {
             return Err(format!("gateway range {self} covers the address pool {pool}: {remedy}"));
         }
@@ -80,7 +81,7 @@ impl GatewayRange {
         }
     }
 
-    /// The first of a host's addresses, routes and DNS servers that lies inside the range.
+    /// Finds an address, route or DNS server of `host` that lies inside this gateway range.
     pub(crate) fn covers(self, host: &NodeDescription) -> Option<Overlap> {
         // Routes sort by address, then by prefix length. So this interval of the set holds exactly
         // the routes that lie inside the gateway range.

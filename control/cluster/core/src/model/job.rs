@@ -70,8 +70,9 @@ impl Service {
     #[must_use]
     pub fn next_run_ms(&self, store: &Store) -> Option<u64> {
         let (run, schedule) = (self.job?, self.spec.labels.get(schedule::LABEL)?);
-        // A restored store does not know which runs took place since its backup. Count from the
-        // recovery, so that none of them is repeated.
+        // A store restored from a backup does not know which runs took place after the backup. So
+        // look for the next run only after the time of the recovery, or those runs would be
+        // repeated.
         let recovered = store.cluster.as_ref().and_then(|cluster| cluster.recovered.as_ref());
         schedule::next(schedule, run.since_ms.max(recovered.map_or(0, |last| last.at_ms))).ok()
     }
@@ -81,9 +82,11 @@ impl Service {
         task.status.state == TaskState::Complete && !self.outdates(task)
     }
 
-    /// The spec for the service's new tasks. A job's task must not run again after it has
-    /// succeeded, so the restart condition `Any` becomes `OnFailure`. A node that cannot reach a
-    /// manager restarts tasks by their restart policy alone.
+    /// The spec for the service's new tasks.
+    ///
+    /// For a job, the restart condition `Any` becomes `OnFailure`. A node that cannot reach a
+    /// manager restarts tasks by that condition alone, so with `Any` it would rerun a task that has
+    /// succeeded.
     pub(crate) fn task_spec(&self) -> TaskSpec {
         let mut spec = self.spec.task.clone();
         if self.job.is_some() && spec.restart.condition == RestartCondition::Any {

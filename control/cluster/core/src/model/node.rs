@@ -26,7 +26,8 @@ pub struct Node {
     pub meta: Meta,
     pub spec: NodeSpec,
     pub description: NodeDescription,
-    /// The advertised address, where managers (port 2377) and other nodes (7946) reach the node.
+    /// The advertised address, at which other nodes reach this node. Every node listens there on
+    /// port 7946, and a manager also on 2377.
     pub address: SocketAddr,
     /// The address of the node's tunnel endpoint.
     pub vtep: IpAddr,
@@ -37,9 +38,11 @@ pub struct Node {
 }
 
 impl Node {
-    /// The node's raft voter number. Each promotion to manager assigns a new number. The promoted
-    /// node replays the log from the start, and would otherwise find itself among the voters in old
-    /// membership entries.
+    /// The node's raft voter number.
+    ///
+    /// Each promotion to manager assigns a new number. A promoted node replays the raft log from
+    /// the start. If it was a manager before and kept its number, old membership entries would make
+    /// it believe that it is already a voter.
     #[must_use]
     pub fn voter(&self) -> NodeNumber {
         self.voter.unwrap_or(self.number)
@@ -158,9 +161,11 @@ pub struct NodeDescription {
     /// The host's networks and main-table routes that do not belong to mesh. Automatically chosen
     /// subnets avoid them.
     pub host_routes: BTreeSet<IpNetwork>,
-    /// The host's individual addresses and next hops, and its routes outside the main table. They
-    /// are not in `host_routes`, because managers below feature level 3 would reject every subnet
-    /// that overlaps them.
+    /// More addresses that automatically chosen subnets avoid: the host's individual addresses and
+    /// next hops, and its routes outside the main table.
+    ///
+    /// They have their own field so that managers below feature level 3 ignore them. If they were
+    /// in `host_routes`, those managers would reject every subnet that overlaps them.
     #[serde(default, skip_serializing_if = "BTreeSet::is_empty")]
     pub extra_routes: BTreeSet<IpNetwork>,
     /// The host's DNS servers, at most [`NodeDescription::DNS_SERVERS_MAX`]. Automatically chosen
@@ -384,8 +389,9 @@ pub struct NodeStatus {
     pub state: NodeState,
     /// Why the node is not ready.
     pub message: String,
-    /// The node was unreachable for [`super::ClusterSpec::reschedule_after_secs`], so its tasks are
-    /// replaced. A node keeps its tasks if only its daemon is silent.
+    /// Whether the node's tasks are to be replaced, because it has left or was unreachable for
+    /// [`super::ClusterSpec::reschedule_after_secs`]. This stays false if the daemon is silent but
+    /// the node's data path still answers.
     pub lost: bool,
     /// Which part of the node does not respond.
     #[serde(default)]
@@ -411,7 +417,8 @@ impl NodeStatus {
     /// tasks.
     #[must_use]
     pub fn describe(&self) -> String {
-        // `since_ms` dates the first failure. The other part may have failed much later.
+        // If both the daemon and the data path are silent, `since_ms` is when the first of them
+        // failed. The second may have failed much later, so the text says "at least one".
         let lead = if self.silent == Silent::Both { "; at least one has been silent" } else { "," };
         let since = self.since_ms.map(|ms| format!("{lead} since {}", crate::schedule::utc(ms)));
         let tasks = match (self.state, self.lost) {
@@ -443,10 +450,10 @@ pub enum Silent {
     /// silent.
     #[default]
     Nothing,
-    /// The daemon is silent. The node's tasks keep serving.
+    /// The daemon sends no heartbeats, but the data path works, so the node's tasks keep serving.
     Daemon,
-    /// The data path does not answer most other nodes, so the node's tasks serve almost no traffic.
-    /// The daemon still receives commands.
+    /// The node does not answer the data path probes of most other nodes, so its tasks serve almost
+    /// no traffic. Its daemon still receives commands.
     DataPath,
     /// The daemon and the data path are both silent.
     Both,

@@ -6,10 +6,11 @@ use std::collections::BTreeMap;
 use mesh_types::{NodeId, Revision, TaskId};
 use serde::{Deserialize, Serialize};
 
-/// With the value `auto`, this label rebalances a service when a node joins or returns.
+/// A service that sets this label to `auto` is rebalanced whenever a node joins or becomes
+/// available again.
 pub const REBALANCE_LABEL: &str = "mesh.rebalance";
 
-/// The planned moves of one service, by the task that moves.
+/// The planned moves of one service, keyed by the id of the task to move.
 pub type Moves = BTreeMap<TaskId, Move>;
 
 /// The replacement of a running task by a task on another node.
@@ -28,8 +29,8 @@ pub struct Rebalance {
     /// When the leader will plan the next moves, in ms since the epoch. Set when a node joins or
     /// returns.
     pub due_ms: Option<u64>,
-    /// The revision at which the plan was stored. Only tasks created after it can be the result of
-    /// its moves.
+    /// The revision at which the moves were stored. A task can count as the replacement of a moved
+    /// task only if it was created after this revision.
     pub planned: Revision,
     /// The moves that have not ended.
     pub moves: Moves,

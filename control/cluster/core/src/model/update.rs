@@ -19,8 +19,8 @@ impl Service {
         awaited.then(|| since_ms.saturating_add(limit_ms))
     }
 
-    /// Whether this task failed during the current update, and the update's delay is therefore
-    /// timed from this task.
+    /// Whether this task failed during the current update, and the update has a delay between
+    /// tasks. The delay is then timed from this task, so the task must stay in the store.
     pub(crate) fn paced_by(&self, task: &Task) -> bool {
         self.active_rollout().is_some_and(|(_, policy)| !policy.delay.is_zero())
             && task.desired != TaskState::Remove

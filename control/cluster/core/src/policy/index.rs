@@ -48,16 +48,17 @@ impl<K: Ord + Clone> Relation<K> {
     }
 }
 
-/// What each policy record depends on. The index stays empty until the cluster first uses policy.
+/// Tracks which store objects each workload's policy record is derived from. The index stays empty
+/// until the cluster first uses network policy.
 #[derive(Debug, Default)]
 pub(crate) struct PolicyIndex {
     is_built: bool,
     /// The selectors that match each workload.
     selected_by: Relation<Selector>,
-    /// The selectors that each workload's rules have looked up.
+    /// The selectors with which each workload's policy rules refer to other workloads.
     selects: Relation<Selector>,
     /// Maps each service, task and attachment on a `mesh.policy=deny` network to the workloads that
-    /// it belongs to. Their connections are denied by default.
+    /// it is part of. Those workloads' connections are denied unless a rule allows them.
     closes: Relation<ObjectId>,
     /// The workloads that were on a network with `mesh.policy=deny` when their records were last
     /// derived.
@@ -65,8 +66,11 @@ pub(crate) struct PolicyIndex {
 }
 
 impl PolicyIndex {
-    /// Returns the workloads whose records may have changed, each with its record if it has one.
-    /// `changes` is `None` if any object may have changed.
+    /// Updates the index after the store objects in `changes` have changed. `None` means that any
+    /// object may have changed.
+    ///
+    /// Returns the workloads whose network policy may be affected, each with its current policy
+    /// record, if any.
     pub(crate) fn update(
         &mut self,
         store: &Store,
@@ -86,7 +90,8 @@ impl PolicyIndex {
         affected.into_iter().filter_map(derived).collect()
     }
 
-    /// Reads the changed objects, and returns the workloads whose records they affect.
+    /// Updates the index for the changed objects. Returns the workloads whose policy records must
+    /// be derived again.
     fn apply_changes(&mut self, store: &Store, changes: &BTreeSet<ObjectId>) -> BTreeSet<ObjectId> {
         let (mut affected, mut selectors) = (BTreeSet::new(), BTreeSet::new());
         let mut members = BTreeSet::new();

@@ -15,7 +15,8 @@ use crate::store::{ObjectId, Store};
 pub(super) enum Selector {
     /// A service's full name.
     Service(String),
-    /// A stack, and a service's name without the stack's prefix.
+    /// A service in a stack. The fields are the stack's name and the service's name without the
+    /// stack prefix.
     InStack(String, String),
     Stack(String),
     Label(String, Option<String>),
@@ -68,8 +69,9 @@ impl Selector {
         all.insert(Self::Service(name));
         for (key, value) in service.labels {
             all.insert(Self::Label(key.clone(), None));
-            // Commas and newlines separate rules, so no rule can match a label value that contains
-            // one. Skipping such values avoids copying long lists.
+            // Do not index a label value that contains a comma or a newline. Those characters
+            // separate policy rules, so no rule can name such a value. The value may also be a long
+            // list, which is costly to copy.
             if !value.contains([',', '\n']) {
                 all.insert(Self::Label(key.clone(), Some(value.clone())));
             }

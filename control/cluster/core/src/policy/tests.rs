@@ -77,7 +77,8 @@ fn closed(node: &mut Follower, bench: &Bench) -> String {
     Vec::from_iter(BTreeSet::from_iter(names)).join(" ")
 }
 
-/// For each inbound rule of service 1, the numbers of the services that it selects.
+/// Returns one list for each inbound rule of service 1, as `node` sees the rules. A list holds the
+/// numbers of the services that the rule allows to connect.
 fn selected(node: &mut Follower, bench: &Bench) -> Vec<Vec<u128>> {
     let identity = |number| Identity::of_service(service_id(number));
     let rules = node.follow(&bench.store).policies[&identity(1)].inbound.iter().flatten();
@@ -245,8 +246,9 @@ fn a_downgraded_node_is_sent_no_policy_and_prevents_a_rollback_to_rules() {
     assert!(bench.warnings().contains("too old for a cluster with network policy (db)"));
     let mentions = |encoded: Vec<u8>| encoded.windows(4).any(|bytes| bytes == b"olic");
     let mut from = Revision::MIN;
-    // The first delta contains the policy record, and the second contains its tombstone. A node of
-    // feature level 2 must receive neither.
+    // The first pass checks the delta that adds the policy record, and then removes the service's
+    // rules. The second pass checks the delta that deletes the record. Neither may mention policy
+    // once it is adapted for a node of feature level 2.
     for _ in 0..2 {
         log.update(&bench.store);
         let delta: Delta = log.delta(from, &scopes, &scopes);

@@ -1,5 +1,5 @@
-//! Checks over random histories that leases stay consistent while small networks grow, networks
-//! have IPv6, and nodes of an earlier release try to join.
+//! Runs random sequences of commands, and checks that address leases stay consistent. The sequences
+//! make small networks grow, create IPv6 networks, and let nodes of an earlier release try to join.
 
 use mesh_types::{binding::BINDINGS_LABEL, ipv6::Ipv6Spec, spec::NetworkSpec};
 

@@ -23,8 +23,8 @@ const NEVER_RUN: (u64, usize) = (3600, 21);
 /// slot or node may get at most 201 tasks. That is one task a second, and one more that is waiting
 /// at the end.
 const ENDED: (u64, usize) = (200, 201);
-/// How many extra tasks are allowed for each change to the service or a node. Such a change resets
-/// the restart backoff.
+/// How much the limit on created tasks rises with each change to the service or a node. Such a
+/// change resets the restart backoff, so failing tasks are replaced quickly again.
 const EACH_CHANGE: usize = 10;
 
 struct Sim {
@@ -70,8 +70,8 @@ impl Sim {
         }
     }
 
-    /// Lets nodes act on their tasks, and returns whether any did. With `runs`, tasks start and
-    /// then exit. Otherwise they fail before they run.
+    /// Simulates the nodes: each reports the next state of its tasks. Returns whether any state was
+    /// reported. If `runs` is true, tasks start and then exit. Otherwise they fail before they run.
     fn nodes(&mut self, runs: bool) -> bool {
         let tasks: Vec<Task> = self.bench.live(self.web).into_iter().cloned().collect();
         let mut busy = false;

@@ -57,7 +57,8 @@ struct Manager {
 struct Sim {
     rng: SeededRng,
     log: Vec<Command>,
-    /// The store after each entry, as this version computes it.
+    /// The expected store after each log entry, as the current release computes it. Index 0 is the
+    /// empty store.
     truth: Vec<Store>,
     /// The members of raft.
     managers: BTreeMap<u8, Manager>,

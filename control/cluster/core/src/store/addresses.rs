@@ -93,7 +93,8 @@ impl Store {
         )))
     }
 
-    /// Both ends of a tunnel must have the same IP version.
+    /// Checks that the tunnel address `vtep` has the same IP version as all other nodes' tunnel
+    /// addresses. A tunnel cannot connect IPv4 to IPv6.
     fn check_family(&self, id: NodeId, vtep: IpAddr) -> Result<(), Rejection> {
         let differs = |node: &&Node| node.id != id && node.vtep.is_ipv4() != vtep.is_ipv4();
         let Some(other) = self.nodes.values().find(differs) else { return Ok(()) };
@@ -132,9 +133,11 @@ impl Store {
         Ok(Outcome::Done)
     }
 
-    /// The first of these networks that a node cannot take part in. An outbound-only node cannot
-    /// use unencrypted networks: their tunnels accept only known source addresses and ports, which
-    /// the node's NAT router does not preserve.
+    /// Returns the first of `networks` that the node cannot use.
+    ///
+    /// An outbound-only node (behind NAT, with no inbound connections) cannot use unencrypted
+    /// networks. Their tunnels accept only known source addresses and ports, which the NAT router
+    /// does not preserve.
     pub(crate) fn unreachable_network(
         &self,
         node: &Node,
@@ -146,9 +149,10 @@ impl Store {
         networks.filter_map(|id| self.networks.get(&id)).find(|network| !network.spec.encrypted)
     }
 
-    /// Finds another node that has one of this node's addresses, and returns it with the address.
-    /// Either the store lists the address for both nodes, or one node has reported that its machine
-    /// has the other's address. Nodes that have left do not count.
+    /// Finds another node that shares an address with `node`, and returns it with the address.
+    ///
+    /// An address is shared if the store lists it for both nodes, or if one node has reported that
+    /// its machine has the other node's address. Nodes that have left do not count.
     #[must_use]
     pub fn conflicting_node(&self, node: &Node) -> Option<(&Node, IpAddr)> {
         let owns = |owner: &Node, ip: IpAddr| owner.own_addresses().any(|own| own == ip);

@@ -71,7 +71,8 @@ fn nat_and_old_nodes_exclude_each_other() {
 fn outbound_only_nodes_share_their_routers_address() {
     let mut bench = with_outbound_only_node();
     add(&mut bench, behind_nat(3, 2, true)).unwrap();
-    // One ordinary node may use the router's address too, through port forwarding.
+    // A node that accepts connections, through port forwarding, may share the router's public
+    // address with the outbound-only nodes. A second such node must be refused.
     add(&mut bench, behind_nat(4, 2, false)).unwrap();
     bench.node_state(4, NodeState::Ready);
     assert_refused(add(&mut bench, behind_nat(5, 2, false)), &["192.0.2.2 is that of node n4"]);
@@ -180,8 +181,9 @@ fn two_nodes_with_one_address_get_a_conflict_warning() {
     bench.set_node_status(3, silent.clone());
     conflict(&bench);
 
-    // Node 3 takes the address of node 2 while node 2 is unreachable. Both may be the same machine,
-    // so the warning must suggest removing node 2 rather than report a conflict.
+    // Node 3 takes the address of node 2 while node 2 is unreachable. Node 2's machine may simply
+    // have rejoined as node 3, so the warning must suggest removing node 2 rather than report a
+    // conflict.
     let mut bench = Bench::with_current_nodes(3);
     bench.set_node_status(2, silent);
     bench.apply(Command::MoveNode { id: node_id(3), address: (vtep, 2377).into(), vtep }).unwrap();

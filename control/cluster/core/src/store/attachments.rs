@@ -166,9 +166,10 @@ impl Store {
                             .all(|address| lease.addresses().any(|it| it.ip() == *address))
                 });
             if let Some(name) = &interface.service {
-                // An existing interface stays a backend of the same service, so do not look up the
-                // service's name again. The look-up would fail if the service has been removed, and
-                // the container could then join no further network.
+                // If the interface already exists and names the same service, reuse the stored
+                // service id. This loop runs for all interfaces whenever the container joins
+                // another network, so a look-up by name would make every join fail once the service
+                // is removed.
                 let served = held.filter(|(existing, _)| existing.service == interface.service);
                 let service = match served.and(old).and_then(|o| o.services.get(&interface.ifname))
                 {
@@ -190,9 +191,9 @@ impl Store {
             let (name, fixed_mac) = (Some(interface.ifname.clone()), interface.mac);
             leases.push(EndpointLease { kind, name, fixed_mac, ..lease });
         }
-        // While all of the attachment's networks are internal, its ports are accepted but stay
-        // inactive. Rejecting them would make the result depend on the order of CNI's ADD and DEL
-        // calls.
+        // Published ports need a network that is not internal. If the attachment has no such
+        // network yet, accept its ports but leave them inactive. CNI adds and removes networks one
+        // at a time, so a rejection would depend on the order of its calls.
         let has_ports = self.check_ports(node, id, &spec)?;
         let routed = self.routed_address(&leases);
         let ingress = self.ingress().filter(|_| has_ports || routed.is_some());

@@ -1,4 +1,5 @@
-//! Attachments in the store, and the records derived from them.
+//! Tests how the store handles attachments (containers that join a cluster network without being
+//! tasks), and the records that it derives from them.
 
 use mesh_types::{
     Revision,

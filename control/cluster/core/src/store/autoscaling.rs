@@ -28,21 +28,25 @@ impl Service {
         self.autoscaling.as_ref()?.last.as_ref()
     }
 
-    /// Whether an update may be based on `version`: since then, at most the autoscaler has changed
-    /// the service.
+    /// Whether a client that read the service at `version` may update it. That is allowed if the
+    /// service is unchanged since then, or only the autoscaler has changed it.
     pub(super) fn is_current(&self, version: Revision) -> bool {
         (self.oldest_current_version()..=self.meta.version).contains(&version)
     }
 
-    /// The oldest version of the service that an update may be based on. The autoscaler's changes
-    /// do not make a version stale, because the Docker CLI does not retry a rejected update.
+    /// The oldest version of the service that a client's update may be based on.
+    ///
+    /// A version stays acceptable while only the autoscaler has changed the service since.
+    /// Otherwise autoscaling would make users' updates fail, because the Docker CLI does not retry
+    /// after a version conflict.
     fn oldest_current_version(&self) -> Revision {
         let latest = self.last_scaled().filter(|it| *it.versions.end() == self.meta.version);
         latest.map_or(self.meta.version, |it| *it.versions.start())
     }
 
-    /// Turns autoscaling on or off for a spec that has just been written. If it is on, the replica
-    /// count comes from `before`, clamped to the label's minimum and maximum.
+    /// Turns autoscaling on or off according to the labels of the service's new spec. If it is on,
+    /// the service keeps its previous replica count (from `before`), clamped to the autoscaling
+    /// label's minimum and maximum.
     pub(super) fn adopt_autoscaling(&mut self, level: Level, before: ServiceMode) {
         match (check::autoscale::settings(&self.spec), before) {
             (Ok(Some(settings)), ServiceMode::Replicated { replicas })
@@ -55,7 +59,8 @@ impl Service {
         }
     }
 
-    /// The warning for a client whose requested number of replicas was overridden.
+    /// Returns a warning for the API client if the service did not get the `requested` number of
+    /// replicas because it is autoscaled.
     pub(super) fn override_warning(&self, requested: ServiceMode) -> Option<String> {
         let ServiceMode::Replicated { replicas } = self.spec.mode else { return None };
         (requested != self.spec.mode).then(|| {

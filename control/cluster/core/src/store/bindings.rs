@@ -18,8 +18,9 @@ use crate::{
     warnings::listed,
 };
 
-/// Whether a new spec asks to bind published ports to host addresses or interfaces. An unchanged
-/// label does not count if it was set under a release that ignored it: see [`Service::binds`].
+/// Whether `spec` asks, with the label `mesh.publish-on`, to restrict published ports to certain
+/// host addresses or interfaces. If the label was set under a release that ignored it, it counts
+/// only once its value changes: see [`Service::binds`].
 pub(crate) fn asks_for_bindings(spec: &ServiceSpec, old: Option<&Service>) -> bool {
     let label = spec.labels.get(BINDINGS_LABEL);
     label.is_some()

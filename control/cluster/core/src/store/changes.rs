@@ -143,7 +143,8 @@ mod tests {
         let huge = u64::try_from(HISTORY_MAX / 2).unwrap();
         bench.create_service(1, service("huge", huge, &[]));
         assert!(bench.store.changes(begin).is_some());
-        // Creating and assigning all the tasks overflows the history.
+        // Creating and assigning the tasks makes more than `HISTORY_MAX` changes, so the store can
+        // no longer list all changes since `begin`.
         bench.settle();
         assert_eq!(bench.store.changes(begin), None);
         assert!(bench.store.changes.all.len() <= HISTORY_MAX);

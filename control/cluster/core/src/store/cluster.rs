@@ -54,8 +54,8 @@ impl Store {
             unlock_key: None,
             recovered: None,
         };
-        // Build a separate store, so that nothing is written if the ingress network finds no
-        // subnet.
+        // Creating the ingress network fails if no subnet is available for it. Build the cluster in
+        // a separate store, so that such a failure leaves `self` unchanged.
         let mut store = Self {
             revision: at.revision,
             level: self.level,
@@ -175,7 +175,8 @@ fn check_encryption(spec: &ClusterSpec) -> Result<(), Rejection> {
     Ok(())
 }
 
-/// Names the part of mesh that already uses a UDP port on this node.
+/// If mesh already uses the UDP port `port` on `node`, returns what it is used for, worded for an
+/// error message.
 fn port_user(port: u16, node: &NewNode) -> Option<&'static str> {
     match port {
         MEMBERSHIP_PORT => Some("membership"),

@@ -98,8 +98,8 @@ impl Store {
     ) -> Option<String> {
         let old = self.older_nodes(is_supported).filter(|node| Some(node.id) != except);
         let old: Vec<&str> = old.map(Node::name).collect();
-        // At `Level::FIRST` the store does not record the nodes' feature levels, so the message
-        // cannot name the outdated nodes.
+        // While the cluster is at the oldest feature level (`Level::FIRST`), the store does not
+        // record each node's level. The message then cannot name the outdated nodes.
         match old[..] {
             [] if is_supported(level) => None,
             [_, ..] if self.level > Level::FIRST => Some(format!(

@@ -114,8 +114,8 @@ impl Network {
         leased.map(|(address, _)| bits(*address))
     }
 
-    /// The next free address from the family's cursor, wrapping around once. `None` if the family
-    /// has no free address.
+    /// Returns a free address of this family, if there is one. The search starts at the network's
+    /// allocation cursor and wraps around once.
     pub(super) fn free_address(&self, family: Family) -> Option<IpAddr> {
         if self.ip_range(family).is_none() {
             let (total, held) = self.usage_of(family);

@@ -1,4 +1,5 @@
-//! Networks with IPv6: their subnets, the leases and records of both families, and their nodes.
+//! Tests networks with IPv6: their subnets, their IPv4 and IPv6 leases and records, and what they
+//! require of nodes.
 
 use mesh_types::{NetworkId, ServiceId, TaskId, ipv6::Ipv6Spec, spec::NetworkSpec};
 
@@ -81,8 +82,9 @@ fn tasks_and_services_hold_an_address_of_each_family() {
     remove(&mut bench, web);
     assert_eq!(held(&bench, dual), ["10.0.1.1", "fd00:0:1::1"]);
     assert_eq!(held(&bench, only), ["fd00:0:1:1::1"]);
-    // The next service must not get the addresses that were just freed, in either family. Each
-    // family has its own search cursor to prevent that.
+    // The next service must not get the addresses that were just freed. The search for a free
+    // address resumes after the last one leased, and IPv4 and IPv6 must each remember that
+    // position.
     bench.create_service(2, service("next", 0, &[dual]));
     assert_eq!(held(&bench, dual), ["10.0.1.1", "10.0.1.4", "fd00:0:1::1", "fd00:0:1::4"]);
 }

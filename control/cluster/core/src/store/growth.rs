@@ -87,14 +87,15 @@ impl Store {
         let size: u128 = spans.map(|(first, last)| last - first + 1).sum();
         let widest = 32_u8.saturating_sub(u8::try_from(size.checked_ilog2()?).ok()?);
         let mut used = self.used_by_hosts(&pools);
-        // Avoid the nodes' own addresses explicitly. After an upgrade, a nearly full network grows
-        // as soon as `Store::level` rises, which is before the nodes can report those addresses in
-        // `extra_routes`.
+        // The new subnet must not contain a node's address. Nodes normally report their addresses
+        // in `extra_routes`. But right after an upgrade, a nearly full network grows before those
+        // reports arrive, so add the addresses here too.
         let own = self.nodes.values().flat_map(|node| [node.address.ip(), node.vtep]);
         used.extend(own.map(IpNetwork::from));
-        // Growth is automatic and nobody would see a warning, so the new subnet must not overlap a
-        // host's LAN. As a last resort it may lie inside a wide route, such as a VPN's, if that
-        // route already covers the network's first subnet.
+        // The new subnet must not overlap a range that a host uses, such as its LAN. A warning
+        // would not do, because no user is there to see it. As a last resort, the subnet may lie
+        // inside a host's wide route, such as a VPN's, if that route already covers the network's
+        // first subnet.
         [false, true].into_iter().find_map(|last_resort| {
             let is_avoided =
                 |used: &IpNetwork| !(last_resort && subnets::within(network.subnet, *used));

@@ -28,7 +28,8 @@ pub(crate) type Claims = BTreeSet<(NodeId, PortKey)>;
 
 /// A request for the host ports of a spec.
 pub(crate) struct Claim<'a> {
-    /// The requesting task or its predecessor. It identifies the service and the slot or node.
+    /// The task that needs the host ports, or the task that it will replace. Either identifies the
+    /// service, and the slot or node.
     task: &'a Task,
     spec: &'a TaskSpec,
 }
@@ -39,8 +40,8 @@ impl<'a> Claim<'a> {
         Self { task, spec: &task.spec }
     }
 
-    /// The request that the successor of `old` will make once `old` has ended. `spec` is the
-    /// successor's spec.
+    /// The request for host ports that a replacement task with `spec` will make once the task `old`
+    /// has ended.
     pub(crate) fn after(old: &'a Task, spec: &'a TaskSpec) -> Self {
         Self { task: old, spec }
     }
@@ -96,8 +97,9 @@ impl Store {
         if !explicit_ports(&ports).all(&mut take) {
             return None;
         }
-        // Each task starts its search at a different port. If a task failed because a program on
-        // the node holds its port, its successor then tries another.
+        // Start the search for a free port at an offset derived from the task's id. A task fails if
+        // a program on the node already uses the chosen port, and this way its replacement tries a
+        // different one.
         let start = (claim.task.id.bits() % DYNAMIC_PORTS.len() as u128) as usize;
         for port in ports.iter_mut().filter(|port| port.published == 0) {
             let inherited = (own.iter().flat_map(|task| &task.host_ports))
@@ -153,8 +155,8 @@ impl Store {
         }
     }
 
-    /// Rejects host ports that no node could provide, because the routing mesh publishes them or
-    /// mesh itself uses them.
+    /// Rejects host ports that are unavailable on every node: ports that a service publishes
+    /// through the routing mesh, and ports reserved for the cluster's own traffic.
     pub(super) fn check_host_ports(
         &self,
         id: ServiceId,
@@ -186,9 +188,11 @@ impl Store {
         Ok(())
     }
 
-    /// A service other than `id` whose task holds this host port. If there are several, the task
-    /// with the highest node id and then the highest task id decides. A rejection names this
-    /// service, so managers of all releases must choose the same one.
+    /// Returns a service, other than `id`, that has a task holding this host port.
+    ///
+    /// If several tasks hold it, the one with the highest (node id, task id) is chosen. That rule
+    /// must not change: the service is named when a conflicting command is rejected, and managers
+    /// of all releases must produce the same rejection.
     pub(super) fn other_host_port_holder(&self, id: ServiceId, key: PortKey) -> Option<&Service> {
         let others = self.tasks.with_port(key).filter(|task| task.service != id);
         let held = others.filter_map(|task| Some((task, self.services.get(&task.service)?)));

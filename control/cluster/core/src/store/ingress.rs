@@ -1,7 +1,7 @@
 //! Lets tasks and attachments take over services' VIPs when the ingress network is full.
 //!
-//! A service with published ports has a VIP on that network only for clients to display. No packet
-//! is sent to it, so the service can give it up.
+//! A service with published ports has a VIP on that network, but only so that API clients can
+//! display it. No packet is sent to this VIP, so the service can give it up.
 
 use std::net::IpAddr;
 
@@ -56,8 +56,8 @@ mod tests {
         model::{ClusterSpec, NodeState},
     };
 
-    /// A cluster whose ingress network has five addresses, and cannot grow because the node's
-    /// release is too old.
+    /// Builds a cluster at feature level `level` whose ingress network has five addresses. The
+    /// network cannot grow, because the only node's release is too old for that.
     fn small_ingress(level: u8) -> Bench {
         let mut bench = Bench::default();
         let spec = ClusterSpec { subnet_len: 29, ..ClusterSpec::default() };
@@ -95,7 +95,8 @@ mod tests {
         assert_eq!((bench.running(last), vips(&bench)), (5, 0));
         let waiting = bench.live(last).into_iter().find(|it| it.status.state == TaskState::New);
         assert!(waiting.unwrap().status.err.starts_with("no free address on network ingress"));
-        // A task has taken this service's VIP. Removing the service must not free that address.
+        // The ingress network is full, so a task has taken over the VIP of service 1. Removing that
+        // service must not free the address.
         bench.apply(Command::RemoveService { id: service_id(1) }).unwrap();
         assert_eq!(bench.store.ingress().unwrap().usage(), (5, 5));
         scale(&mut bench, 1);

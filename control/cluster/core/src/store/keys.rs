@@ -23,8 +23,9 @@ impl Store {
         rotation: &CaRotation,
     ) -> Result<Outcome, Rejection> {
         let Some(cluster) = &mut self.cluster else { return Ok(Outcome::Done) };
-        // The rotation must replace the current root. If its new root was cross-signed by a root
-        // that has just been dropped, no up-to-date node would trust it.
+        // The new root certificate is cross-signed by the root in `rotation.replaces`, which must
+        // still be the current root. If another rotation has retired that root meanwhile, no
+        // up-to-date node would trust the signature.
         if forced <= cluster.ca_forced || rotation.replaces != cluster.ca_cert_pem {
             return Err(Rejection::OutOfSequence);
         }
@@ -36,8 +37,8 @@ impl Store {
     }
 
     pub(super) fn finish_ca_rotation(&mut self, at: ApplyContext, id: &RootId) -> Outcome {
-        // Check again that all nodes use the new root, because a node may have joined since the
-        // leader proposed this command.
+        // Check again that all nodes use the new root certificate, because a node may have joined
+        // since the leader proposed this command.
         if self.ca_rotated(at.now_ms) != Some(id) {
             return Outcome::Done;
         }

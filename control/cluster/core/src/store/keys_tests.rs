@@ -127,8 +127,9 @@ impl Sim {
             return;
         }
         self.finished += 1;
-        // The old root has been dropped. Live nodes must no longer need it, and nodes that were
-        // down must rejoin.
+        // A CA rotation has just finished, so the old root is no longer trusted. Every node that is
+        // up must already use the new root. A node that was down and missed the rotation is marked
+        // as `lost`: it would have to rejoin.
         for (id, held) in &mut self.nodes {
             let is_up = self.bench.store.nodes.get(id).is_some_and(|node| !node.is_down());
             let ready = held.issuer == after.0 && held.trusts.contains(&after.0);
@@ -162,7 +163,7 @@ impl Sim {
         let action = self.rng.below(4);
         let held = self.nodes.get_mut(&id).unwrap();
         match action {
-            // The session delivers the trusted roots and the gossip keys.
+            // The node receives the current trusted roots and gossip keys from its manager.
             0 => {
                 (held.trusts, held.gossip) = (fresh.trusts, fresh.gossip);
                 held.behind = false;
@@ -193,8 +194,9 @@ impl Sim {
             2 if self.next_node < 200 => {
                 let n = self.next_node;
                 self.next_node += 1;
-                // A node's certificate is signed before the node is in the store, so a rotation can
-                // advance in between.
+                // A joining node gets its certificate before it is added to the store. Sometimes
+                // run another simulation step between the two, since a CA rotation can advance
+                // during that gap.
                 let held = self.joined();
                 if self.rng.chance(50) {
                     self.step();
@@ -235,8 +237,8 @@ impl Sim {
         for (a, one) in live() {
             for (b, other) in live() {
                 assert!(one.trusts(other), "{a} refuses {b}: {one:?} {other:?}");
-                // Skip nodes that lack the current gossip keys. They first get them from a manager,
-                // over TLS.
+                // A node that has just joined or come back may lack the current gossip keys. That
+                // is harmless, since it gets them from a manager over TLS, so skip it.
                 if !one.behind && !other.behind {
                     assert!(
                         one.opens(other),
@@ -247,7 +249,8 @@ impl Sim {
         }
     }
 
-    /// Brings all nodes back and lets them act. The rotations must then finish soon.
+    /// Ends the simulation. Nodes that are down come back, except those that missed a CA rotation,
+    /// which are removed. Once the nodes catch up, any CA or gossip key rotation must finish.
     fn end(&mut self) {
         let ids: Vec<_> = self.nodes.keys().copied().collect();
         for id in &ids {
@@ -321,7 +324,8 @@ fn a_root_rotation_waits_an_hour_for_nodes_that_are_down() {
     assert!(!rotation(&sim), "a node that stays down blocks the rotation");
     let cluster = sim.bench.store.cluster.as_ref().unwrap();
     assert_eq!(cluster.ca_id, Some(new));
-    // Repeating a request with the same `forced` counter must not start another rotation.
+    // `forced` numbers the requested CA rotations. Rotation 1 has finished, so a repeated request
+    // for it must not start another.
     let rotation = CaRotation {
         id: root(9),
         cert_pem: String::new(),

@@ -1,5 +1,5 @@
-//! Leases of addresses and endpoint ids. Choosing a lease changes nothing; the caller then takes
-//! it.
+//! Leases of addresses and endpoint ids. Allocation has two steps: the `choose_*` methods find free
+//! values without changing the store, and `take_leases` records them.
 
 use std::net::IpAddr;
 
@@ -21,11 +21,12 @@ fn held(lease: &EndpointLease) -> impl Iterator<Item = IpAddr> + use<> {
 }
 
 impl Store {
-    /// Chooses the leases that a task needs before it can be scheduled, without taking them.
+    /// Chooses the address leases that a task needs before it can be scheduled, but does not
+    /// allocate them.
     ///
-    /// There is one for each network that the task joins. Its gateway interface (`gw0`) gets one on
-    /// the ingress network if the task publishes ports, or has an IPv6 address that is routed
-    /// outside the cluster.
+    /// The task needs one lease for each network that it joins. Its gateway interface (`gw0`) needs
+    /// a lease on the ingress network in two cases: the task publishes ports, or it has an IPv6
+    /// address that is routed outside the cluster.
     ///
     /// # Errors
     /// A human-readable reason.
@@ -33,7 +34,7 @@ impl Store {
         self.leases_for(task).map_err(|failure| failure.text)
     }
 
-    /// [`Self::choose_leases`], with the cause of its failure.
+    /// Like [`Self::choose_leases`], but the error also has a machine-readable cause.
     pub(super) fn leases_for(&self, task: &Task) -> Result<Vec<EndpointLease>, Failure> {
         let mut endpoint = self.next_endpoint();
         let mut leases = Vec::new();
@@ -76,8 +77,8 @@ impl Store {
         networks.iter().filter_map(|it| self.networks.get(&it.network)).any(Network::is_routed)
     }
 
-    /// The IPv6 address for a task's gateway interface (`gw0`). Some networks have IPv6 addresses
-    /// that are routed outside the cluster, and this is the task's address on the first such
+    /// Returns the IPv6 address for a task's gateway interface (`gw0`). A network's IPv6 addresses
+    /// may be routed outside the cluster. `gw0` reuses the task's address from the first such
     /// network.
     pub(super) fn routed_address(&self, leases: &[EndpointLease]) -> Option<Ipv6Network> {
         let lease = leases.iter().find(|lease| {
@@ -151,7 +152,8 @@ impl Store {
             })
     }
 
-    /// Takes the leases that [`Self::choose_leases`] or [`Self::choose_local_gateway`] chose.
+    /// Allocates to a task the leases that [`Self::choose_leases`] or
+    /// [`Self::choose_local_gateway`] chose.
     pub(super) fn take_leases(
         &mut self,
         at: ApplyContext,
@@ -213,7 +215,8 @@ impl Store {
         self.free_leases(node, leases);
     }
 
-    /// Frees the addresses of leases that were held on a node.
+    /// Frees the addresses of these leases. `node` is where their holder ran. It is needed for
+    /// gateway addresses, which may be allocated per node rather than per network.
     pub(super) fn free_leases(
         &mut self,
         node: Option<NodeId>,

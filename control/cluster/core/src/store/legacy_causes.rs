@@ -77,8 +77,9 @@ fn classify_error(err: &str) -> Cause {
     }
 }
 
-/// Classifies a "no suitable node" message. The scheduler lists its reasons in parentheses, and the
-/// user's constraints come after them.
+/// Derives the cause from a "no suitable node" message. Only the scheduler's list of reasons in
+/// parentheses is read. The text after the list is ignored, because it quotes the user's
+/// constraints.
 fn classify_refusal(reasons: &str) -> Cause {
     let listed = reasons.trim_start_matches([' ', '(']).split(')').next().unwrap_or_default();
     let of_reason = |reason: &str| match reason.split(' ').next() {

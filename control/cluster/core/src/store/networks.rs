@@ -31,7 +31,8 @@ struct SubnetRequest {
 }
 
 impl SubnetRequest {
-    /// The requests for a network's primary subnet, and for a dual-stack network's second subnet.
+    /// Returns the subnets that a network's spec asks for. The first is IPv4, unless the network is
+    /// IPv6-only. The second is the IPv6 subnet of a dual-stack network.
     fn from_spec(spec: &NetworkSpec) -> (Self, Option<Self>) {
         let (subnet, gateway, ip_range) = (spec.subnet, spec.gateway, spec.ip_range);
         let v4 = Self { family: Family::V4, subnet, gateway, ip_range };
@@ -150,8 +151,10 @@ impl Store {
         })
     }
 
-    /// Makes nodes rotate the keys of one encrypted network, or of all if `network` is `None`. It
-    /// advances the network's `rotated` revision, against which nodes compare their keys.
+    /// Makes nodes rotate the keys of one encrypted network, or of all if `network` is `None`.
+    ///
+    /// It stores the current revision in the network's field `rotated`. Nodes then replace any keys
+    /// that they agreed on before that revision.
     pub(super) fn rotate_keys(
         &mut self,
         at: ApplyContext,
@@ -326,7 +329,8 @@ impl Store {
     }
 }
 
-/// Whether a route counts for overlaps. A default route overlaps every subnet, so it is ignored.
+/// Whether a route of a node's host can conflict with a new network's subnet. A default route
+/// overlaps every subnet, so it does not count.
 fn is_specific_route(route: &IpNetwork) -> bool {
     route.prefix() > 0
 }

@@ -63,7 +63,8 @@ impl Store {
         Ok(Outcome::Node(number))
     }
 
-    /// Rejects a manager that would not understand the log.
+    /// Refuses the manager role to a node whose release is too old to understand this cluster's
+    /// raft log.
     fn check_manager_level(&self, role: Role, node: &NodeDescription) -> Result<(), Rejection> {
         if role == Role::Worker || node.level >= self.level {
             return Ok(());
@@ -128,9 +129,9 @@ impl Store {
             let Some(node) = self.nodes.get_mut(&report.id) else { continue };
             let before = (node.status.clone(), node.description.clone());
             if let Some(status) = &report.status {
-                // When a node leaves, the deadline for stopping its tasks counts from
-                // `lost_since_ms`. Reset that time, so that a node that was already lost still gets
-                // the full period.
+                // A node that leaves the cluster gets some time to stop its tasks, counted from
+                // `lost_since_ms`. Reset that timestamp, so that a node that was already marked as
+                // lost still gets the full time.
                 if resets_timer_on_leave && status.has_left() && !node.status.has_left() {
                     node.lost_since_ms = None;
                 }
@@ -214,8 +215,9 @@ impl Store {
         }
     }
 
-    /// Whether a node may be a manager. This copy of the store may be stale, so an unknown node
-    /// counts as one unless it is listed as a removed manager.
+    /// Whether `id` could be a current manager. An unknown node could be: this copy of the store
+    /// may be too stale to show that it has joined. The exception is a node that is listed as a
+    /// removed manager.
     #[must_use]
     pub fn may_be_manager(&self, id: NodeId) -> bool {
         match self.nodes.get(&id) {

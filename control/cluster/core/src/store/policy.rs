@@ -34,12 +34,14 @@ pub(crate) fn asks_for_policy(spec: &ServiceSpec, old: Option<&Service>) -> bool
 }
 
 impl Store {
-    /// The value of [`Service::has_policy`] for a new spec.
+    /// Whether the network policy labels of `spec` will be in effect once it is stored. The result
+    /// becomes [`Service::has_policy`].
     pub(super) fn will_have_policy(&self, spec: &ServiceSpec, old: Option<&Service>) -> bool {
         self.level.has_policy() && asks_for_policy(spec, old)
     }
 
-    /// The value of [`crate::model::Network::denies`] for a new network.
+    /// Whether a new network will deny its members' connections by default. The result becomes
+    /// [`crate::model::Network::denies`].
     pub(super) fn will_deny(&self, spec: &NetworkSpec) -> bool {
         let is_requested = spec.labels.get(POLICY).is_some_and(|value| value == DENY);
         is_requested && self.level.has_policy() && !spec.ingress
@@ -69,12 +71,13 @@ impl Store {
         }
     }
 
-    /// Refuses a container that is on a `mesh.policy=deny` network, if another of its interfaces
-    /// would escape that policy.
+    /// Refuses to attach a container to a `mesh.policy=deny` network if another of the container's
+    /// interfaces would escape that policy.
     ///
-    /// An interface escapes if it is a backend of a different service, because it then follows that
-    /// service's rules. Denying that service's connections too is no solution: one container could
-    /// then cut off all of the service's tasks.
+    /// An interface that is a backend of a service follows that service's rules. So it escapes,
+    /// unless the container is also a backend of the same service on a denying network. Extending
+    /// the denial to the service is no solution: one container could then cut off all of the
+    /// service's tasks.
     pub(super) fn check_attached_policy(&self, new: &Attachment) -> Result<(), Rejection> {
         let denying = new.interfaces().filter_map(|(interface, lease)| {
             self.denies(lease.kind.network()?).then_some(interface)
@@ -112,7 +115,8 @@ impl Store {
         self.tasks.of(service).next().is_some() || self.attached_for(service).next().is_some()
     }
 
-    /// Keeps a [`RemovedService`] if tasks or attachments outlive the service.
+    /// Keeps a [`RemovedService`] if tasks or attachments outlive the service, so that its network
+    /// policy still applies to them.
     pub(super) fn retain_removed_service(&mut self, service: Service) {
         let Service { id, spec, has_policy, .. } = service;
         if self.level.has_policy() && self.has_members(id) {

@@ -17,8 +17,8 @@ use crate::{
 };
 
 impl Store {
-    /// The published ports, with unspecified port numbers chosen. Previously leased numbers are
-    /// kept.
+    /// Returns the service's published ports, choosing a number for each port that `spec` leaves
+    /// open. In an update, such a port keeps the number that was chosen for it before (in `old`).
     pub(super) fn choose_ports(
         &self,
         id: ServiceId,
@@ -38,10 +38,10 @@ impl Store {
         };
         for port in ports.iter().filter(|port| port.published != 0) {
             let key = (port.protocol, port.published);
-            // A node that joined later may use an already published port for mesh itself, for
-            // example as its ESP port. That conflict must not block updates that keep the port.
-            // While a manager may still run release 1, such an update is rejected, as that release
-            // does.
+            // An update may keep a port that the service already publishes, even if the port now
+            // conflicts. For example, a node that joined later may use it as its ESP port. Release
+            // 1 rejects such an update, and all managers must agree, so this exception applies only
+            // once no manager runs release 1.
             let is_unchanged = self.level > Level::FIRST && before.contains(&key);
             if let Some(purpose) = reserved(self, key).filter(|_| !is_unchanged) {
                 return Err(Rejection::Invalid(format!(
@@ -70,7 +70,8 @@ impl Store {
         let more = (self.level >= Level::from(3)).then_some(MORE_LEASED_PORTS);
         let lowest = *more.as_ref().unwrap_or(&LEASED_PORTS).start();
         // A service may ask for thousands of ports, so each search for a free number continues
-        // where the previous search ended. The numbers that it skipped are still taken.
+        // where the previous one ended. That misses nothing, because no number is freed during this
+        // loop.
         let mut unused = BTreeMap::new();
         for port in ports.iter_mut().filter(|port| port.published == 0) {
             let protocol = port.protocol;
@@ -120,9 +121,11 @@ impl Store {
     }
 }
 
-/// The published port numbers that an updated service may reuse for ports whose spec gives no
-/// number, keyed by protocol and target port. `old` holds the ports that the service published so
-/// far, and `requested` the ports as its old spec listed them.
+/// Returns the published port numbers that a service may keep in an update, keyed by protocol and
+/// target port. They are reused for ports to which the new spec gives no number.
+///
+/// `old` holds the ports that the service has published so far. `requested` holds them as the old
+/// spec listed them, before the cluster filled in numbers.
 fn leased_by_target(old: &[PortSpec], requested: &[PortSpec]) -> BTreeMap<PortKey, VecDeque<u16>> {
     let requested: BTreeSet<&PortSpec> = requested.iter().collect();
     let mut leased: BTreeMap<PortKey, VecDeque<u16>> = BTreeMap::new();
@@ -136,24 +139,26 @@ fn leased_by_target(old: &[PortSpec], requested: &[PortSpec]) -> BTreeMap<PortKe
 
 /// The gossip port.
 pub(super) const MEMBERSHIP_PORT: u16 = 7946;
-/// The destination port of the UDP packets that travel encrypted inside ESP. Unencrypted packets
-/// for this port are dropped.
+/// VXLAN's UDP port inside ESP, used by encrypted networks. It cannot be published, because nodes
+/// drop unencrypted packets to this port.
 pub(super) const ESP_INNER_PORT: u16 = 4790;
 
-/// The port on which a node receives packets of encrypted networks. A node that reports no port may
-/// still use the default port.
+/// The UDP port on which a node receives packets of encrypted networks. If the node reports no
+/// port, the default is assumed, since the node may still be listening there.
 pub(super) fn esp_port(node: &NodeDescription) -> u16 {
     node.esp_port.unwrap_or(NodeRecord::ESP_PORT)
 }
 
-/// Names the part of mesh that uses a port on the nodes. Publishing that port would take its
-/// traffic away, because the routing mesh sees packets before the host does.
+/// If mesh itself uses this port on the nodes, returns what for. Such a port must not be published:
+/// the routing mesh sees packets before the host does, so it would divert mesh's own traffic to the
+/// service.
 pub(super) fn reserved(store: &Store, key: (Protocol, u16)) -> Option<&'static str> {
     let data = store.cluster.as_ref().map_or(4789, |cluster| cluster.spec.data_path_port);
     match key {
         (Protocol::Tcp, 2377) => Some("its managers"),
-        // Release 1 reserves only port 2377 for managers, so other manager ports are reserved only
-        // once all managers are newer.
+        // A manager may listen on a port other than 2377, but release 1 does not reserve such
+        // ports. All managers must reach the same decision, so reserve them only once no manager
+        // runs release 1.
         (Protocol::Tcp, port) if store.level > Level::FIRST && is_manager_port(store, port) => {
             Some("its managers")
         }

@@ -29,7 +29,8 @@ impl Store {
         task.node.or_else(|| self.destination(task.service, task.replaces?))
     }
 
-    /// The nodes that accept no tasks now, but might after the command.
+    /// The nodes that accept no tasks now, but might once `command` is applied. If one of them then
+    /// does, automatic rebalancing is scheduled.
     pub(super) fn possible_arrivals(&self, command: &Command) -> Vec<NodeId> {
         let mut nodes = match command {
             _ if !self.level.has_rebalancing() => Vec::new(),
@@ -68,8 +69,9 @@ impl Store {
                 service.spec.name
             )));
         }
-        // Keep a rebalancing that is scheduled for later. It is for a node that joined or returned
-        // after this plan was made.
+        // If an automatic rebalancing is scheduled for later, keep its due time. It was triggered
+        // by a node that joined or returned after `moves` was computed, so `moves` does not cover
+        // that node.
         let due_ms = before.and_then(|it| it.due_ms).filter(|due_ms| *due_ms > at.now_ms);
         let (planned, moves) = (at.revision, moves.clone());
         self.rebalances.insert(id, Rebalance { due_ms, planned, moves, ..Rebalance::default() });

@@ -19,22 +19,26 @@ use crate::{
     model::{NodeState, NodeStatus, Recovered, Role},
 };
 
-/// An upper bound on a cluster's average write rate. At this rate, revisions stay exact in JSON
-/// (2^53) for 2,800 years.
+/// An assumed upper bound on a cluster's average write rate. A recovery uses it to estimate the
+/// highest revision from the cluster's age. At this rate, revisions stay exact in JSON (below 2^53)
+/// for 2,800 years.
 const REVISIONS_PER_MS: u64 = 100;
 /// A cluster is assumed to lease, on average, at most one endpoint id in this many milliseconds. At
 /// that rate the 40-bit ids last 139 years.
 const MS_PER_ENDPOINT: u64 = 4;
-/// An extra margin for a young cluster, which may have used revisions and endpoint ids faster than
-/// `REVISIONS_PER_MS` and `MS_PER_ENDPOINT` assume.
+/// A recovery estimates from the cluster's age how many revisions and endpoint ids were used, and
+/// adds this margin. It covers a young cluster that used them faster than `REVISIONS_PER_MS` and
+/// `MS_PER_ENDPOINT` assume.
 const BURST: u64 = 1 << 24;
 /// How many revisions and endpoint ids a recovery skips beyond the highest known value.
 const LARGE_GAP: u64 = 1 << 16;
-/// How many VNIs and node numbers a recovery skips. The gap is small because both have only 24
-/// bits. For node numbers, that limit comes from XFRM policies.
+/// How many VNIs and node numbers a recovery skips beyond the highest known value, in case more
+/// were used. The gap is small because both have only 24 bits. For node numbers, that limit comes
+/// from XFRM policies.
 const SMALL_GAP: u64 = 1 << 12;
 
-/// The highest revision and ids that are known to have been used. A recovery continues above them.
+/// The highest revision and ids that are known to have been used. A recovered cluster starts its
+/// counters above them, so that none is used twice.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Default, Serialize, Deserialize)]
 pub struct Marks {
     pub revision: Revision,

@@ -1,7 +1,8 @@
 //! Keeps a replaced root certificate for as long as a user of the remote API may still trust it.
 //!
-//! This needs no check of `Store::level`. Only a cluster with users keeps replaced roots, and every
-//! release that supports users keeps them.
+//! There is no need to check `Store::level` for managers that are too old for this feature.
+//! Replaced roots are kept only if the cluster has users, and every release that supports users
+//! also has this feature.
 
 use super::{ApplyContext, Store};
 use crate::model::RetiredRoot;

@@ -88,8 +88,9 @@ fn start_services(count: u16) -> Vec<Duration> {
     times
 }
 
-/// Compares the fastest of the first 50 services with the fastest of the last 50, to filter out
-/// noise from other processes. `cargo xtask nightly scale` runs this with 10,000 services.
+/// Starting a service must not get much slower as the store grows. The test compares the first 50
+/// starts with the last 50, and takes the fastest of each group to filter out noise from other
+/// processes. `cargo xtask nightly scale` runs it with 10,000 services.
 #[test]
 fn the_last_service_costs_about_as_much_as_the_first() {
     let count = std::env::var("MESH_SCALE_SERVICES").map_or(200, |count| count.parse().unwrap());

@@ -148,8 +148,9 @@ impl Store {
             };
             match (next, service.update.as_ref().and_then(|update| update.completed_ms)) {
                 (Some(state), _) => service.begin(at, state, "update in progress".into()),
-                // This change starts no update. Clear the status of the earlier, completed update,
-                // or a waiting client would take it for the result of this change.
+                // This change of the spec starts no rolling update. Clear the status of the last
+                // completed update, or a waiting client would take it for the result of this
+                // change.
                 (None, Some(_)) => service.update = None,
                 (None, None) => {}
             }
@@ -170,7 +171,8 @@ impl Store {
         }
     }
 
-    /// Applies the leader's decision about an update: see [`crate::command::TaskChange::Update`].
+    /// Moves a service's rolling update to the `state` that the leader has decided on, and starts a
+    /// rollback if that state asks for one. See [`crate::command::TaskChange::Update`].
     pub(super) fn advance_update(
         &mut self,
         at: ApplyContext,

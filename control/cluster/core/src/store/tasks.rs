@@ -16,8 +16,8 @@ use crate::{
     model::{Place, Service, Stop, Task, UpdateFailure},
 };
 
-/// The tasks that may hold named generic resources, by node. Computed lazily and at most once per
-/// command, because most commands never need it.
+/// For each node, the tasks that may hold its named generic resources, such as GPUs. Computed
+/// lazily and at most once per command, because most commands never need it.
 type Holders = Option<BTreeMap<NodeId, Vec<TaskId>>>;
 
 impl Store {
@@ -418,7 +418,8 @@ impl Task {
         (self.made, self.id)
     }
 
-    /// Whether the restart policy's window has passed since its first counted attempt.
+    /// Whether more time than the restart policy's `window` has passed since counting of restart
+    /// attempts began.
     #[must_use]
     pub fn window_over(&self, now_ms: u64) -> bool {
         let since_ms = now_ms.saturating_sub(self.attempts_since_ms);

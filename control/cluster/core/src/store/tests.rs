@@ -122,9 +122,10 @@ fn older_managers_get_only_main_routes_and_no_overlap() {
     bench.apply(Command::RaiseLevel(Level::from(2))).unwrap();
     let mut node = new_node(2, Role::Worker);
     node.description.dns_servers.insert("10.0.1.53".parse().unwrap());
-    // A route outside the main routing table, such as a VPN's, covers the whole address pool.
-    // Managers of older releases do not see such routes. All managers must choose the same subnets,
-    // so the route must be ignored.
+    // Give the node a route that covers the whole address pool but is outside the main routing
+    // table, as a VPN's may be. The cluster still has managers of an older release, which cannot
+    // see such routes. All managers must allocate the same subnet, so this release must ignore the
+    // route too.
     node.description.extra_routes.insert("10.0.0.0/8".parse().unwrap());
     bench.apply(Command::AddNode(Box::new(node)).fit(bench.store.level).unwrap()).unwrap();
     let app = bench.create_network(1, network("app", None));
@@ -623,9 +624,9 @@ fn a_worker_moves_to_an_address_that_nobody_has() {
     assert!(error_text(bench.apply(to(1, 9))).contains("is a manager"));
     bench.apply(to(2, 9)).unwrap();
     assert_eq!(bench.store.nodes[&node_id(2)].address, ([192, 0, 2, 9], 2377).into());
-    // Once node 3 is down, node 2 may take its address. The revision stream has only one node
-    // record per address, normally for the newer node. In this case it must list node 2, because
-    // only node 2 is up.
+    // Once node 3 is down, node 2 may take its address. If two nodes have the same address, the
+    // revision stream lists only one of them, normally the newer. Here it must list the older node
+    // 2, because node 3 is down.
     bench.node_state(3, NodeState::Down);
     bench.apply(to(2, 3)).unwrap();
     let mut log = RecordLog::default();
@@ -674,8 +675,9 @@ fn leased_ports_go_on_below_their_range_once_it_is_used_up() {
     }
 }
 
-/// Also guards the speed of leasing: if the search for a free number restarted for each port, this
-/// test would take hours.
+/// One service leases all 12,768 automatically assigned ports, and must keep them across an update.
+/// This also tests speed: if the search for a free port restarted for each port, the test would
+/// take hours.
 #[test]
 fn one_service_can_lease_all_ports_and_keep_them() {
     let mut bench = Bench::with_current_nodes(1);

@@ -17,8 +17,8 @@ const NAME_MAX: usize = 63;
 /// The maximum length of each of these lists: a user's stacks, a user's grants, and the volumes of
 /// a stack that a user owns.
 const LIST_MAX: usize = 256;
-/// The most certificates of one user. A user can have several because a renewal leaves the earlier
-/// certificates valid: a Docker context may still hold one.
+/// The maximum number of certificates per user. A renewal leaves the earlier certificates valid,
+/// since a Docker context may still use one, so a user can have several.
 const CERTIFICATES_MAX: usize = 8;
 
 impl Store {

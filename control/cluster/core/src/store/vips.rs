@@ -11,9 +11,11 @@ use super::{ApplyContext, Family, Store};
 use crate::{command::Rejection, level::Level, model::Holder};
 
 impl Store {
-    /// Chooses one VIP for each family of each network, keeping existing VIPs. The VIP on the
-    /// ingress network exists only because clients list it with the published ports. No traffic is
-    /// balanced by that address.
+    /// Chooses a service's VIPs: one for each address family of each of its networks. VIPs in `old`
+    /// are kept.
+    ///
+    /// A service with published ports also gets a VIP on the ingress network, but only because API
+    /// clients display it. No traffic to that VIP is balanced.
     pub(super) fn choose_vips(
         &self,
         spec: &ServiceSpec,
@@ -22,8 +24,9 @@ impl Store {
         if spec.endpoint_mode == EndpointMode::Dnsrr {
             return Ok(Vec::new());
         }
-        // Release 1 leases no VIP on the ingress network, so none is leased until all managers are
-        // newer. Services from before that upgrade get the VIP at their next update.
+        // Managers of release 1 lease no VIP on the ingress network, and all managers must compute
+        // the same leases. So that VIP is leased only once all managers are newer. Services created
+        // before then get it at their next update.
         let published = !spec.ports.is_empty() && self.level > Level::FIRST;
         let ingress = self.ingress().filter(|_| published).map(|network| network.id);
         let joined = spec.networks.iter().map(|attachment| attachment.network);
@@ -68,8 +71,9 @@ impl Store {
                 network.lease(*vip, Holder::Vip(id));
             }
         }
-        // Add subnets to nearly full networks only after all VIPs are leased. A network's count of
-        // used addresses assumes that each lease holder already has an address of every family.
+        // Add subnets to nearly full networks only after all VIPs are leased. A dual-stack network
+        // computes its usage by halving its number of leases, so the result would be too low
+        // between a service's IPv4 lease and its IPv6 lease.
         for (network, _) in new {
             self.grow(at, *network);
         }

@@ -14,8 +14,11 @@ use crate::{
     store::{ObjectId, Store},
 };
 
-/// The expanded `--hostname` of a task. `None` if it equals the node's name. Metrics exporters
-/// often take their node's name, and DNS must still resolve that name to the node.
+/// Returns a task's `--hostname` for DNS, with its template expanded.
+///
+/// Returns `None` if the task has none, or if it equals the node's name. Tasks such as metrics
+/// exporters often take their node's name, which must still resolve to the node and not to the
+/// task.
 pub(crate) fn hostname(store: &Store, task: &Task, node: &Node) -> Option<String> {
     task.spec.hostname.as_ref()?;
     let (service, no_labels) = (store.services.get(&task.service), Labels::new());
@@ -36,8 +39,9 @@ pub(crate) fn hostname(store: &Store, task: &Task, node: &Node) -> Option<String
 
 /// The last seen host name and architecture of each node, which `--hostname` templates can use.
 ///
-/// When either changes, a scan of all tasks must find the node's tasks. Most changes to a node
-/// leave both values alone, so comparing them avoids most scans.
+/// When either changes, the host names of the node's tasks must be expanded again, and finding
+/// those tasks takes a scan of all tasks. Most changes to a node leave both values alone, so
+/// comparing them avoids most scans.
 #[derive(Debug, Default)]
 pub(super) struct HostnameInputs(BTreeMap<NodeId, (String, String)>);
 
@@ -48,8 +52,9 @@ impl HostnameInputs {
         store: &Store,
         changes: &BTreeSet<ObjectId>,
     ) -> Vec<TaskId> {
-        // A change of the service affects only host names with templates. A change of the node
-        // affects fixed names too, because a name that equals the node's is left out of the record.
+        // A service's change affects only the host names that use templates. A node's change
+        // affects fixed names too, because a task's endpoint record omits a host name that equals
+        // its node's name.
         let is_template = |task: &&Task| task.spec.container.templates;
         let mut tasks: Vec<&Task> = Vec::new();
         for change in changes {
@@ -127,8 +132,9 @@ mod tests {
         assert_eq!(follow(&bench.store, &mut log, &mut set), ["db-1.n1", "db-2.n1"]);
         assert_eq!(set.services[&(app, db)].stack.as_deref(), Some("shop"));
 
-        // Rename the node, then change the service's label. The host names must follow both
-        // changes, or this manager would disagree with a freshly started one.
+        // Rename the node, then change the service's label. The incrementally updated host names
+        // must follow both changes. Otherwise this manager would disagree with a restarted one,
+        // which derives all records afresh.
         describe(&mut bench, "n9");
         assert_eq!(follow(&bench.store, &mut log, &mut set), ["db-1.n9", "db-2.n9"]);
         bench

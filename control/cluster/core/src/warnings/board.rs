@@ -15,9 +15,11 @@ use crate::{
 #[derive(Debug, Default)]
 pub struct Board {
     polled: Option<Revision>,
-    /// The warnings by service (`None` for node warnings). The flag says whether the warning's
-    /// event was sent. A service with starting tasks has an entry even without warnings, so that
-    /// each poll checks it: a task can hang without any change to the store.
+    /// The current warnings of each service, and the nodes' warnings under the key `None`. Each
+    /// warning's `bool` says whether its event has been sent.
+    ///
+    /// Every poll checks the services in this map. So a service with starting tasks is listed even
+    /// if it has no warnings, because a task can hang without any change to the store.
     seen: BTreeMap<Option<ServiceId>, BTreeMap<Warning, bool>>,
 }
 
@@ -52,8 +54,8 @@ impl Board {
             sources
                 .extend(store.services.values().filter(|it| it.has_policy).map(|it| Some(it.id)));
         }
-        // The warning about nodes with an outdated DNS resolver also depends on which tasks run
-        // there. So when a service changes, recompute the node warnings (the key `None`) too.
+        // The warning about a node's outdated DNS resolver depends on which tasks run on that node.
+        // So when a service changes, also recompute the nodes' warnings, which have the key `None`.
         if !sources.is_empty() && old_resolvers::exist(store) {
             sources.insert(None);
         }

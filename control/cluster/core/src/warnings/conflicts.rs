@@ -16,9 +16,9 @@ use crate::{model::Node, store::Store};
 /// identity is in use on two machines.
 #[must_use]
 pub fn all(store: &Store) -> Vec<Warning> {
-    // Two machines with one address can both stay ready, if they have sessions with different
-    // managers. `owners` finds such duplicates in one pass, which avoids searching all nodes for
-    // each healthy node.
+    // `running_conflict` searches all nodes, so call it only for suspects. A healthy status does
+    // not clear a node: two machines with one address can both stay ready if they talk to different
+    // managers. `owners` catches those, by remembering the first node seen with each address.
     let mut owners = BTreeMap::new();
     let suspect = |node: &&Node| {
         let is_taken = |ip| *owners.entry(ip).or_insert(node.id) != node.id;

@@ -9,7 +9,8 @@ use crate::{model::Service, store::Store};
 /// The name of the program that holds each port, keyed like `22/tcp`.
 pub type Held = BTreeMap<String, String>;
 
-/// The warnings for a service, based on the nodes' stored descriptions.
+/// Returns warnings about the service's published ports that other programs occupy. It uses the
+/// port conflicts that the nodes last reported to the store.
 #[must_use]
 pub fn known(store: &Store, service: &Service) -> Vec<String> {
     if service.ports.is_empty() {

@@ -1,5 +1,4 @@
-//! Reduces the warnings about packet loss between two nodes to one, although both nodes report the
-//! loss.
+//! Both ends of a lossy path warn about it. This module keeps only one of the two warnings.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -7,9 +6,11 @@ use mesh_types::NodeId;
 
 use super::{Kind, NodeWarning};
 
-/// Both ends of a lossy path report it, and each blames its peer. This keeps only the report that
-/// blames the node with more lossy paths. If one node has a bad link, the remaining reports all
-/// name that node, and merge into one line.
+/// Keeps one packet loss warning for each path.
+///
+/// Both ends of a lossy path report it, and each blames the other. The report that is kept blames
+/// the end that has more lossy paths. So if one node has a bad connection, all remaining reports
+/// name that node, and are shown as one line.
 pub(super) fn deduplicate(reports: &mut Vec<(NodeWarning, NodeId, &str)>) {
     let path = |(warning, node, _): &(NodeWarning, NodeId, &str)| {
         Some((*node, warning.peer.filter(|_| warning.kind == Kind::PathLoss.name())?))

@@ -5,8 +5,8 @@ use crate::{level::Level, model::Node, store::Store};
 
 pub(super) fn all(store: &Store) -> Vec<Warning> {
     let mut old: Vec<&Node> = store.older_nodes(Level::has_ipv6).collect();
-    // The features checked here cannot be used until all managers run the release that introduced
-    // IPv6. Until then there is nothing to warn about.
+    // These warnings are about features that cannot be turned on until all managers run a release
+    // with IPv6 support. Until then, older nodes miss nothing.
     if old.is_empty() || !store.level.has_ipv6() {
         return Vec::new();
     }

@@ -77,7 +77,8 @@ fn live<'a>(store: &'a Store, service: &'a Service) -> impl Iterator<Item = (&'a
     tasks.filter_map(move |task| Some((task, node_of(store, task)?)))
 }
 
-/// The names whose answers depend on the resolver's release.
+/// The DNS names that resolve differently on a worker of an older release, whose resolver knows
+/// neither tasks' host names nor stacks.
 #[derive(Default)]
 struct Names<'a> {
     /// For each network, the services whose tasks can be looked up by their `--hostname`.

@@ -1,5 +1,6 @@
-//! Warnings about subnets that overlap a host's addresses, routes or DNS servers. Tasks look for
-//! those addresses on their own network, and so cannot reach the real hosts.
+//! Warnings about networks whose subnet overlaps a host's addresses, routes or DNS servers. A task
+//! treats every address in its subnet as part of the overlay, so it cannot reach an external
+//! machine with such an address.
 
 use std::{
     collections::{BTreeMap, BTreeSet},
@@ -23,7 +24,7 @@ const WIDEST_ROUTE: u8 = 8;
 /// published port even if the client's address lies in one of the task's subnets.
 const REPLY_RULES_LEVEL: u8 = 3;
 
-/// A host's route or DNS server that overlaps a subnet.
+/// A route or DNS server of a host that conflicts with one of the cluster's subnets.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
 pub enum Overlap {
     /// A route, an address or a next hop.
@@ -55,9 +56,10 @@ impl fmt::Display for Overlap {
     }
 }
 
-/// What to do about an overlap. The ingress network needs different advice: it cannot be removed,
-/// and the overlap also affects the hosts, because each node has routes to its tasks' ingress
-/// addresses.
+/// Returns the advice for a network whose subnet overlaps a host's route or DNS server.
+///
+/// The ingress network gets different advice, because it cannot be removed. Its overlap also
+/// affects the hosts themselves, since each node has routes to its tasks' ingress addresses.
 #[must_use]
 pub fn remedy(ingress: bool) -> &'static str {
     if ingress {
@@ -107,9 +109,9 @@ pub(super) fn of_gateway_range(node: &NodeDescription) -> Option<NodeWarning> {
     Some(NodeWarning::new(Kind::SubnetOverlap, &text))
 }
 
-/// An addition to the overlap warning that names the nodes of earlier releases. Tasks on those
-/// nodes have a further problem: they cannot answer a published port's client if its address lies
-/// in the overlapping subnet.
+/// Returns extra text for a warning about an overlapping subnet, if some nodes run an earlier
+/// release. Tasks on those nodes cannot answer a published port's client whose address lies in that
+/// subnet.
 fn of_old_nodes(store: &Store) -> Option<String> {
     let is_old =
         |node: &&Node| node.description.level.get() < REPLY_RULES_LEVEL && !node.status.has_left();

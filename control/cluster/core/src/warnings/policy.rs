@@ -100,9 +100,11 @@ pub(super) fn ignored_labels(store: &Store, service: &Service) -> Vec<String> {
     all
 }
 
-/// Warns about policy rules that name a service that does not exist. [`of_service`] omits this
-/// warning, because a stack's services are created one after another, so a rule may name a service
-/// that is about to be created.
+/// Warns about policy rules that name a service that does not exist.
+///
+/// This warning is not part of the response to a create or update ([`of_service`]). A stack's
+/// services are created one after another, so at that point a rule may name a service that is about
+/// to be created.
 pub(super) fn unknown_peers(store: &Store, service: &Service) -> impl Iterator<Item = String> {
     Direction::BOTH.into_iter().filter_map(|direction| {
         let unknown = unknown_services(store, service.id, direction);

@@ -67,15 +67,16 @@ impl PrivateOnly {
         Self(unmapped.filter(|node| is_private(node.address.ip())).map(explain).collect())
     }
 
-    /// The cause and the remedy, if this node is known only by a private address.
+    /// If `node` is known only by a private address, returns a message that says why and how to fix
+    /// it.
     #[must_use]
     pub fn why(&self, node: NodeId) -> Option<&str> {
         self.0.get(&node).map(String::as_str)
     }
 
-    /// Of two nodes that cannot reach each other, returns the node that is known only by a private
-    /// address. Returns `None` if neither is, and also if both are, because two such nodes should
-    /// reach each other.
+    /// Decides which node is at fault when two nodes cannot reach each other. If exactly one of
+    /// them is known only by a private address, returns that node. If both are, their addresses do
+    /// not explain the failure, so the result is `None`.
     #[must_use]
     pub fn blamed(&self, one: NodeId, other: NodeId) -> Option<NodeId> {
         match [one, other].map(|node| self.0.contains_key(&node)) {
@@ -85,9 +86,11 @@ impl PrivateOnly {
         }
     }
 
-    /// Replaces "peer is unreachable" warnings with their cause, where one of the two nodes is
-    /// known only by a private address. Those warnings are removed from `reports`, and one warning
-    /// is returned for each such node. `reports` pairs each warning with the node that reported it.
+    /// Replaces "peer is unreachable" warnings with a warning about their cause, if the cause is a
+    /// node that is known only by a private address.
+    ///
+    /// `reports` pairs each warning with the node that reported it. The explained warnings are
+    /// removed from it. The result has one warning for each node at fault.
     pub(super) fn explain(
         &self,
         store: &Store,

@@ -14,7 +14,8 @@ use crate::{
 pub(super) struct Diagnosis {
     pub(super) text: String,
     pub(super) cause: Option<Cause>,
-    /// No node accepts the task, so `service why` has the details.
+    /// Whether no node accepts the task. If so, `meshctl service why` can give the user the
+    /// details.
     pub(super) unplaced: bool,
 }
 

@@ -19,7 +19,8 @@ use crate::{
     store::Store,
 };
 
-/// A task that has run this long is healthy, regardless of its predecessors' failures.
+/// Once a task has run this long, the failures of the tasks that it replaced no longer cause a
+/// warning.
 const SETTLED_MS: u64 = 60_000;
 /// Once a slot (or node, in a global service) has a running task again, task failures older than
 /// this cause no warning.
@@ -37,7 +38,8 @@ const PULL_HANG_TIMEOUT: Duration = Duration::from_secs(600);
 /// A service's tasks in one slot or on one node, the newest first.
 type History<'a> = Vec<&'a Task>;
 
-/// The warnings of one service, except those that nodes report.
+/// Returns the warnings about one service that can be derived from the store. Warnings that nodes
+/// detect and report themselves are not included.
 #[must_use]
 pub fn of_service(store: &Store, service: &Service, now_ms: u64) -> Vec<Warning> {
     if service.removing {
@@ -62,9 +64,9 @@ pub fn of_service(store: &Store, service: &Service, now_ms: u64) -> Vec<Warning>
         held_ports::known(store, service).into_iter().map(|text| (Kind::PortHeld, text.into())),
     );
     found.extend(autoscaling(store, service).map(|text| (Kind::Autoscale, text.into())));
-    // Report a failed rebalance only if the spec has not changed since. An update reschedules all
-    // tasks anyway. The new spec may also rule out another rebalance, and the warning could then
-    // never be cleared.
+    // Warn of a failed rebalance only if the service has not been updated since, because an update
+    // reschedules all tasks anyway. Besides, only another rebalance would clear the warning, and
+    // the new spec may not allow one.
     let rebalance = store.rebalances.get(&service.id);
     if let Some(failed) =
         rebalance.filter(|it| it.failures > 0 && it.planned > service.spec_version)
@@ -180,9 +182,10 @@ fn is_pulling(task: &Task) -> bool {
     task.status.cause == Some(Cause::Pulling)
 }
 
-/// Whether a starting task is hung. The timeout counts from the last change to any field of the
-/// task, not just to its observed state. A task may have waited for a long time before the managers
-/// allowed it to start, and that wait must not count.
+/// Whether a starting task is hung.
+///
+/// A task may wait a long time before the managers let it start, and that wait must not count. So
+/// the timeout runs from the last change to any field of the task, including its desired state.
 fn is_hung(task: &Task, now_ms: u64) -> bool {
     let mut allowed = if is_pulling(task) { PULL_HANG_TIMEOUT } else { HANG_TIMEOUT };
     // Allow time for a first health check even if the spec has none: the image may define one,
@@ -330,8 +333,8 @@ fn failing(store: &Store, places: &[History<'_>], now_ms: u64) -> Option<Diagnos
         if !task.status.err.is_empty() {
             troubled.push(task);
         }
-        // Also report problems of tasks that are newer than the running task. A start-first update
-        // has such tasks.
+        // In a start-first update, the old task keeps running while its replacement starts. So also
+        // report problems of tasks that are newer than the running one.
         let next = tasks[..at].iter().filter(|next| is_wanted(next) && has_problem(next, now_ms));
         troubled.extend(next.copied());
         let is_recent_failure =

@@ -77,8 +77,8 @@ fn a_hung_task_is_reported() {
         let message = texts(&bench).join("|");
         let hangs = format!("0 of 1 tasks run: a task hangs in state {} (on n1)", state.name());
         assert!(message.contains(&hangs), "{message}");
-        // The warning must produce an event at the second poll that sees it, although the store has
-        // not changed.
+        // A warning produces an event once two polls have seen it. That must also work for this
+        // warning, which arose because time passed and not because the store changed.
         let events = [(); 2].map(|()| board.poll(&bench.store, bench.now_ms).len());
         assert_eq!(events, [0, 1]);
         bench.run();

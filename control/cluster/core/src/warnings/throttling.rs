@@ -20,9 +20,11 @@ const INTERVALS: usize = 8;
 const BEGIN: usize = 4;
 /// The throttling warning ends after this many sampling intervals in a row without throttling.
 const END: usize = 3;
-/// The warning ends after [`END`] unthrottled intervals. That number doubles each time the warning
-/// returns, at most this many times. Otherwise a periodic load would raise and clear the warning in
-/// every cycle, and each change is a write to the raft log.
+/// The maximum number of times that the quiet period doubles.
+///
+/// The throttling warning ends after a quiet period, initially [`END`] unthrottled intervals. The
+/// period doubles each time the warning returns. Without that, a periodic load would raise and
+/// clear the warning in every cycle, and each change is a write to the raft log.
 const DOUBLINGS_MAX: u32 = 5;
 
 /// The recent throttling of one task.

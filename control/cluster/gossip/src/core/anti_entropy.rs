@@ -135,8 +135,9 @@ impl Gossip {
             if update.state() != State::Down {
                 return Some(update);
             }
-            // The peer may have been partitioned, and consider every member dead. So a member that
-            // the peer reports as dead only becomes a suspect, which this node queries itself.
+            // A peer that was partitioned may wrongly consider every member dead. So when the peer
+            // reports a member as dead, only mark that member as a suspect, and let this node check
+            // it directly.
             let suspect = foca::Member::new(member, update.incarnation(), State::Suspect);
             (known.get(&member.number) == Some(&member)).then_some(suspect)
         });

@@ -33,8 +33,11 @@ impl Gossip {
         self.receive(now, None, datagram)
     }
 
-    /// Handles one datagram. The encrypted part names the sender, so `source` is used only to reach
-    /// an outbound-only sender through its NAT router.
+    /// Handles one datagram that arrived from the address `source`.
+    ///
+    /// The sender is identified by the encrypted content, not by `source`. The address matters only
+    /// if the sender is behind NAT and accepts no inbound connections: datagrams to it must go to
+    /// that address.
     ///
     /// # Errors
     /// [`Reject`] says why the datagram was dropped. The caller only needs to count it.
@@ -74,10 +77,10 @@ impl Gossip {
                 return Ok(());
             }
         };
-        // Learn the sender's address only if the datagram is addressed to this node's current
-        // identity. All members share the key, so an attacker could replay a datagram from any
-        // address if it was meant for another member, or for this node before a restart. Such a
-        // datagram is still answered.
+        // Remember the sender's address only if the datagram is addressed to this run of this node.
+        // A datagram for another member, or from before a restart, also decrypts, because all
+        // members share the key. This node cannot tell whether it is a replay, so an attacker could
+        // use it to plant a false address. Such a datagram is still answered.
         if let (Some(source), Some(count)) = (source, encryption::counter_of(datagram))
             && message.receiver() == Some(self.swim.identity())
         {
@@ -104,8 +107,9 @@ impl Gossip {
         }
     }
 
-    /// Returns a member's distance (network round-trip time). If another member relays the
-    /// datagrams, the detour adds at most the distance to that forwarder.
+    /// Estimates the round-trip time to a member. Datagrams to a member behind NAT may be relayed
+    /// by one of several other members. To cover that detour, the round-trip time to the farthest
+    /// of them is added.
     pub(super) fn distance(&self, member: NodeNumber) -> Duration {
         let forwarders = self.routes.needs_mapping(member).then(|| self.other_forwarders(member));
         let detours = forwarders.iter().flatten().map(|it| self.direct_distance(it.number));
@@ -155,9 +159,9 @@ impl Gossip {
 
 /// Wraps a payload in an envelope that asks another member to relay it to `to`.
 ///
-/// Only a foca packet can be so large that the envelope does not fit. Its last membership update is
-/// then dropped, which frees enough room. The loss is harmless, because each update is sent many
-/// times.
+/// A packet of the SWIM library foca can fill a datagram and leave no room for the envelope. No
+/// other message is that large. The packet's last membership update is then dropped, which frees
+/// enough room. The loss is harmless, because each update is sent many times.
 fn enveloped(to: NodeNumber, payload: &[u8]) -> Vec<u8> {
     let wrapped = Envelope::Forward(to).wrap(payload);
     if wrapped.len() + OVERHEAD > MAX_DATAGRAM

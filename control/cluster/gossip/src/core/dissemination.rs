@@ -21,7 +21,8 @@ impl Gossip {
         self.hints.iter()
     }
 
-    /// Spreads a hint about an endpoint to all members. Does nothing if the hint is not new.
+    /// Gossips a hint (a node's report about the state of an endpoint) to all members. Does nothing
+    /// if the hint is not new.
     pub fn hint(&mut self, now: Duration, hint: Hint) {
         let transmissions = self.hint_transmissions();
         self.hints.merge(now, hint, transmissions);
@@ -70,8 +71,9 @@ impl Gossip {
                 continue;
             }
             match hint.subject {
-                // This node did not know the hint, yet is named as its author. So the hint is from
-                // before a restart or rejoin, or is forged. If it is wrong, send a correction.
+                // The hint says that this node reported on a peer's data path, but this node has no
+                // memory of it. So it was sent before a restart or rejoin, or is forged. If it
+                // contradicts what this node sees now, gossip a correction.
                 Subject::DataPath(peer) if hint.owner == own => {
                     if self.silent.contains(&peer) != (hint.state == HintState::Dead) {
                         self.report_data_path(now, peer);
@@ -82,13 +84,13 @@ impl Gossip {
         }
     }
 
-    /// Spreads this node's current view of a peer's data path to all members.
+    /// Gossips to all members whether a peer currently answers this node's data path probes.
     fn report_data_path(&mut self, now: Duration, peer: NodeNumber) {
         let own = *self.swim.identity();
         let subject = Subject::DataPath(peer);
-        // The new hint must win over any hint that this node sent before a restart and has
-        // forgotten. So its generation is at least `bump`, which is set from the wall clock at each
-        // start.
+        // The hint with the higher generation wins. This one must also beat hints that this node
+        // sent before a restart, whose generations it no longer knows. So use at least `bump`,
+        // which is set from the wall clock at each start.
         let known = self.hints.generation(own.number, subject);
         let generation = known.map_or(0, |known| known.saturating_add(1)).max(own.bump);
         let state = match self.silent.contains(&peer) {

@@ -15,8 +15,9 @@ fn spread(seed: u64, count: u64, far: u64) -> Sim {
     sim
 }
 
-/// Whether any node is suspected within `time`. Checking every 200 ms misses no suspicion, because
-/// refuting one takes a round trip to a distant node, which is longer.
+/// Runs the simulation for `time`, and returns whether gossip suspected any node of having failed.
+/// Polling every 200 ms is enough: a suspicion lasts until it is refuted, and that round trip to a
+/// distant node takes longer.
 fn is_anybody_suspected(sim: &mut Sim, time: Duration) -> bool {
     let end = sim.now + time;
     while sim.now < end {

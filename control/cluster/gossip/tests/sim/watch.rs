@@ -200,8 +200,8 @@ fn forged_reports_withdraw_no_node() {
         watch.step();
         assert!((1..=20).all(|n| watch.withdrawn_by(n) == 0));
     }
-    // Each node must have retracted the reports that node 3 forged in its name, so only node 3's
-    // own reports remain.
+    // Node 3 forged reports of dead peers in the names of other nodes. Those nodes must have
+    // retracted the forgeries, so only reports in node 3's own name remain.
     let accused = watch.sim.with_node(1, |node, _| node.accusations()).unwrap();
     assert!(accused.values().all(|by| by.iter().all(|n| n.get() == 3)), "{accused:?}");
 }

@@ -1,4 +1,5 @@
-//! Encrypts a manager's data key and TLS key with the cluster's unlock key.
+//! Autolock: encrypts a manager's keys on disk with the cluster's unlock key. They are its TLS key
+//! and its data key, which encrypts the raft log.
 
 use std::io;
 
@@ -37,7 +38,8 @@ impl Identity {
         matches!(self.lock, Lock::Locked(_))
     }
 
-    /// Returns the identity with its keys decrypted, or `None` if it is not locked with `key`.
+    /// Returns the identity with its keys decrypted. Returns `None` if `key` is wrong, or if the
+    /// identity is not locked.
     #[must_use]
     pub fn unlock(&self, key: UnlockKey) -> Option<Self> {
         let Lock::Locked(encrypted) = &self.lock else { return None };

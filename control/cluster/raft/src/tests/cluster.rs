@@ -1,4 +1,4 @@
-//! Aim: the guarantees of the `Raft` API hold through kills, partitions, restarts and disk
+//! Tests that the guarantees of the `Raft` API hold through kills, partitions, restarts and disk
 //! corruption.
 
 use std::{
@@ -77,8 +77,8 @@ async fn managers_far_from_each_other_keep_their_leader() {
     let term = leader.leadership().borrow().term;
     let (min_delay, delay) = (Duration::from_millis(65), Duration::from_millis(10));
     net.impairment(Some(Impairment { loss: 0, min_delay, delay, rng: SeededRng::new(1) }));
-    // The leader must keep its role for the whole wait. The wait is long enough for it to lose the
-    // quorum if its followers' responses came too late.
+    // The leader must stay leader for 4 seconds. That is long enough for it to lose its quorum if
+    // the latency made its followers' responses time out.
     let mut leadership = leader.leadership();
     let lapse = leadership.wait_for(|now| !now.me_leader || now.term != term);
     let lapsed = tokio::time::timeout(Duration::from_secs(4), lapse).await;
@@ -247,7 +247,8 @@ async fn a_request_to_a_stopped_leader_is_retried_on_its_successor() {
     write(&follower, 1).await.unwrap();
 }
 
-/// Follows the steps of a manager that is demoted and then promoted under a new number.
+/// Makes the raft calls that occur when the leader is demoted to a worker, and later promoted again
+/// under a new voter number.
 #[tokio::test(flavor = "multi_thread")]
 async fn a_leader_hands_over_and_leaves() {
     let net = Net::group("roles", 3, 1000).await;
@@ -314,8 +315,8 @@ async fn a_manager_that_lost_its_disk_refuses_to_start() {
         assert!(matches!(refused, Err(StartError::Disk(DiskError::Lost { .. }))), "{case}");
         let _ = std::fs::remove_file(&file);
     }
-    // The failed start must not create a database file, because the next start would mistake it for
-    // the lost store.
+    // The failed start must not create a new database file. The next start would accept that file
+    // and not notice that the store was lost.
     assert!(!file.exists());
     // The manager that lost its files must be able to join again under a new voter number, catch up
     // and vote.
@@ -335,7 +336,8 @@ fn large_proposal(bytes: usize) -> Proposal {
     Proposal { now_ms: 0, command: Command::ReportNodes(vec![report]) }
 }
 
-/// Moving the log's directory away makes creating the next segment fail, as a full disk would.
+/// Simulates a full disk by moving the log's directory away, so that the next log segment cannot be
+/// created. The errors must name that directory, and a restart must recover once it is back.
 #[tokio::test(flavor = "multi_thread")]
 async fn a_disk_failure_names_its_path_and_a_restart_recovers() {
     let net = Net::group("full", 1, 1000).await;

@@ -1,5 +1,5 @@
-//! Aim: managers that are 150 ms apart, with jitter and loss, keep their leader, and replace one
-//! that dies.
+//! Tests raft with a one-way delay of 150 ms, jitter and loss. The managers must keep a healthy
+//! leader, and replace a leader that dies.
 
 use std::time::Duration;
 
@@ -9,8 +9,8 @@ use super::{
 };
 use crate::Timers;
 
-/// The delay that the nodes are told to allow for. Simulated round trips take 240 to 360 ms, and
-/// this is the lowest value that real probes would report for them.
+/// The round-trip time for which the nodes' raft timers are adjusted. Simulated round trips take
+/// 240 to 360 ms, and this is the lowest value that real probes would report for them.
 const DISTANCE: Duration = Duration::from_millis(250);
 const TIMEOUT: Duration = Duration::from_secs(30);
 
@@ -56,8 +56,9 @@ async fn far_managers_serve_and_replace_a_dead_leader() {
     assert_eq!(follower.writes().len(), 2);
 }
 
-/// Only the leader lengthens its timeouts, and its followers must still not start an election. This
-/// happens if the followers run an older release, or have not measured round-trip times yet.
+/// The leader lengthens its timeouts for distant peers, but its followers do not. That happens if
+/// they run an older release, or have not measured round-trip times yet. They must still hear from
+/// the leader often enough not to start an election.
 #[tokio::test]
 async fn a_leader_with_long_timeouts_keeps_followers_with_short_ones() {
     let time = Simulated::start();

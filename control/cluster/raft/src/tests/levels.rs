@@ -44,7 +44,8 @@ async fn only_versions_of_its_level_can_read_a_snapshot() {
     for n in 60..180 {
         write(&leader, n).await.unwrap();
     }
-    // The entries that the restarted node needs have been purged, so it receives a snapshot.
+    // The leader has purged the log entries that the stopped node missed. After its restart, the
+    // node must therefore learn the new feature level from a snapshot.
     let revision = leader.read(|store| store.revision);
     let restarted = net.start(late).await;
     reached(&restarted, revision).await;

@@ -59,7 +59,7 @@ struct Links {
     nodes: BTreeMap<u64, Raft>,
     /// The directed links (from, to) that drop all messages.
     cut: BTreeSet<(u64, u64)>,
-    /// The network drops the responses to this many further forwarded writes.
+    /// How many of the next writes that followers forward to the leader will lose their response.
     lose_answers: u32,
     /// The loss and delay on all links.
     impairment: Option<Impairment>,
@@ -256,8 +256,8 @@ impl Net {
         let mut config = RaftConfig::new(dir, number(id), address(id), [9; 32]);
         config.snapshot_entries = self.snapshot_entries;
         config.timers = self.timers;
-        // If the directory exists, this is a restart, which must fail if the node's files are
-        // missing.
+        // An existing directory means that the test restarts the node. With `resume`, raft fails if
+        // its files are missing, instead of starting empty.
         config.resume = config.dir.exists();
         config
     }

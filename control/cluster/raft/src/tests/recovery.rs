@@ -1,4 +1,4 @@
-//! Aim: after the quorum is lost, a surviving node can form a new raft group, even if a crash
+//! Tests that a surviving node can form a new raft group after the quorum is lost, even if a crash
 //! interrupts any step of that recovery.
 
 use std::fs;
@@ -27,12 +27,12 @@ async fn a_survivor_keeps_its_whole_log_and_grows_a_new_group() {
     let ahead = Revision::new(1 << 40).unwrap();
     store.revision = ahead;
     stage(&RaftConfig { dir: old.dir.clone(), ..new.clone() }, store).unwrap();
-    // Until raft starts under the new voter number, the old log must stay readable, in case of a
-    // crash.
+    // The old log must stay readable until raft starts under the new voter number, so that the
+    // recovery can be repeated after a crash.
     assert_eq!(salvage(&old).await.unwrap().revision, salvaged);
 
-    // Simulate a crash while the staged snapshot is installed, which leaves a partial database. The
-    // next start must still succeed.
+    // Simulate a crash that leaves a half-written database while the staged snapshot is being
+    // installed. The next start must still succeed.
     fs::rename(&old.dir, &new.dir).unwrap();
     fs::write(new.dir.join("raft.redb"), "torn").unwrap();
     write(&net.start(7).await, 2).await.unwrap();

@@ -83,8 +83,9 @@ impl Drop for Simulated {
 }
 
 impl Timers {
-    /// Advances the time to the next timers that a task still awaits, and fires them. Returns
-    /// `self.paced`.
+    /// Advances the simulated time to the earliest timers that are still awaited, and fires them.
+    /// Returns whether the caller should sleep briefly, so that the threads that write to disk can
+    /// keep up.
     fn jump(&mut self) -> bool {
         while let Some((at, wakes)) = self.due.pop_first() {
             if wakes.into_iter().filter_map(|wake| wake.send(()).ok()).count() > 0 {

@@ -32,15 +32,16 @@ const TICKET_LIMIT: usize = 16;
 
 /// Returns the connection pool's key for tunnels through `manager`.
 ///
-/// Sessions and raft use `Expect::Manager` in their keys. Tunnels therefore get a separate
-/// connection, and cannot use up the HTTP/2 streams or the flow control window of those calls.
+/// The key deliberately differs from the `Expect::Manager` key that sessions and raft use. Tunnels
+/// thus get a separate connection, and cannot use up the HTTP/2 streams or the flow control window
+/// of those calls.
 fn key(manager: ManagerAddress) -> super::Key {
     (manager.address, Expect::Node(manager.node))
 }
 
 impl RpcClient {
-    /// Opens one end of a tunnel. A caller sets `header` to the id of the node to reach. That node
-    /// accepts by setting `header` to the ticket that the manager sent it.
+    /// Opens one end of an RPC tunnel through `manager`. To call another node, set `header` to that
+    /// node's id. To accept a call, set it to the ticket with which the manager announced the call.
     pub(super) async fn tunnel(
         &self,
         manager: ManagerAddress,

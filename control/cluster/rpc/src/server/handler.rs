@@ -42,8 +42,8 @@ pub struct Joiner {
 /// caller's certificate and checked the call against its [policy](crate::Route::policy).
 #[async_trait]
 pub trait RpcHandler: Send + Sync + 'static {
-    /// Checks that the caller currently meets `standing`, for example that it is still in the
-    /// store.
+    /// Checks that the caller still has the status that the route requires (`standing`), for
+    /// example that it has not been removed from the store.
     async fn vouch(&self, from: Subject, standing: Standing) -> Result<(), RpcError>;
 
     /// Whether this address belongs to a node of the cluster. Handshakes from such an address do

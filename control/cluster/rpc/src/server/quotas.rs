@@ -46,8 +46,9 @@ impl<K: Eq + Hash + Copy> Drop for QuotaSlot<K> {
     }
 }
 
-/// Returns the key for per-source limits. An IPv4 address is its own key. An IPv6 address is
-/// reduced to its /64, because a site has at least that many addresses to choose from (RFC 6177).
+/// Returns the key under which a client's address is counted for per-source limits. An IPv4 address
+/// is its own key. An IPv6 address is reduced to its /64 prefix: every site has at least a /64 (RFC
+/// 6177), so a client could otherwise evade the limits by changing its address.
 pub fn source(ip: IpAddr) -> IpAddr {
     match ip.to_canonical() {
         IpAddr::V6(v6) => Ipv6Addr::from_bits(v6.to_bits() & !u128::from(u64::MAX)).into(),

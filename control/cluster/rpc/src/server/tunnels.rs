@@ -33,9 +33,10 @@ const ACCEPT_TIMEOUT: Duration = Duration::from_millis(2500);
 /// takes an HTTP/2 stream. This value is below the connection's stream limit, so that other calls
 /// still get a stream.
 const TUNNELS_PER_NODE: usize = 240;
-/// The maximum number of tunnels through one manager from one node to another. The called node
-/// would refuse further connections from that caller anyway. The limit also keeps one caller from
-/// using up the called node's `TUNNELS_PER_NODE`.
+/// The maximum number of tunnels from one node to another through one manager.
+///
+/// It equals the number of connections that a node accepts from one peer, so more tunnels would be
+/// useless. It also keeps one caller from using up the called node's `TUNNELS_PER_NODE`.
 const TUNNELS_PER_PAIR: usize = super::CONNECTIONS_PER_NODE;
 /// The maximum number of tunnels through one manager.
 const TUNNELS_MAX: usize = 8192;
@@ -171,8 +172,8 @@ impl Tunnels {
             (number, waiting.map(|(_, ticket)| *ticket).collect::<Vec<_>>())
         };
         tokio::spawn(async move {
-            // Announce the callers that are already waiting. Their tickets may have been sent on
-            // the node's previous connection and lost with it.
+            // Send the node a ticket for each caller that is already waiting for a tunnel to it.
+            // Any ticket sent on the node's previous connection may have been lost.
             for ticket in waiting {
                 let _ = tickets.send(&ticket).await;
             }
@@ -212,7 +213,8 @@ impl Tunnels {
         };
         let _waiting = TicketGuard(self, (to, ticket));
         let answered = timeout(ACCEPT_TIMEOUT, async move {
-            // A failure can be ignored: `listen` sends the ticket again when the node reconnects.
+            // Send the ticket, which tells the target node that a caller is waiting. Ignore a
+            // failure: `listen` sends the ticket again when the node reconnects.
             let _ = listener.tickets.send(&ticket).await;
             answer.await
         });

@@ -1,5 +1,6 @@
-//! Aim: calls reach nodes behind NAT, and only the intended node. Method: real listeners on the
-//! loopback interface. A node's "public address" is one at which nothing listens.
+//! Tests that calls reach a node behind NAT, and never the wrong node. The nodes are real listeners
+//! on the loopback interface. To imitate NAT, a node gets a "public address" at which nothing
+//! listens.
 
 use std::net::IpAddr;
 
@@ -20,8 +21,8 @@ fn id(n: u64) -> NodeId {
     NodeId::from_bits(n.into())
 }
 
-/// A test cluster with two managers and one outbound-only node. That node listens for RPC tunnels
-/// at both managers.
+/// A test cluster with two managers, and one node that accepts no inbound connections. That node
+/// connects to both managers, so that callers can reach it by RPC tunnels through them.
 struct Site {
     cluster: Cluster,
     managers: Vec<(RpcServer, Arc<Echo>)>,

@@ -2,8 +2,8 @@
 //!
 //! The first pass spreads each service over the values of its placement labels, and then over the
 //! nodes. The second pass moves tasks off the nodes with the most tasks overall, as long as no
-//! service ends up less evenly spread. Thanks to that pass, a node that returns empty also gets
-//! some of the single-replica services.
+//! service ends up less evenly spread. Without the second pass, a node that comes back empty after
+//! an outage would get none of the single-replica services.
 
 use std::{
     cmp::Ordering,
@@ -113,10 +113,11 @@ fn immovable(store: &Store, service: &Service) -> Option<Immovable> {
 /// How one service's tasks would be distributed over the nodes after the moves planned so far.
 struct Layout<'a> {
     service: &'a Service,
-    /// Maps each eligible node to its groups, as indices into `counts`.
+    /// Maps each eligible node to the groups of nodes that it belongs to, as indices into `counts`.
+    /// The service's tasks should be spread evenly over these groups.
     ///
-    /// A node has one group for each placement label, shared with the nodes that have the same
-    /// value of that label. Its last group contains only the node itself.
+    /// Each placement label splits the previous label's groups by its value, for example into zones
+    /// and then into racks. A node's last group contains only the node itself.
     groups: BTreeMap<NodeId, Vec<usize>>,
     /// The number of the service's tasks in each group of nodes (see `groups`).
     counts: Vec<usize>,
@@ -247,9 +248,11 @@ impl<'a> Usage<'a> {
         }
     }
 
-    /// Moves a task to the best node that has room for it, and returns whether it did. `helps` says
-    /// whether a move is worthwhile, given its [gain](Layout::gain) and the destination's task
-    /// count.
+    /// Plans to move one task from the node `from` to the emptiest node that has room for it.
+    /// Returns whether it found such a move.
+    ///
+    /// `helps` decides whether a move is worthwhile. It receives the move's [effect on the
+    /// service's spread](Layout::gain) and the destination's task count.
     fn move_one(
         &mut self,
         layout: &mut Layout<'_>,
