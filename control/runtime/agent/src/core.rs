@@ -64,7 +64,8 @@ enum Process {
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 enum Attached {
     No,
-    /// The task may be attached: an attach was attempted, or meshd has restarted and does not know.
+    /// The task's network interfaces may exist: either attaching them was attempted, or meshd has
+    /// restarted and does not know.
     Maybe,
     Yes,
 }
@@ -115,7 +116,8 @@ struct Task {
     attached: Attached,
     /// The leases with which a standalone container's interfaces are being attached right now.
     attaching: Option<Vec<EndpointLease>>,
-    /// The leases and the result of a standalone container's last finished attach.
+    /// The last finished attempt to attach a standalone container's interfaces: the leases that it
+    /// used, and its result.
     last_attach: Option<(Vec<EndpointLease>, Result<(), Failure>)>,
     /// The task may have files on disk.
     has_files: bool,
@@ -123,7 +125,7 @@ struct Task {
     ran_before: bool,
     busy: Option<StepKind>,
     watched: bool,
-    /// Set after the start, while the agent waits for the task to listen.
+    /// Set while the agent waits for the newly started task to open a listening socket.
     opening: Option<Polls>,
     /// The task's health, if it has a health check.
     health: Option<Health>,
@@ -228,16 +230,17 @@ impl Task {
             since_ms: now_ms,
             message: message.to_owned(),
             pid: self.status.pid,
-            // Report a task that stops for the machine's shutdown as unhealthy too, because that
-            // makes managers of every release remove it from load balancing.
+            // A task that is stopping because the machine shuts down is reported as unhealthy too.
+            // Even managers of older releases understand that flag, and take the task out of load
+            // balancing.
             unhealthy: self.has_health(HealthStatus::Unhealthy) || self.interrupted,
             writes_volume: self.writes_volume,
             ..TaskStatus::default()
         }
     }
 
-    /// Sets the task's status. The new status is ignored if it has an earlier state, if it changes
-    /// nothing, or if the current state is final.
+    /// Sets the task's status. Does nothing if that would move the task back to an earlier state,
+    /// if only the timestamp differs, or if the task's state is already final.
     fn report(&mut self, mut status: TaskStatus) {
         status.clean();
         let unchanged =
@@ -257,11 +260,12 @@ pub(super) struct Core {
     /// assignment are left alone: the state file may have been lost, and they may still be assigned
     /// to this node.
     assigned: bool,
-    /// The sources of tasks (the cluster, the local store) that are not ready yet. No step runs for
-    /// their tasks.
+    /// The sources of tasks that are not ready yet. The agent does not act on their tasks. The
+    /// cluster is ready once the node has joined or resumed its membership, and the local store
+    /// once it has sent its complete set of tasks.
     held: BTreeSet<Source>,
-    /// The tasks that changed since the last [`Core::take_changed`]. A socket poll alone does not
-    /// count as a change.
+    /// The tasks that changed since the last [`Core::take_changed`]. Polling a task's sockets
+    /// counts only if it changes the task's status.
     changed: BTreeSet<TaskId>,
     managers: Managers,
     /// The machine is shutting down, so running tasks are stopped and no task is started.
@@ -298,14 +302,15 @@ impl Core {
         self.assign(now_ms, Source::Local, set);
     }
 
-    /// Resumes running steps for the cluster's tasks, now that the node has joined or has resumed
+    /// Lets the agent act on the cluster's tasks again, now that the node has joined or has resumed
     /// its membership.
     pub(super) fn handle_join(&mut self, now_ms: u64) {
         self.held.remove(&Source::Cluster);
         self.advance_all(now_ms);
     }
 
-    /// Stops and removes the cluster's tasks, even if the membership was never resumed.
+    /// Stops and removes the cluster's tasks because the node is leaving. This includes tasks that
+    /// were left untouched because the daemon could not resume its membership.
     pub(super) fn handle_leave(&mut self, now_ms: u64) {
         self.held.remove(&Source::Cluster);
         self.handle_assign(now_ms, TaskSet::default());
@@ -313,7 +318,8 @@ impl Core {
 
     fn assign(&mut self, now_ms: u64, source: Source, set: TaskSet) {
         let TaskSet { assigned, ended, gone } = set;
-        // A complete set has no `gone` list: every task that it does not name is gone.
+        // An incremental update lists the removed tasks in `gone`. A complete set has no such list:
+        // every task that the set does not name is gone.
         let mut updates: BTreeMap<TaskId, Option<TaskAssignment>> = gone
             .unwrap_or_else(|| self.tasks.keys().copied().collect())
             .into_iter()
@@ -322,9 +328,10 @@ impl Core {
             .collect();
         updates.extend(assigned.into_iter().map(|assignment| (assignment.id, Some(assignment))));
         updates.retain(|id, assignment| {
-            // The local store may claim any task that has no assignment. After a power cut, a
-            // standalone container's directory may lack its `standalone` marker, so that it looks
-            // like a cluster task.
+            // A source (the cluster or the local store) may update only its own tasks. As an
+            // exception, the local store may claim any task that has no assignment: after a power
+            // cut, a standalone container's directory may lack its `standalone` marker, and so look
+            // like a cluster task's.
             let claims = source == Source::Local && assignment.is_some();
             let is_own =
                 |task: &Task| task.source == source || (claims && task.assignment.is_none());
@@ -368,8 +375,9 @@ impl Core {
     pub(super) fn handle_managers(&mut self, now_ms: u64, managers: Managers) {
         self.managers = managers;
         if managers == Managers::Reachable {
-            // The managers decide about restarts again, so report the end of each task that was
-            // waiting for this node to restart it.
+            // While the managers are unreachable, this node restarts ended tasks itself. Now that
+            // they are back, report the end of each task that is still waiting for such a restart,
+            // so that they can decide.
             let paused = |task: &&mut Task| task.busy == Some(StepKind::Pause);
             self.tasks.values_mut().filter(paused).for_each(|task| task.report_end(now_ms));
         }
@@ -423,8 +431,8 @@ impl Core {
         }
         self.advance(now_ms, id);
         self.track_writers(now_ms, &[id]);
-        // Socket polls are frequent, so a poll marks the task as changed only if its status has
-        // changed.
+        // Every outcome marks the task as changed, except a poll of the task's sockets. Those polls
+        // are frequent, so they count only if they changed the task's status.
         let status_after = self.tasks.get(&id).map(|task| task.status.clone());
         if status_before_poll.is_none() || status_before_poll != status_after {
             self.changed.insert(id);

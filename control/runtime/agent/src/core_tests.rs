@@ -1,4 +1,5 @@
-//! Tests of the core alone. A simulated node runs its steps, fails them, and restarts meshd.
+//! Tests the agent's `Core` without its driver. A simulated node executes the steps that `Core`
+//! requests, and can inject failures and restarts of meshd.
 
 use std::collections::BTreeSet;
 
@@ -184,7 +185,9 @@ fn a_task_goes_through_swarms_states() {
     single.assert_status(TaskState::Running, "started", "");
     assert_eq!(single.status().pid, Some(42));
     single.step("watch", Outcome::Ended(exit(0)));
-    // Reporting the final state releases the leases, so it waits until the task is detached.
+    // The process has exited, but the task must stay `Running` until its interfaces are detached.
+    // Reporting a final state earlier would let the managers release addresses that are still
+    // configured.
     single.assert_status(TaskState::Running, "started", "");
     single.step("detach", Outcome::Done);
     single.assert_status(TaskState::Complete, "finished", "");
@@ -285,7 +288,8 @@ fn a_stop_uses_the_services_signal_and_grace() {
     single.step("detach", Outcome::Done);
     single.assert_status(TaskState::Shutdown, "shutdown", "");
     assert_eq!(single.status().exit_code, Some(143));
-    // The log is retained while the managers still list the task.
+    // The stopped task must not be removed until the managers ask for that, so that its log stays
+    // readable.
     assert!(steps(&mut single.core).is_empty());
     single.want(TaskState::Remove);
     single.step("remove", Outcome::Done);
@@ -302,7 +306,8 @@ fn an_unassigned_task_is_stopped_with_its_services_settings() {
     let action = single.core.poll_action().unwrap();
     assert_eq!(action.step, Step::Stop { signal: Some(2), grace: Duration::from_secs(10) });
     assert_eq!((single.core.leaving(), single.core.assigned_tasks().count()), (1, 0));
-    // The task is also stopped if meshd restarts meanwhile and no manager is reachable.
+    // If meshd restarts before the unassigned task has stopped, it must stop the task without
+    // waiting to hear from a manager.
     let running = FoundState::Running { netns: netns(), pid: 42 };
     let mut core = Core::restore(9, single.core.all_persisted(), vec![(single.id, running)]);
     assert_eq!(steps(&mut core), ["watch", "stop"]);
@@ -328,8 +333,8 @@ fn a_failed_detach_is_retried_after_a_delay() {
     let mut single = OneTask::running();
     single.core.handle_outcome(3, single.id, Outcome::Ended(exit(0)));
     single.step("detach", Outcome::Failed("busy".into()));
-    // The end must be reported although the detach failed, since the network namespace vanished
-    // with the process.
+    // The task must be reported as complete although detaching its interfaces failed. Releasing its
+    // addresses is safe, because its network namespace vanished with the process.
     single.assert_status(TaskState::Complete, "finished", "");
     let again = single.core.poll_action().unwrap();
     assert_eq!(again.step, Step::Detach);
@@ -343,7 +348,8 @@ fn a_restarted_daemon_adopts_a_running_task() {
     let found = |state| vec![(TaskId::from_bits(1), state)];
     let running = FoundState::Running { netns: netns(), pid: 42 };
     let mut core = Core::restore(9, persisted.clone(), found(running.clone()));
-    // The running task must be attached and watched again, but not started a second time.
+    // The restarted agent must watch the running task and attach it to its networks again, but must
+    // not start it a second time.
     assert_eq!(steps(&mut core), ["watch", "attach"]);
     core.handle_outcome(9, single.id, Outcome::Failed("no map".into()));
     let status = core.assigned_tasks().next().unwrap().status;
@@ -366,7 +372,8 @@ fn a_restarted_daemon_adopts_a_running_task() {
         assert!(status.state == TaskState::Failed && status.err.contains("lost"), "{status:?}");
     }
 
-    // A task without an assignment is left alone until a manager has sent the task set.
+    // The restarted daemon finds a running task for which it has no saved assignment. It must leave
+    // the task running until a manager says which tasks the node should have.
     let mut core = Core::restore(9, Vec::new(), found(running));
     assert_eq!(steps(&mut core), ["watch"]);
     let mut other = Core::restore(9, Vec::new(), Vec::new());
@@ -399,7 +406,8 @@ fn polled(listening: &[(Protocol, u16)], connections: usize) -> Outcome {
 const TCP: (Protocol, u16) = (Protocol::Tcp, 80);
 const UDP: (Protocol, u16) = (Protocol::Udp, 7);
 
-/// A server whose process was started, with its first poll in progress.
+/// Returns a server task whose process has started but is not listening yet. The agent's first poll
+/// of the task's sockets is in progress.
 fn started_server() -> OneTask {
     let mut core = Core::default();
     core.handle_full_set(1, vec![server(TaskState::Running, 1000)], &BTreeSet::new());
@@ -448,7 +456,8 @@ fn a_server_that_never_listens_runs_anyway_and_reports_the_port() {
     single.core.handle_outcome(3, single.id, polled(&[UDP], 0));
     single.assert_status(TaskState::Running, "started; nothing listens on port 80/tcp yet", "");
     assert!(steps(&mut single.core).is_empty());
-    // The sockets are not polled again after a restart of meshd.
+    // The task already counts as running, so a restarted meshd must not wait for its ports to open
+    // again.
     let running = FoundState::Running { netns: netns(), pid: 42 };
     let mut core = Core::restore(9, single.core.all_persisted(), vec![(single.id, running)]);
     assert_eq!(steps(&mut core), ["watch", "attach"]);
@@ -485,7 +494,8 @@ fn a_server_that_ends_while_it_starts_has_failed() {
     single.core.handle_outcome(3, single.id, polled(&[TCP, UDP], 0));
     single.step("detach", Outcome::Done);
     single.assert_status(TaskState::Failed, "started", "task: non-zero exit (1)");
-    // A starting task that is no longer wanted has no connections to wait for.
+    // A task that is shut down while still starting must be stopped at once, without draining its
+    // connections.
     let mut single = started_server();
     single.core.handle_full_set(3, vec![server(TaskState::Shutdown, 1000)], &BTreeSet::new());
     single.core.handle_outcome(3, single.id, polled(&[TCP], 1));
@@ -543,8 +553,8 @@ fn connections_end_before_the_task_does() {
 fn draining_is_bounded() {
     let mut single = running_server();
     single.core.handle_full_set(3, vec![server(TaskState::Shutdown, 1000)], &BTreeSet::new());
-    // Redirecting new connections fails, so the task always has one open. It must still be stopped
-    // at the drain timeout.
+    // The step that redirects new connections to other tasks fails, and every poll finds an open
+    // connection. The task must still be stopped at the drain timeout.
     single.step("close", Outcome::Failed("no map".into()));
     for _ in 0..10 {
         single.step("poll", polled(&[TCP], 1));
@@ -573,8 +583,8 @@ fn draining_is_bounded() {
     single.assert_status(TaskState::Shutdown, "shutdown", "");
 }
 
-/// A busy server has a different number of connections at each poll, but its status must change at
-/// most once a second.
+/// A draining task's status message includes its number of open connections. Even if that number
+/// changes at every poll, the message must change at most once a second.
 #[test]
 fn draining_is_reported_once_a_second() {
     let mut single = running_server();
@@ -608,8 +618,8 @@ fn a_daemon_restart_during_a_drain_reattaches_and_drains_again() {
     assert_eq!(steps(&mut core), ["close"]);
     core.handle_outcome(9, single.id, Outcome::Done);
     assert_eq!(steps(&mut core), ["poll"]);
-    // If attaching fails after the restart, no connection can continue, so the task must be stopped
-    // without a drain.
+    // If the restarted daemon cannot reattach the task to its networks, the task's connections
+    // cannot finish. It must then stop the task without draining them.
     let mut core = Core::restore(9, single.core.all_persisted(), found());
     assert_eq!(steps(&mut core), ["watch", "attach"]);
     core.handle_outcome(9, single.id, Outcome::Failed("no map".into()));
@@ -761,8 +771,8 @@ fn an_image_is_fetched_before_the_task_is_prepared() {
     single.assert_status(TaskState::Rejected, "preparing", "no such image");
     assert_eq!(single.status().cause, Some(Cause::ImageNotFound));
 
-    // A task that is shut down during its fetch must end as `Shutdown`, although the cancelled
-    // fetch reports a failure.
+    // A task that is shut down while its image is being pulled must end as `Shutdown`, although the
+    // cancelled pull reports a failure.
     let mut single = new();
     assigned(&mut single.core, TaskState::Shutdown);
     single.core.handle_outcome(2, web.id, Outcome::Failed("not wanted".into()));

@@ -1,4 +1,5 @@
-//! The event loop around the core. It persists and publishes each change before it acts on it.
+//! The agent's event loop around `Core`, which makes the decisions. The loop persists and publishes
+//! each change of state before acting on it.
 
 use std::{
     collections::BTreeSet,
@@ -75,16 +76,16 @@ impl Agent {
         let state_file = StateFile::open(config.file())?;
         let found = executor.list().await.context("cannot list this node's tasks")?;
         let secrets = SecretCache::default();
-        // Read secrets back only from tasks that have not ended. The shim of an ended task may be
-        // wiping its secret files.
+        // Recover the tasks' secrets from their shims. Skip tasks that have ended, because their
+        // shims may be wiping the secret files.
         let ended = |state: &FoundState| matches!(state, FoundState::Exited(_) | FoundState::Lost);
         let alive: BTreeSet<TaskId> =
             found.iter().filter(|(_, state)| !ended(state)).map(|(id, _)| *id).collect();
         let assignments = state_file.tasks().map(|task| &task.assignment);
         secrets.adopt(&*executor, assignments.filter(|task| alive.contains(&task.id)));
         let mut persisted: Vec<_> = state_file.tasks().cloned().collect();
-        // The machine's shutdown may have stopped these tasks while no daemon ran. Only their
-        // directories record that.
+        // A task that has ended may have been stopped by the machine's shutdown while no daemon was
+        // running. The state file cannot know that, so check the task's directory.
         for task in persisted.iter_mut().filter(|task| !alive.contains(&task.assignment.id)) {
             task.interrupted |= shutdown::is_interrupted(&*executor, task.assignment.id);
         }
@@ -119,8 +120,9 @@ impl Agent {
         };
         driver.flush_changes().await;
         tokio::spawn(driver.run(receiver));
-        // Start as having no session with a manager. This triggers no restarts yet, since the agent
-        // restarts tasks itself only after `UNREACHABLE_AFTER` without a session.
+        // The agent starts without a session to a manager. When managers are unreachable, it
+        // restarts ended tasks on its own. That does not happen at once, but only after
+        // `UNREACHABLE_AFTER` without a session.
         let (managed, changes) = watch::channel(false);
         let (member, membership) = watch::channel(false);
         tokio::spawn(report_while_member(membership, changes, inputs.downgrade()));
@@ -163,9 +165,9 @@ impl Driver {
                     self.spawn(action);
                 }
             }
-            // Only the steps in `waiting` wait for the state file's sync. The other steps are
-            // already running. That is safe, since a power cut that loses the unsynced state also
-            // ends their tasks.
+            // Sync the state file before running the actions in `waiting`. The other actions were
+            // started without a sync. That is safe, because a power cut that loses the unsynced
+            // state also ends the tasks that they act on.
             let is_urgent = !waiting.is_empty() || self.shut_down.is_some();
             if self.sync_at.take_if(|at| is_urgent || *at <= tokio::time::Instant::now()).is_some()
             {
@@ -284,8 +286,9 @@ impl Driver {
     async fn persist(&mut self, changed: &BTreeSet<TaskId>) {
         let change = |task: &TaskId| Change { task: *task, persisted: self.core.persisted(*task) };
         let changes = changed.iter().map(change).collect();
-        // Ask both the core and the runner, which reads the last published view. A new container is
-        // only in the core, and a removed one only in that view.
+        // The sync is deferred if only standalone containers changed. Look each task up in two
+        // places. `core` has the current state, which lacks a container that was just removed.
+        // `runner` reads the last published state, which lacks a container that was just added.
         let is_standalone =
             |task: &TaskId| self.core.is_standalone(*task) || self.runner.is_standalone(*task);
         let delay = if changed.iter().all(is_standalone) { SYNC_DELAY } else { Duration::ZERO };

@@ -76,7 +76,8 @@ impl AgentHandle {
         self.executor.exec(task, spec).await
     }
 
-    /// The executor of this node's tasks. The agent notices when a task ends, whoever stopped it.
+    /// The executor that runs this node's tasks. Callers may stop a task through it directly,
+    /// because the agent notices every exit of a task.
     #[must_use]
     pub fn executor(&self) -> &Arc<dyn Executor> {
         &self.executor

@@ -60,8 +60,8 @@ pub struct AgentConfig {
     pub resolv_conf: String,
     /// The source of the tasks' secrets and configs.
     pub payloads: Arc<dyn SecretSource>,
-    /// The timeout of a step, so that a hung step gives its task an error instead of stalling it
-    /// silently.
+    /// The timeout of one operation on a task, such as starting or removing it. A hung operation
+    /// then gives the task an error instead of stalling it silently.
     pub step_timeout: Duration,
 }
 

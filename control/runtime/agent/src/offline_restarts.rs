@@ -16,7 +16,7 @@ impl Restarts {
     pub(super) fn count(&mut self, policy: &RestartPolicy, now_ms: u64) {
         self.times = self.times.saturating_add(1);
         self.recent.retain(|at| counts(policy, *at, now_ms));
-        // The times are needed only if the policy limits the number of restarts.
+        // Timestamps are needed only if the policy limits the number of restarts.
         if policy.limit().is_some() {
             self.recent.push(now_ms);
         }

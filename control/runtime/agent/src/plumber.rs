@@ -7,7 +7,8 @@ use mesh_types::{TaskId, task::TaskAssignment};
 
 use super::Sockets;
 
-/// Attaches tasks to their networks. It enforces its own timeouts on `attach` and `detach`.
+/// Attaches tasks to their networks. An implementation must enforce its own timeouts on `attach`
+/// and `detach`.
 #[async_trait]
 pub trait Plumber: Send + Sync {
     /// Attaches the interfaces of `task.leases` to `netns`, and returns once they carry traffic and
@@ -19,11 +20,11 @@ pub trait Plumber: Send + Sync {
     /// The error is shown to the user. A task that is not running yet is rejected with it.
     async fn attach(&self, task: &TaskAssignment, netns: &Path) -> anyhow::Result<()>;
 
-    /// Sends new connections of a draining task to other tasks, whichever node they come from. Open
-    /// connections continue.
+    /// Diverts new connections from a draining task to other tasks, whichever node the connections
+    /// come from. Open connections continue.
     ///
     /// # Errors
-    /// The task is stopped despite an error.
+    /// If this fails, the agent stops the task anyway.
     async fn close(&self, task: TaskId) -> anyhow::Result<()>;
 
     /// Detaches a task, whose namespace may be gone already. Succeeds if it was never attached.

@@ -1,4 +1,5 @@
-//! Reports to the core whether managers are reachable to replace ended tasks.
+//! Tells the agent's `Core` whether a manager is reachable. Managers normally replace ended tasks;
+//! without one, the node restarts them itself.
 
 use std::time::Duration;
 
@@ -26,9 +27,11 @@ pub(super) async fn report_while_member(
     }
 }
 
-/// Reports to the core whether managers are reachable. `Lost` and `Reachable` are reported
-/// immediately, and `Unreachable` after a delay. After a join, the managers count as `Lost` until
-/// one answers.
+/// Tells the agent's `Core` whether the node has a session with a manager.
+///
+/// It reports `Lost` as soon as the session ends, `Unreachable` if there is still none after
+/// `UNREACHABLE_AFTER`, and `Reachable` as soon as there is one. A node that has just joined starts
+/// with `Lost`.
 async fn report_reachability(
     mut managed: watch::Receiver<bool>,
     inputs: mpsc::WeakUnboundedSender<Input>,

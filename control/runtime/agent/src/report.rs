@@ -7,8 +7,9 @@ use tokio::sync::watch;
 
 use super::AgentView;
 
-/// The statuses of the cluster's tasks, each returned until it is confirmed. The feed is
-/// level-triggered: a status that is superseded before it is reported is skipped.
+/// Yields the statuses that this node must report to a manager, for tasks that the cluster assigned
+/// to it. A status is yielded repeatedly until it is confirmed. Only a task's latest status is
+/// yielded, so intermediate ones may be skipped.
 #[derive(Debug)]
 pub struct StatusFeed {
     view: watch::Receiver<Arc<AgentView>>,

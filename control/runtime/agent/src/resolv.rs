@@ -5,9 +5,12 @@ use mesh_types::spec::DnsSpec;
 /// The node's own `resolv.conf`.
 pub(super) const NODE_FILE: &str = "/etc/resolv.conf";
 
-/// Combines the name servers of `base` with the node's search list and options. The service's own
-/// list and options replace the node's. The service's name servers are not in the file: the node's
-/// resolver forwards to them, so that cluster names still resolve.
+/// Builds a task's `resolv.conf`.
+///
+/// The `nameserver` lines come from `base`. The search list and the options each come from the
+/// service (`dns`) if it sets them, and otherwise from `node_file`. The service's own name servers
+/// are left out, since they cannot resolve cluster names. mesh's resolver forwards other queries to
+/// them instead.
 pub(super) fn resolv_conf(base: &str, node_file: &str, dns: &DnsSpec) -> String {
     let servers = base.lines().filter(|line| line.starts_with("nameserver"));
     let mut text: String = servers.map(|line| format!("{line}\n")).collect();

@@ -1,4 +1,5 @@
-//! Runs the core's steps through the executor and the plumber.
+//! Carries out the steps that the agent's `Core` decides on. The `Executor` runs the tasks'
+//! processes, and the `Plumber` connects them to their networks.
 
 use std::{sync::Arc, time::Duration};
 
@@ -52,7 +53,8 @@ impl StepRunner {
         }
         if let Step::Poll { netns, connections } = step {
             let plumber = Arc::clone(&self.plumber);
-            // Treat an error as having no sockets, since the process may have exited just now.
+            // If the task's sockets cannot be listed, report none, since its process may have just
+            // exited.
             let poll = move || plumber.sockets(&netns, connections).unwrap_or_default();
             let polled = tokio::task::spawn_blocking(poll).await;
             return Outcome::Polled(polled.unwrap_or_default(), Duration::ZERO);

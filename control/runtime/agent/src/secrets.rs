@@ -56,8 +56,11 @@ impl SecretCache {
         self.0.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
-    /// Fetches a task's secrets and configs. The templates in its spec must be expanded already.
-    /// Waits indefinitely for a manager, and reports the reason for waiting.
+    /// Fetches a task's secrets and configs into the cache. While they are not available yet, it
+    /// retries indefinitely and passes the reason to `report`.
+    ///
+    /// The caller must already have expanded the templates in the task's spec, such as in its
+    /// environment variables.
     ///
     /// # Errors
     /// When a secret or config is permanently unavailable, or its template cannot be expanded.
@@ -175,13 +178,14 @@ fn expand_templates(
     task.spec.container.payloads.iter().map(file).collect()
 }
 
-/// Builds the lookup function for templates. As in Swarm, variables are found by name, and secrets
-/// and configs by their target (their file name in the service).
+/// Builds the function with which a template looks up environment variables, secrets and configs.
+/// As in Swarm, a secret or config is named by its *target*: its file name in the service.
 ///
-/// Anybody may read the errors, so they must not reveal a secret. They quote a target only if it
-/// appears literally in `public`, the text of a config's template. A computed target is not quoted,
-/// since it could be a secret's value. Nor is text from a secret's template, which could be
-/// mistaken for that secret's value.
+/// Anybody may read the error of a failed lookup, and a target that the template computes could be
+/// a secret's value. So the error quotes the target only if it appears literally in `public`.
+///
+/// `public` is the template's text if the template is a config. It is `None` for a secret, because
+/// text quoted from a secret's template could be mistaken for the secret's value.
 fn template_lookup(
     task: &TaskAssignment,
     contents: &Arc<Contents>,

@@ -18,15 +18,16 @@ use super::{
 
 /// How long tasks keep serving while the managers start their replacements.
 const REPLACE_TIMEOUT: Duration = Duration::from_secs(15);
-/// The time allowed for SIGKILL and the detach, on top of a task's drain timeout and grace period.
-/// Only a hung task takes this long.
+/// The time allowed for killing a task and detaching it from its networks, on top of its drain
+/// timeout and grace period. Only a hung task takes this long.
 const KILL_TIMEOUT: Duration = Duration::from_secs(60);
 /// How long the managers may take to confirm that tasks have ended.
 const REPORT_TIMEOUT: Duration = Duration::from_secs(5);
 
 impl AgentHandle {
-    /// Waits until the managers want all of this node's tasks stopped. The node must already have
-    /// stopped accepting tasks. Returns early if no manager is reachable or a replacement is slow.
+    /// Waits until the managers have replaced this node's tasks, and so want all of them stopped.
+    /// The node must already have stopped accepting tasks. Gives up after `REPLACE_TIMEOUT`, or if
+    /// no manager is reachable.
     pub async fn wait_for_replacements(&self) {
         let is_wanted = |task: &TaskView| {
             task.assignment.desired <= TaskState::Running && !task.status.state.is_final()
@@ -51,8 +52,8 @@ impl AgentHandle {
         let _ = self.inputs.send(Input::ShutDown(waiter));
         let stopped = timeout(limit, stopped).await;
         stopped.context("a task still runs after SIGKILL")?.context("the agent has ended")?;
-        // Wait until the managers know that the tasks have ended, since a stop-first replacement
-        // starts only then.
+        // Wait until the managers know that the tasks have ended, and have withdrawn their
+        // assignments. With the update order `stop-first`, a replacement starts only then.
         self.wait_for_managers(REPORT_TIMEOUT, |task| task.status.state.is_final()).await;
         Ok(())
     }

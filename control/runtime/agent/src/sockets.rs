@@ -23,13 +23,15 @@ use nix::sys::socket::{
     AddressFamily, MsgFlags, SockFlag, SockProtocol, SockType, recv, send, socket,
 };
 
-/// A state from include/net/tcp_states.h, as a bit in the state mask of `sock_diag`.
+/// `TCP_LISTEN` from include/net/tcp_states.h, as a bit in the state mask of a `sock_diag` query.
 const LISTEN: u32 = 1 << 0x0A;
 /// The state of an unconnected UDP socket.
 const CLOSE: u32 = 1 << 0x07;
-/// The TCP states that count as an open connection: all except SYN_SENT and those in which the peer
-/// has acknowledged all data (FIN_WAIT2, TIME_WAIT, CLOSE). The other closing states count because
-/// removing the namespace would lose their unsent data.
+/// The TCP states that count as an open connection, which a draining task waits for.
+///
+/// Most closing states count, because stopping the task would lose their unsent data. FIN_WAIT2,
+/// TIME_WAIT and CLOSE do not count, because the peer has acknowledged all data. SYN_SENT does not
+/// count either.
 const CONNECTED: u32 =
     1 << 0x01 | 1 << 0x03 | 1 << 0x04 | 1 << 0x08 | 1 << 0x09 | 1 << 0x0B | 1 << 0x0C;
 
@@ -120,7 +122,8 @@ impl Sockets {
     /// Whether the task's clients can connect to this port.
     ///
     /// An IPv6-only socket is enough only if the task is on a network without IPv4. Otherwise the
-    /// IPv4 socket may be yet to come, since many servers open one for each family in turn.
+    /// task must accept IPv4 too. Many servers open one socket per family, so the IPv4 socket may
+    /// appear a moment later.
     #[must_use]
     pub fn serves(&self, task: &TaskAssignment, port: (Protocol, u16)) -> bool {
         let mut overlays =

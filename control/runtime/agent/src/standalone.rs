@@ -11,8 +11,9 @@ use mesh_types::{
 use super::{AgentHandle, AgentView, Input};
 
 impl AgentHandle {
-    /// Creates a container without starting it. Call this before the container is assigned. If it
-    /// is never assigned, the agent removes the container after its next restart.
+    /// Creates a container without starting it. Call this before passing the container to
+    /// [`Self::assign_local`]. If that call never follows, the container is removed when the agent
+    /// next restarts.
     ///
     /// # Errors
     /// See [`mesh_executor::Executor::create`].

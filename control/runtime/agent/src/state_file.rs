@@ -62,10 +62,10 @@ impl StateFile {
             return Ok(false);
         }
         let mut lines = Vec::new();
-        // A power cut ends every task, whatever its state. So only three facts need a sync: which
-        // tasks are assigned, which have started, and which were stopped for the machine's
-        // shutdown. They decide what starts after the boot: the tasks that never started, and those
-        // that the shutdown stopped.
+        // Most changes need no fsync, because a power cut ends every task anyway. After a boot, the
+        // agent starts only the tasks that never started and those that it stopped for the
+        // machine's shutdown. So only three facts must be durable: a task's assignment, whether it
+        // has started, and whether a shutdown stopped it.
         let has_started = |persisted: &PersistedTask| persisted.status.state >= TaskState::Starting;
         let mut needs_sync = false;
         for change in changes {

@@ -290,8 +290,9 @@ async fn names_of_the_node_are_ordinary_host_entries() {
     fixture.wait_for_state(&handle, TaskState::Running).await;
     let entry = HostEntry { address: [192, 0, 2, 11].into(), names };
     assert_eq!(*fixture.fake.hosts.lock().unwrap(), [entry]);
-    // The user's entry must stay out of `context.hosts`, which lists the task's own names. There
-    // `api.example.com` would also get the short alias `api`.
+    // The spec's extra host names must stay out of `context.hosts`, which is for the task's own
+    // names. Names in that list also get a short alias, so `api.example.com` would wrongly define
+    // `api` too.
     let context = fixture.fake.context.lock().unwrap().clone().unwrap();
     assert_eq!(context.hosts, [("10.0.0.5".parse().unwrap(), fixture.task.id.hostname())]);
     handle.stop_all(DEADLINE).await.unwrap();
@@ -407,7 +408,8 @@ async fn statuses_repeat_until_they_are_confirmed() {
     feed.restart();
     assert_eq!(timeout(DEADLINE, feed.next()).await.unwrap().unwrap(), first);
     feed.confirm(first);
-    // An assignment that a session sends after the leave is ignored.
+    // The session with a manager may still deliver an assignment after the node has begun to leave
+    // the cluster (`stop_all`). The agent must ignore it.
     let late = async { handle.assign(full_set(fixture.task.clone())) };
     tokio::join!(handle.stop_all(DEADLINE), late).0.unwrap();
     drop(handle);
@@ -426,8 +428,9 @@ async fn a_restarted_agent_continues_without_a_manager() {
     drop(handle);
     let handle = fixture.start().await;
     fixture.wait_for_state(&handle, TaskState::Running).await;
-    // The restarted agent must attach the task again and notice its exit. A manager is reachable
-    // now, so the agent must not restart the task.
+    // The restarted agent must attach the task to its networks again, and notice the task's exit.
+    // It must not restart the task, because restarts are left to the managers while one is
+    // reachable.
     handle.set_managed(true);
     fixture.fake.end(fixture.task.id, 0);
     fixture.wait_for_state(&handle, TaskState::Complete).await;

@@ -24,8 +24,8 @@ pub struct TaskView {
     pub netns: Option<PathBuf>,
     /// The task's health, if it has a health check.
     pub health: Option<Health>,
-    /// The result of attaching a standalone container with its current leases. `None` until that
-    /// attach has finished.
+    /// For a standalone container, the result of connecting it to the networks that it is currently
+    /// assigned. `None` until that step has finished.
     pub attached: Option<Result<(), Failure>>,
 }
 
@@ -34,7 +34,8 @@ pub struct TaskView {
 pub struct AgentView {
     /// The assigned tasks.
     pub tasks: BTreeMap<TaskId, Arc<TaskView>>,
-    /// Tasks that are no longer assigned. They are stopping, or their output is retained.
+    /// Tasks that are no longer assigned to this node. Each is either still stopping, or has ended
+    /// and is kept so that its logs stay readable.
     pub left: BTreeMap<TaskId, Arc<TaskView>>,
     /// The cluster's tasks that are no longer assigned and still have to be stopped or removed.
     pub leaving: BTreeSet<TaskId>,
@@ -52,7 +53,8 @@ impl AgentView {
         self.tasks.iter().filter(|(_, task)| task.assignment.standalone.is_none())
     }
 
-    /// Whether all of the cluster's tasks are gone, except for their retained output.
+    /// Whether this node has no cluster tasks left to run, stop or remove. Ended tasks that are
+    /// kept only for their logs do not count.
     pub(super) fn is_released(&self) -> bool {
         self.cluster_tasks().next().is_none() && self.leaving.is_empty()
     }

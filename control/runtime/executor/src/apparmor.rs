@@ -144,7 +144,8 @@ pub(crate) fn profile(privileges: &Privileges) -> Result<Option<String>, String>
     }
 }
 
-/// The profile of a container that requests none, given the result of loading the default.
+/// Chooses the profile for a container that names none. `loaded` is the result of loading the
+/// default profile just now, and `was_loaded` says whether that has ever succeeded.
 fn default_profile(loaded: Result<(), String>, was_loaded: bool) -> Result<Option<String>, String> {
     match loaded {
         Ok(()) => Ok(Some(DEFAULT.to_owned())),

@@ -327,7 +327,8 @@ impl Default for StopPolicy {
 }
 
 impl StopPolicy {
-    /// The policy of a task, with defaults for settings that its spec omits.
+    /// Reads a task's stop signal and grace period from its spec. Omitted settings get their
+    /// defaults.
     #[must_use]
     pub fn of(spec: &TaskSpec) -> Self {
         Self {
@@ -338,7 +339,8 @@ impl StopPolicy {
 }
 
 impl ShimSpec {
-    /// Whether the container's files need not survive a power cut.
+    /// Whether it is acceptable to lose the container's files in a power cut. That is true of a
+    /// container that is removed when it ends (`--rm`).
     pub(crate) fn is_volatile(&self) -> bool {
         self.standalone.as_ref().is_some_and(|run| run.auto_remove)
     }
@@ -502,8 +504,8 @@ pub enum Request {
         /// The signal's number.
         signal: i32,
     },
-    /// Answered at once with [`Response::Status`]. On the connection of an `exec`, the answer comes
-    /// once its process runs.
+    /// Ask for the task's status. The shim answers at once with [`Response::Status`]. If this
+    /// connection has requested an `exec`, the answer waits until that process has started.
     Status,
     /// Answered with [`Response::Status`] when the task has ended.
     Wait,
@@ -530,8 +532,9 @@ pub enum Request {
         /// user.
         #[serde(default)]
         user: Option<String>,
-        /// The columns and rows of a terminal to run on. In that case only one descriptor is sent
-        /// along: a socket on which the terminal's master is sent back.
+        /// If set, the process runs on a terminal with this many columns and rows. The request then
+        /// carries one descriptor instead of three: a socket, on which the shim sends back the
+        /// terminal's master.
         #[serde(default)]
         tty: Option<(u16, u16)>,
     },
@@ -540,9 +543,9 @@ pub enum Request {
     /// standard input or its terminal's master is sent back on the socket. Answered with
     /// [`Response::Exited`] when the task has ended.
     Attach,
-    /// As [`Self::Attach`], but also allowed before the program starts. The descriptor for its
-    /// input is sent back once it runs. Every shim of a standalone container understands this
-    /// request.
+    /// Like [`Self::Attach`], but also allowed before the program starts. The shim sends back the
+    /// descriptor for the program's input once the program runs. Every release that can run
+    /// standalone containers understands this request.
     AttachEarly {
         /// The client wants the program's input.
         stdin: bool,

@@ -45,8 +45,9 @@ impl DockerPaths {
         }
         let (replacement, subpath) = match source.strip_prefix(LOGS) {
             Ok(subpath) => (&self.logs, subpath),
-            // Substitute mesh's volume directory only if Docker's does not exist on this node. If
-            // it exists, it must stay reachable, since its data may have to be migrated.
+            // Replace Docker's volume directory with mesh's only if Docker's does not exist on this
+            // node. Otherwise tasks must still be able to mount Docker's, for example to migrate
+            // its data.
             Err(_) if source == Path::new(VOLUMES) && !source.exists() => {
                 (&self.volumes, Path::new(""))
             }

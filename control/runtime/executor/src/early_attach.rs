@@ -101,8 +101,10 @@ impl Client {
     }
 }
 
-/// Copies a client's input to the program's standard input. The shim sends the descriptor for that
-/// over `socket` once the program runs. After an error the client's writes fail.
+/// Copies an attached client's input to the container's standard input.
+///
+/// Once the container runs, the shim passes the write end of its standard input over `socket`. An
+/// error closes `stdin`, so the client's later writes fail.
 async fn forward_input(mut stdin: pipe::Receiver, socket: UnixStream) -> io::Result<()> {
     let Some(input) = client::receive_fd(socket).await? else { return Ok(()) };
     nonblocking(&input)?;

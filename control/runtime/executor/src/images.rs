@@ -19,7 +19,7 @@ pub struct Image {
     pub layers: Vec<PathBuf>,
 }
 
-/// The operations on a node's image store that running tasks requires.
+/// What the executor needs from a node's image store in order to run tasks.
 #[async_trait]
 pub trait Images: Send + Sync {
     /// Pulls a task's image if the node lacks it, and reports progress. The image cannot be removed

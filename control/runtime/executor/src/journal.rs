@@ -9,15 +9,16 @@ use std::{
 
 use crate::contract::write_atomic;
 
-/// At least this many bytes of changes are appended before the file is rewritten.
+/// The journal is compacted into a new snapshot only after at least this many bytes of changes have
+/// been appended.
 const CHANGES_BYTES: usize = 256 << 10;
 
 /// The writer of a journal file. Readers must stop at a change that a crash truncated.
 #[derive(Debug)]
 pub struct Journal {
     path: PathBuf,
-    /// The open file, and how many more bytes may be appended. `None` if the file must be rewritten
-    /// first.
+    /// The open file, and how many more bytes may be appended before it is replaced by a fresh
+    /// snapshot. `None` if the next change must write such a snapshot.
     open: Option<(File, usize)>,
 }
 

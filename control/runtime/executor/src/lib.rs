@@ -160,8 +160,8 @@ pub trait Executor: Send + Sync {
     /// [`ExecutorError::Exec`] with the reason for the user when the task is not on this node.
     async fn exec(&self, task: TaskId, spec: ExecSpec) -> Result<ExecSession, ExecutorError>;
 
-    /// Attaches to the output of a running task's program, and to its input if that stays open.
-    /// Dropping the session does not stop the task.
+    /// Attaches to the output of a running task's program. If the task was configured to keep stdin
+    /// open, attaches to its input too. Dropping the session does not stop the task.
     ///
     /// # Errors
     /// As [`Self::exec`].
@@ -443,8 +443,9 @@ impl ExecutorError {
         }
     }
 
-    /// Converts a failure with a specific cause into [`Self::Failed`]. For `Cause::Other`, only the
-    /// text is kept, in the variant that `step` constructs.
+    /// Converts a [`Failure`] into an error. A failure with a specific cause becomes
+    /// [`Self::Failed`]. For `Cause::Other`, the text is wrapped in `step`: the variant for the
+    /// step that failed, such as [`Self::Prepare`].
     pub(crate) fn from_failure(failure: Failure, step: fn(String) -> Self) -> Self {
         match failure.cause {
             Cause::Other => step(failure.text),

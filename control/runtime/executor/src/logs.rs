@@ -90,7 +90,7 @@ impl Source {
 #[derive(Debug, Clone, Copy)]
 enum Gap {
     Lines(u64),
-    /// The files do not record how many lines are missing, if any.
+    /// Lines may be missing, but the log files do not tell whether or how many.
     Unknown,
 }
 
@@ -245,8 +245,8 @@ impl LogReader {
         Ok(entries)
     }
 
-    /// Records whether lines were rotated away unread before a new file. `position` is the number
-    /// of lines that the task wrote before that file.
+    /// Starts on the next log file. If rotation deleted lines before this reader got to them,
+    /// records the gap. `position` is the number of lines that the task wrote before this file.
     fn begin_file(&mut self, position: Option<u64>, may_follow_gap: bool) {
         let gap = match (self.position, position) {
             (Some(read), Some(next)) => (next > read).then(|| Gap::Lines(next - read)),
@@ -298,14 +298,15 @@ impl LogReader {
         if is_last(&newer)? {
             return Ok(false);
         }
-        // After a failed rotation, the file at `self.old` may be older than the file that was just
-        // read. It must then be skipped.
+        // The rotated file (`self.old`) is normally the next to read. But after a failed rotation
+        // it may be older than the file that was just read, and must then be skipped.
         let is_stale = |file: &File| {
             let positions = log_position::get(file).zip(last.and_then(log_position::get));
             positions.is_some_and(|(file_start, last_start)| file_start < last_start)
         };
-        // Queue either the old file or `newer`, never both. The shim may have rotated again since
-        // `newer` was opened, so the two may not be consecutive.
+        // Queue the rotated file if it has not been read yet, and otherwise `newer`. Never queue
+        // both: the shim may have rotated again since `newer` was opened, so the two files may not
+        // be consecutive.
         let next = match open(&self.old)? {
             Some(older) if !is_last(&older)? && !is_stale(&older) => {
                 Source::new(older, last.is_some())
@@ -313,7 +314,8 @@ impl LogReader {
             _ => Source::new(newer, false),
         };
         if last.is_none() && self.position.is_none() && !self.resumes {
-            // No file existed when the reader was opened, so it expects the output from the start.
+            // This is the first log file, and it was created after the reader was opened. The
+            // reader should therefore see every line, so its position starts at line 0.
             self.position = Some(0);
         }
         self.files.push_back(next);
@@ -412,8 +414,8 @@ mod tests {
 
     use super::*;
 
-    /// A log directory, and whether its files record the number of their first line
-    /// (`log_position`). Shims of older releases do not record it.
+    /// A temporary log directory. The flag says whether each file records the number of its first
+    /// line (`log_position`). Turning it off simulates a shim of an older release.
     struct Dir(PathBuf, bool);
 
     impl Dir {
@@ -433,8 +435,8 @@ mod tests {
         fn write(&self, seconds: std::ops::Range<i64>) {
             let [_, current] = self.paths();
             let mut file = fs::OpenOptions::new().append(true).create(true).open(current).unwrap();
-            // The entry with timestamp N is line N of the output, so the first timestamp is also
-            // the file's position.
+            // A new file records the number of its first line. In these tests, line N has the
+            // timestamp N, so that number is `seconds.start`.
             if self.1 && file.metadata().unwrap().len() == 0 {
                 log_position::set(&file, seconds.start.unsigned_abs());
             }
@@ -514,7 +516,8 @@ mod tests {
         }
     }
 
-    /// Reads the entries' texts, without newlines and without the advice in notices.
+    /// Reads the entries' texts, without their newlines. A notice about missing lines is cut off
+    /// before the word "missing", to keep the assertions short.
     fn texts(reader: &mut LogReader) -> Vec<String> {
         let text = |entry: LogEntry| {
             let text = String::from_utf8(entry.text).unwrap();

@@ -25,7 +25,8 @@ use crate::{
 /// hangs and occupies a thread if the source's file server is down. This list keeps such checks
 /// from piling up.
 static PENDING_CHECKS: Mutex<Vec<(PathBuf, Instant)>> = Mutex::new(Vec::new());
-/// Once a check of a path has hung for this long, further checks of that path fail immediately.
+/// Checking whether a bind mount's source exists hangs if its file server is down. Once a check has
+/// hung for this long, further checks of the same path fail immediately.
 const SOURCE_TIMEOUT: Duration = Duration::from_secs(5);
 
 /// Prepares all mounts, outermost first, and marks the volumes as in use by the task. This may wait
@@ -54,8 +55,8 @@ pub(crate) async fn prepare(
     }
     let user = task.id.to_string();
     let plain = task.spec.container.plain_volumes.clone();
-    // This marker is dropped if the caller cancels the future. The blocking thread sees that, and
-    // acquires no further volume for the task.
+    // Let the blocking thread detect cancellation. If this future is dropped, so is `caller`. The
+    // thread sees that through `weak_caller`, and stops acquiring volumes for the task.
     let caller = Arc::new(());
     let weak_caller = Arc::downgrade(&caller);
     let work = move || {
@@ -78,7 +79,8 @@ pub(crate) fn has_bind(mounts: &[ContainerMount], source: &Path) -> bool {
     )
 }
 
-/// Whether the container in this directory has a writable volume, if its spec can be read.
+/// Whether the container with this task directory has a writable volume. Returns `None` if the
+/// task's spec cannot be read or the task is not a container.
 pub(crate) fn writes_volume(dir: &TaskDir) -> Option<bool> {
     let container = TaskDir::read_json::<ShimSpec>(&dir.spec()).ok()??.container?;
     let mut writable = container.mounts.iter().filter(|mount| !mount.read_only);
@@ -116,12 +118,13 @@ pub(crate) async fn fill(
         else {
             continue;
         };
-        // Leave a mount with a template to `prepare`, because templates are not expanded yet.
+        // Skip a mount that contains a template, because templates are not expanded yet. `prepare`
+        // sets up that volume later.
         if task.spec.container.templates && has_template(&mount) {
             continue;
         }
-        // Leave a volume with mount options to `prepare`: it is mounted only while a task uses it,
-        // so it cannot be filled yet.
+        // Skip a volume with mount options. It is mounted only while a task uses it, so it cannot
+        // be filled yet. `prepare` fills it later.
         let new = new_volume(&mount.source);
         if !new.options.is_empty() {
             continue;
@@ -225,8 +228,9 @@ fn prepare_mount(
             let volumes = volumes.ok_or("this node has no volume store")?;
             let volume =
                 volumes.take(new_volume(&mount.source), user).map_err(|error| error.to_string())?;
-            // The task may use the volumes in `plain` only if they have no mount options. This
-            // volume is already marked as in use, so nobody can replace it after the check.
+            // Mount options can expose any path of the node. So the volumes in `plain`, which a
+            // user with the deployer role requested, must have none. `take` has marked the volume
+            // as in use, so nobody can replace it after this check.
             if !volume.options.is_empty() && plain.contains(&volume.name) {
                 return Err(format!(
                     "volume {} has mount options on this node, so a deployer needs a grant for it: \

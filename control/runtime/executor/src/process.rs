@@ -52,11 +52,14 @@ pub(crate) fn forward_signals_until_exit(child: Pid) -> i32 {
     }
 }
 
-/// Forks the first process of a container. The child returns, to become the program. The parent
-/// stays as the init, which forwards signals, reaps orphans, and exits with the program's status.
+/// Forks the calling process, which is the first process of a container.
+///
+/// The function returns only in the child, which goes on to exec the task's program. The parent
+/// stays as the init: it forwards signals, reaps orphans, and exits with the program's status.
 /// `confine` gives the init the same confinement as the program.
 pub(crate) fn stay_as_init(confine: impl FnOnce() -> Result<(), String>) -> Result<(), String> {
-    // The child unblocks the signals again before it execs the program.
+    // Block signals before the fork, so that they stay pending until the init waits for them. The
+    // child unblocks them again before it execs the program.
     sys::block_signals();
     let child = match sys::fork_into(0) {
         Err(error) => return Err(format!("cannot fork: {error}")),
@@ -71,8 +74,8 @@ pub(crate) fn stay_as_init(confine: impl FnOnce() -> Result<(), String>) -> Resu
     };
     let _ = nix::sys::prctl::set_dumpable(false);
     sys::set_name(c"init");
-    // Close the inherited descriptors. Otherwise the init would keep the shim's files open, and
-    // readers would see no EOF when the program closes its output.
+    // This process now serves as the task's init. Close the descriptors that it inherited from the
+    // shim. Otherwise readers would see no EOF when the task's program closes its output.
     if let Ok(null) = File::options().read(true).write(true).open("/dev/null") {
         for standard in 0..=2 {
             let _ = sys::install_fd(null.as_raw_fd(), standard);
@@ -80,8 +83,8 @@ pub(crate) fn stay_as_init(confine: impl FnOnce() -> Result<(), String>) -> Resu
     }
     let _ = sys::close_from(3, false);
     if confine().is_err() {
-        // The child applies the same confinement, so it fails too and reports why. Wait for it,
-        // because the init's exit would kill it before it could report.
+        // The init could not confine itself. The child applies the same confinement, so it will
+        // fail too and report why. Give it time to do so, because the init's exit kills it.
         let deadline = Instant::now() + REPORT_TIMEOUT;
         while sys::reap().is_none() && Instant::now() < deadline {
             thread::sleep(Duration::from_millis(1));

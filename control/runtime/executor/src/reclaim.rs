@@ -77,8 +77,8 @@ impl Reclaimer {
         }
     }
 
-    /// Tries to remove an ended task's cgroups. Holds the lock throughout, so that nothing is
-    /// removed after a [`Self::cancel`].
+    /// Tries to remove an ended task's cgroups. The lock is held throughout, so that no removal is
+    /// in progress once [`Self::cancel`] returns and the task starts again.
     fn try_remove(&self, path: &Path) {
         let mut state = self.state();
         let Some((twins, since)) = state.cgroups.get(path) else { return };

@@ -47,9 +47,11 @@ pub(crate) fn volumes(dir: &TaskDir) -> io::Result<BTreeMap<PathBuf, String>> {
     Ok(volumes.collect())
 }
 
-/// Removes the files of the last run, except its output and the spec that names its volumes. The
-/// directory stays, because a restarted daemon releases the volumes of any task without a
-/// directory.
+/// Removes the files of a task's last run. Keeps the output, the spec that names the task's
+/// volumes, and a standalone container's writable layer.
+///
+/// The directory itself stays, because a restarted daemon releases the volumes of any task without
+/// a directory.
 ///
 /// # Errors
 /// File system errors.

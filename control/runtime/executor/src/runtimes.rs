@@ -220,7 +220,7 @@ impl Runtimes {
         }
     }
 
-    /// Sends a request whose response is only the task's status.
+    /// Sends a request to the task's shim, and checks only that it succeeded.
     async fn send_command(&self, task: TaskId, request: &Request) -> Result<(), ExecutorError> {
         match self.call(task, request, RESPONSE_TIMEOUT).await? {
             Response::Error { message, .. } => {
@@ -317,7 +317,8 @@ impl Runtimes {
         };
         match waited.await {
             Ok(Some(Response::Status(ShimStatus::Exited { exit }))) => return Ok(exit),
-            // The task may have ended before the request, in which case its exit record exists.
+            // The task may have ended before the request reached its shim. The shim has then
+            // recorded the exit on disk, which is checked below.
             Ok(_) => {}
             Err(error) if is_gone(&error) => {}
             Err(error) => {
@@ -604,8 +605,9 @@ impl Executor for Runtimes {
             .pending_clients
             .add(task, stdin)
             .map_err(|error| ExecutorError::io("attach to the container in", dir.path(), error))?;
-        // The client was added to `pending_clients` before these checks, so a start or a removal
-        // that races with them cannot miss it.
+        // The container may already have been removed or started. Check that only after adding the
+        // client to `pending_clients`, so that a concurrent start or removal cannot miss the
+        // client.
         if !dir.path().exists() {
             self.pending_clients.dismiss(task);
         } else if !dir.exit().exists() && self.shim_is_alive(task) {

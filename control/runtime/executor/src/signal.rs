@@ -1,4 +1,5 @@
-//! Signal numbers. `mesh_types` parses their names, because the managers need that too.
+//! Signal numbers. The parser for signal names lives in `mesh_types`, because the managers need it
+//! too.
 
 pub use mesh_types::signal::parse_signal;
 

@@ -1,8 +1,8 @@
-//! Terminals of programs in tasks.
+//! Pseudo-terminals for programs that run in tasks.
 //!
-//! A program's process creates its terminal in its own mount namespace, so that the terminal can be
-//! found by name there. The master is sent back over a socket to the process that requested the
-//! program.
+//! The process that will run the program creates the terminal itself, so that the terminal's path
+//! exists in the program's mount namespace. It then sends the terminal's master over a socket to
+//! the process that asked to start the program.
 
 use std::{
     fs::{File, OpenOptions},

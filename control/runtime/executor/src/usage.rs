@@ -1,6 +1,7 @@
-//! A task's resource usage, from the kernel's counters. They come from the task's cgroup v2, or
-//! from its own cgroup in a v1 hierarchy. If neither has them, they are summed over the task's
-//! processes.
+//! A task's resource usage, from the kernel's counters.
+//!
+//! Counters are read from the task's v2 cgroup, or else from its cgroup in a v1 hierarchy. If no
+//! cgroup accounts for the task's memory, the memory of its processes is summed instead.
 
 use std::{
     collections::{BTreeMap, BTreeSet},
@@ -68,7 +69,8 @@ pub fn usage(dir: &TaskDir) -> io::Result<Usage> {
 }
 
 /// Parses `cpu.stat` of either cgroup version into [`Usage::cpu_periods`] and [`Usage::throttled`].
-/// Returns `None` if the CPU controller is on another hierarchy.
+/// Returns `None` if the file has no throttling counters, as when the CPU controller belongs to
+/// another cgroup hierarchy.
 fn throttling(text: &str) -> Option<(u64, (u64, u64))> {
     let stat = keyed(text);
     let v2_ns = stat.get("throttled_usec").map(|us| us.saturating_mul(1000));

@@ -145,7 +145,8 @@ struct Device {
 }
 
 impl Device {
-    /// Mounts the device behind a volume mount. Returns `None` for any mount that needs no device.
+    /// If `mount` is a volume whose options name a device, keeps that device mounted until the
+    /// result is dropped. Returns `None` for any other mount.
     fn hold(volumes: &Volumes, mount: &ContainerMount) -> Option<io::Result<Self>> {
         static NEXT: AtomicU64 = AtomicU64::new(0);
         let ContainerMountSource::Volume { name, .. } = &mount.source else { return None };

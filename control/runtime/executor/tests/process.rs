@@ -559,8 +559,8 @@ async fn other_start_errors_are_reported() {
 }
 
 async fn orphans_are_reaped_and_killed() {
-    // The script leaves two orphans. The init must reap the short `sleep`, and the long one must
-    // die with the task.
+    // The script leaves two `sleep` processes in the background. The task's init process must reap
+    // the short one, and the long one must die with the task.
     let script = "(sleep 0.05 &) ; setsid sleep 1000 & echo ready; read x";
     let fixture = Fixture::sh(&format!("{script} < /dev/null; exec sleep 1000"));
     let pid = fixture.start().await;

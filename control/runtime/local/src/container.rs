@@ -83,7 +83,7 @@ pub struct State {
     pub restart_count: u32,
     /// The delay before the latest restart. Zero if a user started the latest run.
     pub(crate) delay_ms: u64,
-    /// Set while the agent is asked to end the current run.
+    /// The pending request for the agent to stop the container, if there is one.
     pub(crate) stop: Option<Stop>,
     /// Whether a user stopped or killed the container, in which case the restart policy does not
     /// apply.

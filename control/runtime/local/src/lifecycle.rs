@@ -195,9 +195,10 @@ impl Container {
     fn end_run(&mut self, exit: Exit, ran_ms: u64) {
         let state = &mut self.state;
         let start_follows = state.stop.take().is_some_and(|stop| stop.restarts);
-        // If a user's start fails (`delay_ms` is 0), the user gets the error and nothing is
-        // retried. A failed automatic restart is retried under the restart policy. After a boot, it
-        // may only be waiting for an overlay, or for another container whose network it joins.
+        // If a start that a user requested fails (`delay_ms` is 0), the user gets the error and
+        // nothing is retried. A failed automatic start is retried under the restart policy, because
+        // the cause may be temporary. After a boot, for example, an overlay network or a container
+        // that shares its network namespace may not be up yet.
         let skips_policy = state.stopped_by_user || (exit.error.is_some() && state.delay_ms == 0);
         state.phase = if !skips_policy && self.spec.restart.restarts(exit.code, state.restart_count)
         {
@@ -267,7 +268,8 @@ impl Container {
         }
     }
 
-    /// Cancels a pending restart that an updated policy no longer asks for.
+    /// Cancels a pending restart if the container's restart policy has changed and no longer calls
+    /// for it.
     pub fn review_restart(&mut self) {
         let state = &mut self.state;
         let code = state.exit.as_ref().map_or(0, |exit| exit.code);
@@ -294,8 +296,9 @@ impl Container {
     /// either the store or the agent may lack its latest changes.
     pub fn recover(&mut self, found: Found) {
         let state = &mut self.state;
-        // Continue from the agent's run number if it is ahead of the store's. Otherwise a number
-        // would be reused, and the agent never starts a run that it has already seen end.
+        // Each start of a container gets a new run number. Continue from the agent's number if it
+        // is ahead of the store's. Otherwise the next start would reuse the number of a finished
+        // run, and the agent would ignore it.
         state.run = state.run.max(found.run);
         // The daemon died during a restart request, so the start that was to follow this stop will
         // never come. Let the restart policy decide instead.
@@ -310,8 +313,9 @@ impl Container {
             phase if phase.is_active() && !found.is_alive => {
                 state.stop = Some(Stop::KILL);
                 state.stopped_by_user &= !is_always;
-                // No user waits for this run's result any more. A nonzero delay marks the run as
-                // automatic, so that the restart policy also retries a failed start.
+                // The daemon has restarted, so no user is waiting for this start to finish. A
+                // nonzero delay marks the start as automatic, so that the restart policy retries it
+                // if it has failed.
                 state.delay_ms = restart::DELAY_MIN_MS;
             }
             Phase::Running | Phase::Paused => {

@@ -5,7 +5,7 @@ use std::collections::BTreeMap;
 use mesh_types::TaskId;
 use thiserror::Error;
 
-/// The most standalone containers on a node, running or not.
+/// The maximum number of standalone containers on a node, running or not.
 pub const CONTAINERS_MAX: usize = 10_000;
 /// The longest name, which is also the longest that DNS can carry.
 const NAME_MAX: usize = 253;

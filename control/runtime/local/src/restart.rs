@@ -22,7 +22,8 @@ pub enum RestartPolicy {
     UnlessStopped,
     /// Restarts after a non-zero exit status.
     OnFailure {
-        /// The most restarts since a user started the container. Zero means no limit.
+        /// The maximum number of restarts, counted from when a user last started the container.
+        /// Zero means no limit.
         max_retries: u32,
     },
 }

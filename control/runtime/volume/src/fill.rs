@@ -62,9 +62,10 @@ pub(crate) fn fill(volume: &Path, layers: &[PathBuf], path: &Path) -> Result<(),
     }
     let jailed = thread::scope(|scope| {
         let work = || {
-            // In a mounted volume the temporary copy is inside `_data`, where a running container
-            // could plant symlinks in it. So expose only `_data` in this thread's new root. Then no
-            // symlink can lead to the files beside it, such as `volume.json`.
+            // If `_data` is a mount point, the temporary copy is made inside it, where a running
+            // container could plant symlinks. In that case, expose only `_data` in this thread's
+            // new root, so that no symlink can lead to the volume's other files, such as
+            // `volume.json`.
             let (source, target) =
                 if mounted { (&*data, "volume/_data") } else { (volume, "volume") };
             let image =
@@ -102,8 +103,9 @@ fn enter_jail(
     // Let the host's unmounts propagate into this namespace, or it would keep those file systems
     // mounted.
     mount(none, "/", none, MsFlags::MS_REC | MsFlags::MS_SLAVE, none)?;
-    // Directories are named by file descriptor, for two reasons: a descriptor still works after a
-    // mount covers its path, and the options of overlayfs must fit in one page.
+    // Refer to directories as `/proc/self/fd/N`. Such a name still works after a mount covers the
+    // real path. It is also short, which matters because overlayfs's list of layers must fit in one
+    // page.
     let open = |path: &Path| -> io::Result<(File, String)> {
         let file = OpenOptions::new().read(true).custom_flags(nix::libc::O_PATH).open(path)?;
         let name = format!("/proc/self/fd/{}", file.as_raw_fd());

@@ -88,8 +88,8 @@ mod tests {
         fs::write(root.join("upper/a/file"), "").unwrap();
         fs::write(root.join("removed-2"), "").unwrap();
         symlink(&other, root.join("upper/a/link")).unwrap();
-        // Build a tree whose deepest path exceeds `PATH_MAX`. That takes wrapping it in one new
-        // parent directory after another.
+        // Build a tree whose deepest path exceeds `PATH_MAX`. System calls reject such a path, so
+        // build from the inside out: move the tree into a new parent directory again and again.
         for depth in 0..20_000 {
             let (inner, outer) = (base.join("deep"), base.join("outer"));
             if depth > 0 {

@@ -74,8 +74,9 @@ impl Entry {
         Err(VolumeError::InUse { name: name.to_owned(), users: users.join(", ") })
     }
 
-    /// Whether the volume's options describe a mount. The store unmounts only such volumes, so a
-    /// mount that someone else makes on a plain volume is left alone.
+    /// Whether the volume's driver options (`type`, `o` and `device`) ask for a file system to be
+    /// mounted. The store unmounts only such volumes, so it leaves alone whatever someone else
+    /// mounts on a plain volume.
     fn is_device(&self) -> bool {
         Device::parse(&self.record.options).is_some()
     }
@@ -283,8 +284,9 @@ impl Volumes {
         Ok(())
     }
 
-    /// Records that the task or container `user` has stopped, and unmounts the devices that nobody
-    /// else needs. Its volumes remain until [`Self::release`].
+    /// Records that the task or container `user` has stopped, and unmounts those of its
+    /// device-backed volumes that nobody else needs. The volumes themselves are kept until
+    /// [`Self::release`].
     pub fn end(&self, user: &str) {
         let mut ended = Vec::new();
         for (name, entry) in self.0.entries().iter_mut() {

@@ -103,8 +103,9 @@ fn an_interrupted_copy_is_redone_or_completed() {
     fs::write(volume_dir.join("copy.part/old"), "up").unwrap();
     image.fill(&volumes, "half");
     assert_eq!(fs::read_to_string(data.join("old")).unwrap(), "upper");
-    // Simulate a process that was killed while it moved the finished copy into the volume. `old`
-    // was moved and has changed since, so it must be left alone. `kept` must still be moved.
+    // Simulate a process that was killed while it moved the copied files into the volume. The file
+    // `old` was already moved and has changed since, so it must be left alone. The file `kept` must
+    // still be moved.
     let data = volumes.create(named("whole")).unwrap().path;
     let volume_dir = data.parent().unwrap();
     fs::create_dir(volume_dir.join("copy")).unwrap();
@@ -205,8 +206,8 @@ fn a_dead_server_blocks_only_its_own_volume() {
         });
     };
     let next_error = || errors.recv_timeout(Duration::from_secs(20)).expect("every attempt hangs");
-    // Two threads acquire the volume. One gets its lock and hangs in the mount. The other must time
-    // out waiting for the lock.
+    // Two threads try to use the volume. One gets the volume's lock and hangs while mounting it.
+    // The other must time out waiting for the lock.
     ["a", "b"].into_iter().for_each(take);
     let waited = next_error();
     assert!(waited.contains("still waiting for") && waited.contains("dead/srv"), "{waited}");

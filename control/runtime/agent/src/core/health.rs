@@ -13,9 +13,10 @@ use std::{collections::VecDeque, time::Duration};
 use mesh_executor::HealthCheck;
 use serde::{Deserialize, Serialize};
 
-/// The number of results that are retained, as in Docker.
+/// The number of health check results that are kept for each container, as in Docker.
 const RESULTS_MAX: usize = 5;
-/// The delay after the first failure. Later delays double, up to the configured interval.
+/// The delay before the second check, if a starting container fails its first. The delay doubles
+/// with each further failure, up to the shorter of `start_interval` and `interval`.
 const FIRST_DELAY: Duration = Duration::from_millis(250);
 /// The most characters of a check's output that a status message quotes.
 const OUTPUT_CHARS_MAX: usize = 200;
@@ -69,7 +70,8 @@ pub struct Health {
     pub failing_streak: u32,
     /// The last results, oldest first.
     pub log: VecDeque<HealthResult>,
-    /// The time spent on checks and delays so far. Used only until the first success.
+    /// The total time spent running checks and waiting between them. Used only until the first
+    /// check succeeds.
     #[serde(rename = "tested")]
     elapsed: Duration,
     /// A failed check counts towards the retry limit only once `elapsed` has reached this value.
@@ -190,7 +192,8 @@ mod tests {
         HealthResult { start_ms: 0, end_ms: 0, exit_code, output: "no\n answer".into() }
     }
 
-    /// Fails every check, at the requested delays. Returns the time until the status is unhealthy.
+    /// Simulates failing checks on the schedule that `health` asks for, each lasting `took`.
+    /// Returns the time until the status becomes unhealthy.
     fn fail_until_unhealthy(mut health: Health, took: Duration) -> Duration {
         let mut elapsed = Duration::ZERO;
         while health.status != HealthStatus::Unhealthy {
@@ -229,6 +232,9 @@ mod tests {
     }
 
     proptest! {
+        /// A container whose checks all fail must become unhealthy no sooner than in Docker, and
+        /// not much later.
+        ///
         /// In Docker, the first check that counts towards the retry limit runs after the start
         /// period or after one interval, whichever is longer. Each later check runs one interval
         /// after the previous check.

@@ -28,7 +28,9 @@ impl Task {
         }
     }
 
-    /// The next health check, if one is due, and the delay before it.
+    /// Returns the next health check to run and how long to wait before running it, and marks the
+    /// check as pending. Returns `None` if a check is already pending, or if the task should not be
+    /// checked now.
     pub(super) fn next_check(&mut self) -> Option<(Check, Duration)> {
         let due = self.process == Process::Running
             && self.attached == Attached::Yes
@@ -63,8 +65,9 @@ impl Task {
         }
         let first = self.status.state < TaskState::Running && self.status.err.is_empty();
         match (before.0, health.status) {
-            // Each status goes into the raft log, so report only the first failure and the failures
-            // that count towards the retry limit.
+            // A health check failed while the task is still starting. Every status report is
+            // written to the raft log, so report only the first failure and those that count
+            // towards the retry limit.
             (HealthStatus::Starting, HealthStatus::Starting)
                 if first || before.1 != health.failing_streak =>
             {
@@ -84,7 +87,8 @@ impl Task {
         }
     }
 
-    /// The error of an unhealthy task that has ended: Swarm's wording, then the check's output.
+    /// Builds the error message for a task that exited with `code` while unhealthy. The message
+    /// uses Swarm's wording, followed by the output of the last failed health check.
     pub(super) fn unhealthy_error(&self, code: i32) -> String {
         let reason = health_error(self.health.as_ref());
         match code {

@@ -23,7 +23,8 @@ fn started() -> OneTask {
 }
 
 impl OneTask {
-    /// Runs the health check that is due, as if after the requested delay.
+    /// Simulates the health check that the agent's core has scheduled, and reports `exit_code` as
+    /// its result. The check's delay is treated as having passed.
     #[track_caller]
     fn run_check(&mut self, exit_code: i32) {
         let mut due = None;
@@ -77,8 +78,8 @@ fn an_unhealthy_task_leaves_balancing_and_then_fails() {
     assert_eq!(status.err, "unhealthy container: exit status 1: no answer");
     assert_eq!(status.cause, Some(Cause::Unhealthy));
     single.step("close", Outcome::Done);
-    // No connection is open, but the drain must still last its minimum time, since some nodes may
-    // not know of it yet.
+    // No connection is open, but the drain must still last its minimum time. Other nodes may not
+    // know yet that the task is draining, and may still send it connections.
     for _ in 0..5 {
         let polled = Outcome::Polled(Sockets::default(), Duration::from_millis(200));
         single.step("poll", polled);

@@ -128,7 +128,8 @@ impl World {
                     if id % 4 >= 2 {
                         task.spec.runtime = Runtime::Oci;
                     }
-                    // Half of the tasks are servers, whose ports never open in this simulation.
+                    // Give half of the tasks a port and a drain time. Simulated tasks never listen,
+                    // so the agent never finds that port open.
                     if id % 2 == 1 {
                         task.ports = vec![(Protocol::Tcp, 80)];
                         task.drain = Duration::from_secs(1);

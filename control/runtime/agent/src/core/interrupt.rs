@@ -16,13 +16,17 @@ impl Core {
         self.advance_all(now_ms);
     }
 
-    /// Whether the machine is shutting down and every task has stopped. Tasks whose source (the
-    /// cluster or the local store) is not ready are ignored.
+    /// Whether the machine is shutting down and every task has stopped.
+    ///
+    /// Tasks come from the cluster or from the local store. Until such a source is ready, the agent
+    /// does not act on its tasks and so cannot stop them. Those tasks are ignored here.
     pub(crate) fn is_shut_down(&self) -> bool {
         let stopped = |task: &Task| match (task.process, task.busy) {
             (Process::Running, _) | (_, Some(StepKind::Start)) => false,
-            // A detach is retried indefinitely, so the shutdown waits only for the first attempt.
-            // That attempt may still be queued behind another step.
+            // The task counts as stopped once its network is detached, or once an attempt to detach
+            // it has failed. A failed detach is retried indefinitely, so the shutdown cannot wait
+            // for success. The first pattern covers a task that must finish another step before the
+            // detach begins.
             (Process::Ended, Some(_)) | (_, Some(StepKind::Detach)) => {
                 task.attached == Attached::No || matches!(task.failed, Some((StepKind::Detach, _)))
             }
@@ -61,7 +65,8 @@ impl Task {
         }
     }
 
-    /// Whether the next step would lead to a start, which must not happen during a shutdown.
+    /// Whether the task's next step would prepare, start or restart it. While the machine shuts
+    /// down, such a task has to wait for the next boot.
     pub(super) fn waits_for_boot(&self, managers: Managers, now_ms: u64) -> bool {
         if self.process == Process::Running || self.wanted().is_none() {
             return false;

@@ -2,7 +2,7 @@
 
 use super::*;
 
-/// A running task that no restart policy would bring back.
+/// Sets up a running task whose restart condition is `none`.
 fn running_once() -> (OneTask, TaskAssignment) {
     let mut assignment = task(1, TaskState::Running);
     assignment.spec.restart.condition = RestartCondition::None;
@@ -73,7 +73,8 @@ fn an_interrupted_task_starts_after_the_boot_if_managers_or_its_policy_allow() {
             single.step("start", Outcome::Started(43));
             single.assert_status(TaskState::Running, "started", "");
             assert!(!single.status().unhealthy);
-            // The task has resumed, so its next exit is an ordinary one and must be reported.
+            // The task is running again after the reboot. Its next exit is not caused by the
+            // machine's shutdown, so the agent must report it.
             single.step("watch", Outcome::Ended(exit(0)));
             single.step("detach", Outcome::Done);
             single.assert_status(TaskState::Complete, "finished", "");

@@ -3,11 +3,12 @@
 use super::*;
 
 impl Core {
-    /// Whether a step must wait until the state file is synced.
+    /// Whether a step must wait until the agent's state file is synced to disk.
     ///
-    /// If a task must not run twice, its start waits, so that a power cut cannot erase the fact
-    /// that it ran. No other step waits: other service tasks would be restarted after a power cut
-    /// anyway, and the local store records the starts of standalone containers.
+    /// Only one step waits: the start of a service task whose policy forbids a restart after a
+    /// failure. Otherwise a power cut could erase the record of its start, and it would run twice.
+    /// Other service tasks would be restarted after a power cut anyway, and the local store records
+    /// the starts of standalone containers.
     pub(crate) fn waits_for_disk(&self, action: &Action) -> bool {
         let assignment = self.tasks.get(&action.task).and_then(|task| task.assignment.as_ref());
         let runs_once = |task: &TaskAssignment| {
@@ -70,8 +71,9 @@ impl Task {
             let failed = matches!(self.failed, Some((StepKind::Attach, _)));
             return if failed { None } else { self.attach() };
         }
-        // First redirect new connections to other tasks, or the drain may never finish: a node
-        // whose daemon is down does not learn of the drain, and keeps sending new connections.
+        // First make this node redirect the task's new connections to other tasks. Otherwise the
+        // drain may never finish: another node whose daemon is down does not learn of the drain,
+        // and keeps sending new connections here.
         if !self.closed {
             return Some((StepKind::Close, Step::Close));
         }
@@ -91,8 +93,9 @@ impl Task {
         let wanted = self.wanted().filter(|_| self.end.is_none() && !self.status.state.is_final());
         let Some(desired) = wanted else {
             if self.ran_before {
-                // The task was prepared for a restart, but its program has not started, so only the
-                // shim needs stopping. Keep the earlier run's files, as after any other exit.
+                // The task ran before and was prepared for a restart, which is no longer wanted.
+                // Its program has not started again, so only the shim needs stopping. Keep the
+                // earlier run's files, as after any other exit.
                 self.process = Process::Ended;
                 return Some((StepKind::Stop, Step::Stop { signal: None, grace: Duration::ZERO }));
             }
@@ -158,8 +161,8 @@ impl Task {
             if assignment.spec.runtime == Runtime::Oci && !self.fetched {
                 let image = &assignment.spec.image;
                 self.report_pulling(now_ms, &format!("pulling {image}"));
-                // Even a failed fetch may leave a reference to the image, so the task needs a
-                // `Remove` step from now on.
+                // Even a failed pull may leave the task registered as a user of the image. Setting
+                // `has_files` ensures that a `Remove` step releases the image later.
                 self.has_files = true;
                 return Some((StepKind::Fetch, Step::Fetch(Box::new(assignment))));
             }

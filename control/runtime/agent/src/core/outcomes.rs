@@ -1,4 +1,5 @@
-//! Applies the outcome of a step, or the exit of the process, to a task.
+//! Updates a task's state when one of its steps (fetch, prepare, start, stop and so on) finishes,
+//! or when its process exits.
 
 use super::*;
 
@@ -77,13 +78,15 @@ impl Task {
                 self.end = Some(final_status(now_ms, TaskState::Failed, "starting", Some(failure)));
             }
             StepKind::Pause => {}
-            // Redirecting new connections has failed, but drain and stop the task anyway. Only
-            // nodes whose daemon is down still send it new connections.
+            // This node failed to redirect the task's new connections to other tasks. Drain and
+            // stop the task anyway. Few connections are affected, because only nodes whose daemon
+            // is down still choose this task as a backend.
             StepKind::Close => self.closed = true,
-            // If the sockets cannot be polled, stop waiting for them.
+            // The task's sockets cannot be read, so stop waiting for it to listen or to drain.
+            // `Duration::MAX` makes that wait time out at once.
             StepKind::Poll => self.polled(now_ms, &Sockets::default(), Duration::MAX),
-            // The remaining steps are retried until they succeed, since a task that already exists
-            // cannot be abandoned.
+            // Attach, stop, detach and remove are retried until they succeed. They act on a task
+            // that already exists on the node, so the agent cannot just give up on it.
             StepKind::Attach => {
                 self.record_attach(Err(failure.clone()));
                 self.record_failure(busy, with_context(Cause::Network, "network"));
@@ -109,8 +112,9 @@ impl Task {
         self.report_error(failure);
     }
 
-    /// The delay before a step: the poll interval for a poll, the restart delay for a pause, a
-    /// backoff for a step that has just failed, and otherwise zero.
+    /// How long to wait before running `step`. `Poll` waits for the poll interval, and `Pause` for
+    /// the restart policy's delay. A step that has just failed backs off exponentially. Any other
+    /// step runs at once.
     pub(super) fn step_delay(&self, step: StepKind) -> Duration {
         match self.failed {
             _ if step == StepKind::Poll => self.poll_delay(),

@@ -14,8 +14,9 @@ pub(super) const LISTEN_TIMEOUT_NO_PORTS: Duration = Duration::from_millis(500);
 /// How long a task that listens only on IPv6 is given to open its IPv4 sockets. Many servers open
 /// one socket for each family, one right after the other.
 pub(super) const IPV4_GRACE: Duration = Duration::from_millis(100);
-/// The interval between polls of a starting task is a quarter of the time waited so far, within
-/// these bounds. Most servers listen after a few milliseconds.
+/// The bounds of the interval at which a starting task is polled for a listening socket. The
+/// interval is a quarter of the time waited so far. It starts short because most servers listen
+/// within a few milliseconds.
 pub(super) const POLL_OPENING_MIN: Duration = Duration::from_millis(3);
 pub(super) const POLL_OPENING_MAX: Duration = Duration::from_millis(25);
 /// The interval between polls of a draining task while it has connections.
@@ -30,8 +31,8 @@ pub(super) const POLL_QUIET: Duration = Duration::from_millis(25);
 /// enough, since a new connection's packets may still be in flight.
 pub(super) const QUIET_POLLS_MIN: u32 = 2;
 
-/// The results of polling a task's sockets so far. The waiting time is the sum of the polls'
-/// durations, so that setting the clock has no effect.
+/// The progress of polling a task's sockets. `waited` adds up the polls' durations instead of
+/// comparing timestamps, so a change of the system clock cannot affect the timeouts.
 #[derive(Debug, Default)]
 pub(super) struct Polls {
     pub(super) waited: Duration,
@@ -53,8 +54,9 @@ impl Task {
         self.report_progress(now_ms, TaskState::Starting, "started; it does not listen yet");
     }
 
-    /// How long to wait for the task to listen. A task without ports or overlay networks has no
-    /// clients, so there is no wait.
+    /// How long to wait for a new task to open a listening socket. There is no wait for a
+    /// standalone container. Nor is there one for a task without published ports or overlay
+    /// networks, because it has no clients.
     fn listen_timeout(&self) -> Duration {
         let Some(assignment) = &self.assignment else { return Duration::ZERO };
         let overlay = |kind| matches!(kind, InterfaceKind::Overlay { .. });

@@ -17,11 +17,12 @@ pub(crate) struct PersistedTask {
 }
 
 impl Core {
-    /// Rebuilds the core from the persisted tasks and those that the executor found.
+    /// Rebuilds the agent's state after a restart, from the persisted tasks and those that the
+    /// executor found.
     ///
-    /// No step runs for a task until its source, the cluster or the local store, is ready.
-    /// `is_standalone` determines the source of a task that has a directory but no persisted
-    /// assignment.
+    /// Each task comes from the cluster or from the local store, and the agent leaves it alone
+    /// until that source is ready. If the executor found a task that was not persisted,
+    /// `is_standalone` says which source it belongs to.
     pub(crate) fn restore_held(
         now_ms: u64,
         persisted: Vec<PersistedTask>,

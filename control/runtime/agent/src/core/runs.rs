@@ -27,8 +27,8 @@ impl Task {
         self.assignment = Some(assignment);
     }
 
-    /// Marks the task as a standalone container. Such a container has files from its creation on,
-    /// and setting `ran_before` keeps a failed start from deleting them.
+    /// Marks the task as a standalone container. Its files exist from its creation on and must
+    /// survive a failed start, so it is treated as a task that has run before (`ran_before`).
     pub(super) fn mark_standalone(&mut self) {
         (self.source, self.has_files, self.ran_before) = (Source::Local, true, true);
     }

@@ -43,8 +43,8 @@ pub(crate) enum Step {
     Detach,
     /// Kills the task's remaining processes and removes its files.
     Remove,
-    /// Waits for the task's restart delay. The step itself does nothing, since the wait is the
-    /// action's `after`.
+    /// Waits for the task's restart delay. The step itself does nothing: the driver delays every
+    /// step by its action's `after` field, which here holds the restart delay.
     Pause,
 }
 
@@ -75,14 +75,16 @@ pub(crate) enum Outcome {
     /// The reason why a fetch cannot continue yet.
     Waiting(String),
     Prepared(PathBuf, Option<HealthCheck>),
-    /// The container has its mounts. [`Self::Prepared`] follows.
+    /// The container's mounts are set up. This is an interim outcome of the prepare step, whose
+    /// final outcome is [`Self::Prepared`].
     Mounted {
         writes_volume: bool,
     },
     Started(u32),
     /// A standalone container's program could not be run. The exit status says why.
     NotStarted(Exit),
-    /// The result of a poll, and the time since the poll was requested.
+    /// The sockets that a poll found in the task's network namespace, and the time since the poll
+    /// was requested.
     Polled(Sockets, Duration),
     Checked(Box<CheckReport>),
     /// A step without a result succeeded: fetch, attach, close, stop, detach, remove or pause.

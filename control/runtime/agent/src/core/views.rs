@@ -1,5 +1,5 @@
-//! Builds the view of the tasks that the rest of the daemon reads, and decides which changes wake
-//! its watchers.
+//! Builds `AgentView`, the snapshot of the node's tasks that the rest of the daemon watches. Also
+//! decides which changes wake the watchers.
 
 use super::*;
 
@@ -19,7 +19,9 @@ impl Core {
 }
 
 impl Task {
-    /// Whether a task of the cluster is no longer assigned, but not gone yet.
+    /// Whether the managers no longer assign this task to this node, but it is not fully cleaned up
+    /// yet. A task of which only the output remains counts as cleaned up. Always false for a
+    /// standalone container.
     pub(super) fn is_leaving(&self) -> bool {
         !self.is_assigned && !self.is_standalone() && !self.only_output_remains()
     }
@@ -35,8 +37,9 @@ impl Task {
     }
 }
 
-/// Replaces a task's view, and returns whether watchers must be notified. Successful health checks
-/// are frequent, so they update the view without a notification.
+/// Replaces a task's entry in the state that the agent publishes, and returns whether watchers must
+/// be notified. Successful health checks are frequent, so they update the entry without a
+/// notification.
 fn replace(
     views: &mut BTreeMap<TaskId, Arc<TaskView>>,
     id: TaskId,

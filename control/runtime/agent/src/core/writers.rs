@@ -20,8 +20,8 @@ use mesh_types::{
 
 use super::*;
 
-/// The node's values for expanding mount templates. Mounts are compared only between tasks of this
-/// node, so a placeholder can stand in for the node's name.
+/// The values that replace templates such as `{{.Node.Hostname}}` in mount sources. The real host
+/// name is not needed, because mounts are compared only between tasks of this node.
 const THIS_NODE: NodeFacts<'static> =
     NodeFacts { hostname: "{{.Node.Hostname}}", architecture: std::env::consts::ARCH };
 
@@ -48,8 +48,9 @@ struct Writer {
     storage: BTreeSet<Storage>,
 }
 
-/// The removed tasks that still run with a writable mount, and the tasks that wait for them. Both
-/// follow from the assignments and the processes, so nothing here is persisted.
+/// Tracks removed tasks that are still running with a writable mount, and new tasks that must wait
+/// for them to end. Nothing here is persisted, because a restarted agent can derive it from its
+/// assignments and the running processes.
 #[derive(Debug, Default)]
 pub(super) struct RemovedWriters {
     running: BTreeMap<TaskId, Writer>,
@@ -57,8 +58,9 @@ pub(super) struct RemovedWriters {
 }
 
 impl RemovedWriters {
-    /// Returns why a prepared task must not start yet, if a removed task still writes to its files.
-    /// The waiting task is checked again whenever such a removed task ends.
+    /// Checks whether a removed task of another service still writes to a volume or bind source
+    /// that `task` will write to. If so, returns the reason why `task` must wait. It is checked
+    /// again whenever a removed task with a writable mount ends.
     pub(super) fn hold_back(&mut self, task: &Task) -> Option<Failure> {
         if self.running.is_empty() || task.process != Process::Created || task.is_standalone() {
             return None;

@@ -33,7 +33,8 @@ fn bind(path: &str) -> Mount {
     Mount { target: "/data".into(), read_only: false, source }
 }
 
-/// Builds task `number`, as the only task of service `number`.
+/// Builds an assignment for a task that has `mount`. Both the task's id and its service's id are
+/// `number`, so each such task belongs to a different service.
 fn writer(number: u128, desired: TaskState, mount: Mount) -> TaskAssignment {
     let mut assignment = task(number, desired);
     assignment.name = "db.1.x".into();
@@ -54,8 +55,8 @@ fn prepare_alongside(old: TaskAssignment, new: TaskAssignment) -> Core {
     core
 }
 
-/// Returns a core in which task 2 cannot start, because the removed task 1 still writes to its
-/// volume.
+/// Returns a core in which tasks 1 and 2 share a volume. Task 1 is being removed but still runs, so
+/// task 2 is waiting to start.
 fn waiting() -> Core {
     let old = writer(1, TaskState::Remove, volume("data"));
     let mut core = prepare_alongside(old, writer(2, TaskState::Running, volume("data")));

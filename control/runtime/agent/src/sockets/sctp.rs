@@ -1,4 +1,5 @@
-//! Reads the SCTP sockets of a network namespace from the tables of net/sctp/proc.c.
+//! Reads the SCTP sockets of a network namespace from `/proc/PID/net/sctp`. The kernel's
+//! `net/sctp/proc.c` defines the format.
 
 use std::{collections::BTreeMap, io, path::Path};
 
@@ -13,8 +14,9 @@ const LISTENING: &str = "10";
 const ESTABLISHED: u8 = 3;
 
 impl Sockets {
-    /// Adds the SCTP sockets that a process's directory in `/proc` shows. A kernel that has not
-    /// loaded SCTP has neither the tables nor such sockets.
+    /// Adds the SCTP sockets that are listed in `net/sctp` below `process`, a process's directory
+    /// in `/proc`. If those files are missing, the kernel has not loaded SCTP, so there are no such
+    /// sockets.
     pub(super) fn read_sctp(&mut self, process: &Path, associations: bool) -> io::Result<()> {
         let Some(endpoints) = read_table(process, "sctp/eps")? else { return Ok(()) };
         self.add_endpoints(&endpoints);

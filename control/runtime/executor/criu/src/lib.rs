@@ -60,7 +60,7 @@ impl Criu {
         Err("checkpoints are not supported")
     }
 
-    /// Cannot be called.
+    /// Cannot be called, because no value of this stub type can exist.
     ///
     /// # Errors
     /// None.
@@ -68,7 +68,7 @@ impl Criu {
         match *self {}
     }
 
-    /// Cannot be called.
+    /// Cannot be called, because no value of this stub type can exist.
     ///
     /// # Errors
     /// None.

@@ -16,11 +16,12 @@ use std::{
     time::{Duration, Instant},
 };
 
-/// The interval between the daemon's moves into its own cgroup. It is shorter than any RCU grace
-/// period.
+/// How often the daemon moves itself into its own cgroup while tasks start. The kernel makes a
+/// cgroup move fast only if another happened within the last RCU grace period, so this is shorter
+/// than any grace period.
 const INTERVAL: Duration = Duration::from_millis(2);
-/// How long the daemon keeps repeating its dummy cgroup move once a task is about to start. If a
-/// task takes longer to create, one more RCU grace period hardly matters.
+/// How long the daemon keeps cgroup moves fast once a task is about to start. A later move waits
+/// for an RCU grace period, which hardly matters for a task that is already this slow.
 const ACTIVE_FOR: Duration = Duration::from_millis(100);
 
 /// Keeps cgroup moves fast while tasks are starting.
@@ -28,7 +29,8 @@ const ACTIVE_FOR: Duration = Duration::from_millis(100);
 pub(crate) struct FastMoves {
     /// The `cgroup.procs` file of the daemon's own cgroup.
     procs: PathBuf,
-    /// When the thread that repeats the dummy cgroup moves stops. `None` while it is not running.
+    /// The deadline until which a background thread keeps cgroup moves fast. It is `None` if that
+    /// thread is not running.
     until: Mutex<Option<Instant>>,
 }
 

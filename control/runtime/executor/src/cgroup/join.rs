@@ -11,11 +11,12 @@ use nix::unistd::Pid;
 use super::Cgroup;
 use crate::contract::ShimSpec;
 
-/// The open `cgroup.procs` files of a task's cgroups.
+/// The open `cgroup.procs` files of a task's cgroups. A process joins a cgroup by writing to that
+/// file.
 ///
-/// They are opened early, while the host's cgroups are still visible. The task joins them only
-/// late, so that its CPU limit does not slow down its setup. Under a limit of 0.001 CPUs, the setup
-/// would take half a minute.
+/// The files are opened at the start of the task's setup, while the host's cgroups are still
+/// visible. They are written only near the end, so that the task's CPU limit does not slow down the
+/// setup. Under a limit of 0.001 CPUs, it would take half a minute.
 pub(crate) struct Cgroups(Vec<(PathBuf, File)>);
 
 impl Cgroups {
@@ -23,9 +24,11 @@ impl Cgroups {
         Self::open_with(spec, &Cgroup::new(&spec.cgroup).task())
     }
 
-    /// The cgroups for an `exec` process, which must be those that the container's `init` is in
-    /// now. An init system in a privileged container moves itself into a child cgroup, after which
-    /// the kernel may refuse processes in the task's own cgroup.
+    /// Opens the cgroups that an `exec` process must join: those that the container's PID 1 is in
+    /// now.
+    ///
+    /// They may differ from the task's own cgroup. An init system in a privileged container moves
+    /// itself into a child cgroup, and the kernel may then refuse to add processes to the parent.
     pub(crate) fn for_exec(init: Pid, spec: &ShimSpec) -> Result<Self, String> {
         let membership = fs::read_to_string(format!("/proc/{init}/cgroup")).unwrap_or_default();
         let unified = membership.lines().find(|line| line.starts_with("0::"));

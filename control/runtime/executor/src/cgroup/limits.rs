@@ -21,13 +21,15 @@ use super::{Cgroup, tuning};
 
 /// The period of a CPU quota, in microseconds. This is the kernel's default.
 pub(super) const PERIOD_US: u64 = 100_000;
-/// The smallest CPU quota that the kernel accepts. A very small CPU limit reaches it only with the
-/// longest period, `PERIOD_US_MAX`.
+/// The smallest CPU quota that the kernel accepts, in microseconds. If a CPU limit would give a
+/// smaller quota, the longest period (`PERIOD_US_MAX`) is used instead of the default.
 const QUOTA_US_MIN: u64 = 1_000;
 const PERIOD_US_MAX: u64 = 1_000_000;
-/// The controllers that statistics need. CPU time is accounted without a controller. They are
-/// enabled one at a time, because the kernel refuses a whole write if it lacks any controller in
-/// it.
+/// The controllers that usage statistics need. `cpu` is not among them, because the kernel accounts
+/// CPU time without it.
+///
+/// Each controller is enabled with a separate write, because one unavailable controller would make
+/// a combined write fail.
 const ACCOUNTING: [&str; 2] = ["+io", "+memory"];
 /// The controllers that language runtimes read on cgroup v2, in addition to those in `ACCOUNTING`.
 /// The JVM ignores all limits if one of these controllers is missing.
@@ -110,7 +112,8 @@ pub struct Plan {
     pub twins: Vec<PathBuf>,
     /// Each `cgroup.subtree_control` from the hierarchy's root down to the task's own cgroup.
     controls: Vec<PathBuf>,
-    /// The root of the v1 cpuset hierarchy. The task's cgroup there must inherit its list of CPUs.
+    /// The root of the v1 cpuset hierarchy. A new cgroup there has no CPUs, so it needs a copy of
+    /// its parent's CPU list before a process can join it.
     cpusets: Option<PathBuf>,
     /// Written in this order.
     settings: Vec<Setting>,
@@ -218,15 +221,18 @@ impl Hierarchies {
         controls
     }
 
-    /// Gives a task every controller that language runtimes read, even those that do not limit it.
-    /// Returns the v1 cgroups that the task must join for that.
+    /// Enables the cgroup controllers whose files language runtimes read, even if the task has no
+    /// limit that needs them. On cgroup v1 this creates a cgroup in each hierarchy, and returns
+    /// them for the task to join.
     ///
     /// Controllers that this machine refuses are skipped. If `real_time` is set, v1 cgroups that
     /// would prevent real-time scheduling are skipped too.
     pub(crate) fn add_controllers(&self, cgroup: &Path, real_time: bool) -> Vec<PathBuf> {
         if self.version() == 1 {
             let Ok(relative) = cgroup.strip_prefix(&self.unified) else { return Vec::new() };
-            // With `CONFIG_RT_GROUP_SCHED`, a new `cpu` cgroup has no real-time budget.
+            // With `CONFIG_RT_GROUP_SCHED`, a new `cpu` cgroup has no real-time budget, so its
+            // processes cannot use real-time scheduling. The file `cpu.rt_runtime_us` exists only
+            // on such kernels.
             let blocks_real_time =
                 |root: &Path| real_time && root.join("cpu.rt_runtime_us").exists();
             let roots = self.v1_roots().into_iter().filter(|root| !blocks_real_time(root));
@@ -234,9 +240,9 @@ impl Hierarchies {
         }
         let controls = self.controls(cgroup);
         let enable = |controller| controls.iter().try_for_each(|file| set(file, controller));
-        // Try `memory` first as a test, since the kernel refuses it below a cgroup that has
-        // processes. The kernel would accept the other controllers there, but no process could then
-        // join the child cgroups.
+        // Enable `memory` first, because it fails if one of these cgroups already has processes.
+        // The other controllers would succeed in that case, but would leave child cgroups that no
+        // process can join.
         if enable("+memory").is_ok() {
             for controller in READ_BY_RUNTIMES {
                 let _ = enable(controller);
@@ -545,8 +551,8 @@ mod tests {
         }
         plan.apply(&cgroup).unwrap();
         for file in &controls {
-            // The test uses plain files, so only the last controller that was written is left in
-            // each.
+            // These are plain files, not a cgroup file system, so each write overwrites the
+            // previous one. `+memory` is written last.
             assert_eq!(fs::read_to_string(file).unwrap(), "+memory");
         }
     }

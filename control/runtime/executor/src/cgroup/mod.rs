@@ -41,7 +41,7 @@ impl Cgroup {
         &self.0
     }
 
-    /// The leaf in which a container is created. It exists only during the creation.
+    /// The child cgroup in which a container is created. It exists only during the creation.
     pub(crate) fn staging(&self) -> PathBuf {
         self.0.join(Self::STAGING)
     }
@@ -58,7 +58,7 @@ impl Cgroup {
         self.0.join("shim")
     }
 
-    /// Creates the cgroup with both leaves, unless they exist.
+    /// Creates the cgroup and its children `task` and `shim`, unless they exist.
     ///
     /// # Errors
     /// File system errors.

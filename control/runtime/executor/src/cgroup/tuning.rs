@@ -42,9 +42,11 @@ pub(super) fn files(tuning: &Tuning) -> Vec<Limit> {
     all
 }
 
-/// Converts cgroup v1 CPU shares to a v2 weight. The conversion maps the minimum, default and
-/// maximum shares to the minimum, default and maximum weight, along a parabola on logarithmic
-/// scales.
+/// Converts cgroup v1 CPU shares to a v2 weight.
+///
+/// The minimum, default and maximum shares (2, 1024, 2^18) must become the minimum, default and
+/// maximum weight (1, 100, 10,000). The formula is the parabola through those three points on a
+/// log-log scale.
 fn weight(shares: u64) -> u64 {
     let log = (shares as f64).log2();
     10_f64.powf((log - 1.0) * (log + 126.0) / 612.0).round() as u64

@@ -16,9 +16,11 @@ impl Cgroup {
         ["populated", "frozen"].iter().all(|key| field(&events, key) == Some(1))
     }
 
-    /// Applies `plan` to a running task, whose v1 cgroups are `twins`. Limits that the plan omits
-    /// stay as they are. `lifts_pids` removes the limit on processes, which is the only limit that
-    /// the API can remove.
+    /// Applies the resource limits in `plan` to a running task. Limits that `plan` omits stay as
+    /// they are.
+    ///
+    /// `twins` are the task's cgroup v1 directories. `lifts_pids` removes the limit on processes,
+    /// which is the only limit that the API can remove.
     pub(crate) fn update(
         &self,
         plan: &Plan,

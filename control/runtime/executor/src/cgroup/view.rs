@@ -16,9 +16,10 @@ use super::Cgroup;
 const MOUNT_POINT: &str = "/sys/fs/cgroup";
 
 impl Cgroup {
-    /// Hides all but the task's own cgroups from the calling process, which must have joined this
-    /// cgroup and the task's v1 cgroups. The task's cgroups are mounted with `flags` in addition to
-    /// the usual flags.
+    /// Hides all but the task's own cgroups from the calling process, by entering a new cgroup
+    /// namespace and mounting them there. `flags` are extra mount flags.
+    ///
+    /// The process must already have joined this cgroup and the task's v1 cgroups.
     pub(crate) fn hide_others(&self, flags: MsFlags) -> Result<(), String> {
         // Read this before `unshare`, since the new cgroup namespace shows every path as `/`.
         let membership = fs::read_to_string("/proc/self/cgroup")
@@ -43,9 +44,11 @@ impl Cgroup {
     }
 }
 
-/// Finds the v1 hierarchies on which the task has its own cgroup, called `name`, and returns their
-/// controllers. `membership` is the text of `/proc/self/cgroup`. On the other hierarchies the task
-/// is in the daemon's cgroup, which it must not see.
+/// Returns the controllers of each v1 hierarchy in which the task has its own cgroup, called
+/// `name`. `membership` is the text of `/proc/self/cgroup`.
+///
+/// The other hierarchies are left out because there the task shares the daemon's cgroup, which must
+/// stay hidden from the task.
 fn hierarchies_of_twins<'a>(membership: &'a str, name: Option<&OsStr>) -> Vec<&'a str> {
     let twin_controllers = |line: &'a str| {
         let (controllers, path) = line.split_once(':')?.1.split_once(':')?;
@@ -69,8 +72,8 @@ fn mount_all(hierarchies: &[&str], flags: MsFlags) -> io::Result<()> {
         let target = root.join(controllers.trim_start_matches("name="));
         fs::create_dir(&target)?;
         attach("cgroup", &target, flags, Some(controllers))?;
-        // Link each controller's name to a combined hierarchy, such as `cpu` and `cpuacct` to
-        // `cpu,cpuacct`.
+        // A hierarchy may combine several controllers, as `cpu,cpuacct` does. Give each controller
+        // a symlink to it.
         for alias in controllers.split(',').filter(|alias| alias != controllers) {
             symlink(controllers, root.join(alias))?;
         }

@@ -39,7 +39,8 @@ struct Device {
     container_edits: Option<Value>,
 }
 
-/// Changes to a container. An unknown change is an error, since the device may depend on it.
+/// The changes that a CDI file makes to a container so that it can use a device. An unknown field
+/// is an error, since the device may not work without it.
 #[derive(Default, Deserialize)]
 #[serde(default, rename_all = "camelCase", deny_unknown_fields)]
 pub(super) struct Edits {
@@ -103,7 +104,7 @@ pub(crate) enum Stage {
 
 impl DeviceNode {
     /// The device file to create in the container. If this CDI entry lacks the device's type or
-    /// major number, the device file on the host is copied.
+    /// major number, the type and numbers are read from the device file on the host.
     pub(super) fn file(&self) -> Result<DeviceFile, String> {
         let source = self.host_path.as_ref().unwrap_or(&self.path);
         let unsupported = || format!("{} is not a block or character device", source.display());

@@ -53,7 +53,8 @@ pub(crate) struct DeviceFile {
 }
 
 impl DeviceFile {
-    /// Copies a device file of the node. Returns `None` if the file is not a device.
+    /// Describes a device file of the node from its metadata. Returns `None` if the file is not a
+    /// device.
     fn from_metadata(file: &Metadata, access: DeviceAccess) -> Option<Self> {
         let kind = match file.file_type() {
             kind if kind.is_block_device() => DeviceKind::Block,

@@ -5,8 +5,8 @@ use serde_json::{Map, Value};
 
 const DEPTH_MAX: usize = 16;
 
-/// Converts the first document. Scalars below the keys in `numbers` become numbers, and all others
-/// become strings, so `name: 0` needs no quotes.
+/// Converts the first YAML document in `text` to JSON. `numbers` lists the keys whose values are
+/// numbers. The scalars of all other keys become strings, so `name: 0` needs no quotes.
 pub(super) fn to_json(text: &str, numbers: &[&str]) -> Result<Value, String> {
     let mut reader = Reader { events: Parser::new_from_str(text), numbers };
     Ok(reader.value("", 0)?.unwrap_or_default())

@@ -159,7 +159,8 @@ pub(crate) struct Part {
 }
 
 impl Part {
-    /// The line's id, the ordinal and whether it is the last part, as text.
+    /// Formats the three log fields that describe one part of a split line: the line's id, the
+    /// part's number, and whether it is the last part.
     fn fields(self, writer: &Writer) -> [String; 3] {
         [writer.unique_id(self.line), self.ordinal.to_string(), self.last.to_string()]
     }
@@ -212,8 +213,9 @@ impl Sink {
         let packets = self.packets(message)?;
         let Some(connection) = &mut self.connection else { return Ok(()) };
         let mut sent = packets.iter().try_for_each(|packet| connection.send(packet));
-        // Over UDP, `ConnectionRefused` refers to an earlier packet, so send this message again.
-        // Ignore a second failure, since UDP never confirms delivery anyway.
+        // Over UDP, `ConnectionRefused` reports an ICMP error for an earlier packet, and the
+        // current packet was not sent. So send the message again. Ignore a second failure, since
+        // UDP never confirms delivery anyway.
         if let (Err(error), Connection::Udp(_)) = (&sent, &*connection)
             && error.kind() == io::ErrorKind::ConnectionRefused
         {

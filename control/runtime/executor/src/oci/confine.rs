@@ -105,9 +105,9 @@ impl Confinement {
     pub(crate) fn apply(&self) -> Result<(), String> {
         let (uid, gid) = (Uid::from_raw(self.user.uid), Gid::from_raw(self.user.gid));
         umask(Mode::from_bits_truncate(0o022));
-        // Write the OOM score even if it is the default of 0, since this process may have inherited
-        // a lower score from the daemon. A failure to set 0 is ignored, since lowering a higher
-        // inherited score needs a privilege.
+        // Write `oom_score_adj` even if it is the default of 0, since this process may have
+        // inherited a negative value from the daemon. Ignore a failure to set 0: the inherited
+        // value may also be positive, and lowering it needs a privilege.
         let adjusted = fs::write("/proc/self/oom_score_adj", self.oom_score_adj.to_string());
         if self.oom_score_adj != 0 {
             let failed = |error| format!("cannot set oom_score_adj: {error}");
@@ -129,9 +129,9 @@ impl Confinement {
         if self.no_new_privileges {
             set_no_new_privs().map_err(|error| format!("cannot set no_new_privs: {error}"))?;
         }
-        // Load the seccomp filter before changing the user. Loading it needs `CAP_SYS_ADMIN`, which
-        // the container may not get. This process still has that capability, since those outside
-        // the bounding set are lost only at the change of user or at `execve`.
+        // Load the seccomp filter before changing the user, because loading it needs
+        // `CAP_SYS_ADMIN`. Even if that capability was just dropped from the bounding set, this
+        // process keeps it until it changes user or calls `execve`.
         if !self.filter.is_empty() {
             sys::install_seccomp_filter(&self.filter)
                 .map_err(|error| format!("cannot load the system call filter: {error}"))?;
@@ -165,8 +165,8 @@ fn read_text(path: &str) -> Result<String, String> {
 }
 
 impl Confinement {
-    /// Confines the calling process, which must be root and will not exec. Without an exec, root
-    /// would keep the capabilities outside its bounding set, so they are dropped here.
+    /// Confines the calling process, which must be root and will not exec. The kernel applies the
+    /// capability bounding set only at exec, so this function drops the excess capabilities itself.
     pub(crate) fn apply_now(&self) -> Result<(), String> {
         let failed = |error: caps::errors::CapsError| format!("cannot set capabilities: {error}");
         // Open the file that sets the AppArmor profile before `apply` loads the seccomp filter,

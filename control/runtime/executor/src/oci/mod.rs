@@ -69,7 +69,8 @@ pub(crate) struct CreatedContainer {
     pub(crate) confinement: Confinement,
     /// The environment of the container's program.
     pub(crate) env: Vec<String>,
-    /// A pipe that reaches EOF once the program runs. If the start fails, it carries the reason.
+    /// A pipe that reaches EOF once the container's program is running. If the program cannot
+    /// start, the error message arrives on this pipe.
     failure: fs::File,
 }
 
@@ -157,8 +158,8 @@ pub(crate) fn create(
     })?;
     let pid = container.pid().ok_or("the container ended before it was started")?;
     let pid = Pid::from_raw(pid.as_raw());
-    // Move the container's process into the task's cgroups now, while the daemon is still attaching
-    // the network. If the process moved itself at its start, the move would delay the start.
+    // Move the container's process into the task's cgroups now, so that the move overlaps with the
+    // daemon's network setup. Leaving it until the container is started would delay that start.
     cgroups.add(pid)?;
     let _ = fs::remove_dir(cgroup.staging());
     Ok(CreatedContainer { container, pid, confinement, env, failure: reader.into() })
@@ -300,10 +301,11 @@ impl Executor for FirstProcess {
         exec_program(argv, env, self.0.failure.as_fd(), prepare)
     }
 
-    /// Sets the parent-death signal, and validates nothing, since the program is looked up at exec.
+    /// Makes the container's first process die with the shim. Otherwise that process would wait for
+    /// ever for its start if the shim died.
     ///
-    /// libcontainer calls this in the container's first process, just before that process waits for
-    /// the start. Without the signal, the process would wait for ever if the shim died.
+    /// This hook is used because libcontainer calls it in that process, just before the wait. It
+    /// validates nothing, since the program is looked up at exec.
     fn validate(&self, _: &Spec) -> Result<(), ExecutorValidationError> {
         sys::die_with_parent();
         Ok(())

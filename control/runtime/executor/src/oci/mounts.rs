@@ -82,8 +82,8 @@ impl Mounts {
                     Need::Optional
                 }
             };
-            // The generated files do not exist before the container's first start, so skip them
-            // then.
+            // The generated `resolv.conf`, `hostname` and `hosts` do not exist before the
+            // container's first start. Skip them in that case.
             for name in OWN_FILES.iter().filter(|_| dir.etc().exists()) {
                 let target = Path::new("/etc").join(name);
                 if !entries.iter().any(|entry| entry.target == target) {
@@ -318,8 +318,9 @@ fn open_subpath(volume: &OwnedFd, subpath: &Path) -> io::Result<OwnedFd> {
     })
 }
 
-/// Clones the mount at `source` as a detached tree. With `top_only`, submounts get only the
-/// propagation and none of the other attributes.
+/// Clones the mount at `source` as a detached tree, and applies `attributes` to it. With
+/// `top_only`, flags such as read-only apply only to the top mount, while the propagation type
+/// still applies to submounts too.
 fn clone_tree(
     source: &impl AsRawFd,
     recursive: bool,

@@ -155,8 +155,9 @@ impl Rootfs {
         }
     }
 
-    /// Resolves a path whose symbolic links may dangle. Callers create the missing target and leave
-    /// the links in place, as runc does.
+    /// Resolves the symbolic links in a path inside the container's root, even if their target does
+    /// not exist. The caller can then create the target instead of replacing the link, as runc
+    /// does.
     fn follow(&self, path: &Path) -> PathBuf {
         /// The kernel's limit on symbolic links in one path lookup.
         const LINKS_MAX: usize = 40;

@@ -179,7 +179,8 @@ fn program<V>(
     program
 }
 
-/// The verdicts as ranges of call numbers. Each entry has the first number of its range.
+/// Groups consecutive system call numbers that have the same verdict into ranges. Returns each
+/// range's first number and its verdict.
 fn ranges(abi: &Abi, named: &HashMap<&str, bool>) -> Vec<(u32, Verdict)> {
     let absent = Verdict::Refuse(libc::ENOSYS);
     let verdict = |name: Option<&str>| name.map_or(absent, |name| verdict(name, named));
@@ -195,8 +196,9 @@ fn search<V>(ranges: &[(u32, V)], decide: &impl Fn(&V) -> Vec<sock_filter>) -> V
     }
     let (low, high) = ranges.split_at(ranges.len() / 2);
     let (first, low) = (high[0].0, search(low, decide));
-    // Skip the code for the lower half with an unconditional jump, since a conditional jump skips
-    // at most 255 instructions.
+    // If the number is in the upper half of the ranges, jump over the code for the lower half. That
+    // needs a separate unconditional jump, since a conditional jump can skip at most 255
+    // instructions.
     let mut code = vec![branch(BPF_JGE, first, 0), statement(BPF_JMP | BPF_JA, low.len() as u32)];
     code.extend(low);
     code.extend(search(high, decide));
@@ -212,8 +214,9 @@ fn decide(verdict: Verdict) -> Vec<sock_filter> {
         Verdict::Allow => vec![end(true, 0)],
         Verdict::Refuse(errno) => vec![end(false, errno)],
         Verdict::ByFirstArgument { mask, one_of, values } => {
-            // Load the lower half of the argument, which is all that these calls use. Both
-            // supported architectures are little-endian.
+            // Load the low 32 bits of the first argument. The system calls that are filtered by
+            // argument ignore the high bits. Both supported architectures are little-endian, so the
+            // low bits come first.
             let argument = std::mem::offset_of!(seccomp_data, args) as u32;
             let mut code = vec![
                 statement(BPF_LD | BPF_W | BPF_ABS, argument),
@@ -232,8 +235,8 @@ fn statement(code: u32, k: u32) -> sock_filter {
     sock_filter { code: code as u16, jt: 0, jf: 0, k }
 }
 
-/// A conditional jump that skips at most the next instruction. With `skipped` 0, that instruction
-/// runs only if the test holds; with 1, only if it fails.
+/// Builds a conditional jump over the next instruction. If `skipped` is 1, it jumps when the test
+/// holds. If `skipped` is 0, it jumps when the test fails.
 fn branch(test: u32, k: u32, skipped: u8) -> sock_filter {
     sock_filter { code: (BPF_JMP | test | BPF_K) as u16, jt: skipped, jf: 1 - skipped, k }
 }

@@ -116,7 +116,8 @@ impl Runtimes {
         let cgroup = self.cgroup(task.id);
         let mut limits = task.spec.resources.limits;
         if limits.pids > 0 && task.spec.runtime == Runtime::Process {
-            // The init that we run next to the program must not count against the user's limit.
+            // mesh runs an init process next to the task's program. Allow one more pid, so that it
+            // does not count against the user's limit.
             limits.pids = limits.pids.saturating_add(1);
         }
         let requested = &task.spec.container;
@@ -203,8 +204,9 @@ impl Runtimes {
         }
     }
 
-    /// The size limit of each of a task's two log files, and its log driver. `None` means that the
-    /// output goes only to those files, with the default settings.
+    /// Returns the size limit of each log file, and the settings of the task's log driver. Returns
+    /// `None` for the default: `json-file` without options, where the output goes only to the
+    /// task's two log files.
     fn log_settings(
         &self,
         task: &TaskAssignment,
@@ -255,8 +257,8 @@ impl Runtimes {
         limits
             .apply(&cgroup)
             .map_err(|error| ExecutorError::Prepare(format!("cannot set the limits: {error}")))?;
-        // Runtimes such as the JVM read their limits from cgroup controllers, so add those
-        // controllers. A host program without limits does not need them.
+        // Give the task its own cgroup controllers, because runtimes such as the JVM read their
+        // resource limits there. Skip this for a task that is not a container and has no limits.
         if spec.container.is_some() || limits.has_limits() {
             // A host program has every capability, so it may always use real-time scheduling.
             let real_time = spec.container.as_ref().is_none_or(crate::oci::allows_real_time);
@@ -291,9 +293,10 @@ impl Runtimes {
         let program = format!("/proc/self/fd/{}", self.shim_program.as_raw_fd());
         let log = fs::File::create(dir.shim_log())
             .map_err(|error| ExecutorError::io("create", &dir.shim_log(), error))?;
-        // Moving a process between cgroups waits for an RCU grace period, unless another move was
-        // recent. Start dummy moves now, so that the shim's moves are fast. The task's cgroups must
-        // exist by now, because the kernel creates no cgroup while a move is waiting.
+        // The kernel delays a move of a process between cgroups by an RCU grace period, unless
+        // another move was recent. So the daemon now starts to move itself into its own cgroup
+        // repeatedly, which makes the shim's moves fast. The task's cgroups must already exist,
+        // because the kernel creates no cgroup while a move is waiting.
         self.moves.begin();
         let mut child = Command::new(program)
             .arg0("meshd")

@@ -27,9 +27,9 @@ impl Runtimes {
     /// Marks a container's image as in use, creates its volumes, and writes the spec that names the
     /// image and the volumes.
     pub(super) async fn create_files(&self, task: &TaskAssignment) -> Result<(), ExecutorError> {
-        // The container is usually started right away, and the first move of a process into its
-        // cgroup would wait for an RCU grace period. Begin dummy moves now, so that this wait
-        // overlaps with creating the container.
+        // The container is usually started right away, which moves a process into its cgroup. The
+        // first cgroup move after a pause waits for an RCU grace period. Start making dummy moves
+        // now, so that the wait overlaps with creating the container.
         self.moves.begin();
         self.fetch(task, &watch::Sender::default()).await?;
         let hostname = task.spec.hostname.clone().unwrap_or_else(|| task.id.hostname());
@@ -163,8 +163,10 @@ impl Runtimes {
     }
 }
 
-/// Makes a container's anonymous volumes survive its removal. Rewriting their records needs a
-/// little free space, so on a full disk the container's writable layer and output are deleted.
+/// Makes a container's anonymous volumes survive the container's removal.
+///
+/// That rewrites the volumes' records, which needs a little free space. If the disk is full, this
+/// deletes the container's writable layer and logs, and tries again.
 pub(super) fn disown_volumes(volumes: &Volumes, task: TaskId, dir: &TaskDir) -> io::Result<()> {
     let user = task.to_string();
     match volumes.disown(&user) {

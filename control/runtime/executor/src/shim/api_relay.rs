@@ -71,8 +71,9 @@ pub(super) fn start(dir: &TaskDir, api: &Path, reader: Option<TaskId>) -> io::Re
 fn run(listener: unix::net::UnixListener, api: &Path, reader: Option<TaskId>) -> io::Result<()> {
     sys::die_with_parent();
     sys::set_name(c"mesh-api");
-    // Close the streams inherited from the shim. Standard input holds the task's secrets, and meshd
-    // waits for EOF on standard output.
+    // Close the streams inherited from the shim. Standard input holds the task's secrets. meshd
+    // waits for EOF on the shim's standard output, which would never come while this process kept
+    // it open.
     let null = File::open("/dev/null")?;
     sys::install_fd(null.as_raw_fd(), 0)?;
     sys::install_fd(null.as_raw_fd(), 1)?;

@@ -84,8 +84,8 @@ pub(super) fn start_exec(
     launch(0, program, || {
         sys::set_name(c"mesh-exec");
         let cgroups = Cgroups::for_exec(init, spec)?;
-        // Open all namespaces before entering any, because `/proc` shows other process ids inside
-        // the task's mount namespace. The mount namespace is entered last for the same reason.
+        // Open all namespaces before entering any, and enter the mount namespace last. It has the
+        // task's own `/proc`, in which the host's process id `init` is not valid.
         let kinds = ["cgroup", "ipc", "uts", "net", "pid", "mnt"];
         let open = |kind: &str| {
             let path = format!("/proc/{init}/ns/{kind}");
@@ -183,8 +183,8 @@ fn run(program: &Program<'_>, writer: BorrowedFd<'_>) -> ! {
         env.push(format!("HOME={}", confinement.home()));
     }
     let dir = program.dir.unwrap_or(Path::new("/"));
-    // A directory such as `/proc/self/fd/N` may lie outside the container. `getcwd` fails in that
-    // case, so calling it prevents the escape.
+    // A working directory such as `/proc/self/fd/N` may lie outside the container's root. `getcwd`
+    // fails for such a directory, so calling it keeps the program from escaping this way.
     if let Err(error) = chdir(dir).and_then(|()| getcwd()) {
         let cause = if error == Errno::ENOENT { Cause::FileNotFound } else { Cause::Other };
         let text =

@@ -23,8 +23,8 @@ use crate::{
     sys,
 };
 
-/// The write timeout. A peer that does not read for this long loses its response, so that meshd
-/// cannot block the shim.
+/// The write timeout, which keeps a stalled meshd from blocking the shim. A client that does not
+/// read for this long loses its response.
 const RESPONSE_TIMEOUT: Duration = Duration::from_millis(500);
 
 /// The result of reading from a connection.
@@ -50,7 +50,8 @@ pub(super) struct Conn {
     /// A pipe that reaches EOF once the `exec` command runs. If the start fails, it carries the
     /// reason.
     pub(super) start: Option<File>,
-    /// The peer has requested the status. The response is delayed until its `exec` command runs.
+    /// The client has requested the status, but the shim delays the response until this
+    /// connection's `exec` command has started.
     pub(super) awaits_start: bool,
     /// Set if the peer is attached to the task's output.
     pub(super) client: Option<AttachedClient>,
@@ -124,8 +125,9 @@ impl Conn {
         Ok(length)
     }
 
-    /// Checks whether the `exec` process has started. If the start failed, sends the error. If it
-    /// succeeded, sends `status` to a peer that has asked for it.
+    /// Checks whether this connection's `exec` command has started. If the start failed, sends the
+    /// error to the client. If it succeeded and the client is waiting for the status, sends
+    /// `status`.
     pub(super) fn poll_start(&mut self, status: &Response) {
         let Some(start) = &mut self.start else { return };
         let mut reason = Vec::new();

@@ -277,7 +277,8 @@ mod tests {
         let (current, old) = (dir.path().join("log.json"), dir.path().join("log.json.1"));
         let mut reader = LogReader::open([old.clone(), current.clone()], LogFilter::ALL).unwrap();
         let (mut written, mut next, mut gaps) = (0, 0, 0);
-        // Each burst is a new run of the task. A file holds about 13 lines.
+        // Each burst of lines reopens the log, as a restarted task would. A log file holds about 13
+        // lines, so the long bursts rotate lines away before they are read.
         for burst in [1, 5, 20, 100, 3, 26, 39, 14, 500, 1] {
             let mut log = LogFile::open(current.clone(), old.clone(), 1000).unwrap();
             for _ in 0..burst {

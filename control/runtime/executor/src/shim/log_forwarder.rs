@@ -97,7 +97,9 @@ impl LogForwarder {
             Fork::Child => {
                 drop(local);
                 sys::set_name(c"mesh-log");
-                // The daemon reads the shim's standard output to EOF, so do not hold it open.
+                // Replace the standard input and output that were inherited from the shim. The
+                // daemon reads the shim's output until EOF, and would hang while this process kept
+                // it open.
                 if let Ok(null) = File::open("/dev/null") {
                     let _ = sys::install_fd(null.as_raw_fd(), 0);
                     let _ = sys::install_fd(null.as_raw_fd(), 1);
@@ -182,8 +184,8 @@ fn shim_has_exited(socket: &OwnedFd, limit: Duration) -> bool {
     poll(&mut fds, limit).is_ok_and(|ready| ready > 0)
 }
 
-/// Encodes a message that the shim sends to the forwarding process. The ordinal 0 marks a line that
-/// was not split.
+/// Encodes a log message that the shim sends to the forwarding process. The parts of a long line
+/// are numbered from 1, so an `ordinal` of 0 marks a line that was not split.
 fn packet(message: &Message) -> Vec<u8> {
     let unsplit = Part { line: 0, ordinal: 0, last: false };
     let Part { line, ordinal, last } = message.part.unwrap_or(unsplit);

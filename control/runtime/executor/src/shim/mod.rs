@@ -139,8 +139,8 @@ struct Shim {
     spec: ShimSpec,
     cgroup: Cgroup,
     phase: Phase,
-    /// The container that was created ahead of the start request, or the error from preparing the
-    /// task. `None` if everything is created at the start.
+    /// The result of `prepare`, kept until the start request arrives: a container that is ready to
+    /// start, or the error to report. `None` if `prepare` succeeded without creating a container.
     pending: Option<Result<PendingContainer, String>>,
     /// The confinement of a running container's processes.
     confinement: Option<Confinement>,
@@ -151,7 +151,8 @@ struct Shim {
     /// Where the program's input is written: its terminal's master, or else the write end of its
     /// stdin pipe if stdin is kept open.
     input: Option<OwnedFd>,
-    /// The sockets of the clients that get `input` once the program runs.
+    /// The sockets of attached clients that want to write to the program's stdin. Each is sent the
+    /// `input` descriptor once the program runs.
     input_requests: Vec<OwnedFd>,
     listener: UnixListener,
     signals: SignalFd,
@@ -275,13 +276,13 @@ impl Shim {
         self.finish_clients();
     }
 
-    /// Does the part of the setup that needs no network. It runs while the daemon attaches the
-    /// network, so that the two overlap. Most of the time is spent waiting for the kernel.
+    /// Does the part of the task's setup that needs no network. This mostly waits for the kernel,
+    /// so it runs while the daemon attaches the network, to save time.
     fn prepare(&mut self) {
         let joined = if self.spec.log.is_none() { self.cgroup.join_as_shim() } else { Ok(()) };
         let joined = joined.map_err(|error| format!("cannot join the task's cgroup: {error}"));
-        // Create the container ahead of its start only if it has no bind mounts. Bind sources must
-        // be resolved at the start, which may be much later.
+        // Create the container now only if it has no bind mounts. Their host paths must be resolved
+        // when the task starts, which may be much later.
         let is_bind =
             |mount: &ContainerMount| matches!(mount.source, ContainerMountSource::Bind { .. });
         let early =
@@ -484,8 +485,9 @@ impl Shim {
         }
     }
 
-    /// Creates the streams of the task's program, and keeps the shim's ends. With a terminal, the
-    /// master arrives on the returned socket once the program's process has created it.
+    /// Creates stdin, stdout and stderr for the task's program, and keeps the shim's ends of them.
+    /// If the task has a terminal, the program's process creates the pty, and sends its master
+    /// descriptor over the returned socket.
     fn streams(&mut self) -> io::Result<(Stdio, Option<UnixStream>)> {
         let (tty, stays_open) =
             self.spec.container.as_ref().map_or((false, false), |spec| (spec.tty, spec.stdin));

@@ -5,7 +5,8 @@ use std::time::{Duration, Instant};
 use super::{Phase, Shim};
 use crate::{cgroup::Cgroup, sys};
 
-/// The upper limit of a stop's grace period. It is longer than any task lives.
+/// The cap on a stop's grace period, which keeps the deadline from overflowing an `Instant`. At 100
+/// years, it has no other effect.
 const GRACE_MAX: Duration = Duration::from_secs(100 * 365 * 86400);
 
 impl Shim {
@@ -51,7 +52,8 @@ impl Shim {
                     eprintln!("task shim: {error}");
                 }
             }
-            // A task that is being stopped keeps the grace period that it was given.
+            // Nothing to do: the task has ended or is already being stopped. A stop that is under
+            // way keeps its grace period.
             Phase::Running(_) | Phase::Ended(_) | Phase::Quit => {}
         }
     }

@@ -197,7 +197,8 @@ pub(super) async fn containers_are_confined() {
         let answer = fixture.exec_output(call).await;
         assert!(answer.contains("Operation not permitted"), "{call}: {answer}");
     }
-    // A shim runs the daemon's own binary, so its `/proc/PID/exe` must not be writable.
+    // A shim runs the daemon's own binary. The shim's `/proc/PID/exe` must be read-only, so that a
+    // container cannot overwrite that binary through it.
     let shim = fixture.dir.join("tasks").join(fixture.id().to_string()).join("shim.pid");
     let shim = fs::read_to_string(shim).unwrap();
     let program = format!("/proc/{shim}/exe");

@@ -1,4 +1,4 @@
-//! Containers with the node's devices, privileges and namespaces.
+//! Tests containers that are granted the node's devices, extra privileges or the node's namespaces.
 
 use mesh_types::{generic::Generic, host_access::AllowedAccess};
 use nix::sys::stat::{Mode, SFlag, makedev, mknod};

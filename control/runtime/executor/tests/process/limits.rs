@@ -87,15 +87,15 @@ pub(super) async fn an_ended_task_holds_no_cgroup() {
     let removed = || !cgroup.exists() && twins(&cgroup).iter().all(|twin| !twin.exists());
     until("the removal of its cgroups", removed).await;
     assert_eq!((fixture.code().await, fixture.output()), (3, "done\n".to_owned()));
-    // The task must be able to run again after its cgroups are gone. A node restarts tasks in this
-    // way when it cannot reach a manager.
+    // The same task must be able to run again after its cgroups are gone. A node that cannot reach
+    // a manager gets no replacement tasks, so it restarts the ended ones.
     assert_eq!(fixture.run().await, "done\ndone\n");
     fixture.end().await;
 }
 
 pub(super) async fn tasks_see_the_controllers_that_runtimes_need() {
-    // The task must see each of these controllers that the host has. If one is missing, the JVM
-    // ignores all limits.
+    // The task must see the cgroup controllers `cpu`, `cpuacct`, `cpuset` and `memory`, provided
+    // that the host has them. If one is missing, the JVM ignores all limits.
     let controllers = "cd /sys/fs/cgroup; if [ -e cgroup.controllers ]; \
         then cat cgroup.controllers; else ls; fi | xargs -n 1 | grep -xE 'cpu|cpuacct|cpuset|memory'";
     let host_output = std::process::Command::new("sh").args(["-c", controllers]).output().unwrap();
@@ -104,15 +104,16 @@ pub(super) async fn tasks_see_the_controllers_that_runtimes_need() {
         format!("{controllers}; cat memory.max memory/memory.limit_in_bytes 2>/dev/null; true");
     for mut fixture in [Fixture::sh(&script), Fixture::container(&["sh", "-c", &script])] {
         fixture.task.spec.resources.limits.amount.memory_bytes = 32 << 20;
-        // Give the host program a CPU limit. Without one, the executor may keep it out of the `cpu`
-        // controller, to allow real-time scheduling.
+        // Give the host program a CPU limit, so that it is sure to see the `cpu` controller. The
+        // executor may leave a program without a limit out of that controller, which could
+        // otherwise block real-time scheduling.
         let is_host_program = fixture.task.spec.runtime == Runtime::Process;
         fixture.task.spec.resources.limits.amount.nano_cpus = u64::from(is_host_program) << 30;
         assert_eq!(fixture.run().await, format!("{host_output}33554432\n"));
         fixture.end().await;
     }
-    // The JVM uses the first mount of a controller in mountinfo, so the host's cgroup mounts must
-    // not be listed there.
+    // The task's `mountinfo` must list only its own cgroup mounts, not the host's too. The JVM
+    // reads its limits from the first mount of each controller that it finds there.
     let script = "cut -d' ' -f5 /proc/self/mountinfo | grep -xE '/sys|/sys/fs/cgroup'";
     let fixture = Fixture::limited(script, |limits| limits.amount.memory_bytes = 32 << 20);
     assert_eq!(fixture.run().await, "/sys\n/sys/fs/cgroup\n");

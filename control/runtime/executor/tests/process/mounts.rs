@@ -38,7 +38,8 @@ impl Fixture {
         fixture
     }
 
-    /// Recreates the executor, so that it sees changes made to its volumes meanwhile.
+    /// Recreates the executor as a daemon restart would, so that it reads the volumes from disk
+    /// again.
     fn reopen(&mut self) {
         self.executor = runtimes(config(&self.dir));
     }
@@ -286,8 +287,8 @@ pub(super) async fn an_ended_task_keeps_no_device_mounted() {
     // removed.
     let record = fs::read_to_string(volume_dir.join("volume.json")).unwrap();
     assert!(record.contains(&fixture.id().to_string()), "{record}");
-    // The device must also be unmounted if the next run is cancelled or fails to start. In both
-    // cases the agent calls `stop`, as this test does.
+    // Preparing the task mounts the volume's device again. It must be unmounted even if the task is
+    // then cancelled or fails to start. In both cases the agent calls `stop`, as this test does.
     fixture.task.spec.args = strings(&["nosuch"]);
     for starts in [false, true] {
         fixture.prepare().await;

@@ -56,7 +56,8 @@ pub(super) async fn secret_files_are_mounted_and_never_reach_a_disk() {
     let written = fixture.exec_output("echo x >/run/secrets/key").await;
     assert!(written.contains("Read-only file system"), "{written}");
     assert_eq!(files_containing(&fixture.dir, SECRET), Vec::<PathBuf>::new());
-    // Keep the secret file open while the task is killed. It must then read as zeros.
+    // A secret must be wiped when its task ends. Keep the file open while the task is killed: it
+    // must then read as zeros.
     let mut open = File::open(format!("/proc/{pid}/root/run/secrets/key")).unwrap();
     fixture.executor.kill(fixture.id()).await.unwrap();
     fixture.code().await;
@@ -68,7 +69,8 @@ pub(super) async fn secret_files_are_mounted_and_never_reach_a_disk() {
 }
 
 /// A container with bind mounts is created only at its start, which may be long after `prepare`.
-/// Until then its shim must hold the files in memory that cannot be swapped.
+/// Its shim must still read the secret files at once, so that they wait in memory that cannot be
+/// swapped out.
 pub(super) async fn the_shim_reads_secret_files_before_the_start() {
     let mut fixture = Fixture::container(&["cat", "/run/secrets/key"]);
     fixture.task.spec.container.mounts = vec![bind(&fixture.dir, "/host")];

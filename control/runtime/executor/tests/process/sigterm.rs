@@ -1,4 +1,4 @@
-//! A shim that gets SIGTERM, as every process does when the machine shuts down.
+//! Tests what a shim does on SIGTERM, which every process gets when the machine shuts down.
 
 use nix::{
     sys::signal::{Signal, kill},

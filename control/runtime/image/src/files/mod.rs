@@ -166,8 +166,8 @@ pub fn clean(path: impl AsRef<Path>) -> PathBuf {
     clean
 }
 
-/// Opens an entry of a directory with `O_PATH`, which follows no symlink here and opens no device
-/// or pipe. Returns `None` if the entry is gone.
+/// Opens an entry of a directory with `O_PATH | O_NOFOLLOW`, so that a symlink is not followed and
+/// a device or pipe is not really opened. Returns `None` if the entry is gone.
 fn child(directory: &File, name: &OsStr) -> io::Result<Option<File>> {
     let flags = OFlags::PATH | OFlags::NOFOLLOW | OFlags::CLOEXEC;
     match openat(directory, name, flags, Mode::empty()) {

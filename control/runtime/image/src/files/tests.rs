@@ -1,4 +1,5 @@
-//! Tests of copies and comparisons, with a plain directory as the container's root.
+//! Tests copying files into and out of a container, and comparing its files with its image. A plain
+//! directory stands in for the container's root.
 
 use std::os::unix::fs::{MetadataExt as _, symlink};
 

@@ -189,15 +189,17 @@ impl RegistryError {
         !matches!(self, Self::Unreachable { .. } | Self::Broken { .. })
     }
 
-    /// Merges the errors of two endpoints into one error whose text has both.
+    /// Merges the errors from two addresses of a registry, such as a mirror and docker.io, into one
+    /// error with both messages.
     ///
-    /// `before` comes from the endpoint that was tried first. The result has the variant of `self`,
-    /// except in these cases, where it has the variant of `before`:
+    /// `before` comes from the address that was tried first. The variant of the result decides
+    /// whether the request is retried. It normally comes from `self`. It comes from `before` in two
+    /// cases:
     ///
     /// - `before` is an error response, and `self` is a connection failure or a permanent error
     ///   response.
-    /// - `before` is transient, and `self` is `Unreachable`. So a mirror is still retried in a
-    ///   network that cannot reach docker.io.
+    /// - `before` is transient, and `self` is `Unreachable`. That way a busy mirror is still
+    ///   retried in a network that cannot reach docker.io.
     pub(super) fn merge(self, before: Self) -> Self {
         let is_busy = self.is_response() && self.is_transient();
         let is_only_retryable = before.is_transient() && matches!(self, Self::Unreachable { .. });
@@ -213,8 +215,8 @@ impl RegistryError {
             | Self::NotFound { said: text, .. }
             | Self::TooMany { said: text, .. }
             | Self::Status { said: text, .. } => *text = format!("{text}; {other}"),
-            // These errors do not depend on the endpoint, so the other endpoint's error is not
-            // appended.
+            // These errors would be the same at any address or mirror of the registry, so `other`
+            // is not appended.
             Self::Setting { .. }
             | Self::Digest { .. }
             | Self::Manifest { .. }

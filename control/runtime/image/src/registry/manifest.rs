@@ -65,8 +65,9 @@ pub enum ManifestError {
 
 /// Just enough fields to tell a manifest from a manifest list.
 ///
-/// The declared media type does not decide that. It may contradict the fields, and a client that
-/// trusted it would then see a different image than other clients.
+/// The presence of `layers` or `manifests` decides which it is, not the declared media type. The
+/// type may contradict those fields, and a client that trusted it would then see a different image
+/// than other clients.
 #[derive(Deserialize)]
 #[serde(rename_all = "camelCase")]
 struct Shape {

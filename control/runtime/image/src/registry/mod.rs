@@ -185,9 +185,10 @@ impl Registry {
         }
     }
 
-    /// Resolves a name, for `GET /distribution/NAME/json`. Clients call that before they create a
-    /// service, and carry on if it fails. So the timeout is short, and the call fails at once if
-    /// the registry has just failed to respond.
+    /// Looks up an image name in its registry, for `GET /distribution/NAME/json`.
+    ///
+    /// Clients call that route before they create a service, and carry on if it fails. So the
+    /// timeout is short, and the call fails at once if the registry has recently failed to respond.
     ///
     /// # Errors
     /// A [`RegistryError`] that can be shown to the user.
@@ -227,8 +228,8 @@ impl Registry {
         let found = repository.manifest(reference.digest()).await?;
         let platforms = match &found.manifest {
             Manifest::List(variants) => {
-                // A variant that names no platform might run anywhere. If there is such a variant,
-                // report an empty list rather than an incomplete one.
+                // An entry of the manifest list that names no platform might run anywhere. In that
+                // case report no platforms at all, rather than an incomplete list.
                 let platforms = variants.iter().map(|variant| variant.platform.clone());
                 platforms.collect::<Option<_>>().unwrap_or_default()
             }

@@ -241,8 +241,8 @@ impl<'a> Repository<'a> {
             tracing::debug!(address = endpoint.base, %error, "registry endpoint failed");
             worst = Some(match worst {
                 Some(before) if self.endpoints[0].mirror => error.merge(before),
-                // Keep only the latest error. Without mirrors, the endpoints are the same registry
-                // with and without TLS.
+                // Without mirrors, all endpoints are the same registry, reached with or without
+                // TLS. So the latest error is enough, and the errors are not merged.
                 _ => error,
             });
         }
@@ -310,8 +310,9 @@ impl<'a> Repository<'a> {
             };
             let mut response = self.exchange(endpoint, request, body).await?;
             if cross_origin {
-                // This response comes from another origin, which must get no credentials. Drop its
-                // challenge, or it could name a token server to which we would send them.
+                // A redirect led to another origin, which must not get the registry's credentials.
+                // Remove its `WWW-Authenticate` header, which could name a token server to which we
+                // would send them.
                 response.headers_mut().remove(WWW_AUTHENTICATE);
             }
             let location =

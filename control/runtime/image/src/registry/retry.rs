@@ -12,8 +12,8 @@ use tokio::{sync::watch, time::sleep};
 use super::{RegistryConfig, RegistryError};
 use crate::{Progress, Retry};
 
-/// The retry limits for a user who waits without seeing progress: at most two retries, and a
-/// `Retry-After` of at most 3 s.
+/// Tighter retry limits for operations that show no progress while the user waits. The first value
+/// is the maximum number of retries. The second is the longest `Retry-After` that is honoured.
 const BRIEF: (usize, Duration) = (2, Duration::from_secs(3));
 
 /// The retry schedule for the requests of one operation, such as a pull.

@@ -19,9 +19,10 @@ pub(super) struct NewImage {
     pub(super) id: Digest,
     pub(super) manifest: Digest,
     pub(super) config: Config,
-    /// The digests of its manifests, its configuration and its compressed layers.
+    /// The digests of the image's manifests, configuration and compressed layers.
     pub(super) blobs: BTreeSet<Digest>,
-    /// Its name with a digest, which can never refer to another image.
+    /// The image's reference by digest (`name@sha256:…`). Unlike a tag, it can never refer to
+    /// another image.
     pub(super) repo_digest: Option<Reference>,
     pub(super) tags: Vec<Reference>,
     pub(super) is_pinned: bool,

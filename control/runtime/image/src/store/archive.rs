@@ -36,8 +36,8 @@ use crate::{
 const LAYOUT: &str = "oci-layout";
 const INDEX: &str = "index.json";
 const MANIFEST: &str = "manifest.json";
-/// The most entries that an archive may have. No single image has this many, but an archive of many
-/// images might.
+/// The maximum number of entries in an archive. It is far more than one image needs, because an
+/// archive may hold many images.
 const FILES_MAX: usize = 10_000;
 /// The size limit for files other than layers.
 const JSON_BYTES_MAX: u64 = 8 << 20;

@@ -281,7 +281,8 @@ mod tests {
         store.pin(id("mine")).await.unwrap();
         assert_eq!(store.collect().await.unwrap().images, 1);
         assert_eq!(names(&store), ["held", "mine", "new"]);
-        // Dropping the hold counts as a use of the image, so the next collection must keep it.
+        // Releasing the image `held` updates its last-use time, so the next collection must still
+        // keep it.
         drop(hold);
         assert_eq!(store.collect().await.unwrap(), Collected::default());
     }

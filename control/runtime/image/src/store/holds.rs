@@ -25,7 +25,8 @@ pub(super) struct Holds {
     /// The containers, tasks and operations that use each image. The key is the image's id and a
     /// number that identifies the [`Hold`].
     images: BTreeMap<(Digest, u64), Holder>,
-    /// When a hold on each image was last dropped. `take_uses` empties this map.
+    /// When each image was last in use, that is, when a [`Hold`] on it was last dropped.
+    /// `take_uses` empties this map.
     released: BTreeMap<Digest, Timestamp>,
     /// The layers and blobs that running pulls need or create, each with the number of [`Claim`]s
     /// that protect it from removal. Layers are keyed by diff id, and blobs by digest.
@@ -182,7 +183,8 @@ impl Claim {
         slot.clone()
     }
 
-    /// Skips the cleanup on drop, because the content belongs to an image in the store.
+    /// Marks the pull as successful. The claimed layers and blobs now belong to an image, so
+    /// dropping the claim will not remove them.
     pub(super) fn commit(&self) {
         self.committed.store(true, Ordering::Relaxed);
     }

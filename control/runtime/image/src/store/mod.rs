@@ -55,7 +55,8 @@ pub struct Store(Arc<Inner>);
 #[derive(Debug)]
 struct Inner {
     files: Files,
-    /// The current snapshot. It is replaced as a whole, so that readers never wait for the disk.
+    /// The in-memory copy of the store's state. A writer prepares a new copy and then swaps it in,
+    /// so readers never wait for the disk.
     current: RwLock<Arc<Snapshot>>,
     /// Serialises changes.
     writer: Mutex<()>,
@@ -352,8 +353,9 @@ impl Inner {
         self.publish(next.clone());
         drop(holds);
         self.emit_removed(&before, &next.state);
-        // On a full disk, the state can be written only after the files are deleted, so a failed
-        // write is retried below. Opening the store tolerates a state that lists missing files.
+        // On a full disk, writing the state file fails until the removed images' files are deleted.
+        // So delete them in any case, and then retry the write. A crash in between is safe, because
+        // opening the store tolerates a state file that lists missing files.
         let written = self.files.write_state(&next.state);
         self.discard(&next.state, &trees)?;
         drop(writer);
@@ -456,8 +458,8 @@ mod tests {
             let is_layer = lost == "l/7";
             fs::rename(directory.path().join(lost), directory.path().join("elsewhere")).unwrap();
             assert!(Store::open(directory.path()).unwrap().list().is_empty());
-            // Unless the layer itself was lost, it must be kept, so that it need not be downloaded
-            // again.
+            // If only the image's configuration blob was lost, the store must keep the layer, so
+            // that the next pull need not download it again.
             assert_eq!(directory.path().join("l/7").exists(), !is_layer);
         }
     }

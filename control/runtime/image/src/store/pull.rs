@@ -266,8 +266,8 @@ impl Pull<'_> {
     ) -> Result<(), Failure> {
         let part = self.claim.store.files.part(diff_id);
         let on_disk = fs::metadata(part).map_or(0, |part| part.len());
-        // A partial file that is longer than the blob holds the same layer with another
-        // compression, so start from the beginning.
+        // Resume from the partial download, unless it is longer than the blob. Such a file came
+        // from a differently compressed copy of the layer, so start again.
         let on_disk = if on_disk > blob.size { 0 } else { on_disk };
         let (sender, chunks) = mpsc::channel(CHUNKS_MAX);
         let (claim, blob) = (self.claim.clone(), blob.clone());

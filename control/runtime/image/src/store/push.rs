@@ -60,7 +60,8 @@ impl Store {
         let repository = registry.repository_without_mirrors(reference, credentials);
         let repository = repository.with_progress(progress);
         let source = Source { registry, credentials, known_to: Some(reference.registry()) };
-        // The claim keeps the compressed layers until they are sent, even when disk space is low.
+        // Each compressed layer is added to this claim before its upload. That protects the layer
+        // from garbage collection, even when disk space is low.
         let claim = Claim::new(self.0.clone());
         claim.commit();
         let (repository, hold, claim) = (&repository, &hold, &claim);

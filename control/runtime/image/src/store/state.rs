@@ -38,9 +38,11 @@ pub(super) struct Record {
     pub(super) platform: Platform,
     /// The digests of the layers' uncompressed archives, lowest first.
     pub(super) diff_ids: Vec<Digest>,
-    /// An extra top layer that holds only directories. A layer may add files to a directory without
-    /// a tar entry for it, which would hide the directory's owner and mode. This layer restores
-    /// them.
+    /// An extra top layer that restores the owners and modes of directories.
+    ///
+    /// A layer's tar archive may contain a file but no entry for its parent directory. Unpacking
+    /// then creates that directory with a default owner and mode, which in overlayfs would hide the
+    /// real ones from a lower layer.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub(super) top: Option<Digest>,
     /// The manifests, the configuration and the compressed layers, as received.
@@ -161,8 +163,9 @@ impl State {
     /// Removes a name from an image. If that was its last name, removes the image too. `holder`
     /// returns a container or operation that uses an image, if there is one.
     ///
-    /// For an image in use, `force` works as in Docker. While a container runs, the image loses its
-    /// last name but stays. If all its containers have stopped, the image is removed too.
+    /// As in Docker, removing the last name of an image in use requires `force`. If a container
+    /// still runs the image, the image then stays, without a name. If all its containers have
+    /// stopped, it is removed.
     pub(super) fn remove(
         &mut self,
         name: &str,
@@ -183,7 +186,8 @@ impl State {
             record.repo_tags.union(&record.repo_digests).cloned().collect();
         if let Some((_, reference)) = by_name {
             let name = reference.digest().map_or(reference.clone(), |digest| reference.at(digest));
-            // Names with digests are removed together with the last tag of their repository.
+            // When an image loses its last tag in a repository, also remove its `repository@digest`
+            // names there.
             let repository = reference.familiar_name();
             let tagged = record
                 .repo_tags

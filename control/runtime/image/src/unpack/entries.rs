@@ -150,8 +150,8 @@ fn is_header_only(kind: EntryType) -> bool {
     )
 }
 
-/// Parses a numeric field. It is octal, or binary if the value does not fit. An empty field is
-/// zero.
+/// Parses a numeric field of a tar header. Values are written as octal digits, or in binary if the
+/// digits would not fit in the field. An empty field is zero.
 fn number(header: &Header, field: Range<usize>) -> io::Result<i64> {
     let malformed = || invalid("a header has an invalid numeric field");
     let field = &header.as_bytes()[field];

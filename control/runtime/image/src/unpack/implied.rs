@@ -39,8 +39,8 @@ pub(crate) struct Layer<'a> {
 struct DirInfo {
     source: PathBuf,
     metadata: Metadata,
-    /// Whether the metadata comes from a lower layer, so that overlayfs would not show it by
-    /// itself.
+    /// Whether the metadata comes from a layer below the topmost one that contains the directory.
+    /// overlayfs shows only the topmost layer's metadata, so such a directory needs correcting.
     inherited: bool,
 }
 

@@ -4,9 +4,10 @@
 //! compressed bytes ─► gzip, zstd or nothing ─► limits ─► sha256 ─► entries ─► files
 //! ```
 //!
-//! Every step streams. Decompression runs on its own thread, because it takes as long as all other
-//! steps together. So nothing is verified until the end, and the caller must discard the tree
-//! unless the digests match the expected ones.
+//! Every step streams, so files are written before the layer's digests are known. The caller must
+//! discard the directory unless the digests match the expected ones.
+//!
+//! Decompression runs on its own thread, because it takes as long as all other steps together.
 
 mod compression;
 pub(crate) mod entries;
@@ -46,8 +47,8 @@ const CHUNKS_AHEAD: usize = 8;
 pub struct Limits {
     /// Every layer may unpack to this many bytes.
     pub bytes: u64,
-    /// A layer may exceed `bytes` if it unpacks to at most this multiple of its download size.
-    /// Programs and text have ratios of 2 to 10.
+    /// A layer may exceed `bytes` if it unpacks to at most this multiple of its download size. For
+    /// comparison, binaries and text usually unpack to 2 to 10 times their compressed size.
     pub ratio: u64,
 }
 
@@ -122,8 +123,8 @@ fn send_decompressed(layer: impl Read, chunks: &mpsc::SyncSender<io::Result<Vec<
     }
 }
 
-/// Whether enough of the file system of `file` is free to go on writing. That takes 5 % of its
-/// space or 1 GiB, whichever is less. It also takes 5 % of its inodes.
+/// Whether the file system that holds `file` has room for more writes. At least 5 % of its space or
+/// 1 GiB must be free, whichever is less. At least 5 % of its inodes must be free too.
 pub(crate) fn has_free_space(file: &File) -> io::Result<bool> {
     let disk = fstatvfs(file)?;
     let reserve = (disk.f_blocks / 20).min((1 << 30) / disk.f_frsize.max(1));

@@ -36,7 +36,8 @@ use super::entries::{Entry, invalid, sparse};
 /// The name prefix that marks a file as deleted. Names with this prefix twice are aufs metadata,
 /// except for the opaque marker.
 const WHITEOUT: &[u8] = b".wh.";
-/// After the whiteout prefix, this name marks its directory as opaque.
+/// An archive entry named [`WHITEOUT`] plus this text marks its directory as opaque, which hides
+/// the directory's content in lower layers.
 const OPAQUE: &[u8] = b".wh..opq";
 /// The prefix of the attributes that control overlayfs. A layer must not set them itself.
 pub(super) const OVERLAY: &[u8] = b"trusted.overlay.";
@@ -44,8 +45,8 @@ const BUFFER: usize = 128 << 10;
 const DIRECTORY: OFlags = OFlags::PATH.union(OFlags::DIRECTORY).union(OFlags::CLOEXEC);
 /// The mode of directories that have no entry in the archive.
 const MODE: Mode = Mode::from_raw_mode(0o755);
-/// How often to try `openat2`, which fails with `EAGAIN` if a rename happens anywhere on the host
-/// while it resolves `..`.
+/// The maximum number of `openat2` attempts. While it resolves `..`, the call fails with `EAGAIN`
+/// if any file on the host is renamed.
 const RESOLVE_ATTEMPTS: usize = 128;
 /// The most symlinks that are followed for one path. The kernel has the same limit.
 pub(crate) const SYMLINKS_MAX: usize = 40;
@@ -152,8 +153,10 @@ impl Tree {
         Ok(())
     }
 
-    /// Sets the timestamps of the directories, now that no more entries are added. Returns the
-    /// total size of the files, and the directories that have no entry of their own.
+    /// Sets the timestamps of the directories, which must wait until all entries are unpacked.
+    ///
+    /// Returns the total size of the files and a list of implied directories. Those were created as
+    /// parents of other entries, and have no entry of their own in the archive.
     pub(crate) fn finish(mut self) -> io::Result<(u64, Vec<String>)> {
         for (path, times) in &self.times {
             match self.resolve(path, OFlags::NOFOLLOW) {
@@ -169,7 +172,7 @@ impl Tree {
         Ok((self.bytes, implied.collect()))
     }
 
-    /// Opens a directory, and creates it if no entry has done so.
+    /// Opens a directory. Creates it first if no earlier archive entry did.
     fn directory(&mut self, path: &[u8]) -> io::Result<Rc<OwnedFd>> {
         if path.is_empty() {
             return Ok(self.root.clone());
@@ -419,7 +422,8 @@ fn set_file_metadata(file: &OwnedFd, entry: &Entry) -> io::Result<()> {
     Ok(futimens(file, &times(entry))?)
 }
 
-/// Like [`set_file_metadata`], for files that cannot be opened.
+/// Like [`set_file_metadata`], but works by name. This is for files that cannot be opened, such as
+/// symlinks and devices.
 fn set_metadata(parent: &OwnedFd, name: &[u8], entry: &Entry) -> io::Result<()> {
     let (uid, gid) = (Uid::from_raw(entry.uid), Gid::from_raw(entry.gid));
     chownat(parent, name, Some(uid), Some(gid), AtFlags::SYMLINK_NOFOLLOW)?;

@@ -28,7 +28,8 @@ async fn two_images_share_a_layer() {
     assert_eq!(node.count("l"), 3);
 }
 
-/// If the first pull is cancelled, the second one still succeeds.
+/// Two pulls need the same layer, so the second waits for the first one's download. When the first
+/// is cancelled, the second must download the layer itself.
 #[tokio::test]
 async fn a_waiting_pull_takes_over_from_a_cancelled_one() {
     let (server, node) = (Server::start(), Node::new());
@@ -66,8 +67,9 @@ async fn a_removal_leaves_what_a_pull_needs() {
     let released = std::sync::Mutex::new(released);
     server.set_hook(move |request, normal| {
         if request.path.ends_with(&layer) {
-            // Delay the second layer until the old image is removed. By now the pull has found the
-            // shared layer in the store, or is about to.
+            // Delay the download of the second layer, so that the old image is removed in the
+            // middle of the pull. By now the pull has found the shared layer in the image store, or
+            // is about to. That layer must survive the removal.
             released.lock().unwrap().recv_timeout(DEADLINE).unwrap();
         }
         Some(normal)

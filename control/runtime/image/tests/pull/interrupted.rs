@@ -76,7 +76,7 @@ async fn a_download_without_progress_fails() {
     cut_blobs(&server, 0, move |request| request.path.ends_with(&config));
     let error = node.pull(&server, "a:v1").await.unwrap_err().to_string();
     assert!(error.contains("stopped responding"), "{error}");
-    // There is one attempt, and one retry after each of the three delays.
+    // The client must give up on the layer after one attempt and three retries.
     assert_eq!(server.request_count(pushed.layers[0]), 4);
     node.assert_empty().await;
 }

@@ -186,8 +186,9 @@ async fn implied_directories_inherit_their_metadata() {
         assert_eq!(image.layers.len(), 4);
         let tmp = fs::metadata(image.layers[3].join("tmp")).unwrap();
         assert_eq!((tmp.mode() & 0o7777, tmp.uid(), tmp.mtime()), (mode, owner, 7));
-        // No archive has an entry for `tmp/a`, so there is no metadata to restore. The extra top
-        // layer must leave it out.
+        // The image store adds a fourth layer on top, which restores the metadata of directories
+        // such as `tmp`. No archive has an entry for `tmp/a`, so it has no metadata to restore and
+        // must not be in that layer.
         assert!(!image.layers[3].join("tmp/a").exists());
         node.store.remove(&image.id.to_string(), true).await.unwrap();
     }

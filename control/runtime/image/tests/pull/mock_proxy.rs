@@ -26,7 +26,8 @@ const WRONG_LOGIN: &str = "HTTP/1.0 401 Unauthorized\r\nServer: tinyproxy/1.11.1
 #[derive(Clone)]
 pub(crate) struct Proxy {
     pub(crate) address: SocketAddr,
-    /// The certificate that the registry presents inside tunnels, in PEM.
+    /// The TLS certificate (PEM) that clients see when they reach the mock registry through a
+    /// `CONNECT` tunnel.
     pub(crate) certificate: String,
     registry: SocketAddr,
     tls: TlsAcceptor,

@@ -1,4 +1,5 @@
-//! Tests of a container's lifecycle, with scripted reports of the agent.
+//! Tests a standalone container's lifecycle by feeding it the status reports that the agent would
+//! send.
 
 use mesh_types::{TaskId, spec::TaskSpec};
 use proptest::prelude::*;

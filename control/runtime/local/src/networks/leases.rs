@@ -22,8 +22,9 @@ use super::{
 /// A container's local leases, before the managers have added the leases on overlays.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Plan {
-    /// The addresses on local networks and the published ports. It also lists every requested
-    /// network, including overlays, with its interface name.
+    /// The container's addresses on local networks, and its published ports. It also has the
+    /// interface name for every requested network, even for overlays, whose addresses are not
+    /// leased yet.
     pub leased: Leased,
     /// Whether the managers must lease a `gw0` interface to carry the container's default route and
     /// published ports.
@@ -66,9 +67,9 @@ impl Networks {
             return Ok(id);
         }
         let (id, name) = self.find(&join.network, cluster)?;
-        // The container's original network has been removed, and only a network of the same name
-        // may replace it. Reject a match by id prefix: a name such as `db` is also valid
-        // hexadecimal.
+        // If `join` has an id, the network with that id has been removed, and only a network of the
+        // same name may replace it. `find` also matches id prefixes, so a name such as `db` could
+        // otherwise select an unrelated network whose id begins with those hex digits.
         if join.id.is_some() && name != join.network {
             return Err(NetworkError::NotFound(join.network.clone()));
         }

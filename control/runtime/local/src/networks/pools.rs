@@ -99,9 +99,9 @@ impl Networks {
         UsedRanges { subnets, routes, pools: self.pools.clone() }
     }
 
-    /// Chooses the subnet of the `bridge` network. While it has containers, it keeps the subnet of
-    /// their addresses. Otherwise it gets the first free subnet, and so moves out of the way of a
-    /// new `docker0` or VPN.
+    /// Chooses the subnet of the `bridge` network. If containers already have addresses on that
+    /// network, their subnet is kept. Otherwise the first free subnet is chosen anew, which avoids
+    /// a clash with a `docker0` or VPN that has appeared since.
     pub(super) fn assign_bridge_subnet(&mut self, node_state: &impl Surroundings) {
         let in_use = self.taken().find_map(|(_, leased)| Some(leased.on(BRIDGE)?.address));
         let range = match in_use {

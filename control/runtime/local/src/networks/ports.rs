@@ -83,7 +83,8 @@ fn candidates(request: &PortRequest) -> RangeInclusive<u16> {
 }
 
 impl Networks {
-    /// Chooses a port for each request. A running container keeps its ports.
+    /// Chooses a host port for each `--publish` request of a container. A running container keeps
+    /// the ports that it has.
     pub(super) fn choose_ports(
         &mut self,
         task: TaskId,
@@ -109,10 +110,10 @@ impl Networks {
             let address = claimed.unwrap_or(Ipv4Addr::UNSPECIFIED.into());
             let is_free = |port: &u16| {
                 let key = (protocol, *port);
-                // For a fixed port, skip the check whether a host program has bound it: the data
-                // plane reports that later. The exception is a port that other containers publish
-                // at other addresses. On a conflict the data plane gives up the port at all
-                // addresses, so they would lose it too.
+                // If the user asked for one specific port, there is no need to check whether a host
+                // program has bound it: the data plane reports that conflict later. But do check if
+                // other containers publish the same port at other addresses. On a conflict the data
+                // plane gives up the port at all addresses, so those containers would lose it too.
                 let is_checked_later = range.len() == 1 && owners.conflict(key, None).is_none();
                 targets.get(&key).is_none_or(|other| *other == target)
                     && owners.conflict(key, claimed).is_none()
@@ -143,7 +144,8 @@ impl Networks {
         Ok(chosen)
     }
 
-    /// The ports of this node that have an owner other than `task`.
+    /// Lists the host ports that services, containers and meshd itself use on this node, each with
+    /// its owner. The ports of `task` are left out.
     fn owners<'a>(&'a self, task: TaskId, node_state: &'a impl Surroundings) -> Owners<'a> {
         let (cluster, mut owners) = (node_state.cluster(), Owners::default());
         let everywhere = |kind, name: &'a str| Owner { kind, name, host_ip: None };
@@ -183,8 +185,8 @@ fn default_host_ip(network: &Network) -> Option<IpAddr> {
 }
 
 /// Checks that each of the container's ports is published in at least one address family that the
-/// network has. Entries for the missing family are tolerated, because many Compose files publish a
-/// port once for each family.
+/// network has. A port may additionally be published in a family that the network lacks, because
+/// many Compose files list each port for both IPv4 and IPv6.
 fn check_families(network: &Network, ports: &[Published]) -> Result<(), NetworkError> {
     let (working, others): (Vec<&Published>, _) = ports
         .iter()

@@ -117,8 +117,8 @@ impl NetworkRequest {
 pub struct Join {
     /// The network's name. A request may also give its id, or a prefix of the id.
     pub network: String,
-    /// The network's id when it was joined. If that network is removed, a later network of the same
-    /// name is used instead.
+    /// The network's id when the container joined it. If that network is removed and another is
+    /// created under the same name, the container uses the new one.
     pub id: Option<NetworkId>,
     /// Additional DNS names of the container on this network.
     pub aliases: Vec<String>,
@@ -194,7 +194,8 @@ pub struct Published {
 #[derive(Debug, Clone, PartialEq, Eq, Default, Serialize, Deserialize)]
 #[serde(default)]
 pub struct Leased {
-    /// The container's leases on local networks and on overlays, as the agent receives them.
+    /// The container's address leases on local and overlay networks, in the form that is passed to
+    /// the agent.
     pub leases: Vec<EndpointLease>,
     /// Its published ports.
     pub ports: Vec<Published>,

@@ -88,7 +88,8 @@ fn return_value(action: Action, errno: Option<u16>) -> u32 {
 /// The argument tests of one rule, and its return value.
 type Step<'a> = (&'a [Argument], u32);
 
-/// The rules for a call, up to the first unconditional one.
+/// Collects the rules for the system call `name`, in order. Stops after the first rule without
+/// argument tests, because that rule always matches.
 fn verdict<'a>(name: &str, rules: &[&'a Rule]) -> Vec<Step<'a>> {
     let mut steps = Vec::new();
     for rule in
@@ -145,7 +146,8 @@ fn test(argument: &Argument) -> Vec<sock_filter> {
     let (low, high) = (load(at), load(at + 4));
     let [value_low, value_high] = halves(value);
     let jump = |test, k, jt, jf| sock_filter { code: (BPF_JMP | test | BPF_K) as u16, jt, jf, k };
-    // The upper halves decide. If they are equal, `last` compares the lower halves.
+    // Builds a less-than or greater-than test of a 64-bit argument. It compares the upper 32 bits
+    // first. Only if they are equal does `last` compare the lower 32 bits.
     let ordered = |above: u8, below: u8, last: sock_filter| {
         vec![
             high,
