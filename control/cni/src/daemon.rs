@@ -27,8 +27,8 @@ impl Daemon {
     pub(crate) fn attach(&self, request: &Attach) -> Result<Attached, Failure> {
         self.check_release(request)?;
         let attached: Attached = self.call("POST", "/attachments", Some(request), Code::Config)?;
-        // Return the namespace path that the runtime gave. The daemon may know the same namespace
-        // under another path.
+        // Return the namespace path that the container runtime passed to the plugin. The daemon's
+        // response may name the same namespace by another path.
         Ok(Attached { netns: request.netns.clone(), ..attached })
     }
 
@@ -76,7 +76,8 @@ impl Daemon {
                     Code::TryAgain.error(format!("{message}; {detail}"))
                 })
             }
-            // The daemon's release does not support attachments, so there is nothing to detach.
+            // HTTP 404 means that the daemon's release has no attachments API, so there is nothing
+            // to detach.
             Err(Failure { code: Code::UnknownContainer, .. }) => Ok(()),
             result => result,
         }
@@ -101,8 +102,8 @@ impl Daemon {
         fs::rename(temporary, dir.join(format!("{name}.json")))
     }
 
-    /// Sends a request and decodes the response. HTTP 404 is reported as the CNI error code
-    /// `missing`.
+    /// Sends a request and decodes the response. `missing` is the CNI error code to report for HTTP
+    /// 404.
     fn call<T: DeserializeOwned>(
         &self,
         method: &str,

@@ -206,8 +206,8 @@ async fn prune(client: &Client, args: PruneArgs) -> Result<()> {
     for kind in ["containers", "networks"].into_iter().chain(volumes) {
         let response = client.post::<Value>(&format!("/{kind}/prune?{query}"), NO_BODY).await;
         let response = match response {
-            // Skip this kind if the daemon has no such objects (404), or if only a manager can
-            // prune them (503).
+            // Skip this kind of object if the daemon has no route for pruning it (404), or if only
+            // a manager can prune it (503).
             Err(error) if is_missing(&error) || is_unavailable(&error) => continue,
             response => response?,
         };

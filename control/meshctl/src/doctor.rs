@@ -149,8 +149,8 @@ impl<'a> LinkMtus<'a> {
     /// The node sizes its probes for its own uplink. But the peer, or a node that relays the path,
     /// may have an uplink with a lower MTU, such as a VPN.
     fn expected_mtu(&self, node: &NodePaths, path: &NetworkPath) -> u32 {
-        // If another node relays the path, each packet has an extra header. The probes leave room
-        // for it, so its size is the difference between the node's MTU and the probe size.
+        // On a path that another node relays, each packet has an extra header, and the probes are
+        // smaller by that much. So the header's size is the node's MTU minus the probe size.
         let envelope = node.mtu.saturating_sub(path.probed_mtu);
         let peer = self.by_id.get(path.node_id.as_str());
         let relay = self.by_name.get(path.relay.as_str()).filter(|_| !path.relay.is_empty());

@@ -1,10 +1,16 @@
-//! `meshctl lab`: the command line of the lab library. Third-party scripts depend on its names and
-//! output.
+//! `meshctl lab`: the command line of the lab library. Third-party scripts depend on its command
+//! names and output.
 //!
 //! This command ignores `MESH_HOST` and `DOCKER_HOST`: a lab is always on this machine, and
-//! `MESH_LAB` selects it. Three subcommands are hidden: each lab machine runs `init`, `vpn`
-//! forwards a machine's packets, and `daemon` execs a node's `meshd`. [`run`] must be called before
-//! any thread is started, because only a single-threaded process can change its mount namespace.
+//! `MESH_LAB` selects it.
+//!
+//! Three subcommands are hidden, because only the lab itself runs them:
+//! - `init` is each machine's first process.
+//! - `vpn` forwards a machine's packets, to simulate a VPN.
+//! - `daemon` execs a node's `meshd`.
+//!
+//! [`run`] must be called before any thread is started, because only a single-threaded process can
+//! change its mount namespace.
 
 use std::{
     fs::File,

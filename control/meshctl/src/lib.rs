@@ -187,7 +187,7 @@ enum Command {
     Man(complete::ManArgs),
 }
 
-/// Runs the program. `--version` and `meshctl version` print `version`.
+/// Runs `meshctl`. The argument is the version string that `--version` and `meshctl version` print.
 pub fn main(version: &str) -> ExitCode {
     complete::complete_if_requested(Cli::command);
     let argv: Vec<String> = std::env::args().collect();

@@ -109,8 +109,8 @@ const COLUMNS: &[(&str, &str)] = &[
     ("TLS STATUS", "TLSStatus"),
     ("SELF", "Self"),
 ];
-/// How many of [`COLUMNS`] the table shows by default. It also shows the next column if any node is
-/// behind NAT.
+/// How many of [`COLUMNS`] `node ls` shows by default. The next column, `NAT`, is added if any node
+/// is behind NAT.
 const DEFAULT_COLUMN_COUNT: usize = 6;
 const FILTERS: &[&str] = &["id", "label", "membership", "name", "node.label", "role"];
 const COUNTERS: &[(&str, &str)] = &[("COUNTER", "Counter"), ("KIND", "Kind"), ("VALUE", "Value")];

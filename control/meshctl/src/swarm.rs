@@ -298,7 +298,7 @@ fn warn_unverified(info: &Info) {
     }
 }
 
-/// Prints the daemon's advice on this machine's problems, which includes the remedies.
+/// Prints a warning for each problem that the daemon has found on this machine, with its remedy.
 fn warn(info: &Info) {
     info.advice.iter().for_each(|advice| warning(format!("this node: {advice}")));
 }

@@ -22,7 +22,8 @@ enum Support {
     Planned,
     /// Will never be implemented.
     Refused,
-    /// meshctl lacks it, but the Docker CLI can use it on the containers of one mesh node.
+    /// meshctl lacks the command or flag. It works through the Docker CLI, for the containers of a
+    /// single mesh node.
     Docker,
 }
 
@@ -184,7 +185,8 @@ const IMAGE_VERBS: &[(&str, &str)] = &[
     ("tag", "image tag"),
 ];
 
-/// Explains a container or image command that was given as meshctl's first argument.
+/// If meshctl's first argument is one of Docker's top-level container or image commands, such as
+/// `exec` or `pull`, returns a message that says what to use instead or why it is unsupported.
 fn explain_short_form(word: &str, argv: &[String]) -> Option<String> {
     if argv.get(1)? != word {
         return None;

@@ -266,8 +266,8 @@ struct Supervisor {
 struct HeldSockets(BTreeMap<TaskId, Arc<Sockets>>);
 
 impl HeldSockets {
-    /// Closes the sockets of tasks that are gone. Without a snapshot all are kept, because a meshd
-    /// that has just started does not know which tasks exist.
+    /// Closes the sockets of tasks that `snapshot` no longer lists. A meshd that has just started
+    /// has no snapshot and does not know which tasks exist, so it keeps all sockets.
     fn retain(&mut self, snapshot: Option<&Snapshot>) {
         let Some(snapshot) = snapshot else { return };
         let namespaces: BTreeMap<_, _> =
@@ -379,8 +379,9 @@ impl Supervisor {
     /// upgrade. In case of doubt it returns `None`, which keeps the resolver: an old resolver is
     /// better than none.
     fn outdated(&self, stream: &UnixStream) -> Option<Pid> {
-        // Keep the resolver if this daemon started it, since a restart would run the same build.
-        // Also keep it if our executable is missing, since no successor could be started.
+        // If this daemon started the resolver, keep it: a replacement would be the same build. Also
+        // keep it if meshd's executable is missing from the disk, since no replacement could be
+        // started.
         if self.child.is_some() || !self.paths.exe.exists() {
             return None;
         }
@@ -398,7 +399,8 @@ impl Supervisor {
         let journal = &self.journal;
         let (greeted, mut greeting) = watch::channel(None::<(bool, bool)>);
         let send = async {
-            // Hand the sockets over before the first snapshot, or the resolver would open new ones.
+            // Pass the tasks' existing DNS sockets to the resolver before sending the first
+            // snapshot. Otherwise it would open new sockets for the tasks that the snapshot lists.
             let greeting = greeting.wait_for(Option::is_some).await.ok().and_then(|g| *g);
             let (takes_sockets, takes_journal) = greeting.unwrap_or_default();
             if takes_journal && let Some(journal) = journal {
@@ -432,7 +434,8 @@ impl Supervisor {
             if let Err(error) = write_frame(&mut writer, &Request::Shutdown).await {
                 return Ended::Lost(error);
             }
-            // The resolver closes the connection when it exits, and `listen` detects that.
+            // Wait for the resolver to exit. It then closes the connection, which ends the `listen`
+            // future below.
             std::future::pending().await
         };
         let publish = &self.publish;
@@ -473,8 +476,9 @@ impl Supervisor {
                 && wait_until_replaceable(latest.clone(), publish.subscribe(), held).await
                 && !*leaving.borrow()
             {
-                // Send SIGTERM rather than a `Shutdown` request, which would delete the snapshot
-                // that the next resolver starts from.
+                // Send SIGTERM rather than a `Shutdown` request. On `Shutdown` the resolver deletes
+                // its saved snapshot of names and tasks, which the next resolver needs at its
+                // start.
                 terminated = kill(pid, Signal::SIGTERM)
                     .inspect(|()| tracing::info!("replacing the resolver of another build"))
                     .inspect_err(|error| tracing::warn!(%error, "cannot stop the old resolver"))
@@ -501,9 +505,11 @@ fn lock(held: &Mutex<HeldSockets>) -> std::sync::MutexGuard<'_, HeldSockets> {
     held.lock().unwrap_or_else(PoisonError::into_inner)
 }
 
-/// Waits until the resolver can be replaced: meshd holds all its sockets and has a snapshot. Before
-/// the first snapshot this daemon's startup may still fail, and then nothing would start a
-/// successor.
+/// Waits until the running resolver can be replaced. meshd must have duplicates of all its sockets,
+/// and a snapshot of the names and tasks for the new resolver to serve.
+///
+/// Until the first snapshot exists, meshd's own startup may still fail. Stopping the resolver
+/// earlier could therefore leave the tasks without one.
 async fn wait_until_replaceable(
     mut pushed: watch::Receiver<Option<Arc<Snapshot>>>,
     mut status: watch::Receiver<Option<Status>>,
@@ -640,8 +646,9 @@ mod tests {
         }
     }
 
-    /// The resolver sends its tasks' sockets in several frames, but the status in each frame lists
-    /// all tasks. `has_all` must stay false until the last task's sockets have arrived.
+    /// The resolver process passes its tasks' DNS sockets to the daemon in several messages, but
+    /// each message's status lists all tasks. `has_all` must stay false until the last task's
+    /// sockets have arrived.
     #[test]
     fn an_old_resolver_stays_until_all_its_sockets_are_here() {
         let [first, second, failed] = [1, 2, 3].map(TaskId::from_bits);
@@ -656,8 +663,9 @@ mod tests {
         assert!(held.has_all(&status));
     }
 
-    /// An idle resolver reports its status only once. So `wait_until_replaceable` must return when
-    /// the first snapshot arrives, without waiting for another status.
+    /// The resolver's status is already known, and the daemon's first snapshot of names and tasks
+    /// comes later. `wait_until_replaceable` must return then. It must not wait for another status,
+    /// because an idle resolver sends only one.
     #[tokio::test]
     async fn an_old_resolver_stays_until_there_is_a_snapshot() {
         let snapshots = watch::Sender::new(None);

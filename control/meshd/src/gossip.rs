@@ -46,7 +46,8 @@ pub type Accusations = BTreeMap<NodeNumber, BTreeSet<NodeNumber>>;
 /// Makes anti-entropy calls to other members.
 #[async_trait]
 pub trait Compare: Send + Sync + 'static {
-    /// Sends the request to one member, over a stream that authenticates that member.
+    /// Sends an anti-entropy request to `member`, over a connection that authenticates it, and
+    /// returns its response.
     ///
     /// # Errors
     /// The reason why there is no response, for the log.
@@ -128,7 +129,8 @@ pub enum Unanswered {
 }
 
 impl Answers {
-    /// Answers a request. `from` must be the node that the caller's certificate names.
+    /// Answers another member's anti-entropy request. `from` must be the node that the caller's
+    /// certificate names.
     ///
     /// # Errors
     /// [`Unanswered`].
@@ -147,9 +149,13 @@ impl Answers {
         Ok(answer.into())
     }
 
-    /// Returns the counters by name: this node's successful and failed calls, the calls that it
-    /// answered, the current number of other members, and dropped datagrams (from non-members,
-    /// under a retired key, or replayed).
+    /// Returns gossip's statistics, each with its name:
+    ///
+    /// - the anti-entropy calls that this node made successfully, made without success, and
+    ///   answered;
+    /// - the current number of other members;
+    /// - the datagrams that were dropped, for example because they came from non-members, used a
+    ///   retired key or were replayed.
     #[must_use]
     pub fn counters(&self) -> [(&'static str, u64); 5] {
         let SyncCounters { calls, failures, answers, dropped } = &*self.sync_counters;

@@ -235,7 +235,8 @@ mod tests {
             }
         });
         let count = |level| lines.iter().filter(|line| line["level"] == level).count();
-        // On a slow machine the limit may let a few more lines through.
+        // The rate limit allows a burst of 50 lines, and refills over time. So a slow machine may
+        // log a few more.
         assert!((50..100).contains(&count("INFO")), "{}", count("INFO"));
         assert_eq!(count("DEBUG"), 150);
         assert_eq!(

@@ -119,7 +119,7 @@ fn daemon(options: Options) -> Result<()> {
     );
     // A core dump would contain the tasks' secrets and the cluster's keys.
     nix::sys::prctl::set_dumpable(false).context("disabling core dumps")?;
-    // The modes of containers' files must not depend on the caller's umask.
+    // Fix the umask, so that the modes of containers' files do not depend on how meshd was started.
     nix::sys::stat::umask(nix::sys::stat::Mode::from_bits_truncate(0o022));
     service::raise_descriptor_limit();
     memory::configure_allocator();

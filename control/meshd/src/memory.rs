@@ -6,9 +6,10 @@ use std::time::Duration;
 
 /// An idle blocking thread exits after this time, which frees its stack and its allocator cache.
 ///
-/// Tokio hands jobs to its idle threads in turn, so with its default of 10 s the daemon's periodic
-/// calls keep 15 threads alive for ever. This time is shorter than `mesh_executor`'s delay before
-/// it trims the heap, so idle threads are gone by then.
+/// Tokio's default of 10 s is too long. Tokio hands jobs to its idle threads in turn, so the
+/// daemon's periodic jobs would keep 15 threads alive for ever. The value is also shorter than the
+/// delay after which `mesh_executor` trims the heap, so idle threads have freed their memory by
+/// then.
 pub const THREAD_KEEP_ALIVE: Duration = Duration::from_millis(1500);
 
 /// Bounds the free memory that glibc keeps. Call it before the first thread starts.
@@ -43,7 +44,8 @@ mod tests {
         line.split_whitespace().next().unwrap().parse().unwrap()
     }
 
-    /// The settings affect the whole process, so the test reruns itself in a process of its own.
+    /// `configure_allocator` affects the whole process, so the test reruns itself in a process of
+    /// its own.
     #[test]
     fn a_burst_on_many_threads_leaves_little_behind() {
         const ALONE: &str = "MESH_TEST_ALONE";

@@ -20,15 +20,16 @@ use tokio::{
 
 use crate::options::Options;
 
-/// The signal that tells the daemon that the machine is shutting down. A daemon that is still
-/// starting, or is of an older release, has no handler for it. That daemon dies and leaves its
-/// tasks running.
+/// The signal that tells the daemon that the machine is shutting down.
+///
+/// A daemon that is still starting, or is of an older release, has no handler for it and simply
+/// dies. [`run`] then stops the tasks through their shims.
 pub const SIGNAL: Signal = Signal::SIGPWR;
 
 /// The interval between checks that the daemon still runs.
 const POLL: Duration = Duration::from_millis(200);
-/// A daemon that does not answer for this long counts as hung. A daemon that answers is awaited
-/// without a limit, since the tasks' grace periods already bound how long its shutdown takes.
+/// A daemon that does not answer a ping for this long counts as hung. As long as it answers, its
+/// shutdown has no time limit, since the tasks' grace periods already bound it.
 const PING_TIMEOUT: Duration = Duration::from_secs(30);
 
 /// Returns when all tasks of this node have stopped.
@@ -65,7 +66,8 @@ async fn stop_daemon(socket: &Path) -> Result<()> {
         let answered = timeout(PING_TIMEOUT, ping(socket)).await;
         match answered.context("the daemon has stopped answering")? {
             Ok(pid) if pid == Some(daemon) => {}
-            // A daemon with too many clients closes new connections, but is still working.
+            // A daemon with too many clients closes new connections without answering. It has not
+            // exited yet, so keep waiting.
             Err(_) if is_served_by(socket, daemon).await => {}
             Ok(_) | Err(_) => return Ok(()),
         }
@@ -84,8 +86,9 @@ async fn is_served_by(socket: &Path, daemon: Pid) -> bool {
     UnixStream::connect(socket).await.is_ok_and(|stream| peer(&stream) == Some(daemon))
 }
 
-/// The process that listens at the other end. The kernel reports 0 for a process outside of this
-/// PID namespace, and a signal to 0 would go to the caller's own process group.
+/// Returns the process that listens at the other end, or `None` if it is outside this PID
+/// namespace. The kernel reports pid 0 in that case, and signalling 0 would hit the caller's own
+/// process group.
 fn peer(stream: &UnixStream) -> Option<Pid> {
     stream.peer_cred().ok()?.pid().filter(|pid| *pid > 0).map(Pid::from_raw)
 }

@@ -153,8 +153,9 @@ fn errors_are_reported_and_the_daemon_does_not_start() {
     assert!(status == Some(1) && err.contains("no group `no-such-group`"), "{err}");
 }
 
-/// `config check` looks up the socket's group as the daemon does, so it can test a system without
-/// `/etc/group`. The test is skipped unless it runs as root.
+/// On a system without `/etc/group`, the default settings must work, and an explicit
+/// `--socket-group` must be refused. The test uses `config check`, which looks up the group as the
+/// daemon does. It is skipped unless it runs as root.
 #[test]
 fn a_root_without_etc_group_has_no_groups() {
     if !nix::unistd::geteuid().is_root() {
@@ -199,7 +200,7 @@ fn the_systemd_unit_is_valid() {
         let ours: Vec<_> = stderr.lines().filter(|line| line.contains("meshd")).collect();
         assert!(output.status.success() && ours.is_empty(), "{stderr}");
     }
-    // The package creates the group that the daemon looks for.
+    // The package must create the system group `mesh`, which the daemon looks up by name.
     let group = fs::read_to_string(dist("mesh.sysusers.conf")).unwrap();
     assert!(group.lines().any(|line| line.split_whitespace().take(2).eq(["g", "mesh"])));
 }

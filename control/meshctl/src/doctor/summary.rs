@@ -9,7 +9,8 @@ use mesh_api::{Finding, Verdict};
 
 /// When a check has more passed or skipped rows than this, one summary row replaces them.
 const ROWS_MAX: usize = 3;
-/// Once a table cell that lists names has this many bytes, further names are only counted.
+/// The length in bytes at which a table cell stops listing names, and shows only how many more
+/// there are.
 const CELL_MAX: usize = 16;
 
 /// Returns the rows to show, and a line of totals if any are left out.
@@ -30,7 +31,8 @@ pub(super) fn summarize(findings: &[Finding]) -> (Vec<Finding>, Option<String>) 
     (rows, (!rest.is_empty()).then(|| totals(findings)))
 }
 
-/// Counts all checks by result. The table's rows cannot be added up, because they are merged.
+/// Returns a line that counts all checks by result. The table does not show these totals, because
+/// one row may stand for several checks.
 fn totals(findings: &[Finding]) -> String {
     let count = |(result, label): (Verdict, &str)| {
         let matching = || findings.iter().filter(|it| it.result == result);
@@ -91,8 +93,8 @@ fn collapse(findings: &[&Finding]) -> Vec<Finding> {
     let mut rows = Vec::new();
     for check in findings.chunk_by(|a, b| a.check == b.check) {
         let mut check: Vec<Finding> = check.iter().copied().cloned().collect();
-        // The `detail` text matters if a check was skipped, or passed with a note. Such rows are
-        // merged only if that text is the same.
+        // Group the rows by result. For a skipped check, or one that passed with a note, also group
+        // by `detail`, because the user must still see that explanation.
         let key = |it: &Finding| {
             let reason = (it.note || it.result == Verdict::Skipped).then(|| it.detail.clone());
             (Reverse(it.result), reason)

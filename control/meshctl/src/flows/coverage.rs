@@ -5,7 +5,7 @@ use std::collections::BTreeMap;
 use mesh_api::{Flows, NoFlows, UncountedNode};
 
 const SECOND: u64 = 1_000_000_000;
-/// The maximum number of nodes to name in a warning about a flow history that is too short.
+/// The maximum number of nodes to name in the warning that some nodes' flow history is too short.
 const NAMED_MAX: usize = 5;
 
 /// Formats nanoseconds in the two largest units: `45s`, `10m`, `1h5m`, `6d23h`.
@@ -22,13 +22,13 @@ pub(crate) fn nodes(count: usize) -> String {
     format!("{count} node{}", if count == 1 { "" } else { "s" })
 }
 
-/// Returns how far back the flow counts go on the node where they go back furthest, in nanoseconds.
+/// Returns the longest period that any node's flow counts cover, in nanoseconds.
 pub(crate) fn longest(report: &Flows) -> Option<u64> {
     report.nodes.iter().map(|node| node.covered).max()
 }
 
-/// Returns the summary below the table of flows, which says how long a period and how many nodes
-/// the counts cover.
+/// Returns the summary line below the table of flows. It states the period and the number of nodes
+/// that the counts cover, or why there are no flows.
 pub(super) fn summary(report: &Flows, service: Option<&str>, denied: bool) -> String {
     let Some(time) = longest(report).map(length) else {
         return "No flows: no node reported its counts.".to_owned();

@@ -83,8 +83,8 @@ impl Host {
     /// `meshctl system dial-stdio`: connects standard input and output to the daemon.
     pub(crate) async fn dial_stdio(&self) -> Result<()> {
         let (mut from_daemon, mut to_daemon) = io::split(self.connect().await?);
-        // Copy the input in a separate task, so that output continues after the input ends. Its
-        // errors are ignored, because copying the output reports a broken connection.
+        // Copy stdin in a separate tokio task, so that output continues after stdin ends. That task
+        // can ignore errors, because the copy to stdout below reports a broken connection.
         tokio::spawn(async move {
             let _ = io::copy(&mut io::stdin(), &mut to_daemon).await;
             let _ = to_daemon.shutdown().await;
@@ -104,8 +104,8 @@ impl fmt::Display for Host {
 pub(crate) fn split(text: &str) -> Option<(String, Option<u16>)> {
     let authority: Authority = text.parse().ok()?;
     let (host, port) = (authority.host(), authority.port_u16());
-    // `Authority` treats an invalid port as absent. So if it found no port, the host must be the
-    // whole text.
+    // `Authority` treats an invalid port as absent. To reject such input, accept a missing port
+    // only if the host is the whole text.
     let valid = !host.is_empty() && !text.contains('@') && (port.is_some() || host == text);
     valid.then(|| (host.trim_matches(['[', ']']).to_owned(), port))
 }

@@ -94,7 +94,8 @@ impl ListArgs {
     }
 }
 
-/// Returns the end of a list command's help, which names its filters and its template fields.
+/// Returns the text that ends a list command's help. It names the command's `--filter` keys and the
+/// fields for `--format` templates.
 pub(crate) fn fields(keys: &[&str], columns: &[&[(&str, &str)]]) -> String {
     let mut text = String::new();
     if !keys.is_empty() {

@@ -1,5 +1,5 @@
-//! The layouts of `inspect --pretty`. They match the Docker CLI's layouts, and are also written as
-//! Go templates.
+//! The output formats of `inspect --pretty`, written as Go templates. They match the Docker CLI's
+//! output.
 
 use anyhow::Result;
 use base64::prelude::{BASE64_STANDARD, Engine as _};

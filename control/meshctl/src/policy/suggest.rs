@@ -26,7 +26,8 @@ fn header_comments(suggestion: &PolicySuggestion) -> Vec<String> {
     lines
 }
 
-/// A Compose file that adds the labels to the services of a stack.
+/// Returns the lines of a Compose file that adds the suggested network policy labels to a stack's
+/// services.
 pub(crate) fn compose(suggestion: &PolicySuggestion, stack: &str) -> Vec<String> {
     let mut lines = header_comments(suggestion);
     lines.extend([
@@ -36,8 +37,8 @@ pub(crate) fn compose(suggestion: &PolicySuggestion, stack: &str) -> Vec<String>
     let mut entries = Vec::new();
     for it in &suggestion.services {
         let key = it.service.strip_prefix(stack).and_then(|rest| rest.strip_prefix('_'));
-        // A service whose name lacks the stack's prefix got its stack label by hand, so a Compose
-        // file cannot refer to it. Print a commented-out command for it instead.
+        // A Compose file can refer only to services named `STACK_KEY`. A service with another name
+        // was added to the stack by hand, so print a commented-out command for it instead.
         let Some(key) = key.filter(|_| !it.labels.is_empty()) else {
             lines.extend(comments(it).chain(command(it).map(|command| format!("# {command}"))));
             continue;

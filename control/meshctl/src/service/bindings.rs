@@ -25,8 +25,9 @@ pub(super) struct Places {
     original: Option<String>,
     bindings: Bindings,
     is_changed: bool,
-    /// Each port, with the addresses and interfaces requested for that port in particular. Label
-    /// entries without a port number are only defaults, and are not included.
+    /// Maps each port to the addresses and interfaces that were requested specifically for it. This
+    /// leaves out the service's defaults, which are the entries of `mesh.publish-on` that name no
+    /// port.
     ports: BTreeMap<PortSpec, BTreeSet<Place>>,
 }
 
@@ -43,8 +44,9 @@ impl Places {
         Ok(Self { original: label.map(str::to_owned), bindings, is_changed: false, ports })
     }
 
-    /// The addresses and interfaces requested for this port in particular. Label entries without a
-    /// port number are only defaults, and are ignored.
+    /// Returns the addresses and interfaces that were requested specifically for this port. This
+    /// leaves out the service's defaults, which are the entries of `mesh.publish-on` that name no
+    /// port.
     pub(super) fn explicit(&self, port: PortSpec) -> BTreeSet<Place> {
         self.ports.get(&port).cloned().unwrap_or_default()
     }
@@ -61,9 +63,10 @@ impl Places {
         let before = if self.ports.contains_key(&port) {
             self.effective(port)
         } else {
-            // Existing label entries that match the new port also apply to it. The exception is an
-            // entry that was written for another port with the same target: if the cluster chooses
-            // a port's published number, the label can name that port only by its target.
+            // A new port takes the addresses and interfaces of the `mesh.publish-on` entries that
+            // match it. Skip entries that are meant for another port. If the cluster chooses a
+            // port's published number, its entry can name only the target port, and so also matches
+            // a new port with that target.
             let is_taken = |binding: &Binding| {
                 binding.published.is_none()
                     && self.ports.keys().any(|other| other.published == 0 && binding.matches(other))
@@ -84,8 +87,8 @@ impl Places {
 
     /// Unpublishes a port on one address or interface, or on all if `place` is `None`.
     ///
-    /// Returns true if none is left. The caller must then remove the port, because a port without a
-    /// restriction is published everywhere.
+    /// Returns true if the port has no address or interface left. The caller must then remove the
+    /// port from the spec, because a port without a restriction is published everywhere.
     pub(super) fn remove(&mut self, port: PortSpec, place: Option<&Place>) -> bool {
         let mut rest = self.effective(port);
         rest.retain(|other| place.is_some_and(|place| place != other));
@@ -99,8 +102,9 @@ impl Places {
         is_last
     }
 
-    /// Restores the label entries of other ports. The caller has removed the entry `binding`
-    /// because it covered `port`, but it may have covered other ports too.
+    /// Keeps other ports bound after `port` was unbound. The caller has removed the entry `binding`
+    /// from the `mesh.publish-on` label. An entry can cover several ports, so this adds new entries
+    /// for the remaining ports.
     fn rebind_others(&mut self, binding: &Binding, port: PortSpec) {
         self.is_changed = true;
         let by_published = binding.published.is_some();
@@ -111,8 +115,9 @@ impl Places {
         for part in below.into_iter().chain(above).filter(|part| !part.is_empty()) {
             let mut rest = binding.clone();
             *(if by_published { &mut rest.published } else { &mut rest.target }) = Some(part);
-            // Keep this part of the range if another port may use it. That includes any port whose
-            // published number the cluster chooses, because the number may be in the range.
+            // Keep this part of the entry's port range if another of the service's ports may fall
+            // into it. A port whose published number the cluster chooses (`published == 0`) may
+            // fall into any range.
             let is_for =
                 |other: &PortSpec| rest.matches(other) || (by_published && other.published == 0);
             if self.ports.keys().any(is_for) {

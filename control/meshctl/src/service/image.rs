@@ -47,8 +47,8 @@ fn platforms(entries: &Value) -> Vec<Platform> {
         if platform.architecture == "unknown" || platform.os == "unknown" {
             continue;
         }
-        // Nodes report a variant such as `armv7l`, so `arm` would match no node. An empty
-        // architecture matches all.
+        // 32-bit ARM nodes report an architecture such as `armv7l`, so the registry's `arm` would
+        // match no node. Leave the architecture empty instead, which matches every node.
         if platform.architecture == "arm" {
             platform.architecture.clear();
         }

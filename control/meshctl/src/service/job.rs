@@ -11,11 +11,11 @@ use crate::client::{Client, filter_query};
 /// The state of a job's current run.
 #[derive(Debug, PartialEq, Eq)]
 pub(crate) enum Run {
-    /// The run is in progress. The text describes its progress.
+    /// The job is still running. The text describes its progress.
     InProgress(String),
     /// All tasks succeeded.
     Complete,
-    /// The run has ended and some tasks failed. The text says why.
+    /// The job has ended and some of its tasks failed. The text says why.
     Failed(String),
 }
 
@@ -24,8 +24,8 @@ pub(crate) fn completed(run: &JobStatus) -> String {
     format!("{}/{} completed", run.completed_tasks, run.total_tasks)
 }
 
-/// Returns the newest task error that holds up a job's run. Errors are ignored in any slot (or
-/// node, for a global job) where a task has completed.
+/// Returns the newest error among the tasks of a job's current run. A task's error is ignored if
+/// another attempt in the same slot (or on the same node, for a global job) has completed.
 pub(crate) fn problem<'a>(
     run: &JobStatus,
     tasks: impl Iterator<Item = &'a Task>,

@@ -189,7 +189,11 @@ impl Printer<'_> {
         }
     }
 
-    /// Rewrites `[time ]ids text` as `[time ]web.1.id@node    | [ids ]text`.
+    /// Puts the task's name before a log line: `[time ]ids text` becomes `[time ]web.1.id@node |
+    /// [ids ]text`.
+    ///
+    /// `ids` holds the ids of the node, the service and the task, as the daemon sends them. It is
+    /// printed only with `--details`.
     async fn with_prefix(&mut self, payload: &[u8]) -> Result<Vec<u8>> {
         let (time, rest) =
             if self.args.timestamps { split_word(payload)? } else { (&[][..], payload) };

@@ -291,8 +291,10 @@ fn monitor(service: &Service) -> Duration {
     nanos.filter(|nanos| *nanos > 0).map_or(MONITOR, Duration::from_nanos)
 }
 
-/// Fetches the current state of the tasks of a service's spec. With `with_old`, also counts the
-/// tasks of earlier specs. That costs another request, and only [`View::summary`] shows the count.
+/// Fetches the state of the tasks that run a service's current spec.
+///
+/// With `with_old`, also counts the tasks that still run an earlier spec. This is optional because
+/// it costs another request, and only [`View::summary`] shows the count.
 pub(crate) async fn fetch_view(client: &Client, service: &Service, with_old: bool) -> Result<View> {
     if let Some(run) = &service.job_status {
         let count = |tasks| usize::try_from(tasks).unwrap_or(usize::MAX);

@@ -33,8 +33,8 @@ pub(super) fn differences(
     Ok(changes)
 }
 
-/// Returns a message if the files try to change an immutable setting of a network. Subnets are not
-/// compared, because the cluster chooses and adds them.
+/// Returns an error message if the Compose files would change an immutable setting of an existing
+/// network. Subnets are not compared, because the cluster chooses and adds them.
 pub(super) fn fixed_setting(existing: &Network, desired: &NetworkCreate) -> Option<String> {
     let ipv4 = switch(&desired.options, "com.docker.network.enable_ipv4").or(desired.enable_ipv4);
     let ipv6 = switch(&desired.options, "com.docker.network.enable_ipv6").or(desired.enable_ipv6);

@@ -105,8 +105,8 @@ fn blockers(waiting: &[Step]) -> BTreeMap<String, String> {
     waiting.iter().filter_map(blocker).collect()
 }
 
-/// Finds a dependency cycle. `blockers` maps each service to one that it waits for, and is followed
-/// until a name repeats.
+/// Finds a dependency cycle by following `blockers` until a name repeats. `blockers` maps each
+/// service to a service that it waits for.
 fn cycle(blockers: &BTreeMap<String, String>) -> Vec<&str> {
     let mut path = Vec::new();
     for name in std::iter::successors(blockers.keys().next(), |name| blockers.get(*name)) {

@@ -192,8 +192,9 @@ async fn apply_all(
             }
             None => (create(client, args, spec, applied, &mut warnings).await?, true),
         };
-        // A service that needed no update may still report a rollback from before this deployment.
-        // Make the rollback the goal in that case, or the wait would report it as a failure.
+        // `goal` is the outcome that counts as success when waiting for the service. An unchanged
+        // service may still show a rollback from before this deployment. Expect that rollback, or
+        // it would be reported as a failure of this deployment.
         let status = previous.and_then(|previous| previous.update_status.as_ref());
         let rolled_back = status.is_some_and(|status| status.state.starts_with("rollback"));
         let goal = if rolled_back && !changed { Goal::Rollback } else { Goal::Update };
@@ -338,9 +339,9 @@ async fn update(
     let state = service.update_status.as_ref().map_or("", |status| &status.state);
     // If an update or rollback is paused, send even an unchanged spec, to retry it.
     let is_unpaused = !["paused", "rollback_paused"].contains(&state);
-    // Decide whether to send even an unchanged spec. `--with-registry-auth` normally requires that,
-    // to deliver the credentials. A job without a schedule is different, because any update reruns
-    // it: its spec is resent only if its last run failed.
+    // Decide whether the spec must be sent even if it is unchanged. Normally it must with
+    // `--with-registry-auth`, to deliver the credentials. But any update reruns a job that has no
+    // schedule, so such a job's spec is resent only if its last run failed.
     let unscheduled = service.job_status.as_ref().filter(|run| run.next_execution.is_empty());
     let must_resend = unscheduled.map_or(args.with_registry_auth, |run| {
         run.failed_tasks > 0 && run.failed_tasks + run.completed_tasks == run.total_tasks

@@ -85,7 +85,8 @@ pub(super) async fn run(client: &Client, args: DiffArgs) -> Result<()> {
             continue;
         };
         let before = spec_of(service)?;
-        // Ignore errors: a secret or config that does not exist yet has no id.
+        // Ignore errors. The look-up fails for a secret or config that the deployment has yet to
+        // create, and that must not stop the comparison.
         let _ = fill_in_ids(client, &mut spec, &mut Default::default()).await;
         pin(client, args.images, &mut spec, Some(&before)).await;
         spec.task_template.force_update = before.task_template.force_update;

@@ -21,7 +21,7 @@ use crate::{
 pub(super) struct Unnamed {
     /// `volume`, `network`, `secret` or `config`.
     kind: &'static str,
-    /// The object's key in the file, which is also its name.
+    /// The object's key in the Compose file. This release uses the key as the object's name.
     name: String,
     /// The name that earlier releases gave the object.
     former: String,
@@ -40,11 +40,12 @@ pub(super) fn find(stack: &str, file: &Node) -> Vec<Unnamed> {
     found
 }
 
-/// Returns an error message for each external object that deploying `desired` would silently swap
-/// for another.
+/// Returns an error message for each external volume, network, secret or config that deploying
+/// `desired` would silently swap for another.
 ///
-/// This affects objects with an empty `name`. Earlier releases called such an object `STACK_key`,
-/// and this release calls it `key`.
+/// This affects objects whose `name` is empty in the Compose file. This release names such an
+/// object after its key in the file, whereas earlier releases also prefixed the stack's name
+/// (`STACK_key`).
 pub(super) async fn switches(
     client: &Client,
     stack: &str,
@@ -89,11 +90,12 @@ async fn volume_nodes(client: &Client, name: &str) -> Result<VolumeNodes> {
 }
 
 impl Unnamed {
-    /// Whether this is a volume that `desired` mounts and `deployed` does not.
+    /// Whether this is a volume that the new services (`desired`) mount and the current ones
+    /// (`deployed`) do not.
     ///
-    /// The caller must then search the nodes for `self.former`, the volume's name in earlier
-    /// releases, because `stack rm` may have left data there. Returns false if `desired` also
-    /// mounts `self.former`, since the file then uses both on purpose.
+    /// Earlier releases named this volume `self.former`, and a removed stack may have left data
+    /// under that name. So the caller must then search the nodes for it. Returns false if `desired`
+    /// also mounts `self.former`, since the Compose file then uses both names on purpose.
     pub(super) fn is_first_use(&self, deployed: &[ServiceSpec], desired: &[ServiceSpec]) -> bool {
         let Self { kind, name, former } = self;
         let used = |specs: &[ServiceSpec], name: &str| {
@@ -132,9 +134,9 @@ impl Unnamed {
         if desired.iter().all(|spec| count(spec, name) == 0) {
             return None;
         }
-        // `former` is the name that earlier releases gave this object. The Compose file may still
-        // use that name on purpose, under another key. So look for a service that would use
-        // `former` fewer times than it does now.
+        // Detect a switch away from `former`, the name that earlier releases gave this object.
+        // Count its uses instead of checking that none is left, because the Compose file may still
+        // use that name on purpose, under another key.
         let drops_former = |old: &&ServiceSpec| {
             let new = desired.iter().find(|new| new.name == old.name);
             count(old, former) > new.map_or(0, |new| count(new, former))
@@ -174,7 +176,8 @@ fn uses(spec: &ServiceSpec, kind: &str, name: &str, networks: &[Network]) -> usi
         "secret" => container.secrets.iter().filter(|used| used.secret_name == name).count(),
         "config" => container.configs.iter().filter(|used| used.config_name == name).count(),
         _ => {
-            // The daemon returns a network's id where the file has its name.
+            // Match both the name and the id. A spec built from the Compose file refers to a
+            // network by name, but a spec read from the daemon uses its id.
             let id = networks.iter().find(|network| network.name == name).map(|found| &found.id);
             let targets = spec.task_template.networks.iter().map(|joined| &joined.target);
             targets.filter(|target| *target == name || Some(*target) == id).count()

@@ -233,8 +233,8 @@ fn drop_empty_drivers(node: &mut Node) {
     }
 }
 
-/// Rewrites `external: {name: x}` as `external: true` and `name: x`. An empty name stays empty, so
-/// that [`super::empty_name`] can find it.
+/// Rewrites `external: {name: x}` as `external: true` and `name: x`. An empty name gets no default
+/// here, because [`super::empty_name`] checks objects with empty names later.
 fn normalize_external(
     kind: &str,
     name: &str,

@@ -129,8 +129,8 @@ pub(super) fn normalize(
             };
             named_entries(networks, Kind::Fields(NETWORK_OPTIONS), &at, path, warnings)?
         }
-        // Ignore `depends_on` as a list, as `docker stack` does. Existing files have such lists,
-        // even with cycles, and must still deploy.
+        // Ignore `depends_on` if it is written as a list, as `docker stack` does. Compose files
+        // that work with Swarm may have dependency cycles in such lists, and must still deploy.
         (Kind::Dependencies, Value::List(_)) => {
             warnings.push(format!(
                 "{at}: {path} is ignored as a list; to wait, write \

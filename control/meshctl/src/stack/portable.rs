@@ -16,8 +16,8 @@ use super::{
 };
 use crate::service::bytes;
 
-/// The lowest minor version of the Compose format to print. Version 3.8 allows the long syntax of
-/// every key, and has all keys except those in [`LATER_KEYS`].
+/// A printed Compose file declares at least this minor version, that is, 3.8. That version allows
+/// the long syntax of every key, and lacks only the keys in [`LATER_KEYS`].
 const LONG_FORMS: u8 = 8;
 
 /// The service keys that are newer than Compose format 3.8, each with the minor version that
@@ -28,7 +28,7 @@ const LATER_KEYS: [(&[&str], u8); 3] = [
     (&["oom_score_adj"], 13),
 ];
 
-/// Rewrites a file so that Docker's schema accepts it, without changing its meaning.
+/// Rewrites a Compose file so that Docker's schema accepts it, without changing its meaning.
 pub(super) fn make_portable(file: &mut Node) {
     raise_version(file);
     objects_mut(file, "networks").for_each(|(_, network)| families_to_options(network));
@@ -108,7 +108,8 @@ fn families_to_options(network: &mut Node) {
     }
 }
 
-/// Sets a text in the mapping at `path`, and creates the mappings that are missing.
+/// Sets `key` to the string `text` in the nested YAML mapping at `path`. Creates any missing
+/// mapping along the path.
 fn set_below(node: &mut Node, path: &[&str], key: &str, text: String) {
     let Some((first, rest)) = path.split_first() else {
         return node.set(key, Value::Text(text));

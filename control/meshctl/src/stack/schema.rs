@@ -5,7 +5,8 @@ use crate::{
     service::{bytes, cpus, place},
 };
 
-/// The kind of a key's value. A kind covers all forms in which the value may be written.
+/// The type of a value in a Compose file. One variant covers all spellings of the value, such as a
+/// mapping or a list of `NAME=VALUE`.
 #[derive(Debug, Clone, Copy)]
 pub(super) enum Kind {
     Text,
@@ -46,8 +47,8 @@ pub(super) enum Kind {
     /// definitions are merged.
     Services(Fields),
     Fields(Fields),
-    /// A mapping with the given fields, or a bare string. The string is short for a mapping that
-    /// sets only the given key.
+    /// `FieldsOr(key, fields)` is a mapping with `fields`, or a bare string. The string is
+    /// shorthand for `{key: string}`.
     FieldsOr(&'static str, Fields),
     /// A validated string, for a key that seldom does what the user intends. The key still takes
     /// effect, with a warning that names the alternative.

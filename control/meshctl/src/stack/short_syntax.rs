@@ -19,8 +19,9 @@ const IGNORED_OPTIONS: [&str; 7] =
 const MODES: [i128; 16] =
     [400, 440, 444, 600, 640, 644, 660, 664, 666, 700, 744, 750, 755, 770, 775, 777];
 
-/// Builds the mapping that a short syntax expands to, with the file position of `origin`. Null
-/// fields are omitted.
+/// Builds the long form of a Compose entry as a YAML mapping of `fields`, omitting null values. The
+/// mapping gets the file position of `origin`, the short form, so that errors point to what the
+/// user wrote.
 fn long(origin: &Node, fields: impl IntoIterator<Item = (&'static str, Value)>) -> Node {
     let present = fields.into_iter().filter(|(_, value)| *value != Value::Null);
     let field =
@@ -112,8 +113,10 @@ pub(super) fn mount(item: Node, path: &str) -> Result<Node> {
     Ok(long(&item, fields))
 }
 
-/// Expands the bare name of a secret or config. For a long form, warns about a mode that was
-/// probably meant as octal.
+/// Expands a reference to a secret or config from a bare name to the long form.
+///
+/// A reference that is already in the long form is returned unchanged. It gets a warning if its
+/// file mode is a decimal number such as `644`, which was probably meant as octal.
 pub(super) fn file_use(item: Node, path: &str, warnings: &mut Vec<String>) -> Node {
     match &item.value {
         Value::Plain(text) | Value::Text(text) => {

@@ -29,7 +29,8 @@ pub(super) struct Stack {
     pub(super) external: Vec<String>,
     pub(super) secrets: Vec<SecretSpec>,
     pub(super) configs: Vec<SecretSpec>,
-    /// These specs refer to secrets, configs and networks by name only.
+    /// The services' specs. They refer to secrets, configs and networks by name, and have no ids
+    /// for them yet.
     pub(super) services: Vec<ServiceSpec>,
 }
 
@@ -354,8 +355,8 @@ impl Converter<'_> {
         })
     }
 
-    /// Returns a volume's mount options. They include its definition, because the first mount
-    /// creates the volume.
+    /// Returns a volume's mount options. They include the volume's driver and labels from the
+    /// Compose file, because a node creates the volume when a task first mounts it.
     fn volume(&self, name: &str, options: Option<&Node>) -> VolumeOptions {
         let node = self.file.get("volumes").and_then(|all| all.get(name));
         let mut result = VolumeOptions {

@@ -646,8 +646,8 @@ fn objects_of_earlier_releases_are_not_switched_silently() {
     former[0].task_template.networks[0].target = "n1".into();
     let networks =
         [mesh_api::Network { id: "n1".into(), name: "app_x".into(), ..Default::default() }];
-    // Pass the file through `stack config` first: the empty names must still be detected in its
-    // output.
+    // Pass the Compose file through `stack config` first. The external objects with `name: ''` must
+    // still be recognised in its output.
     let file = load_in("/srv", &[config(&[&with_externals(empty)]).as_bytes()]).0.unwrap();
     let unnamed = super::empty_name::find("app", &file);
     assert_eq!(unnamed.len(), 4);

@@ -306,8 +306,8 @@ impl<'a> Composer<'a> {
         }
         match tag.suffix.as_str() {
             "!" | "" => Ok(None),
-            // `docker stack` ignores these Compose tags, and so keeps the values that they should
-            // remove.
+            // Reject the Compose tags `!reset` and `!override`. Ignoring them, as `docker stack`
+            // does, would silently keep the values that the user meant to remove.
             "reset" | "override" => bail!("{at}: the tag `{tag}` is not implemented yet by mesh"),
             _ => {
                 self.warnings.push(format!("{at}: the tag `{tag}` is ignored"));

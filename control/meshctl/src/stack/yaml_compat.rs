@@ -8,7 +8,8 @@
 /// exhaust memory.
 const BYTES_MAX: usize = 16 << 20;
 
-/// Returns the text in standard YAML. Anything else that is wrong is left for the parser to report.
+/// Rewrites the nonstandard syntax that Docker's YAML reader accepts as standard YAML. Real syntax
+/// errors are left in place for the parser to report.
 pub(super) fn standardized(text: &str) -> String {
     let text = text.replace("\r\n", "\n").replace('\r', "\n");
     let mut scanner = Scanner { rest: &text, out: String::new(), column: 0, parent: 0 };
@@ -133,8 +134,9 @@ impl Scanner<'_> {
         self.copy_while(|_| true);
     }
 
-    /// Copies a line end inside brackets or quotes, and indents the next line as the standard asks.
-    /// Blanks at the start of such a line are never part of a value.
+    /// Copies a newline inside brackets or quotes, and re-indents the next line as YAML 1.2
+    /// requires. This changes no value, because the leading blanks of such a line are not
+    /// significant.
     fn indent_next_line(&mut self) {
         self.copy();
         while self.peek().is_some_and(is_blank) {
@@ -194,7 +196,8 @@ impl Scanner<'_> {
         }
     }
 
-    /// Copies a value without quotes. Outside of brackets it stops at the end of the line.
+    /// Copies an unquoted scalar. It may span several lines only inside brackets (`in_flow`);
+    /// otherwise copying stops at the end of the line.
     fn plain(&mut self, in_flow: bool) {
         self.copy();
         while let Some(c) = self.peek() {
@@ -202,8 +205,8 @@ impl Scanner<'_> {
                 ':' if self.at(":") => return,
                 '#' if self.out.ends_with([' ', '\t']) => return,
                 ',' | '[' | ']' | '{' | '}' if in_flow => {
-                    // Our YAML parser rejects a lone `-` directly before a comma or bracket, as in
-                    // `[cat, -]`, so insert a space.
+                    // Our YAML parser may reject a `-` directly before a comma or bracket, as in
+                    // `[tar -f -, x]`, so insert a space.
                     if self.out.ends_with('-') {
                         self.out.push(' ');
                     }

@@ -52,8 +52,8 @@ pub(crate) async fn overview(client: &Client) -> Result<(Overview, Vec<String>)>
 #[derive(Debug, Default)]
 pub(crate) struct Overview {
     pub(crate) info: Info,
-    /// What the node last knew about the managers. This is a fallback for a cluster without a
-    /// quorum, whose nodes and services cannot be listed. Otherwise it is empty.
+    /// What the node last knew about the managers. It is filled only if the cluster has no quorum,
+    /// because nodes and services cannot be listed then.
     managers: Vec<StatusManager>,
     pub(crate) nodes: Vec<Node>,
     pub(crate) services: Vec<Service>,

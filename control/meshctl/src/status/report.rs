@@ -158,7 +158,8 @@ pub(super) fn report(overview: &Overview) -> Report {
     if !swarm.control_available {
         let advice = match report.node.role {
             "manager" => "this manager is locked: run `meshctl swarm unlock`".to_owned(),
-            // A removed node has stopped retrying, and its error already says what to do.
+            // Add no advice for a node that was removed from the cluster. It no longer tries to
+            // resume its membership, and its error already says what to do.
             "none" if swarm.error_cause() == Some(mesh_api::ErrorCause::NodeRemoved) => {
                 return report;
             }

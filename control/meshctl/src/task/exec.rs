@@ -93,8 +93,9 @@ pub(super) async fn run(client: &Client, args: ExecArgs) -> Result<ExitCode> {
             }
         });
     }
-    // Keep a sender until the command ends. The connection then stays open in both directions,
-    // which keeps the remote process alive.
+    // Keep `send` alive until the command ends. Dropping the last sender would end the task that
+    // writes to the connection, and the remote process lives only while the connection is open in
+    // both directions.
     let status = read_frames(&args.task, reader).await;
     drop(send);
     status.map(ExitCode::from).with_context(|| format!("task {}", args.task))

@@ -44,7 +44,8 @@ fn url(addr: &str) -> Result<String, &'static str> {
 }
 
 impl BundleArgs {
-    /// Writes a bundle with the certificate that `issue_certificate` obtains.
+    /// Writes the bundle file with which a user reaches the remote API. `issue_certificate` obtains
+    /// the user's certificate from a manager.
     pub(super) async fn write(
         &self,
         client: &Client,

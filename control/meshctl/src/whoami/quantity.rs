@@ -45,7 +45,8 @@ pub(super) fn size(text: &str) -> Result<u64, String> {
         _ => return Err(error()),
     };
     let bytes = number * f64::from(factor);
-    // An `f64` holds integers exactly below 2^53, and the limit is checked before the cast.
+    // Both casts are safe: `SIZE_MAX` is below 2^53, so an `f64` holds it exactly, and `bytes` is
+    // cast only if it is within that limit.
     if bytes <= SIZE_MAX as f64 { Ok(bytes as u64) } else { Err(error()) }
 }
 

@@ -55,7 +55,8 @@ pub(super) async fn serve(socket: UdpSocket, mut shared: Shared) {
 #[derive(Debug, Clone, Copy)]
 enum Info {
     V4(Ipv4Addr),
-    /// Includes the interface index, which link-local addresses need.
+    /// An IPv6 address with its interface index, which is needed to reply from a link-local
+    /// address.
     V6(in6_pktinfo),
 }
 

@@ -75,8 +75,9 @@ fn on_links(mut settings: Settings, own: &LinkAddresses) -> Settings {
     settings
 }
 
-/// Returns the addresses in the daemon's configuration that the node did not use when it joined. It
-/// must not fall back to them if it loses its address later.
+/// Returns the values of the daemon's `--advertise-addr` and `--data-path-addr` that differ from
+/// the addresses with which the node joined. The join overruled these values, so they must not
+/// serve as replacements if the node later loses an address.
 pub(super) fn overruled(options: &Options, address: IpAddr, vtep: IpAddr) -> BTreeSet<IpAddr> {
     let both = [(options.advertise_addr, address), (options.data_path_addr, vtep)];
     both.into_iter()
@@ -150,11 +151,12 @@ pub(super) async fn current(
     Ok(new)
 }
 
-/// Replaces the addresses that this machine has lost. An address in `options` is preferred.
-/// Otherwise the replacement must be on the same interface as the lost address.
+/// Returns `settings` with a replacement for each address that this machine has lost. An address
+/// configured in `options` is preferred. Otherwise the replacement must be on the same interface as
+/// the lost address.
 ///
-/// `from` is the source address of connections to the managers. Unless `options` names a new
-/// advertised address, only `from` can replace the old one.
+/// `from` is the source address of this node's connections to the managers. It is the only possible
+/// replacement for the advertised address, unless `options` names a new one.
 fn replace_missing(
     options: &Options,
     settings: &Settings,
@@ -163,9 +165,11 @@ fn replace_missing(
 ) -> Option<Settings> {
     let (old, vtep) = (settings.local_address(), settings.local_vtep());
     let if_local = |ip: IpAddr| link_of(own, ip).map(|_| ip);
-    // Ignore a configured address that is itself the missing one, so that another address of its
-    // interface can replace it. Behind NAT, also ignore a configured address that this machine
-    // lacks, because that is the public address.
+    // Decides whether an address from the daemon's options may replace a lost one. It is ignored in
+    // three cases:
+    // - It is itself the lost address.
+    // - The node joined with a different address despite that option.
+    // - The node is behind NAT and the machine lacks the address, which is then the public one.
     let configured = |ip: Option<IpAddr>| {
         let ip = ip.filter(|ip| settings.nat.is_none() || if_local(*ip).is_some());
         ip.filter(|ip| {
@@ -206,8 +210,9 @@ fn replace_missing(
 /// Returns the source address of a connection to a manager, if any manager accepts one.
 async fn source_towards_managers(settings: &Settings) -> Option<IpAddr> {
     if settings.nat.is_some_and(|nat| !nat.outbound_only) {
-        // Behind 1:1 NAT this node may be the only manager, with no other to connect to. Use the
-        // source address of the route to its own public address, since that route leads to the NAT.
+        // Behind 1:1 NAT, do not rely on connecting to a manager: this node may be the only one.
+        // Look up the route to this node's own public address instead. That route leads to the NAT
+        // gateway, so its source address is the node's private address.
         return advertise::source_towards(settings.address.ip()).ok();
     }
     for manager in &settings.managers {
@@ -230,9 +235,9 @@ pub(super) async fn lost(member: Weak<Member>) -> Option<String> {
         tokio::time::sleep(POLL_INTERVAL).await;
         let member = member.upgrade()?;
         let settings = Arc::clone(&member.settings.borrow());
-        // Peers send gossip to the address that this node announced at its start, so a new public
-        // address needs a restart. An outbound-only node is not contacted at that address, and can
-        // go on.
+        // Peers send gossip to the public address that this daemon announced when it started. So
+        // the daemon must restart if that address changes. An outbound-only node need not, because
+        // it accepts no connections at its public address anyway.
         let (old, new) = (member.announced, settings.address.ip());
         if old != new && settings.nat.is_some_and(|nat| !nat.outbound_only) {
             return Some(format!("this node's public address changed from {old} to {new}"));
@@ -334,8 +339,9 @@ mod tests {
                 "192.0.2.99",
                 Some(["192.0.2.99", "203.0.113.5"]),
             ),
-            // The machine lacks the configured address, so the node must wait for it. A replacement
-            // would be allowed only if the node had joined with that configured address.
+            // The node has lost its address, and `--advertise-addr` names a different one that the
+            // machine lacks too. The node must wait for that configured address, rather than pick a
+            // replacement itself.
             (&["--advertise-addr", "192.0.2.30"], ["192.0.2.21", "192.0.2.21"], "192.0.2.99", None),
             (&["--advertise-addr", "10.8.0.2"], ["10.8.0.2", "10.8.0.2"], "192.0.2.99", None),
             (

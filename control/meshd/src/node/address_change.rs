@@ -36,8 +36,8 @@ const CALL_TIMEOUT: Duration = Duration::from_secs(4);
 struct AddressChange {
     /// The addresses to store now.
     place: Place,
-    /// Possible new addresses of the node. They replace `place` if a test call reaches the node at
-    /// them but not at `place`.
+    /// Addresses to which the node may have moved, because its session came from a new public IP.
+    /// They are stored only if a test call reaches the node there, and another fails at `place`.
     candidate: Option<Place>,
 }
 
@@ -57,8 +57,9 @@ impl AddressChange {
         // which must not be mistaken for a new public address.
         let private = request.description.nat.unwrap_or(nat).address;
         if nat.outbound_only {
-            // Ignore the source address if it is the private one. The exception is a node behind a
-            // firewall without NAT, whose private address is also its public address.
+            // The session's source address becomes the node's public address, unless it is the
+            // node's private address. A node behind a firewall without NAT is the exception: its
+            // two addresses are the same.
             let seen = seen.filter(|ip| *ip != private || nat.address == stored);
             // Never use the address that the node reports. The store lets an outbound-only node
             // share an address with other nodes, so the node could claim any node's address.
@@ -85,9 +86,9 @@ pub(super) async fn follow(
         manager.raft.read(|store| AddressChange::from_request(store.nodes.get(&id)?, request));
     let Some(AddressChange { place, candidate }) = found else { return Ok(()) };
     if let Err(error) = store(manager, id, place).await {
-        // If another node has the address, record the conflict in this node's description. Its
-        // session is refused, so nothing else shows the operator that it runs and why it cannot
-        // work.
+        // If another node has the address, store that conflict in the calling node's description.
+        // The caller's session is refused, so this is the operator's only sign that it is running
+        // and why it cannot work.
         let taken = |store: &Store| store.holder(id, place.address.ip(), place.vtep).map(|it| it.1);
         if let (ProposeError::Rejected(_), Some(taken)) = (&error, manager.raft.read(taken)) {
             let description =
@@ -105,8 +106,9 @@ pub(super) async fn follow(
 /// Stores the new public address of a node behind 1:1 NAT, if the node answers there and not at its
 /// old address.
 ///
-/// Many providers assign a new address after a machine was stopped. But a node may also just use
-/// different addresses for outgoing and incoming connections, so both addresses are tried.
+/// The node has opened its session from a new address. It may have moved, since many providers
+/// assign a new address after a machine was stopped. Or it may just use different addresses for
+/// outgoing and incoming connections. Calling both addresses tells these cases apart.
 async fn try_candidate(manager: Arc<Manager>, own: Arc<Identity>, id: NodeId, places: [Place; 2]) {
     let Ok(tls) = ClientTls::member(&own) else { return };
     let client = RpcClient::new(tls);

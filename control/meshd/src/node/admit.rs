@@ -119,9 +119,10 @@ impl Admission {
         f(&mut self.attempts.lock().unwrap_or_else(PoisonError::into_inner))
     }
 
-    /// Validates a token, and returns the cluster and the role that the token grants. Only a wrong
-    /// token counts against the rate limit. So each source has few guesses, and a flood of guesses
-    /// from many sources does not block nodes with a valid token.
+    /// Validates a join token, and returns the cluster and the role that the token grants.
+    ///
+    /// Wrong tokens are rate-limited, so each source address gets only a few guesses. Valid tokens
+    /// are exempt, so a flood of guesses cannot keep legitimate nodes from joining.
     async fn validate_token(
         &self,
         manager: &Manager,
@@ -136,7 +137,8 @@ impl Admission {
             });
             found.ok_or_else(|| unavailable("the cluster is not initialised yet"))
         };
-        // First a cheap check against this manager's local store.
+        // Check the token against this manager's possibly stale store first. Wrong tokens are thus
+        // rate-limited before they cost the leader a read barrier.
         let wrong = validate().is_ok_and(|result| result.is_err());
         if wrong {
             self.attempts(|attempts| attempts.take(source, clock::monotonic()))
@@ -152,7 +154,8 @@ impl Admission {
                     InvalidToken::Lapsed(it) => ("it has expired or is used up", denied(it)),
                 };
                 if !wrong {
-                    // The token passed the first check, so this attempt has not been counted yet.
+                    // The earlier check against the possibly stale store accepted the token, so
+                    // this attempt has not yet counted against the rate limit.
                     let _ = self.attempts(|attempts| attempts.take(source, clock::monotonic()));
                 }
                 self.refused.fetch_add(1, Ordering::Relaxed);
@@ -179,9 +182,10 @@ impl Admission {
         let invalid = |why| RpcError::new(RpcErrorKind::Invalid, why);
         request.description.check().map_err(invalid)?;
         let loopback = manager.raft.read(|store| {
-            // Refuse the join if the cluster's only node advertises a loopback address. Do not
-            // check larger clusters: an earlier release may have stored a loopback address for one
-            // of their nodes, and that must not block joins.
+            // Refuse the join if the cluster's only node advertises a loopback address, since the
+            // new node could not reach it there. Do not check larger clusters: an earlier release
+            // may have stored a loopback address for one of their nodes, and that must not block
+            // joins.
             let only = store.nodes.values().next().filter(|_| store.nodes.len() == 1);
             only.map(|node| node.address.ip()).filter(IpAddr::is_loopback)
         });
@@ -196,9 +200,9 @@ impl Admission {
         let Placement { address, vtep, nat } = place(manager, from, &request, role).await?;
         let description = NodeDescription { nat, joining: true, ..request.description };
         description.check().map_err(invalid)?;
-        // A node behind NAT may join only if all nodes run a release that supports NAT. The store
-        // checks that too. But while any manager runs an older release, the store's error would not
-        // name the nodes to upgrade.
+        // A node behind NAT may join only if all nodes run a release that supports NAT. Check that
+        // here to get an error that names the nodes to upgrade. The store would reject the join
+        // too, but its error omits those names while any manager runs an older release.
         let nat_check =
             manager.raft.read(|store| nat.map_or(Ok(()), |nat| store.check_nat(node, nat)));
         nat_check.map_err(|rejection| invalid(rejection.to_string()))?;
@@ -244,7 +248,8 @@ impl Admission {
 }
 
 /// Determines the addresses to store for a joining node. This connects to an address that the node
-/// chose, so validate the node's token first.
+/// supplied. Validate the node's token first, or anyone could make the manager open such
+/// connections.
 async fn place(
     manager: &Manager,
     from: &Joiner,
@@ -257,8 +262,8 @@ async fn place(
     let advertised = (!advertised.is_unspecified()).then_some(advertised);
     let claim = Claim { role, advertised, vtep: request.vtep, seen, port: request.address.port() };
     let address = claim.address();
-    // A join through a forwarded port comes from loopback. Storing that address would block all
-    // later joins.
+    // Refuse a loopback address, at which no other node could reach the new one. A join through a
+    // forwarded port appears to come from such an address.
     ensure_reachable(address).map_err(|error| invalid(error.to_string()))?;
     let Some(applicant) = request.call_back else { return Ok(claim.unverified()) };
     if address != seen && !is_unicast(address) {

@@ -24,10 +24,12 @@ use super::{
 };
 use crate::{options::Options, rpc::messages::ManagerAddress};
 
-/// The pointer to the manual that ends every message about a cluster on a loopback address.
+/// A reference to the manual. It is appended to every message about a cluster that runs on a
+/// loopback address.
 pub(super) const ONE_MACHINE: &str = "See /usr/share/doc/mesh/docs/install.md#one-machine";
 
-/// The node's addresses, as far as the request or the configuration specifies them.
+/// The addresses that the operator gave for this node, in the init or join request or in the
+/// configuration.
 pub(super) struct NodeAddresses {
     pub(super) listen: Option<IpAddr>,
     /// The address at which other nodes reach this one. Behind 1:1 NAT it is the public address,
@@ -79,12 +81,15 @@ impl NodeAddresses {
 
 /// Whether an address belongs to this host. `own` lists the addresses of the host's interfaces.
 pub(super) fn is_own(own: &BTreeSet<(String, IpAddr)>, ip: IpAddr) -> bool {
-    // All of 127.0.0.0/8 is local, and Debian maps the hostname to 127.0.1.1.
+    // Accept all of 127.0.0.0/8, not just 127.0.0.1: Debian, for example, maps the host name to
+    // 127.0.1.1.
     ip.is_loopback() || own.iter().any(|(_, own)| *own == ip) || (is_local(ip) && !is_broadcast(ip))
 }
 
-/// Whether this is the broadcast address of one of this host's subnets. Linux lets a socket bind
-/// such an address, but connect to it only with `SO_BROADCAST`. Nothing is sent.
+/// Whether this is the broadcast address of one of this host's subnets.
+///
+/// Linux lets a socket bind such an address, but refuses to connect to it without `SO_BROADCAST`.
+/// This function looks for that refusal, and sends no packet.
 fn is_broadcast(ip: IpAddr) -> bool {
     let Ok(socket) = UdpSocket::bind((ip, 0)) else { return false };
     socket.connect((ip, MANAGER_PORT)).is_err_and(|it| it.kind() == ErrorKind::PermissionDenied)
@@ -111,10 +116,12 @@ pub(super) fn source_towards(ip: IpAddr) -> std::io::Result<IpAddr> {
     Ok(socket.local_addr()?.ip())
 }
 
-/// Detects 1:1 NAT for a cluster's only manager, which has no other node to test its address.
+/// Guesses whether a cluster's only manager is behind 1:1 NAT, since no other node can test its
+/// address.
 ///
-/// If this host lacks the advertised address, NAT is assumed and the private addresses are
-/// returned. `private` is the private address that the operator chose or that the node had before.
+/// If no interface of this host has the advertised address `public`, this assumes NAT and returns
+/// the private addresses. `private` is the private address that the operator chose or that the node
+/// had before.
 pub(super) fn assumed_nat(
     (public, vtep): (IpAddr, IpAddr),
     private: Option<IpAddr>,
@@ -140,8 +147,8 @@ fn private_for(public: IpAddr) -> Result<IpAddr, MembershipError> {
         Some((entry.interface_name, subnet.ok()?))
     });
     let why = match subnets.find(|(_, subnet)| subnet.contains(public)) {
-        // A public address of 1:1 NAT is never within one of the host's own subnets, so the
-        // operator has mistyped it.
+        // Behind 1:1 NAT, the public address never lies in one of the host's own subnets. `public`
+        // does, so the operator must have mistyped it.
         Some((link, subnet)) => format!("lies in the subnet of {link}, which has {}", subnet.ip()),
         None => match source_towards(public) {
             Ok(source) => return Ok(source),

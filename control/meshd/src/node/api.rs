@@ -155,8 +155,8 @@ impl Node {
 fn no_quorum_error(member: &Member, stopped: Option<&str>) -> ApiError {
     let (own, settings) = (member.identity(), member.settings.borrow());
     let managers = &settings.managers;
-    // A demoted manager disappears from `managers` shortly before its own role changes. Treat it as
-    // a worker already.
+    // When this node is demoted, it disappears from `managers` shortly before `own.role` changes.
+    // Answer as a worker during that gap.
     let listed = managers.is_empty() || managers.iter().any(|manager| manager.node == own.node);
     if own.role == Role::Worker || !listed {
         return ApiError::worker();
@@ -331,8 +331,9 @@ impl NodeApi for Node {
             leadership.reachable.iter().filter_map(node).collect()
         } else {
             let mut alive = member.alive();
-            // Gossip alone does not prove that a manager can vote: one that waits for its unlock
-            // key still gossips. It has no session, though, so the store shows it as down.
+            // Leave out nodes that are alive in gossip but down in the store. A manager that waits
+            // for its unlock key gossips, yet cannot vote. The store shows it as down because it
+            // has no session.
             manager.raft.read(|store| {
                 for node in store.nodes.values().filter(|node| node.is_down() && !node.is_cut_off())
                 {
@@ -367,7 +368,8 @@ impl NodeApi for Node {
         let records = member.records();
         let voters =
             member.manager().map(|manager| manager.raft.leadership().borrow().voters.clone());
-        // A worker, or a manager whose store has stopped, knows the managers but not the voters.
+        // List only the managers that vote in raft. A worker does not know who votes, nor does a
+        // manager whose store has stopped. `voters` is then `None`, and all managers are listed.
         let voters = voters.filter(|voters| !voters.is_empty());
         let managers = member.settings.borrow().managers.clone();
         let is_voter = |manager: &ManagerAddress| {
@@ -393,7 +395,8 @@ impl NodeApi for Node {
     }
 
     async fn catch_up(&self) -> Result<(), ApiError> {
-        // If this node is not a manager, the read that follows reports the error.
+        // A node that is not a manager has no store to catch up. Return `Ok`, and let the caller's
+        // next store read report the error.
         let Ok((member, manager)) = self.manager() else { return Ok(()) };
         quorum(&member, &manager)?;
         manager.raft.read_barrier().await.map(drop).map_err(|error| match error {
@@ -429,8 +432,8 @@ impl NodeApi for Node {
                  upgrade them first. See /usr/share/doc/mesh/docs/install.md#upgrade"
             )));
         }
-        // Count only external CAs that are not in the cluster's spec yet, because clients repeat
-        // the existing ones in their update.
+        // An external CA cannot be added while the cluster has remote API users. Clients resend the
+        // existing CAs with each update, so only a CA that is not in the spec yet counts as added.
         let adds_external = external.iter().any(|ca| !cluster.spec.external_cas.contains(ca));
         if adds_external && manager.raft.read(|store| !store.users.is_empty()) {
             return Err(ApiError::bad_request(super::remote_api::NO_EXTERNAL_CA));
@@ -536,8 +539,8 @@ impl NodeApi for Node {
         let found = manager.raft.read(|store| {
             let task = store.tasks.get(&task)?;
             let node = task.node.filter(|id| store.nodes.contains_key(id));
-            // Allow commands in a task that runs but is not healthy yet, so that it can be
-            // debugged.
+            // A task stays `Starting` until it is healthy, even though its process runs. Allow exec
+            // in such a task, so that it can be debugged.
             let has_process = task.status.pid.is_some() && task.status.state == TaskState::Starting;
             Some((task.name(), task.status.state, has_process, node))
         });
@@ -560,7 +563,8 @@ impl NodeApi for Node {
             stdin: true,
             causes: true,
         };
-        // An older daemon would silently ignore the user and the terminal.
+        // If the task's node runs an older release, it would silently ignore `user` and `tty`, so
+        // refuse the request.
         if (call.user.is_some() || call.tty.is_some()) && peer.may_be_old {
             return Err(ApiError::bad_request(format!(
                 "node {} runs an older version of meshd, which cannot run commands with a terminal \

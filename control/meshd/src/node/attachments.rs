@@ -74,7 +74,8 @@ const DNS_SERVERS_MAX: usize = 3;
 pub(crate) struct Attached {
     /// The attachments by container id.
     all: Mutex<BTreeMap<String, Record>>,
-    /// A change to an attachment holds the lock that its container's id hashes to.
+    /// These locks serialize the changes to each attachment. A hash of the container's id picks the
+    /// lock.
     locks: Vec<tokio::sync::Mutex<()>>,
     hasher: RandomState,
     /// Set when the store may differ from `all`.
@@ -172,7 +173,8 @@ impl Attached {
         self.leaving.store(true, Ordering::SeqCst);
         self.disconnect_containers().await;
         self.end_where("the node is leaving", |_| true).await;
-        // If this fails, `node rm` releases the remaining leases.
+        // Ask the managers to release the attachments' leases. If that fails, they are released
+        // when the node is removed with `node rm`.
         if self.files.is_used() {
             let _ = timeout(DETACH_TIMEOUT, self.compare()).await;
         }
@@ -190,7 +192,8 @@ impl Attached {
         self.locks[self.hasher.hash_one(container) as usize % LOCK_COUNT].lock().await
     }
 
-    /// Rolls back what the previous daemon left unfinished, and plugs the other attachments in
+    /// Restores the attachments after a restart of the daemon. If the previous daemon stopped in
+    /// the middle of an attach, that interface is removed. All other interfaces are plugged in
     /// again, as the agent does for tasks.
     async fn resume(&self) {
         let containers: Vec<String> = self.all().keys().cloned().collect();
@@ -251,10 +254,12 @@ impl Attached {
         futures::future::join_all(ended.iter().map(end)).await;
     }
 
-    /// Sends the managers every attachment that differs between this node and the store.
+    /// Compares this node's attachments with their copies in the cluster's store, and sends the
+    /// managers an update for each difference.
     async fn compare(&self) -> Result<(), ManagerError> {
         let stored = match self.managers.ask(&AttachmentsRequest::List).await {
-            // The managers no longer know this node, so its addresses will be leased to others.
+            // The managers no longer know this node, and will lease its attachments' addresses to
+            // others. So end all attachments.
             Err(ManagerError::Unknown(why)) => {
                 self.end_where(&why, |_| true).await;
                 return Ok(());
@@ -305,9 +310,9 @@ impl Attached {
         };
         let result = match self.lease(&record).await {
             Ok(new) if new.attachment.leases == record.attachment.leases => self.save(&new),
-            // The leases have changed, so the interfaces must be updated. Either the gateway
-            // interface `gw0` was removed along with a network, or a store restored from a backup
-            // made new leases.
+            // The store returned different leases, so the interfaces must be updated. This happens
+            // if detaching a network also ended the lease of the gateway interface `gw0`, or if the
+            // store was restored from a backup and had to lease again.
             Ok(new) => {
                 self.wait_for_records(&new).await?;
                 match self.save(&new) {
@@ -351,7 +356,8 @@ impl Attached {
         plugged.map_err(|error| AttachError::Failed(error_chain(&error)))
     }
 
-    /// Removes one interface on this node. The store is updated later.
+    /// Removes one of an attachment's interfaces on this node. The cluster's store learns of this
+    /// at the next sync with the managers.
     async fn unplug(&self, record: Record, ifname: &str) -> Result<(), AttachError> {
         let rest = record.without(ifname);
         if rest.attachment.spec.interfaces.is_empty() || !rest.is_alive(&self.boot) {
@@ -362,7 +368,8 @@ impl Attached {
         self.save(&rest)
     }
 
-    /// Removes all of an attachment's interfaces on this node. The store is updated later.
+    /// Ends an attachment on this node, and removes its interfaces unless they belong to a
+    /// standalone container. The cluster's store learns of this at the next sync with the managers.
     async fn end(&self, record: &Record, reason: &str) -> Result<(), AttachError> {
         if !record.standalone {
             let detached = self.plumber.detach(record.attachment.id).await;
@@ -403,7 +410,8 @@ impl Attached {
         self.run_queued_detaches().await;
         let _guard = self.lock_container(&key.container).await;
         let observed = namespace::inspect(&request.netns, &key.interface).await?;
-        // The container was restarted, and its runtime never detached the old namespace.
+        // Remove an old attachment of this container if its namespace is gone. One remains if the
+        // runtime restarted the container without detaching it.
         if let Some(old) = self.get(&key.container).filter(|old| !old.is_alive(&self.boot)) {
             self.end(&old, "its namespace has ended").await?;
             self.update_store(&key.container, old.attachment.id).await?;
@@ -416,8 +424,9 @@ impl Attached {
         let before = self.claim(&request, &observed)?;
         if let Some(existing) = before.requests.iter().find(|it| it.key.interface == key.interface)
         {
-            // The CNI plugin of an earlier release sent no bindings for ports on `0.0.0.0`. If the
-            // current plugin repeats such a request with those bindings, that is not a conflict.
+            // Repeating a request is allowed if its settings are the same. The original may have
+            // come from an earlier release's CNI plugin, which sent no address bindings for ports
+            // on `0.0.0.0`. The current plugin sends them, so ignore that difference.
             let is_earlier = existing.bindings.is_empty() && !request.bindings.needs_support();
             let bindings = if is_earlier { Default::default() } else { request.bindings };
             if *existing != (Attach { netns: existing.netns.clone(), bindings, ..request }) {
@@ -563,7 +572,7 @@ impl Attached {
                 spec: AttachmentSpec {
                     container: container.clone(),
                     name: request.name.clone(),
-                    // If another plugin has already set a default route, that route stays.
+                    // Add a default route only if no other CNI plugin has set one already.
                     way_out: !observed.has_default_route,
                     interfaces: Vec::new(),
                 },
@@ -580,7 +589,8 @@ impl Attached {
         Ok(all.entry(container.clone()).or_insert_with(fresh).clone())
     }
 
-    /// Checks that the namespace's interfaces match their leases, and describes one interface.
+    /// Checks that all of an attachment's interfaces have their leased addresses and MACs. Returns
+    /// the API's description of the interface that `key` names.
     async fn verify(&self, key: &AttachmentKey) -> Result<mesh_api::Attached, AttachError> {
         let AttachmentKey { network, container, interface } = key;
         let found = self.find(key).filter(|(record, _)| record.is_alive(&self.boot));

@@ -57,17 +57,19 @@ impl Machine {
         Ok(identity)
     }
 
-    /// Remembers, in memory, the autolock state of the identity file.
+    /// Records in memory whether the node's keys on disk are encrypted by autolock, and the unlock
+    /// key if it is known.
     pub(super) fn set_lock(&self, lock: Lock) {
         *self.lock() = lock;
     }
 }
 
 impl Node {
-    /// Whether the node waits for the unlock key.
+    /// Whether the node is waiting for the operator to supply the autolock key.
     ///
-    /// A locked node is reported as locked even if it has another error. For example, a manager
-    /// started from a copied state directory must be unlocked before it can be recovered.
+    /// This can also be true in `State::Error`, because fixing the error may require unlocking
+    /// first. For example, a manager started from a copied state directory must be unlocked before
+    /// it can be recovered.
     pub(super) fn is_locked(&self) -> bool {
         match self.state() {
             State::Active(member) => member.identity().is_locked(),
@@ -125,7 +127,8 @@ impl Member {
         }
     }
 
-    /// Rewrites the keys on disk to match the cluster's current unlock key.
+    /// Rewrites this manager's private keys on disk, encrypted with the cluster's current unlock
+    /// key. If autolock is off, they are written unencrypted.
     pub(super) async fn follow_unlock_key(&self) -> Result<()> {
         let Some(manager) = self.manager() else { return Ok(()) };
         let change = || {
@@ -135,8 +138,9 @@ impl Member {
         if change().is_none() {
             return Ok(());
         }
-        // Wait until the store is current. While it replays its log, it shows an earlier unlock key
-        // or none, which must not be applied to the keys on disk.
+        // Wait until the store is current. While the raft log is being replayed, the store may show
+        // an outdated unlock key, or none. This manager's keys on disk would then be rewritten with
+        // the wrong protection.
         manager.raft.read_barrier().await?;
         let leaving = self.leaving.lock().await;
         let Some(lock) = change().filter(|_| !*leaving && !manager.is_closed()) else {
@@ -157,8 +161,9 @@ pub(super) async fn run(member: Weak<Member>) {
     loop {
         let Some(member) = member.upgrade() else { return };
         let (mut identity, revisions) = {
-            // A promotion or demotion changes both the identity and the store under this lock, so
-            // hold it to get a matching pair.
+            // A promotion or demotion replaces the node's identity and starts or stops its raft
+            // store, both under this lock. Hold it, so that the two subscriptions belong to the
+            // same role.
             let _role = member.leaving.lock().await;
             (member.identity.subscribe(), member.manager().map(|manager| manager.raft.watch()))
         };

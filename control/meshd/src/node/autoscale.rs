@@ -10,9 +10,11 @@ use tokio::time::{MissedTickBehavior, interval, timeout};
 use super::{clock, manager::Manager, peer::Peer};
 use crate::rpc::RpcClient;
 
-/// How long a node may take to send its measurements. The autoscaler needs up to five measurements
-/// to notice rising load, and they must fit into 15 s even if a hanging node makes each one time
-/// out.
+/// How long a node may take to send its load measurements.
+///
+/// The autoscaler should notice rising load within 15 s, and needs up to five rounds of
+/// measurements for that. They must fit even if a hanging node makes every round wait for this
+/// timeout.
 const PROBE_TIMEOUT: Duration = Duration::from_millis(2_500);
 /// The maximum number of concurrent measurement calls to one node. The limit leaves room for other
 /// RPCs on the same connection.
@@ -43,7 +45,8 @@ pub(super) async fn run(manager: &Manager, client: &RpcClient) {
     }
 }
 
-/// Returns the measurements that a node sent in time. The autoscaler warns about missing ones.
+/// Asks a node for its load measurements, and returns those that arrive within `PROBE_TIMEOUT`.
+/// Missing ones are not an error here, because the autoscaler warns about them.
 async fn read(
     manager: &Manager,
     client: &RpcClient,

@@ -47,7 +47,8 @@ use crate::{
 const JOIN_TIMEOUT: Duration = Duration::from_secs(10).saturating_add(call_back::LONGEST);
 /// How long a new node may take to reach the managers at the addresses that they advertise.
 const SESSION_TIMEOUT: Duration = Duration::from_secs(15);
-/// How long a manager may take to forget a node whose join has failed.
+/// If a join fails after this node was admitted, the node asks the manager to remove it again. This
+/// is the timeout of that call.
 const WITHDRAW_TIMEOUT: Duration = Duration::from_secs(5);
 
 /// Creates a cluster that has only this node.
@@ -269,8 +270,8 @@ async fn start_joined(
         )));
     }
     let advertised: Vec<_> = settings.managers.iter().map(|it| it.address).collect();
-    // Create the store before the identity is persisted. A manager with an identity but no store
-    // counts as having lost its store.
+    // Create the raft store before saving this node's identity. Otherwise a crash in between would
+    // leave a manager with an identity but no store, and such a manager refuses to start.
     let mut raft = None;
     let started = async {
         if identity.role == Role::Manager {
@@ -291,8 +292,9 @@ async fn start_joined(
             return Err(roll_back(machine, &error).await);
         }
     };
-    // From now on the node uses the addresses that the managers advertise, which may be mistyped.
-    // Unless the join itself went to one of them, wait for a session to prove that one works.
+    // From now on the node dials the addresses that the managers advertise, which an operator may
+    // have mistyped. Unless the join request already reached one of those addresses, wait for a
+    // session with a manager as proof that one works.
     if !advertised.contains(&manager) && !has_session(&member).await {
         member.leave().await.map_err(failed)?;
         let advertised: Vec<_> = advertised.iter().map(ToString::to_string).collect();
@@ -373,8 +375,9 @@ impl Joiner<'_> {
             for address in addresses {
                 match self.ask(address, call).await? {
                     Ok(answer) => return Ok((address, answer)),
-                    // A manager's refusal is final. A manager that is starting or has no quorum has
-                    // not checked the token, so the next one is tried.
+                    // A manager's refusal ends the join. The exception is `Unavailable`: that
+                    // manager is starting or has no quorum, and has not checked the token, so try
+                    // the next manager.
                     Err(CallError::Refused(error)) if error.kind != RpcErrorKind::Unavailable => {
                         return Err(MembershipError::Failed(error.message));
                     }
@@ -417,8 +420,9 @@ impl Joiner<'_> {
         };
         let advertised = Some(call.address.ip()).filter(|ip| !ip.is_unspecified());
         let listen = self.listen.unwrap_or(unspecified_like(advertised.unwrap_or(source)));
-        // Do not listen on the managers' port if the given manager is this machine. The join
-        // request would otherwise connect to our own listener.
+        // Listen for the manager's call back, which checks this node's address. Leave out the
+        // managers' port if `manager` is an address of this machine, or the join request would
+        // connect to our own listener.
         let managers = (source != manager.ip()).then_some(call.address.port());
         let listeners = Listeners::bind((listen, GOSSIP_PORT).into(), managers, self.key_pem).await;
         let listeners = listeners.map_err(failed)?;

@@ -35,7 +35,8 @@ const CONNECT_TIMEOUT: Duration = Duration::from_millis(3500);
 const ANSWER_TIMEOUT: Duration = Duration::from_secs(3);
 /// The longest that a manager's check of a joining node's address can take.
 pub(super) const LONGEST: Duration = CONNECT_TIMEOUT.saturating_add(ANSWER_TIMEOUT);
-/// The number of connections that a joining node answers at a time.
+/// The maximum number of connections that a joining node serves at once while a manager checks its
+/// address.
 const CONCURRENT_MAX: usize = 64;
 /// `(timeout, retry interval)` for binding a port that is in use. If the node has just left a
 /// cluster, its old listener may still hold the port.
@@ -51,7 +52,7 @@ impl Listeners {
     /// Listens at `nodes`, the address of the RPC port that every node serves.
     ///
     /// Also tries to listen on the `managers` port, because this node does not know yet which role
-    /// its token grants. That may fail, since a worker does not need the port.
+    /// its join token grants. A failure on that port is ignored, since a worker does not need it.
     pub(super) async fn bind(
         nodes: SocketAddr,
         managers: Option<u16>,
@@ -88,8 +89,11 @@ impl Listeners {
         std::future::pending().await
     }
 
-    /// Answers one connection with the local address at which it arrived. Failures are ignored,
-    /// because other nodes may still be trying to call an earlier node that had this address.
+    /// Completes the TLS handshake on one connection, and sends the local address at which the
+    /// connection arrived.
+    ///
+    /// Failures are ignored, because the caller may not be the manager that checks this node. Other
+    /// nodes may still be calling a former member that had this address.
     async fn answer(&self, accepted: io::Result<(TcpStream, SocketAddr)>) {
         let Ok((stream, _)) = accepted else { return sleep(RELEASE.1).await };
         let answer = async {
@@ -128,8 +132,8 @@ pub(super) async fn call(
 
 enum Peer {
     Joiner(IpAddr),
-    /// An existing node answered. Its id comes from an unverified certificate, and is used only in
-    /// an error message.
+    /// A node that is already a member answered at the joining node's address. Its id comes from an
+    /// unverified certificate, and is used only in an error message.
     Node(NodeId),
 }
 

@@ -12,7 +12,8 @@ static AHEAD: OnceLock<Duration> = OnceLock::new();
 /// without underflow.
 const HEAD_START: Duration = Duration::from_secs(3600);
 
-/// Returns the monotonic time since an hour before the daemon's start.
+/// Returns the monotonic time since the daemon started, plus [`HEAD_START`]. The offset lets
+/// callers subtract up to an hour without underflow.
 pub(crate) fn monotonic() -> Duration {
     START.elapsed() + HEAD_START
 }

@@ -1,6 +1,7 @@
-//! Drives the kernel: runs the data plane's `Engine` on a thread of its own. A reconciliation round
-//! runs after every change of the records, for every attach, and on a timer. A revision is
-//! acknowledged once a round over its records has converged.
+//! The data plane's driver, which runs the `Engine` on a thread of its own.
+//!
+//! It reconciles the kernel's state after every change of the records, for every attach, and on a
+//! timer. It acknowledges a revision once the kernel's state matches that revision's records.
 
 mod advice;
 mod driver;
@@ -130,7 +131,8 @@ enum Request {
     With(Box<dyn FnOnce(&mut Engine) + Send>),
 }
 
-/// The handle through which the rest of the node uses the driver.
+/// The handle through which the rest of the daemon sends requests to the data plane's driver and
+/// watches its state.
 #[derive(Debug, Clone)]
 pub(crate) struct Handle {
     requests: mpsc::Sender<Request>,
@@ -140,8 +142,8 @@ pub(crate) struct Handle {
     host_routes: watch::Receiver<HostRoutes>,
     underlay_mtu: watch::Receiver<Mtu>,
     flows: watch::Receiver<(u64, u64)>,
-    /// Tells the data plane which peers have a lower path MTU than expected on the unencrypted
-    /// path, and what it is.
+    /// Sends the discovered MTUs of unencrypted paths to the data plane. It lists only the peers
+    /// whose path MTU is lower than expected.
     pub(super) clear_path_mtu: watch::Sender<BTreeMap<NodeNumber, Mtu>>,
     /// A rough count of the packets sent to other nodes: the sum of the BPF counters `to_tunnel`
     /// and `mesh_in`. It is updated only while an unencrypted overlay exists.
@@ -166,7 +168,8 @@ impl Handle {
         self.advice.clone()
     }
 
-    /// Watches the name of IPVS's namespace, which is set while IPVS balances published ports.
+    /// Watches the name of the network namespace that IPVS runs in. The value is `None` unless IPVS
+    /// balances the published ports.
     pub(crate) fn ipvs(&self) -> watch::Receiver<Option<String>> {
         self.ipvs.clone()
     }
@@ -267,8 +270,8 @@ impl Handle {
         self.ask(|done| Request::Loads { service, done }).await
     }
 
-    /// Runs a short closure on the engine. If the closure requests a swap of the BPF programs, as
-    /// tracing does, a reconciliation round follows to perform it.
+    /// Runs a short closure on the data plane's [`Engine`]. The closure may ask for other BPF
+    /// programs to be loaded, as tracing does. A reconciliation then follows to load them.
     pub(crate) async fn with_engine<T: Send + 'static>(
         &self,
         work: impl FnOnce(&mut Engine) -> T + Send + 'static,
@@ -294,8 +297,8 @@ impl Handle {
     }
 }
 
-/// Lists the tasks that the last driver left plugged in. Returns `None` if no driver has plugged in
-/// any since the last teardown.
+/// Lists the tasks that were still attached to networks when the data plane's driver last ran.
+/// Returns `None` if no task has been attached since the data plane was last torn down.
 pub(crate) fn leased(options: &Options) -> Option<Vec<TaskId>> {
     let file = options.state_dir.join(LEASES);
     file.exists().then(|| read_persisted::<BTreeMap<TaskId, Lease>>(&file).into_keys().collect())

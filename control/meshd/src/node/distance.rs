@@ -11,8 +11,9 @@ use tokio::sync::watch;
 
 use crate::{gossip::update, rpc::RpcClient};
 
-/// Merges the distances measured on the unencrypted and the encrypted path. The encrypted
-/// measurement is used only for peers whose unencrypted path does not answer or is not probed.
+/// Merges the peers' round-trip times as measured on the unencrypted and on the encrypted data
+/// path. The unencrypted measurement wins. The encrypted one is used if a peer's unencrypted path
+/// does not answer or is not probed.
 pub(super) fn combined(clear: &Distances, encrypted: &Distances) -> Distances {
     encrypted.iter().chain(clear).map(|(peer, distance)| (*peer, *distance)).collect()
 }
@@ -67,7 +68,8 @@ fn by_address(distances: &Distances, records: &RecordSet) -> HashMap<IpAddr, Dur
     for (number, distance) in distances {
         let Some(node) = records.nodes.get(number) else { continue };
         let detour = if node.is_outbound_only() { through_manager } else { Duration::ZERO };
-        // Nodes behind one router share an address, so keep the largest of their distances.
+        // Nodes behind one NAT router share an address. Use the longest of their round-trip times
+        // for it.
         let known: &mut Duration = by_address.entry(node.address).or_default();
         *known = (*known).max(*distance).max(detour);
     }

@@ -26,10 +26,10 @@ use super::{
 };
 use crate::gossip::update;
 
-/// How long the data plane may take to apply local records.
+/// How long the data plane may take to apply the local store's records to the kernel.
 const APPLY_TIMEOUT: Duration = Duration::from_secs(10);
-/// How long the agent may take to forget the cluster's tasks, when a membership that cannot be
-/// resumed is discarded.
+/// How long the agent may take to remove the cluster's tasks, when the node leaves a cluster whose
+/// membership it could not resume.
 const SWEEP_TIMEOUT: Duration = Duration::from_secs(30);
 
 /// Runs this node's tasks and standalone containers.
@@ -92,8 +92,8 @@ impl Engine {
         self.attached.subscribe()
     }
 
-    /// Replaces the local store's networks and endpoints. Tasks that are assigned after this call
-    /// are plugged in using the new records.
+    /// Gives the engine the local store's current networks and endpoints. Tasks that are assigned
+    /// after this call get their interfaces from these records.
     pub(crate) fn set_local_records(&self, records: RecordSet) -> Generation {
         // Do not make the managers avoid the subnet of the default `bridge` network. Every node has
         // that network, even if it never runs a standalone container.
@@ -104,7 +104,8 @@ impl Engine {
         self.network.local.borrow().generation
     }
 
-    /// Waits until the kernel has these local records. Returns at once if no data plane is running.
+    /// Waits until the data plane has applied this generation of the local store's records. Returns
+    /// at once if no data plane is running.
     ///
     /// # Errors
     /// The data plane does not converge.

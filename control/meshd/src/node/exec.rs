@@ -29,9 +29,11 @@ const PIPE_CAPACITY: usize = 64 << 10;
 /// long. End of file may never come, because background processes can keep the streams open.
 const DRAIN_TIMEOUT: Duration = Duration::from_millis(100);
 
-/// Returns a pipe's current capacity, which bounds the output that is still unread when a command
-/// exits. It can exceed the default, because the shim may enlarge the pipe at the exit so that a
-/// slow client loses nothing.
+/// Returns a pipe's current capacity. At most this much output is still unread when a command
+/// exits.
+///
+/// The capacity can exceed the default: when the command exits, the shim may enlarge the pipe to
+/// fit the remaining output, so that a slow client loses nothing.
 fn capacity(stream: &pipe::Receiver) -> usize {
     let bytes = fcntl(stream, FcntlArg::F_GETPIPE_SZ).ok();
     bytes.and_then(|bytes| bytes.try_into().ok()).unwrap_or(PIPE_CAPACITY)
@@ -209,7 +211,8 @@ fn failure(error: &ExecutorError) -> Failure {
     Failure::new(error.cause(), error.to_string())
 }
 
-/// Converts output to its RPC message. `causes` says whether the caller understands error causes.
+/// Converts a command's output to its RPC message. `causes` says whether the calling node
+/// understands errors with a machine-readable `Cause`. Older releases understand only the text.
 fn to_wire(item: ExecOutput, causes: bool) -> messages::ExecOutput {
     let failed = |cause, text| match causes {
         true => messages::ExecOutput::Error(Failure { cause, text }),
@@ -236,7 +239,8 @@ fn from_wire(message: messages::ExecOutput) -> Option<ExecOutput> {
     })
 }
 
-/// Connects the RPC stream to the API's channels, on a manager.
+/// Turns the RPC stream of a command that runs on another node into a session for the API's client.
+/// The manager that serves the client calls this.
 pub(crate) fn bridge(
     writer: FrameWriter<messages::ExecInput>,
     mut reader: FrameReader<messages::ExecOutput>,
@@ -254,7 +258,8 @@ pub(crate) fn bridge(
                 Err(error) => ExecOutput::Failed(error.to_string()),
             };
             let last = message.is_last();
-            // Returning drops `reader`, which tells the task's node that the caller is gone.
+            // Returning drops `reader` and so closes the RPC stream, which tells the task's node
+            // that the API client is gone.
             if outputs.send(message).await.is_err() || last {
                 return;
             }

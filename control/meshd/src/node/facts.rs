@@ -47,7 +47,8 @@ pub(crate) fn read(options: &Options, version: &str) -> EngineFacts {
     }
 }
 
-/// Converts the facts to the node's description in the store.
+/// Builds the description of this node that the managers store, from the facts about its host and
+/// from the daemon's options.
 #[must_use]
 pub(crate) fn describe(facts: &EngineFacts, options: &Options) -> NodeDescription {
     NodeDescription {

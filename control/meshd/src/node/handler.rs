@@ -126,7 +126,8 @@ pub(crate) struct Handler {
     /// Set only on managers. It changes when the node is promoted or demoted.
     manager: RwLock<Option<Arc<Manager>>>,
     stages: RwLock<Stages>,
-    /// The cluster's records, from which this node knows the nodes and managers.
+    /// The cluster's records from the revision stream. They tell the handler which callers are
+    /// members, and which are managers.
     pub(crate) records: watch::Receiver<Arc<RecordSet>>,
     /// Fetches secrets from external stores.
     drivers: Arc<Drivers>,
@@ -178,8 +179,8 @@ impl Handler {
         }
     }
 
-    /// Registers the components that a stage of the member's startup has created, so that they can
-    /// answer calls.
+    /// Lets the handler serve more RPCs as the node starts up. Each startup stage calls this, and
+    /// `add` stores the components that the stage has created.
     pub(super) fn advance(&self, add: impl FnOnce(&mut Stages)) {
         add(&mut self.stages.write().unwrap_or_else(PoisonError::into_inner));
     }
@@ -256,18 +257,20 @@ impl Handler {
         Err(denied(format!("node {caller} is not a manager of this cluster")))
     }
 
-    /// Returns the counters, the applied revision, and the published ports that local programs
-    /// hold.
+    /// Returns this node's counters, its applied revision, and the published ports that are already
+    /// bound by other processes on this host.
     pub(crate) async fn node_report(&self) -> Result<StatsResponse, RpcError> {
         let dataplane = &self.parts()?.dataplane;
-        // Read the revision first. The driver updates `held_ports` before it marks a revision as
-        // applied, so the ports read next are at least as new as that revision.
+        // The reported ports must be at least as new as the reported revision, so read the revision
+        // first. The data plane driver writes in the opposite order: `held_ports` first, then the
+        // applied revision.
         let applied = Some(*dataplane.applied().borrow());
         let held_ports = dataplane.held_ports().borrow().clone();
         Ok(StatsResponse { counters: self.counters().await?, applied, held_ports })
     }
 
-    /// Collects the counters of the data plane, gossip, refusals, the resolver and encryption.
+    /// Collects this node's counters for the data plane, gossip, refused calls and joins, the
+    /// resolver and encryption.
     pub(crate) async fn counters(&self) -> Result<Vec<CounterValue>, RpcError> {
         let parts = self.parts()?;
         let mut counters = parts.dataplane.counters().await.map_err(unavailable)?;
@@ -349,8 +352,8 @@ fn sanitize_statuses(
         store.tasks.get(task).is_some_and(|task| task.node == Some(node)) && seen.insert(*task)
     });
     for (_, status) in &mut statuses {
-        // Sanitize the texts here too, because nodes of older releases copy raw container output
-        // into them.
+        // Current nodes clean their status texts themselves. The manager must do it too, because
+        // nodes of older releases copy raw container output into them.
         status.clean();
         for text in [&mut status.message, &mut status.err] {
             text.truncate(text.floor_char_boundary(TEXT_MAX));
@@ -408,8 +411,8 @@ impl RpcHandler for Handler {
         // removed.
         catch_up(&manager).await?;
         self.manager_knowing(from.node).await?;
-        // This store has just caught up with the leader. A node can have a higher revision only if
-        // the managers run on an old copy of the state.
+        // This manager has just caught up with the leader, so no node should know a later revision.
+        // If one does, the managers were restored from an old copy of their state.
         if manager.is_behind(from.node, request.revision) {
             tracing::warn!(node = %from.node, reason = OLD_COPY, "refused a node's session");
             return Err(RpcError::new(RpcErrorKind::Invalid, OLD_COPY));
@@ -419,7 +422,8 @@ impl RpcHandler for Handler {
         moved.map_err(|error| proposal_error(&error))?;
         let described = manager.update_description(from.node, request.description).await;
         described.map_err(|error| proposal_error(&error))?;
-        // Count the node as alive only now: a node without a session cannot receive tasks.
+        // Count the node as alive only after every step that could refuse its session. A node
+        // without a session cannot receive tasks.
         manager.record_heartbeats(&[from.node]);
         let (updates, stream) = tokio::sync::mpsc::channel(4);
         tokio::spawn(async move {
@@ -489,8 +493,9 @@ impl RpcHandler for Handler {
             manager.record_clear_only(from.node, known(request.clear_only));
             manager.record_missed(from.node, known(missed), known(request.sealed_only));
         }
-        // `acked` is `Revision::MIN` when a follower only forwards other nodes' reports. That must
-        // not overwrite the revision that the follower has acknowledged.
+        // A raft follower also uses this call to forward other nodes' reports, and then sets
+        // `acked` to the placeholder `Revision::MIN`. The placeholder must not overwrite the
+        // revision that the follower itself has acknowledged.
         if request.acked > Revision::MIN {
             manager.record_ack(from.node, request.acked);
         }
@@ -537,9 +542,10 @@ impl RpcHandler for Handler {
             .raft
             .read(|store| Some((store.nodes.get(&from.node)?.clone(), store.cluster.clone()?)))
             .ok_or_else(|| unavailable("the node or its cluster is gone"))?;
-        // A stale voter number means that the node was demoted and promoted again since it got its
-        // certificate. Give it a worker's certificate first, to complete the demotion. Becoming a
-        // worker deletes the node's store, so refuse until raft has removed its old vote.
+        // Each promotion gives a node a new raft voter number. If the request has an old number,
+        // the node was demoted and promoted again without noticing, so issue a worker's certificate
+        // to complete the demotion first. A node deletes its raft store when it becomes a worker,
+        // so refuse any worker's certificate until raft has removed the old voter.
         let role = match request.voter {
             Some(voter) if voter != node.voter() => Role::Worker,
             _ => node.spec.role,
@@ -704,7 +710,7 @@ struct Feed {
     level: Level,
     managers: Vec<ManagerAddress>,
     keys: Option<(ClusterKeys, SharedSpec)>,
-    /// The revision at which the list of service names was last brought up to date for this node.
+    /// The store revision up to which the session's node has been told the cluster's service names.
     names_revision: Option<Revision>,
 }
 

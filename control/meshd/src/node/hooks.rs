@@ -1,7 +1,8 @@
-//! Hooks: the operator's programs, called before and after each attach and detach.
+//! Hooks: the operator's programs, which are called before and after a task is attached to its
+//! networks or detached from them.
 //!
-//! Once hooks have been called for an attachment, it is recorded on disk until its detach. So a
-//! restarted daemon does not repeat the attach hooks, and can still call the detach hooks.
+//! Once hooks have been called for a task, its attachment is recorded on disk until it is detached.
+//! So a restarted daemon does not repeat the attach hooks, and can still call the detach hooks.
 
 mod call;
 mod protocol;
@@ -25,20 +26,21 @@ use self::protocol::{Interface, Stage};
 use super::persist::read_all;
 use crate::options::Options;
 
-/// The subdirectory of the state directory with one file for each attachment that hooks were called
-/// for.
+/// A subdirectory of the state directory. It holds one file for each attached task whose hooks have
+/// been called.
 pub(super) const STATE_DIR: &str = "hooked";
 /// The maximum number of hooks that run concurrently.
 const RUNS_MAX: usize = 64;
 
-/// Calls the hooks, and tracks the attachments that they were called for.
+/// Calls the operator's hook programs whenever a task is attached to its networks or detached from
+/// them, and tracks the current attachments.
 pub(crate) struct Hooks {
     dir: PathBuf,
     limit: Duration,
     records_dir: PathBuf,
     runs: Semaphore,
-    /// All current attachments. This includes those made while no hook was installed, so that a
-    /// hook installed later is called for their detach.
+    /// The current network attachment of each task. Attachments are tracked even while no hook is
+    /// installed, so that a hook installed later is still called when they are detached.
     known: Mutex<BTreeMap<TaskId, Attachment>>,
 }
 
@@ -49,7 +51,7 @@ impl Hooks {
         Self::new(options.hooks_dir.clone(), limit, &options.state_dir)
     }
 
-    /// Uses the programs in `dir`, with `limit` as the timeout of each call.
+    /// Creates a runner for the hook programs in `dir`. `limit` is the timeout of each call.
     fn new(dir: PathBuf, limit: Duration, state_dir: &Path) -> Self {
         let records_dir = state_dir.join(STATE_DIR);
         let known = read_all::<Attachment>(&records_dir).into_iter();
@@ -195,8 +197,9 @@ impl Hooks {
                     task = %attachment.task, reason = failure.why,
                     "a hook failed; the detach continues"
                 );
-                // Skip this hook for the remaining interfaces. Each further timeout would delay the
-                // release of the task's addresses and the start of its replacement.
+                // A hook that timed out is not called for the task's remaining interfaces. Each
+                // further timeout would delay the release of the task's addresses and the start of
+                // its replacement.
                 if failure.timed_out {
                     break;
                 }

@@ -97,7 +97,8 @@ fn within_limits(routes: &HostRoutes) -> HostRoutes {
     }
 }
 
-/// Keeps the routes in the node's description up to date, and backs off while they keep changing.
+/// Copies each change of the host's routes into the description that this node reports to the
+/// managers. Backs off while the routes keep changing.
 pub(super) async fn report_routes(
     mut routes: watch::Receiver<HostRoutes>,
     description: watch::Sender<NodeDescription>,

@@ -1,4 +1,4 @@
-//! This machine's images, for its tasks and for its API's clients.
+//! Manages this machine's container images, on behalf of both tasks and API clients.
 
 use std::{
     collections::BTreeMap,
@@ -29,8 +29,8 @@ use tokio::{
 
 use crate::options::Options;
 
-/// If an image is already local, how long its registry may take to say whether there is a newer
-/// one.
+/// How long to wait for a registry to say whether it has a newer version of an image that this node
+/// already has.
 const REGISTRY_TIMEOUT: Duration = Duration::from_secs(5);
 /// The interval between garbage collections of images.
 const COLLECT_EVERY: Duration = Duration::from_secs(300);
@@ -76,7 +76,8 @@ impl NodeImages {
         Ok(Self { store, registry, held: Mutex::new(held) })
     }
 
-    /// Returns a task's image. For a removed task, returns the local image that now has that name.
+    /// Returns the image that a task uses. A removed task no longer has one, so the image name in
+    /// its spec is looked up among the local images instead.
     pub(crate) fn for_task(&self, task: &TaskAssignment) -> Option<mesh_image::Image> {
         self.held_image(task).or_else(|| self.resolve(&task.spec))
     }

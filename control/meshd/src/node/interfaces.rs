@@ -108,7 +108,8 @@ pub(super) mod tests {
 
     pub(in crate::node) const NETWORK: NetworkId = NetworkId::from_bits(1);
 
-    /// Records with one network that has these subnets, each with its gateway.
+    /// Builds a record set with one network. `subnets` gives its subnets as `(range, gateway)`
+    /// pairs.
     pub(in crate::node) fn records(subnets: &[(&str, &str)]) -> RecordSet {
         let mut subnets = subnets.iter().map(|(range, gateway)| Subnet {
             range: range.parse().unwrap(),

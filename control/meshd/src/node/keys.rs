@@ -36,11 +36,11 @@ use crate::{
 const CALL_TIMEOUT: Duration = Duration::from_secs(5);
 /// The delay before retrying when keys could not be installed in the encryption backend.
 const RETRY_DELAY: Duration = Duration::from_millis(500);
-/// How often the SAs' packet counts are polled. This also bounds the time until the loss of a BPF
-/// SA is noticed.
+/// How often the SAs' packet counts are polled. A poll also detects that an SA used by the BPF
+/// programs has been lost.
 ///
-/// An SA cannot run out of sequence numbers between polls. A BPF SA has 2^31 packets left when its
-/// rotation becomes due, which lasts minutes even at the highest packet rate.
+/// An SA cannot run out of sequence numbers between polls. A BPF SA becomes due for rotation with
+/// 2^31 numbers left, which last for minutes even at the highest packet rate.
 const POLL_INTERVAL: Duration = Duration::from_secs(5);
 /// The maximum number of queued requests from other nodes.
 const REQUESTS_MAX: usize = 256;
@@ -80,8 +80,8 @@ pub(crate) struct Inputs {
     pub(crate) reached: watch::Receiver<BTreeSet<NodeNumber>>,
     /// The cluster's settings.
     pub(crate) settings: watch::Receiver<Arc<persist::Settings>>,
-    /// Whether this node can send and receive on BPF SAs, or `None` while that is not known. A
-    /// restarted daemon must not guess, because each change of this value renegotiates the keys
+    /// Whether this node's BPF programs can encrypt and decrypt, or `None` while that is not known.
+    /// A restarted daemon must not guess, because each change of this value renegotiates the keys
     /// with every peer.
     pub(crate) bpf: watch::Receiver<Option<BpfAbility>>,
     /// The peers and keys that an earlier daemon installed in the encryption backend, if they are
@@ -252,7 +252,8 @@ impl Driver {
             let due = wake.into_iter().chain(self.retry_at).min();
             let due = async {
                 match due {
-                    // Timers have millisecond resolution, and this one must not fire early.
+                    // Tokio's timers have millisecond resolution. Add 1 ms, so that the loop never
+                    // wakes before its work is due.
                     Some(at) => sleep_until(at + Duration::from_millis(1)).await,
                     None => std::future::pending().await,
                 }

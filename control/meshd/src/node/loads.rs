@@ -9,9 +9,9 @@ use mesh_types::{
     record::{NetworkRecord, RecordSet},
 };
 
-/// Counts the flows that this node has sent to each backend of `service`. `clear` and `encrypted`
-/// hold the nodes that are unreachable over the unencrypted and the encrypted data path,
-/// respectively.
+/// Reports how many flows this node has sent to each backend of `service`, and which nodes it
+/// cannot reach on each of the service's networks. `clear` lists the nodes that are unreachable on
+/// unencrypted networks, and `encrypted` does so for encrypted networks.
 pub(super) fn count(
     engine: &Engine,
     records: &RecordSet,

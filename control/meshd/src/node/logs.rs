@@ -18,7 +18,7 @@ const BATCH: usize = 64 << 10;
 /// The interval between polls of followed log files.
 const POLL_INTERVAL: Duration = Duration::from_millis(100);
 
-/// The receiver of the output: another node, or this node's API.
+/// The destination of tasks' log output: another node, or this node's API server.
 pub(crate) trait Listener: Sync {
     /// Sends a message. Returns false if the receiver is gone.
     fn deliver(&self, output: LogsOutput) -> impl Future<Output = bool> + Send;
@@ -107,7 +107,7 @@ pub(crate) async fn serve(
     }
 }
 
-/// Whether a task of this node may still write something.
+/// Whether a task on this node has not ended yet, and so may still write to its log.
 fn may_write(view: &AgentView, task: TaskId) -> bool {
     view.tasks.get(&task).is_some_and(|task| !task.status.state.is_final())
 }
@@ -125,7 +125,8 @@ async fn blocking<T: Send + 'static>(
     done.map_err(|error| format!("cannot read the task's output: {error}"))
 }
 
-/// Turns the RPC stream into a channel, on a manager. An error becomes the last message.
+/// Forwards the log messages that a task's node streams to this manager into a channel. If the
+/// stream fails, the error is the channel's last message.
 pub(crate) fn bridge(mut reader: FrameReader<LogsOutput>) -> mpsc::Receiver<LogsOutput> {
     let (sender, receiver) = mpsc::channel(4);
     tokio::spawn(async move {

@@ -126,9 +126,11 @@ impl Manager {
         self.closed.load(Ordering::Relaxed)
     }
 
-    /// Whether `node` has ever reported a revision higher than this store's, which means that the
-    /// store is an old copy. The result is remembered, because the store's revision eventually
-    /// catches up while its history still differs.
+    /// Whether this manager's store is an outdated copy: `node` has at some time reported a higher
+    /// revision than the store had.
+    ///
+    /// A true result is remembered. New writes eventually raise the store's revision past the
+    /// node's, but the store still lacks changes that the node has seen.
     pub(crate) fn is_behind(&self, node: NodeId, revision: Revision) -> bool {
         if revision > self.raft.read(|store| store.revision) {
             lock(&self.ahead).insert(node);
@@ -201,9 +203,9 @@ impl Manager {
     ) -> Result<(), ProposeError> {
         description.copied = lock(&self.copies).is_copied(node, clock::monotonic());
         let mut description = description.at(self.raft.read(|store| store.level));
-        // Drop warnings about a peer that is known to be down. Otherwise every node would cause two
-        // raft writes, to set its warning and to clear it. Nodes resend their warnings, so one that
-        // still applies is stored once the peer is back.
+        // Drop warnings about a peer that is known to be down. Every node reports such a warning,
+        // and each would cost two raft writes: one to store it and one to clear it. Nodes resend
+        // their warnings, so a warning that still applies is stored once the peer is back.
         self.raft.read(|store| {
             let is_down = |peer: NodeId| store.nodes.get(&peer).is_none_or(Node::is_down);
             description.warnings.retain(|warning| !warning.peer.is_some_and(is_down));
@@ -274,9 +276,10 @@ impl Manager {
         lock(&self.liveness).reaches_clear_only(reporter, peers.into_iter().collect());
     }
 
-    /// Collects the report for the leader: the nodes with recent heartbeats or probe replies, and
-    /// their revisions. `distance` is the network's round-trip time from this manager to the
-    /// leader.
+    /// Builds this follower's report to the leader. It says which nodes have recently sent
+    /// heartbeats or answered probes, and which revisions they have applied.
+    ///
+    /// `distance` is the network's round-trip time from this manager to the leader.
     fn follower_report(&self, distance: Duration) -> FollowerReport {
         let (now, window) = (clock::monotonic(), HEARTBEAT * 2);
         let liveness = lock(&self.liveness);
@@ -326,10 +329,11 @@ impl Manager {
         self.propose(Command::ReportNodes(vec![report])).await.map(drop)
     }
 
-    /// Returns the delta that brings a node up to date, and the task changes that `sent` lacks.
-    /// Returns `None` if the node is not in this cluster. If this store is behind the node's
-    /// revision, nothing is sent, because an outdated task list would make the node stop its newer
-    /// tasks.
+    /// Returns the changes to records and tasks that bring a node up to date, or `None` if the node
+    /// is not in this cluster. `sent` tracks which tasks the node has already been sent.
+    ///
+    /// If this manager's store is behind the node's revision `from`, the result has no changes. An
+    /// outdated task list would make the node stop its newer tasks.
     pub(crate) fn view(
         &self,
         node: NodeId,
@@ -516,8 +520,9 @@ impl Manager {
         let reports = self.raft.read(|store| {
             let (now, now_ms) = (clock::monotonic(), clock::wall_ms());
             let mut liveness = lock(&self.liveness);
-            // The leader never declares itself lost, however long the rest of its daemon takes to
-            // start. Otherwise it would replace its own tasks, which have been running all along.
+            // Always count the leader's own node as reachable. After a restart, it may lead before
+            // the rest of its daemon sends heartbeats. It would then declare itself lost and
+            // replace its own tasks, which have been running all along.
             let own = store.nodes.values().find(|node| node.voter() == self.raft.number());
             own.into_iter().for_each(|node| liveness.reached(node.id, now));
             liveness.verdicts(store, now, now_ms)
@@ -579,8 +584,8 @@ impl Manager {
             let wanted: BTreeSet<NodeNumber> = managers().map(Node::voter).collect();
             (add, wanted)
         });
-        // If this manager must lose its vote too, handle it last. It hands over the leadership, and
-        // the next leader removes it.
+        // If this manager has been demoted too, remove the other demoted managers first. It then
+        // hands over the leadership, and the next leader removes it from the voters.
         let me = self.raft.number();
         let others = voters.union(learners).filter(|number| !wanted.contains(number));
         let remove = others.copied().max_by_key(|number| *number != me);

@@ -105,7 +105,8 @@ pub(crate) struct Member {
     /// The listener for the RPCs that workers and managers both serve.
     pub(super) server: RpcServer,
     parts: Mutex<Option<ManagerParts>>,
-    /// Held while the node changes its role. The value is true once the node is leaving.
+    /// Whether the node is leaving the cluster. The mutex is also held while the node switches
+    /// between worker and manager.
     pub(super) leaving: tokio::sync::Mutex<bool>,
 }
 
@@ -170,8 +171,8 @@ impl Member {
     /// Starts all components of a cluster member. `raft` is given if `swarm init` or `swarm join`
     /// has already started it.
     ///
-    /// After a failure, the node may be unable to plug in tasks until this is called again or
-    /// [`sweep`] cleans up.
+    /// If this fails, the node may be unable to attach tasks to their networks until this is called
+    /// again or [`sweep`] cleans up.
     pub(crate) async fn start(
         machine: &Machine,
         identity: Identity,
@@ -185,8 +186,8 @@ impl Member {
             None => (None, RpcClient::new(ClientTls::member(&identity)?)),
         };
         let (settings_tx, settings_watched) = watch::channel(Arc::new(settings.clone()));
-        // First load the persisted list of peers that are reached at their private address. Even
-        // raft's first call may go to such a peer.
+        // Some peers behind NAT are reached at their private address. Load the saved list of them
+        // before starting raft, whose very first call may go to such a peer.
         let found = neighbours::persisted(&options.state_dir);
         let records = Arc::new(Records::new(
             (identity.node, identity.number),
@@ -519,7 +520,8 @@ fn keyring(keys: &GossipKeys) -> Keyring {
     }
 }
 
-/// Returns the limits that decide which nodes probe each other.
+/// Returns how many nodes probe each node's data path. Tests set `--fault-watchers` to make a small
+/// cluster probe as a large one does, with only a few watchers per node.
 fn limits(options: &Options) -> Limits {
     match options.fault_watchers {
         0 => Limits::DEFAULT,

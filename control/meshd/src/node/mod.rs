@@ -113,10 +113,12 @@ struct Machine {
     volumes: Volumes,
     audit: Trail,
     task_api: task_api::ApiSlot,
-    /// Whether autolock encrypts the node's identity, and whether it is unlocked. This is used
-    /// until the membership is resumed.
+    /// Whether the node's identity is encrypted on disk (autolock), and whether it has been
+    /// unlocked. This is needed only after the daemon starts, until it has resumed its cluster
+    /// membership.
     lock: Mutex<Lock>,
-    /// Empty only on a machine that cannot run tasks. The daemon stays up to report why.
+    /// Runs the node's tasks and data plane. It is unset only on a machine that cannot run tasks,
+    /// where the daemon stays up to report why.
     engine: OnceCell<Arc<Engine>>,
     /// The standalone containers. Unset if the engine could not start, or while the local store
     /// cannot be read.
@@ -140,8 +142,9 @@ impl Machine {
             );
             return Ok(Arc::clone(engine));
         }
-        // Open the local store before the data plane starts. Otherwise the first reconciliation
-        // would lack the containers' records, and would remove their kernel state.
+        // Outside a cluster, let the data plane start only now that the local store is open.
+        // Otherwise its first reconciliation would lack the standalone containers' records, and
+        // would remove their kernel state.
         if is_new && matches!(Identity::load(&options.state_dir), Ok(None)) {
             engine.run_standalone().await;
         }

@@ -1,8 +1,8 @@
 //! Finds this node's neighbours: the nodes behind NAT that it can reach at their private addresses.
 //!
-//! A trial is a test call to a peer's private address. This module makes the trials that
-//! [`Neighbours`] asks for, and answers the peers' trials. It persists the result, so that traffic
-//! keeps its paths across a restart.
+//! A trial is a test call to a peer's private address. [`Neighbours`] decides which trials are due.
+//! This module makes them, and answers the peers' trials. It saves the list of neighbours, so that
+//! a restarted daemon keeps using their private addresses.
 
 use std::{
     collections::BTreeSet,
@@ -41,8 +41,8 @@ const CALL_TIMEOUT: Duration = Duration::from_secs(7);
 /// reconcile, so results that arrive close together are published as one.
 const BATCH_DELAY: Duration = Duration::from_millis(50);
 
-/// Reads which peers were reachable at their private addresses. If the file is lost, test calls
-/// find them again.
+/// Reads the saved list of peers behind NAT that were reachable at their private addresses. Losing
+/// the file is harmless, because the node tries those addresses again.
 pub(super) fn persisted(dir: &Path) -> Found {
     let bytes = std::fs::read(dir.join(NEIGHBOURS)).unwrap_or_default();
     let pairs: Vec<(NodeNumber, IpAddr)> = serde_json::from_slice(&bytes).unwrap_or_default();

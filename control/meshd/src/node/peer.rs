@@ -28,7 +28,8 @@ use crate::{
 
 /// The timeout of most calls.
 pub(super) const CALL_TIMEOUT: Duration = Duration::from_secs(10);
-/// The timeout of a `doctor` call. Each check has its own timeout, and some run in sequence.
+/// The timeout of a `doctor` call. It is longer than usual because the node runs some checks one
+/// after another, and each may take until its own timeout.
 const DOCTOR_TIMEOUT: Duration = Duration::from_secs(20);
 
 /// A request that any node answers. Its type determines the route and the type of the answer.

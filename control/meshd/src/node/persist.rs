@@ -63,9 +63,10 @@ pub(crate) struct Settings {
     /// release, so that an upgrade exposes nothing new.
     #[serde(default)]
     pub(crate) publishes_everywhere: bool,
-    /// Whether published ports also answer at the addresses of `local` routes, on a macvlan's
-    /// parent and on an uplink without Ethernet headers. This is false on nodes that joined under
-    /// release 2.
+    /// Whether published ports also answer in three places that release 2 did not cover: at
+    /// addresses that the host has only through a `local` route, on a macvlan's parent, and on an
+    /// uplink without Ethernet headers. This is false on nodes that joined under release 2, so that
+    /// an upgrade exposes nothing new.
     #[serde(default)]
     pub(crate) publishes_at_routes: bool,
     /// The gossip keys.
@@ -163,11 +164,12 @@ pub(crate) fn stage_settings(dir: &Path, settings: &Settings) -> Result<()> {
     save(dir, STAGED, &serde_json::to_vec_pretty(settings)?)
 }
 
-/// Resolves the settings that a cluster recovery has staged: they take effect if the recovery was
-/// committed, and are deleted otherwise.
+/// Finishes a cluster recovery that has saved new settings with [`stage_settings`]. They take
+/// effect if the recovery was committed, and are deleted otherwise.
 ///
-/// `voter` comes from the saved identity. The recovery was committed if the staged settings list a
-/// manager with that number.
+/// A recovery commits by saving an identity with a new raft voter number. `voter` comes from the
+/// saved identity, so the recovery was committed if the staged settings list a manager with that
+/// number.
 pub(crate) fn settle(dir: &Path, voter: NodeNumber) -> Result<()> {
     let path = dir.join(STAGED);
     let settle = || {
@@ -185,8 +187,8 @@ pub(crate) fn settle(dir: &Path, voter: NodeNumber) -> Result<()> {
     settle().with_context(|| format!("finishing a recovery with {}", path.display()))
 }
 
-/// Reads the records. Returns an empty set if the file is missing or unreadable, and a manager then
-/// sends them again.
+/// Reads this node's saved copy of the cluster's records. If the file is missing or unreadable,
+/// this returns an empty set, so that a manager sends all records again.
 pub(crate) fn records(dir: &Path) -> RecordSet {
     let path = dir.join(RECORDS);
     let Ok(bytes) = fs::read(&path) else { return RecordSet::default() };
@@ -225,9 +227,10 @@ impl PersistedRecords {
     ) -> Result<()> {
         let all = || rmp_serde::to_vec_named(&*records()).map_err(io::Error::other);
         let mut result = self.0.persist(&rmp_serde::to_vec_named(delta)?, all);
-        // Most deltas need no sync, since a manager resends what a power cut loses. A reset is
-        // synced because it replaces the old records. Network policy rules are synced because a
-        // node that boots without a manager would otherwise run its tasks without them.
+        // Most deltas need no fsync, since a manager resends what a power cut loses. There are two
+        // exceptions. A reset is synced because it replaces the old records. Network policy rules
+        // are synced because a node that lost them would run its tasks unprotected until it reaches
+        // a manager.
         let sets_rules = delta.upserts.iter().any(|record| matches!(record, Record::Policy(_)));
         if sets_rules || !delta.reset.is_empty() {
             result = result.and_then(|()| self.0.sync());

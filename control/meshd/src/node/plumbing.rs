@@ -30,7 +30,8 @@ use crate::options::Options;
 
 /// How long the resolver may take to open a new task's sockets.
 const RESOLVER_TIMEOUT: Duration = Duration::from_secs(10);
-/// How long to wait for the records of a task's networks, which come with the assignment.
+/// How long to wait for the records of a task's networks. The manager sends them along with the
+/// task's assignment, so the wait is normally short.
 const RECORDS_TIMEOUT: Duration = Duration::from_secs(10);
 /// How long attaching or detaching a task may take, not counting the operator's hooks.
 const PLUG_TIMEOUT: Duration = Duration::from_secs(30);
@@ -53,8 +54,9 @@ pub(super) fn has_interfaces(task: &TaskAssignment) -> bool {
     !task.spec.host_network && (task.standalone.is_none() || !task.leases.is_empty())
 }
 
-/// Fails if a program on this host has already bound one of the task's host ports. Only the task's
-/// own node serves a host port, so the task should run on another node.
+/// Fails if a program on this host has already bound one of the task's host ports. No other node
+/// forwards a host port, so the task would be unreachable there. Failing it lets the scheduler try
+/// another node.
 async fn check_host_ports(running: &Running, task: &TaskAssignment) -> Result<()> {
     let Running { records, dataplane, .. } = running;
     let (generation, mut ports) = {
@@ -72,8 +74,9 @@ async fn check_host_ports(running: &Running, task: &TaskAssignment) -> Result<()
         }
         (version.local.generation, ports)
     };
-    // Ignore a timeout, since a slow data plane must not fail the task. If a port turns out to be
-    // in use, `status` reports it later.
+    // Wait until the data plane has applied the ports, and so has checked them for conflicts.
+    // Ignore a timeout, since a slow data plane must not fail the task. A conflict that is found
+    // later still appears in `meshctl status`.
     if !ports.is_empty() {
         let _ = timeout(RECORDS_TIMEOUT, dataplane.wait_for_local(generation)).await;
     }
@@ -112,8 +115,8 @@ async fn check_host_ports(running: &Running, task: &TaskAssignment) -> Result<()
     Ok(())
 }
 
-/// Waits for the records of all the task's networks. If subnets were added to a network, this waits
-/// for a record that includes the subnet of the task's address.
+/// Waits until this node has received the records of all the task's networks. A network can gain
+/// subnets, so each record must also be recent enough to contain the task's address.
 async fn records_for(running: &Running, task: &TaskAssignment) -> Result<Arc<RecordSet>> {
     let complete = running.records.wait_for(|set| interfaces::are_known(task, set));
     match timeout(RECORDS_TIMEOUT, complete).await {
@@ -183,8 +186,9 @@ impl Plumber for Plumbing {
         let plugged = async {
             dataplane.attach(task.id, netns.to_owned(), interfaces).await?;
             if let Some((_, encryptor)) = encrypted {
-                // Wait until the encryption backend knows the task's endpoint. Otherwise the task's
-                // first packets could reach the backend before it can handle them.
+                // Wait until the encryption backend (such as the packet process) has installed the
+                // revision that contains the task's endpoint. Until then it cannot handle the
+                // task's packets.
                 let mut installed = encryptor.installed();
                 let known = installed.wait_for(|installed| *installed >= records.revision);
                 let known = timeout(RECORDS_TIMEOUT, known).await;

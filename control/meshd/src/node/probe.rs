@@ -31,9 +31,9 @@ use crate::gossip::{Accusations, update};
 /// If no peer answers for this long, the socket is reopened at another port, in case something on
 /// the path no longer delivers packets to the old port.
 const SOCKET_TIMEOUT: Duration = Duration::from_secs(3);
-/// How long a starting daemon waits to learn which peers answer probes. A dead peer is detected
-/// within a second, or later on a busy machine. During the wait the kernel keeps the previous
-/// daemon's state.
+/// The longest time that a starting daemon waits to learn which peers answer probes. Meanwhile it
+/// leaves the kernel as the previous daemon configured it. Detecting a dead peer normally takes
+/// under a second; the rest is a margin for busy machines.
 pub(super) const VERDICT_TIMEOUT: Duration = Duration::from_secs(4);
 
 /// A handle to the running probes, which stop when it is dropped.
@@ -47,7 +47,8 @@ pub(crate) struct Handle {
     /// Peers that this node monitors and that do not answer its probes. Gossip reports them to the
     /// other nodes.
     pub(crate) silent: watch::Receiver<BTreeSet<NodeNumber>>,
-    /// The distance of each peer that has answered, estimated from its round-trip times.
+    /// The network latency to each peer that has answered: the part of its round-trip time that is
+    /// due to the path rather than to load.
     pub(crate) distances: watch::Receiver<Distances>,
     /// Peers whose paths keep losing packets.
     pub(crate) lossy: watch::Receiver<BTreeSet<NodeNumber>>,
@@ -108,9 +109,10 @@ pub(crate) fn start(
     Ok(Handle { withdrawn, reached, silent, distances, lossy, has_verdicts, task })
 }
 
-/// Returns `own` and the nodes with which it can exchange unencrypted tunnel packets. An
-/// outbound-only node, which accepts no connections, has no such path, so it neither sends nor
-/// receives unencrypted probes.
+/// Returns the nodes that take part in unencrypted probing, including this node (`own`).
+///
+/// An outbound-only node, which accepts no connections, has no unencrypted tunnels and is left out.
+/// If this node is outbound-only, the result is empty.
 pub(super) fn clear_nodes(
     own: NodeNumber,
     records: &RecordSet,
@@ -119,8 +121,8 @@ pub(super) fn clear_nodes(
     records.nodes.values().filter(move |node| !has_none && !is_outbound_only(records, node.number))
 }
 
-/// Whether a node is behind a NAT that admits no connections. This stays true if this node can call
-/// it at its private address.
+/// Whether `node` is behind a NAT that admits no inbound connections. It counts as outbound-only
+/// even if the local node can reach it at its private address.
 pub(super) fn is_outbound_only(records: &RecordSet, node: NodeNumber) -> bool {
     records.nodes.get(&node).is_some_and(NodeRecord::is_outbound_only)
         || records.neighbours.get(&node).is_some_and(|nat| nat.outbound_only)
@@ -201,8 +203,8 @@ impl Driver {
         self.publish();
     }
 
-    /// Whether the last published results list a peer in `reached`, and in neither `withdrawn` nor
-    /// `silent`.
+    /// Whether the last published results already show the peer as healthy: it answered recently,
+    /// is not reported as silent, and is not withdrawn from load balancing.
     fn is_healthy(&self, peer: NodeNumber) -> bool {
         let within = |set: &watch::Sender<BTreeSet<NodeNumber>>| set.borrow().contains(&peer);
         within(&self.reached_tx) && !within(&self.withdrawn_tx) && !within(&self.silent_tx)

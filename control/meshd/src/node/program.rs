@@ -1,4 +1,5 @@
-//! Runs an operator's program once, with limits on its time and output.
+//! Runs an external program that the operator has configured, such as a hook or a secret driver.
+//! Its run time and output are limited.
 
 use std::{
     future::pending,
@@ -20,7 +21,8 @@ use tokio::{
     time::timeout,
 };
 
-/// The output limit. It is large enough for the largest secret in base64.
+/// The limit on a program's output, in bytes. It leaves room for a secret driver to print the
+/// largest secret in base64.
 pub(super) const OUTPUT_MAX: usize = 1 << 20;
 const PATH: &str = "/usr/local/sbin:/usr/local/bin:/usr/sbin:/usr/bin:/sbin:/bin";
 
@@ -33,7 +35,8 @@ pub(super) enum Capture {
     Everything,
 }
 
-/// Why a run has no exit status. A program that had started was killed, with its process group.
+/// Why running a program produced no exit status. If the program had started, it has been killed
+/// together with its process group.
 #[derive(Debug)]
 pub(super) enum RunError {
     Start(io::Error),
@@ -89,7 +92,8 @@ pub(super) async fn run(
     timeout(limit, exchange).await.unwrap_or(Err(RunError::Timeout))
 }
 
-/// Spawns the program. Consumes `command`, which would otherwise hold the pipe open.
+/// Spawns the program. Consumes `command`, because it owns the write end of the output pipe, and
+/// the reader sees no EOF until that is closed.
 fn start(mut command: Command, capture: Capture) -> io::Result<(Running, pipe::Receiver)> {
     let (reader, writer) = io::pipe()?;
     let output_pipe = pipe::Receiver::from_owned_fd(OwnedFd::from(reader))?;
@@ -117,8 +121,8 @@ async fn read(
                 _ => {}
             },
             status = child.wait(), if capture == Capture::Everything => {
-                // Read the rest of the pipe without tokio, which may not have noticed the program's
-                // last output yet.
+                // The program has exited. Drain the pipe with plain non-blocking reads, because
+                // tokio may not yet have noticed that the last output is ready.
                 let remaining = output_pipe.limit();
                 let rest = output_pipe.into_inner().into_nonblocking_fd().map_err(RunError::Read)?;
                 let mut rest = io::Read::take(io::PipeReader::from(rest), remaining);

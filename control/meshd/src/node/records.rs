@@ -1,8 +1,9 @@
 //! This node's copy of the records. Every consumer gets them [localized](RecordSet::localize):
 //! nodes behind NAT appear with the address at which this node reaches them.
 //!
-//! The few records that localizing rewrites are also kept as the managers sent them. So NAT needs
-//! no second copy of the whole set, and a cluster without NAT has no overhead.
+//! Localizing rewrites only a few records, whose originals are kept separately. The set that the
+//! managers sent can be rebuilt from those, so no second copy of it is stored, and a cluster
+//! without NAT has no overhead.
 
 mod all;
 mod versions;
@@ -85,8 +86,8 @@ impl NatView {
     }
 
     fn directory(&self, own: NodeId, settings: &Settings) -> Directory {
-        // A new node has no records yet, so also take its own and the managers' NAT addresses from
-        // the settings.
+        // A node that has just joined has no records yet. So also read private addresses from the
+        // settings, which have them for this node and for the managers.
         let own_entry = settings.nat.map(|Nat { address: private, outbound_only, .. }| {
             let public = settings.address.ip();
             (own, BehindNat { public, private, outbound_only, neighbour: false })
@@ -108,9 +109,9 @@ impl NatView {
         });
         let nodes = listed.chain(recorded).chain(own_entry).collect();
         let mut managers = settings.managers.clone();
-        // This is the order in which managers are tried for RPC tunnels. The XOR puts this node
-        // first if it is a manager, and gives other nodes different orders, which spreads their
-        // tunnels.
+        // Sort the managers in the order in which this node tries them for RPC tunnels. XOR with
+        // its own id puts this node first if it is a manager. It also varies the order from node to
+        // node, which spreads the tunnels over the managers.
         managers.sort_by_key(|manager| manager.node.bits() ^ own.bits());
         Directory { own: Some(own), nodes, managers }
     }
@@ -121,16 +122,17 @@ const MANY_ENDPOINTS: usize = 2000;
 /// How long [`batch_changes`] sleeps for each endpoint in the records.
 const BATCH_PER_ENDPOINT: Duration = Duration::from_micros(2);
 
-/// Runs `pass`, a computation over `endpoints` endpoints. If they are many, it runs on a
-/// low-priority thread, so that the session and the data plane keep applying deltas on a machine
-/// with few cores.
+/// Runs `pass`, a computation over `endpoints` endpoints. With many endpoints, it runs on a
+/// low-priority thread. Otherwise, on a machine with few cores, it would delay receiving record
+/// updates and applying them to the data plane.
 pub(crate) fn pass_over<T: Send>(endpoints: usize, pass: impl FnOnce() -> T + Send) -> T {
     const NICE: i32 = 10;
     if endpoints < MANY_ENDPOINTS {
         return pass();
     }
     let pass = || {
-        // On Linux this affects only the calling thread. A failure costs nothing but latency.
+        // On Linux, `nice` affects only the calling thread. If it fails, the computation just runs
+        // at normal priority.
         let _ = rustix::process::nice(NICE);
         pass()
     };
@@ -168,8 +170,9 @@ impl Records {
         settings: watch::Receiver<Arc<Settings>>,
         client: RpcClient,
     ) -> Self {
-        // Update this node's own record from the settings, which are newer if an address has
-        // changed. A manager needs its current private address to reach itself.
+        // If this node's address has changed, its persisted record is stale, so update the record
+        // from the settings. A manager behind NAT connects to itself at its private address, so
+        // that address must be current.
         let now = Arc::clone(&settings.borrow());
         let record = records.nodes.get_mut(&own.1);
         if let Some(record) = record.filter(|record| record.nat.or(now.nat).is_some()) {
@@ -194,7 +197,7 @@ impl Records {
         self.localized.current()
     }
 
-    /// Returns a handle to the keys that the latest deltas changed.
+    /// Returns a handle through which a consumer can look up which records changed recently.
     pub(super) fn history(&self) -> History {
         self.localized.history()
     }
@@ -316,8 +319,8 @@ mod tests {
         assert!(client.directory().nodes[&identity.node].outbound_only, "before any record");
         let mut sent = RecordSet::default();
         let mut apply = |delta: Delta| {
-            // Hold the current version, so that `apply` cannot edit it in place and must reuse an
-            // earlier version.
+            // Keep a reference to the current records, as a reader would. `apply` then cannot edit
+            // them in place, so this tests the code that brings an older copy up to date instead.
             let _reader = records.current();
             sent.apply(delta.clone());
             records.apply(delta);

@@ -45,10 +45,12 @@ use crate::{
     tls::ClientTls,
 };
 
-/// How long the only voter may take to elect itself, and the node's session to switch to it.
+/// How long a recovery waits for this manager, now the only voter, to elect itself. The wait for
+/// the node's session to switch to this manager has the same limit.
 const QUORUM_TIMEOUT: Duration = Duration::from_secs(10);
-/// The pause before the nodes are asked again whether they have a working manager. Their manager
-/// may have died too recently for them to notice.
+/// The pause between attempts to confirm that no node has a working manager, which a recovery from
+/// a backup or an outdated store requires. A node may still report a manager that has only just
+/// died.
 const SURVEY_INTERVAL: Duration = Duration::from_millis(500);
 
 /// The node's intended state after the cluster recovery.
@@ -94,8 +96,8 @@ impl<'a> Plan<'a> {
         let NodeAddresses { listen, advertise, vtep } = NodeAddresses::new(options, requested)?;
         let (own, old) = (advertise::host_addresses()?, self.survivor);
         let if_local = |ip: IpAddr| advertise::is_own(&own, ip).then_some(ip);
-        // Behind 1:1 NAT the public address is on no interface, so check whether this machine still
-        // has the former private address.
+        // The former advertised address is reused only if this machine still has it. Behind 1:1 NAT
+        // that address is on no interface, so look for the former private address instead.
         let local = if_local(old.nat.map_or(old.address.ip(), |nat| nat.address));
         let ip = advertise.or(local.map(|_| old.address.ip()));
         let ip = ip.map_or_else(advertise::default_address, Ok)?;
@@ -211,15 +213,17 @@ impl<'a> Plan<'a> {
         let nodes = nodes.map(redirect::target).collect();
         let mut survey = Survey::default();
         let (mut accepted, mut denied) = (false, None);
-        // Nodes of release 1 deny the call because they do not know it, so their denial is ignored.
+        // A denial normally means that the node no longer knows us as a manager. But nodes of
+        // release 1 deny this call because they do not implement it, so ignore their denials.
         let knows_call =
             |id| store.nodes.get(&id).is_some_and(|node| node.description.level > Level::FIRST);
         for (node, answer) in redirect::call_all(&client, nodes, &RecoveryRequest::default()).await
         {
             match answer {
                 Ok(answer) => {
-                    // Only a worker's answer shows that this node still counts as a manager. Other
-                    // former managers may have a state as stale as this node's.
+                    // A node answers this call only if it knows the caller as a manager. Count only
+                    // a worker's answer as proof of that, since another former manager's state may
+                    // be as outdated as ours.
                     accepted |= !store.may_be_manager(node);
                     survey.seen = survey.seen.merge(answer.seen);
                     survey.managed = survey.managed.or(answer.managed_by.map(|by| (node, by)));
@@ -275,9 +279,11 @@ impl<'a> Plan<'a> {
     }
 }
 
-/// Skips a random number of node numbers and VNIs. Two restores of one backup are then unlikely to
-/// allocate the same values, even if the nodes cannot be asked which values are taken. These ids
-/// have too few bits to derive a starting value from the clock.
+/// Advances the counters for node numbers and VNIs by a random amount.
+///
+/// If a backup is restored twice, the two stores are then unlikely to allocate the same values,
+/// even if the nodes cannot be asked which values are taken. Starting from the current time is not
+/// an option, because these ids have too few bits.
 fn skip_random_ids(store: &Store, seen: Marks) -> Marks {
     let Some(cluster) = &store.cluster else { return seen };
     let gap = rand::random_range(0..1_u64 << 14);
@@ -290,7 +296,8 @@ fn skip_random_ids(store: &Store, seen: Marks) -> Marks {
 #[derive(Default)]
 struct Survey {
     seen: Marks,
-    /// A node whose manager has a quorum, and that manager.
+    /// The id of a node that still has a working manager (one with a quorum), and that manager's
+    /// address. `None` if no node reported one.
     managed: Option<(NodeId, SocketAddr)>,
 }
 
@@ -307,7 +314,8 @@ impl Prepared {
         let write = || {
             mesh_raft::stage(&member::raft_config(options, &identity, settings.address), store)?;
             persist::stage_settings(dir, &settings)?;
-            // A save can fail after its rename, so check which identity is on disk.
+            // Saving the identity commits the recovery. `save` may fail after it has renamed the
+            // new file into place, so ignore its error if the new identity is on disk.
             identity.save(dir).or_else(|error| match Identity::load(dir) {
                 Ok(Some(saved)) if saved.voter == identity.voter => Ok(()),
                 _ => Err(anyhow::Error::from(error)),
@@ -373,7 +381,8 @@ pub(super) async fn restore(
     Ok(member)
 }
 
-/// Commits the staged settings. If this fails, the next start does it.
+/// Replaces the node's settings with those that the recovery wrote beside them. If this fails, the
+/// daemon does it at its next start.
 fn settle(options: &Options, identity: &Identity) {
     if let Err(error) = persist::settle(&options.state_dir, identity.voter) {
         tracing::warn!(error = mesh_types::error_chain(&error), "the new settings stay staged");
@@ -439,8 +448,8 @@ impl Member {
                 address.port()
             )));
         }
-        // This store is known to be up to date only if the manager has a quorum and is not the only
-        // voter.
+        // The store is known to be up to date only if other managers confirm it, which takes a
+        // quorum with more than one voter. Otherwise treat it like a backup, which may be outdated.
         let leadership = manager.raft.leadership().borrow().clone();
         let current = leadership.has_quorum && leadership.voters.len() > 1;
         manager.close();
@@ -455,8 +464,9 @@ impl Member {
             };
             let revision = prepared.store.revision;
             let (identity, Settings { managers, .. }) = prepared.commit(options)?;
-            // Point the session at the recovered manager before the node's role is checked again.
-            // Otherwise a former manager would demote this node.
+            // Move this node's session to the recovered manager, which is the node itself, before
+            // its role is next checked. If the session stayed with a manager from before the
+            // recovery, that manager would demote this node.
             manager_tracker
                 .redirect
                 .send_replace(RecoveryRequest { revision, managers: managers.clone() });

@@ -1,9 +1,9 @@
 //! Redirects nodes to the managers of a recovered cluster.
 //!
-//! Nodes call managers, not the other way round. That fails after a recovery in two cases: the
-//! manager has another address now, or former managers come back and form a quorum among
-//! themselves. So the managers of a recovered cluster keep calling the nodes that send them no
-//! heartbeat. A node trusts only a caller that its own records name as a manager.
+//! Normally a node calls the managers that it knows. After a recovery, that can miss the recovered
+//! cluster: its manager may have a new address, or former managers may come back and form a quorum
+//! among themselves. So the managers of a recovered cluster keep calling the nodes that send them
+//! no heartbeat. A node accepts such a call only if its own records name the caller as a manager.
 
 use std::{
     collections::BTreeSet,
@@ -36,14 +36,15 @@ use crate::{
 const CALL_TIMEOUT: Duration = Duration::from_secs(2);
 /// The maximum number of concurrent calls.
 const CALLS_MAX: usize = 128;
-/// For this long after a recovery, the store may still list a node as ready although it has sent no
-/// heartbeat since the recovery.
+/// How long a node's `Ready` state is not trusted after a cluster recovery. During this time the
+/// state may still date from before the recovery, rather than from a new heartbeat.
 const FRESH_MS: u64 = 5000;
 /// A manager that was silent for this long does not count as working.
 pub(super) const MANAGER_SILENCE_MAX: Duration = HEARTBEAT.saturating_mul(2);
 
-/// The session state that is needed to answer a manager that recovers the cluster. That manager
-/// asks what this node has seen, and points the node at the new managers.
+/// What this node must tell a manager that is recovering the cluster. That manager asks for the
+/// highest revision and ids that the node has seen, and then points the node's session at the new
+/// managers.
 pub(super) struct ManagerTracker {
     pub(super) received: watch::Receiver<Revision>,
     pub(super) records: watch::Receiver<Arc<RecordSet>>,
@@ -63,7 +64,8 @@ impl ManagerTracker {
         *self.last_update.lock().unwrap_or_else(PoisonError::into_inner) = now;
     }
 
-    /// The highest revision and ids that this node has seen.
+    /// The highest revision, endpoint id, node number and VNI that this node has seen. A recovered
+    /// cluster continues above them.
     pub(super) fn seen(&self) -> Marks {
         let revision = *self.received.borrow();
         let node = self.settings.borrow().managers.iter().map(|manager| manager.number).max();
@@ -91,9 +93,11 @@ pub(super) fn target(node: &Node) -> (NodeId, SocketAddr) {
     (node.id, SocketAddr::new(node.address.ip(), GOSSIP_PORT))
 }
 
-/// Builds the RPC directory for node `own` from a store, since that node may have no records yet.
-/// No private address has been tested, so each plausible private address is tried before the public
-/// one.
+/// Builds the directory that tells node `own` how to reach the other nodes. It is built from the
+/// store, because `own` may have no records yet.
+///
+/// It is not yet known which nodes behind NAT are reachable at their private address. So each
+/// plausible private address is tried before the public one.
 pub(super) fn directory(store: &Store, own: NodeId) -> Directory {
     let behind_nat = |node: &Node| {
         let Nat { address: private, outbound_only, .. } = node.description.nat?;
@@ -127,11 +131,11 @@ pub(super) async fn call_all(
     stream::iter(nodes).map(call).buffer_unordered(CALLS_MAX).collect().await
 }
 
-/// Notifies the nodes that may have missed the last recovery. Every manager does this, since such a
-/// node knows only some of the managers.
+/// Keeps sending the current list of managers to the nodes that may have missed the cluster's last
+/// recovery. Every manager does this, since such a node knows only some of the managers.
 ///
-/// Returns if the cluster was never recovered. That is safe, because a later recovery starts a new
-/// [`Manager`], which calls this again.
+/// If the cluster was never recovered, this returns at once. A later recovery is still announced,
+/// because it starts a new [`Manager`], which calls this again.
 pub(super) async fn announce(manager: &Manager, client: &RpcClient) {
     let mut refused = BTreeSet::new();
     loop {

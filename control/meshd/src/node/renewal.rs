@@ -34,9 +34,11 @@ impl Member {
         replaced || identity.renewal_due(SystemTime::now())
     }
 
-    /// Generates a key and has a manager sign it. The returned identity has the role that the store
-    /// records for this node. The returned `Lock` is the autolock state, which the node must adopt
-    /// if it was promoted.
+    /// Generates a key and gets a certificate for it from a manager. The returned identity has the
+    /// role that the store records for this node.
+    ///
+    /// The returned `Lock` holds the cluster's unlock key, if autolock is on. A node that was just
+    /// promoted to manager must start using it.
     pub(super) async fn request_certificate(
         &self,
         identity: &Identity,
@@ -49,8 +51,9 @@ impl Member {
             csr: Some(pki::request(&key_pem)?),
         };
         let mut answer: Result<RenewResponse> = Err(anyhow::anyhow!("there is no other manager"));
-        // Ask this node last. A demoted manager's own store is stale, and a promoted node is not a
-        // manager yet.
+        // Ask the other managers to sign before asking this node, whose role may just have changed.
+        // If it was demoted, its store is stale. If it was promoted, it is listed as a manager but
+        // is not running as one yet.
         let (me, others): (Vec<_>, Vec<_>) =
             managers.into_iter().partition(|manager| manager.node == identity.node);
         for manager in others.into_iter().chain(me) {

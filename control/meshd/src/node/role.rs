@@ -35,9 +35,10 @@ const CERTIFICATE_CHECK: Duration = Duration::from_secs(30);
 
 /// The interval between checks that a manager's store is running.
 const STORE_CHECK: Duration = Duration::from_secs(1);
-/// The first and the longest delay between attempts to restart a store.
+/// The initial and the maximum delay between attempts to restart this manager's raft store.
 const RESTART_DELAY: (Duration, Duration) = (Duration::from_secs(1), Duration::from_secs(15));
-/// If a store ran for this long, its next stop counts as a new failure and resets the backoff.
+/// If the raft store has run for this long since its last restart, its next stop counts as a new
+/// failure and resets the backoff.
 const STABLE_RUN: Duration = Duration::from_secs(60);
 
 /// The store, background loops and RPC server that only a manager runs. Dropping them stops the
@@ -96,8 +97,8 @@ fn stopped(manager: &Manager) -> Option<String> {
 /// Restarts a manager's store whenever it stops, for example after a full disk or a raft failure.
 /// The rest of the node keeps running meanwhile. Returns once the `Member` is dropped.
 ///
-/// This loop also keeps a removed manager out of elections, since no leader tells that manager's
-/// store about the removal.
+/// If this node is removed from the cluster, the loop also stops it from standing in raft
+/// elections. Raft would not stop by itself, because no leader sends it the removal.
 pub(super) async fn supervise_store(member: Weak<Member>) {
     let (mut pause, mut last_attempt, mut logged) =
         (RESTART_DELAY.0, None::<Instant>, String::new());
@@ -105,8 +106,8 @@ pub(super) async fn supervise_store(member: Weak<Member>) {
         tokio::time::sleep(STORE_CHECK).await;
         let stopped = {
             let Some(member) = member.upgrade() else { return };
-            // A recovery stops the store on purpose while it holds this lock. Taking the lock
-            // avoids mistaking that for a failure.
+            // Recovering the cluster stops the raft store on purpose, while holding this lock. Take
+            // the lock, so that such a stop is not mistaken for a failure.
             let _role = member.leaving.lock().await;
             let Some(manager) = member.manager() else { continue };
             manager.raft.set_electable(!member.is_removed());
@@ -133,7 +134,8 @@ pub(super) async fn supervise_store(member: Weak<Member>) {
     }
 }
 
-/// Keeps the role and the certificate up to date, until the `Member` is dropped.
+/// Keeps this node's role (manager or worker) and certificate up to date, until the `Member` is
+/// dropped.
 pub(super) async fn run(member: Weak<Member>, mut settings: watch::Receiver<Arc<Settings>>) {
     // Make the first check soon, since a crash may have interrupted a change of role or
     // certificate.
@@ -212,7 +214,8 @@ impl Member {
         self.reopen_store().await
     }
 
-    /// Opens the store on disk, in place of one that was shut down.
+    /// Reopens this manager's raft store from disk, and restarts the loops that use it. The
+    /// previous instance must have been shut down.
     pub(super) async fn reopen_store(&self) -> Result<()> {
         let (identity, address) = (self.identity(), self.settings.borrow().address);
         let raft = member::start_raft(&self.options, &identity, address, &self.client, true).await;
@@ -251,9 +254,9 @@ impl Member {
     }
 
     async fn demote(&self, new: Identity) -> Result<()> {
-        // Autolock does not apply to workers, so this identity is saved unencrypted. Replace its
-        // data key, because the old key would decrypt the store if a crash prevents the store's
-        // removal.
+        // Generate a new data key, because a worker's identity is saved unencrypted even with
+        // autolock. If a crash left the raft store on disk, anyone could otherwise read the old key
+        // and decrypt the store.
         let new = Identity { data_key: identity::fresh_data_key()?, lock: Lock::Off, ..new };
         new.save(&self.options.state_dir)?;
         self.handler.set_manager(None);

@@ -32,7 +32,8 @@ fn test_certificate(root: &Root, cluster: ClusterId, now: SystemTime) -> Result<
     )
 }
 
-/// Generates a root for a cluster, or imports and tests the operator's.
+/// Returns a root CA for the cluster. If the operator supplied one (`own`), it is imported and
+/// checked by signing a test certificate. Otherwise a new one is generated.
 pub(super) fn first(
     cluster: ClusterId,
     own: Option<&OwnRoot>,
@@ -41,7 +42,8 @@ pub(super) fn first(
     let Some(own) = own else { return Root::generate(cluster, now).map_err(failed) };
     let checked = Root::import(&own.cert, own.key.bytes(), now).and_then(|root| {
         if root.key_pem.is_empty() {
-            // A root without a key cannot sign, so its external CAs are tested instead.
+            // Without its private key, the root cannot sign the test certificate below. External
+            // CAs sign for such a root, and they are tested separately.
             return Ok(root);
         }
         let accepted =
@@ -76,8 +78,8 @@ async fn change(
     let key_pem = pki::generate_key()?;
     let (key, csr) = (pki::public_key(&key_pem)?, pki::request(&key_pem)?);
     let (subject, applicant) = (test_subject(cluster.id), (&key, Some(csr.as_str())));
-    // Clients send the current list of external CAs back with their update. Drop those entries,
-    // unless they belong to the new root.
+    // Clients resend the cluster's existing external CAs with each update. Drop the resent CAs that
+    // sign for another root, because the loop below requires every CA to sign for the new root.
     external.retain(|ca| ca.root == new.cert_pem || !cluster.spec.external_cas.contains(ca));
     for ca in external.iter_mut() {
         let same = ca.root.is_empty()
@@ -87,8 +89,8 @@ async fn change(
         let signer_for_ca = Signer { root: &new, external: std::slice::from_ref(ca), caller };
         signer_for_ca.leaf(subject, applicant, pki::SHORTEST_LIFE).await?;
     }
-    // Keep the external CAs of the roots that are still in use. They are needed if this rotation
-    // fails to start, or another rotation replaces it.
+    // Also keep the external CAs that sign for the cluster's other root certificates. They are
+    // still needed if the rotation to `new` fails to start, or if another rotation replaces it.
     let needed = |ca: &&ExternalCa| ca.root != new.cert_pem && cluster.roots().contains(&&*ca.root);
     external.extend(cluster.spec.external_cas.iter().filter(needed).cloned());
     let signer = Signer { root: &new, external, caller };
@@ -99,8 +101,8 @@ async fn change(
     }
     let old =
         Root { cert_pem: cluster.ca_cert_pem.clone(), key_pem: cluster.ca_key_pem.clone().into() };
-    // If the old root validates the new root's certificates, nodes cannot tell which root signed
-    // theirs, and the rotation would never end.
+    // Refuse a new root CA whose certificates also validate against the old root. Nodes could not
+    // tell which root signed their own certificate, so the rotation would never end.
     ensure!(
         tls::accepts(&old.cert_pem, &leaf, cluster.id).is_err(),
         "--ca-cert has the name and key of the current root: give a root with a new key"

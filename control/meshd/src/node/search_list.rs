@@ -24,8 +24,10 @@ pub(super) fn of_task(tasks_dir: &Path, task: TaskId) -> Vec<String> {
     }
 }
 
-/// Returns the search list of a `resolv.conf` that has `ndots:0`, since some C libraries then skip
-/// the list. With any other value, every C library applies the list itself, so nothing is returned.
+/// Returns the search domains that mesh's resolver must apply for a task with this `resolv.conf`.
+///
+/// With `ndots:0`, some C libraries skip the search list, so the resolver applies it for them. With
+/// any other value, every C library applies it itself, and the result is empty.
 fn domains(text: &str) -> Vec<String> {
     let values = |key: &str| {
         let line = text.lines().rev().find_map(|line| line.strip_prefix(key));

@@ -33,18 +33,20 @@ const RUN_TIMEOUT: Duration = Duration::from_secs(30);
 const ANSWER_TIMEOUT: Duration = Duration::from_secs(60);
 /// The maximum number of drivers that run concurrently.
 const RUNS_MAX: usize = 16;
-/// How long the first call for a task waits for the driver before it answers `Pending`. This is
-/// short, because the calling node fetches only one secret at a time.
+/// How long a node's first request for a task's secret waits for the driver, before the node gets
+/// `Pending` and must poll. The wait is short because a node fetches one secret at a time, so its
+/// other secrets are held up meanwhile.
 const WAIT: Duration = Duration::from_millis(500);
-/// How long a driver's answer is cached for its task, and may be reused for other tasks with the
-/// same [`Scope`].
+/// How long a secret driver's answer is cached. During that time, other tasks with the same
+/// [`Scope`] get the same value if the driver allows reuse.
 const CACHE_TTL: Duration = Duration::from_secs(60);
 /// The maximum number of pending and cached answers.
 const ANSWERS_MAX: usize = 4096;
 
 type Outcome = watch::Receiver<Option<Result<Sensitive, String>>>;
-/// The state that the tasks of one [`Scope`] share. While the driver runs for one task, the others
-/// wait on this lock, because only its answer says whether they may reuse the value.
+/// The state that the tasks of one [`Scope`] share. While the secret driver runs for one task, the
+/// other tasks wait on this lock. The driver's answer then tells them whether they may reuse the
+/// value or must run the driver again.
 type Shared = Arc<tokio::sync::Mutex<Reuse>>;
 type Answers = BTreeMap<(Scope, TaskId), (Outcome, Shared)>;
 
@@ -56,7 +58,8 @@ enum Reuse {
     Unknown,
     /// The tasks share this value, which was fetched at this time.
     Value(Sensitive, Instant),
-    /// Each task gets its own value, so none waits for another.
+    /// Each task gets its own value, so a task need not wait for the driver's answer to another
+    /// task.
     Never,
 }
 
@@ -77,8 +80,11 @@ impl Drivers {
         self.answers.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
-    /// Answers a node's request. A value is never split across calls: after an election, the new
-    /// leader could fetch a different value, and the parts would not match.
+    /// Answers a node's request for a secret that comes from a driver.
+    ///
+    /// The value is always sent in one piece. If it were sent in chunks and the leader changed in
+    /// between, the new leader could get a different value from the driver, and the chunks would
+    /// not match.
     pub(super) async fn ask(self: &Arc<Self>, request: DriverRequest) -> SecretResponse {
         let Some((mut outcome, wait)) = self.begin(&request) else {
             return SecretResponse::Pending(
@@ -101,8 +107,10 @@ impl Drivers {
         }
     }
 
-    /// Starts the driver for a task, unless an answer is already pending or cached. Returns the
-    /// channel for the answer and how long to wait on it, or `None` if [`ANSWERS_MAX`] is reached.
+    /// Runs the secret driver for a task's request, unless its answer is already pending or cached.
+    ///
+    /// Returns the channel on which the answer arrives, and how long the caller should wait on it.
+    /// Returns `None` if [`ANSWERS_MAX`] other answers are already pending or cached.
     fn begin(self: &Arc<Self>, request: &DriverRequest) -> Option<(Outcome, Duration)> {
         let (mut answers, key) = (self.answers(), (request.scope, request.task));
         if let Some((outcome, _)) = answers.get(&key) {

@@ -40,7 +40,8 @@ pub(super) enum SecretLookup {
     External(DriverRequest),
 }
 
-/// Looks up a part of a secret or config on a manager, for a task of the calling node.
+/// Runs on a manager, and looks up one chunk of a secret or config for `node`. The request must
+/// name a task that is assigned to that node and uses the secret or config.
 pub(super) fn part(
     store: &Store,
     node: NodeId,
@@ -58,8 +59,8 @@ pub(super) fn part(
     let wanted = assigned.spec.container.payloads.iter().find(|wanted| wanted.id == secret);
     let wanted =
         wanted.ok_or_else(|| invalid(format!("task {task} does not refer to {secret}")))?;
-    // A secret or config is created before any task that uses it. This store has the task, so a
-    // missing secret was removed, and is not just late.
+    // A missing secret cannot be due to replication lag: a secret or config is created before any
+    // task that uses it, and this manager's store already has the task. So the secret was removed.
     let Some(found) = store.payloads.get(&secret) else {
         return Ok(SecretLookup::Stored(SecretResponse::Removed));
     };
@@ -95,8 +96,11 @@ pub(super) struct ManagerSecrets {
     pub(super) client: RpcClient,
     /// Holds the managers' addresses.
     pub(super) settings: watch::Receiver<Arc<Settings>>,
-    /// Serializes fetches, because concurrent ones could all time out on a slow link. The value is
-    /// the manager that answered last, which is tried first, since a dead manager costs a timeout.
+    /// The manager that answered last. It is tried first, because trying a dead manager costs a
+    /// timeout.
+    ///
+    /// The mutex also allows only one fetch at a time: on a slow connection, concurrent fetches
+    /// could all time out.
     pub(super) preferred: Mutex<Option<SocketAddr>>,
 }
 

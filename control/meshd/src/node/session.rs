@@ -50,7 +50,8 @@ const STATUSES_MAX: usize = 512;
 const LOG_RATE: Rate = Rate { burst: 1, every: Duration::from_secs(60) };
 const ROOT_MISMATCH: &str =
     "it trusts a different root certificate than the managers, and must leave and join again";
-/// The first and the longest delay after all managers have been tried, before they are tried again.
+/// The backoff after every manager has been tried without success, as `(initial delay, maximum
+/// delay)`.
 const PAUSE: (Duration, Duration) = (Duration::from_millis(100), Duration::from_secs(2));
 /// The delay between a removed node's attempts to reach the managers. It keeps trying because the
 /// removal may be undone: managers restored from an old backup do not know the node, but a later
@@ -71,14 +72,15 @@ pub(crate) struct Session {
     pub(crate) options: Options,
     /// Calls managers.
     pub(crate) client: RpcClient,
-    /// The records; this module alone applies deltas to them.
+    /// This node's copy of the cluster's records. Only the session applies deltas to it.
     pub(super) records: Arc<Records>,
     /// Persists the records.
     pub(crate) persisted: persist::PersistedRecords,
-    /// The revision up to which the records are complete; this module alone writes it.
+    /// The latest revision received from the managers. `records` includes all changes up to it.
+    /// Only the session writes this value.
     pub(crate) received: watch::Sender<Revision>,
-    /// The persisted settings, which updates from the managers change; this module alone writes
-    /// them after the start.
+    /// The node's persisted settings. After startup only the session writes them, as updates arrive
+    /// from the managers.
     pub(crate) settings: watch::Sender<Arc<persist::Settings>>,
     /// Runs the tasks.
     pub(crate) agent: AgentHandle,
@@ -102,7 +104,8 @@ pub(crate) struct Session {
 pub(crate) struct DataPaths {
     /// Peers that answer unencrypted or encrypted probes.
     pub(crate) reached: BTreeSet<NodeNumber>,
-    /// Peers that do not answer probes on a path that is required to work.
+    /// Peers that answer no probes at all, or that need an encrypted path to this node and do not
+    /// answer encrypted probes.
     pub(crate) missed: BTreeSet<NodeNumber>,
     /// Peers that answer only encrypted probes. The managers decide whether that matters, since
     /// they know whether unencrypted networks are in use.
@@ -119,8 +122,11 @@ pub(crate) struct Answers {
 }
 
 impl DataPaths {
-    /// Combines the results of unencrypted and encrypted probes. `encrypted.missed` lists only
-    /// peers that need an encrypted path.
+    /// Combines the results of unencrypted and encrypted probes.
+    ///
+    /// A peer that answers only encrypted probes does not count as missed. A peer in
+    /// `encrypted.missed` always does, because that set lists only peers to which this node needs
+    /// an encrypted path.
     pub(crate) fn combine(clear: &Answers, encrypted: &Answers) -> Self {
         let missed = &(&clear.missed - &encrypted.reached) | &encrypted.missed;
         Self {
@@ -161,8 +167,9 @@ impl Session {
         loop {
             let managers = candidates(&self.settings.borrow().managers, self.node);
             for manager in managers {
-                // A removed manager skips itself: its own store never learns of the removal, so the
-                // session would only wait for a leader.
+                // If this node is a manager that was removed from the cluster, it must not open a
+                // session with itself. Its own store never learns of the removal, so that session
+                // would wait in vain for a leader.
                 if self.is_removed() && manager == self.settings.borrow().address {
                     continue;
                 }
@@ -274,7 +281,7 @@ impl Session {
             let undecided = update.undecided;
             self.apply(update);
             // Tell the agent whether the manager has a quorum. Without one, the manager cannot
-            // replace tasks that end on this node.
+            // replace tasks that end, so after a while the agent restarts them itself.
             self.agent.set_managed(!undecided);
             self.manager_tracker.managed_by((!undecided).then_some(manager));
             if !undecided {
@@ -291,7 +298,8 @@ impl Session {
         }
     }
 
-    /// Applies an update. The records come first, since the agent waits for its tasks' networks.
+    /// Applies an update from the manager. Records are applied before task assignments, because the
+    /// agent cannot start a task until its networks are known.
     fn apply(&mut self, update: NodeUpdate) {
         let NodeUpdate {
             delta,
@@ -308,8 +316,9 @@ impl Session {
         if let Some(services) = services {
             self.resolver.services.send_if_modified(|known| services.apply(known));
         }
-        // Only a worker adopts the public address in its record. After a recovery, a manager could
-        // get an outdated record of itself from the cluster's former managers.
+        // A worker takes its public address from the record that the managers send about it. A
+        // manager does not: after a cluster recovery, the former managers could send it a record
+        // with an outdated address.
         let is_worker = self.identity.borrow().role == Role::Worker;
         let public = delta.upserts.iter().find_map(|record| match record {
             Record::Node(own) if own.id == self.node && is_worker => Some(own.address),
@@ -415,16 +424,18 @@ fn is_root_mismatch(error: &str) -> bool {
     known.iter().any(|known| error.contains(&known.to_string()))
 }
 
-/// Persists state, and logs a failure. The write blocks, so the runtime's other work moves off this
-/// thread: there are few worker threads, and raft's heartbeats must not wait for the disk.
+/// Runs `save`, which writes to disk, and logs any error.
+///
+/// `block_in_place` first moves tokio's other tasks off this thread. The runtime has few worker
+/// threads, and raft's heartbeats must not wait for the disk.
 fn persist_blocking(save: impl FnOnce() -> Result<()>) {
     if let Err(error) = tokio::task::block_in_place(save) {
         tracing::error!(error = %error_chain(&error), "cannot persist state for a restart");
     }
 }
 
-/// Converts the round-trip distance to a node into milliseconds for a report. Returns `None` below
-/// 1 ms, since reports omit nearby nodes.
+/// Converts the round-trip time to a node into milliseconds, for a report to the manager. Returns
+/// `None` below 1 ms, since reports list only distant nodes.
 pub(super) fn in_ms((node, distance): (NodeId, Duration)) -> Option<(NodeId, u32)> {
     u32::try_from(distance.as_millis()).ok().filter(|ms| *ms > 0).map(|ms| (node, ms))
 }
@@ -449,19 +460,22 @@ impl Reporter {
         numbers.iter().filter_map(|number| Some(records.nodes.get(number)?.id)).collect()
     }
 
-    /// Returns the revision to acknowledge. If the kernel has applied all records, this is the
-    /// latest revision received, since the revisions in between changed no record.
+    /// Returns the revision to acknowledge to the manager.
+    ///
+    /// Many revisions change none of this node's records, so the data plane never sees them. Once
+    /// the kernel has applied the current records, such later revisions are acknowledged too.
     fn acked(&mut self) -> Revision {
-        // Read `received` first. If it were read last, it could cover a delta that arrived
-        // meanwhile and is not in the kernel yet.
+        // Read `received` before `applied` and the records. Otherwise a delta could arrive in
+        // between, and be acknowledged although the kernel has not applied it.
         let received = *self.received.borrow_and_update();
         let applied = *self.applied.borrow_and_update();
         if applied >= self.records.borrow().revision { received.max(applied) } else { applied }
     }
 
     async fn run(&mut self) -> Result<()> {
-        // Send the description and the statuses again when the cluster's feature level rises. At
-        // the lower level, the managers may have dropped the newer fields.
+        // Send the node's description and its task statuses again when the cluster's feature level
+        // rises. Until then, the managers may have discarded fields that not all of them
+        // understood.
         let (mut level, mut level_rose) = (None, false);
         let (mut sent, mut distance) = (Instant::now(), Distance::default());
         loop {
@@ -518,8 +532,9 @@ impl Reporter {
                 .client
                 .call(self.manager, Expect::Manager, Route::Report, &request, CALL_TIMEOUT)
                 .await?;
-            // Measure the round trip only on reports without statuses or a description. The
-            // response to any other report also waits for a write to the store.
+            // Measure the round-trip time only if the report had no task statuses and no node
+            // description. The manager writes those to the store before it responds, which would
+            // inflate the measurement.
             if request.statuses.is_empty() && request.description.is_none() {
                 distance.record(sent.elapsed());
             }

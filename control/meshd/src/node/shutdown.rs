@@ -1,4 +1,4 @@
-//! The daemon's exit, and its part in a shutdown of the machine. See [`crate::shutdown`].
+//! What the daemon does before it exits, and when the machine shuts down. See [`crate::shutdown`].
 
 use std::time::Duration;
 
@@ -8,8 +8,8 @@ use tokio::time::timeout;
 
 use super::{Node, State, manager::Manager, member::Member};
 
-/// Once the store has not changed for this long, the replacement of this node's tasks counts as
-/// finished.
+/// A manager that is shutting down assumes that its tasks have been replaced once the raft store
+/// has not changed for this long.
 const STORE_QUIET: Duration = Duration::from_millis(500);
 /// The timeout of each of a manager's two waits at shutdown: for the store to stop changing, and
 /// for a new leader.
@@ -32,7 +32,8 @@ impl Node {
         }
     }
 
-    /// Has the managers replace this node's tasks, and stops them. The daemon must end afterwards.
+    /// Prepares for the machine's shutdown: asks the managers to replace this node's tasks, and
+    /// then stops the tasks. The daemon must exit afterwards.
     pub async fn shut_down(&self) {
         let Some(engine) = self.machine.engine.get() else { return };
         let member = match self.state() {
@@ -40,8 +41,9 @@ impl Node {
             State::Inactive | State::Pending | State::Error(_) => None,
         };
         tracing::info!("the machine is shutting down: stopping this node's tasks");
-        // The only node of a cluster does not ask for its tasks to be replaced. They stay assigned,
-        // so they start after the boot even if autolock keeps the manager locked.
+        // The only node of a cluster does not ask for its tasks to be replaced. They stay assigned
+        // to it, so they start after the reboot even while the manager still waits for its autolock
+        // key.
         let member = member.filter(|member| !is_only_node(member));
         if let Some(member) = &member {
             member.description.send_modify(NodeDescription::shut_down);
@@ -63,9 +65,11 @@ fn is_only_node(member: &Member) -> bool {
     member.records().nodes.len() == 1
 }
 
-/// Waits until the replacements of this node's tasks have started, since the cluster may lose its
-/// quorum when this manager stops. A leader then hands its leadership over, so that writes do not
-/// wait for an election.
+/// Prepares a manager to stop.
+///
+/// The cluster may lose its quorum without this manager, so first wait until the replacements of
+/// this node's tasks have started. If this manager is the leader, it then hands over to another, so
+/// that writes do not wait for an election.
 async fn step_down(manager: &Manager) {
     let mut revisions = manager.raft.watch();
     let quiet = async { while let Ok(Ok(())) = timeout(STORE_QUIET, revisions.changed()).await {} };

@@ -23,7 +23,7 @@ const CROSS_PROFILE: &str = "CA";
 pub(super) struct Signer<'a> {
     pub(super) root: &'a Root,
     pub(super) external: &'a [ExternalCa],
-    /// The identity to present to a server that asks for a client certificate.
+    /// The identity to present if an external CA asks for a client certificate.
     pub(super) caller: Option<&'a Identity>,
 }
 
@@ -40,7 +40,8 @@ pub(super) fn signing_root(cluster: &Cluster) -> Root {
     Root { cert_pem: cert.clone(), key_pem: key.clone().into() }
 }
 
-/// Issues a node's certificate. During a rotation the cross-signed new root is appended.
+/// Issues a node's certificate. While the root CA is being rotated, the result also contains the
+/// new root, cross-signed by the old one.
 pub(super) async fn sign(
     cluster: &Cluster,
     (node, role): (NodeId, Role),

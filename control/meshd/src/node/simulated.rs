@@ -1,9 +1,10 @@
-//! The daemon's code from receiving a delta to writing the BPF maps, on a node whose managers and
-//! peers are simulated. Benchmarks use it to time changes among more tasks than a machine could
-//! run.
+//! Runs part of the daemon against simulated managers and peers: from receiving a change of the
+//! records to writing the BPF maps. Benchmarks use it to time changes in a cluster with more tasks
+//! than one machine could run.
 //!
-//! The records, their file, the data plane's driver, the encrypted link's view and the resolver
-//! process are the same as on a real member. There is no session, agent, prober or packet process.
+//! As on a real member, the records are saved to a file, and passed to the data plane's driver, the
+//! encrypted link's view of them, and the resolver process. There is no session, agent, prober or
+//! packet process.
 
 use std::{
     net::IpAddr,
@@ -123,7 +124,7 @@ impl SimulatedNode {
         Ok(())
     }
 
-    /// Ends the resolver process. The kernel's state stays.
+    /// Stops the resolver process. The data plane stays installed in the kernel.
     pub async fn stop(self) {
         self.resolver.shutdown().await;
     }

@@ -16,8 +16,9 @@ use tokio::{
 use super::{dataplane::Handle, member::Member, peer::Peer, traffic};
 use crate::rpc::CallError;
 
-/// A trace expires this long after its last step. This covers two step timeouts, since the manager
-/// may wait twice for other nodes before it sends this node's next step.
+/// A node ends a trace if the manager that directs it sends no further step for this long. This
+/// exceeds two step timeouts, since the manager may wait twice for other nodes before it sends this
+/// node's next step.
 const LEASE: Duration = Duration::from_secs(2 * STEP_TIMEOUT.as_secs() + 2);
 /// A trace expires if its second step does not follow within this time. During the first step the
 /// other nodes load the tracing BPF programs, which may be slow.
@@ -43,7 +44,8 @@ struct Running {
 }
 
 impl Tracer {
-    /// Runs a step to completion, even if the caller disconnects.
+    /// Runs one step of a packet trace. The step is spawned, so it completes even if the caller
+    /// disconnects.
     pub(super) async fn serve(
         self: &Arc<Self>,
         dataplane: &Handle,
@@ -111,8 +113,8 @@ impl Running {
         self.until = Instant::now() + LEASE;
         if let TraceStep::Look(filter) = step {
             self.filter = Some(filter);
-            // Drop any earlier firewall watch first, since the new one needs the same nftables
-            // table.
+            // A `FirewallWatch` installs an nftables table. Drop any earlier watch first, because
+            // the new one needs the same table.
             self.firewall = None;
             self.firewall = FirewallWatch::start(&filter)
                 .inspect_err(|error| tracing::warn!(%error, "the trace cannot watch nftables"))
@@ -126,8 +128,9 @@ impl Running {
                 self.sender.as_mut().context("the node has no probe to send")?.send()
             }
             TraceStep::Take => {
-                // Read the probe's socket before the BPF trace events, so that the events cover
-                // every packet that the socket has received.
+                // Check the socket for a reply to the traced packet first, and read the BPF trace
+                // events afterwards. In the other order, a reply could be reported without the
+                // events that show its path.
                 response.heard = self.sender.as_mut().and_then(Sender::outcome);
                 let events = self.tap.take().context("reading the trace events")?;
                 (response.sightings, response.crowded) = events;
@@ -139,7 +142,8 @@ impl Running {
     }
 }
 
-/// Opens the probe's socket, in the sender's namespace.
+/// Opens the socket that will send the traced packet. It is created in the sending task's network
+/// namespace, or in the host's if `probe.from` is `None`.
 async fn open(dataplane: &Handle, probe: Probe) -> Result<Sender> {
     if probe.size.is_some_and(|size| !SIZES.contains(&size)) {
         bail!("a packet must have {} to {} bytes", SIZES.start(), SIZES.end());
@@ -163,7 +167,7 @@ async fn begin(dataplane: &Handle) -> Result<Tap> {
     let loaded = tokio::task::spawn_blocking(load).await?;
     let (traced, tap) = loaded.context("loading the traced programs")?;
     dataplane.with_engine(|engine| engine.set_traced(Some(traced))).await??;
-    // Give the data plane two reconciliations to swap the programs, since one can fail on the
+    // Allow two reconciliations for attaching the tracing BPF programs. The first can fail on the
     // interface of a task that is just exiting.
     for _ in 0..2 {
         if !dataplane.with_engine(|engine| engine.is_swapping()).await? {
@@ -174,9 +178,11 @@ async fn begin(dataplane: &Handle) -> Result<Tap> {
     Err(anyhow!("the traced programs cannot be attached: see the log of meshd there"))
 }
 
-/// Has the data plane restore the normal BPF programs, in its next reconciliation or a later one.
+/// Tells the data plane to replace the tracing BPF programs with the normal ones. The swap happens
+/// later, during reconciliation.
 async fn end(dataplane: &Handle) {
-    // Ignore the error of a stopped data plane, which has no BPF programs to restore.
+    // This fails only if the data plane has stopped. There are then no tracing BPF programs left to
+    // replace with the normal ones.
     let _ = dataplane.with_engine(|engine| engine.set_traced(None)).await;
 }
 
@@ -187,7 +193,8 @@ pub(super) async fn ask_self(member: &Member, request: TraceRequest) -> Result<T
     done.map_err(|_| anyhow!(TOO_SLOW))?
 }
 
-/// Asks another node to run a step. Errors give the reason without the node's name.
+/// Asks another node to run one step of a packet trace. Error messages do not include the node's
+/// name.
 pub(super) async fn ask(peer: &Peer, request: &TraceRequest) -> Result<TraceResponse> {
     if peer.is_old {
         bail!(TOO_OLD);

@@ -1,4 +1,5 @@
-//! The services, the nodes, and the warnings of `meshctl status`.
+//! The dashboard's view of the cluster: its services, its nodes, and the same warnings that
+//! `meshctl status` prints.
 
 use anyhow::Result;
 use mesh_api as api;

@@ -21,8 +21,8 @@ use crate::{
 
 /// Sends a query to `node`, or by default to this node.
 ///
-/// Only managers may make these RPCs. So a query that must also work on a worker is answered
-/// without an RPC if it is for this node.
+/// Only managers may send these queries as RPCs. Some kinds, such as `Stats` and `Doctor`, must
+/// also work when a worker asks about itself, so this node answers them directly.
 pub(super) async fn ask(
     this: &Node,
     node: Option<NodeId>,
@@ -137,8 +137,8 @@ pub(super) fn call_failed(peer: &Peer, error: &CallError) -> ApiError {
     }
 }
 
-/// Converts an RPC error to an API error that names the peer. This suits queries that are sent to
-/// many nodes.
+/// Converts an RPC error to an API error that names the peer. When a query goes to many nodes, the
+/// user can then tell which node failed.
 fn unanswered(Peer { name, .. }: &Peer, error: &CallError) -> ApiError {
     ApiError::unavailable(match error {
         CallError::Refused(refusal) => format!("node {name} refused: {refusal}"),

@@ -105,7 +105,8 @@ impl Managers {
         Self { node, client, settings, last: Mutex::default() }
     }
 
-    /// Tries each manager until one gives a result. Every request is idempotent.
+    /// Tries each manager until one gives a result. Repeating a request is safe, because all
+    /// requests are idempotent.
     pub(super) async fn ask(
         &self,
         request: &AttachmentsRequest,

@@ -1,7 +1,8 @@
 //! The overlay attachments of standalone containers.
 //!
-//! Like CNI attachments, they are leased, persisted and kept in sync with the store. The difference
-//! is that the agent plugs them in, together with the container's interfaces on local networks.
+//! As with CNI attachments, the node leases their addresses, saves them to disk and keeps them in
+//! sync with the cluster's store. But their interfaces are created by the agent, together with the
+//! container's interfaces on local networks.
 
 use std::{collections::BTreeMap, path::PathBuf, sync::atomic::Ordering, time::Duration};
 
@@ -81,8 +82,9 @@ impl Attached {
             unfinished: None,
             standalone: true,
         };
-        // The store may have made leases even if this fails. Setting `needs_sync` triggers a
-        // comparison with the store, which releases them.
+        // Even if this call fails, the cluster's store may already have leased the addresses.
+        // Setting `needs_sync` makes the node compare its attachments with the store's, and release
+        // such leftover leases.
         let record = self.lease_and_persist(&wanted).await;
         let record = record.inspect_err(|_| self.needs_sync.store(true, Ordering::SeqCst))?;
         let leases = record.attachment.leases.clone();
@@ -99,8 +101,9 @@ impl Attached {
         Ok(record)
     }
 
-    /// Ends a container's attachment, even if no manager answers. `is_needed` runs under the
-    /// container's lock, and the attachment stays if it returns true.
+    /// Releases a container's overlay addresses. The node forgets them even if no manager answers.
+    ///
+    /// Does nothing if `is_needed` returns true. That check runs under the container's lock.
     pub(in crate::node) async fn release_container(
         &self,
         id: TaskId,
@@ -123,7 +126,8 @@ impl Attached {
         let _ = timeout(DETACH_TIMEOUT, released).await;
     }
 
-    /// Notifies the local store that the node leaves, and waits until it has released all leases.
+    /// Notifies the local store that the node is leaving the cluster. Then waits up to
+    /// `DISCONNECT_TIMEOUT` until all standalone containers have released their overlay addresses.
     pub(super) async fn disconnect_containers(&self) {
         self.containers_changed.send_replace(());
         let mut changes = self.watch_containers();

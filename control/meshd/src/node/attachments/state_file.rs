@@ -23,7 +23,7 @@ pub(in crate::node) const DIR: &str = "attachments";
 /// The record of one attached namespace.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub(super) struct Record {
-    /// The attachment as the store has it or should have it.
+    /// This node's copy of the attachment. The cluster's store should hold the same value.
     pub(super) attachment: Attachment,
     pub(super) path: PathBuf,
     /// The id of the namespace that was at `path` when it was attached. It is valid only while the
@@ -74,14 +74,17 @@ impl Record {
         spec
     }
 
-    /// Whether the store lacks port bindings that the runtime asked for. A manager of an older
-    /// release drops a binding to `0.0.0.0`. Unless it is sent again, the port would also answer on
-    /// IPv6 once the cluster is upgraded.
+    /// Whether the store lacks port bindings that the container runtime asked for.
+    ///
+    /// A manager of an older release discards a binding to `0.0.0.0`, which restricts a port to
+    /// IPv4. The node must send the binding again, or the port would also answer on IPv6 once the
+    /// cluster is upgraded.
     pub(super) fn has_lost_bindings(&self) -> bool {
         self.spec() != self.attachment.spec
     }
 
-    /// Lists the interfaces that other runtimes asked for, in the API's form.
+    /// Lists the interfaces that an external container runtime requested, in the API's form. The
+    /// list is empty for mesh's own standalone containers.
     pub(super) fn api_interfaces(&self) -> impl Iterator<Item = Attached> {
         self.attachment.interfaces().filter(|_| !self.standalone).map(|(interface, lease)| {
             Attached {
@@ -146,13 +149,14 @@ impl Record {
 pub(super) struct Files(pub(super) PathBuf);
 
 impl Files {
-    /// Whether the store may have attachments of this node. The directory shows that, because it is
-    /// created before the first lease is requested.
+    /// Whether the cluster's store may have attachments of this node. The directory is created
+    /// before the first lease is requested, so without the directory there are none.
     pub(super) fn is_used(&self) -> bool {
         self.0.exists()
     }
 
-    /// Creates the directory durably. Call this before requesting the first lease.
+    /// Creates the directory durably. Call this before requesting the first lease from a manager:
+    /// without the directory, the daemon assumes that the store has no attachments of this node.
     pub(super) fn create_dir(&self) -> io::Result<()> {
         if self.is_used() {
             return Ok(());

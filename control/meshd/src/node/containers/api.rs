@@ -21,8 +21,8 @@ use tokio::{sync::mpsc, time::timeout};
 use super::describe::Sources;
 use crate::node::{engine::Engine, exec, images::NodeImages, logs, standalone::Standalone};
 
-/// How long the removal of an exited task's container waits for its network interfaces to be
-/// removed.
+/// How long to wait for an exited task to be detached from its networks, before its container is
+/// removed. After that the removal fails.
 const UNPLUG_TIMEOUT: Duration = Duration::from_secs(10);
 
 /// The containers of this node.
@@ -95,7 +95,8 @@ impl Containers for NodeContainers {
     }
 
     async fn remove(&self, task: TaskId) -> Result<(), ApiError> {
-        // Wait for the agent to unplug the task. Only then is its exit reported to the managers.
+        // Before removing the task, wait until the agent has disconnected it from its networks. The
+        // agent reports the task's exit to the managers only after that.
         let mut view = self.engine.agent().watch();
         let finished = view
             .wait_for(|view| view.tasks.get(&task).is_none_or(|task| task.status.state.is_final()));

@@ -24,7 +24,8 @@ use mesh_types::{
 
 use crate::node::{advertise, images::NodeImages};
 
-/// Where the details of containers come from. The methods block.
+/// The sources of information from which the API's description of a container is built. The methods
+/// do blocking IO.
 pub(super) struct Sources {
     pub(super) executor: Arc<dyn Executor>,
     pub(super) images: Arc<NodeImages>,

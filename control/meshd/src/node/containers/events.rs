@@ -64,8 +64,9 @@ fn publish_changes(before: &AgentView, now: &AgentView, events: &LocalEvents) {
         if earlier.is_some_and(|(_, earlier)| std::ptr::eq(earlier, task)) {
             continue;
         }
-        // If the phase went backwards, the container was started again, so its events begin again
-        // with `create`.
+        // A container's phase goes backwards (say, from `Ended` to `Running`) only if it was
+        // started again. Forget the old phase then, so that the new run's events begin with
+        // `create`.
         let old = earlier.map(|(old, _)| old).filter(|old| *old <= phase);
         let steps = [(Phase::Created, "create"), (Phase::Running, "start"), (Phase::Ended, "die")];
         // Emit an event for every phase passed since the last snapshot. A short-lived container can

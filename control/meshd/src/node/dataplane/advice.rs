@@ -19,8 +19,8 @@ const FIREWALLS_CHANGED: Duration = Duration::from_secs(5);
 /// its uplink.
 const ONE_LINK: &str = "published ports answer on the underlay's link alone, as before this \
     node's upgrade: set `publish_on` in meshd.toml to `all`, or to links and addresses";
-/// The advice when published ports stay closed at some addresses because the node keeps an earlier
-/// release's behaviour.
+/// The advice for an upgraded node whose published ports still do not answer at addresses that its
+/// earlier release did not serve.
 const LEGACY_ADDRESSES: &str = "as before this node's upgrade: set `publish_on` in meshd.toml to \
     `all`, or to links and addresses. If it is `all` already, set it to `0.0.0.0/0,::/0`";
 const UNLISTED_ADDRESSES: &str = "since a link's name does not cover `local` routes: add the \

@@ -47,8 +47,8 @@ const TICK: Duration = Duration::from_secs(1);
 /// The delay, instead of [`TICK`], after a reconciliation round that did not converge. The
 /// obstacle, such as a BPF program that the kernel is still releasing, is often gone in a moment.
 const RETRY: Duration = Duration::from_millis(100);
-/// How long to delay reconciling new records while an announced attach has yet to arrive. See
-/// [`Handle::expect_attach`].
+/// How long the driver delays applying new records when it expects a request to attach a task. One
+/// reconciliation can then handle both. See [`Handle::expect_attach`].
 const EXPECTED_ATTACH_TIMEOUT: Duration = Duration::from_millis(10);
 /// How many times in a row a failed reconciliation is retried after [`RETRY`]. Further attempts
 /// wait for the next [`TICK`].
@@ -197,8 +197,9 @@ pub(crate) async fn start(
 
 /// Why a reconciliation round runs.
 ///
-/// Each `Change` round is followed by a `Timer` round within [`TICK`]. A `Timer` round rereads more
-/// of the kernel's state, if [`Engine::is_audit_due`] says so.
+/// A `Change` round is always the cheap kind ([`Engine::follow`]), and a `Timer` round follows it
+/// within [`TICK`]. If [`Engine::is_audit_due`], a `Timer` round does a full comparison with the
+/// kernel's state.
 #[derive(Clone, Copy)]
 enum Cause {
     Change,
@@ -207,8 +208,8 @@ enum Cause {
 
 struct Driver {
     engine: Engine,
-    /// Counts the attaches that [`Handle::expect_attach`] has announced: each holds one receiver of
-    /// this channel.
+    /// Counts the pending attach requests that [`Handle::expect_attach`] has announced. Each
+    /// announcement holds a receiver of this channel, so the count is the number of receivers.
     expected: watch::Sender<()>,
     leases: BTreeMap<TaskId, Lease>,
     leases_file: PathBuf,
@@ -237,12 +238,12 @@ struct Driver {
     /// Recent failures and when each was logged, so that each is logged about once a minute.
     logged_failures: BTreeMap<String, Instant>,
     publish_on: PublishOn,
-    /// Whether `publish_on = "all"` keeps the narrower meaning that it had in release 2. See
-    /// [`PersistedPorts::inherits_all`].
+    /// Whether `publish_on = "all"` covers only addresses that are assigned to an interface, as it
+    /// did in release 2. See [`PersistedPorts::inherits_all`].
     inherited_all: bool,
     adviser: Adviser,
-    /// Publishes the name of IPVS's network namespace while IPVS balances published ports, and
-    /// `None` otherwise. `ipvs_netns` always holds the name.
+    /// Tells the rest of the daemon whether IPVS balances published ports. If it does, the value is
+    /// the name of its network namespace (`ipvs_netns`). Otherwise it is `None`.
     ipvs: watch::Sender<Option<String>>,
     ipvs_netns: String,
     failure: watch::Sender<Option<String>>,
@@ -258,12 +259,12 @@ impl Driver {
         // A request that was received while collecting a batch but did not belong in it. It is
         // served next.
         let mut next = None;
-        // Whether anything happened since the last tick. If so, the next tick reconciles again,
-        // because the rounds between ticks trust the kernel's notifications instead of rereading
-        // its state.
+        // Whether any event was handled since the last timer tick. If so, the next tick reconciles
+        // again as a check: a reconciliation between ticks relies on the kernel's notifications,
+        // and does not reread the kernel's state.
         let mut busy = false;
-        // Loading the BPF programs leaves some 17 MiB free in the middle of the heap, so the heap
-        // is trimmed once.
+        // Whether the heap has been trimmed yet. This is done once, to return to the kernel some 17
+        // MiB that loading the BPF programs leaves free in the middle of the heap.
         let mut trimmed = false;
         loop {
             let (was_busy, failed_rounds) =
@@ -395,8 +396,9 @@ impl Driver {
         }
     }
 
-    /// Plugs in `first` together with the attach requests queued directly behind it. If another
-    /// kind of request ends the batch, it is returned for the caller to serve.
+    /// Serves the attach request `first` in one batch with the attach requests queued directly
+    /// behind it. If another kind of request ends the batch, returns that request for the caller to
+    /// serve.
     async fn attach_waiting(
         &mut self,
         first: Attach,
@@ -413,7 +415,7 @@ impl Driver {
         next
     }
 
-    /// Plugs in a batch of tasks in a single reconciliation round.
+    /// Sets up the network interfaces of a batch of tasks in a single reconciliation round.
     async fn attach(&mut self, mut batch: Vec<Attach>) {
         // Without the cluster's records, network policy rules are unknown, so no task may join the
         // cluster's networks. If tasks are on those networks already, refuse to plug in any new
@@ -423,7 +425,8 @@ impl Driver {
             let waiting = batch.extract_if(.., |it| is_frozen || need_cluster(&it.interfaces));
             for Attach { task, netns, interfaces, done } in waiting {
                 let held = self.leases.get(&task);
-                // Succeed only if an earlier daemon plugged in exactly these interfaces.
+                // No interface can be created now. The request still succeeds if an earlier daemon
+                // has already set up exactly these interfaces.
                 let holds = held.is_some_and(|held| held.path == netns && held.has(&interfaces));
                 let _ = done.send(if holds { Ok(()) } else { Err(anyhow!(RECORDS_LOST)) });
             }
@@ -432,8 +435,8 @@ impl Driver {
             return;
         }
         self.unplug_leaving().await;
-        // An attach reconciles all kernel state, not only the new task's, so the engine needs
-        // current inputs.
+        // Give the engine the current records first, because attaching a task reconciles all kernel
+        // state from them, not only the new task's.
         self.update_engine().await;
         let (callers, wanted): (Vec<_>, Vec<_>) = batch
             .into_iter()
@@ -444,19 +447,20 @@ impl Driver {
             let plugged = plugged.map(|lease| drop(self.leases.insert(task, lease)));
             let _ = done.send(plugged.map_err(anyhow::Error::from));
         }
-        // Persist after answering, so that no caller waits for the disk. If the daemon crashes
-        // first, the next daemon attaches the tasks again.
+        // Save the leases after replying, so that no caller waits for the disk. If the daemon
+        // crashes before they are saved, the next daemon attaches the tasks again.
         self.persist_leases();
     }
 
-    /// Unplugs a batch of tasks in a single reconciliation round.
+    /// Removes the network interfaces of a batch of tasks in a single reconciliation round.
     async fn detach(&mut self, batch: Vec<(TaskId, oneshot::Sender<Result<()>>)>) {
         let leases: Vec<_> =
             batch.iter().filter_map(|(task, _)| self.leases.remove(task)).collect();
         if !leases.is_empty() {
             self.leaving.extend(leases);
             self.unplug_leaving().await;
-            // Persist before answering, or the next daemon could restore leases that have no task.
+            // Save the leases before confirming the detach. Otherwise, after a crash, the next
+            // daemon could restore the leases of tasks that no longer exist.
             self.persist_leases();
         }
         for (_, done) in batch {
@@ -481,8 +485,8 @@ impl Driver {
         let Some(lease) = self.leases.get_mut(&task) else { return Ok(()) };
         lease.closed = true;
         let lease = lease.clone();
-        // `close` reconciles all kernel state, and right after the daemon's start the engine may
-        // have no inputs yet.
+        // Give the engine the current records first, because `close` reconciles all kernel state
+        // from them. Right after the daemon's start, the engine may have none yet.
         self.update_engine().await;
         let report = self.engine.close(&lease).await;
         self.persist_leases();
@@ -615,10 +619,12 @@ impl Driver {
             update(&self.applied, self.engine_version.records.revision);
             update(&self.applied_local, self.engine_version.local.generation);
         }
-        // Do not persist the published ports or check the host's firewall while the cluster's
-        // records are missing. Those records supply the ports and the tasks' outbound addresses.
+        // Skip these steps while the cluster's records are missing. Without the records, the saved
+        // list would lack the services' published ports. The check of the host's firewall would
+        // also lack the tasks' outbound addresses.
         if is_complete {
-            // The revision is already acknowledged, so no caller waits for this write.
+            // This disk write comes after the revision was reported as applied, so it does not
+            // delay anyone who waits for that revision.
             self.persist_ports();
             self.adviser.check(&mut self.engine);
         }

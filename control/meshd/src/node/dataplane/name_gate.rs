@@ -30,7 +30,8 @@ impl NameGate {
     }
 
     /// Checks whether `records` add a DNS name to the network policy rules of a workload on this
-    /// node. If so, waits until the resolver has received them.
+    /// node. If so, waits until the resolver has received these records, but at most
+    /// `RESOLVER_TIMEOUT`.
     pub(super) async fn pass(
         &mut self,
         records: &RecordSet,

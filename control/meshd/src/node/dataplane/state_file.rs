@@ -1,4 +1,5 @@
-//! The state that the driver persists for the next daemon.
+//! The state files that the data plane's driver writes, so that a restarted daemon can continue
+//! from them.
 
 use std::{io, path::Path};
 
@@ -19,12 +20,12 @@ pub(super) struct PersistedPorts {
     /// The `publish_on` setting that was in effect. [`PublishOn::Assigned`] is stored as `All`,
     /// because release 2 cannot parse `Assigned` and uses `All` for the same behaviour.
     publish_on: PublishOn,
-    /// Whether `All` in `publish_on` really means [`PublishOn::All`], rather than `Assigned`. It is
-    /// `None` in a file that release 2 wrote.
+    /// Distinguishes [`PublishOn::All`] (true) from `Assigned` (false), because `publish_on` stores
+    /// both as `All`. It is `None` in a file that release 2 wrote.
     #[serde(default)]
     at_routes: Option<bool>,
-    /// Whether `publish_on = "all"` keeps the narrower meaning that it had in release 2. See
-    /// [`Self::inherits_all`].
+    /// Whether `publish_on = "all"` covers only addresses that are assigned to an interface, as it
+    /// did in release 2. See [`Self::inherits_all`].
     #[serde(default)]
     inherited_all: bool,
     pub(super) ports: Vec<PublishedPort>,
@@ -67,8 +68,8 @@ impl PersistedPorts {
     }
 }
 
-/// Releases that did not write `ports.json` published ports only on the uplink, so that is the
-/// default.
+/// The default applies when `ports.json` is missing. It publishes ports only on the uplink, as the
+/// releases without that file did.
 impl Default for PersistedPorts {
     fn default() -> Self {
         Self::new(PublishOn::Uplink, false, Vec::new())

@@ -27,8 +27,8 @@ const DATAGRAMS: (u32, Duration) = (3, Duration::from_millis(800));
 pub(super) const RESOLVER: Ipv4Addr = Ipv4Addr::new(127, 0, 0, 11);
 /// The maximum number of listening sockets that are reported for one task.
 const LISTENERS_MAX: usize = 1024;
-/// `(count, interval)` of the extra samples that are taken of a non-empty accept queue, to see
-/// whether it drains.
+/// A non-empty accept queue is read again to see whether it drains. This is the number of extra
+/// readings, and the interval between them.
 const QUEUE_READINGS: (u32, Duration) = (10, Duration::from_millis(50));
 
 pub(super) async fn run(netns: Option<PathBuf>, what: CheckKind) -> Outcome {

@@ -45,7 +45,8 @@ use crate::{
 const CONCURRENT_MAX: usize = 128;
 /// How long to wait for a manager or for the data plane.
 const CALL_TIMEOUT: Duration = Duration::from_secs(4);
-/// How many tasks are searched for one that has a route to the gateway.
+/// The doctor pings the host's gateway from a task. It tries at most this many tasks to find one
+/// that has a route there.
 const TASKS_MAX: usize = 16;
 
 /// Runs the requested checks.
@@ -134,7 +135,8 @@ struct PublishAddresses {
 }
 
 impl PublishAddresses {
-    /// Returns `None` if the data plane does not answer in time.
+    /// Asks the data plane on which addresses published ports answer. Returns `None` if it fails or
+    /// does not reply in time.
     async fn read(dataplane: &dataplane::Handle) -> Option<Self> {
         let response = dataplane.with_engine(|engine| {
             let underlay = engine.underlay().ok()?;
@@ -255,7 +257,7 @@ async fn gateway6(tasks: Vec<PathBuf>) -> Option<Gateway<Ipv6Addr>> {
 /// Pings an address from the first of these task namespaces that has a route to it.
 async fn ping_from_task(tasks: Vec<PathBuf>, to: IpAddr) -> Option<Outcome> {
     for netns in tasks {
-        // A task that is only on internal networks has no such route.
+        // Skip tasks without a route to `to`, such as those that are only on internal networks.
         if !checks::has_route(netns.clone(), to).await {
             continue;
         }

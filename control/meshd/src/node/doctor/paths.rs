@@ -50,7 +50,8 @@ pub(super) async fn diagnose(handler: &Handler, own: NodeNumber) -> Result<NodeF
     );
     let seen = seen.map_err(|error| unavailable(format!("watching for probes: {error}")))?;
     after?;
-    // By now all path MTU searches have finished, and any failure has had time to show.
+    // Read the state of the paths again. The path MTU searches and the capture above have finished,
+    // so probes have had time to detect any failing path.
     let after = handler.encrypted_paths(PathsRequest { probe: false }).await?;
     let measured = mtu_discovery.measure(BTreeSet::new()).await;
     let reached = reached.borrow().clone();

@@ -135,7 +135,8 @@ impl Backend {
         (name.to_owned(), *lock(&self.mtu))
     }
 
-    /// Returns the kind of backend and its number of queues, which other nodes need to know.
+    /// Returns the kind of encryption backend and its number of packet queues, for key negotiation
+    /// with other nodes.
     pub(super) fn ability(&self) -> (keys::BackendKind, u8) {
         match &self.kind {
             Kind::User(vtep) => (keys::BackendKind::User, u8::try_from(vtep.queues()).unwrap_or(1)),
@@ -190,7 +191,8 @@ impl Backend {
         logged.failures = failures;
     }
 
-    /// Returns the packet process's drops by reason. XFRM counts its own in `/proc/net/xfrm_stat`.
+    /// Returns how many packets the packet process has dropped, by reason. The list is empty with
+    /// the XFRM backend, whose drops are counted in `/proc/net/xfrm_stat`.
     pub(super) async fn drops(&self) -> Vec<(&'static str, u64)> {
         let Kind::User(vtep) = self.kind.clone() else { return Vec::new() };
         blocking(move || Ok(vtep.stats().drops)).await.unwrap_or_default()
@@ -268,7 +270,8 @@ impl Backend {
         Ok(())
     }
 
-    /// Sets the path MTUs at which the packet process fragments. XFRM uses only its routes' MTUs.
+    /// Gives the packet process each peer's path MTU, above which it fragments packets. With the
+    /// XFRM backend this does nothing, because the kernel uses the MTUs of its routes.
     pub(super) async fn set_path_mtus(&self, mtus: BTreeMap<NodeNumber, Mtu>) {
         if let Kind::User(vtep) = self.kind.clone() {
             let _ = spawn_blocking(move || vtep.set_path_mtus(mtus)).await;
@@ -329,9 +332,10 @@ fn user(options: &Options, facts: Facts, mtu: Mtu, bpf: &bpf::Local) -> Result<K
         )
     });
     let vtep = opened?;
-    // Give the packet process the BPF encryption maps. If encryption in BPF has just been turned
-    // off, there are none, and the process keeps the previous daemon's maps. It still needs their
-    // replay windows, because peers keep sending on their BPF SAs until new keys are negotiated.
+    // Give the packet process the BPF encryption maps. If this daemon was restarted with BPF
+    // encryption turned off, it has no such maps, and the process keeps the ones from the previous
+    // daemon. The process still needs the replay windows in them, because peers keep sending on
+    // their BPF SAs until new keys are negotiated.
     bpf.hand_over(|maps| vtep.use_maps(maps));
     Ok(Kind::User(Arc::new(vtep)))
 }

@@ -1,5 +1,6 @@
-//! This node's support for the BPF path, on which the BPF programs encrypt non-bulk packets instead
-//! of the packet process. Also explains why the path is not used for a given peer.
+//! Tracks whether this node can use the BPF path, and explains why it is not used for a given peer.
+//! On that path the BPF programs encrypt packets themselves, and leave only bulk traffic to the
+//! packet process.
 
 use std::{
     io,
@@ -21,8 +22,8 @@ use crate::{
     options::{BackendChoice, Options},
 };
 
-/// Whether to load the BPF programs with their encryption code. It is left out where it cannot be
-/// used, because it is slow to verify.
+/// Whether to load the BPF programs with their encryption code. The kernel's verifier takes long to
+/// check that code, so it is left out on nodes that would not use it.
 pub(crate) fn is_wanted(options: &Options, vtep: IpAddr) -> bool {
     options.encrypt_in_bpf && options.encryption_backend != BackendChoice::Kernel && vtep.is_ipv4()
 }
@@ -43,9 +44,9 @@ pub(crate) struct Local {
     ipv6: bool,
     /// Whether the BPF programs could encrypt when they were first loaded.
     loaded: BpfPath,
-    /// Whether the BPF programs can encrypt, as of the last reconciliation round, which may have
-    /// loaded more programs. It is `None` before the first round, when this daemon's programs are
-    /// not attached yet.
+    /// Whether the BPF programs can encrypt. Each reconciliation of the data plane updates this,
+    /// because some programs are loaded only on first use, and the kernel may reject them. It is
+    /// `None` until the first reconciliation has attached this daemon's programs.
     pub(super) attached: watch::Sender<Option<BpfPath>>,
     /// The BPF maps of peers and of inbound SAs, if the BPF programs were loaded with their
     /// encryption code.
@@ -106,10 +107,11 @@ impl Local {
         }
     }
 
-    /// Whether this node can send and receive on BPF SAs, as offered to peers in key negotiation.
+    /// Whether this node can send and receive with BPF SAs, the SAs that only BPF programs encrypt
+    /// with. Peers are told this during key negotiation.
     ///
-    /// The kernel backend (XFRM) can receive on a BPF SA as on any other SA. The packet process can
-    /// do so only with the BPF maps, which hold the SA's replay window.
+    /// The kernel backend (XFRM) can receive with a BPF SA as with any other SA. The packet process
+    /// can do so only if it has the BPF maps, which hold the SA's replay window.
     fn ability(&self, backend: BackendKind) -> BpfAbility {
         let sends = self.state(backend) == BpfState::On;
         let by_kernel = backend == BackendKind::Kernel && self.enabled && !self.ipv6;
@@ -149,7 +151,8 @@ pub(super) struct ToPeer {
     /// The cipher that the cluster's settings name.
     pub(super) configured_suite: Option<Suite>,
     pub(super) route: Route,
-    /// Whether the keys for sending include a BPF SA, or `None` if there are no keys.
+    /// Whether this node's keys for sending to the peer include an SA for the BPF programs. `None`
+    /// if there are no such keys at all.
     pub(super) has_sa: Option<bool>,
     /// Whether the BPF maps currently allow the BPF programs to encrypt packets to the peer.
     pub(super) sending: bool,

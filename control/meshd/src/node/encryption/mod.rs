@@ -1,5 +1,8 @@
-//! Encrypted networks on this node: the encryption backend ([`backend`]), its inputs ([`view`], and
-//! the peers that have keys), and the probes that test the encrypted paths ([`probe`]).
+//! Runs the encryption of overlay networks on this node.
+//!
+//! [`backend`] controls whatever encrypts the packets: the packet process or the kernel's XFRM. It
+//! gets the endpoints from a [`View`] of the cluster's records, and the peers' keys from key
+//! negotiation. [`probe`] tests the encrypted path to each peer.
 
 mod backend;
 pub(crate) mod bpf;
@@ -55,11 +58,11 @@ const RETRY: Duration = Duration::from_secs(10);
 /// A peer counts as busy if this node sends it more than this many bytes between two polls. The
 /// path MTU to a busy peer is checked sooner. Probes alone stay below this limit.
 const BUSY_BYTES: u64 = 256 << 10;
-/// A peer also counts as busy if the bytes sent to it exceed the bytes received by this much
-/// between two polls.
+/// If this node sends a peer this many more bytes than it receives between two polls, the path MTU
+/// to that peer is checked sooner.
 ///
-/// That catches a stalled upload, which stays below [`BUSY_BYTES`]. Probes do not trigger it,
-/// because their replies have the same size.
+/// This catches an upload that has stalled because its packets are too large, and so stays below
+/// [`BUSY_BYTES`]. Probes do not trigger it, because their replies are as large as the requests.
 const UNANSWERED_BYTES: u64 = 512;
 
 /// The channels between encryption and the data plane driver. The driver writes `attached` and
@@ -116,7 +119,8 @@ pub(crate) struct Facts {
 /// backend.
 #[async_trait]
 pub(crate) trait Install: Send + Sync {
-    /// Returns once packets are encrypted and decrypted for exactly these peers.
+    /// Replaces the installed peers and their keys with `peers`. Returns once the new set is in
+    /// effect for both sending and receiving.
     async fn install(&self, peers: Vec<Peer>) -> Result<()>;
     /// Packets sent by each SA so far.
     async fn sent(&self) -> BTreeMap<SaId, u64>;
@@ -308,7 +312,8 @@ impl Encryptor {
         self.probes.lossy.borrow().clone()
     }
 
-    /// Peers that have keys with this node but do not answer.
+    /// Watches the peers that have agreed on keys with this node, but do not answer encrypted
+    /// probes.
     pub(crate) fn silent(&self) -> watch::Receiver<BTreeSet<NodeNumber>> {
         self.probes.silent.clone()
     }
@@ -374,8 +379,8 @@ impl Encryptor {
         self.facts.esp.port()
     }
 
-    /// Maps each peer to the NAT problem to suspect if that peer does not answer probes. Peers that
-    /// NAT does not affect are omitted.
+    /// For each peer, returns how NAT may be blocking the encrypted path. This is the likely cause
+    /// if the peer does not answer probes. Peers that NAT does not affect are omitted.
     pub(crate) fn obstacles(&self) -> BTreeMap<NodeNumber, Obstacle> {
         let view = Arc::clone(&self.view.borrow());
         let (Ok(backend), Some(keys)) = (self.backend(), self.keys()) else {
@@ -442,7 +447,7 @@ impl Encryptor {
     }
 }
 
-/// Forwards requests to install peers to the [`Installer`].
+/// The handle through which key negotiation asks the [`Installer`] to install the peers' keys.
 #[derive(Debug)]
 struct InstallerHandle {
     backend: Arc<Backend>,
@@ -463,7 +468,8 @@ impl Install for InstallerHandle {
     }
 }
 
-/// Removes the encryption backend of a membership that cannot be resumed.
+/// Removes the packet process or XFRM state that an earlier daemon left behind. It is needed when
+/// this daemon cannot resume the node's cluster membership, and so has no `Encryptor` to shut down.
 pub(crate) async fn sweep(options: &Options) -> Result<()> {
     Backend::sweep(options).await
 }
@@ -519,8 +525,8 @@ async fn supervise(backend: Arc<Backend>, links: Links, probes: Arc<probe::Handl
     tokio::join!(heal_link(Arc::clone(&backend), links), follows, poll_usage(backend, probes));
 }
 
-/// Passes each change of the path MTUs to the encryption backend. It needs the same values as the
-/// BPF programs, because they hand it the frames that exceed a path's MTU.
+/// Passes each change of the path MTUs to the encryption backend. The BPF programs leave frames
+/// that exceed a path's MTU to that backend, so both must use the same values.
 async fn follow_path_mtus(
     backend: Arc<Backend>,
     mut mtus: watch::Receiver<BTreeMap<NodeNumber, Mtu>>,
@@ -542,8 +548,9 @@ async fn heal_link(backend: Arc<Backend>, links: Links) {
             Ok(true) => {
                 tracing::warn!("healed the encryption backend, which someone else had changed");
                 if links.publish(&backend) {
-                    // The device was recreated with the same name and MTU, so `publish` saw no
-                    // change on this channel. Notify its receivers anyway.
+                    // The network device was recreated. Its name and MTU are usually the same as
+                    // before, so `publish` did not notify the receivers of `name_and_mtu`. Notify
+                    // them explicitly.
                     links.name_and_mtu.send_replace(Some(backend.name_and_mtu()));
                 }
             }
@@ -659,8 +666,8 @@ impl Installer {
                 }
             };
             tokio::select! {
-                // Key negotiation waits until its peers are installed, so do not delay these
-                // requests for batching.
+                // Key negotiation blocks until the peers' keys are installed. So install them at
+                // once, without the `BATCH_DELAY` that applies to changes of endpoints.
                 Some(InstallRequest { peers, done }) = requests.recv() => {
                     let _ = done.send(self.install(Some(peers)).await);
                     continue;
@@ -699,8 +706,8 @@ impl Installer {
     /// is `None`, the installed keys are kept.
     async fn install(&mut self, peers: Option<Vec<Peer>>) -> Result<()> {
         let view = Arc::clone(&self.view.borrow_and_update());
-        // If the node has no records, because its persisted copy was unreadable, keep the endpoints
-        // that are installed.
+        // After a restart, the daemon has no cluster records if their copy on disk was unreadable.
+        // Keep the installed endpoints in that case, instead of replacing them with an empty list.
         let lacks_records = view.revision == Revision::MIN && self.last.is_some();
         if let Some(backend) = &self.backend
             && (peers.is_some() || !(self.is_installed(&view) || lacks_records))

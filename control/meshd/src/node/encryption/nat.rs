@@ -53,7 +53,8 @@ impl Obstacle {
         }
     }
 
-    /// The cause and the remedy. `own_port` is this node's ESP port.
+    /// Describes this NAT problem and its remedy for the operator. `own_port` is this node's ESP
+    /// port.
     pub(crate) fn explain(self, peer: &NodeRecord, own_port: u16) -> String {
         let name = &peer.name;
         match self {

@@ -90,7 +90,8 @@ pub(super) struct PathFacts<'a> {
     pub(super) withdrawn: &'a BTreeSet<NodeNumber>,
     /// The peers that answer unencrypted probes.
     pub(super) reached: &'a BTreeSet<NodeNumber>,
-    /// Maps each peer to the NAT problem to suspect if that peer does not answer probes.
+    /// The likely NAT-related cause for each peer, which is reported if the peer does not answer
+    /// probes.
     pub(super) obstacles: &'a BTreeMap<NodeNumber, Obstacle>,
     /// This node's ESP port.
     pub(super) port: u16,

@@ -56,8 +56,8 @@ pub(super) struct Inputs {
     pub(super) backend: watch::Receiver<Opened>,
     /// Whether this daemon's BPF programs can encrypt, or `None` until they are attached.
     ///
-    /// Probing the BPF path must wait for that. The packet process would encrypt any earlier probe,
-    /// so a reply would prove nothing about BPF.
+    /// Probes that test encryption in BPF must wait until the programs are attached. Before that,
+    /// the packet process would encrypt them, so a reply would prove nothing.
     pub(super) attached: watch::Receiver<Option<BpfPath>>,
 }
 
@@ -75,7 +75,7 @@ pub(super) struct Measurement {
 enum Request {
     /// Requests the current measurements.
     Now(oneshot::Sender<BTreeMap<NodeNumber, Measurement>>),
-    /// Requests the measurements after a new path MTU search.
+    /// Runs a new path MTU search, and then replies with the measurements.
     Search(oneshot::Sender<BTreeMap<NodeNumber, Measurement>>),
     /// Tasks are sending traffic to these peers, so check their path MTU sooner.
     Busy(BTreeSet<NodeNumber>),
@@ -91,14 +91,16 @@ pub(super) struct Handle {
     pub(super) withdrawn: watch::Receiver<BTreeSet<NodeNumber>>,
     /// Peers that answered recently.
     pub(super) reached: watch::Receiver<BTreeSet<NodeNumber>>,
-    /// Peers that have keys with this node but do not answer. The keys may be the cause.
+    /// Peers that have agreed on keys with this node, but do not answer its encrypted probes. One
+    /// possible cause is that the two nodes' keys no longer match.
     pub(super) silent: watch::Receiver<BTreeSet<NodeNumber>>,
     /// The path MTU to each peer.
     pub(super) path_mtu: watch::Receiver<BTreeMap<NodeNumber, Mtu>>,
     /// The distance (the network's round-trip time without load) of each peer that has answered.
     pub(super) distances: watch::Receiver<Distances>,
-    /// The `silent` peers that this node reports to other nodes. In a large cluster, only a few
-    /// nodes monitor each peer, on behalf of the rest.
+    /// The `silent` peers that this node reports to other nodes as unreachable. This can be a
+    /// subset, because in a large cluster only a few nodes are responsible for monitoring each
+    /// peer.
     pub(super) reported: watch::Receiver<BTreeSet<NodeNumber>>,
     /// The path MTU to each peer that is reached directly, not through a relay node.
     pub(super) direct_mtu: watch::Receiver<BTreeMap<NodeNumber, Mtu>>,
@@ -200,8 +202,9 @@ pub(super) fn start(inputs: Inputs) -> Handle {
 struct Driver {
     inputs: Inputs,
     probes: Probes,
-    /// Path MTU discovery. For a peer behind a relay node, the measured size includes the relay
-    /// header. So the search has the same upper bound for every peer.
+    /// Discovers the path MTU to each peer. For a peer behind a relay node, the sizes include the
+    /// relay's extra header, so that the search can use the same upper bound for all peers.
+    /// `publish_mtus` subtracts that header.
     paths: PathMtus,
     prover: Prover,
     /// The peers for which this node has sending keys.
@@ -272,7 +275,7 @@ impl Driver {
         }
     }
 
-    /// Applies the current set of peers, and the other nodes' reports of silent peers.
+    /// Updates which peers are probed, and which peers other nodes have reported as unreachable.
     fn apply_inputs(&mut self) {
         let view = Arc::clone(&self.inputs.view.borrow_and_update());
         let numbers = view.wanted.keys().copied().chain([self.inputs.own]);
@@ -282,8 +285,8 @@ impl Driver {
         self.publish();
     }
 
-    /// Selects the peers for which probes must verify the BPF path, and probes newly selected peers
-    /// at once.
+    /// Selects the peers whose packets the BPF programs could encrypt. A probe must first prove
+    /// that this works for each peer, so newly selected peers are probed at once.
     fn choose_bpf_peers(&mut self) {
         let Some(programs) = self.inputs.attached.borrow().clone() else { return };
         let view = Arc::clone(&self.inputs.view.borrow());
@@ -448,9 +451,9 @@ impl Driver {
         let mut direct = self.paths.found();
         let relayed = view.routes.outbound_peers.iter().copied();
         let relayed = relayed.filter(|peer| view.routes.to(*peer) == Route::Relayed);
-        // Packets through a relay node carry an extra header, so subtract it from those peers'
-        // MTUs. If a path has not been measured yet, subtract it from the device's MTU, so that
-        // even the first packet fits.
+        // Packets through a relay node carry an extra header, so subtract its size from each
+        // relayed peer's path MTU. If the path has not been measured yet, use the encrypted
+        // device's MTU in its place, so that even the first packet has room for the header.
         let relayed = relayed
             .filter_map(|peer| Some((peer, Route::Relayed.mtu(direct.remove(&peer).or(link)?))));
         let mut all: BTreeMap<_, _> = relayed.collect();

@@ -40,7 +40,8 @@ impl Prover {
         }
     }
 
-    /// Opens the socket on the encrypted link, in place of the earlier one.
+    /// Opens the probe socket on the interface `ifindex`, which carries the packets of encrypted
+    /// networks. It replaces any earlier socket.
     pub(super) fn open(&mut self, ifindex: u32) -> io::Result<()> {
         self.socket = Some(PacketSocket::for_bpf_probes(ifindex)?);
         Ok(())

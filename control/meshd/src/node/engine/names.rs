@@ -40,8 +40,9 @@ struct Plugged {
 impl Plugged {
     fn view(&self, records: &RecordSet) -> TaskView {
         let mut networks = self.view.networks.iter().filter_map(|id| records.networks.get(id));
-        // Also forward the queries of a task on a local network that is not internal. Such a task
-        // reaches external hosts even without the gateway interface `gw0`.
+        // DNS queries for external names are forwarded upstream only for tasks that can reach
+        // external hosts. A local network that is not `internal` provides that access, even if the
+        // task has no gateway interface (`gw0`).
         let forward = self.view.forward || networks.any(|it| it.is_local() && !it.internal);
         TaskView { forward, ..self.view.clone() }
     }

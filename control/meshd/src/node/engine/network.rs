@@ -53,8 +53,9 @@ pub(in crate::node) struct Network {
     pub(in crate::node) local: watch::Sender<LocalRecords>,
     pub(in crate::node) names: Names,
     state: watch::Sender<State>,
-    /// Holds the resolver, and guards changes of `state`, which take the write lock. Plugging a
-    /// task in takes the read lock, so that the data plane driver is not replaced meanwhile.
+    /// Keeps the data plane driver from being replaced while a task's interfaces are being set up.
+    /// That setup takes the read lock, and every change of `state` takes the write lock. The locked
+    /// value is the resolver's handle.
     changing: RwLock<ResolverSlot>,
     /// The tasks that ended while no data plane driver was running. The next driver removes their
     /// interfaces.
@@ -81,12 +82,13 @@ pub(in crate::node) struct Running {
     pub(in crate::node) records: AllRecords,
     pub(in crate::node) dataplane: dataplane::Handle,
     pub(in crate::node) resolver: Arc<Resolver>,
-    /// The name servers that a member's resolver forwards to.
+    /// The name servers to which the resolver forwards external queries while the node is in a
+    /// cluster.
     pub(in crate::node) upstreams: Vec<SocketAddr>,
     pub(in crate::node) cluster: Option<Cluster>,
 }
 
-/// The parts of the network that only a cluster member has.
+/// The networking state that this node has only while it is a member of a cluster.
 pub(in crate::node) struct Cluster {
     pub(in crate::node) facts: Facts,
     pub(in crate::node) encryptor: Arc<Encryptor>,
@@ -102,7 +104,8 @@ pub(in crate::node) struct InUse<'a> {
 }
 
 impl Network {
-    /// Creates the network in the `Held` state, in which no data plane may start yet.
+    /// Creates the node's networking in the `Held` state: no data plane may start until the daemon
+    /// knows whether it resumes a cluster membership.
     pub(super) fn new(options: &Options) -> Result<Self> {
         Ok(Self {
             options: options.clone(),
@@ -189,8 +192,8 @@ impl Network {
         }
     }
 
-    /// Stops the driver of a node that is about to become a member. The kernel's state stays.
-    /// Either [`Self::serve`] or [`Self::leave`] must follow.
+    /// Stops the data plane driver before the node joins a cluster, and leaves the kernel's state
+    /// in place. The caller must then call [`Self::serve`], or [`Self::leave`] if the join fails.
     pub(in crate::node) async fn hold(&self) {
         let _changing = self.changing.write().await;
         if let State::Running(running) = self.state.send_replace(State::Held) {
@@ -198,8 +201,8 @@ impl Network {
         }
     }
 
-    /// Starts the data plane driver of a cluster member. The network must be in the `Held` state,
-    /// in which no other driver runs.
+    /// Starts the data plane driver of a cluster member. No other driver may be running, so the
+    /// state must be `Held`, as it is after [`Self::hold`].
     pub(in crate::node) async fn start_member(
         &self,
         loaded: Loaded,
@@ -226,8 +229,8 @@ impl Network {
     pub(super) async fn leave(&self, facts: Facts) -> Result<()> {
         let mut resolver = self.changing.write().await;
         let running = self.current();
-        // If the standalone data plane is still running, a join failed before it replaced it. There
-        // is nothing to undo.
+        // If the standalone data plane is still running, the node's attempt to join failed before
+        // the cluster's data plane started. There is nothing to undo.
         if running.as_ref().is_some_and(|running| running.cluster.is_none()) {
             return Ok(());
         }
@@ -264,8 +267,9 @@ impl Network {
         let leased = dataplane::leased(&self.options).unwrap_or_default();
         let inputs = Inputs::without_peers(self.local_records());
         let running = self.start(resolver, loaded, inputs).await?;
-        // The last driver may have left interfaces of tasks and CNI attachments that no longer
-        // exist. Unplug them here, because nothing else does after a membership is discarded.
+        // The previous driver may have left the interfaces of tasks and CNI attachments that no
+        // longer exist. Queue them for removal: once the node has discarded its cluster membership,
+        // nothing else removes them.
         self.unplugged().extend(leased.into_iter().filter(|task| !self.names.has(*task)));
         let dataplane = running.dataplane.clone();
         self.publish(running).await;
@@ -284,7 +288,8 @@ impl Network {
         Ok(Running { records, dataplane, resolver, upstreams, cluster: None })
     }
 
-    /// Makes `running` the current network. The caller holds the write lock.
+    /// Makes `running` the node's current data plane and resolver. The caller must hold the write
+    /// lock of `changing`.
     async fn publish(&self, running: Running) {
         let (running, unplugged) = (Arc::new(running), mem::take(&mut *self.unplugged()));
         for task in &unplugged {

@@ -93,7 +93,8 @@ impl Fixture {
         self.propose(Command::RemoveNode { id, force: true }).await;
     }
 
-    /// Sets the records that a session would deliver: the nodes and their roles.
+    /// Gives the handler a record of each node in the store, with its role. A real daemon receives
+    /// these records over its session with a manager.
     fn record(&self) {
         let mut records = RecordSet::default();
         self.manager.raft.read(|store| {
@@ -183,8 +184,9 @@ enum Answer {
     Disconnected,
 }
 
-/// A joining manager first tries to open its session with itself. That must fail at once, because
-/// the node gets its store only after it has reported to another manager.
+/// A joining manager first tries to open its session with itself. It must refuse that session at
+/// once instead of waiting for a leader, because it receives the raft store only after it has moved
+/// on to another manager and reported there.
 #[tokio::test(flavor = "multi_thread")]
 async fn a_joining_manager_refuses_sessions_without_waiting() {
     let fixture = Fixture::joining("joining").await;
@@ -192,7 +194,8 @@ async fn a_joining_manager_refuses_sessions_without_waiting() {
     let (at, body) = (fixture.server.address(), Bytes::from_static(b"\x80"));
     let answer = own.call_bytes(at, Expect::Member, Route::Session, body, TIMEOUT).await;
     let Err(CallError::Refused(error)) = answer else { panic!("{answer:?}") };
-    // If the manager had waited for a leader, the error would say that there is none.
+    // The refusal must say that the manager is still starting. Any wait for a leader would have
+    // ended in a different error.
     assert!(error.to_string().contains(STARTING), "{error}");
     fixture.stop().await;
 }
@@ -579,8 +582,8 @@ async fn a_node_reads_the_api_only_while_it_has_a_task_with_the_socket() {
             answer => panic!("{answer:?}"),
         }
     };
-    // The fixture has no API, so an authorized request fails with `STARTING` instead of being
-    // denied.
+    // `worker` may make this request for task 1. The fixture runs no API server, so an authorized
+    // request fails too, but with `STARTING` rather than `Denied`.
     assert_eq!(refusal(&worker, 1).await.message, STARTING);
     for (caller, task) in [(&other, 1), (&worker, 2), (&worker, 3)] {
         assert_eq!(refusal(caller, task).await.kind, RpcErrorKind::Denied, "task {task}");

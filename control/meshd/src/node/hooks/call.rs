@@ -1,4 +1,5 @@
-//! Lists the hooks, runs a hook, and describes its failure.
+//! Finds and runs hooks, the operator's programs that are called around each network attach and
+//! detach. Also turns a hook's failure into an error message.
 
 use std::{
     fs, io,
@@ -12,7 +13,7 @@ use serde::Deserialize;
 use super::protocol::Request;
 use crate::node::program::{self, Capture, OUTPUT_MAX, RunError};
 
-/// The maximum number of characters of a hook's output in the task's error.
+/// When a hook fails, the task's error quotes at most this many characters of the hook's output.
 const QUOTE_MAX: usize = 512;
 /// Files with these suffixes are not run as hooks. They are disabled on purpose, or left over by
 /// editors and package managers.

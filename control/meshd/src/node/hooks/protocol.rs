@@ -48,7 +48,8 @@ impl Stage {
     }
 }
 
-/// A namespace and its interfaces. This is persisted, so a new field needs a default.
+/// What hooks are told about a task's network namespace and its interfaces. This is persisted, so a
+/// new field needs a default.
 #[derive(Debug, Clone, Serialize, Deserialize)]
 pub(in crate::node) struct Attachment {
     pub(super) task: TaskId,
@@ -114,7 +115,8 @@ pub(super) fn inode(netns: &Path) -> Option<u64> {
 }
 
 impl Attachment {
-    /// `specs` must match the task's leases, in the same order.
+    /// Describes a task's network namespace for hooks. `specs` must have one interface for each of
+    /// the task's leases, in the same order.
     pub(in crate::node) fn new(
         task: &TaskAssignment,
         netns: &Path,

@@ -1,5 +1,6 @@
-//! Tests hooks with small shell scripts. The attach and the detach are stubs that only append a
-//! line to the file `notes`, so that tests can check the order of calls.
+//! Tests the hooks that run when a network namespace is attached or detached. The hooks are small
+//! shell scripts. Attaching and detaching are replaced by stubs that append a line to the file
+//! `notes`, so that tests can check the order of calls.
 
 use std::{future::pending, io::Write, process::Command};
 
@@ -15,7 +16,8 @@ const TASK: TaskId = TaskId::from_bits(7);
 const NOTE: &str = "echo ${0##*/} $1 >>notes";
 const TIMEOUT: Duration = Duration::from_secs(20);
 
-/// A node's directories, and a file that stands in for the namespace.
+/// A temporary directory with a node's hooks and state. The empty file `netns` in it stands in for
+/// a task's network namespace.
 struct Fixture {
     root: TempDir,
     ifnames: &'static [&'static str],
@@ -38,8 +40,9 @@ impl Fixture {
         let root = self.root.path();
         let text = format!("#!/bin/sh\ncd {}\n{script}\n", root.display());
         fs::write(self.path("text"), text).unwrap();
-        // Copy the script with `install`: executing a file that this process wrote can fail with
-        // `ETXTBSY` while other tests fork.
+        // Let `install` create the executable. If this process wrote it, a child that another test
+        // forks could inherit the open descriptor, and executing the file would fail with
+        // `ETXTBSY`.
         let args = ["-D", "-m", mode, "text", &format!("hooks/{name}")];
         assert!(Command::new("install").args(args).current_dir(root).status().unwrap().success());
     }
@@ -279,8 +282,9 @@ async fn a_restart_calls_no_hooks_for_existing_attachments() {
     assert_eq!(fixture.notes(), "plug");
     fixture.detach(&fixture.daemon()).await;
     assert_eq!(fixture.notes(), "a before-detach, unplug, a after-detach");
-    // Corrupt the attachment's state file while its interfaces are plugged in. A new daemon must
-    // assume that the task was attached before any hook was installed, and run no hook.
+    // Corrupt the hooks' state file for a task whose interfaces already exist. A restarted daemon
+    // must treat the task as if it had been attached before any hook was installed, and so run no
+    // hook.
     fs::write(fixture.daemon().file(TASK), "{").unwrap();
     fixture.attach(&fixture.daemon(), true).await.unwrap();
     assert_eq!(fixture.notes(), "plug");

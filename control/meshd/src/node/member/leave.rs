@@ -21,7 +21,8 @@ use crate::{
 
 /// How long the other managers may take to remove a leaving manager's vote.
 const VOTE_TIMEOUT: Duration = Duration::from_secs(5);
-/// How long tasks may take to end when the node leaves, beyond their own timeouts.
+/// How long a leaving node waits for its tasks to end. The tasks' longest stop time is added to
+/// this.
 const LEAVE_TIMEOUT: Duration = Duration::from_secs(30);
 /// How long a leaving node waits for the managers to unassign its tasks. The tasks' longest stop
 /// time is added to this.

@@ -185,10 +185,11 @@ impl Network {
         Ok(Self { probes, encryptor, running, mtu_discovery, distances })
     }
 
-    /// Watches the unresponsive peers that this node reports to all other nodes.
+    /// Returns a watch of the peers that do not answer data path probes. This node reports that set
+    /// to all other nodes.
     ///
-    /// Most peers are judged by unencrypted probes. Peers that accept no connections
-    /// (outbound-only) have no unencrypted path, so they are judged by encrypted probes.
+    /// For most peers the unencrypted probes decide. A peer that accepts no connections
+    /// (outbound-only) gets only encrypted traffic, so for it the encrypted probes decide.
     pub(super) fn silent(
         &self,
         records: watch::Receiver<Arc<RecordSet>>,

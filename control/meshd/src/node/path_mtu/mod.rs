@@ -74,7 +74,7 @@ impl MtuDiscovery {
         (Self { tunnel, searches, measured, advice }, run)
     }
 
-    /// Measures the paths to these peers again, and returns all measurements.
+    /// Measures the path MTU to these peers again. Returns the latest measurements of all peers.
     pub(super) async fn measure(&self, peers: BTreeSet<NodeNumber>) -> Measured {
         let (done, finished) = oneshot::channel();
         let searched = async {
@@ -92,8 +92,9 @@ impl MtuDiscovery {
         from: Option<NodeNumber>,
         request: LinkRequest,
     ) -> LinkResponse {
-        // Do not measure a path whose MTU is already known to be low. If this node's link is the
-        // cause, every peer will ask, and each would trigger a measurement.
+        // Do not measure again if the path to the asking peer is already known to have a low MTU.
+        // If this node's interface is the cause, every peer will ask, and each would trigger a
+        // measurement.
         let to_measure =
             from.filter(|peer| request.narrow && !self.measured.borrow().has_low_mtu(*peer));
         let measured = self.measure(to_measure.into_iter().collect()).await;
@@ -111,7 +112,8 @@ pub(super) fn is_on_vpn(ip: IpAddr) -> bool {
     })
 }
 
-/// Keeps the MTU warnings up to date. It calls peers periodically only while a path MTU is low.
+/// Keeps the MTU warnings up to date. To find the interface at fault, it asks peers for their MTUs.
+/// It repeats these calls periodically only while a path MTU is low.
 async fn explain(
     (own, vtep): (NodeNumber, IpAddr),
     mut measured: watch::Receiver<Measured>,

@@ -43,8 +43,8 @@ pub(crate) struct Inputs {
     /// be sending traffic to other nodes.
     pub(crate) traffic: watch::Receiver<u64>,
     pub(crate) encryptor: Arc<Encryptor>,
-    /// Tells the data plane the unencrypted path MTUs that are lower than the MTU of this node's
-    /// underlay interface.
+    /// Tells the data plane the MTU of the unencrypted path to each peer. A peer is listed only if
+    /// its path MTU is below the MTU of this node's underlay interface.
     pub(crate) limits: watch::Sender<BTreeMap<NodeNumber, Mtu>>,
 }
 
@@ -52,7 +52,8 @@ struct Driver {
     inputs: Inputs,
     paths: PathMtus,
     socket: Option<UdpSocket>,
-    /// The encrypted path MTUs. `encrypted_before` holds their values at the last check.
+    /// The MTU of the direct encrypted path to each peer. `encrypted_before` keeps the previous
+    /// values, to detect changes.
     encrypted: watch::Receiver<BTreeMap<NodeNumber, Mtu>>,
     encrypted_before: BTreeMap<NodeNumber, Mtu>,
     /// The callers that wait for a search to finish.

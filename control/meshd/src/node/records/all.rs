@@ -138,8 +138,9 @@ impl AllRecords {
                 drop(old);
                 versions.modify(Some(delta.clone()), |records| {
                     records.apply(delta);
-                    // Copy the nodes separately: behind NAT, their records switch between public
-                    // and private addresses without a delta.
+                    // Copy the node records as a whole. For peers behind the same NAT, this node
+                    // switches them between public and private addresses by itself, so no delta
+                    // reports that change.
                     if records.nodes != new.cluster.nodes {
                         records.nodes.clone_from(&new.cluster.nodes);
                     }
@@ -158,7 +159,8 @@ impl AllRecords {
         new
     }
 
-    /// A superset of the keys at which two versions differ, or `None` if they are not known.
+    /// Returns the keys of all records that differ between two versions, and possibly some more.
+    /// Returns `None` if the history of changes does not reach back to `old`.
     pub(crate) fn difference(&self, old: &Version, new: &Version) -> Option<BTreeSet<RecordKey>> {
         let mut keys = match Arc::ptr_eq(&old.cluster, &new.cluster) {
             true => BTreeSet::new(),

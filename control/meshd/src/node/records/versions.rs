@@ -17,7 +17,8 @@ use tokio::sync::watch;
 /// The maximum number of earlier versions that are kept. The data plane, the resolver and the
 /// encrypted link can each be reading a different one.
 const SPARES_MAX: usize = 3;
-/// The maximum number of deltas that a [`Spare`] may lag behind.
+/// The maximum number of deltas that are queued to bring an earlier version of the records (a
+/// [`Spare`]) up to date.
 const MISSED_MAX: usize = 256;
 /// The maximum number of keys in the [`History`].
 const KEYS_MAX: usize = 1024;
@@ -32,7 +33,8 @@ pub(crate) struct History(Arc<Mutex<Keys>>);
 
 #[derive(Debug, Default)]
 struct Keys {
-    /// Each key, with the revision that the records had before its delta.
+    /// The keys of the changed records, oldest change first. Each is paired with the record set's
+    /// revision just before that change.
     keys: VecDeque<(Revision, RecordKey)>,
     /// The history is incomplete up to and including this revision. It can list only the changes
     /// since a later revision.
@@ -40,8 +42,8 @@ struct Keys {
 }
 
 impl History {
-    /// Returns at least the keys of all records that have changed since `revision`, or `None` if
-    /// the history does not reach back so far.
+    /// Returns the keys of all records that have changed since `revision`, possibly with some extra
+    /// keys. Returns `None` if the history does not reach back that far.
     pub(crate) fn since(&self, revision: Revision) -> Option<BTreeSet<RecordKey>> {
         let Keys { keys, forgotten } = &*lock(&self.0);
         let later = keys.iter().rev().take_while(|(before, _)| *before >= revision);
@@ -50,8 +52,8 @@ impl History {
 
     fn add(&self, before: &RecordSet, delta: &Delta) {
         let Keys { keys, forgotten } = &mut *lock(&self.0);
-        // A delta that resets or drops a scope removes records without listing their keys, so the
-        // history must start over.
+        // A delta can reset or drop a whole scope, such as all records of one network. It does not
+        // list the keys that this removes, so the history must start over.
         if !delta.reset.is_empty() || !before.scopes.is_subset(&delta.scopes) {
             keys.clear();
             *forgotten = Some(before.revision);
@@ -77,8 +79,8 @@ impl Spare {
     fn catch_up(self, current: &RecordSet) -> RecordSet {
         let mut records = Arc::unwrap_or_clone(self.records);
         self.missed.into_iter().for_each(|delta| records.apply(Arc::unwrap_or_clone(delta)));
-        // Copy the nodes separately: behind NAT, their records switch between public and private
-        // addresses without a delta.
+        // Replaying the deltas is not enough for node records, so copy them. The record of a node
+        // behind NAT can switch between its public and private addresses without a delta.
         if records.nodes != current.nodes {
             records.nodes.clone_from(&current.nodes);
         }
@@ -87,7 +89,8 @@ impl Spare {
     }
 }
 
-/// The current records, and the spare versions from which the next version is built.
+/// The current version of the node's records, and a few earlier versions. An earlier version is
+/// updated and reused as the next one, which avoids copying all records.
 pub(crate) struct Versions {
     current: watch::Sender<Arc<RecordSet>>,
     /// Earlier versions for reuse, oldest first. They are accessed only under the lock of
@@ -98,9 +101,9 @@ pub(crate) struct Versions {
 
 impl Versions {
     pub(crate) fn new(records: RecordSet) -> Self {
-        // The data plane begins with empty records at `Revision::MIN`. The history lacks the keys
-        // of the records loaded from disk, so it must not claim to know the changes since that
-        // revision.
+        // The data plane starts with no records, and asks the history what has changed since
+        // `Revision::MIN`. The history does not list the records that were loaded from disk, so
+        // mark it as incomplete for that revision.
         let keys = Keys { forgotten: Some(Revision::MIN), ..Keys::default() };
         let history = History(Arc::new(Mutex::new(keys)));
         Self { current: watch::Sender::new(Arc::new(records)), spares: Mutex::default(), history }
@@ -123,7 +126,10 @@ impl Versions {
         self.modify(Some(delta.clone()), |records| records.apply(delta));
     }
 
-    /// Publishes a new version. `edit` must apply `delta`, and may change nodes and neighbours too.
+    /// Publishes a new version of the records, made by `edit`.
+    ///
+    /// `edit` must apply `delta`, because earlier versions are brought up to date by replaying it.
+    /// Beyond that, `edit` may change only `nodes` and `neighbours`.
     pub(crate) fn modify(&self, delta: Option<Delta>, edit: impl FnOnce(&mut RecordSet)) {
         // Freeing a version is slow, so discarded versions are dropped only after the new version
         // is published.
@@ -201,12 +207,13 @@ mod tests {
         for round in 0..1000 {
             let scope = Scope::Network(NETWORK);
             let mut upserts = vec![service(random_below(30), round)];
-            // Now and then, add so many upserts that the history overflows and forgets the other
-            // keys.
+            // Now and then, add `KEYS_MAX` more upserts, so that the history of changed records
+            // overflows and drops its earlier entries.
             upserts
                 .extend(vec![service(0, round); if random_below(100) == 0 { KEYS_MAX } else { 0 }]);
             let delta = Delta {
-                // Repeat some revisions, as real deltas do when they change only the scopes.
+                // Give some consecutive deltas the same revision. That happens in a real cluster
+                // when a delta changes only which scopes (groups of records) the node receives.
                 to: Revision::new(1 + round * 2 / 3).unwrap(),
                 reset: (random_below(100) == 0).then_some(scope).into_iter().collect(),
                 scopes: (random_below(100) > 0).then_some(scope).into_iter().collect(),

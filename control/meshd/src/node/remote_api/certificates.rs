@@ -40,7 +40,7 @@ struct Inputs {
 }
 
 impl ServerConfigs {
-    /// Returns the configuration for a connection to the address `local`.
+    /// Returns the TLS configuration for a client that connected to this host's address `local`.
     pub(super) fn get(&mut self, node: &Node, local: IpAddr) -> Result<Arc<ServerConfig>> {
         let (member, manager) = node.manager()?;
         let (root, former) = manager.raft.read(roots)?;

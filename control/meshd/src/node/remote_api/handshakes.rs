@@ -1,6 +1,7 @@
-//! The connections that are not authenticated yet. At the limit, the source address with the most
-//! connections loses its oldest one. Rejecting new connections instead would let idle connections
-//! lock everybody out.
+//! Limits the number of remote API connections that are not authenticated yet.
+//!
+//! At the limit, the source address with the most connections loses its oldest one. Rejecting new
+//! connections instead would let idle connections lock everybody out.
 
 use std::{
     cmp::Reverse,
@@ -23,7 +24,8 @@ impl<T: Send + 'static> PendingHandshakes<T> {
         Self { tasks: JoinSet::new(), waiting: Vec::new() }
     }
 
-    /// Runs `work` for a client. The work is aborted if the connection is evicted.
+    /// Spawns `work`, the handshake of a new connection. It is aborted if the connection is later
+    /// evicted to make room for another.
     pub(super) fn add(
         &mut self,
         client: SocketAddr,

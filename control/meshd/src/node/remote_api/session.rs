@@ -1,5 +1,8 @@
-//! A user's connection. The API gets one end of a socket pair and never the client's socket, so the
-//! session can close the connection even during a log stream or an `exec`.
+//! Serves one user's connection to the remote API.
+//!
+//! The API server gets one end of a socket pair, and this module copies bytes between the other end
+//! and the client. It can therefore disconnect a user whose login becomes invalid, even during a
+//! log stream or an `exec`.
 
 use std::{future::pending, io::ErrorKind, os::fd::AsFd as _, sync::Arc, time::Duration};
 
@@ -28,7 +31,8 @@ const QUORUM_GRACE: Duration = Duration::from_secs(3);
 /// How long output is still sent after a login becomes invalid, so that an admin who removes their
 /// own user still gets the response.
 const FLUSH: Duration = Duration::from_millis(200);
-/// How long a client has to read the end of the output and to close its side.
+/// After the API's output has ended, how long the client has to read the rest and close its side of
+/// the connection.
 const LINGER: Duration = Duration::from_secs(2);
 
 /// The user, rights and certificate with which a connection was admitted.
@@ -124,7 +128,8 @@ async fn relay(
     let (mut from_api, mut to_api) = io::split(api);
     let input = async {
         let copied = io::copy(&mut from_client, &mut to_api).await.map_err(|error| error.kind());
-        // Output continues after the client's input has ended, or the API has stopped reading it.
+        // The client has finished sending, or the API has stopped reading. The API may still have
+        // output, so wait forever: returning would end the session.
         if let Ok(_) | Err(ErrorKind::BrokenPipe) = copied {
             let _ = to_api.shutdown().await;
             pending::<()>().await;

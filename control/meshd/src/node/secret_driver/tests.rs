@@ -19,8 +19,9 @@ impl Fixture {
         let dir = std::env::temp_dir().join(format!("meshd-driver-{}-{name}", std::process::id()));
         fs::create_dir_all(&dir).unwrap();
         fs::write(dir.join("text"), format!("#!/bin/sh\n{script}\n")).unwrap();
-        // Copy the script with `install`: executing a file that this process wrote can fail with
-        // `ETXTBSY` while other tests fork.
+        // Let `install` create the executable. If this process wrote it, a child forked by another
+        // test could inherit the writable descriptor, and executing the file would fail with
+        // `ETXTBSY`.
         let copied = Command::new("install").args(["text", "d"]).current_dir(&dir).status();
         assert!(copied.unwrap().success());
         Self(Drivers::new(dir))

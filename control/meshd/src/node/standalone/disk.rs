@@ -60,15 +60,16 @@ impl Disk {
         }
         for id in expected {
             let container = damaged(&self.path(id), id, "the file is missing or empty");
-            // Ignore a failure to write the placeholder, since the daemon creates it again at its
-            // next start.
+            // Save a placeholder for the container whose file was lost. A failed write is harmless,
+            // since the daemon creates the placeholder again at its next start.
             let _ = self.create(&container);
             containers.push(container);
         }
         Ok(containers)
     }
 
-    /// Writes a container's first version. After an error the container has no file.
+    /// Creates a container's file, with the first version of its record. If that fails, no file is
+    /// left behind.
     pub(super) fn create(&self, container: &Container) -> io::Result<()> {
         if !self.0.is_dir() {
             fs::create_dir_all(&self.0)?;
@@ -77,9 +78,11 @@ impl Disk {
         self.replace(container).inspect_err(|_| drop(self.remove(container.id)))
     }
 
-    /// Appends a version. After an error the previous version stays valid.
+    /// Appends a new version of a container's record to its file. If that fails, the previous
+    /// version stays valid.
     pub(super) fn append(&self, container: &Container, sync: bool) -> io::Result<()> {
-        // The line break comes first, since a crash may have cut the last line short.
+        // Start with a line break. A crash may have left an incomplete last line in the file, and
+        // the new JSON must not become part of that line.
         let mut line = vec![b'\n'];
         serde_json::to_writer(&mut line, container)?;
         let mut file = OpenOptions::new().append(true).open(self.path(container.id))?;

@@ -1,4 +1,5 @@
-//! Why a request for a standalone container fails. [`super::api`] gives each reason its status.
+//! The errors of API requests about standalone containers. [`super::api`] maps each to an HTTP
+//! status.
 
 use std::io;
 

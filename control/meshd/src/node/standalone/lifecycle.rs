@@ -107,8 +107,8 @@ impl Standalone {
     pub(super) async fn stop_container(&self, slot: &Slot, stop: Stop) -> Result<bool> {
         let has_stopped = self.end_run(slot, stop).await?;
         if has_stopped {
-            // Take the container's lock, so that the `stop` event follows the events of the exit,
-            // such as `die`.
+            // Wait for the container's lock, so that `stop` is emitted after the events that report
+            // the exit, such as `die`.
             self.emit(&slot.edit().await.draft, "stop", []);
         }
         // Wait until a `--rm` container is gone, since scripts reuse its name right after stopping

@@ -154,8 +154,8 @@ impl Standalone {
         self.networks.lease(holder, &spec.networking).await
     }
 
-    /// Writes an edited container to disk. Use this for a change that may take effect only if it
-    /// survives a restart of the daemon.
+    /// Writes an edited container to disk. Use this if the change must be abandoned when the write
+    /// fails, and `save_or_warn` otherwise.
     async fn save(&self, edit: &Edit<'_>) -> Result<(), ContainerError> {
         let before = edit.slot.get();
         if edit.draft == *before {
@@ -196,10 +196,12 @@ impl Standalone {
     }
 }
 
-/// The containers that the agent knows, and that should therefore have a record.
+/// The standalone containers that the agent knows, and that must therefore have a record in the
+/// local store.
 ///
-/// A record is synced before the agent gets the container, and is deleted last. So a missing record
-/// means damage, and the container's files must not be removed as leftovers.
+/// The record is synced to disk before the agent gets the container, and is deleted only after
+/// everything else. So if a record is missing, the store is damaged, and the container's files must
+/// not be removed as leftovers.
 fn expected_containers(agent: &AgentHandle) -> BTreeSet<TaskId> {
     let view = agent.snapshot();
     let tasks = view.tasks.values().map(|task| &task.assignment);
@@ -216,8 +218,8 @@ async fn recover(agent: &AgentHandle, containers: &mut [Container]) -> anyhow::R
     let (view, executor) = (agent.snapshot(), agent.executor());
     let known = view.tasks.iter().filter(|(_, task)| task.netns.is_some());
     let mut alive: BTreeSet<TaskId> = known.map(|(id, _)| *id).collect();
-    // If the agent has lost a container's assignment, its view lacks the container even if that
-    // still runs. In that case, ask the executor what is running.
+    // A container that is stored as active may be unknown to the agent, if the agent lost its
+    // assignment. It may still be running, so ask the executor.
     if containers.iter().any(|it| it.state.phase.is_active() && view.get(it.id).is_none()) {
         let found = executor.list().await.context("listing this node's containers")?;
         let running = found.iter().filter(|(_, state)| matches!(state, FoundState::Running { .. }));

@@ -263,8 +263,8 @@ impl Surroundings for Host<'_> {
     }
 
     fn is_bound(&self, protocol: Protocol, at: SocketAddr) -> bool {
-        // Skip the test bind for `::`, since it would also conflict with IPv4 sockets. The data
-        // plane checks that address later.
+        // A port is tested by trying to bind it. Skip that for `::`, because a dual-stack bind also
+        // fails if only IPv4 uses the port. The data plane detects conflicts on `::` later.
         if at.is_ipv6() && at.ip().is_unspecified() {
             return false;
         }

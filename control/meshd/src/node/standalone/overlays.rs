@@ -15,8 +15,8 @@ use tokio::time::sleep;
 use super::Standalone;
 use crate::node::attachments::Attached;
 
-/// How often the containers' leases are compared with those that the managers granted. Each
-/// comparison retries the steps that failed.
+/// How often the overlay leases that containers use are compared with the leases that the managers
+/// granted. Each comparison retries any release or renewal that failed earlier.
 const COMPARE_EVERY: Duration = Duration::from_secs(30);
 
 /// Builds the request for a container's overlay leases, or returns `None` if it is on no overlay
@@ -73,14 +73,15 @@ async fn compare(store: &Arc<Standalone>, attached: &Attached) {
         disconnect_all(store).await;
     }
     let (held, leased) = (held(store), attached.containers());
-    // Release the leases that no running container uses. Their containers stopped before the node
-    // had resumed its membership, or the daemon died while starting them.
+    // Release the overlay leases that no running container uses. Such a lease is left over if its
+    // container stopped before the node had resumed its cluster membership, or if the daemon died
+    // while starting the container.
     let unused = Vec::from_iter(leased.keys().copied().filter(|task| !held.contains_key(task)));
     join_all(unused.into_iter().map(|task| store.networks.release_overlays(task))).await;
     for (task, leases) in held {
-        // Skip a container that a reboot has stopped. It holds its leases only until the agent
-        // reports its exit. If no manager is reachable, renewing them would fail and disconnect the
-        // container from its overlays for good.
+        // Do not renew the overlay leases of a container that a reboot has stopped: they are
+        // released once the agent reports its exit. With no manager reachable, the renewal would
+        // fail and disconnect the container from its overlays for good.
         let keeps_running = store
             .slot(task)
             .is_ok_and(|slot| slot.get().assignment().desired == TaskState::Running);
@@ -89,8 +90,8 @@ async fn compare(store: &Arc<Standalone>, attached: &Attached) {
         }
         let Err(error) = store.rewire(task, |_| Ok(())).await else { continue };
         tracing::warn!(%task, %error, "cannot renew a container's overlay leases");
-        // If the lease is gone, disconnect the container, since the managers may give its addresses
-        // to others.
+        // If the managers no longer lease overlay addresses to the container, disconnect it, since
+        // they may give those addresses to others.
         if !attached.containers().contains_key(&task) {
             disconnect(store, task).await;
         }
@@ -112,8 +113,8 @@ async fn disconnect_all(store: &Arc<Standalone>) {
 }
 
 async fn disconnect(store: &Arc<Standalone>, task: TaskId) {
-    // Find the overlays in the leases, not in the container's spec. The spec lacks the id of a
-    // network that was created after the container.
+    // List the container's overlay networks from its leases, not from its spec. If a network was
+    // created after the container, the spec does not have that network's id.
     let joins = store.networks.state().held().get(&task).map(|held| held.joins.clone());
     let overlays = Vec::from_iter(joins.into_iter().flatten().filter(Join::is_overlay));
     let leave = move |wanted: &mut NetworkRequest| {

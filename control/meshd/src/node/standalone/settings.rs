@@ -52,8 +52,8 @@ impl Standalone {
         Ok(())
     }
 
-    /// Changes a container's networks. The leases of a running container are renewed even if
-    /// `change` changes nothing.
+    /// Applies `change` to a container's network settings. If the container is running, its address
+    /// leases are requested again, even if the settings stay the same.
     pub(super) async fn rewire(
         &self,
         id: TaskId,
@@ -74,8 +74,8 @@ impl Standalone {
         let before = edit.slot.get();
         edit.draft.leased = self.lease(&edit.draft).await?;
         let Err(error) = self.plug(edit, &before).await else { return Ok(()) };
-        // Roll back. The old leases must be requested again, since another container may have taken
-        // them meanwhile.
+        // Roll back. The edit may have released the old leases, and another container may have
+        // taken them since, so request them again.
         let leased = self.lease(&before).await.unwrap_or_else(|error| {
             tracing::warn!(task = %before.id, %error, "cannot restore a container's networks");
             edit.draft.leased.clone()
@@ -90,8 +90,9 @@ impl Standalone {
         self.save(edit).await?;
         self.publish(edit);
         let task = edit.draft.assignment();
-        // There is nothing to wait for if the leases are unchanged, or if the container is
-        // stopping, since the agent does not attach it then.
+        // Wait for the agent to attach the container's new interfaces, except in two cases.
+        // Unchanged leases need no new interfaces, and the agent does not attach a container that
+        // is stopping.
         if task.leases == before.leased.leases || task.desired != TaskState::Running {
             return Ok(());
         }

@@ -16,7 +16,8 @@ pub(super) struct Slot {
     changing: Mutex<()>,
 }
 
-/// An exclusive lock on a container. Dropping it discards unpublished changes.
+/// An exclusive lock on a container, with a `draft` copy to modify. Readers see the changes only
+/// once the draft is published. Dropping the lock before that discards them.
 pub(super) struct Edit<'a> {
     pub(super) slot: &'a Slot,
     pub(super) draft: Container,

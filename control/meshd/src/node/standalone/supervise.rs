@@ -1,6 +1,8 @@
-//! Handles what happens to a container without a request: it starts running or exits, its restart
-//! policy applies, and its removal completes. Each container has one supervisor. It acts only on
-//! the stored state, so it can continue after a restart of the daemon.
+//! Handles the changes of a standalone container that happen outside API requests: its process
+//! starts or exits, its restart policy restarts it, or its removal completes.
+//!
+//! Each container has one supervisor. The supervisor acts only on the stored state, so it can
+//! continue after a restart of the daemon.
 
 use std::sync::Arc;
 
@@ -57,8 +59,9 @@ impl Standalone {
     async fn take_report(&self, slot: &Slot, task: &TaskView, reported: Verdict) {
         let mut edit = slot.edit().await;
         let events = edit.draft.observe(task.assignment.run().unwrap_or_default(), &task.status);
-        // Save before releasing the leases, so that no two records on disk claim the same lease.
-        // Release before publishing, so that a client that sees the exit finds the ports free.
+        // Save the container's state before releasing its addresses and ports, so that no two
+        // containers on disk claim the same ones. Release them before clients can see the new
+        // state, so that a client that sees the exit finds the ports free.
         self.save_or_warn(&edit).await;
         let container = &edit.draft;
         if !container.state.phase.is_active() {

@@ -36,7 +36,7 @@ use crate::{
 /// The maximum number of open requests across all tasks. It stays within the HTTP/2 stream limit of
 /// one connection to a manager.
 const REQUESTS_MAX: usize = 240;
-/// A manager that takes longer to accept a request is skipped.
+/// How long a manager may take to accept a request before the next manager is tried.
 const CALL_TIMEOUT: Duration = Duration::from_secs(4);
 /// How long a request is retried. This outlasts an election.
 const RETRY_FOR: Duration = Duration::from_secs(10);
@@ -132,8 +132,8 @@ async fn ask(
 ) -> Result<Opened, CallError> {
     let broken = |why| CallError::Broken { route: Route::TaskApi, address, why };
     let mut parts = client.task_api(address, request, CALL_TIMEOUT).await?;
-    // There is no timeout here, since some API routes wait for every node. If the manager dies
-    // meanwhile, the connection's pings detect it.
+    // Wait for the response without a timeout, because some API routes query every node and can be
+    // slow. If the manager dies meanwhile, the connection's keepalive pings fail and end the wait.
     let first = parts.next().await.map_err(|error| broken(error.to_string()))?;
     let Some(TaskApiOutput::Head { status, headers }) = first else {
         return Err(broken("the manager sent no response".to_owned()));
@@ -142,7 +142,9 @@ async fn ask(
     Ok((headers.iter().fold(head, |head, (name, value)| head.header(name, &value[..])), parts))
 }
 
-/// Reads a response independently of the task's connection, so that a stalled task can be cut off.
+/// Reads the manager's response into a channel in the background. If the requesting container stops
+/// reading for [`STALL_TIMEOUT`], the response is abandoned, which frees `permit` for other
+/// requests.
 fn read_ahead(
     mut parts: FrameReader<TaskApiOutput>,
     permit: OwnedSemaphorePermit,

@@ -33,8 +33,8 @@ use self::forward::Forwarder;
 use super::Node;
 use crate::service;
 
-/// The API with which a manager answers tasks. The reference is weak to avoid a cycle, since the
-/// API holds the node.
+/// Holds the `Api` with which a manager answers requests from tasks' read-only sockets. The
+/// reference is weak because the node holds this slot and the `Api` holds the node.
 pub(super) type ApiSlot = Arc<OnceLock<Weak<Api>>>;
 
 /// The listener behind the read-only sockets of this node's tasks.
@@ -46,8 +46,10 @@ pub struct TaskApi {
 }
 
 impl TaskApi {
-    /// Binds a root-only socket beside the API's `socket`, at a path that is three bytes longer. If
-    /// that path exceeds the kernel's limit, the daemon runs without the tasks' read-only sockets.
+    /// Binds the listener behind the tasks' read-only API sockets. Only root can connect to it.
+    ///
+    /// Its path is the API's `socket` plus `.ro`. If that is too long for a Unix socket, the daemon
+    /// logs a warning and runs without the listener.
     ///
     /// # Errors
     /// The socket cannot be created.
@@ -68,7 +70,8 @@ impl TaskApi {
     pub async fn serve(self, node: Arc<Node>) {
         let api = Arc::new(Api::new(Arc::clone(&node) as _));
         node.machine.task_api.get_or_init(|| Arc::downgrade(&api));
-        // Without a listener, a manager still needs `api` to answer the tasks of other nodes.
+        // Even without a listener, do not return: that would drop `api`, which a manager needs to
+        // answer the requests that other nodes forward for their tasks.
         let Some(listener) = &self.listener else { return std::future::pending().await };
         let forwarder = Arc::new(Forwarder::new(node));
         // No connection limit is needed here, since each shim limits the connections of its task.

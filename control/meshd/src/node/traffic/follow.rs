@@ -35,7 +35,8 @@ pub(super) struct Following {
 struct Follower {
     request: ConnectionsRequest,
     batches: mpsc::Sender<ConnectionBatch>,
-    /// Lost events that have not been reported to this follower yet.
+    /// The number of events that were lost since the last batch. The next batch reports it to the
+    /// stream's reader.
     lost: u64,
 }
 
@@ -99,7 +100,8 @@ impl Monitor {
         Ok(receiver)
     }
 
-    /// Passes the queued events to all followers. Returns false once the subscription has ended.
+    /// Passes the queued connection events to every stream that follows them. Returns false if no
+    /// stream is left, which ends the subscription to the events.
     async fn distribute(&self) -> bool {
         let state = self.state.lock().await;
         let mut following = self.following();

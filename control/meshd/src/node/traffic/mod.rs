@@ -31,13 +31,14 @@ use super::{
     records::AllRecords,
 };
 
-/// The interval, in periodic readings of the counters, at which idle counters and unused workload
-/// names are removed.
+/// Idle connection counters and unused workload names are removed once per this many periodic
+/// readings of the counters.
 const CLEAN_EVERY: u64 = 6;
 /// How long after [`expect_probes`] the test connections of `doctor` and `trace` may begin.
 const PROBE_WINDOW: Duration = Duration::from_secs(60);
-/// The minimum pause after refreshing the workloads' names: a fixed time, and a multiple of the
-/// time that the refresh took. The longer of the two applies.
+/// Limits the CPU time spent on refreshing the workload names that flow reports show. After a
+/// refresh, the node pauses for the refresh's duration times the second value. The first value is
+/// the minimum pause.
 const LEARN_PAUSE: (Duration, u32) = (Duration::from_millis(250), 200);
 
 /// Keeps the coming test connections of `doctor` or `trace` out of the flow history. Otherwise
@@ -89,7 +90,8 @@ pub(super) struct Monitor {
     /// An async mutex, since it is held while the kernel's counters are read, and waiting that long
     /// must not block a thread of the runtime.
     state: Arc<tokio::sync::Mutex<State>>,
-    /// Set only while connections are streamed to a manager. Lock it after `state`.
+    /// Set only while this node streams reports of individual connections to a manager. To hold
+    /// both locks, take `state` first.
     following: Mutex<Option<follow::Following>>,
 }
 
@@ -132,8 +134,8 @@ impl Monitor {
     /// service pairs that get metrics.
     pub(super) async fn run(self: Arc<Self>, sources: Sources, state_dir: PathBuf, pairs: usize) {
         let path = state_dir.join(FLOW_NAMES);
-        // Ignore a missing or damaged file. Only the names of removed services are lost, since the
-        // other names are learned again.
+        // Load the workload names that flow reports show. Ignore a missing or damaged file: that
+        // loses only the names of removed services, since the others are learned again.
         let bytes = tokio::fs::read(&path).await.unwrap_or_default();
         let mut saved: WorkloadNames = serde_json::from_slice(&bytes).unwrap_or_default();
         self.state.lock().await.names.restore(saved.clone());

@@ -8,9 +8,11 @@ use mesh_types::record::{NodeRecord, RecordSet};
 use super::Finding;
 use crate::node::{address::is_local, member::Member};
 
-/// Checks whether this machine has a peer's address, and returns the finding and that address.
-/// Packets for such a peer would never leave this machine, so only peers that do not answer probes
-/// are checked.
+/// Checks whether another node's IP address is also configured on this machine. Returns the warning
+/// and the address.
+///
+/// Probes to such a node never leave this machine, so it cannot answer them. It is therefore enough
+/// to check the peers that do not answer.
 pub(super) fn poll(member: &Member, records: &RecordSet) -> Option<(Finding, IpAddr)> {
     let silent = &*member.probes.withdrawn.borrow() | &*member.encryptor.silent().borrow();
     let own = records.nodes.get(&member.identity().number)?;
@@ -24,11 +26,11 @@ pub(super) fn poll(member: &Member, records: &RecordSet) -> Option<(Finding, IpA
     Some((Finding::new(Kind::AddressConflict, 1, address, &text).with_peer(peer.id), address))
 }
 
-/// Returns an address of `peer` that this machine also has.
+/// Returns an address of `peer` that is also configured on this machine.
 ///
 /// A lost peer with this node's name is skipped, since it may be this machine from before it
-/// rejoined. An address in this node's own record is skipped too: the managers see that conflict
-/// themselves, and only they know whether both daemons run.
+/// rejoined. The addresses that this node advertises are skipped too. The managers see such a
+/// duplicate in the store, and only they know whether both daemons are running.
 fn shared(
     own: &NodeRecord,
     peer: &NodeRecord,

@@ -20,10 +20,11 @@ use crate::{
 
 /// The timeout for connecting to a manager. It allows for the loss of the first packet.
 const CONNECT_TIMEOUT: Duration = Duration::from_millis(1500);
-/// How often, in polls, this node tests the ports of the managers other than its session's manager.
+/// The number of polls (one each second) between tests of whether this node can connect to each
+/// manager. The manager with which the node has its session needs no test.
 const TRY_EVERY: u64 = 4;
-/// In large clusters each node tests the managers' ports less often, so that a manager gets about
-/// this many connection attempts per poll from all nodes together.
+/// About how many test connections a manager should get per poll (one second) from all nodes
+/// together. In a large cluster, each node tests less often to stay within this number.
 const ATTEMPTS_PER_POLL: u64 = 10;
 /// The largest tolerated difference between clocks.
 const SKEW_MS: u64 = 2000;
@@ -75,9 +76,12 @@ impl Contact {
     }
 }
 
-/// Returns a lower bound on how far this node's clock is ahead of a manager's (negative if behind),
-/// or `None` if that is within `SKEW_MS`. The manager may have read its clock at any time between
-/// request and response, so a slow response is never mistaken for a wrong clock.
+/// Returns how many milliseconds this node's clock is ahead of a manager's (negative if behind), or
+/// `None` if the difference is within `SKEW_MS`.
+///
+/// The manager may have read its clock at any time between the request and the response. This
+/// assumes the time that gives the smallest difference, so a slow response is never mistaken for a
+/// wrong clock.
 fn skew(sent_ms: u64, manager_ms: u64, answered_ms: u64) -> Option<i64> {
     let (ahead, behind) =
         (sent_ms.saturating_sub(manager_ms), manager_ms.saturating_sub(answered_ms));
@@ -88,7 +92,8 @@ fn skew(sent_ms: u64, manager_ms: u64, answered_ms: u64) -> Option<i64> {
     }
 }
 
-/// Tests the managers' ports, since a session proves only that one manager is reachable.
+/// Checks that this node can connect to every manager. The node's session does not show that, since
+/// it uses only one manager.
 #[derive(Debug, Default)]
 pub(super) struct Managers {
     attempts: JoinSet<(SocketAddr, Option<ErrorKind>)>,
@@ -169,9 +174,10 @@ impl Managers {
         found
     }
 
-    /// Collects the finished connection attempts, and starts new ones to the failing managers, or
-    /// to all managers if `due`. `managers` maps each manager's advertised address to the address
-    /// to connect to.
+    /// Collects the finished connection attempts, and starts new ones. If the periodic check is
+    /// `due`, all managers are tried. Otherwise only the failing managers are.
+    ///
+    /// `managers` maps each manager's advertised address to the address to connect to.
     fn try_ports(
         &mut self,
         client: &RpcClient,

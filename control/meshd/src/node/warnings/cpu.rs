@@ -9,10 +9,12 @@ use mesh_types::{TaskId, task::TaskState, usage::UsageRequest};
 use super::Finding;
 use crate::node::{clock, containers::usage_of, member::Member};
 
-/// The interval, in polls, at which the tasks' CPU usage is read.
+/// The node polls for warnings regularly, but reads the tasks' CPU usage only once in this many
+/// polls.
 const READ_EVERY: u64 = 5;
 
-/// The recent throttling of the tasks that have a CPU limit, and the latest findings.
+/// Tracks how much the kernel has recently throttled each task that has a CPU limit, and caches the
+/// resulting warnings.
 #[derive(Debug, Default)]
 pub(super) struct CpuLimits {
     tasks: BTreeMap<TaskId, Throttling>,

@@ -31,21 +31,23 @@ use crate::{
     pki,
 };
 
-/// The interval, in polls, at which the usage of disks and kernel tables is read.
+/// The usage of disks and kernel tables is read only once in this many calls of `Machine::poll`.
 const READ_EVERY: u64 = 3;
 /// A disk is nearly full if its free space is below both this many bytes and 5 % of its size.
 const DISK_FREE: u64 = 1 << 30;
-/// How long before its expiry a root certificate gets a warning. Replacing it needs an operator.
+/// Managers start to warn this long before the root certificate expires, because an operator must
+/// replace it by hand.
 const ROOT_NOTICE: Duration = Duration::from_secs(30 * 24 * 3600);
 
-/// The cached findings that are not recomputed at every poll.
+/// Finds problems of this machine, such as a nearly full disk. Caches the findings that are not
+/// recomputed at every poll.
 #[derive(Default)]
 pub(super) struct Machine {
     read: Vec<Finding>,
     routes: Option<watch::Receiver<HostRoutes>>,
-    /// Each subnet of this node's networks, as the network's name, the subnet, and whether the
-    /// network is `ingress`. `overlapping` has the findings about host routes that overlap these
-    /// subnets.
+    /// The subnets that were last checked for overlaps with host routes. Each entry is a network's
+    /// name, one of its subnets, and whether it is the ingress network. `overlapping` has the
+    /// results.
     networks: Vec<(String, IpNetwork, bool)>,
     overlapping: Vec<Finding>,
     /// The cached expiry times of this node's certificate and of the last root in its trust list,
@@ -140,7 +142,8 @@ impl Machine {
             );
             Finding::new(Kind::Certificate, 1, "own", &text)
         });
-        // The root belongs to the whole cluster, so only managers warn about it.
+        // The root certificate belongs to the whole cluster, so only managers warn about its
+        // expiry.
         let root = root.filter(|end| *end < now + ROOT_NOTICE && member.manager().is_some());
         let root = root.map(|end| {
             let text = format!(
@@ -184,7 +187,8 @@ fn disks(dirs: &[PathBuf]) -> Vec<Finding> {
     dirs.iter().filter_map(check).collect()
 }
 
-/// Checks bytes and inodes, each given as free and total. Some file systems count no inodes.
+/// Returns a warning if a disk is nearly out of space or inodes. Both tuples are `(free, total)`. A
+/// file system that does not count inodes reports a total of 0, and gets no inode warning.
 fn check_disk(dir: &Path, (free, size): (u64, u64), inodes: (u64, u64)) -> Option<Finding> {
     let threshold = if free < DISK_FREE.min(size / 20) {
         "5 % of its space"

@@ -1,8 +1,9 @@
 //! Detects problems on this node by polling once a second. Most checks only read state that the
 //! node already has.
 //!
-//! Every change of a warning goes into the raft log. So a problem must last for some polls before
-//! it becomes a warning, and the figures in its text are not updated at every poll.
+//! Every change of a warning costs an entry in the raft log. To keep changes rare, a problem must
+//! last for several polls before it becomes a warning, and the numbers in a warning's text are
+//! refreshed only now and then.
 
 mod conflict;
 mod contact;
@@ -33,7 +34,8 @@ use crate::gossip::update;
 /// The poll interval. Durations are counted in polls instead of by the clock, so that time in which
 /// the daemon was suspended does not count.
 const POLL_INTERVAL: Duration = Duration::from_secs(1);
-/// The text of a warning stays unchanged for this many polls.
+/// The number of polls between updates of a warning's text. Updates are kept rare because each one
+/// is written to the raft log.
 const STABLE_POLLS: u64 = 30;
 /// The interval, in polls, at which unchanged warnings about peers are sent to the managers again.
 const REPEAT_EVERY: u64 = 4;
@@ -66,12 +68,14 @@ impl Finding {
 
 type Key = (String, Option<ServiceId>, Option<NodeId>, String);
 
-/// The current findings, each with its count of consecutive polls and its warning, if it has one.
+/// The problems that the latest poll found. Each entry counts the consecutive polls that found the
+/// problem. Once the problem has lasted long enough, the entry also holds the published warning.
 #[derive(Debug, Default)]
 struct ActiveFindings(BTreeMap<Key, (u64, Option<NodeWarning>)>);
 
 impl ActiveFindings {
-    /// Records the findings of one poll. Returns the warnings that began or ended with it.
+    /// Records the problems that one poll has found. Returns the warnings that this poll raised or
+    /// cleared.
     fn record(&mut self, found: Vec<Finding>) -> Vec<(Action, NodeWarning)> {
         let (mut before, mut changes) = (std::mem::take(&mut self.0), Vec::new());
         for Finding { warning, detail, polls } in found {
@@ -133,8 +137,8 @@ pub(super) async fn run(member: Weak<Member>, sinks: WarningSinks) {
             found.extend(tasks.poll(&member, &records, poll).await);
             found.extend(cpu_limits.poll(&member, poll).await);
             if let Some((finding, address)) = conflict::poll(&member, &records) {
-                // The address conflict explains why peers do not answer, so drop the warnings about
-                // single peers.
+                // This machine has the same address as another node. That explains why peers do not
+                // answer, so report only the conflict and drop the warnings about individual peers.
                 found.retain(|it| it.warning.peer.is_none());
                 found.push(finding);
                 shared = Some(address);
@@ -163,8 +167,8 @@ fn report(reported: &mut Vec<NodeWarning>, warnings: &[NodeWarning], poll: u64) 
     is_due || before != *reported
 }
 
-/// Whether a warning is sent to the managers. The warning that the node has no session is not sent,
-/// since it no longer applies once a manager can be told.
+/// Whether a warning is sent to the managers. The only exception is the warning that this node has
+/// no session with a manager: by the time it could be delivered, it would no longer be true.
 fn is_reported(warning: &NodeWarning) -> bool {
     warning.kind != Kind::NoSession.name()
 }
@@ -177,8 +181,8 @@ impl WarningSinks {
             Action::Create | Action::Update => tracing::warn!(kind, reason, "a warning"),
         }
         let identity = member.identity();
-        // On a manager, a warning that is sent to the managers already appears among the cluster's
-        // events, so a local event would duplicate it.
+        // A warning that is reported to the managers becomes a cluster event. A manager's event
+        // stream includes cluster events, so a local event would show the warning twice there.
         if identity.role == Role::Manager && is_reported(&warning) {
             return;
         }

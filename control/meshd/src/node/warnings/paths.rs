@@ -10,8 +10,9 @@ use mesh_types::{
 use super::Finding;
 use crate::node::{encryption::Obstacle, member::Member};
 
-/// For how many polls a path must fail before this node warns about it. If no node can reach the
-/// peer, this delay lets the leader report that first, which is more useful.
+/// How many checks, one per second, must find a peer unreachable before this node warns about it.
+/// If no node can reach the peer, this delay lets the leader report that first, which is more
+/// useful.
 const POLLS: u64 = 5;
 /// The maximum number of peers whose paths this node warns about. If more peers are unreachable,
 /// this node itself is cut off, which the leader reports.
@@ -64,9 +65,11 @@ pub(super) fn silent(member: &Member, records: &RecordSet) -> Vec<Finding> {
     peers.filter_map(|number| silent(records.nodes.get(number)?)).take(PEERS_MAX).collect()
 }
 
-/// Finds the paths that keep losing packets. The warning omits the loss rate, since each change of
-/// its text is a write to the raft log. Identical texts also let all nodes' warnings about one peer
-/// be shown as one line.
+/// Returns a warning for each peer whose path keeps losing packets.
+///
+/// The text omits the loss rate, because each change of a warning's text costs a write to the raft
+/// log. Without the rate, all nodes also use the same text for a peer, so their warnings can be
+/// shown as one line.
 pub(super) fn lossy(member: &Member, records: &RecordSet) -> Vec<Finding> {
     let (encrypted, clear) = (member.encryptor.lossy(), member.probes.lossy.borrow().clone());
     let finding = |number: &NodeNumber| {

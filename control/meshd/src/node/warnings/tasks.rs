@@ -1,4 +1,5 @@
-//! Warnings about running tasks: closed ports, process limits, and DNS.
+//! Warnings about running tasks: published ports that a task does not listen on, process limits,
+//! and failing or rate-limited DNS queries.
 
 use std::{collections::BTreeMap, net::IpAddr, path::Path, sync::Arc};
 
@@ -19,9 +20,9 @@ use crate::node::{containers::usage_of, member::Member};
 
 /// The minimum number of polls before a task without findings is inspected again.
 const REVISIT_AFTER: u64 = 5;
-/// How many tasks one poll inspects at most, which keeps its cost independent of the number of
-/// tasks. The first limit is for tasks that had no problem at their last inspection. The second is
-/// for all other tasks.
+/// The maximum numbers of tasks that one poll for warnings inspects, so that a poll's cost does not
+/// grow with the number of tasks. The first limit is for tasks that had no problem at their last
+/// inspection. The second is for new tasks and tasks that had a problem.
 const VISITS: (usize, usize) = (4, 16);
 /// A task counts as rate-limited for this many polls after one of its DNS queries was dropped.
 const LIMITED: u64 = 5;
@@ -29,11 +30,13 @@ const LIMITED: u64 = 5;
 /// The state of the task checks between polls.
 #[derive(Debug, Default)]
 pub(super) struct Tasks {
-    /// The poll in which each task was last inspected, and the findings.
+    /// For each task, the number of the poll that last inspected it, and the problems that this
+    /// poll found.
     visited: BTreeMap<TaskId, (u64, Vec<Finding>)>,
     /// Each task's count of dropped DNS queries, and the poll in which it last grew.
     limited: BTreeMap<TaskId, (u64, Option<u64>)>,
-    /// Whether an earlier poll has read the resolver's status.
+    /// Whether an earlier poll has read the resolver's counts of dropped queries. The first reading
+    /// is only a baseline, and causes no warning.
     has_baseline: bool,
 }
 
@@ -117,7 +120,8 @@ impl Tasks {
             found.push(Finding::new(Kind::DnsServer, 1, problem, &text).with_service(service));
         }
         self.limited.retain(|task, _| status.limited.contains_key(task));
-        // Drops that the resolver counted before this daemon started do not cause a warning.
+        // The resolver's counts of rate-limited queries may predate this daemon. So take the first
+        // reading as a baseline, and warn only about later increases.
         let has_baseline = std::mem::replace(&mut self.has_baseline, true);
         for (task, dropped) in &status.limited {
             let before = if has_baseline { 0 } else { *dropped };
