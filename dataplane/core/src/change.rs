@@ -29,9 +29,11 @@ use crate::{
     tables::{Form, TableCache, Tables},
 };
 
-/// The full state is recomputed if more than this many services have changed, and they are also
-/// more than a third of all. A service counts once for each of its networks. That is faster than a
-/// [`Change`], which computes each changed service twice: before and after.
+/// The number of changed services above which the full desired state is recomputed, provided that
+/// over a third of all services changed. A service counts once for each of its networks.
+///
+/// With so many changes, recomputing is faster than an incremental [`Change`], which computes each
+/// changed service twice: before and after.
 const GROUPS_THRESHOLD: usize = 100;
 
 /// The part of the desired state that a change concerns.
@@ -98,8 +100,11 @@ impl Change {
         change.is_independent_of(full).then_some(change)
     }
 
-    /// Whether the change can be applied without recomputing the rest of `full`. The rest must not
-    /// affect the changed objects, and must not already use a key that the change adds.
+    /// Whether the change can be applied without recomputing the full desired state, `full`.
+    ///
+    /// The change was computed from a subset of the records, so the other records must not
+    /// interfere with it. Each object in `before` must have the same value in `full`, and each key
+    /// that the change adds must still be free in `full`.
     fn is_independent_of(&self, full: &Desired) -> bool {
         let old_keys: BTreeSet<Key> = keys(&self.before).collect();
         let is_taken =
@@ -150,8 +155,9 @@ impl Change {
         let former = std::mem::replace(&mut tables.granted, forms);
         for (index, (service, &form)) in full.services.iter().zip(&tables.granted).enumerate() {
             if !changed.contains(&index) {
-                // If `MAGLEV` is short of space, a table may be smaller than the size that it was
-                // granted, so compare with the actual table.
+                // An unchanged service joins the change if its backend table gets a new kind or
+                // size. When the `MAGLEV` map is short of space, the installed table may be smaller
+                // than the size granted in `former`, so compare with the installed table.
                 let current =
                     if tables.cramped { tables.form_of(service) } else { Some(former[index]) };
                 if current == Some(form) {
@@ -321,9 +327,11 @@ fn differing<K: Ord + Copy, V: PartialEq>(old: &BTreeMap<K, V>, new: &BTreeMap<K
     }
 }
 
-/// Finds the interfaces that were attached, detached or closed to new flows, and returns the keys
-/// that their endpoint records could have. A key includes the network's id, so each interface is
-/// paired with every network.
+/// Finds the task interfaces that were attached, detached or closed to new flows, and returns the
+/// possible keys of their endpoint records.
+///
+/// A key is a network id and an endpoint id. Only the endpoint id is taken from the interface, and
+/// it is paired with every network.
 fn changed_interfaces(old: &Input, new: &Input) -> Vec<EndpointKey> {
     let mut keys = Vec::new();
     for (one, other) in [(old.attachments, new.attachments), (new.attachments, old.attachments)] {
@@ -336,15 +344,15 @@ fn changed_interfaces(old: &Input, new: &Input) -> Vec<EndpointKey> {
     keys
 }
 
-/// Copies the records that are needed to compute `groups`, each of which is a service on one
-/// network.
+/// Copies the subset of the records that is needed to compute the desired state of `groups`. A
+/// group is a service on one network.
 ///
-/// The node's own objects also need the nodes, the networks and the local endpoints. They further
-/// depend on whether any endpoint has an IPv6 address that is routed from outside the cluster, so
-/// one such endpoint is copied too.
+/// `desired` always computes this node's own kernel objects too, so the subset includes all nodes,
+/// all networks and the local endpoints. Those objects also depend on whether any endpoint has an
+/// IPv6 address that is routed from outside the cluster, so one such endpoint is copied as well.
 ///
-/// Endpoints are found through `full.index`. It is up to date except for the `changed` endpoints,
-/// which all belong to `groups`.
+/// Endpoints are looked up in `full.index`. That index is out of date only for the `changed`
+/// endpoints, which all belong to `groups`.
 fn excerpt(
     input: &Input,
     groups: &BTreeSet<Group>,

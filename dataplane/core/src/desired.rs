@@ -66,9 +66,9 @@ pub struct Underlay {
     /// Maps an interface's name to its kernel index and its addresses. Only interfaces with an
     /// address in `addresses` are included. One with alternative names appears under each name.
     pub links: BTreeMap<String, (u32, BTreeSet<IpAddr>)>,
-    /// Ranges in which the host may have more local addresses than `addresses` lists. If the kernel
-    /// finds an address in such a range to be local, the value says whether published ports answer
-    /// there. The longest prefix wins.
+    /// Ranges that may contain local addresses which `addresses` does not list. The value says
+    /// whether published ports answer at those addresses of the range that the kernel treats as
+    /// local. If ranges overlap, the longest prefix wins.
     pub ranges: BTreeMap<IpNetwork, bool>,
     /// Whether published ports stay closed on the uplink. Earlier releases did not serve them on an
     /// L3 uplink, such as a VPN's. So an upgraded node keeps them closed there until the
@@ -79,7 +79,8 @@ pub struct Underlay {
     pub entrances: BTreeSet<u32>,
     /// The kernel indexes of L3 devices, whose packets have no Ethernet header.
     pub bare: BTreeSet<u32>,
-    /// The kernel indexes of links to which no egress BPF program can be attached.
+    /// The kernel indexes of interfaces that have the older `ingress` queueing discipline, so that
+    /// no egress BPF program can be attached to them. Empty if programs are attached with tcx.
     pub one_way: BTreeSet<u32>,
     /// The next hop towards each known tunnel endpoint. An endpoint without an entry is on-link.
     pub next_hops: BTreeMap<IpAddr, IpAddr>,
@@ -128,8 +129,9 @@ pub const FORWARDING: &str = "2";
 
 /// The sysctls that we enable for the host's own `lo`, below `net/ipv4/conf/lo/`.
 ///
-/// When the host connects to itself, the replies arrive on `lo` from the host's own addresses, and
-/// the kernel must accept them. This is safe because nobody else can send packets to `lo`.
+/// When the host connects to one of its own published ports, the task's replies arrive on `lo` with
+/// a source address of the host. The kernel accepts them only with these settings. This is safe
+/// because nobody else can send packets to `lo`.
 pub const LOOPBACK_SETTINGS: [&str; 2] = ["accept_local", "route_localnet"];
 /// The value that we write to the [`LOOPBACK_SETTINGS`]. Any nonzero number enables them, and this
 /// unusual one shows that we made the setting.
@@ -177,8 +179,8 @@ pub struct Options {
     /// Whether the kernel's VXLAN device encapsulates and decapsulates packets, instead of the BPF
     /// programs.
     pub via_device: bool,
-    /// Whether the BPF programs encrypt single packets themselves, instead of passing them to the
-    /// packet process.
+    /// Whether the BPF programs encrypt isolated packets themselves, to lower latency. Bulk traffic
+    /// always goes to the packet process.
     pub encrypt_in_bpf: bool,
     /// Whether the BPF programs must call `bpf_skb_change_type` before `redirect_peer`, as kernels
     /// before 6.15 require.
@@ -215,7 +217,8 @@ pub struct Input<'a> {
     pub path_mtu: &'a BTreeMap<NodeNumber, Mtu>,
     /// Like `path_mtu`, for the unencrypted tunnel.
     pub clear_path_mtu: &'a BTreeMap<NodeNumber, Mtu>,
-    /// For each published port, whether the mesh or a program of the host has it on this node.
+    /// Says for each published port whether mesh serves it on this node, or a host program has
+    /// bound it.
     pub ports: &'a Ports,
     /// The node's settings.
     pub options: &'a Options,
@@ -234,8 +237,9 @@ impl Input<'_> {
 /// The kernel state that this node should have.
 #[derive(Debug, Clone, PartialEq, Eq, Default)]
 pub struct Desired {
-    /// All kernel objects except the services' BPF map entries. Those depend on the index and the
-    /// slots that the planner assigns to each service.
+    /// All kernel objects except the services' BPF map entries. The planner derives those entries
+    /// from `services`, because it must first assign each service an index and a range of slots in
+    /// the maps.
     pub objects: BTreeMap<Key, Value>,
     /// The services, in a fixed order. The BPF balancer and IPVS each derive their own entries from
     /// them.
@@ -327,7 +331,9 @@ impl<'a> Builder<'a> {
         self.input.records.ingress().is_some_and(|network| network.publish_ipv6)
     }
 
-    /// Adds the node's own objects. They depend on the endpoints, which must be added first.
+    /// Adds the kernel objects that exist once per node, such as tunnel devices and nft tables. Add
+    /// the endpoints first, because they determine whether IPv6 forwarding and masquerading are
+    /// needed.
     fn node(&mut self) {
         let Input { underlay, options, records, .. } = self.input;
         for link in &underlay.unforwarded {
@@ -387,8 +393,9 @@ impl<'a> Builder<'a> {
         for (range, answers) in underlay.ranges.iter().filter(|(range, _)| !aliases_ipv4(**range)) {
             self.put(Key::LocalRange(*range), Value::LocalAddr { answers: *answers });
         }
-        // If the uplink is `lo`, do not attach the uplink's BPF programs to it. Such a cluster has
-        // no tunnels, and the `HostLo` hook already serves published ports there.
+        // In a one-node cluster that advertises a loopback address, the uplink is `lo`. Do not
+        // attach the uplink's BPF programs to it: such a cluster has no tunnels, and the `HostLo`
+        // hook already serves published ports there.
         let on_loopback = underlay.vtep.is_loopback() && underlay.ifindex == LOOPBACK_IFINDEX;
         for index in entrances.into_iter().chain((!on_loopback).then_some(underlay.ifindex)) {
             let (from, to) = if underlay.bare.contains(&index) {
@@ -499,17 +506,18 @@ impl<'a> Builder<'a> {
             }
             return;
         }
-        // If the endpoint is on this node, its interface is not attached yet or was already
-        // detached. It gets no map entry, because there is no veth to deliver to.
+        // Attached local endpoints were handled above. Any other endpoint of this node is not
+        // attached yet or was already detached. It gets no map entry, because there is no veth to
+        // deliver to.
         let Some(node) = self.input.records.nodes.get(&record.node) else { return };
         if record.node == self.input.node {
             return;
         }
         let withdrawn = self.input.withdrawn_on(network).contains(&record.node);
-        // Omit a draining endpoint on a lost node, which ends its flows. Its record would otherwise
-        // keep them going, since it stays until the crashed node reports. Require that we cannot
-        // reach the node either: the managers may consider it lost only because they are cut off
-        // themselves.
+        // Give no map entry to a draining endpoint on a lost node, so that its flows end. Waiting
+        // for its record to disappear would not work, because the record stays until the crashed
+        // node reports again. Do this only if we cannot reach the node either: the managers may
+        // consider it lost merely because they are cut off themselves.
         if node.lost && draining && withdrawn {
             return;
         }
@@ -517,8 +525,9 @@ impl<'a> Builder<'a> {
         if clear.is_none() && !network.encrypted {
             return;
         }
-        // The map entry keeps only the first IPv6 address. `derived` is listed last, so it is used
-        // only if the record has no IPv6 address.
+        // To serve published ports over IPv6, an ingress endpoint gets an address that is derived
+        // from its id. An IPv6 address in the record takes precedence, because it is listed first
+        // and the map entry keeps only one.
         let derived = (network.ingress && network.publish_ipv6 && node.ipv6)
             .then(|| IpAddr::V6(ipv6::gateway_address(record.id)));
         self.put(
@@ -575,7 +584,8 @@ fn aliases_ipv4(range: IpNetwork) -> bool {
     range.contains(Ipv4Addr::UNSPECIFIED.to_ipv6_mapped()) || range.ip().to_ipv4_mapped().is_some()
 }
 
-/// An IPv4 address at which published ports answer. The tunnel endpoint is preferred.
+/// Returns one of this node's IPv4 addresses on which published ports answer, preferably the
+/// address of its tunnel endpoint.
 fn own_address(underlay: &Underlay) -> Option<Ipv4Addr> {
     let known = std::iter::once(&underlay.vtep).chain(underlay.addresses.keys());
     let mut answering = known.filter(|address| underlay.addresses.get(address) == Some(&true));

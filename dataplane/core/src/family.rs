@@ -1,4 +1,4 @@
-//! The two address families, and a pair of an interface's IPv4 and IPv6 addresses.
+//! Types for an address family (IPv4 or IPv6), and for an interface's addresses in both families.
 
 use std::net::{IpAddr, Ipv4Addr, Ipv6Addr};
 

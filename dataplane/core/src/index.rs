@@ -1,4 +1,5 @@
-//! An index of endpoint records, so that a [`Change`](crate::Change) need not scan them all.
+//! An index of the endpoint records. It lets an incremental update of the desired state (a
+//! [`Change`](crate::Change)) find the affected endpoints without scanning all records.
 
 use std::collections::BTreeSet;
 
@@ -51,7 +52,8 @@ impl EndpointIndex {
         Self { members: members.into_iter().collect(), local, routed, destinations }
     }
 
-    /// Whether this is the key of a service's VIP or published port. Host ports do not count.
+    /// Whether `key` names the BPF map entry of a service's VIP or published port. Ports published
+    /// with `mode=host` do not count.
     pub(crate) fn is_destination(&self, key: &Key) -> bool {
         self.destinations.contains(&match *key {
             Key::MapAddress(vni, address) => SlotKey::Vip(vni, address),

@@ -113,10 +113,11 @@ pub struct Table {
     /// The node's addresses. IPVS only handles packets to local addresses, so its namespace has
     /// these addresses too.
     pub addresses: BTreeSet<IpAddr>,
-    /// The MAC of each backend task, by address. Each backend gets a route and a neighbour entry.
+    /// The MAC of each backend task, by address. Each backend gets a route and a neighbour entry in
+    /// the IPVS namespace.
     ///
-    /// The namespace needs no route to clients, because the backends' replies bypass it. As a
-    /// result, packets that its own stack generates for a client, such as ICMP errors, are dropped.
+    /// That namespace has no route to clients, because the backends' replies do not pass through
+    /// it. As a side effect, it cannot send clients any packets of its own, such as ICMP errors.
     pub backends: BTreeMap<IpAddr, Mac>,
     /// The virtual services.
     pub services: BTreeMap<Virtual, Service>,
@@ -190,8 +191,8 @@ pub fn table(desired: &Desired) -> Result<Table, TooLarge> {
     Ok(Table { addresses, backends, services })
 }
 
-/// The real servers, sorted by endpoint id like `backends`. Ids only grow, so a new server usually
-/// belongs at the end, which is where IPVS adds it.
+/// Converts backends to IPVS real servers, keeping them sorted by endpoint id. IPVS can only append
+/// servers. A new backend usually has the highest id, so adding it needs no reordering.
 fn servers(backends: &[Backend], algorithm: Algorithm, port: u16) -> Vec<Server> {
     let server = |backend: &Backend| Server {
         at: SocketAddr::new(backend.address, port),
@@ -365,9 +366,9 @@ fn service_steps(key: Virtual, wanted: &Service, held: Option<&HeldService>, out
     let held = held.map_or(&[][..], |held| &held.servers);
     let mut unmatched: BTreeMap<SocketAddr, HeldServer> =
         held.iter().map(|current| (current.at, *current)).collect();
-    // The `mh` scheduler still uses the last nonzero weight of a drained server, but the kernel
-    // does not report that weight. Assume that it is out of date whenever the scheduler or any
-    // server's weight changes.
+    // A drained server has weight 0, but the `mh` scheduler still builds its hash table from the
+    // server's last nonzero weight. The kernel does not report that weight, so it cannot be
+    // compared. Write it again whenever the scheduler or any server's weight changes.
     let has_new_weight = |server: &Server| {
         unmatched
             .get(&server.at)

@@ -16,7 +16,7 @@ use mesh_types::{balance::Weight, ids::EndpointId};
 const TIERS: [(usize, u32); 5] =
     [(2, 251), (10, 1021), (80, 8191), (640, 65_521), (usize::MAX, 131_071)];
 
-/// A [`steady_table`] has the same size for any number of backends up to this one.
+/// A [`steady_table`] does not change its size as long as it has at most this many backends.
 pub(crate) const STEADY_BACKENDS: usize = 80;
 
 /// The length of the table for this many backends; 0 for none.
@@ -37,9 +37,11 @@ pub fn table(backends: &[(EndpointId, Weight)], seed: u64) -> Vec<EndpointId> {
     fill(backends, seed, 0)
 }
 
-/// Like [`table`], but with a single table size for up to 80 backends. It is for services whose
-/// clients should stay with their backend. A change of size moves those clients, and with [`table`]
-/// that happens in every rolling update of 3 replicas.
+/// Like [`table`], but uses one table size for up to 80 backends. It is for services whose clients
+/// should stay with their backend, since a change of size reassigns most clients.
+///
+/// [`table`] changes size between 2 and 3 backends, so it would do that in every rolling update of
+/// 3 replicas.
 #[must_use]
 pub fn steady_table(backends: &[(EndpointId, Weight)], seed: u64) -> Vec<EndpointId> {
     fill(backends, seed, STEADY_BACKENDS)
@@ -50,8 +52,8 @@ fn fill(backends: &[(EndpointId, Weight)], seed: u64, min_backends: usize) -> Ve
     let heaviest = backends.values().max().map_or(1, |weight| weight.get());
     let size = u64::from(table_len(backends.len().max(min_backends)));
     let mut slots: Vec<Option<EndpointId>> = vec![None; size as usize];
-    // Backends take turns: each adds its weight to its credit, and pays `heaviest` for a slot. The
-    // initial credit lets every backend take a slot on its first turn, whatever its weight.
+    // Backends take turns to claim slots. On each turn a backend earns its weight as credit, and a
+    // slot costs `heaviest`. Each starts with just enough credit to claim a slot on its first turn.
     let walk = |(id, weight): (&EndpointId, &Weight)| {
         (Walk::new(*id, seed, size), weight.get(), heaviest - weight.get())
     };
@@ -152,9 +154,10 @@ mod tests {
         }
     }
 
-    /// Builds 200 tables of `count` backends, and removes one backend from each. Returns how many
-    /// slots changed in each table, in ascending order. The unit is one backend's share of the
-    /// slots, so the ideal is 1.
+    /// Measures how much a table changes when one of its `count` backends is removed.
+    ///
+    /// Returns the sorted results for 200 seeds. Each result is the number of changed slots divided
+    /// by the number of slots per backend, so the ideal is 1.
     fn shares_moved(
         count: u64,
         table: impl Fn(&[(EndpointId, Weight)], u64) -> Vec<EndpointId>,
@@ -173,8 +176,9 @@ mod tests {
         all
     }
 
-    /// The test allows outliers: in about 3 of 1,000 services, the slot permutations of two
-    /// backends keep colliding, and more slots move.
+    /// A share is the number of slots per backend. The two worst of the 200 samples may exceed the
+    /// limit: in about 3 of 1,000 tables, the slot permutations of two backends keep colliding, so
+    /// more slots move.
     #[test]
     fn removing_one_of_20_backends_moves_at_most_one_and_a_half_shares() {
         let moved = shares_moved(20, super::table);

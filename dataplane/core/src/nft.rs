@@ -26,7 +26,8 @@ use crate::{desired::HostIpv6, family::Family, object::Forwarding6};
 /// The IPv4 table's family and name.
 pub const TABLE: (&str, &str) = table_of(Family::V4);
 
-/// A table's family and name. Only we use these tables, and we never change another one.
+/// The nftables family and name of our table for an address family. Nobody else uses these tables,
+/// and we change no others.
 #[must_use]
 pub const fn table_of(family: Family) -> (&'static str, &'static str) {
     match family {
@@ -39,11 +40,11 @@ pub const fn table_of(family: Family) -> (&'static str, &'static str) {
 /// and the ids on local networks begin with the digit 8.
 const LOCAL_LINKS: &str = "\"mv8*\"";
 
-/// Builds the body of the IPv4 table.
+/// Builds the body of our nftables table for IPv4.
 ///
 /// `gateway_ranges` are the address ranges of tasks' `gw0` interfaces: the node-local range first,
-/// and then the subnets of the ingress network. `unforwarded` are the interfaces on which we
-/// enabled forwarding and the host did not.
+/// and then the subnets of the ingress network. `unforwarded` are the interfaces on which
+/// forwarding was off until we enabled it.
 #[must_use]
 pub fn table(gateway_ranges: &[IpNetwork], unforwarded: &BTreeSet<String>) -> String {
     Exceptions::default().table(gateway_ranges, unforwarded)
@@ -152,9 +153,11 @@ fn format_ranges(family: Family, gateway_ranges: &[IpNetwork]) -> String {
     ranges.join(", ")
 }
 
-/// Rules that let this node's tasks reach each other at public IPv6 addresses, which are routed to
-/// a task from outside the cluster. Any task address outside `ranges` counts as public, unless it
-/// is on a local network.
+/// Rules that let this node's tasks reach each other at their public IPv6 addresses.
+///
+/// An address is public if hosts outside the cluster have a route to it. The rules assume this of
+/// every task address that is neither in `ranges` (the ranges of the `gw0` interfaces) nor on a
+/// local network.
 fn accept_routed(ranges: &str) -> String {
     let between = "\t\tiifname \"mv*\" oifname \"mv*\"";
     format!(

@@ -130,11 +130,14 @@ pub enum Hook {
     /// Egress of a veth's host side. It is used only for an interface that has network policy rules
     /// and exchanges packets with the host's stack, as a `gw0` does.
     ToTask(EndpointId),
-    /// Ingress of the underlay link, unless that is an L3 device.
+    /// Ingress of the uplink, the interface that carries the underlay. An uplink without Ethernet
+    /// headers uses [`Hook::FromBare`] instead.
     FromUplink,
-    /// Egress of the uplink. The program records connections that the host itself makes from a
-    /// published port, so that their replies are not taken for clients. It also handles packets
-    /// that the kernel should have encrypted.
+    /// Egress of the uplink.
+    ///
+    /// The host may open a connection from a source port that is also a published port. The program
+    /// records such connections, so that their replies are not mistaken for clients of that port.
+    /// It also drops cleartext that XFRM should have encrypted.
     ToUplink,
     /// Ingress of an interface, other than the uplink, on which published ports answer. The number
     /// is its kernel index. It runs the same program as [`Hook::FromUplink`].
@@ -161,7 +164,7 @@ pub enum Hook {
     FromIpvs,
     /// Egress of a task's `lo`.
     TaskLo(NetnsId),
-    /// Ingress of a veth's task side, if that side has a fixed MAC.
+    /// Ingress of a veth's task side. It is used only if the user chose that interface's MAC.
     ToFixedMac(EndpointId),
     /// Egress of the host's own `lo`.
     HostLo,
@@ -246,7 +249,8 @@ impl MapId {
 /// would not create. Examples are a copied route and a renamed interface. It is always removed.
 #[derive(Debug, Clone, PartialEq, Eq, PartialOrd, Ord, Hash)]
 pub enum Stray {
-    /// A link of a type that we create, with our alias but with a name that we do not use.
+    /// An interface that has our alias and a type that we create, but a name that we never use, for
+    /// example because someone renamed it.
     Link {
         /// The link's kernel index.
         index: u32,
@@ -271,7 +275,8 @@ pub enum Stray {
         /// The route's priority.
         metric: u32,
     },
-    /// A tc filter that runs one of our programs in a place where we do not attach it.
+    /// A tc filter that runs one of our BPF programs, but is not one of the filters that we would
+    /// attach.
     Filter {
         /// The link's kernel index.
         index: u32,
@@ -303,18 +308,19 @@ pub enum RouteTable {
     Main,
     /// The table that [`Key::ReplyRule`] selects.
     Reply,
-    /// A table that is used only for bookkeeping: no rule selects it.
+    /// A table that is used only for bookkeeping: no routing rule selects it.
     ///
-    /// A copy of a route here records that the route was installed once, so we do not restore it if
-    /// the task changes or deletes it. The copy outlives the daemon, and is removed with the link.
+    /// Some routes are installed only once, so that the task may change or delete them. A copy in
+    /// this table records that such a route was installed. The copy outlives the daemon, and is
+    /// removed with its interface.
     Receipt,
 }
 
 /// A sysctl `net.ipv6.conf.*.forwarding` of the host that we enable while it is needed.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash)]
 pub enum Forwarding6 {
-    /// The setting for `all`. The kernel needs it to forward IPv6 at all, and then forwards from
-    /// every interface.
+    /// `net.ipv6.conf.all.forwarding`. Without it the kernel forwards no IPv6 packets. With it, the
+    /// kernel forwards packets from every interface.
     All,
     /// The setting of `lo`. It is needed because the BPF programs look up IPv6 routes as if the
     /// packet came from `lo`.
@@ -335,7 +341,8 @@ impl Forwarding6 {
     }
 }
 
-/// Identifies an object. Each key names exactly one object.
+/// Uniquely identifies a kernel object that the data plane manages, such as an interface, a route
+/// or a BPF map entry.
 #[derive(Debug, Clone, PartialEq, Eq, PartialOrd, Ord, Hash)]
 pub enum Key {
     /// A setting under `/proc/sys`, of the namespace or of one link in it.
@@ -379,7 +386,8 @@ pub enum Key {
     Vtep(IpAddr),
     /// An entry of the `LOCAL_ADDRS` map: one of this node's addresses.
     LocalAddr(IpAddr),
-    /// An entry of the `LOCAL_RANGES` map: a range that may hold more of this node's addresses.
+    /// An entry of the `LOCAL_RANGES` map: a range in which this node may have addresses that
+    /// `LOCAL_ADDRS` does not list. The entry says whether published ports answer at them.
     LocalRange(IpNetwork),
     /// An entry of the `FIXED_MACS` map: the MAC that a user chose for this endpoint.
     FixedMac(EndpointId),
@@ -403,8 +411,8 @@ pub enum Key {
     /// An entry of the `BINDINGS` map: one of the addresses to which a published port is
     /// restricted.
     Binding(Protocol, u16, IpAddr),
-    /// An entry of the `SHARED_PORTS` map. If several containers publish a port, it says which one
-    /// has the port at this address.
+    /// An entry of the `SHARED_PORTS` map. Several containers may publish the same port on
+    /// different host addresses. The entry says which container gets new flows at this address.
     SharedPort(Protocol, u16, IpAddr),
     /// The entry of the `IPVS` map: the veth that leads to the IPVS namespace.
     IpvsLink,
@@ -441,8 +449,8 @@ pub enum Value {
     Neighbour(Mac),
     /// [`Key::FixedMac`].
     FixedMac(Mac),
-    /// [`Key::Nft`]: the table's body. A table that another program has changed is observed as
-    /// empty.
+    /// The value of a [`Key::Nft`]: the body of our nftables table. If another program has changed
+    /// the table, the observed body is empty, so that the table is rewritten.
     Nft(String),
     /// [`Key::Node`].
     Node(NodeEntry),
@@ -469,8 +477,8 @@ pub enum Value {
         service: u32,
         /// The task's port.
         target: u16,
-        /// Whether the mesh serves the port everywhere, only outside loopback, or nowhere. That
-        /// depends on where a program of the host has bound it.
+        /// Where the published port answers: everywhere, everywhere but on loopback, or nowhere. It
+        /// gives way to a host program that has bound the same port.
         answers: Answers,
         /// The address families in which the port answers, and whether each is restricted to the
         /// addresses in `BINDINGS`.
@@ -481,8 +489,8 @@ pub enum Value {
         /// Whether IPVS chooses the backend for external clients.
         ipvs: bool,
     },
-    /// [`Key::Binding`]: the kernel index of the link by which clients must arrive, or
-    /// [`ANY_LINK`](crate::reach::ANY_LINK).
+    /// The value of a [`Key::Binding`]: the kernel index of the interface on which a published port
+    /// accepts clients, or [`ANY_LINK`](crate::reach::ANY_LINK).
     Binding(u32),
     /// [`Key::IpvsLink`]: the link's kernel index.
     IpvsLink(u32),
@@ -512,7 +520,8 @@ pub struct Vxlan {
     pub port: u16,
     /// The MTU for inner packets.
     pub mtu: Mtu,
-    /// Whether the device is administratively up and has our alias.
+    /// Whether the device is administratively up, and has the interface alias that marks it as
+    /// ours.
     pub up: bool,
     /// Whether `collect_md` is on and learning is off. Changing this requires recreating the
     /// device.
@@ -595,8 +604,8 @@ impl Key {
         matches!(self, Self::Sysctl { .. } | Self::Loopback(_))
     }
 
-    /// The position in the order of creation. Objects that others depend on come first, and objects
-    /// that let traffic in come last.
+    /// The order in which kernel objects are created, lowest rank first. Objects that others depend
+    /// on come first, and objects that let traffic in come last.
     pub(crate) fn rank(&self) -> u8 {
         match self {
             // The nft table restricts forwarding, so it must exist before the sysctls that enable
@@ -613,8 +622,9 @@ impl Key {
             Self::Node(_) => 9,
             Self::Vtep(_) => 10,
             Self::LocalAddr(_) | Self::FixedMac(_) | Self::PolicyNetns(_) => 11,
-            // A narrower range may exclude addresses from the /0 range, so it is created before the
-            // /0 range and removed after it.
+            // The /0 range lets published ports answer at any local address, and narrower ranges
+            // may be exceptions to it. Create those first and remove them last, so that an excluded
+            // address is never exposed.
             Self::LocalRange(range) if range.prefix() > 0 => 11,
             Self::Config | Self::LocalRange(_) => 12,
             Self::Endpoint(_) => 13,
@@ -638,11 +648,11 @@ impl Key {
         }
     }
 
-    /// The position in the order of deletion. It is the reverse of creation, except for the BPF
-    /// programs on task links.
+    /// The order in which kernel objects are deleted, lowest rank first. It is the reverse of
+    /// creation, except for the BPF programs on tasks' interfaces.
     ///
     /// A veth without its program would pass the task's frames to the host's stack. So the map
-    /// entries go first, then the link, and the program last.
+    /// entries go first, then the veth, and the program last.
     pub(crate) fn delete_rank(&self) -> u8 {
         match self {
             Self::Hook(Hook::FromTask(_) | Hook::ToTask(_) | Hook::TaskLo(_)) => u8::MAX,

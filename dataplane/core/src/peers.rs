@@ -97,9 +97,10 @@ impl<'a> Peers<'a> {
         if self.own().is_some_and(NodeRecord::is_outbound_only) {
             return None;
         }
-        // The BPF programs can send only Ethernet frames, and only on the uplink. If the uplink is
-        // an L3 device or the node is routed through another interface, `NO_ADDRESS` makes the
-        // VXLAN device send the packets instead.
+        // The BPF programs can send only Ethernet frames, and only through the uplink. That does
+        // not work if the uplink is an L3 device, or if the route to the peer uses another
+        // interface. A next hop of `NO_ADDRESS` then tells them to leave the sending to the VXLAN
+        // device.
         let next_hop = if underlay.is_l3_device() || underlay.detours.contains_key(&vtep) {
             NO_ADDRESS
         } else {

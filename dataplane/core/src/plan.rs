@@ -17,14 +17,16 @@ use crate::{
     tables::Tables,
 };
 
-/// Our objects in the kernel, plus the kernel's current values at keys that we want to own.
+/// The kernel state that a plan starts from: mesh's own objects, and the current values of settings
+/// that mesh wants to control, such as sysctls.
 ///
-/// Foreign objects never appear here, so no operation can affect them.
+/// Other software's objects never appear here, so no operation can affect them.
 #[derive(Debug, Clone, PartialEq, Eq, Default)]
 pub struct Observed {
     /// The objects by key, except for [`Key::Table`]s.
     pub objects: BTreeMap<Key, Value>,
-    /// The contents of `MAGLEV` from its start, at least up to the last slice that `SERVICES` uses.
+    /// The contents of the array map `MAGLEV`, which holds the backend tables. It starts at index 0
+    /// and covers at least every table that an entry of `SERVICES` points to.
     pub maglev: Vec<u64>,
 }
 
@@ -78,9 +80,9 @@ impl fmt::Display for Op {
 /// A part of the desired state that cannot be planned, because it exceeds a fixed limit.
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
 pub enum Refusal {
-    /// `MAGLEV` has no room even for a service's smallest table, which lists each backend once. If
-    /// the service already has a slice of the map, it keeps that slice, filled with some of its
-    /// backends.
+    /// The map `MAGLEV` has no room even for a service's smallest backend table, which lists each
+    /// backend once. A service that already has a range of the map keeps that range, which then
+    /// holds only some of its backends.
     #[error(
         "service {service}: MAGLEV has no free slice of {needed} of its {capacity} entries, \
          which is a fixed limit: run fewer services, or give large ones fewer replicas"
@@ -125,8 +127,10 @@ pub fn plan(desired: &Desired, tables: &mut Tables, observed: &Observed) -> Plan
     Plan { ops: ops(desired, &placed, observed), refusals }
 }
 
-/// Computes a plan's operations, in order. `placed` adds to `desired` the services' map entries and
-/// backend tables, whose positions in the maps are already allocated.
+/// Computes a plan's operations, in order.
+///
+/// The target state is `desired` plus `placed`. `placed` holds the services' map entries and
+/// backend tables, at the positions that were allocated for them.
 pub(crate) fn ops(
     desired: &Desired,
     placed: &BTreeMap<Key, Value>,
@@ -228,9 +232,9 @@ fn restrict_port<'a>(
         Key::Binding(_, _, address) => Family::of(*address),
         _ => Family::V4,
     };
-    // If the port is changing from specific addresses to all addresses of a family, keep its
-    // `BINDINGS` entries in that family for now. Deleting them would close those addresses until
-    // the port's `PUBLISHED` entry is updated.
+    // Delete the port's unwanted `BINDINGS` entries early, with one exception: a family in which
+    // the port is changing from specific addresses to all addresses. There, deleting an entry now
+    // would close its address until the port's `PUBLISHED` entry is updated.
     let is_lost =
         |binding: &Key| !want.contains_key(binding) && wanted.is_bound(family_of(binding));
     let present = seen.range::<Key, _>(bindings.clone()).map(|(binding, _)| *binding);
@@ -348,7 +352,8 @@ fn is_doomed(key: &Key, value: &Value, doomed: &Doomed) -> bool {
             (Key::Hook(Hook::ToSealed), _) => device(Tunnel::Sealed),
             (_, Value::Route(route)) => is_doomed_veth(&route.endpoint),
             (_, Value::HostRoute(LinkRef::Veth(endpoint))) => is_doomed_veth(endpoint),
-            // The recreated link gets another index, so the entry must be written again.
+            // An `ENDPOINTS` entry holds its veth's interface index. A recreated veth gets a new
+            // index, so the entry must be written again.
             (_, Value::Endpoint(entry)) => {
                 matches!(&entry.link, Some(LinkRef::Veth(endpoint)) if is_doomed_veth(endpoint))
             }

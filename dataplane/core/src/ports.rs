@@ -61,8 +61,8 @@ pub struct PublishedPort {
     pub service: ServiceId,
     /// Where the mesh answers.
     pub answers: Answers,
-    /// The name of the host program that had the port first. It keeps the port at the addresses
-    /// that `answers` excludes.
+    /// The name of the host program that bound the port before it was published. The program keeps
+    /// the port wherever the routing mesh does not serve it: see `answers`.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub program: Option<String>,
     /// The name of the host program that had the port first on IPv6, and keeps it there.
@@ -77,8 +77,9 @@ pub struct PublishedPort {
     pub reach: Reach,
 }
 
-/// The host programs that listen on published ports, by port and address family. Each value says
-/// where the mesh may still answer in that family, and names the program.
+/// The host programs that listen on published ports, by port and address family. Each value holds
+/// where the routing mesh can still serve the port without displacing the program, and the
+/// program's name.
 pub type Programs = BTreeMap<(PortKey, Family), (Answers, String)>;
 
 /// A service's request for a port on this node.
@@ -95,17 +96,19 @@ pub struct Claim {
 /// The published ports of a node, with their owners.
 #[derive(Debug, Clone, PartialEq, Eq, Default)]
 pub struct Ports {
-    /// The ports whose owner has been decided. Clones share this map until a port changes.
+    /// The ports that have been awarded either to the routing mesh or to a host program. Clones of
+    /// `Ports` share this map until a port changes.
     known: Arc<BTreeMap<PortKey, PublishedPort>>,
-    /// The ports that more than one record claims. See [`Claims::contested`].
+    /// The ports that more than one service or container wants to publish. See
+    /// [`Claims::contested`].
     contested: BTreeSet<PortKey>,
     held_by_containers: BTreeMap<PortKey, String>,
-    /// The ports that must be checked for a conflicting host program. A port is pending if it is
-    /// new, or if it is gaining addresses. A port that the mesh takes stays pending until host
-    /// programs can no longer `bind` it.
+    /// The ports that must be checked for a conflicting host program, because they are new or are
+    /// gaining addresses. A program could still bind a port just after the check, so the port stays
+    /// here until such `bind` calls are blocked.
     pending: BTreeMap<PortKey, Claim>,
-    /// The ports at which the mesh already answered when the daemon started, according to the
-    /// kernel's maps. This set is consulted only for ports that are missing from `known`.
+    /// The ports that the routing mesh was already serving when the daemon started, according to
+    /// the BPF maps. The mesh keeps such a port, unless `known` records another decision.
     answered: BTreeSet<PortKey>,
     /// Whether the ports that the mesh owns must be checked again for conflicting host programs.
     recheck: bool,
@@ -131,9 +134,11 @@ impl Ports {
         self.recheck = true;
     }
 
-    /// Updates the published ports from `records`. A port's owner is forgotten if the port is no
-    /// longer published, or has passed to another service. New ports are marked to be checked for
-    /// host programs.
+    /// Updates the published ports from `records`.
+    ///
+    /// Each port belongs either to the routing mesh or to a host program that bound it first. That
+    /// decision is forgotten if the port is no longer published, or passes to another service. New
+    /// ports are queued for a check for such programs.
     ///
     /// A port stops answering at a removed address at once, but answers at a new address only after
     /// that check.
@@ -163,9 +168,11 @@ impl Ports {
         }
     }
 
-    /// Replaces [`Self::adopt`] while the node has no record of the ingress network. A service's
-    /// port keeps its owner even if it is missing from `claims`, because the cluster's records may
-    /// simply not have arrived yet.
+    /// Used instead of [`Self::adopt`] while the node has no record of the ingress network.
+    ///
+    /// The cluster's records may not have arrived yet, so `claims` may lack ports that services
+    /// still publish. This therefore keeps the decision on who owns each such port: the mesh or a
+    /// host program.
     fn adopt_local(&mut self, claims: BTreeMap<PortKey, Claim>) {
         let mut service_ports = BTreeMap::clone(&self.known);
         service_ports
@@ -179,11 +186,11 @@ impl Ports {
         Arc::make_mut(&mut self.known).extend(service_ports);
     }
 
-    /// An incremental [`Self::follow`] that reads only the `changed` records. `self` must be up to
-    /// date with the `old` records.
+    /// Updates the published ports like [`Self::follow`], but reads only the `changed` records.
+    /// `self` must be up to date with the `old` records.
     ///
-    /// If unchanged records may claim the same ports, this changes nothing and returns false, and
-    /// the caller must use [`Self::follow`].
+    /// Returns false and changes nothing if that is not enough, for example because an unchanged
+    /// record may publish one of the same ports. The caller must then use [`Self::follow`].
     pub fn follow_changes(
         &mut self,
         node: NodeNumber,
@@ -233,7 +240,9 @@ impl Ports {
         true
     }
 
-    /// Replaces all requests for published ports on this node with `claims`.
+    /// Makes `claims` the complete set of ports that services and containers want to publish on
+    /// this node. Ports that are new, or gain addresses, are queued for a check for conflicting
+    /// host programs.
     fn adopt(&mut self, claims: BTreeMap<PortKey, Claim>) {
         let all = Arc::make_mut(&mut self.known);
         all.retain(|port, known| claims.get(port).is_some_and(|it| it.service == known.service));
@@ -313,8 +322,9 @@ impl Ports {
         changed
     }
 
-    /// Where `port` answers, as computed by [`PublishedPort::opening`]. A port whose owner is not
-    /// yet decided answers nowhere.
+    /// Returns the addresses at which the routing mesh serves `port`: see
+    /// [`PublishedPort::opening`]. There are none until the node has decided whether the mesh or a
+    /// host program gets the port.
     pub(crate) fn opening(&self, port: PortKey) -> (Answers, Reach) {
         let closed = || (Answers::Nowhere, Reach::default());
         self.known.get(&port).map_or_else(closed, PublishedPort::opening)
@@ -358,11 +368,12 @@ impl PublishedPort {
         }
     }
 
-    /// Gives the port to a host program in `family`. `remaining` says where the mesh may still
-    /// answer.
+    /// Leaves the port to a host program in the address family `family`. `remaining` says where the
+    /// routing mesh may still serve the port.
     ///
-    /// If the program listens on a non-loopback IPv4 address, the mesh gives up IPv6 too. Otherwise
-    /// the node's DNS name would lead to two different servers.
+    /// If the program listens on a non-loopback IPv4 address, the mesh stops serving the port on
+    /// IPv6 too. Without that, clients of the node's DNS name would reach the program over IPv4,
+    /// but the service over IPv6.
     fn yield_to(&mut self, program: String, family: Family, remaining: Answers) {
         if family == Family::V6 {
             self.program6.get_or_insert(program);
@@ -372,8 +383,9 @@ impl PublishedPort {
         }
     }
 
-    /// Where the port answers, excluding the addresses and families that host programs keep. A port
-    /// that has no address on this node answers nowhere, so host programs may bind it.
+    /// Returns the addresses at which the routing mesh serves this port. They exclude any at which
+    /// a host program had the port first. If no address is left, the result is `Answers::Nowhere`,
+    /// and host programs may bind the port.
     #[must_use]
     pub fn opening(&self) -> (Answers, Reach) {
         let mut reach = self.reach.clone();
@@ -396,9 +408,10 @@ impl PublishedPort {
 #[must_use]
 pub fn left_by(bound: IpAddr, reach: &Reach, addresses: &BTreeMap<IpAddr, bool>) -> Answers {
     match bound.to_canonical() {
-        // A program on `::` is recorded as the IPv6 owner even if the published port does not
-        // answer on IPv6. Our `bind` hook cannot tell its socket from a dual-stack one, and would
-        // otherwise refuse the program when it restarts.
+        // A host program on `::` keeps the port for IPv6, even if the port is published only on
+        // IPv4. Without that record, the program could not restart: the BPF hook that guards
+        // published ports against `bind` would mistake its socket for a dual-stack one, and refuse
+        // it.
         IpAddr::V6(v6) if v6.is_unspecified() => Answers::Nowhere,
         any if any.is_unspecified() && reach.has(Family::V4) => Answers::Nowhere,
         IpAddr::V4(v4) if v4.is_broadcast() => Answers::Everywhere,

@@ -53,9 +53,9 @@ pub fn encode_request(own: NodeNumber, peer: NodeNumber, nonce: u64) -> [u8; LEN
     encode(peer, own, REQUEST, nonce)
 }
 
-/// Encodes a request that tests the path MTU. It is padded until it is as long as a VXLAN datagram
-/// that carries an IP packet of `packet` bytes. Pass only the first [`LEN`] bytes of the reply to
-/// [`decode_reply`].
+/// Encodes a probe request that tests whether an IP packet of `packet` bytes fits through the
+/// tunnel. The request is padded to the size that such a packet has in VXLAN. The reply is padded
+/// too, so pass only its first [`LEN`] bytes to [`decode_reply`].
 #[must_use]
 pub fn padded_request(own: NodeNumber, peer: NodeNumber, nonce: u64, packet: usize) -> Vec<u8> {
     let mut out = encode_request(own, peer, nonce).to_vec();
@@ -63,8 +63,8 @@ pub fn padded_request(own: NodeNumber, peer: NodeNumber, nonce: u64, packet: usi
     out
 }
 
-/// Encodes a request as a frame for the encrypted link. It is padded to the size of a frame with an
-/// IP packet of `packet` bytes, but is never shorter than the probe itself.
+/// Encodes a probe request as an Ethernet frame, to be sent through the encrypted tunnel. To test
+/// the path MTU, the frame's payload is padded to at least `packet` bytes.
 #[must_use]
 pub fn encrypted_request(own: NodeNumber, peer: NodeNumber, nonce: u64, packet: usize) -> Vec<u8> {
     let datagram = encode_request(own, peer, nonce);
@@ -222,9 +222,10 @@ mod tests {
             let mut corrupted = reply;
             corrupted[at] = to;
             let decoded = decode_reply(&corrupted);
-            // Two kinds of corruption go unnoticed: in VXLAN's reserved bits (RFC 7348 section 5),
-            // and in the destination node's number, which the receiving socket makes redundant. A
-            // corrupted source MAC decodes as another sender.
+            // The decoder ignores two fields, so corrupting them changes nothing. One is VXLAN's
+            // reserved bits (RFC 7348 section 5). The other is the node number in the destination
+            // MAC, which the receiver does not need. Corrupting the node number in the source MAC
+            // yields a valid reply from another sender.
             if decoded == Some((node(2), 3)) {
                 let ignored = [0..4, 7..8, 9..14].iter().any(|range| range.contains(&at));
                 prop_assert!(to == reply[at] || ignored);
@@ -233,7 +234,8 @@ mod tests {
             }
         }
 
-        /// A frame on the encrypted link has the requested length, and so does its reply.
+        /// A probe request for the encrypted tunnel is padded to the requested length, and a reply
+        /// of the same length decodes correctly.
         #[test]
         fn encrypted_probes_round_trip(own in 1u64..1 << 40, peer in 1u64..1 << 40,
                                                nonce: u64, packet in 0usize..9000) {

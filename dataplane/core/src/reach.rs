@@ -21,17 +21,20 @@ pub const ANY_LINK: u32 = 0;
 pub struct Exposure {
     /// Whether the port answers on IPv6.
     pub ipv6: bool,
-    /// Whether the port is restricted on IPv4 to its addresses in the `BINDINGS` map.
+    /// Whether, on IPv4, the port answers only at the addresses listed for it in the `BINDINGS`
+    /// map.
     pub bound4: bool,
-    /// Whether the port is restricted on IPv6 to its addresses in the `BINDINGS` map.
+    /// Whether, on IPv6, the port answers only at the addresses listed for it in the `BINDINGS`
+    /// map.
     ///
-    /// If `ipv6` is false, this flag has another meaning: a host program owns the port on IPv6, and
-    /// must be able to `bind` it again.
+    /// If `ipv6` is false, this flag means instead that a host program uses the port on IPv6. mesh
+    /// must then not block that program from binding the port again.
     pub bound6: bool,
 }
 
 impl Exposure {
-    /// Whether the port is restricted in this family to its addresses in the `BINDINGS` map.
+    /// Whether, in this family, the port answers only at the addresses listed for it in the
+    /// `BINDINGS` map.
     #[must_use]
     pub fn is_bound(self, family: Family) -> bool {
         match family {
@@ -56,7 +59,8 @@ impl Exposure {
     }
 }
 
-/// Where a published port answers on this node, if no host program has it.
+/// The addresses and interfaces at which a published port answers on this node. This does not
+/// consider whether a program on the host has already bound the port.
 #[derive(Debug, Clone, PartialEq, Eq, Default, Serialize, Deserialize)]
 pub struct Reach {
     /// The address families in which the port answers, and which of them are restricted to
@@ -68,8 +72,10 @@ pub struct Reach {
 }
 
 impl Reach {
-    /// Resolves the addresses and interface names to which a port is restricted. An address that
-    /// the node's `publish_on` setting excludes is left out, even if `places` names it.
+    /// Works out where a published port answers on this node. `places` lists the addresses and
+    /// interface names to which the port is restricted, and is empty if there is no restriction. An
+    /// address that the node's `publish_on` setting excludes is left out, even if `places` names
+    /// it.
     #[must_use]
     pub fn of(places: &BTreeSet<Place>, underlay: &Underlay, publish_ipv6: bool) -> Self {
         let ipv6 = publish_ipv6 && underlay.ipv6.is_some();
@@ -113,7 +119,8 @@ impl Reach {
         self.exposure.is_open(family) || self.bound_in(family).next().is_some()
     }
 
-    /// Whether the port answers at this address, provided that the node has it.
+    /// Whether the published port answers at `address`. This assumes that `address` belongs to the
+    /// node.
     pub(crate) fn covers(&self, address: IpAddr) -> bool {
         self.exposure.is_open(Family::of(address)) || self.addresses.contains_key(&address)
     }
@@ -125,7 +132,7 @@ impl Reach {
             && self.addresses.keys().all(IpAddr::is_loopback)
     }
 
-    /// Whether the port answers in this family at an address that `other` lacks.
+    /// Whether `self` lets the port answer at some address of `family` at which `other` does not.
     pub(crate) fn exceeds(&self, other: &Self, family: Family) -> bool {
         (self.exposure.is_open(family) && !other.exposure.is_open(family))
             || self.bound_in(family).any(|address| !other.covers(address))

@@ -58,8 +58,9 @@ pub struct Target {
     /// The address families in which the port answers, and which of them are restricted to specific
     /// addresses.
     pub exposure: Exposure,
-    /// Whether containers on this node's local networks publish this port number. Clients that
-    /// connect to this node then reach those containers.
+    /// Whether a container on one of this node's local networks publishes this port number. Clients
+    /// that connect to this node then reach the container, even if a cluster service publishes the
+    /// same number.
     pub for_containers: bool,
 }
 
@@ -83,8 +84,8 @@ pub struct Service {
     pub algorithm: Algorithm,
     /// Set if a client's new connections go to the same backend as its last connection.
     pub affinity: Option<Affinity>,
-    /// Whether the service prefers backends on the balancing node, or on nodes that share a label
-    /// with it.
+    /// Whether the service prefers nearby backends. These run on the node that balances the
+    /// connection, or on nodes that share a label with that node.
     pub has_preference: bool,
     /// The backends, sorted by endpoint. Tasks that are still starting are not included.
     pub backends: Vec<Backend>,
@@ -107,8 +108,8 @@ impl Service {
         self.backends.iter().filter(|backend| backend.state == BackendState::Active)
     }
 
-    /// The service's first VIP or port. It identifies the service on this node, because no two
-    /// services share a key.
+    /// The service's first VIP or published port. No two services share a VIP or port, so it
+    /// identifies the service on this node.
     pub(crate) fn first_key(&self) -> Option<SlotKey> {
         self.keys.keys().next().copied()
     }
@@ -151,7 +152,9 @@ pub enum BackendState {
 }
 
 /// Returns the services that a node balances, and whether any VIP or port is claimed twice.
-/// `objects` must contain all endpoints that packets can reach.
+///
+/// `objects` is the desired kernel state so far. It must already contain the endpoints, because an
+/// endpoint that is missing from it does not become a backend.
 pub(crate) fn services(input: &Input, objects: &BTreeMap<Key, Value>) -> (Vec<Service>, bool) {
     let mut endpoints: BTreeMap<_, Vec<&EndpointRecord>> = BTreeMap::new();
     for endpoint in input.records.endpoints.values() {
@@ -246,9 +249,13 @@ impl ServiceBuilder<'_> {
         }
     }
 
-    /// Builds one service for each local endpoint that has host ports (`mode=host`). Ports in
-    /// `taken` are skipped: a service already publishes them cluster-wide, and other nodes forward
-    /// that service's clients to this node.
+    /// Builds a single-backend [`Service`] for each endpoint on this node that has host ports
+    /// (`mode=host`).
+    ///
+    /// `taken` holds the ports that services already publish cluster-wide. Other nodes forward
+    /// those services' clients to this node, so the services keep these ports. A task's conflicting
+    /// port is skipped. A standalone container's conflicting port gets [`SlotKey::Shared`] keys
+    /// instead.
     fn host_ports(&self, mut taken: BTreeSet<SlotKey>) -> Vec<Service> {
         let Input { records, node, .. } = *self.input;
         let mut by_endpoint = BTreeMap::new();
@@ -276,8 +283,9 @@ impl ServiceBuilder<'_> {
         }
         let service = |(endpoint, keys): (&EndpointRecord, _)| Service {
             id: endpoint.service,
-            // For a container that is not a task, the record of the gateway interface (`gw0`) names
-            // no service. So take the identity from the endpoint's map entry instead.
+            // A container that is not a task may belong to a service, but the record of its gateway
+            // interface (`gw0`) names none. So prefer the identity in the endpoint's BPF map entry
+            // to the record's.
             identity: match self.objects.get(&Key::Endpoint(endpoint.id)) {
                 Some(Value::Endpoint(entry)) => entry.identity,
                 _ => Identity::of_endpoint(endpoint),

@@ -99,9 +99,9 @@ pub(crate) fn place(
     }
     let refused = std::mem::take(&mut tables.refused);
     let was_refused = |service: &Service| refused.contains(&service.first_key());
-    // Services for which the last plan found no room come first, so that no other service takes the
-    // range that was cleared for them. Short tables are next, because they have no smaller layout
-    // to fall back to.
+    // First allocate the services for which the last plan found no room in `MAGLEV`, so that no
+    // other service takes the range that was cleared for them. Then go from short backend tables to
+    // long ones, because short tables have no smaller layout to fall back to.
     queue.sort_by_cached_key(|(it, _, form, lens)| (!was_refused(it), lens[*form as usize]));
     if !refused.is_empty() {
         let others = queue.iter().filter(|(service, ..)| !was_refused(service));
@@ -166,8 +166,9 @@ fn write(
         }
     }
     let choice = match service.algorithm {
-        // Nodes do not share their affinity entries. Hashing only the source address makes every
-        // node pick the same backend for a client that it has not seen yet.
+        // Session affinity must hold whichever node a client connects to, but nodes do not share
+        // their affinity entries. Hashing only the source address makes all nodes pick the same
+        // backend for a client.
         Algorithm::Maglev if service.affinity.is_some() => Choice::BySource,
         Algorithm::Maglev => Choice::ByFlow,
         Algorithm::SourceHash => Choice::BySource,
@@ -211,8 +212,9 @@ struct Allocator {
     /// The `SERVICES` index that each VIP or port currently points to in the kernel's maps.
     index_of: BTreeMap<SlotKey, u32>,
     slice_of: BTreeMap<u32, (u32, u32)>,
-    /// The indexes of `SERVICES` and the slices of `MAGLEV` (offset -> end) that are in use before
-    /// or after this plan.
+    /// The used parts of two BPF maps: `indexes` has the indexes in `SERVICES`, and `slices` has
+    /// the ranges in `MAGLEV` (offset -> end). Both cover what the kernel uses now and what this
+    /// plan allocates.
     indexes: BTreeSet<u32>,
     slices: BTreeMap<u32, u32>,
     /// Indexes that this plan has given to a service.
@@ -279,9 +281,11 @@ impl Allocator {
         self.slices.range(..end).next_back().is_none_or(|(_, used_to)| *used_to <= start)
     }
 
-    /// Claims the `SERVICES` index that the service's VIPs or ports already point to, if any. If
-    /// the service is taking over a container's `PUBLISHED` entry, it must not reuse the
-    /// container's index, or it would briefly receive the container's clients.
+    /// Claims the `SERVICES` index that the service's VIPs or ports already point to, if any.
+    ///
+    /// The exception is a port that the service takes over from a standalone container. Its
+    /// `PUBLISHED` entry still points to the container's index, and reusing that index would
+    /// briefly send the container's clients to the service.
     fn claim_existing(&mut self, service: &Service, observed: &Observed) -> Option<u32> {
         let is_own = |index: u32| match observed.objects.get(&Key::Service(index)) {
             Some(Value::Service(entry)) => entry.identity == service.identity,
@@ -296,9 +300,11 @@ impl Allocator {
         Some(index)
     }
 
-    /// Finds the tables that may be moved to defragment `MAGLEV`. A table qualifies if a plain list
-    /// of its backends fits in a gap of average length. `lists` has each service's index and the
-    /// length of that list.
+    /// Finds the backend tables that may be moved to defragment `MAGLEV`.
+    ///
+    /// A table can fall back to a compact layout, a plain list of its backends. It is movable if
+    /// that list fits in a free gap of average length. `lists` has each service's index and list
+    /// length.
     fn find_movable(&mut self, lists: impl Iterator<Item = (u32, u32)>) {
         let (mut gaps, mut free, mut start) = (0, 0, 0);
         for (from, to) in self.slices.iter().chain([(&self.capacity, &self.capacity)]) {
@@ -310,8 +316,9 @@ impl Allocator {
         self.movable = short.filter_map(|(index, _)| Some(self.slice_of.get(&index)?.0)).collect();
     }
 
-    /// Finds the first range of `len` slots that contains only movable tables, and evicts them. The
-    /// range is reserved for the rest of this plan, so that it is still empty in the next plan.
+    /// Makes room in `MAGLEV`: finds the first range of `len` slots that contains only movable
+    /// backend tables, and evicts them. The range is reserved for the rest of this plan, so that
+    /// the next plan finds it empty.
     fn clear_range(&mut self, len: u32) {
         let mut start = 0;
         for (from, to) in self.slices.iter().filter(|(from, _)| !self.movable.contains(from)) {
@@ -332,9 +339,12 @@ impl Allocator {
         self.slices.insert(start, end);
     }
 
-    /// Allocates a slice for the largest table layout that fits, up to `granted`, and returns the
-    /// layout and the offset. If defragmentation has evicted the table, any layout at a new offset
-    /// is preferred to staying in place.
+    /// Allocates a slice of `MAGLEV` for a service's backend table, and returns the table's layout
+    /// and offset.
+    ///
+    /// It picks the largest layout that fits, but none larger than `granted`. A table that
+    /// defragmentation has evicted moves to a new offset if it can, even if that takes a smaller
+    /// layout.
     fn largest_form(&mut self, index: u32, granted: Form, lens: [u32; 3]) -> Option<(Form, u32)> {
         let forms = || Form::ALL.into_iter().rev().filter(|form| *form <= granted);
         let is_evicted =

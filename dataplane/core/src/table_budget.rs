@@ -1,9 +1,10 @@
-//! Divides the capacity of `MAGLEV` among the services, by choosing the layout ([`Form`]) of each
-//! backend table.
+//! Divides the capacity of the BPF map `MAGLEV`, which holds the backend tables of all services. It
+//! does so by choosing the layout ([`Form`]) of each table.
 //!
-//! Every service gets at least a plain list of its backends. Larger layouts are granted, shortest
-//! table first, until the space is used up. So a new or growing table takes space only from the
-//! tables that were granted last, and only about as much as it needs.
+//! Every service gets at least a plain list of its backends. Tables are then upgraded to larger
+//! layouts, which add weights and consistent hashing, until the space is used up. The shortest
+//! tables go first. So a new or growing table takes space only from the tables that were upgraded
+//! last, and only about as much as it needs.
 
 use mesh_types::balance::Algorithm;
 
@@ -18,9 +19,10 @@ use crate::{
 pub(crate) struct Demand {
     /// The length of the service's backend table in each layout. See [`Form::lens`].
     lens: [usize; 3],
-    /// Upper bounds for the table's length in [`Form::Turns`] and in [`Form::Full`]. They are set
-    /// only if all nodes must choose the same form for this service. They depend only on the
-    /// ingress network's records, so every node computes the same bounds.
+    /// Set only if all nodes must choose the same layout for this service's backend table. Holds
+    /// upper bounds for the table's length in [`Form::Turns`] and in [`Form::Full`]. The bounds
+    /// depend only on the ingress network's records, which every node has, so all nodes compute the
+    /// same values.
     cluster_wide_lens: Option<(usize, usize)>,
     low_priority: bool,
 }
@@ -43,13 +45,15 @@ pub(crate) fn forms(services: &[Service], capacity: u32) -> Vec<Form> {
 /// Divides `capacity` slots among the services' demands, and returns the table layout that each
 /// service gets.
 pub(crate) fn share(demands: &[Demand], capacity: u32) -> Vec<Form> {
-    // One eighth of the map is headroom for moving slices and for fragmentation. If published
-    // services use up the budget, the headroom also holds the backend lists of the other services.
+    // Keep one eighth of `MAGLEV` spare, because the map fragments and a backend table that moves
+    // needs its old and its new range at once. Published services get their share first. If they
+    // use up the whole budget, the other services' plain backend lists go into the spare eighth.
     let capacity = capacity as usize;
     let budget = capacity - capacity / 8;
     let mut forms = published(demands, budget);
-    // `Form::Turns` provides weights, and `Form::Full` adds consistent hashing. Weights matter
-    // more, so `Form::Turns` is granted first and may use half of the headroom.
+    // Upgrade the tables in two passes. `Form::Turns` provides weights, and `Form::Full` adds
+    // consistent hashing. Weights matter more, so `Form::Turns` is granted first, and may also use
+    // half of the map's spare eighth.
     for (form, budget) in [(Form::Turns, budget + capacity / 16), (Form::Full, budget)] {
         let used: usize =
             demands.iter().zip(&forms).map(|(it, current)| it.lens[*current as usize]).sum();
@@ -93,11 +97,11 @@ fn published(demands: &[Demand], budget: usize) -> Vec<Form> {
 #[derive(PartialEq, Eq, PartialOrd, Ord)]
 struct Request {
     low_priority: bool,
-    /// The length of the larger table. Requests sort by this rather than by `extra`, because it
-    /// rarely changes when a backend is added or removed, so the order stays stable.
+    /// The length of the requested backend table. Requests sort by `len` rather than by `extra` to
+    /// keep their order stable: `len` rarely changes when a backend is added or removed.
     len: usize,
-    /// The service's position in the list of demands. It breaks ties, in the same order in which
-    /// releases 1 and 2 fill an empty `MAGLEV`.
+    /// The service's index in the `demands` slice. It breaks ties between otherwise equal requests.
+    /// Releases 1 and 2 fill an empty `MAGLEV` map in this order too.
     position: usize,
     /// The number of additional slots.
     extra: usize,
@@ -106,7 +110,8 @@ struct Request {
 /// Grants requests in sort order, skipping those that exceed the remaining `budget` of slots.
 /// Returns the `position` of each granted request.
 fn grant(mut requests: Vec<Request>, mut budget: usize) -> Vec<usize> {
-    // The requests come in long sorted runs, which the stable sort only has to merge.
+    // The stable `sort` is fast here: the requests come in long sorted runs, which it only has to
+    // merge.
     requests.sort();
     let mut granted = Vec::new();
     for request in requests {
@@ -118,8 +123,9 @@ fn grant(mut requests: Vec<Request>, mut budget: usize) -> Vec<usize> {
     granted
 }
 
-/// Whether all nodes must choose the same backend for a flow, and so need the same table. This
-/// applies only to algorithms that hash: the others depend on each node's own counters anyway.
+/// Whether all nodes must choose the same backend for a flow, and so need the same backend table.
+/// That is the case for a service that publishes a port on the routing mesh and balances by hash.
+/// The other algorithms depend on each node's own counters anyway.
 fn needs_same_form_everywhere(service: &Service) -> bool {
     matches!(service.algorithm, Algorithm::Maglev | Algorithm::SourceHash)
         && !service.host_mode
@@ -190,8 +196,9 @@ mod tests {
 
     #[test]
     fn tables_that_fit_release_2_are_full() {
-        // The full tables of these services take 1,027 * 1,021 + 9 slots, which is exactly the size
-        // of `MAGLEV` in release 2.
+        // Services whose full backend tables fitted in release 2 must still get `Form::Full`. The
+        // test fills that release's `MAGLEV` exactly, with 1,027 tables of 1,021 slots and 9 tables
+        // of one slot.
         let backends = |n: u16| if n < 9 { 1 } else { 10 };
         for published in [0, 500, 1036] {
             let services: Vec<_> = (0..1036)

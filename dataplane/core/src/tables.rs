@@ -28,15 +28,18 @@ use crate::{
     table_budget,
 };
 
-/// The number of entries that `MAGLEV` should have. Full-size tables may use seven eighths of them,
-/// which equals the whole map of releases 1 and 2. So services that fitted in those releases get
-/// the same tables in this release.
+/// The number of entries in the `MAGLEV` map, which holds all services' backend tables.
+///
+/// Full-size tables may use only seven eighths of the map. The capacity makes that share 2²⁰
+/// entries, the size of the whole map in releases 1 and 2. So services that fitted in those
+/// releases keep the same tables after an upgrade.
 pub const CAPACITY: u32 = (1 << 20) + (1 << 20) / 7;
 
 /// The maximum number of slots in a weighted round-robin table; larger weights are scaled down.
 /// Every backend gets at least one slot, so a table can exceed this by up to one slot per backend.
 const TURNS_MAX: u64 = 8192;
-/// The maximum number of slots per backend in a table of the layout [`Form::Turns`].
+/// The maximum number of slots per backend in a shortened round-robin table ([`Form::Turns`]). A
+/// service falls back to such a table when the `MAGLEV` map has no room for a full-size one.
 pub(crate) const SHORT_ROUND_TURNS: usize = 4;
 
 /// One entry of a table.
@@ -227,8 +230,9 @@ impl Tables {
         self.allocations.tables.range(offset..).map(|(offset, table)| (*offset, &**table))
     }
 
-    /// Whether the last plan had to shrink or omit a table because `MAGLEV` had no large enough
-    /// gap. The next plan may then change the maps although the desired state is the same.
+    /// Whether the last plan had to shrink or omit a backend table because `MAGLEV` had no gap
+    /// large enough for it. The next plan may find room, and so change the maps although the
+    /// desired state is the same.
     #[must_use]
     pub fn is_cramped(&self) -> bool {
         self.cramped

@@ -95,7 +95,8 @@ fn lanes(bytes: &[u8]) -> u64 {
     lanes.sum::<u64>() + u64::from(Sum(words(rest)).fold32())
 }
 
-/// Sums 64-bit words with end-around carry. That works because 2⁶⁴ − 1 is a multiple of 2¹⁶ − 1.
+/// Sums 64-bit words with end-around carry. Once folded, the result equals the ones' complement sum
+/// of 16-bit words, because 2⁶⁴ − 1 is a multiple of 2¹⁶ − 1.
 #[inline]
 fn words(bytes: &[u8]) -> u64 {
     let add = |sum: u64, word: u64| {

@@ -65,7 +65,8 @@ impl Agreement {
         Self { prk, initiator, responder, epoch, suite }
     }
 
-    /// Derives the keys and the id of a bulk SA: any SA that is not for the BPF programs.
+    /// Derives the keys and the id of a bulk SA, which the packet process encrypts with. The BPF
+    /// programs' SAs come from [`Self::bpf_sa`].
     #[must_use]
     pub fn sa(&self, direction: Direction, spi: Spi) -> (KeyMaterial, SaId) {
         self.expand(LABEL, self.suite, direction, spi)
@@ -115,7 +116,8 @@ fn extract(salt: &[u8], secret: &[u8; 32]) -> Prk {
 }
 
 impl Drop for Agreement {
-    /// ring cannot zero its keys, so this overwrites the key with one derived from zeros.
+    /// Erases the secret `prk`. The `ring` crate cannot zero its keys, so `prk` is overwritten with
+    /// a key derived from zeros.
     fn drop(&mut self) {
         self.prk = extract(&[], &[0; 32]);
         black_box(self);

@@ -1,5 +1,5 @@
-//! Echoes between two packet processes. They keep NAT mappings open and test relays, and need
-//! neither daemon.
+//! Echo requests and replies between two packet processes. They keep NAT mappings open, and test
+//! the nodes that relay packets. They work even while both nodes' daemons are down.
 //!
 //! An echo is an Ethernet frame in an ordinary ESP packet with VNI 0:
 //!
@@ -7,7 +7,7 @@
 //! |---|---|
 //! | 12, 2 | zeros instead of MACs; EtherType `88b6` (IEEE 802 local experimental 2) |
 //! | 1, 1 | version 1; 1: request, 2: reply |
-//! | 8 | the number of the relay that both take, or 0 if they go directly |
+//! | 8 | the number of the node that relays the request and its reply, or 0 for none |
 //! | 8 | when the request was sent, in microseconds by its sender's clock |
 
 use std::time::Duration;

@@ -75,7 +75,8 @@ pub fn wrap(
     write(key, (marker(spi), spi), sequence, destination, datagram)
 }
 
-/// Like [`wrap`], for a packet that exceeds the path MTU, and that the relay may fragment.
+/// Like [`wrap`], for a packet that exceeds the path MTU. The envelope tells the relay node that it
+/// may fragment the packet.
 ///
 /// # Errors
 /// As for [`wrap`].

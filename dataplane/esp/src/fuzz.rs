@@ -84,8 +84,8 @@ pub fn examples() -> Vec<Vec<u8>> {
     let key = OpeningKey::new(Suite::Aes256Gcm, &KEYS);
     let aad = [&spi().get().to_be_bytes()[..], &1_u64.to_be_bytes()].concat();
     let text = key.open(1_u64.to_be_bytes(), &aad, &mut text).expect("decryption succeeds");
-    // `packets` reports a forgery if a datagram that it did not encrypt itself authenticates. So
-    // encrypt this ready-made datagram with a different key.
+    // This seed datagram is passed to the fuzz target `packets` as raw input. That target treats
+    // raw input that authenticates as a forgery, so encrypt the seed with a different key.
     let length = encrypt(&KeyMaterial { key: [8; 32], ..KEYS }, &mut packet);
     let part = |kind: u8, part: &[u8]| [&[kind, part.len() as u8], part].concat();
     let numbered = |number: u64| part(1, &[&number.to_be_bytes()[..], text].concat());
@@ -119,8 +119,9 @@ pub fn envelopes(data: &[u8]) {
     }
 }
 
-/// Seed inputs for [`envelopes`]: an envelope made with a key that the fuzz target does not use,
-/// the ESP packet inside it, and an echo.
+/// Seed inputs for [`envelopes`]: an ESP packet, the same packet in a relay envelope, and an
+/// [`Echo`] request. Their key differs from the fuzz target's, which would otherwise report the
+/// envelope as a successful forgery.
 #[must_use]
 pub fn envelope_examples() -> Vec<Vec<u8>> {
     let key = SealingKey::new(Suite::Aes256Gcm, &KeyMaterial { key: [8; 32], ..KEYS });

@@ -80,7 +80,8 @@ const HEADER: usize = ETHERNET + 40 + 60;
 const UDP_SEGMENTS: usize = 64;
 const NONE: u32 = u32::MAX;
 
-/// One range of an output frame, linked to the next piece of the same group.
+/// The bytes that one input frame contributes to an output frame. The pieces of an output frame
+/// form a linked list through `next`.
 #[derive(Debug, Clone, Copy)]
 struct Piece {
     place: Place,
@@ -93,7 +94,8 @@ struct Group {
     first: u32,
     last: u32,
     count: u32,
-    /// The payload length of the first frame, and so of every frame but the last.
+    /// The payload length of the first frame. Every later frame must have the same length, except
+    /// that the last may be shorter.
     size: u32,
     /// The total payload length.
     total: u32,
@@ -130,7 +132,8 @@ impl Output<'_> {
         })
     }
 
-    /// The number of input frames in this frame, which is also the number of [`Self::places`].
+    /// How many input frames were merged into this frame. [`Self::places`] yields one item for
+    /// each.
     #[must_use]
     pub fn frames(&self) -> usize {
         self.count as usize
@@ -176,8 +179,9 @@ impl Coalescer {
         let headers = match Headers::find(frame) {
             Kind::Flow(headers) => headers,
             Kind::Fragment => {
-                // Close all groups. The fragment may belong to any flow, and a later frame would
-                // overtake it by joining an earlier group.
+                // A fragment may belong to any flow, so stop merging into all earlier frames.
+                // Otherwise a later frame of its flow could be appended to one of them, and so
+                // overtake the fragment.
                 self.close_groups();
                 self.single(place);
                 return Ok(());
@@ -215,7 +219,8 @@ impl Coalescer {
             }
             None => {
                 self.single(place);
-                // Forget the flow's group, or a later frame could join it and overtake this frame.
+                // This frame cannot be merged. Stop merging into the flow's earlier frames too, or
+                // a later frame could be appended to them and so overtake this one.
                 self.flows[slot] = (0, 0);
             }
         }
@@ -277,8 +282,9 @@ impl<'a> Candidate<'a> {
                     // The reserved flag (the "evil bit") must be clear, because a merge might lose
                     // it.
                     && frame[ETHERNET + 6] & 0x80 == 0
-                    // A checksum of `0xffff` is valid, but segmenting the merged frame would turn
-                    // it into 0. So do not merge such a frame.
+                    // Do not merge a frame whose IPv4 header checksum is `0xffff`. Segmenting the
+                    // merged frame must reproduce the original bytes, but it would recompute this
+                    // checksum as the equivalent 0.
                     && frame[ETHERNET + 10..ETHERNET + 12] != [0xff; 2]
                     && Sum::of(&frame[ETHERNET..l4]).is_valid()
             }

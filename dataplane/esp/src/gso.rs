@@ -34,10 +34,11 @@ struct Plan {
     headers: Headers,
     size: usize,
     count: usize,
-    /// The sum of the IPv4 header without its length, id and checksum.
+    /// The partial checksum of the IPv4 header, without the fields that differ between segments:
+    /// length, id and checksum.
     ip: Sum,
-    /// The sum of the pseudo-header and the TCP or UDP header, without the fields that differ
-    /// between segments: length, sequence number, flags and checksum.
+    /// The partial checksum of the pseudo-header and the TCP or UDP header, without the fields that
+    /// differ between segments: length, sequence number, flags and checksum.
     l4: Sum,
 }
 
@@ -144,7 +145,8 @@ impl Plan {
         }
         let header = &frame[..headers.payload];
         let l4 = &header[headers.l4..];
-        // All parts start at even offsets, so they can be summed separately.
+        // Select the parts of the TCP or UDP header that are the same in every segment. Each starts
+        // at an even offset, so their checksums can be computed separately and added.
         let parts =
             if tcp { [&l4[..4], &l4[8..12], &l4[14..16], &l4[18..]] } else { [&l4[..4]; 4] };
         let parts = if tcp { &parts[..] } else { &parts[..1] };

@@ -1,8 +1,9 @@
 //! Keepalives for a node behind NAT that accepts no inbound connections. They keep the router's NAT
 //! mappings open, and reveal when packets no longer reach the node's source port.
 //!
-//! A keepalive is an [echo](crate::echo), not the single byte of RFC 3948. The peer learns a new
-//! address only from an authenticated packet, and only a reply proves that the mapping works.
+//! A keepalive is an authenticated [echo](crate::echo) request, which the peer answers. The
+//! one-byte keepalive of RFC 3948 would not do. A peer learns this node's new address only from an
+//! authenticated packet, and only a reply proves that the mapping works.
 
 use std::{collections::BTreeMap, time::Duration};
 
@@ -10,16 +11,16 @@ use mesh_types::NodeNumber;
 
 use crate::SaId;
 
-/// The shortest and the longest interval between keepalives to an idle peer. Linux forgets an
-/// unanswered UDP mapping after 30 s.
+/// The shortest and the longest interval between keepalives to an idle peer. The longest must stay
+/// below 30 s, after which a Linux NAT router forgets an unanswered UDP mapping.
 const INTERVAL: (Duration, Duration) = (Duration::from_secs(1), Duration::from_secs(20));
 /// The keepalive interval grows by this much with each peer, so that the node sends about 100
 /// keepalives a second in total.
 const PER_PEER: Duration = Duration::from_millis(10);
 /// The maximum number of keepalives in one tick. A router may limit the rate of new NAT mappings.
 const BURST_MAX: usize = 64;
-/// The node changes its source port when nothing has arrived from any peer for two keepalive
-/// intervals plus this time.
+/// If nothing has arrived from any peer for two keepalive intervals plus this time, the node
+/// assumes that its NAT mapping is broken. It then changes its source port to get a new mapping.
 const GRACE: Duration = Duration::from_secs(2);
 
 /// The current state of the traffic with one peer.
@@ -40,7 +41,7 @@ pub struct Due {
     /// changed, the router may keep the old, broken mapping for as long as packets use it. A new
     /// port gets a new mapping.
     pub new_port: bool,
-    /// The peers to send a keepalive to, after any change of the source port.
+    /// The peers to send a keepalive to. If `new_port` is set, change the source port first.
     pub peers: Vec<NodeNumber>,
 }
 

@@ -25,7 +25,8 @@ const TIMEOUT: Duration = Duration::from_millis(500);
 /// While no relay answers, all are probed repeatedly, and the pause grows up to this limit. The
 /// search can go on for days if the peer is down.
 const SEARCH_PERIOD_MAX: Duration = Duration::from_secs(2);
-/// After this many probes of the relay in use, one of the other relays is measured.
+/// Once per this many probes of the relay in use, one of the other relays is probed too, to see
+/// whether it is faster.
 const COMPARE_EVERY: u32 = 5;
 /// Another relay counts as faster only if it shortens the round trip by a quarter, and by at least
 /// this much.
@@ -33,8 +34,8 @@ const GAIN_MIN: Duration = Duration::from_millis(5);
 /// Switching relays reorders packets, so another relay takes over only after it was clearly faster
 /// in this many probes in a row.
 const WINS: u8 = 3;
-/// After a relay has failed, the node does not switch back to it for this long merely because it is
-/// faster.
+/// How long a failed relay is avoided. During this time, being faster is not enough for it to
+/// replace a working relay.
 const HOLD: Duration = Duration::from_secs(30);
 
 #[derive(Debug)]
@@ -42,12 +43,13 @@ struct Candidate {
     node: NodeNumber,
     /// When the relay was last probed.
     probed: Option<Duration>,
-    /// In how many probes in a row this relay was clearly faster than the current relay.
+    /// The number of consecutive probes in which this candidate was clearly faster than the relay
+    /// in use.
     wins: u8,
     /// When the latest probe that counted towards `wins` was sent.
     won: Option<Duration>,
-    /// Set when this relay fails. Until this time, the node does not switch back to it merely
-    /// because it is faster.
+    /// Set when this relay fails. Until this time, being faster is not enough for it to replace a
+    /// working relay.
     held_until: Duration,
 }
 
@@ -58,8 +60,8 @@ struct Current {
     /// The estimated round-trip time. To filter out queueing delays, the estimate follows a lower
     /// sample at once, but a higher one only slowly.
     round_trip: Option<Duration>,
-    /// Since when probes have gone unanswered: the send time of the first probe after the last one
-    /// that got a reply.
+    /// When the current run of unanswered probes began: the time at which the first of them was
+    /// sent.
     unanswered: Option<Duration>,
 }
 
@@ -71,15 +73,17 @@ enum State {
     Searching { since: Duration, next: Duration },
 }
 
-/// Chooses the relay for one peer. Times are [`Duration`]s since any fixed moment. They must be
-/// whole microseconds, because that is the resolution of an echo's timestamp.
+/// Chooses the node that relays this node's encrypted packets to one peer.
+///
+/// Times are [`Duration`]s since any fixed moment. They must be whole microseconds, because the
+/// timestamps in the probes have that resolution.
 #[derive(Debug)]
 pub struct Choice {
     candidates: Vec<Candidate>,
     current: Option<Current>,
     state: State,
-    /// How often the current relay has been probed. With every [`COMPARE_EVERY`]th probe, another
-    /// relay is probed too.
+    /// How many times the current relay has been probed. With every [`COMPARE_EVERY`]th probe,
+    /// another relay is probed too.
     probes: u32,
 }
 

@@ -45,9 +45,11 @@ impl Window {
         self.top
     }
 
-    /// Infers the full sequence number from its low 32 bits: it is the only match among the 2³²
-    /// numbers from the window's bottom upwards (RFC 4303 appendix A). Near `u64::MAX` the result
-    /// may wrap to a number that [`Window::check`] rejects.
+    /// Infers the 64-bit sequence number from the low 32 bits that a packet carries.
+    ///
+    /// The result is the first number with those low bits, counting up from the bottom of the
+    /// window (RFC 4303 appendix A). Near `u64::MAX` it may wrap to a number that [`Window::check`]
+    /// rejects.
     #[must_use]
     pub const fn infer(&self, low: u32) -> u64 {
         let bottom = self.top.saturating_sub(Self::SIZE - 1);
@@ -78,8 +80,9 @@ impl Window {
         let (word, bit) = bit_position(sequence);
         if sequence > self.top {
             let old_top = core::mem::replace(&mut self.top, sequence);
-            // The numbers that leave the window share their bits with those that enter it. `top`
-            // must move before the bits are cleared, or a kill in between would allow replays.
+            // The bitmap is circular, so `clear` erases the bits of the oldest numbers to reuse
+            // them. `top` must be written first, which puts those numbers behind the window.
+            // Otherwise they could be replayed if the process were killed between the two writes.
             compiler_fence(Ordering::SeqCst);
             self.clear(old_top, sequence);
         }
@@ -151,8 +154,9 @@ mod tests {
         assert!(!window.check(70_000 - Window::SIZE));
         assert_eq!(window.top(), 70_000);
     }
-    /// If the process is killed between two writes of `accept`, no received number is accepted
-    /// again.
+    /// `accept` updates the window in several writes, and the process may be killed between any
+    /// two. Each intermediate state must still reject all sequence numbers that were received
+    /// before.
     #[test]
     fn an_interrupted_accept_allows_no_replay() {
         let received = || (1..20_000_u64).filter(|sequence| sequence % 3 != 0);

@@ -16,8 +16,9 @@ pub enum Route {
     /// Send to the peer's announced address, until its authentic packets come from a different
     /// address.
     Announced,
-    /// Send to the peer's private address, wherever its packets come from. Otherwise a delayed
-    /// packet from its public address would switch the route back to that address.
+    /// Always send to the peer's private address. This route does not follow the source address of
+    /// the peer's packets, because a delayed packet from its public address would then divert
+    /// traffic back there.
     Neighbour,
     /// Send to the source address of the peer's authentic packets, and send nothing until one has
     /// arrived. The peer accepts no inbound connections, so its announced address may be out of

@@ -26,8 +26,10 @@ impl fmt::Debug for KeyMaterial {
     }
 }
 
-/// Identifies the keys of one SA. It is derived together with the keys, but is not secret. Counters
-/// and replay windows that outlive a process are tagged with it, so that they are never mistaken
-/// for another SA's and never reset under the same keys.
+/// Identifies the keys of one SA. It is derived together with the keys, but is not secret.
+///
+/// Sequence counters and replay windows can outlive a process, so each is stored with this id. The
+/// next process can then tell which SA they belong to, and never resets them while the keys are the
+/// same.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash, Serialize, Deserialize)]
 pub struct SaId(pub u64);

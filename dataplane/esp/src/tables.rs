@@ -84,7 +84,8 @@ pub struct TxSa {
 /// An inbound SA.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct RxSa {
-    /// Chosen by this node. It names the replay window's slot and the queue.
+    /// The SPI, which this node chose. It encodes the [`Slot`] of the SA's replay window, and the
+    /// [`Queue`] that handles its packets.
     pub spi: Spi,
     /// Identifies the keys.
     pub id: SaId,
@@ -140,8 +141,8 @@ impl Peer {
 pub struct KeyMetadata {
     /// When the keys were agreed on, in seconds since boot.
     pub at_secs: u64,
-    /// The revision of the cluster's records when the keys were agreed on. Only a rotation request
-    /// with a higher revision replaces the keys.
+    /// The revision of the cluster's records when the keys were agreed on. A key rotation request
+    /// also carries a revision, and applies to these keys only if that is higher.
     pub revision: Revision,
     /// The capabilities that the peer announced.
     pub peer: Option<Abilities>,

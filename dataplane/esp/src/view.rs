@@ -35,8 +35,8 @@ pub struct View {
     pub endpoints: Vec<Endpoint>,
     /// The nodes that need keys with this one.
     pub wanted: BTreeMap<NodeNumber, Wanted>,
-    /// The routes to the nodes in `wanted`. The list of relays is not filtered yet, so it may
-    /// include nodes with which this node has no keys.
+    /// How the nodes in `wanted` are reached. The relays listed in it are only candidates:
+    /// [`Self::tables`] removes the unusable ones, such as nodes with which this node has no keys.
     pub routes: Routes,
 }
 
@@ -247,9 +247,9 @@ mod tests {
         let mut networks = [network(1, true, true), network(2, true, false)];
         let mut endpoints = [endpoint(9, 2, 2), endpoint(10, 1, 2)];
         let with_ipv4 = View::new(number(1), &records(&networks, &endpoints));
-        // Make the task's network IPv6-only and routed outside the cluster, so that the task's
-        // ingress endpoint (`gw0`) has the same address as its other endpoint. The view must not
-        // change.
+        // The view must not depend on addresses, even if two endpoints share one. Give both
+        // endpoints the same IPv6 address, as happens to a task whose network is IPv6-only and
+        // routed from outside the cluster.
         networks[1].subnet = "2001:db8::/64".parse().unwrap();
         networks[1].gateway = "2001:db8::1".parse().unwrap();
         endpoints[0].address = "2001:db8::9".parse().unwrap();

@@ -316,9 +316,9 @@ impl Apply<'_> {
 
     fn sysctl(&mut self, ns: Ns, path: &str, value: &str) -> Result<(), OpError> {
         match ns {
-            // Someone else has enabled forwarding since we observed the kernel. Keep their value:
-            // our special value `FORWARDING` would mark the setting as ours, and we would later
-            // turn it off.
+            // mesh enables forwarding with the special value `FORWARDING`, which marks the setting
+            // as ours to turn off later. If another process has enabled forwarding since we
+            // observed the kernel, keep its value, so that we never turn it off.
             Ns::Node if value == FORWARDING && is_on(path) => Ok(()),
             Ns::Node => Ok(write_sysctl(path, value)?),
             Ns::Task(id) => {
@@ -487,8 +487,8 @@ fn changed(old: Mac, new: Mac) -> Option<Mac> {
     (old != new).then_some(new)
 }
 
-/// Treats the deletion of an object that no longer exists as a success. `ENXIO` means that the link
-/// has lost IPv6, and all its IPv6 addresses.
+/// Treats the deletion of an object that no longer exists as a success. That includes `ENXIO`: the
+/// kernel has removed IPv6 from the interface, and its IPv6 addresses with it.
 pub(crate) fn ignore_missing(result: Result<(), NetlinkError>) -> Result<(), OpError> {
     match result {
         Err(error)

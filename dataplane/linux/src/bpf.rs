@@ -56,8 +56,9 @@ pub struct MapSizes {
     /// The capacity of `SERVICES` (services with VIPs or published ports) and of `PUBLISHED` (the
     /// ports).
     pub services: u32,
-    /// Slots of all Maglev tables together. A service with 3 to 10 backends takes 1021 slots if
-    /// they fit, and otherwise one slot for each backend.
+    /// The total number of slots in all services' Maglev tables. For example, a service with 3 to
+    /// 10 backends takes 1021 slots. If there is no room for those, it gets only one slot per
+    /// backend.
     pub maglev: u32,
     /// The capacity of the table of established flows. Each flow takes two entries, and a million
     /// entries take 200 MiB.
@@ -143,9 +144,11 @@ const OWN_MAPS: [&str; 9] = [
     map::AFFINITY,
 ];
 
-/// The maps whose entries an upgrade does not [copy](pins::carry_over) from their earlier version
-/// at startup. `MAGLEV` needs no copy, because the first reconciliation writes all backend tables
-/// before it attaches a program.
+/// The maps that an upgrade does not [copy](pins::carry_over) from their earlier version at
+/// startup.
+///
+/// Counters are summed over all versions, and flows migrate later. `MAGLEV` is filled by the first
+/// reconciliation, before any program is attached.
 const NOT_CARRIED: [&str; 5] =
     [map::COUNTERS, map::FLOWS, map::FLOWS_NEW, map::MAGLEV, traffic::EVENTS];
 
@@ -384,8 +387,8 @@ impl Bpf {
         self.migration.as_ref().map(|migration| migration.source.clone())
     }
 
-    /// Selects the BPF programs that reconciliation attaches from now on: this traced copy, or the
-    /// normal copy for `None`.
+    /// Selects the BPF programs that reconciliation attaches from now on. `Some` is a copy with
+    /// packet tracing enabled, and `None` goes back to the normal programs.
     pub(crate) fn set_traced(&mut self, traced: Option<Traced>) -> io::Result<()> {
         if let Some(source) = traced.as_ref().and_then(|traced| traced.source.as_ref())
             && !self.is_migrating()
@@ -413,7 +416,9 @@ impl Bpf {
         Ok(())
     }
 
-    /// Returns the copy (normal or traced) that provides this program, and its program ids.
+    /// Returns the loaded BPF object from which to attach the program `name`, and the ids of that
+    /// object's programs. That is the copy with tracing enabled, if there is one and it has the
+    /// program, and otherwise the normal copy.
     fn copy_for(&self, name: &str) -> (&Ebpf, &ProgramIds) {
         let traced = self.traced.as_ref().filter(|traced| traced.ids.contains_key(name));
         traced.map_or((&self.ebpf, &self.ids), |traced| (&traced.ebpf, &traced.ids))
@@ -578,8 +583,9 @@ impl Bpf {
     ) -> Result<(), OpError> {
         let program = self.program(hook)?;
         let path = self.pin_of(hook);
-        // An existing tcx link is reused even where this release would use a filter. Removing a tcx
-        // link is as slow as creating one: both wait for an RCU grace period.
+        // If the hook already has a tcx link, swap the program into it, even if this release would
+        // attach a tc filter there. Removing the link would be slow, because that waits for an RCU
+        // grace period.
         if let Ok(link) = bpf_sys::open_pin(&path) {
             let attached = bpf_sys::link_info(link.as_fd()).ok().flatten();
             if attached.is_some_and(|info| info.ifindex == ifindex) {
@@ -617,8 +623,8 @@ impl Bpf {
             {
                 Ok(())
             }
-            // The queueing discipline stays: we cannot tell who created it or is about to use it,
-            // and an empty one has no effect.
+            // Only the filter is deleted, not the clsact qdisc. Other software may have created the
+            // qdisc or be about to use it, and it has no effect while it is empty.
             other => Ok(other?),
         }
     }
@@ -634,8 +640,8 @@ impl Bpf {
         self.pins.remove_unused()
     }
 
-    /// Opens the earlier version of `LOADS`. After an upgrade it stays pinned until its entries
-    /// have been copied to the current version.
+    /// Opens the earlier version of `LOADS`, the map of each backend's flow counts. After an
+    /// upgrade, that version stays pinned until its entries have been copied to the current one.
     pub(crate) fn earlier_loads(&self) -> Option<RawMap> {
         pins::earlier(&self.pins.directory, map::LOADS).next().map(|(_, loads)| loads)
     }
@@ -741,9 +747,11 @@ fn side_of(hook: Hook) -> u32 {
     if parent_of(hook) == rtnl::EGRESS { TCX_EGRESS } else { TCX_INGRESS }
 }
 
-/// Identifies the [`Hook`] that one of our tc filters implements. For a `LinkRef::Index`, the
-/// interface and direction are ambiguous, so the filter's `name` is used too. `uplink` is the
-/// uplink's interface index.
+/// Identifies the [`Hook`] that one of our tc filters implements.
+///
+/// The interface and the direction (`parent`) are usually enough. A `LinkRef::Index` does not say
+/// what kind of interface it is, so the filter's program `name` and the index of the `uplink`
+/// decide.
 pub(crate) fn hook_at(link: LinkRef, parent: u32, name: &str, uplink: u32) -> Option<Hook> {
     Some(match (link, parent == rtnl::EGRESS) {
         (LinkRef::Veth(endpoint), false) => Hook::FromTask(endpoint),

@@ -55,7 +55,8 @@ pub(crate) const CGROUP_BIND6: u32 = 9;
 /// From `include/uapi/asm-generic/socket.h`.
 const SO_NETNS_COOKIE: i32 = 71;
 
-/// A `union bpf_attr` that starts zeroed and is filled at the offsets of the command's struct.
+/// The argument of bpf(2), `union bpf_attr`, as raw bytes. It starts zeroed, and callers write each
+/// field at its byte offset in the kernel's struct for their command.
 #[repr(C, align(8))]
 struct Attr([u8; 128]);
 
@@ -376,7 +377,7 @@ pub(crate) fn test_run(
         .u32(32, 1)
         .u32(40, size_of_val(&context) as u32)
         .u64(48, context.as_ptr() as u64);
-    // SAFETY: both frames and the context have the stated lengths and outlive the call.
+    // SAFETY: `frame`, `out` and `context` have the lengths given in `attr`, and outlive the call.
     unsafe { attr.call_in_place(BPF_PROG_TEST_RUN)? };
     out.truncate(attr.read_u32(12) as usize);
     Ok((attr.read_u32(4).cast_signed(), out))
@@ -420,7 +421,8 @@ impl RawMap {
         (self.key, self.value)
     }
 
-    /// `key` and `value` must be the map's sizes; the caller has checked them.
+    /// Wraps an open map. `key` and `value` must be the sizes of its keys and values in bytes,
+    /// which this function does not check.
     pub(crate) fn new(fd: OwnedFd, key: usize, value: usize) -> Self {
         Self { fd, key, value }
     }
@@ -526,7 +528,8 @@ impl RawMap {
             Some(key) => self.attr(key),
             None => Attr::new().fd(0, self.fd.as_fd()),
         };
-        // SAFETY: both key buffers have the map's size; a null first key is allowed.
+        // SAFETY: `key` and `next` have the map's key size. Without a `key` the pointer is null,
+        // which the kernel accepts as a request for the first key.
         match unsafe { attr.u64(16, next.as_mut_ptr() as u64).call(BPF_MAP_GET_NEXT_KEY) } {
             Ok(_) => Ok(Some(next)),
             Err(error) if error.raw_os_error() == Some(libc::ENOENT) => Ok(None),
@@ -564,7 +567,8 @@ impl RawMap {
                 .u64(24, values.as_mut_ptr() as u64)
                 .u32(32, capacity as u32)
                 .fd(36, self.fd.as_fd());
-            // SAFETY: the buffers hold the stated number of keys and values, and one position.
+            // SAFETY: `keys` and `values` have room for `capacity` entries, and `position` and
+            // `next` each have room for the kernel's batch cursor.
             let done = match unsafe { attr.call_in_place(BPF_MAP_LOOKUP_BATCH) } {
                 Ok(_) => false,
                 Err(error) if error.raw_os_error() == Some(libc::ENOENT) => true,

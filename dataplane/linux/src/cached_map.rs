@@ -21,7 +21,7 @@ const LOOKUPS: usize = 1024;
 
 type Entries = BTreeMap<Vec<u8>, Vec<u8>>;
 
-/// Where the stepwise comparison of a kernel map with its cached copy resumes.
+/// A BPF map is compared with its cached copy in batches. This is where the next batch starts.
 #[derive(Debug)]
 pub(crate) enum Position {
     /// First phase: iterate over the kernel's entries, to find added and changed ones.
@@ -41,7 +41,8 @@ impl Default for Position {
 #[derive(Debug)]
 pub(crate) struct CachedMap {
     map: RawMap,
-    /// The entries as last listed, plus our writes since. `None` forces a new listing.
+    /// The entries as last read from the kernel, plus our writes since then. If this is `None`, the
+    /// next read fetches the whole map again.
     copy: Mutex<Option<Entries>>,
 }
 

@@ -510,9 +510,9 @@ fn decode_value(map: MapId, key: &[u8], value: &[u8], links: &LinkTable) -> Opti
                 },
             }
         }
-        // The only correct value is the id of the namespace behind the veth in the key, so assume
-        // it instead of parsing. `decode` encodes the result again, and so notices if the map holds
-        // something else.
+        // The key is a veth, and the only correct value is the id of the namespace at its other
+        // end. So assume that value instead of parsing it. `decode` encodes the result again, and
+        // so notices if the map holds something else.
         MapId::PolicyNetns => Value::NetnsBehind(links.link(parse(key)?)),
         MapId::Bindings => Value::Binding(parse(value)?),
         MapId::Ipvs => Value::IpvsLink(parse(value)?),
@@ -720,7 +720,8 @@ mod tests {
             map in prop::sample::select(&MapId::ALL[..]), seed: [u8; 180], small: bool,
         ) {
             let (key, value) = sizes(map);
-            // Small numbers are more likely to be valid kinds and flags.
+            // With `small`, limit every byte to 0..=3. Fully random bytes would seldom be valid in
+            // the entry's kind and flag fields.
             let bytes: Vec<u8> = seed.iter().map(|b| if small { b % 4 } else { *b }).collect();
             let (key, value) = (&bytes[..key], &bytes[key..key + value]);
             let (typed, decoded) = decode(map, key, value, &links());

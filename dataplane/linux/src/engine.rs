@@ -140,8 +140,8 @@ pub struct Engine {
     balancer: Balancer,
     ipvs: Ipvs,
     records: Arc<RecordSet>,
-    /// The keys of the records that may have changed since `wanted` was computed. `None` if that is
-    /// unknown.
+    /// The keys of the records that may have changed since the cached desired state (`wanted`) was
+    /// computed. `None` if any record may have changed.
     changed: Option<BTreeSet<RecordKey>>,
     withdrawn: BTreeSet<NodeNumber>,
     withdrawn_encrypted: BTreeSet<NodeNumber>,
@@ -162,7 +162,8 @@ pub struct Engine {
     last: Option<Arc<Desired>>,
     /// The cached desired state, and the inputs that it was computed from.
     wanted: Option<(Inputs, Arc<Desired>)>,
-    /// Whether `wanted` has been updated incrementally since it was last computed from all records.
+    /// Whether the cached desired state (`wanted`) has been updated incrementally since it was last
+    /// computed from all records.
     patched: bool,
     /// Whether the last reconciliation left the kernel in the desired state, so that the next one
     /// may plan incrementally.
@@ -174,7 +175,8 @@ pub struct Engine {
     task_cache: TaskCache,
     /// For each published port, whether the mesh or a host program owns it.
     ports: Arc<Ports>,
-    /// The underlay from which `ports` was last updated. `None` forces an update from the records.
+    /// The underlay for which `ports` is up to date. While this is set, changed records update
+    /// `ports` incrementally. `None` forces a full update from all records.
     ports_followed: Option<Underlay>,
     /// The published ports that the kernel must not assign as ephemeral ports.
     reserved: ReservedPorts,
@@ -361,8 +363,9 @@ impl Engine {
             let (ports, node) = (Arc::make_mut(&mut self.ports), self.config.node);
             keys.as_ref().is_some_and(|keys| ports.follow_changes(node, both, keys, underlay))
         });
-        // While the underlay cannot be read, no reconciliation consumes the changed keys, so they
-        // pile up. Once they outnumber the records, drop them, which forces a full comparison.
+        // `changed` collects the keys of changed records for the next reconciliation. While the
+        // underlay cannot be read, reconciliation fails and the keys pile up. Once they outnumber
+        // the records, drop them, which forces a comparison of all records.
         let pending = self.changed.take().filter(|keys| keys.len() <= self.record_count());
         self.changed = pending.zip(keys).map(|(pending, keys)| &pending | &keys);
         self.records = records;
@@ -493,8 +496,8 @@ impl Engine {
         self.nft.table(Family::V4).generation()
     }
 
-    /// Whether the host has other interfaces than the uplink that could serve published ports,
-    /// regardless of the current `publish_on` setting.
+    /// Whether any interface besides the uplink could serve published ports, regardless of the
+    /// current `publish_on` setting.
     pub fn could_publish_on_more(&mut self) -> bool {
         let Ok(host) = self.host() else { return false };
         let EngineConfig { uplink, vtep, .. } = &self.config;
@@ -571,7 +574,8 @@ impl Engine {
     /// Computes the desired state from all records.
     fn desired_from(&mut self, inputs: Inputs) -> Arc<Desired> {
         self.changed = Some(BTreeSet::new());
-        // With hundreds of tasks the computation is expensive, and usually nothing has changed.
+        // Reuse the cached desired state if its inputs are unchanged, as they usually are.
+        // Computing it is expensive with hundreds of tasks.
         let cached = self.wanted.as_ref().filter(|(before, _)| !self.patched && *before == inputs);
         if let Some((_, desired)) = cached {
             return Arc::clone(desired);
@@ -581,7 +585,7 @@ impl Engine {
         desired
     }
 
-    /// A handle by which any thread can read the counts of connections.
+    /// Returns a handle through which any thread can read the BPF programs' connection counters.
     #[must_use]
     pub fn traffic(&self) -> Traffic {
         self.bpf.traffic.clone()
@@ -636,8 +640,8 @@ impl Engine {
                 let _ = self.bpf.detach(&mut self.socket, hook, uplink);
             }
         }
-        // Unpinning would not destroy the keys, because the maps live on while another process has
-        // them open. So erase the keys first.
+        // Erase the encryption keys before unpinning their BPF maps. Unpinning alone would not
+        // destroy them, because a map lives on while another process has it open.
         self.erase_keys(&mut report);
         self.remove_ipvs(&mut report);
         let reserved = match self.unreserved.take() {

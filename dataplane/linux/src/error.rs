@@ -1,4 +1,4 @@
-//! Errors of single operations, and of opening the engine.
+//! The errors of changing one kernel object, and of starting the data plane's `Engine`.
 
 use std::{io, path::PathBuf};
 

@@ -225,8 +225,9 @@ impl<'a> Chains<'a> {
         None
     }
 
-    /// Whether a rule, or a chain that it jumps to, names the range and accepts some of its
-    /// packets. If so, the firewall's owner has made an exception for the tasks.
+    /// Whether a rule, or a chain that it jumps to, names the tasks' address range `range` and
+    /// accepts some packets for it. If so, the firewall's owner has made an exception for the
+    /// tasks.
     fn admits(&self, rule: &'a str, range: &str, seen: &mut BTreeSet<&'a str>) -> bool {
         // If this rule matches on the range and jumps to another chain, that chain's rules need not
         // mention the range again. An empty `range` records that it has been matched.

@@ -95,7 +95,8 @@ struct SavedSettings {
     directory: PathBuf,
     forwarding: u32,
     accept_ra: u32,
-    /// Linux 6.17 added this setting. Turning `all/forwarding` off clears it.
+    /// The per-interface sysctl `force_forwarding` (Linux 6.17 and later). It is saved because
+    /// turning `all/forwarding` off clears it.
     force_forwarding: u32,
 }
 
@@ -117,8 +118,9 @@ impl SavedSettings {
 
     /// Undoes what a write to `all/forwarding` did to this link.
     fn restore_forwarding(&self) -> io::Result<()> {
-        // Only `lo` should have our marker value `OURS`. Any other interface has it only if a
-        // daemon died before restoring the setting, so reset it to 0.
+        // We enable forwarding by writing the unusual value `OURS`, and the kernel copies it from
+        // `all` to every interface. Only `lo` should keep it. If another interface already had it,
+        // an earlier daemon died before undoing the copy, so reset it to 0.
         let is_preserved = is_enabled_by_host(self.forwarding) || self.directory.ends_with("lo");
         let forwarding = if is_preserved { self.forwarding } else { 0 };
         for (name, value) in

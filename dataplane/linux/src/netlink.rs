@@ -170,8 +170,8 @@ impl Socket {
             // Ignore failures: these options only improve error messages.
             let _ = socket.set(libc::SOL_NETLINK, option, &1i32.to_ne_bytes());
         }
-        // The kernel replies before `send` returns, so a missing reply is a bug. Do not wait
-        // forever.
+        // The kernel queues its reply before `send` returns, so a read should never block. Set a
+        // timeout anyway, so that a bug cannot hang the caller.
         let mut timeout = [0u8; 16];
         timeout[..8].copy_from_slice(&5i64.to_ne_bytes());
         socket.set(libc::SOL_SOCKET, libc::SO_RCVTIMEO, &timeout)?;
@@ -198,8 +198,9 @@ impl Socket {
 
     /// Subscribes to these multicast groups.
     pub(crate) fn join(&self, groups: &[i32]) -> io::Result<()> {
-        // Bind first. An unbound socket has port id 0, the same as the kernel, and multicasts are
-        // not delivered to their sender's port id.
+        // Bind first, to get a port id. An unbound socket has port id 0, like the kernel. A
+        // multicast skips sockets with its sender's port id, so an unbound socket would miss the
+        // kernel's notifications.
         bind(self.fd.as_raw_fd(), &NetlinkAddr::new(0, 0))?;
         groups.iter().try_for_each(|group| {
             self.set(libc::SOL_NETLINK, libc::NETLINK_ADD_MEMBERSHIP, &group.to_ne_bytes())

@@ -23,9 +23,12 @@ use crate::{
     rtnl::{self, Filter, Link, Route, rules},
 };
 
-/// The minimum number of task namespaces that each reconciliation rereads in rotation. It rereads
-/// more if that is needed to cover all in [`ROTATION_PERIOD`]. This catches changes for which the
-/// kernel sends no notification (`accept_ra`, `gso_max_size`).
+/// The minimum number of task namespaces that each reconciliation rereads without a change
+/// notification.
+///
+/// The kernel sends no notification for some changes (`accept_ra`, `gso_max_size`), so all
+/// namespaces are reread in turn. More are read if that is needed to cover them all within
+/// [`ROTATION_PERIOD`].
 const REREADS_PER_ROUND: usize = 4;
 const ROTATION_PERIOD: Duration = Duration::from_secs(30);
 
@@ -60,7 +63,7 @@ pub(crate) struct TaskTables {
     pub(crate) tables: Tables,
     /// The sysctls that apply to all links.
     pub(crate) all: Link,
-    /// The source and the destination of each of our routing rules.
+    /// The policy routing rules that mesh added to this namespace, as `(source, destination)`.
     pub(crate) rules: Vec<(IpAddr, IpNetwork)>,
     /// The egress filters of `lo`.
     pub(crate) filters: Vec<Filter>,
@@ -72,7 +75,8 @@ pub(crate) struct TaskTables {
 /// The state of each task's namespace as last read.
 #[derive(Debug)]
 pub(crate) struct TaskCache {
-    /// `None` if this daemon cannot subscribe to notifications.
+    /// Netlink notifications that say which namespaces have changed. `None` if subscribing failed,
+    /// in which case every update rereads all namespaces.
     notifications: Option<Notifications>,
     tasks: BTreeMap<NetnsId, TaskTables>,
     /// The last namespace that was reread in rotation.
@@ -124,12 +128,13 @@ impl TaskCache {
         with_fixed_macs: &BTreeSet<NetnsId>,
     ) -> Result<(), OpError> {
         let rotation = self.rotation();
-        // Leave the cache empty until the update succeeds. If a read fails, the notifications are
-        // already consumed, so the next update must reread all namespaces.
+        // Leave the cache empty until this update succeeds. A failed update has consumed the
+        // netlink notifications that say which namespaces changed, so the next update must reread
+        // them all.
         let mut known_tasks = mem::take(&mut self.tasks);
         known_tasks.retain(|id, _| tasks.contains_key(id));
-        // Take the notifications before reading, so that a change during the read leaves one for
-        // the next update.
+        // Drain the netlink change notifications before reading the namespaces. A change during the
+        // read then leaves a notification for the next update.
         let changed = self.notifications.as_mut().and_then(Notifications::take);
         for (id, task) in tasks {
             let known = known_tasks.get(id).and_then(|cached| cached.id);

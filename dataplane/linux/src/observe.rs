@@ -134,8 +134,8 @@ fn with_fixed_macs(desired: &Desired) -> BTreeMap<EndpointId, NetnsId> {
     all.filter_map(|(key, _)| with_netns(key)).collect()
 }
 
-/// Describes a veth pair from its host end alone, as if the other end were in no attached task's
-/// namespace.
+/// Describes a veth pair from its host end alone. The fields of the task's end get empty values,
+/// which mean that it was not found in any task's namespace.
 fn unplugged(link: &Link) -> Veth {
     Veth {
         netns: None,
@@ -152,15 +152,18 @@ fn unplugged(link: &Link) -> Veth {
     }
 }
 
-/// Returns a veth's endpoint if the veth is ours, which requires one of our names and our alias.
-/// `Mac::GATEWAY` is accepted in place of the alias, because the daemon may have crashed before it
-/// set the alias.
+/// Returns the endpoint of a veth that mesh created, or `None` for any other link.
+///
+/// Such a veth has a name that encodes an endpoint, and the interface alias `LINK_ALIAS`. The MAC
+/// `Mac::GATEWAY` is accepted in place of the alias, because the daemon may have crashed between
+/// creating the veth and setting its alias.
 fn our_veth(link: &Link) -> Option<EndpointId> {
     let ours = link.alias == LINK_ALIAS || link.mac == Some(Mac::GATEWAY);
     endpoint_of(&link.name).filter(|_| ours && link.kind == "veth")
 }
 
-/// Recognises a veth that has lost our alias and MAC but has exactly the name of a desired veth.
+/// Returns the endpoint of a veth that has exactly the name of a desired veth. This recognises one
+/// of our veths even if someone has changed the alias and the MAC that mark it as ours.
 fn wanted_veth(link: &Link, desired: &Desired) -> Option<EndpointId> {
     let wanted = |endpoint: &EndpointId| desired.objects.contains_key(&Key::Veth(*endpoint));
     endpoint_of(&link.name).filter(|endpoint| link.kind == "veth" && wanted(endpoint))
@@ -274,8 +277,8 @@ impl Round {
                 ..unplugged(host)
             };
             self.put(Key::Veth(*endpoint), Value::Veth(veth));
-            // Only this alternative name is ours. Any other was added by the task and is left
-            // alone.
+            // Of the interface's alternative names, mesh manages only `GATEWAY_IFNAME`. Any other
+            // was added by the task and is left alone.
             let altname = Key::AltName(*endpoint, GATEWAY_IFNAME);
             if desired.objects.contains_key(&altname)
                 && link.altnames.iter().any(|name| name == GATEWAY_IFNAME)
@@ -313,8 +316,9 @@ impl Round {
             let is_well_formed =
                 route.has_default_priority() && route.to.is_none() == route.gateway.is_some();
             match route.oif.and_then(|oif| Some((oif, *endpoint_at.get(&oif)?))) {
-                // An address of this link has lost its kernel routes and will be recreated, which
-                // deletes this route too. Report the route as missing, so that it is added again.
+                // One of this interface's addresses has lost the routes that the kernel created
+                // with it. The repair removes and re-adds the address, which deletes this route
+                // too. So report this route as missing, and it will be added again.
                 Some((oif, _)) if is_well_formed && broken.contains(&oif) => {}
                 Some((_, endpoint)) if is_well_formed => {
                     let Metrics { mtu, advmss } = route.metrics;
@@ -340,9 +344,11 @@ impl Round {
         Ok(())
     }
 
-    /// Whether an earlier round gave this IPv6 address to a task's `gw0`. The desired address can
-    /// change while the interface stays, and the old one must then be recognised as ours to be
-    /// removed.
+    /// Whether an earlier reconciliation gave this IPv6 address to a task's gateway interface
+    /// (`gw0`).
+    ///
+    /// The interface's desired address can change. The old address must then be removed, so it has
+    /// to be told apart from addresses that the task added itself.
     fn was_assigned(&self, endpoint: EndpointId, address: IpNetwork) -> bool {
         let port = self.observed.objects.get(&Key::Port(LinkRef::Veth(endpoint)));
         let Some(Value::Port(port)) = port else { return false };
@@ -358,8 +364,10 @@ impl Round {
     ) -> Result<(), OpError> {
         let (dumped, unread) = settings(desired, Ns::Node, host.links.iter());
         for (key, value) in dumped.into_iter().chain(read_sysctls(&unread)) {
-            // The host may have enabled a sysctl of `lo` with a value other than ours. Report any
-            // non-zero value as the desired one, so that it is not overwritten.
+            // mesh enables `accept_local` and `route_localnet` on `lo` with the unusual value
+            // `LOOPBACK_ON`, which marks the setting as ours. If the host has already enabled one
+            // of them with another value, report it as having the desired value, so that the host's
+            // setting is not overwritten.
             let wanted = desired.objects.get(&key).filter(|wanted| **wanted == loopback_on());
             let on = wanted.filter(|_| value != Value::Sysctl("0".to_owned()));
             let value = on.cloned().unwrap_or(value);
@@ -461,8 +469,10 @@ impl Round {
         Ok(())
     }
 
-    /// Records our tc filters on the ingress or egress side of a link. The tuple holds the link,
-    /// its index and the side. `hook` maps a filter's name to its hook.
+    /// Adds our tc filters on one side (ingress or egress) of an interface to the observed state.
+    ///
+    /// `link_ref` and `index` identify the interface, and `parent` the side. `hook` tells from a
+    /// filter's name which of our BPF programs belongs there, if any.
     fn filters(
         &mut self,
         filters: &[Filter],
@@ -500,7 +510,8 @@ impl Round {
                 continue;
             }
             bpf.map(map).each(|key, value| {
-                // An array entry always exists, so all zeros stands for "no entry".
+                // The config map is a BPF array, whose entries always exist. So treat a value of
+                // all zeros as a missing entry.
                 if map == MapId::Config && value.iter().all(|byte| *byte == 0) {
                     return;
                 }
@@ -518,8 +529,8 @@ impl Round {
 
 fn stray_route(route: &Route) -> Stray {
     let Route { to, gateway, oif, metric, v4, .. } = *route;
-    // Deleting a route takes the family from its destination, so an IPv6 default route needs `::/0`
-    // instead of `None`.
+    // The code that deletes a stray route infers its address family from `to`, and takes `None` to
+    // mean IPv4. So spell out an IPv6 default route as `::/0`.
     let to = if v4 { to } else { Some(route.destination()) };
     Stray::Route { to, gateway, oif, metric }
 }
@@ -532,8 +543,9 @@ fn is_multicast(address: IpAddr) -> bool {
     address.is_multicast() || address == IpAddr::from([255, 255, 255, 255])
 }
 
-/// Splits a namespace's desired sysctls into those whose values the link dump contains, and those
-/// that must be read from `/proc/sys`.
+/// Reads the current values of a namespace's desired sysctls from `links`, the result of a netlink
+/// dump. Returns the values found, and the keys of the remaining sysctls, which the caller must
+/// read from `/proc/sys`.
 fn settings<'a>(
     desired: &Desired,
     namespace: Ns,

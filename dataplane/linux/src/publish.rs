@@ -29,13 +29,13 @@ const SPECIAL: [([u8; 4], u8); 4] =
 #[serde(rename_all = "snake_case")]
 pub enum PublishOn {
     /// Wherever a host process that listens on the wildcard address would answer: at every local
-    /// address, on all links that are not ours.
+    /// address, on all interfaces except those that mesh created.
     All,
-    /// As in release 2: at addresses that are assigned to a link, for packets that arrive on any
-    /// link with an address.
+    /// The behaviour of release 2. Published ports answer only at addresses that are assigned to an
+    /// interface. Packets may arrive on any interface that has an address.
     Assigned,
-    /// As in release 1: at addresses that are assigned to a link, but only for packets that arrive
-    /// on the uplink.
+    /// The behaviour of release 1. Published ports answer only at addresses that are assigned to an
+    /// interface. Packets must arrive on the uplink.
     Uplink,
     /// Only at the listed addresses, prefixes and link names. A link name stands for that link's
     /// addresses.
@@ -56,15 +56,17 @@ impl PublishOn {
         }
     }
 
-    /// Whether published ports answer at a local network's gateway address.
+    /// Whether published ports are reachable at `address`, which is the gateway of a node-local
+    /// network.
     pub(crate) fn names_gateway(&self, address: IpAddr) -> bool {
         self.is_inherited()
             || *self == Self::All
             || self.ranges().iter().any(|range| range.contains(address))
     }
 
-    /// The ranges in which published ports answer at every local address, even one that is not
-    /// assigned to a link.
+    /// Returns the address ranges that this setting opens. Published ports answer at each of the
+    /// host's addresses in them, even if it only has a `local` route and is not assigned to an
+    /// interface.
     fn ranges(&self) -> Vec<IpNetwork> {
         match self {
             Self::All => everything().into_iter().collect(),
@@ -82,16 +84,18 @@ impl PublishOn {
 pub(crate) struct Places {
     pub(crate) addresses: BTreeMap<IpAddr, bool>,
     pub(crate) links: BTreeMap<String, (u32, BTreeSet<IpAddr>)>,
-    /// The IPv4 ranges, each with whether published ports answer in it. IPv6 has no ranges, so a
-    /// new IPv6 address answers only after a reconciliation round has added it to `addresses`.
+    /// Maps IPv4 prefixes to whether published ports answer at the host's addresses in them. This
+    /// covers an address as soon as the host gets it. IPv6 has no such prefixes, so a new IPv6
+    /// address answers only after the next reconciliation has added it to `addresses`.
     pub(crate) ranges: BTreeMap<IpNetwork, bool>,
     pub(crate) entrances: BTreeSet<u32>,
     /// The indexes of the links, other than the uplink, on which IPv6 clients reach published
     /// ports.
     pub(crate) entrances6: BTreeSet<u32>,
     pub(crate) uplink_closed: bool,
-    /// The addresses at which the operator may expect published ports, but where they stay closed
-    /// until `publish_on` asks for them.
+    /// Host addresses at which published ports stay closed, although the operator may expect them
+    /// to answer. An example is an address that exists only as a `local` route. The `publish_on`
+    /// setting can open them.
     pub(crate) withheld: BTreeSet<IpNetwork>,
 }
 
@@ -119,8 +123,9 @@ impl Places {
                 let empty = (link.index, BTreeSet::new());
                 places.links.entry(name.clone()).or_insert(empty).1.insert(ip);
             }
-            // `publish_on` may name a floating address that the host does not have yet. It will
-            // appear on the link with its subnet, so accept clients there already.
+            // `publish_on` may name a floating address that the host does not have yet. Expect it
+            // on the interface whose subnet contains it, and accept clients on that interface in
+            // advance.
             let awaited = named.iter().any(|range| overlap(*range, address).is_some());
             if (answers || awaited) && *publish != PublishOn::Uplink {
                 let entrances =
@@ -146,8 +151,9 @@ impl Places {
         places
     }
 
-    /// Adds the addresses that are assigned to no link but have a `local` route. Also adds the
-    /// ranges in which the host may get an address later.
+    /// Lets published ports answer at addresses that the host owns through a `local` route, without
+    /// having them on an interface. Also adds the ranges in which the host may get an address
+    /// later. Both are limited to the ranges in `named`.
     fn local_routes(
         &mut self,
         host: &Tables,
@@ -178,8 +184,9 @@ impl Places {
                 }
             }
         }
-        // The BPF programs recognise a local address by a route look-up, but an unroutable address
-        // gives the same result. So include only the ranges that a route covers.
+        // Add the ranges in which the host may get an address later. In such a range, the BPF
+        // programs consider an address local if a route look-up says "not forwarded". An address
+        // without a route gives the same result, so include only ranges that a route covers.
         let foreign = |route: &&Route| route.is_main() && route.protocol != rtnl::ROUTE_PROTOCOL;
         let has_default = routes().filter(foreign).any(|route| route.to.is_none());
         let covers =

@@ -1,9 +1,10 @@
 //! Reserves published ports, so that the kernel does not assign them as ephemeral ports.
 //!
 //! All software on the host shares the list `net.ipv4.ip_local_reserved_ports`, which does not show
-//! who added a port. So a pinned map records our ports. Like the list, the map outlives the daemon.
-//! A port enters the map before it is added to the list, and leaves the map after it is removed
-//! from the list.
+//! who added a port. So a pinned BPF map records our ports. Like the list, the map outlives the
+//! daemon. A port enters the map before it is added to the list, and leaves the map after it is
+//! removed from the list. A crash in between therefore never leaves a port that we no longer
+//! recognise as ours.
 
 use std::{
     collections::BTreeSet,
@@ -22,16 +23,16 @@ use crate::{
 const LIST: &str = "net/ipv4/ip_local_reserved_ports";
 /// The ephemeral port range.
 const RANGE: &str = "net/ipv4/ip_local_port_range";
-/// The map's name in the pin directory. The pin is outside the versioned subdirectories such as
-/// `v2`, so it survives their removal.
+/// The pin name of the BPF map that records which ports mesh has reserved. The pin is outside the
+/// versioned subdirectories such as `v2`, so it survives their removal.
 const PIN: &str = "reserved";
 /// The map's one value has a bit for each port.
 const BITS: usize = (u16::MAX as usize + 1) / 8;
 /// The maximum number of bytes per write to the sysctl. The kernel takes less than a page at a
 /// time, and could cut a longer write in the middle of a port number.
 const CHUNK_MAX: usize = 4000;
-/// An upper bound on the bytes in `ip_local_reserved_ports`. The text is longest if every second
-/// port is reserved, since none then merge into ranges.
+/// The most bytes that are read from `ip_local_reserved_ports`. It allows six bytes each for 32,768
+/// port numbers, which is the list when every second port is reserved.
 const LIST_LEN_MAX: usize = 6 * (1 << 15);
 
 type PortSet = BTreeSet<u16>;
@@ -57,7 +58,7 @@ pub(crate) struct ReservedPorts {
     ours: PortSet,
     published: PortSet,
     /// The text of `ip_local_reserved_ports` and `ip_local_port_range` when the reservations were
-    /// last found correct.
+    /// last found correct. While both are unchanged, `reconcile` has nothing to do.
     verified: Option<(String, String)>,
     /// Whether some ports could not be reserved.
     incomplete: bool,
@@ -108,7 +109,8 @@ impl ReservedPorts {
         }
     }
 
-    /// Whether some ports stay unreserved because the host needs ephemeral ports itself.
+    /// Whether some published ports were left out of `ip_local_reserved_ports`, because reserving
+    /// them all would leave the host too few ephemeral ports.
     pub(crate) fn is_incomplete(&self) -> bool {
         self.incomplete
     }
@@ -136,8 +138,9 @@ impl ReservedPorts {
         if surplus.is_disjoint(&listed) {
             write(&missing, false)?;
         } else {
-            // The first write replaces the whole list. It carries the ports that other software
-            // reserved, so that they are not lost if the daemon dies before the second write.
+            // Ports can be removed only by replacing the whole list. So replace it with just the
+            // ports that other software reserved, and then append ours. If the daemon dies in
+            // between, the other software's ports stay reserved.
             write(&(&listed - &self.ours), true)?;
             write(&wanted, false)?;
         }
@@ -182,7 +185,8 @@ impl ReservedPorts {
         bpf_sys::pin(self.map.as_fd(), &self.pin)
     }
 
-    /// Removes the map's pin. Call this once nothing is published.
+    /// Unpins the BPF map that records which ports mesh has reserved. Call this only once no port
+    /// is published.
     pub(crate) fn remove(&self) -> io::Result<()> {
         fs::remove_file(&self.pin)
     }
@@ -239,7 +243,8 @@ fn parse(list: &str) -> PortSet {
     ranges.flatten().collect()
 }
 
-/// Formats ports in chunks that each fit one write. An empty set gives one empty line.
+/// Formats ports for `ip_local_reserved_ports`, as lines that are each short enough for one
+/// `write`. An empty set gives one empty line, which clears the list.
 fn format_chunks(ports: &PortSet) -> Vec<String> {
     let mut ranges: Vec<(u16, u16)> = Vec::new();
     for port in ports {

@@ -62,8 +62,8 @@ pub(crate) fn programs_at(
     }
     let names = names(&found.iter().map(|conflict| conflict.inode).collect());
     let mut programs = Programs::new();
-    // If several sockets share a port, keep the one that restricts the published port the most. It
-    // sorts first.
+    // If several host sockets have the same port, keep the one that leaves the routing mesh the
+    // fewest addresses. It comes first in `found`.
     for Conflict { port, family, remaining, inode } in found {
         let name = || names.get(&inode).map_or(KERNEL, String::as_str).to_owned();
         programs.entry((port, family)).or_insert_with(|| (remaining, name()));

@@ -87,7 +87,8 @@ impl Traffic {
             state,
             is_subscribed: false.into(),
         }));
-        // Keep the start time that an earlier daemon set, because its counts are kept too.
+        // Record when counting began, unless an earlier daemon already did: the pinned maps still
+        // hold the counts since then.
         let _ = this.state(state::SINCE_NS).compare_exchange(0, monotonic_ns(), SeqCst, SeqCst);
         Ok(this)
     }
@@ -116,9 +117,9 @@ impl Traffic {
             Some(TrafficEntry {
                 key: decode_key(&key)?,
                 connections: counts.connections,
-                // Cap the refusals, which can exceed the connections. While a quota of entries is
-                // exhausted, a connection is counted under a catch-all key. Its refusal may then be
-                // counted under its exact key, if that entry has been created in between.
+                // An entry can have more refusals than connections, so cap them. That happens if a
+                // connection was counted under a catch-all key because a quota on map entries was
+                // used up, and the entry for its exact key was created before the refusal arrived.
                 refused: counts.refused.min(counts.connections),
                 created_ns: counts.created_ns,
                 idle: since(counts.last_ns),
@@ -134,15 +135,17 @@ impl Traffic {
         })
     }
 
-    /// Removes the entries that have been idle for `max_idle`, and returns their number.
+    /// Removes the connection counters that have been idle for `max_idle`, and returns how many it
+    /// removed.
     ///
-    /// When space is short, some entries expire after only ten idle minutes:
+    /// When space is short, the idle timeout drops to ten minutes:
     ///
-    /// - If a map is three quarters full, all its entries do.
-    /// - If a quota of entries is exhausted, its least useful entries do. These are for addresses
-    ///   outside the cluster, and for ports that were called only once or always refused.
+    /// - for all entries of a map that is three quarters full;
+    /// - for the least useful entries of a workload or pair of peers that has used up its quota of
+    ///   entries. Those are the entries for addresses outside the cluster, and for ports that were
+    ///   called only once or always refused.
     ///
-    /// Each call recounts the entries that are charged to each quota. If that races with the BPF
+    /// Each call also recounts how much of each quota is in use. If the recount races with the BPF
     /// programs, the next call corrects it.
     ///
     /// # Errors
@@ -204,7 +207,9 @@ pub struct Subscription(Traffic);
 
 impl Subscription {
     /// Returns the events since the last call, and how many were lost to a full queue. It does not
-    /// wait. The programs stop reporting five seconds after the last call.
+    /// wait.
+    ///
+    /// Call it at least every five seconds, or the BPF programs stop reporting events.
     ///
     /// # Errors
     /// Fails if the kernel rejects the call.

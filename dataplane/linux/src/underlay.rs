@@ -54,8 +54,9 @@ pub(crate) fn read(
         let other = route.oif.filter(|index| *index != uplink.index);
         if let Some(link) = other.and_then(|index| links.iter().find(|link| link.index == index)) {
             detours.insert(peer, Mtu::new(link.mtu).unwrap_or(Mtu::MAX));
-            // The route to this peer bypasses the uplink, so its probes arrive on this link. The
-            // link needs the BPF programs to answer them.
+            // This peer is reached through an interface other than the uplink, so its data path
+            // probes arrive there too. Attach the BPF programs to that interface, so that the
+            // probes are answered.
             if !publish.is_inherited() && !is_ours(link) && !link.is_loopback() {
                 places.entrances.insert(link.index);
             }
@@ -67,8 +68,8 @@ pub(crate) fn read(
         // The uplink is `lo`, whose MTU is huge. Cap it, because the tasks' packets leave the
         // machine by real links.
         mtu = mtu.min(Mtu::ETHERNET);
-        // `lo` needs forwarding too: a published port's reply is routed as if it had arrived on the
-        // uplink.
+        // Enable forwarding on `lo`, which is the uplink in this case. The kernel routes a reply
+        // from a published port as if it had arrived on the uplink.
         if is_ours_to_forward(uplink) {
             unforwarded.insert(uplink.name.clone());
         }
@@ -109,8 +110,9 @@ fn unforwarded(
         routes.iter().filter(|route| route.v4 && route.is_main()).filter_map(|r| r.oif).collect();
     let used = |link: &&Link| {
         let own = |(index, address): &(u32, IpNetwork)| *index == link.index && address.is_ipv4();
-        // A link that lost its address still has the forwarding that we enabled. Keep it listed, so
-        // that our nftables rules still stop it from forwarding traffic that is not the mesh's.
+        // Also include an interface on which we enabled forwarding earlier, even if it has lost its
+        // address since. It still forwards, so our nftables rules must keep restricting it to the
+        // mesh's traffic.
         let has_our_setting = || forwarding(link).is_some_and(|value| value == FORWARDING);
         link.index == uplink
             || routed.contains(&link.index)
@@ -161,8 +163,10 @@ pub(crate) fn restore_settings(socket: &mut Socket) {
     }
 }
 
-/// Reads the uplink's MTU without an engine. `name` is the uplink's name; without it, the uplink is
-/// the link that has the address `vtep`.
+/// Reads the uplink's MTU. The data plane need not be running.
+///
+/// `name` is the uplink's name. If it is `None`, the uplink is the interface that has the address
+/// `vtep`.
 ///
 /// # Errors
 /// Returns a message if the link does not exist or the kernel did not answer.
@@ -180,9 +184,10 @@ pub(crate) fn is_link_local(ip: IpAddr) -> bool {
     }
 }
 
-/// Finds the route from this node's VTEP to each peer's VTEP. A peer without a route is omitted,
-/// and is then treated as on-link. Its address cannot be resolved there, so it stays unreachable,
-/// as intended.
+/// Finds the route from this node's tunnel address (VTEP) to each peer's.
+///
+/// A peer without a route is omitted, and is later treated as a direct neighbour. That is harmless:
+/// ARP or neighbour discovery fails for it, so it stays unreachable.
 fn routes_to(
     socket: &mut Socket,
     own: IpAddr,

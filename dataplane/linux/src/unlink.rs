@@ -2,7 +2,8 @@
 //!
 //! `RTM_DELLINK` removes a link from its namespace within a millisecond and sends a notification.
 //! It then waits about 30 ms, without holding a lock, for all RCU callbacks on the machine
-//! (`rcu_barrier` in `netdev_run_todo`, net/core/dev.c). A dedicated thread does that waiting.
+//! (`rcu_barrier` in `netdev_run_todo`, net/core/dev.c). So a background thread sends the request,
+//! and the caller waits only for the notification.
 
 use std::{
     io,
@@ -41,7 +42,8 @@ impl Drop for Permit {
 pub(crate) fn unlink(socket: &mut Socket, index: u32) -> Result<(), NetlinkError> {
     match delete_in_background(index) {
         Ok(()) => Ok(()),
-        // Retry synchronously, which returns the kernel's error if there is one.
+        // The background deletion failed or could not start. Delete the link synchronously, so that
+        // the caller gets the kernel's error if that fails too.
         Err(_) => rtnl::delete_link(socket, index),
     }
 }

@@ -31,9 +31,9 @@ impl Measured {
         Self { mtu, paths: BTreeMap::new() }
     }
 
-    /// Computes the underlay's path MTU to each peer in `reached`. `clear` holds the largest inner
-    /// packet that gets through the unencrypted tunnel to each peer, and `encrypted` the same for
-    /// the encrypted tunnel.
+    /// Computes the underlay's path MTU to each peer in `reached`, from what was measured inside
+    /// the tunnels. `clear` and `encrypted` hold the results for the unencrypted and the encrypted
+    /// tunnel. Each maps a peer to the largest inner packet that reaches it.
     pub fn new(
         (mtu, v6): (Mtu, bool),
         reached: &BTreeSet<NodeNumber>,
@@ -67,9 +67,11 @@ impl Measured {
         paths.filter(|(_, carries)| *carries < self.mtu)
     }
 
-    /// Returns the packet size that this node's uplink really carries, if every path MTU is below
-    /// the configured MTU. This takes at least two paths, because a single path does not show which
-    /// end limits it.
+    /// Returns the largest packet size that this node's uplink really carries, if that is less than
+    /// its configured MTU.
+    ///
+    /// The uplink is taken to be the limit if the path MTU to every peer is low. There must be at
+    /// least two peers, because a single path does not show which end limits it.
     pub fn own_link(&self) -> Option<Mtu> {
         let largest = self.paths.values().copied().max()?;
         (self.paths.len() > 1 && largest < self.mtu).then_some(largest)
@@ -97,8 +99,8 @@ impl Measured {
             answers.get(&peer).is_some_and(|answer| within(answer.mtu, carries))
         };
         let queried: Vec<_> = self.low_mtu_paths().take(QUERIED_MAX).collect();
-        // A low path MTU points to a faulty link only if the peer has told us that its own MTU is
-        // larger. A peer that never answered may simply have an MTU that small.
+        // A low path MTU points to a faulty link only if the peer has reported an interface MTU
+        // above it. If the peer has not reported its MTU, its interface may simply be that small.
         let lost = queried
             .iter()
             .any(|(peer, size)| answers.contains_key(peer) && !peer_mtu_explains(*peer, *size));
@@ -118,9 +120,9 @@ impl Measured {
         }
         let mut paths: BTreeMap<(Mtu, bool), Vec<String>> = BTreeMap::new();
         for (peer, carries) in queried {
-            // Only one end should warn about a path. Leave it to the peer if the peer answered our
-            // query, and either has the lower node number or has found its own link to be the
-            // cause.
+            // Only one end should warn about a path. The peer does so if it has the lower node
+            // number, or if it has found its own uplink to be the cause. Rely on that only if the
+            // peer answered our query about its uplink.
             let peer_reports = answers.get(&peer).is_some_and(|answer| {
                 peer < own || answer.carries.is_some_and(|limit| within(limit, carries))
             });
@@ -147,9 +149,9 @@ impl Measured {
     }
 }
 
-/// Merges the results of asking peers about their uplinks with the previous results, `last`. A peer
-/// that did not answer this time keeps its previous answer, because a daemon restart does not
-/// change its uplink.
+/// Merges peers' new answers about their uplinks into their previous answers, `last`. A peer that
+/// did not answer this time keeps its previous answer: its daemon may just be restarting, which
+/// does not change its uplink.
 pub fn or_last(
     called: Vec<(NodeNumber, Option<LinkResponse>)>,
     mut last: BTreeMap<NodeNumber, LinkResponse>,

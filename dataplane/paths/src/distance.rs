@@ -36,7 +36,8 @@ impl Distance {
         samples[0] = round_trip;
     }
 
-    /// Returns the distance, or `None` before the first round trip.
+    /// Returns how much the fastest recent round trip exceeds `LAN`, rounded up to a multiple of
+    /// `STEP` and capped at `MAX`. Returns `None` before the first round trip.
     #[must_use]
     pub fn get(&self) -> Option<Duration> {
         let beyond = self.0?.into_iter().min()?.saturating_sub(LAN).min(MAX);

@@ -2,7 +2,7 @@
 //!
 //! - [`probe`]: whether a peer's data path answers.
 //! - [`proof`]: whether a peer receives what the BPF programs encrypt.
-//! - [`distance`]: how far away a peer is, which the timers between nodes follow.
+//! - [`distance`]: how long a round trip to a peer takes. Timeouts between nodes grow with it.
 //! - [`loss`]: the share of packets that a working path loses.
 //! - [`path_mtu`]: the largest packet that reaches a peer.
 //! - [`blame`]: which link causes a low path MTU.

@@ -12,7 +12,8 @@ use std::{collections::VecDeque, time::Duration};
 
 use mesh_types::path::Loss;
 
-/// A probe is lost once a probe that was sent this much later has been answered.
+/// Answers may arrive out of order. So an unanswered probe counts as lost only once a probe sent at
+/// least this much later has been answered.
 const REORDERING: Duration = Duration::from_secs(2);
 /// The maximum number of probes that are not yet counted as answered or lost. At this limit the
 /// path is considered down, and its loss measurement starts afresh.
@@ -32,15 +33,16 @@ const INCIDENT_SPAN: usize = 10;
 /// Loss is reported only if the window has at least this many incidents (short runs of lost
 /// probes).
 const INCIDENTS_MIN: usize = 3;
-/// A path is flagged as lossy once its recent probes show this many incidents (short runs of lost
-/// probes), and at least [`LOSSY_FROM`] of them were lost.
+/// A path is flagged as lossy once its recent probes include this many incidents (short runs of
+/// lost probes) and at least [`LOSSY_FROM`] lost probes in total.
 const LOSSY_INCIDENTS: usize = 6;
 const LOSSY_FROM: usize = WINDOW * 5 / 100;
-/// How long a lossy path must lose no probe before its warning is cleared, as a multiple of its
-/// earlier average interval between runs of lost probes.
+/// Determines when a path's packet loss warning is cleared. The path must lose no probe for this
+/// many times the average interval between its earlier losses. Consecutive lost probes count as one
+/// loss.
 ///
-/// [`WINDOW`] probes without a loss are always enough. A merely lower loss rate is not, because
-/// chance would then toggle the warning.
+/// [`WINDOW`] probes without a loss always clear the warning. A loss rate that has merely fallen
+/// does not, because random variation would then toggle the warning.
 const ABSENT_GAPS: usize = 9;
 
 #[derive(Debug)]
@@ -102,8 +104,8 @@ impl Meter {
     /// Counts an answered probe, and the run of lost probes before it.
     fn count_answer(&mut self) {
         let gap = std::mem::take(&mut self.gap);
-        // Skip the lost probes if they were an outage, or came before the first answer, when the
-        // path was not up yet.
+        // A long run of lost probes is an outage, and does not count as packet loss. Probes lost
+        // before the first answer do not count either, because the path was not up yet.
         if gap < OUTAGE && !self.window.is_empty() {
             self.window.extend(std::iter::repeat_n(true, gap));
         }

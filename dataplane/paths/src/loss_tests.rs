@@ -63,8 +63,9 @@ impl Path {
         let until = self.now + time;
         while self.now < until {
             let now = Duration::from_millis(self.now);
-            // Run the timer before delivering the answers. After a stall of this node that is the
-            // harder case, because the waiting answers still look missing.
+            // Run the probe timer before delivering the answers. If the probing node has just been
+            // stalled, this order is the stricter test: answers that arrived during the stall are
+            // still queued, and could be mistaken for losses.
             if self.probes.wake() <= now {
                 self.nonce += 1;
                 for (_, _, nonce) in self.probes.tick(now, &mut || self.nonce) {

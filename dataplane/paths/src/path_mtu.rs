@@ -53,11 +53,12 @@ const PROBE_TIMEOUT: Duration = Duration::from_millis(300);
 const RETRY_INTERVAL: Duration = Duration::from_millis(90);
 /// A size fails after this many unanswered probes in a row (RFC 8899, MAX_PROBES).
 const TRIES: u8 = 3;
-/// How many answers confirm a new path MTU. Each probe of that size is sent with a slightly larger
-/// one, and all the larger ones must be lost.
+/// How many probes of a newly found path MTU must be answered to confirm it. Each is sent together
+/// with a slightly larger probe, and all the larger ones must be lost.
 ///
-/// Even 50 % random loss produces that pattern only once in 6561 attempts. Besides, on a path with
-/// the full MTU, few searches get as far as this check.
+/// This tells a size limit from random loss: even 50 % loss produces the pattern only once in 6561
+/// attempts. False results are rarer still, because on a path with the full MTU most searches end
+/// before this check.
 const PROOF_ANSWERS: u8 = 8;
 /// How often the MTU of a path that carries traffic is rechecked (RFC 8899, CONFIRMATION_TIMER).
 const CONFIRM_INTERVAL: Duration = Duration::from_secs(2);
@@ -73,11 +74,12 @@ const ERROR_BACKOFF: Duration = Duration::from_secs(60);
 /// After this many searches in a row without any answer, even a path that worked before pauses for
 /// [`ERROR_BACKOFF`] between searches.
 const FAILED_SEARCHES_MAX: u32 = 4;
-/// A change on one path triggers a recheck of all paths, but at most once in this time, and no more
-/// often than [`PACE`] allows.
+/// When one path's MTU changes, all paths are rechecked. This is the minimum interval between such
+/// rechecks. With many paths, it grows to one [`PACE`] per path.
 const RECHECK_INTERVAL: Duration = Duration::from_secs(3);
-/// Results are withheld while any path's MTU is in doubt and is being measured again, but at most
-/// for this long. Otherwise a large cluster might never report, since some path is always in doubt.
+/// The longest delay before the node reports its path MTUs. It normally waits while any path's MTU
+/// is in doubt and is being measured again. In a large cluster some path is always in doubt, so
+/// without this limit it might never report.
 const REPORT_DELAY_MAX: Duration = Duration::from_secs(6);
 
 /// One step of a path MTU search, which probes several sizes at once.
@@ -103,7 +105,7 @@ struct Search {
     round: Round,
     /// The number of rounds before the current one.
     rounds: u8,
-    /// The smallest size that failed before the current round.
+    /// The smallest probe size that went unanswered in the earlier rounds of this search.
     fails: Option<u32>,
     /// Whether this is only a periodic check, with no evidence against the previous result.
     routine: bool,
@@ -149,7 +151,8 @@ pub struct PathMtus {
     /// No periodic check starts before this time. Each check advances it by [`PACE`] per probe,
     /// which limits the probe rate.
     paced: Duration,
-    /// When [`PathMtus::may_be_stale`] became true, if it has stayed true after every tick since.
+    /// The time since which [`PathMtus::may_be_stale`] has been true at every tick. `None` if it
+    /// was false at the last tick.
     uncertain_since: Option<Duration>,
 }
 
@@ -269,8 +272,9 @@ impl PathMtus {
             let Some(search) = path.search.as_mut().filter(|_| probes.len() < BURST_MAX) else {
                 continue;
             };
-            // One probe is usually enough for a routine check. So give a far peer's answer time to
-            // arrive before sending a second probe.
+            // A periodic recheck of a known MTU usually needs only one probe. Delay the second
+            // probe by the peer's extra round-trip time, so that a distant peer's answer can arrive
+            // first.
             let waits = search.routine && search.round.tries == 1;
             let interval = RETRY_INTERVAL + if waits { distance } else { Duration::ZERO };
             let sent = search.round.send(now, interval, nonce).into_iter();
@@ -292,7 +296,8 @@ impl PathMtus {
         let turn = self.take_turn(now);
         let mut due = Vec::new();
         for (number, path) in self.paths.iter_mut().filter(|(_, path)| path.reached) {
-            // How long the result stays valid, and how many probes it takes to confirm it.
+            // Choose how long after its last search the path is due for another, and how many
+            // probes that search is expected to send.
             let (validity, probes) = match path.found {
                 None => (ERROR_BACKOFF, 2 * TRIES),
                 Some(_) if path.failed_searches >= FAILED_SEARCHES_MAX => {
@@ -323,8 +328,8 @@ impl PathMtus {
         }
     }
 
-    /// Picks the next path for a routine check, at most once per [`TURN`]. It rotates through the
-    /// paths that carry the full MTU.
+    /// Picks the next path for a periodic MTU check, at most once per [`TURN`]. It rotates through
+    /// the reachable paths whose MTU is the largest possible (`max_size`).
     fn take_turn(&mut self, now: Duration) -> Option<NodeNumber> {
         let (last, at) = self.turn;
         if now.saturating_sub(at) < TURN {
@@ -377,8 +382,8 @@ impl Round {
         if self.proves {
             return self.has_proved() || self.tries >= TRIES * PROOF_ANSWERS;
         }
-        // Send one try fewer if many sizes are probed at once. Such a round only narrows the range,
-        // and the next round probes its bounds again.
+        // A round with more than three sizes probes each size one time fewer. Such a round only
+        // narrows the range, and the next round probes the range's bounds again anyway.
         self.tries >= TRIES - u8::from(self.sizes.len() > 3)
     }
 

@@ -18,7 +18,8 @@ struct World {
     passes: BTreeMap<NodeNumber, u32>,
     /// Every n-th probe is lost. 0 disables this loss.
     drop_every: u64,
-    /// The percentage of probes that are lost at random, and the state of the random generator.
+    /// Random loss of probes. The first value is the loss rate in percent, and the second is the
+    /// state of the random generator.
     random_loss: (u64, u64),
     sent: u64,
     round_trip: Duration,

@@ -48,10 +48,12 @@ const TURN_MAX: usize = 32;
 /// A peer is withdrawn from load balancing when it is silent for this time plus its round-trip
 /// time. That is three unanswered probes in a row.
 const TIMEOUT: Duration = Duration::from_millis(300);
-/// A far peer's timeout is extended by this multiple of its distance (its extra round-trip time).
-/// At a distance of 300 ms, the peer must miss nine probes in a row to time out.
+/// A peer's probe timeout is extended by this multiple of its distance, which is its round-trip
+/// time beyond a LAN's. At a distance of 300 ms, the peer must miss nine probes in a row to time
+/// out.
 const DISTANCE_FACTOR: u32 = 3;
-/// The cap on the extra timeout that a far peer gets, so that its crash is still noticed soon.
+/// A distant peer gets extra time to answer probes. This caps the extra time, so that the peer's
+/// crash is still noticed soon.
 const EXTENSION_MAX: Duration = Duration::from_millis(1200);
 /// The timeout for a peer that has never answered, and whose round-trip time is therefore unknown
 /// (RFC 6298 section 2).
@@ -86,8 +88,8 @@ pub struct Limits {
     /// In a larger cluster, only this many nodes probe a given node each [`ROUND`]. They are its
     /// watchers.
     pub watchers: usize,
-    /// How many of a peer's watchers must report it as silent before all other nodes probe it every
-    /// [`ROUND`] too.
+    /// If this many of the nodes that monitor a peer report it as silent, all other nodes start to
+    /// probe it every [`ROUND`] too.
     pub quorum: usize,
 }
 
@@ -143,8 +145,8 @@ pub struct Probes {
     immediate: BTreeSet<NodeNumber>,
     /// When the last round of probes began.
     round: Duration,
-    /// The peer that was probed last in the rotation. The rotation covers the peers that are not
-    /// probed every [`ROUND`].
+    /// Peers that are not probed every [`ROUND`] take turns. This is the last one that had its
+    /// turn.
     turn: NodeNumber,
 }
 
@@ -345,13 +347,14 @@ impl Probes {
         self.peers.iter().filter_map(distance).collect()
     }
 
-    /// The packet loss on each path that has been up for a few probes.
+    /// The packet loss to each peer. A peer is left out until its path has been up for a few
+    /// probes.
     #[must_use]
     pub fn losses(&self) -> BTreeMap<NodeNumber, Loss> {
         self.peers.iter().filter_map(|(number, peer)| Some((*number, peer.meter.loss()?))).collect()
     }
 
-    /// The peers whose paths keep losing enough packets for a warning.
+    /// The peers whose packet loss is high and persistent enough to warrant a warning.
     #[must_use]
     pub fn lossy(&self) -> BTreeSet<NodeNumber> {
         let lossy = self.peers.iter().filter(|(_, peer)| peer.meter.is_lossy());
@@ -410,11 +413,12 @@ impl Peer {
         (self.grace() * DISTANCE_FACTOR).min(EXTENSION_MAX)
     }
 
-    /// Postpones the peer's timeout after this node itself was stalled, since the peer is not to
-    /// blame for that time.
+    /// Postpones the peer's timeout after this node itself was stalled, and so could not receive
+    /// answers.
     ///
-    /// The base timeout restarts, but the extra time that a far peer gets does not. Otherwise a
-    /// node that stalls often would take many seconds to withdraw a far peer from load balancing.
+    /// The timeout consists of a base and, for a distant peer, an extension. Only the base starts
+    /// again. If both did, a node that stalls often would take many seconds to withdraw a dead,
+    /// distant peer from load balancing.
     fn discount_stall(&mut self, now: Duration, stall: Duration) {
         if self.withdrawn || self.extension().is_zero() {
             self.silent = self.silent.filter(|_| self.withdrawn);
@@ -448,7 +452,8 @@ impl Peer {
             }
     }
 
-    /// When the next retry or the timeout is due. `None` if no probe is unanswered.
+    /// The next time at which this peer must be probed again or times out. `None` unless a probe is
+    /// waiting for an answer.
     fn next(&self) -> Option<Duration> {
         let since = self.silent?;
         let deadline = if self.withdrawn { Duration::MAX } else { since + self.timeout() };

@@ -110,8 +110,8 @@ fn a_peer_that_was_overloaded_soon_has_the_timeout_of_a_lan_again() {
     assert_eq!(pair.run(ms(650), |_| false), 1);
 }
 
-/// Encrypted probes can be sent only once there are keys. The time without keys must not count as
-/// the peer's silence.
+/// A peer cannot be sent encrypted probes until keys are agreed with it. `start_over` is called at
+/// that point, and the time before it must not count as a failure to answer.
 #[test]
 fn a_peer_that_could_not_be_probed_is_not_silent_when_probing_starts() {
     let mut pair = Pair::new(ms(300));
@@ -196,8 +196,8 @@ fn a_far_peer_that_crashes_is_withdrawn_in_two_seconds_and_a_near_one_as_on_a_la
 fn a_flapping_link_does_not_flap_the_peer() {
     let mut pair = Pair::new(ms(10));
     pair.run(ms(1000), |_| true);
-    // The link alternates between one second up and one second down. The peer must soon stay
-    // withdrawn, instead of returning each time.
+    // The path to the peer alternates between one second up and one second down. After a few cycles
+    // the peer must stay marked as unreachable, even while the path is up.
     let start = pair.now;
     let failures = pair.run(ms(60_000), |now| (now - start).as_secs().is_multiple_of(2));
     assert!(failures <= 3, "{failures}");
@@ -255,7 +255,8 @@ fn every_node_of_a_large_cluster_has_enough_watchers() {
     assert!(watchers.values().all(|count| *count >= 8));
 }
 
-/// Limits under which even a small test cluster has each node monitored by only some of the others.
+/// Probing limits that are low enough to make a small test cluster behave like a large one: only
+/// some of the nodes watch each peer.
 const FEW: Limits = Limits { peers: 2, watchers: 4, quorum: 2 };
 
 /// Sets up a cluster of twelve. Returns one node's probe state, a peer that this node is not
@@ -274,8 +275,8 @@ fn accuse(peer: NodeNumber, by: &[NodeNumber]) -> BTreeMap<NodeNumber, BTreeSet<
     BTreeMap::from([(peer, by.iter().copied().collect())])
 }
 
-/// Runs in steps of 10 ms. The peers that `answers` selects answer after 2 ms. Returns how often
-/// each peer was probed.
+/// Simulates probing between the times `from` and `to`, in steps of 10 ms. A peer replies after 2
+/// ms if `answers` returns true for it. Returns how often each peer was probed.
 fn run(
     probes: &mut Probes,
     from: Duration,
@@ -309,8 +310,9 @@ fn a_quorum_of_watchers_makes_other_nodes_probe() {
     let non_watchers: Vec<_> =
         (1..=12).map(number).filter(|n| *n != peer && !watchers.contains(n)).collect();
     run(&mut probes, ms(1000), ms(1100), |_| true);
-    // Two kinds of reports must not trigger a probe: one from a single node that monitors the peer,
-    // and any number from nodes that do not monitor it.
+    // Other nodes report the peer as silent, but not enough of them count, so this node must not
+    // start probing it. In the first case only one of the peer's assigned watchers reports. In the
+    // second, many nodes report, but none is a watcher.
     for by in [vec![watchers[0]], non_watchers] {
         probes.set_accused(&accuse(peer, &by));
         assert!(probes.wake() > ms(1100), "{by:?}");
@@ -331,8 +333,8 @@ fn own_probes_override_the_reports_of_other_nodes() {
     assert!(probes.withdrawn().is_empty() && probes.reached(ms(5000)).contains(&peer));
     run(&mut probes, ms(5000), ms(5700), |p| p != peer);
     assert_eq!(probes.withdrawn(), BTreeSet::from([peer]));
-    // The reports are retracted, but the peer stays withdrawn because this node's own probes still
-    // fail.
+    // The other nodes stop reporting the peer as silent. It must still count as unreachable,
+    // because this node's own probes still fail.
     probes.set_accused(&BTreeMap::new());
     run(&mut probes, ms(5700), ms(6000), |p| p != peer);
     assert_eq!(probes.withdrawn(), BTreeSet::from([peer]));
@@ -396,7 +398,8 @@ proptest! {
     }
 }
 
-/// A daemon that has just started has received no reports, so it must find dead peers itself.
+/// Other nodes have not yet told a daemon that has just started which peers are silent. So it must
+/// probe every peer to find the dead ones.
 #[test]
 fn a_starting_node_probes_every_peer() {
     let nodes = nodes(300);
@@ -413,8 +416,8 @@ fn a_starting_node_probes_every_peer() {
     assert_eq!(probes.withdrawn(), BTreeSet::from([dead]));
 }
 
-/// A fault between two nodes is invisible to all other nodes. So each node must also probe the
-/// peers that it is not assigned to watch.
+/// In a large cluster, each node closely watches only some peers. It must still probe all the
+/// others now and then, because no third node can see a fault on the path between two nodes.
 #[test]
 fn every_path_is_probed_even_in_a_large_cluster() {
     let nodes = nodes(300);

@@ -26,8 +26,8 @@ const TRIAL_INTERVAL: Duration = Duration::from_secs(1);
 /// way, one test in 10^10 fails wrongly. The limit is a count and not a deadline, so that a stall
 /// of this node cannot fail the test.
 const TRIES: u32 = 6;
-/// How long each probe waits for its answer on a LAN. For a far peer, half of its
-/// [distance](crate::distance) (its extra round-trip time) is added.
+/// How long each probe waits for its answer on a LAN. For a distant peer, the wait grows by half of
+/// the peer's extra round-trip time (its [distance](crate::distance)).
 const PROBE_TIMEOUT: Duration = Duration::from_millis(150);
 /// The pause before a peer's BPF path is tested again after a failure. It starts at the first
 /// value, and doubles with each further failure up to the second.

@@ -127,7 +127,8 @@ fn new_keys_keep_the_verdict_and_are_tried_at_once() {
     path.reach();
     path.run(SECOND, |_| false);
     assert_eq!(path.verdict(), Some(Unverified));
-    // New keys must be tested at once, even during the back-off after a failure.
+    // The failed probes have started a back-off. A key rotation must end it, so that the BPF path
+    // is probed again at once.
     path.rotate(3);
     path.reach();
     path.run(STEP, |_| true);

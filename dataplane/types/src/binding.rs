@@ -120,8 +120,8 @@ pub struct Binding {
     pub place: Place,
     /// The ports that clients connect to.
     pub published: Option<RangeInclusive<u16>>,
-    /// The ports that the tasks listen on. This is how to select a port when the cluster chooses
-    /// its published number.
+    /// The ports that the tasks listen on. Matching on these is useful if the cluster picks the
+    /// published port, so that its number is not known in advance.
     pub target: Option<RangeInclusive<u16>>,
     /// The ports' protocol.
     pub protocol: Option<Protocol>,
@@ -212,10 +212,11 @@ impl Bindings {
         self.0.is_empty()
     }
 
-    /// Whether these bindings work only on a node whose release supports bindings.
+    /// Whether a node of an older release, which ignores bindings, would publish the ports at the
+    /// wrong addresses.
     ///
-    /// An older node ignores them and answers at all IPv4 addresses. That is correct only if every
-    /// binding names `0.0.0.0`.
+    /// Such a node answers at all its IPv4 addresses. That is correct only if every binding names
+    /// `0.0.0.0`.
     #[must_use]
     pub fn needs_support(&self) -> bool {
         self.0.iter().any(|binding| binding.place != Place::Address(Ipv4Addr::UNSPECIFIED.into()))

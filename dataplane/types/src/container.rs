@@ -311,7 +311,8 @@ pub enum MountSource {
 #[derive(Debug, Clone, PartialEq, Eq, Default, Serialize, Deserialize)]
 #[serde(default)]
 pub struct Health {
-    /// `NONE`; or `CMD` and an argument vector; or `CMD-SHELL` and a shell command.
+    /// The check to run, in Docker's form: `["NONE"]`, `["CMD", program, args...]` or
+    /// `["CMD-SHELL", command]`.
     pub test: Vec<String>,
     /// The interval between two checks.
     pub interval: Option<Duration>,

@@ -15,8 +15,8 @@ pub const ADDRESSES_MAX: usize = 256;
 /// Asks a node to run checks.
 #[derive(Debug, Clone, PartialEq, Eq, Default, Serialize, Deserialize)]
 pub struct DoctorRequest {
-    /// If set, the node also checks its own environment and returns [`NodeFacts`]. The list holds
-    /// the managers that it should try to reach.
+    /// If set, the node also checks its uplink, peers, name servers and gateway, and returns
+    /// [`NodeFacts`]. The list holds the managers that it should try to reach.
     pub node: Option<Vec<(NodeId, SocketAddr)>>,
     /// Individual checks to run, such as connections, pings and DNS queries.
     pub tries: Vec<NodeCheck>,
@@ -76,7 +76,7 @@ pub enum Outcome {
     Refused,
     /// The check timed out.
     Silent,
-    /// The kernel returned this error, which may come from a router.
+    /// The kernel returned this error. It may stem from a router's ICMP message.
     Failed(String),
     /// The check was skipped for this reason.
     Untried(String),
@@ -98,8 +98,9 @@ pub struct DoctorResponse {
     pub node: Option<NodeFacts>,
     /// One result for each of the first [`TRIES_MAX`] checks.
     pub outcomes: Vec<Outcome>,
-    /// Whether the node's `publish_on` setting excludes the address of its tunnel endpoint. Other
-    /// nodes know only that address, so they cannot test its published ports.
+    /// Whether the node's published ports are closed at its tunnel address, because of its
+    /// `publish_on` setting. Other nodes know only that address, so they then cannot test the
+    /// ports.
     #[serde(default)]
     pub publishes_elsewhere: bool,
     /// The first [`ADDRESSES_MAX`] addresses of the node, if [`DoctorRequest::addresses`] was set.
@@ -139,7 +140,7 @@ pub struct NodeAddress {
     pub ip: IpAddr,
     /// The name of the link that has the address.
     pub link: String,
-    /// Whether the node's `publish_on` lets published ports answer there.
+    /// Whether the node's `publish_on` setting lets published ports answer at this address.
     pub publishes: bool,
 }
 
@@ -149,8 +150,8 @@ pub struct NodeAddress {
 pub struct NodeFacts {
     /// The configured MTU of the node's uplink.
     pub mtu: Mtu,
-    /// The MTU that the uplink really carries. It is set only if the path MTU to every peer is
-    /// below the configured `mtu`.
+    /// The uplink's real MTU, as inferred from probes. It is set only if the path MTU to every peer
+    /// is below `mtu`, which suggests that the uplink is the bottleneck.
     pub link: Option<Mtu>,
     /// Whether the uplink is a VPN's device, whose MTU the operator cannot raise.
     #[serde(default)]

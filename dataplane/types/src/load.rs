@@ -19,8 +19,8 @@ pub struct LoadsRequest {
 pub struct LoadsResponse {
     /// The time of the count, in nanoseconds of the node's own monotonic clock.
     pub at_ns: u64,
-    /// The networks on which the node balances the service, each with the peers that the node
-    /// cannot reach.
+    /// Has an entry for each network on which the node balances the service. The entry lists the
+    /// other nodes that it cannot reach on that network.
     pub unreached: BTreeMap<NetworkId, BTreeSet<NodeNumber>>,
     /// The counts by backend. Backends that never got a flow from this node are left out.
     pub flows: BTreeMap<EndpointId, Flows>,

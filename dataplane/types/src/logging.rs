@@ -23,7 +23,7 @@ const BUFFER_BYTES_MAX: u64 = 256 << 20;
 
 /// Options that all drivers accept.
 const COMMON: [&str; 2] = ["mode", "max-buffer-size"];
-/// Options of the drivers that attach the task's metadata to each line.
+/// The log options that attach the task's metadata to each line. Only some drivers accept them.
 const METADATA: [&str; 3] = ["tag", "labels", "env"];
 /// Options for the node's own copy of the output, with drivers that send it to a server.
 const CACHE: [&str; 3] = ["cache-disabled", "cache-max-size", "cache-max-file"];
@@ -265,9 +265,9 @@ impl Options<'_> {
         bytes.map(Some).ok_or_else(|| format!("log option {key}={text}: use a size like 10m"))
     }
 
-    /// Returns how many bytes of output to retain: the file size times the number of files. The
-    /// size is the option `size_key`, or `bytes` by default. The number is the option `files_key`,
-    /// or `count` by default.
+    /// Returns how many bytes of output to retain: the log file size times the number of files.
+    /// `size_key` and `files_key` name the options that set these two values. `bytes` and `count`
+    /// are their defaults.
     fn retention(
         &self,
         size_key: &str,

@@ -20,9 +20,9 @@ pub struct Nat {
     pub address: IpAddr,
     /// The local address of the tunnel endpoint.
     pub vtep: IpAddr,
-    /// Whether the node accepts no connections at its public address, as behind a home router.
-    /// The public address is then only the source that a manager saw. It may change, and several
-    /// nodes may share it.
+    /// Whether the node cannot accept connections at its public address, for example behind a home
+    /// router. The public address is then just the source address from which a manager saw the node
+    /// connect. It may change, and several nodes may share it.
     pub outbound_only: bool,
 }
 

@@ -99,10 +99,13 @@ impl Mtu {
     pub const fn gso_inside_esp(self) -> u32 {
         let packets = 65_000 / (self.0 + 64);
         let packets = if packets < 64 { packets } else { 64 };
-        // This is the largest size at which TCP still makes at most `packets` segments. Each
-        // segment loses up to 72 bytes of the MTU to headers. TCP also subtracts `MAX_TCP_HEADER`
-        // plus one from `gso_max_size`. That constant (include/net/tcp.h) is 192 in kernels without
-        // wireless links and tunnels, and up to 320 in others.
+        // Find the largest `gso_max_size` at which TCP makes at most `packets` segments. TCP rounds
+        // down to whole segments, so aim one byte short of `packets + 1` segments. A segment
+        // carries the MTU less up to 72 bytes of headers.
+        //
+        // TCP first subtracts `MAX_TCP_HEADER + 1` from `gso_max_size`, so add the smallest value
+        // of `MAX_TCP_HEADER` (include/net/tcp.h). That is 192. In kernels with wireless links or
+        // tunnels, it is up to 320.
         let max_size = (packets + 1) * self.0.saturating_sub(72) + 192;
         if max_size < 65_536 { max_size } else { 65_536 }
     }
@@ -172,9 +175,9 @@ mod tests {
         for underlay in [576, 1280, 1500, 4000, 9000, 16_000, 65_535] {
             let mtu = Mtu::new(underlay).unwrap().inside_esp(false);
             let (headers, encrypted_len) = (72, mtu.get() + 64);
-            // `reserve` is `MAX_TCP_HEADER` plus one, which depends on the kernel's configuration.
-            // `packets` is how many segments TCP makes of one GSO frame, ignoring
-            // `tcp_bound_to_half_wnd`.
+            // TCP subtracts `MAX_TCP_HEADER + 1` from `gso_max_size`. That amount depends on the
+            // kernel's configuration, so try several values as `reserve`. `packets` is how many
+            // segments TCP then makes of one GSO frame, ignoring `tcp_bound_to_half_wnd`.
             for reserve in [193, 257, 321] {
                 let packets = (mtu.gso_inside_esp() - reserve) / (mtu.get() - headers);
                 assert!(

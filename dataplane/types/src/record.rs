@@ -100,8 +100,8 @@ impl Record {
 pub struct NodeRecord {
     /// The node's id.
     pub id: NodeId,
-    /// The node's number. It identifies the node in BPF maps and in raft, and is part of the
-    /// destination MAC of routing mesh replies to the node.
+    /// The node's number, which identifies it in BPF maps and in raft. Routing mesh replies that
+    /// must return through this node carry the number in their destination MAC.
     pub number: NodeNumber,
     /// The node's host name.
     pub name: String,

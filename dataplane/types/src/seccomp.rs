@@ -46,7 +46,8 @@ pub enum Action {
 #[derive(Debug, Clone, PartialEq, Eq, Deserialize)]
 #[serde(rename_all = "camelCase")]
 pub struct Rule {
-    /// The names of the calls. An unknown name is not an error, since kernels differ.
+    /// The names of the system calls. An unknown name is not an error, since not every kernel has
+    /// every call.
     #[serde(default)]
     pub names: Vec<String>,
     /// The name of a single call, which old profiles have instead of `names`.

@@ -252,7 +252,7 @@ pub struct UpdatePolicy {
     /// How long a new task is watched once it runs. If it ends by itself within this time, that
     /// counts as a failure of the update.
     pub monitor: Duration,
-    /// The fraction of tasks that may fail, in parts per million.
+    /// The fraction of new tasks that may fail before `on_failure` applies, in parts per million.
     pub max_failure_ppm: u32,
     /// Whether the old task ends before or after the new one takes traffic.
     pub order: UpdateOrder,
@@ -326,7 +326,7 @@ pub enum ConstraintKey {
     Ip,
     /// `node.platform.os`
     Os,
-    /// `node.platform.arch`. Image and kernel names both work: `amd64` equals `x86_64`.
+    /// `node.platform.arch`. Both the OCI name and the kernel's name work: `amd64` equals `x86_64`.
     Architecture,
     /// `engine.labels.KEY`, from the node's own configuration. Otherwise it works like a node
     /// label.
@@ -344,7 +344,7 @@ pub struct Spread {
 /// A platform that an image supports. An empty field matches anything.
 #[derive(Debug, Clone, PartialEq, Eq, Default, Serialize, Deserialize)]
 pub struct Platform {
-    /// The architecture. Image and kernel names both work: `amd64` equals `x86_64`.
+    /// The CPU architecture. Both the OCI name and the kernel's name work: `amd64` equals `x86_64`.
     pub architecture: String,
     /// The operating system, such as `linux`.
     pub os: String,

@@ -1,7 +1,7 @@
 //! The settings that a standalone container has in addition to those of a service's task.
 //!
 //! Such a container keeps its [`TaskId`] for life, and may be started many times. Each start is a
-//! *run*. The state only advances within a run, and is reset for the next run.
+//! *run*. Within a run, the container's task state only moves forward. The next run resets it.
 
 use serde::{Deserialize, Serialize};
 
@@ -14,9 +14,8 @@ use crate::{
 #[derive(Debug, Clone, PartialEq, Eq, Default, Serialize, Deserialize)]
 #[serde(default)]
 pub struct Standalone {
-    /// The number of the current run, where each start of the container is one run. Zero means that
-    /// it was never started. A new number starts it again, keeping its writable layer, output and
-    /// volumes.
+    /// Counts the container's starts. Zero means that it was never started. Changing the number
+    /// starts the container again, with its writable layer, output and volumes intact.
     pub run: u64,
     /// Whether the program's standard input is closed when the first attached client closes its
     /// input.

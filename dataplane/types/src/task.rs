@@ -128,9 +128,10 @@ pub struct TaskStatus {
     /// connections.
     #[serde(default, skip_serializing_if = "core::ops::Not::not")]
     pub unhealthy: bool,
-    /// Whether the container has a writable volume, including a volume that only its image
-    /// declares. It is `None` until the container is prepared. It is always `None` for a host
-    /// program, and from nodes of releases 1 and 2.
+    /// Whether the container has a writable volume, declared by either the spec or the image.
+    ///
+    /// It is `None` until the container is prepared, and always for a task that runs a host
+    /// program. Nodes of releases 1 and 2 never report it.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub writes_volume: Option<bool>,
 }
@@ -159,7 +160,7 @@ pub struct EndpointLease {
     pub kind: InterfaceKind,
     /// The [primary address](crate::ipv6) with its prefix length.
     pub address: Address,
-    /// The additional IPv6 address, as in
+    /// The IPv6 address of a dual-stack interface: see
     /// [`EndpointRecord`](crate::record::EndpointRecord::address6). On the gateway interface
     /// (`gw0`) its prefix length is 128.
     #[serde(default, skip_serializing_if = "Option::is_none")]
@@ -254,8 +255,8 @@ impl InterfaceKind {
     }
 }
 
-/// An update that tells a node which tasks it has. The node retains the output of ended tasks until
-/// they are removed from the set.
+/// An update that tells a node which tasks it has. The node keeps an ended task's output until an
+/// update removes that task from the set.
 #[derive(Debug, Clone, PartialEq, Eq, Default)]
 pub struct TaskSet {
     /// The tasks that are assigned to the node, including tasks that it should stop.
@@ -318,7 +319,7 @@ pub struct InterfaceSpec {
     pub ifname: String,
     /// The [primary address](crate::ipv6) with its prefix length.
     pub address: Address,
-    /// The additional IPv6 address, as in
+    /// The IPv6 address of a dual-stack interface: see
     /// [`EndpointRecord`](crate::record::EndpointRecord::address6). On the gateway interface
     /// (`gw0`) its prefix length is 128.
     #[serde(default, skip_serializing_if = "Option::is_none")]
@@ -337,17 +338,18 @@ pub struct InterfaceSpec {
     pub owns_route: bool,
     /// The interface's MTU.
     pub mtu: Mtu,
-    /// A MAC that replaces the endpoint's MAC inside the namespace. It never appears in a frame
-    /// outside the namespace.
+    /// A MAC that the user or a container runtime asked for. It is visible only inside the
+    /// namespace. Frames outside the namespace carry the usual MAC, which is derived from the
+    /// endpoint id.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub fixed_mac: Option<Mac>,
     /// Whether the task's sysctls disable IPv6 on this interface. If so, a gateway interface
     /// (`gw0`) does not get its usual IPv6 address, which is derived from the endpoint id.
     #[serde(default, skip_serializing_if = "core::ops::Not::not")]
     pub ipv6_disabled: bool,
-    /// Identifies the interface's service or container to the BPF programs. This field is a
-    /// fallback for when the node has no `EndpointRecord` for the interface. That is always the
-    /// case for a gateway interface (`gw0`) with a node-local address.
+    /// Tells the BPF programs which service or container owns the interface. It is used only if the
+    /// node has no `EndpointRecord` for the interface. A gateway interface (`gw0`) with a
+    /// node-local address never has such a record.
     #[serde(default)]
     pub identity: Identity,
 }
@@ -378,8 +380,8 @@ impl InterfaceSpec {
         self.default_route || self.is_local()
     }
 
-    /// The interface's alternative name in the kernel: `gw0`, for a gateway interface that has
-    /// another name.
+    /// Returns the kernel `altname` that the interface should have. A gateway interface that is not
+    /// named `gw0` gets `gw0` as its `altname`. Other interfaces get none.
     #[must_use]
     pub fn altname(&self) -> Option<&'static str> {
         (self.is_gateway() && self.ifname != GATEWAY_IFNAME).then_some(GATEWAY_IFNAME)

@@ -3,8 +3,9 @@
 //! on the task's node ([`expand`]). A whole secret or config may also be a template
 //! ([`expand_secret`]).
 //!
-//! The engine is `gotmpl`, which limits depth and width. This module defines the available fields
-//! and functions, which are the same as Swarm's, and limits the length of the result.
+//! The crate `gotmpl` executes the templates, and limits their nesting depth and `printf`'s field
+//! widths. This module defines the available fields and functions, which are the same as Swarm's,
+//! and limits the length of the result.
 
 use core::fmt;
 use std::{collections::BTreeMap, sync::Arc};
@@ -51,7 +52,8 @@ const FUNCTIONS: &[&str] = &[
 /// The functions whose result can be longer than their arguments.
 const STRING_BUILDERS: &[&str] = &["html", "join", "js", "print", "printf", "println", "urlquery"];
 
-/// The extra functions for templated secrets and configs. Each looks up one string.
+/// The template functions that only secrets and configs may use. Each takes a name, and returns the
+/// value of that config, environment variable or secret.
 const LOOKUP_FUNCTIONS: &[&str] = &["config", "env", "secret"];
 /// The maximum number of calls of [`LOOKUP_FUNCTIONS`] in one `{{…}}` action. It is limited because
 /// their results are all in memory at once.

@@ -33,8 +33,8 @@ pub struct TraceRequest {
     pub step: TraceStep,
 }
 
-/// A step that a node performs for a trace. A node that receives no further step ends the trace by
-/// itself.
+/// One step of a packet trace, which a manager asks a node to perform. If the manager stops sending
+/// steps, the node ends the trace by itself.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub enum TraceStep {
     /// Attaches the tracing versions of the BPF programs.
@@ -42,8 +42,8 @@ pub enum TraceStep {
         /// A description of this trace. While the trace runs, anyone who tries to start another one
         /// is shown this text.
         title: String,
-        /// The packet to send. It is set only for the node that will send it, which opens the
-        /// socket in this step.
+        /// The probe packet that [`Self::Send`] will send. It is set only for the sending node,
+        /// which opens the probe's socket now.
         probe: Option<Probe>,
     },
     /// Starts to record the packets that match the filter.
@@ -161,9 +161,9 @@ pub enum ProbeResult {
 pub struct Filter {
     /// Matches this kind of packet, and ICMP errors about such packets.
     pub transport: Transport,
-    /// Two pairs of client and server. A packet of either pair matches, in both directions. An
-    /// address or port of 0 is a wildcard. All addresses are of one family, and only that family
-    /// matches.
+    /// The two flows to match, each as (client, server). Packets match in both directions. An
+    /// address or port of 0 is a wildcard. All addresses must be of one family, and packets of the
+    /// other family never match.
     #[serde(with = "untagged")]
     pub flows: [(SocketAddr, SocketAddr); 2],
     /// Also matches ARP requests or neighbour solicitations for this address.
@@ -211,7 +211,7 @@ pub enum Place {
     LinkIn,
     /// Packets that a link of the host sends.
     LinkOut,
-    /// Packets that come back from the VXLAN device or from IPVS.
+    /// Packets that the VXLAN device has decapsulated, or for which IPVS has chosen a backend.
     Device,
     /// Decrypted packets that arrive from the encrypted link, the device that carries the traffic
     /// of encrypted networks.

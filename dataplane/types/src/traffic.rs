@@ -28,8 +28,9 @@ use crate::{
 pub struct Identity(u64);
 
 impl Identity {
-    /// The default, for an unknown owner. Releases 1 and 2 recorded no identity, so the interfaces
-    /// that they attached have this value until they are attached again.
+    /// The identity of an unknown workload, and the default. Releases 1 and 2 recorded no
+    /// identities. So after an upgrade, a task's existing interfaces have this value until they are
+    /// attached again.
     pub const UNKNOWN: Self = Self(0);
 
     /// The identity of all tasks of a service.
@@ -51,9 +52,11 @@ impl Identity {
         Self::of_task(record.service, record.task)
     }
 
-    /// XORs the id's two halves, which is as good as a hash because ids are random. Setting the top
-    /// bit rules out zero. Pinned BPF maps keep the result across upgrades, so the formula must not
-    /// change.
+    /// Derives an identity from the 128-bit id of a service or task.
+    ///
+    /// It XORs the id's two halves, which is as good as a hash because ids are random. The top bit
+    /// is set, so that the result is never zero. Pinned BPF maps keep the result across upgrades,
+    /// so the formula must not change.
     const fn of_id(bits: u128) -> Self {
         Self((bits as u64 ^ ((bits >> 64) as u64).rotate_left(31)) | 1 << 63)
     }
@@ -126,8 +129,9 @@ pub struct TrafficEntry {
 pub struct TrafficCounts {
     /// The entries, ordered by key.
     pub entries: Vec<TrafficEntry>,
-    /// Connections that were counted under a catch-all key ([`Peer::OtherOutside`], or no port),
-    /// because there was no room for their exact key.
+    /// The number of connections that were counted under a catch-all key, because there was no room
+    /// for their exact key. Such a key omits the port, or has [`Peer::OtherOutside`] in place of an
+    /// address.
     pub folded: u64,
     /// Connections that are missing from `entries`, because the BPF map was full.
     pub overflow: u64,

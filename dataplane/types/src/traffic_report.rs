@@ -90,8 +90,8 @@ pub struct TrafficReport {
     pub covered: Duration,
     /// How many keys were left out of `rows` because of the request's time window or selector.
     pub filtered: u64,
-    /// Connections within the window that are in no row, because the node had no room for their
-    /// keys.
+    /// How many connections in the time window are missing from `rows` because the node had no room
+    /// to track more combinations of peers, protocol and port.
     pub unlisted: u64,
     /// The reporting node's own IP addresses. Other nodes do not know that these belong to a node,
     /// so their reports list them as `Peer::Outside`.

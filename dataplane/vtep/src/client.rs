@@ -1,8 +1,8 @@
 //! meshd's client for the packet process. It finds or starts the process, configures it, and
 //! restarts it if it dies.
 //!
-//! Each of the two processes is meant to outlive the other. Both hold every descriptor, so links,
-//! sockets, keys and counters survive the death of either.
+//! Either meshd or the packet process may die while the other keeps running. Both hold every file
+//! descriptor, so the TAP, the sockets, the keys and the counters survive in either case.
 
 use std::{
     collections::BTreeMap,
@@ -108,9 +108,9 @@ struct Link {
     /// The connection to the most recent packet process, which may have exited since.
     running: Option<Running>,
     tables: Option<(OwnedFd, Arc<Tables>)>,
-    /// The BPF maps of peers and SAs. Entries are added and removed only while the mutex around
-    /// this struct is held. So an entry cannot pass to another peer while the caller holds that
-    /// mutex.
+    /// The BPF maps of peers and SAs. Entries are added and removed only under the mutex around
+    /// this struct. So code that holds the mutex can use a peer's entry without it being reassigned
+    /// to another peer.
     maps: Option<Arc<Maps>>,
     /// The path MTUs that probes have found.
     path_mtus: BTreeMap<NodeNumber, Mtu>,
@@ -199,8 +199,8 @@ impl Vtep {
         &self.0.config.link
     }
 
-    /// Returns the number of queues. Each has one sending and one receiving thread, and this node's
-    /// SAs are spread over them.
+    /// Returns the number of TAP queues. The packet process runs one sending and one receiving
+    /// thread per queue. This node's SAs are distributed over the queues.
     #[must_use]
     pub fn queues(&self) -> usize {
         self.0.queues
@@ -257,11 +257,12 @@ impl Vtep {
         Ok(())
     }
 
-    /// Sets the maps of the BPF path, `ESP_PEERS` and `ESP_INBOUND`.
+    /// Gives the packet process the maps `ESP_PEERS` and `ESP_INBOUND`, into which it writes the
+    /// keys that the BPF programs use.
     ///
     /// Passing the maps that are already in use does nothing, even if an earlier meshd set them.
-    /// Passing other maps erases the SAs in the old ones for good, and [`Self::sent`] then reports
-    /// that their peers need new keys.
+    /// Passing other maps permanently erases the SAs in the old maps. [`Self::sent`] then reports
+    /// that the affected peers need new keys.
     ///
     /// # Errors
     /// Fails if the maps cannot be mapped into memory. The previous ones then stay in use.
@@ -272,8 +273,8 @@ impl Vtep {
             return Ok(());
         }
         let maps = Arc::new(Maps::open(fds)?);
-        // Reading the statistics also saves the old maps' counters, so that the new maps can
-        // continue from them.
+        // This call is made for its side effect: it saves the old maps' traffic counters, so that
+        // the counts continue after the switch to the new maps.
         link.peer_stats(&self.0.state);
         if let Some(running) = &link.running {
             match running.execute(&Request::UseMaps, &maps.fds()) {
@@ -352,9 +353,9 @@ impl Vtep {
 
     /// Returns how many packets each installed outbound SA has sent.
     ///
-    /// A peer needs new keys if one of its SAs for the BPF programs has lost its map entry or has
-    /// sent 2³¹ packets. To trigger the key change, all outbound SAs of that peer then report
-    /// `u64::MAX`.
+    /// An SA that the BPF programs use must be replaced once it has lost its map entry or has sent
+    /// 2³¹ packets. All outbound SAs of that peer then report `u64::MAX`, so that the caller
+    /// considers them exhausted and changes the keys.
     #[must_use]
     pub fn sent(&self) -> BTreeMap<SaId, u64> {
         let link = self.0.link();
@@ -362,7 +363,8 @@ impl Vtep {
         link.peers().iter().flat_map(sent).collect()
     }
 
-    /// Returns the counters. The TAP's drops are read in the calling thread's network namespace.
+    /// Returns the traffic, drop and restart counters. Call this in the TAP's network namespace, or
+    /// the TAP's own drop count cannot be read.
     #[must_use]
     pub fn stats(&self) -> Stats {
         let state = &self.0.state;
@@ -426,8 +428,8 @@ fn maps_of(running: &Running, setup: &Setup) -> io::Result<Option<Arc<Maps>>> {
     Ok(Maps::received(fds.into_iter())?.map(Arc::new))
 }
 
-/// Kills a packet process that will not be replaced, and erases its BPF maps, because the BPF
-/// programs would otherwise go on encrypting. The maps' descriptors come from the process, so
+/// Kills a packet process that will not be replaced, and erases its keys from the BPF maps so that
+/// the BPF programs stop encrypting. The process must first be asked for the maps' descriptors, so
 /// nothing is erased if it does not answer.
 fn kill_and_erase(running: &Running) -> io::Result<()> {
     let maps = match running.call(&Request::Hello, &[]) {
@@ -527,8 +529,8 @@ impl Inner {
         }
     }
 
-    /// Starts a process that replaces the previous one, and hands it all resources. Meanwhile
-    /// packets wait in the queues of the TAP and the sockets.
+    /// Starts a new packet process in place of the previous one, and hands it the TAP, the sockets
+    /// and the shared state. Meanwhile packets wait in the queues of the TAP and the sockets.
     fn start(&self, link: &mut Link) -> io::Result<()> {
         link.started = Some(Instant::now());
         let next = self.spawn()?;
@@ -630,7 +632,8 @@ impl Inner {
         }
         tracing::warn!("the packet process exited; restarting it");
         if link.started.is_some_and(|at| at.elapsed() < UPTIME_MIN) {
-            // An immediate restart would probably fail too: the TAP may be gone.
+            // The process died right after its start, for example because the TAP is gone. The next
+            // one would probably die too, so pause to avoid a tight restart loop.
             drop(link);
             thread::sleep(UPTIME_MIN);
             link = self.link();

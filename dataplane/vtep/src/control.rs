@@ -40,8 +40,9 @@ pub(crate) struct Setup {
     pub(crate) local: SocketAddr,
     pub(crate) queues: usize,
     pub(crate) tables: bool,
-    /// Whether the process has BPF maps. A version that changes their layout must rename this
-    /// field, so that no other version takes them over.
+    /// Whether the packet process holds the BPF encryption maps. A release that changes the maps'
+    /// layout must rename this field. Other releases then read `false`, and do not take over maps
+    /// that they would misread.
     #[serde(default)]
     pub(crate) maps: bool,
 }
@@ -59,14 +60,16 @@ pub(crate) enum Request {
     /// Installs new peers, keys and endpoints. The attached memfd holds them as serialized
     /// `Tables`.
     Install,
-    /// Makes the process switch to the two attached BPF maps.
+    /// Makes the packet process switch to another pair of BPF encryption maps, whose descriptors
+    /// are attached.
     UseMaps,
 }
 
 /// A message from the packet process to meshd.
 #[derive(Debug, Serialize, Deserialize)]
 pub(crate) enum Reply {
-    /// The process's configuration, if it has one. The descriptors are attached.
+    /// Answers [`Request::Hello`] with the packet process's configuration, or `None` if it is not
+    /// configured yet. The descriptors that [`Setup`] lists are attached.
     Hello(Option<Setup>),
     /// The request has taken effect: no thread handles packets with the previous configuration any
     /// more.

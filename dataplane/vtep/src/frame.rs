@@ -215,9 +215,9 @@ mod tests {
         assert_eq!(from(1, APP, (0x02, 16), (0x02, 32), false), Err(Drop::NotPeers));
         assert_eq!(from(0, INGRESS, (0x02, 16), (0x02, 32), false), Err(Drop::NotPeers));
         assert_eq!(from(0, APP, (0x02, 48), (0x02, 32), false), Err(Drop::NotHere));
-        // A routing mesh frame to a backend passes unchanged if the client connected to the sending
-        // peer. From another peer it gets the mark `0x0e`. Outside the ingress network it is
-        // dropped.
+        // A routing mesh frame to a backend passes unchanged if its sender is the node that the
+        // client connected to. If another peer sends it, its first byte becomes `0x0e`
+        // (`KIND_MESH_RELAYED`). Outside the ingress network it is dropped.
         assert_eq!(from(0, INGRESS, (0x06, 17), (0x0a, 2), false), Ok(0x06));
         assert_eq!(from(0, INGRESS, (0x06, 17), (0x0a, 3), false), Ok(0x0e));
         assert_eq!(from(0, APP, (0x06, 17), (0x0a, 2), false), Err(Drop::NotPeers));

@@ -6,18 +6,19 @@
 //!  task ◄─ from_sealed ─ TAP mesh-vtep ◄── rx-N: decrypt, coalesce ◄── UDP_GRO ◄────── underlay
 //! ```
 //!
-//! There is one thread per queue and direction, which blocks in a system call while it is idle. The
+//! Each TAP queue has one thread per direction, which blocks in a system call while it is idle. The
 //! threads read all their configuration from one immutable value (`lookup`). Counters and replay
 //! windows are in shared memory that outlives the process ([`state`]). In the steady state, no
 //! packet causes an allocation or waits for a lock.
 //!
 //! A packet that exceeds the path MTU leaves in IP fragments (`oversized`).
 //!
-//! On a relay, the receiving threads also forward other nodes' packets (`relay`). On an
-//! outbound-only node, one more thread sends keepalives and chooses relays (`timers`).
+//! On a node that relays for peers behind NAT, the receiving threads also forward those peers'
+//! packets (`relay`). On a node that can only make outbound connections, one more thread sends
+//! keepalives and chooses relay nodes (`timers`).
 //!
-//! The BPF programs encrypt and decrypt single packets without the process. It writes their keys
-//! and addresses, and shares their replay windows (`bpf`).
+//! The BPF programs can encrypt and decrypt single packets themselves. The packet process writes
+//! the keys and peer addresses into their maps, and shares the replay windows with them (`bpf`).
 
 mod bpf;
 mod client;

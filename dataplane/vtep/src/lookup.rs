@@ -56,16 +56,16 @@ pub(crate) enum Place {
     Nowhere,
 }
 
-/// The placeholder for the configured address of a peer that accepts no inbound connections (an
-/// outbound-only peer).
+/// A placeholder that serves as the configured address of an outbound-only peer, which accepts no
+/// inbound connections.
 ///
-/// Normally, a new configured address discards the address that was learned from the peer's
-/// packets. This placeholder never changes, so the learned address is kept. It is more recent than
-/// any address that the managers report.
+/// Such a peer's real address is learned from its packets, and is more recent than any address that
+/// the managers report. A change of the configured address would discard the learned one. This
+/// placeholder never changes, so the learned address is kept.
 const UNKNOWN: SocketAddr = SocketAddr::new(IpAddr::V4(Ipv4Addr::UNSPECIFIED), 0);
 
-/// A peer's current address. It follows the source of the peer's authentic packets, and is saved in
-/// shared memory, so that a restarted process continues with it.
+/// A peer's current address. It is updated from the source address of the peer's authenticated
+/// packets, and saved in shared memory so that it survives a restart of the packet process.
 #[derive(Debug)]
 pub(crate) struct Address {
     /// The address that meshd configured for the peer, or [`UNKNOWN`].
@@ -247,9 +247,9 @@ impl Lookup {
                 Route::Learned | Route::Relayed => UNKNOWN,
             };
             let known = before.nodes.get(&peer.node.get()).and_then(|at| before.peers.get(*at));
-            // A neighbour is a peer that is reached at its private address. Discard any address
-            // that was learned for it earlier. A neighbour's packets never update its address, so a
-            // wrong address would never be corrected.
+            // Normally a peer's address follows the source address of its packets. A neighbour,
+            // which is reached at its private address, is the exception. Discard any address that
+            // was learned for it earlier, because nothing would correct it if it were wrong.
             let follows = route != Route::Neighbour;
             let learned = || state.peer(peer.node).learned_address(announced).filter(|_| follows);
             let known = known.filter(|known| follows && known.address.announced == announced);

@@ -25,9 +25,10 @@ const BATCH_BYTES: usize = 48 << 10;
 /// limit before `BATCH_BYTES`.
 const BATCH_SENDS: usize = 64;
 /// The size of the packet buffer. It must hold an almost full batch plus one more GSO frame. The
-/// allowance for that frame covers 64 KiB in segments of 500 bytes, with each segment's overhead.
+/// extra 256 KiB are enough for a 64 KiB frame that is split into 500-byte segments, each with its
+/// own headers.
 const BUFFER_LEN: usize = BATCH_BYTES + (256 << 10);
-/// A size limit that no datagram exceeds. Pass it for a datagram that must not be fragmented.
+/// A fragmentation threshold that no datagram exceeds. Pass it to send a datagram unfragmented.
 pub(crate) const NO_FRAGMENTS: usize = usize::MAX;
 
 /// The packets that a thread has yet to send. They refer to peers by their index in the current
@@ -43,7 +44,8 @@ pub(crate) struct Outbox<'a> {
     packets: Vec<u8>,
     used: usize,
     sends: Vec<Send>,
-    /// Caches each peer's address, with the value of `Address::changes` at which it was read.
+    /// Caches each peer's socket address. The `u32` is the value that the counter
+    /// `Address::changes` had at the time, and reveals when the cached address is stale.
     addresses: Vec<(u32, Option<(libc::sockaddr_storage, libc::socklen_t)>)>,
 }
 

@@ -23,9 +23,11 @@ pub(crate) const SMALL: usize = 512;
 /// A thread that handles more than this many small frames per [`BURST`] loses real-time priority,
 /// so that the frames arrive in batches.
 const STREAM: u64 = 400;
-/// A lower limit that replaces [`STREAM`] if the thread was busy for more than a quarter of the
-/// time. Request-response traffic can also exceed this limit. But it leaves the thread mostly idle,
-/// so the thread keeps real-time priority.
+/// A thread loses real-time priority if it handles more than this many small frames per [`BURST`]
+/// and is also busy for more than a quarter of the time.
+///
+/// Request-response traffic can exceed this count too. But it leaves the thread mostly idle, so
+/// only the higher limit [`STREAM`] applies.
 const BUSY_STREAM: u64 = 100;
 
 /// Manages the scheduling class of the thread that created it.
@@ -151,8 +153,8 @@ mod tests {
             // Under a stream of small packets the thread must lose real-time priority, even though
             // it blocks occasionally.
             until(libc::SCHED_OTHER, 100, 2 * some, some);
-            // Request-response traffic also has many small frames, but leaves the thread mostly
-            // idle. The thread must regain real-time priority.
+            // Request-response traffic consists of small frames, but leaves the thread mostly idle.
+            // Under such traffic the thread must regain real-time priority.
             until(libc::SCHED_RR, 20, none, some);
         })
         .join()

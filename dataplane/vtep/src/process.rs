@@ -95,8 +95,8 @@ impl Work {
     /// Applies the peers, keys and endpoints in `tables`, first to the BPF maps and then to the
     /// packet threads.
     ///
-    /// `None` means that nothing is configured yet. Any map entries are then leftovers of an
-    /// earlier packet process whose state is lost, so they are all unpublished.
+    /// `None` means that meshd has sent no tables yet. Any map entries are then leftovers of an
+    /// earlier packet process whose state is lost, so they are all taken out of use.
     fn apply(&mut self, tables: Option<&Tables>) {
         let Self { shared, writer, .. } = self;
         if let Some(writer) = writer {
@@ -132,8 +132,8 @@ struct Process {
     /// Locked for the whole of each control request. So the lock's holder never sees a
     /// half-finished update, in which some packet threads still use the previous configuration.
     work: Mutex<Option<Work>>,
-    /// Signalled after each request, because it may have unpublished BPF map entries that must now
-    /// be erased.
+    /// Wakes the thread that erases old keys from the BPF maps. It is signalled after each control
+    /// request, since a request may take keys out of use.
     changed: Condvar,
 }
 
@@ -142,8 +142,11 @@ impl Process {
         self.work.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
-    /// Erases unpublished entries of the BPF maps, in an endless loop. It waits for the RCU grace
-    /// periods on this thread and without the lock, so they delay neither packets nor requests.
+    /// Erases the BPF map entries of keys that were taken out of use, in an endless loop.
+    ///
+    /// A running BPF program may still read such an entry, so this first waits for an RCU grace
+    /// period. It waits on its own thread and without the `work` lock, so neither packets nor
+    /// control requests are delayed.
     fn erase_retired_keys(&self) {
         fn writer(work: &mut Option<Work>) -> Option<&mut Writer> {
             work.as_mut()?.writer.as_mut()

@@ -13,8 +13,11 @@ use crate::{
     state::{Drop, State},
 };
 
-/// Relays the datagrams at the start of `datagrams`, for as long as their relay headers name the SA
-/// `sa`. Each datagram but the last has the length `segment`. Returns how many bytes were consumed.
+/// Forwards a batch of datagrams for which this node is the relay between two peers. Stops at the
+/// first datagram whose relay header does not name the SA `sa`, and returns how many bytes were
+/// consumed.
+///
+/// `datagrams` holds them back to back. Each but the last is `segment` bytes long.
 pub(crate) fn run(
     (lookup, state): (&Lookup, &State),
     sa: &RxEntry,

@@ -52,7 +52,8 @@ pub(crate) fn run(shared: &Shared, tap: &OwnedFd, socket: &OwnedFd, worker: usiz
     };
     let mut view = View::new(shared, worker);
     let mut receiver = Receiver::new(socket, BUFFERS);
-    // Caches each peer's address, with the value of `Address::changes` at which it was read.
+    // This thread's cache of each peer's address. Each entry also holds the address's change
+    // counter (`Address::changes`), which shows when the entry is stale.
     let mut addresses: Vec<(u32, Option<SocketAddr>)> = Vec::new();
     let mut unwritten = 0;
     let mut priority = Priority::new();
@@ -94,9 +95,9 @@ struct Batch<'a> {
     /// The packets that this receiving thread sends: relayed packets, and replies to keepalives and
     /// relay tests.
     outbox: Outbox<'a>,
-    /// Received echoes (keepalives and relay tests) that are not handled yet. They wait until the
-    /// consecutive packets of their SA have updated the peer's address, so that the replies go to
-    /// the new address.
+    /// Received echo messages (keepalives and relay tests) that are not handled yet. A peer's
+    /// address is updated only after a whole batch of its packets is decrypted. The echoes wait for
+    /// that, so that the replies go to the new address.
     echoes: Vec<Echo>,
 }
 
@@ -125,7 +126,8 @@ impl Run {
 
 /// An SA's replay window, borrowed while consecutive packets of that SA are handled.
 enum Window<'a> {
-    /// The window is in the shared memory, where only the packet process uses it.
+    /// The window is in the memory that the packet process shares with meshd. The BPF programs do
+    /// not use it, so a lock can protect it.
     Locked(WindowGuard<'a>),
     /// The window is in a BPF map, where the BPF programs use it at the same time.
     Shared(&'a bpf::Inbound),
@@ -363,16 +365,17 @@ fn part(buffers: &[Box<[u8]>], place: Place) -> &[u8] {
     buffers.get(place.buffer as usize).and_then(|b| b.get(range)).unwrap_or_default()
 }
 
-/// Whether a packet is a probe that the peer's BPF programs sent from an unexpected address. The
-/// expected address is the one that the peer's packet process sends from.
+/// Whether a packet is a probe that the peer's BPF programs sent from a different address than the
+/// peer's packet process uses.
 ///
-/// The two differ if the peer's host applies NAT only to packets from sockets. Such a probe must
-/// not be answered or update the peer's address. Otherwise that address would alternate between the
-/// two sources.
+/// That happens if the peer's host applies NAT only to packets from sockets. Such a probe must not
+/// be answered, and must not update the peer's stored address. Otherwise the stored address would
+/// alternate between the two sources.
 fn is_stray_probe(lookup: &Lookup, sa: &RxEntry, vni: u32, from: Option<SocketAddr>) -> bool {
     let is_elsewhere =
         |peer: &PeerEntry| peer.route != Route::Neighbour && peer.address.get() != from;
-    // The only packets that the BPF programs send with VNI 0 are probes.
+    // An SA that is in the BPF map carries only packets from the peer's BPF programs, and those use
+    // VNI 0 only for probes.
     vni == 0 && sa.in_map.is_some() && lookup.peers.get(sa.peer).is_some_and(is_elsewhere)
 }
 

@@ -25,8 +25,8 @@ const EVENTS_MAX: usize = 4096;
 /// is using no `Lookup`.
 const IDLE: u64 = 0;
 
-/// The state that all threads share, including the current `Lookup` and the generation of the
-/// `Lookup` that each thread is using.
+/// The state that all threads share. It holds the current `Lookup`, and tracks which generation of
+/// it each thread is using.
 #[derive(Debug)]
 pub(crate) struct Shared {
     pub(crate) state: State,
@@ -78,8 +78,8 @@ impl Shared {
                 std::thread::yield_now();
             }
         }
-        // Write the peers' addresses to the BPF map only after the wait. Before that, a thread
-        // could overwrite them with addresses from the old `Lookup`.
+        // Write the peers' addresses to the BPF map only now that no thread uses the old `Lookup`.
+        // Such a thread could have overwritten them with stale addresses.
         self.update_destinations(&self.lookup());
         self.notify(Event::Tables);
     }

@@ -19,7 +19,8 @@ const BUFFER: libc::c_int = 7 << 20;
 const SO_MEMINFO: libc::c_int = 55;
 const UDP_SEGMENT: libc::c_int = 103;
 const UDP_GRO: libc::c_int = 104;
-/// The most segments in one send (`UDP_MAX_SEGMENTS` of include/linux/udp.h before 6.9).
+/// The maximum number of segments in one UDP GSO send. This is the kernel's `UDP_MAX_SEGMENTS`
+/// (include/linux/udp.h) before Linux 6.9.
 pub(crate) const SEGMENTS_MAX: usize = 64;
 /// The most bytes in one send: the size limit of an IP packet, less room for the headers.
 pub(crate) const BYTES_MAX: usize = 65_000;
@@ -323,8 +324,9 @@ impl Sender {
         }
     }
 
-    /// Transmits the sends in order, and stops before the first one that must be segmented in user
-    /// space. Returns how many were completed or reported as failed.
+    /// Transmits `sends` in order, leaving their segmentation to the kernel (GSO). Stops before the
+    /// first entry that the kernel cannot segment. Returns the number of entries that were sent or
+    /// passed to `failed`.
     fn send_unsplit<'a>(
         &mut self,
         buffer: &[u8],

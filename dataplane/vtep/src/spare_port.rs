@@ -18,8 +18,9 @@ use nix::sys::socket::{SockaddrIn, getsockname};
 
 use crate::socket;
 
-/// The socket with the second source port. It is created when it is first needed. It does not
-/// outlive the packet process, so a restarted process sends from the ESP port again.
+/// A second UDP socket, which the node can send from instead of the ESP port. It is created when it
+/// is first needed. It does not outlive the packet process, so a restarted process sends from the
+/// ESP port again.
 #[derive(Debug, Default)]
 pub(crate) struct SparePort {
     socket: OnceLock<OwnedFd>,
@@ -27,8 +28,8 @@ pub(crate) struct SparePort {
 }
 
 impl SparePort {
-    /// The spare port's socket if all packets are now sent from it, or `None` if they are sent from
-    /// the ESP port.
+    /// Returns the spare UDP socket while it replaces the ESP port as the source of all outgoing
+    /// packets. Otherwise returns `None`.
     pub(crate) fn in_use(&self) -> Option<&OwnedFd> {
         self.socket.get().filter(|_| self.in_use.load(Ordering::Relaxed))
     }

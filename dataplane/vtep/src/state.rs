@@ -31,9 +31,11 @@ use nix::{
 
 use crate::bpf::Counts;
 
-/// The first word of the shared memory, which identifies its layout. meshd cannot take over memory
-/// with another layout, and then loses the keys too. To avoid that, change the layout only by
-/// adding fields at the end or in padding.
+/// The first word of the shared memory, which identifies its layout.
+///
+/// If this value differs after an upgrade, meshd cannot reuse the existing memory, and must discard
+/// the encryption keys with it. So keep the layout compatible: add fields only at the end or in
+/// padding.
 const LAYOUT: u64 = 0x6d65_7368_0000_0002;
 /// The maximum number of peers, which is the size of the table of per-peer counters.
 pub(crate) const PEERS: usize = 4096;
@@ -108,7 +110,7 @@ impl Drop {
         Self::NotRelayed,
     ];
 
-    /// The reason for a packet whose send failed with this error.
+    /// Returns the drop reason under which to count a packet whose send failed with `error`.
     pub(crate) fn of_send(error: &io::Error) -> Self {
         if error.raw_os_error() == Some(libc::EMSGSIZE) { Self::TooBig } else { Self::NotSent }
     }
@@ -162,10 +164,12 @@ pub(crate) enum WindowLocation {
     Map,
 }
 
-/// The value of a slot's `owner` field for an SA that was written to a BPF map.
+/// Returns the value that marks a shared-memory slot as owned by an SA that was handed to the BPF
+/// programs.
 ///
-/// It differs from the SA's id, so [`State::take`] gives the packet process no sequence numbers for
-/// that SA. One atomic store both claims the slot and records that the SA is in a map.
+/// A slot's `owner` field normally holds the SA's id. This value differs from the id, so
+/// [`State::take`] gives the packet process no sequence numbers for the SA. Reusing the field lets
+/// one atomic store both claim the slot and record the handover.
 const fn placed(id: SaId) -> u64 {
     !id.0
 }
@@ -200,8 +204,9 @@ pub(crate) struct PeerCounters {
     datagram_max: AtomicU64,
 }
 
-// In shared memory that release 2 created, the fields after `learned` were padding, so they read as
-// zeros. The size must stay the same for that memory to be usable.
+// The size must not change, because an upgraded meshd reuses the shared memory of its predecessor.
+// In release 2 the fields after `learned` were padding, so they start as zeros after such an
+// upgrade.
 const _: () = assert!(size_of::<PeerCounters>() == 128);
 
 /// The bit of `PeerCounters::relay` that is set while the peer answers through that relay.
@@ -272,9 +277,11 @@ impl PeerCounters {
     }
 }
 
-/// Computes the checksum that is saved with a peer's learned address, `here`. It also covers the
-/// configured address, `announced`, so a change of that address invalidates the saved one. It
-/// detects a torn write too, since the process may be killed between two words.
+/// Computes the checksum that is saved with `here`, the source address of a peer's packets.
+///
+/// It also covers the peer's configured address, `announced`, so that changing the configured
+/// address invalidates the saved address. It detects a torn write too: the address takes several
+/// words, and the process may be killed between them.
 fn checksum(announced: SocketAddr, here: SocketAddr) -> u64 {
     let mut hasher = DefaultHasher::new();
     (announced, here).hash(&mut hasher);
@@ -392,7 +399,8 @@ impl State {
                         Ordering::Relaxed,
                     )
                 };
-                // Another thread may be claiming an entry for the same peer.
+                // Another thread may claim this entry first. If it does so for the same peer, use
+                // the entry.
                 free == node
                     || ((free == UNOWNED || free == TOMBSTONE)
                         && claim().map_or_else(|owner| owner == node, |_| true))
@@ -404,9 +412,9 @@ impl State {
         })
     }
 
-    /// Returns what the BPF programs have counted for a peer, including in maps that were since
-    /// replaced. `now` holds the counts of the peer's current map entry, if it has one. They are
-    /// saved in the shared memory.
+    /// Returns the BPF programs' counters for a peer. `now` holds the values in the peer's BPF map
+    /// entry, if it has one. The highest values so far are saved in the shared memory and returned,
+    /// so the counts survive when the map is replaced.
     pub(crate) fn bpf_counts(&self, node: NodeNumber, now: Option<Counts>) -> Counts {
         let memory = self.memory();
         let offset = (&raw const *self.peer(node)).addr() - memory.peers.as_ptr().addr();
@@ -518,8 +526,9 @@ impl State {
     pub(crate) fn claim_rx(&self, slot: Slot, id: SaId) {
         let owner = self.rx_owner(slot);
         if owner.load(Ordering::Acquire) != id.0 {
-            // SAFETY: the pointer is within the mapping. No thread uses the window: a freed slot is
-            // not reused for a minute, so no thread's `Lookup` still has the slot's previous SA.
+            // SAFETY: the pointer is within the mapping. No thread uses the slot's replay window: a
+            // freed slot is not reused for a minute, and by then the slot's previous SA is gone
+            // from every thread's look-up tables.
             unsafe { (&raw mut (*self.rx(slot)).window).write(Window::new()) };
             owner.store(id.0, Ordering::Release);
         }

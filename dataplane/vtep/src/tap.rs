@@ -256,7 +256,8 @@ impl<'a> Queue<'a> {
                     return if self.is_ready()? { self.read(buffer, true) } else { Ok(None) };
                 }
                 Some(libc::EINTR) => {}
-                // An operator may have set the link down briefly; [`heal`] brings it up again.
+                // An operator may have set the TAP down. Treat that as an empty queue, because
+                // [`heal`] brings the TAP up again.
                 Some(libc::EIO | libc::EBADFD) if !wait => return Ok(None),
                 _ => return Err(error),
             }

@@ -91,8 +91,8 @@ pub(crate) fn run<'a>(
             }
             timers.probe_relays(&lookup, now);
             timers.outbox.flush();
-            // This must come after the flush, because the kernel assigns a new source port only at
-            // the socket's first send.
+            // Tell the BPF programs which source port to use. This must follow the flush, because
+            // the kernel assigns a new socket's port only at its first send.
             shared.set_source_port(&lookup, shared.spare_port.number().unwrap_or(local.port()));
         }
         drop(lookup);
@@ -139,7 +139,9 @@ impl<'a> Timers<'a> {
         }
     }
 
-    /// Sends the keepalives that are due. Returns the spare port's socket if it was just created.
+    /// Sends the keepalives that are due, after switching to a new UDP source port if that is due
+    /// too. If the switch created a socket, returns it, so that the caller can start to receive
+    /// from it.
     fn keep_alive(&mut self, lookup: &Lookup, now: Duration, local: IpAddr) -> Option<&'a OwnedFd> {
         let shared = self.shared;
         let traffic = |peer: &PeerEntry| {
@@ -156,8 +158,8 @@ impl<'a> Timers<'a> {
         let due = self.keepalives.tick(now, &peers.filter_map(traffic).collect());
         let mut created = None;
         if due.new_port {
-            // Stop the BPF programs from sending until the new port is known. A packet from the old
-            // port would make the peer reply to that port again.
+            // Stop the BPF programs from sending while the UDP source port changes. A packet from
+            // the old port would make the peer reply to that port again.
             shared.set_source_port(lookup, 0);
             match shared.spare_port.change(local) {
                 Ok(socket) => created = socket,

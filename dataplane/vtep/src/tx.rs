@@ -55,8 +55,9 @@ pub(crate) fn run(shared: &Shared, tap: &OwnedFd, socket: &OwnedFd, queue: usize
             }
             if outbox.is_full() || frames >= BATCH_FRAMES {
                 outbox.flush();
-                // Under a flood this loop never ends, so release the `Lookup` after each batch.
-                // `Shared::publish` may be waiting for this thread to switch to a new one.
+                // Under a flood this loop never ends, so release this thread's snapshot of the
+                // tables (`Lookup`) after each batch. When the tables change, `Shared::publish`
+                // waits for this thread to stop using the old snapshot.
                 view.end();
                 priority.update(small);
                 (frames, small) = (0, 0);

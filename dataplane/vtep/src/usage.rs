@@ -55,8 +55,9 @@ pub struct BpfStats {
     /// Whether the BPF programs encrypt for the peer now: they have its keys and its address, and
     /// probes show that their packets reach it.
     pub sending: bool,
-    /// Whether the peer has an outbound SA for the BPF programs, but does not fit in `ESP_PEERS`.
-    /// That happens if other peers occupy all entries at which it could be stored.
+    /// Whether the BPF programs cannot encrypt for this peer because the map `ESP_PEERS` has no
+    /// room for it. Only certain entries of that map can store a given peer, and other peers occupy
+    /// all of them.
     pub no_room: bool,
 }
 
@@ -88,17 +89,19 @@ pub(crate) fn stats(state: &State, maps: Option<&Maps>, peer: &Peer) -> PeerStat
     }
 }
 
-/// Returns how many packets each outbound SA of a peer has sent.
+/// Returns how many packets each outbound SA of a peer has sent. A high count triggers a key
+/// change.
 ///
-/// The peer needs new keys if one of its SAs for the BPF programs has lost its map entry or reached
-/// [`BPF_PACKETS_MAX`]. To trigger the key change, all SAs then report `u64::MAX`.
+/// To force a key change, all counts are reported as `u64::MAX` if an SA that the BPF programs use
+/// is missing from its BPF map, or has reached [`BPF_PACKETS_MAX`].
 pub(crate) fn sent(state: &State, maps: Option<&Maps>, peer: &Peer) -> Vec<(SaId, u64)> {
     let bpf = peer.bpf_tx.iter().filter(|sa| state.is_tx_placed(sa.slot, sa.id));
     let bpf =
         bpf.map(|sa| (sa.id, maps.and_then(|it| it.taken(peer.node, sa)).unwrap_or(u64::MAX)));
     let mut sent: Vec<_> = bpf.collect();
-    // Check only the current generation of keys for lost map entries. An older SA has already been
-    // replaced, and will be removed within a minute.
+    // An inbound SA that is missing from the BPF map forces a key change, but only if it belongs to
+    // the current generation of keys. An older SA has already been replaced, and will be removed
+    // within a minute.
     let epoch = peer.tx.first().map(|sa| sa.epoch);
     let is_inbound_lost = peer.bpf_rx.iter().filter(|sa| Some(sa.epoch) == epoch).any(|sa| {
         state.rx_location(Slot::of(sa.spi), sa.id) == Some(WindowLocation::Map)

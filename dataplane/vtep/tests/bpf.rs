@@ -141,8 +141,8 @@ impl Maps {
         self.inbound.get(index(generation))
     }
 
-    /// Reads from the BPF map where the BPF programs would send: the peer's address, and the local
-    /// source port.
+    /// Returns the peer address and the local source port that the BPF programs would send with,
+    /// according to the BPF map.
     fn destination(&self) -> Option<(SocketAddr, u16)> {
         let word = Some(self.peer().destination).filter(|word| *word != 0)?;
         let Destination { address_be, port_be, local_port_be } = Destination::decode(word);
@@ -152,7 +152,8 @@ impl Maps {
         ))
     }
 
-    /// The first byte of each key in the maps, in ascending order.
+    /// Lists the encryption keys that the BPF maps hold, in ascending order. Each key is
+    /// represented by its first byte, which identifies it in these tests.
     fn keys(&self) -> Vec<u8> {
         let outbound = self.peer().outbound.map(|sa| sa.secret);
         let all = outbound.into_iter().chain((1..=3).map(|it| self.inbound(it).secret));
@@ -355,8 +356,9 @@ fn the_destination_follows_the_peer(test: Test) {
     assert_eq!(test.send_from(&moved, &packet(1, 1)), "accepted");
     wait(|| test.maps.destination() == there);
 
-    // Record packet 100 as if the BPF programs had accepted it. A packet with a lower number is
-    // still valid, but must not change the peer's address.
+    // Mark sequence number 100 as received, as if the BPF programs had accepted that packet. A
+    // lower number from another address is still accepted. But only the newest packet may change
+    // the peer's stored address.
     test.maps.inbound.change(index(1), |it| it.window[window::index(100)] = window::record(0, 100));
     assert_eq!(test.send_from(&stranger, &packet(1, 50)), "accepted");
     assert_eq!(test.send_from(&stranger, &packet(1, 100)), "esp_replay");
@@ -367,8 +369,9 @@ fn the_destination_follows_the_peer(test: Test) {
     test.vtep.install(&changed).unwrap();
     assert_eq!(test.maps.destination(), None);
 
-    // Make the peer one that accepts no inbound connections. The BPF map must have no address for
-    // it until its first packet arrives. The address must go again once the peer needs a relay.
+    // Mark the peer as accepting no inbound connections. The BPF map must have no address for it
+    // until its first packet arrives. Then mark this node in the same way. The two now need a
+    // relay, so the address must be removed again.
     let mut changed = tables(1, &[1]);
     changed.routes.outbound_peers.insert(number(2));
     test.vtep.install(&changed).unwrap();
@@ -383,8 +386,9 @@ fn the_destination_follows_the_peer(test: Test) {
 fn a_probe_from_elsewhere_is_ignored(test: Test) {
     UdpSocket::bind("127.0.0.3:0").unwrap().send_to(&probe(2), NODE).unwrap();
     wait(|| test.maps.inbound(1).window[0] != 0);
-    // Send a probe from the peer's real address. Its sequence number is lower, so it cannot update
-    // the stored address. A wrong update by the first probe would therefore still show.
+    // Wait for the first probe to be fully handled by sending a second, from the peer's real
+    // address. Only the highest sequence number can update the stored address, so the second probe
+    // cannot undo a wrong update by the first.
     assert_eq!(test.send_from(&test.peer, &probe(1)), "accepted");
     assert_eq!((test.stats().rx_packets, test.maps.destination()), (1, Some((PEER, 4500))));
 }
@@ -393,8 +397,9 @@ fn the_destination_follows_the_spare_port(test: Test) {
     let mut changed = tables(1, &[1]);
     changed.routes.outbound_only = true;
     test.vtep.install(&changed).unwrap();
-    // The keepalives get no reply, so the packet process must change its source port. It must
-    // encrypt them with its own SA, not the BPF programs' SA.
+    // A node that accepts no inbound connections sends keepalives to its peer. The test does not
+    // reply, so the packet process must try another source port. The keepalives must use the
+    // process's own SA, not the BPF programs' SA.
     test.peer.set_read_timeout(Some(TIMEOUT)).unwrap();
     let source = || {
         let mut bytes = [0; 256];
@@ -424,7 +429,8 @@ fn keys_rotate_and_are_erased(test: Test) {
     wait(|| test.maps.keys() == [2, 3, 13]);
     assert!(test.stats().bpf.sending && !test.needs_keys());
 
-    // A peer that is removed and added again must start with its `verified` flag cleared.
+    // The `verified` flag says that probes have shown the BPF path to a peer to work. It must be
+    // cleared when the peer is removed and added again.
     test.vtep.install(&Tables { peers: Vec::new(), ..tables(3, &[]) }).unwrap();
     wait(|| test.maps.keys().is_empty());
     test.vtep.install(&tables(4, &[])).unwrap();
@@ -483,15 +489,17 @@ fn restarts_lose_nothing(mut test: Test) {
 }
 
 fn entries_without_tables_are_erased(mut test: Test) {
-    // Set up maps with leftover keys that no packet process knows. That happens if a process of an
-    // earlier release ran in between, or if meshd and the packet process both died.
+    // Set up BPF maps with leftover keys that no packet process knows. That happens if a packet
+    // process of an earlier release has run since the keys were written, or if meshd and the packet
+    // process both died.
     let left = Maps::new();
     left.peers.change(2, |it| *it = test.maps.peer());
     left.inbound.change(index(1), |it| *it = test.maps.inbound(1));
     assert_eq!(left.keys(), [1, 11]);
 
-    // A restarted meshd that needs no packet process calls `sweep`, which must erase the keys.
-    // First drop the old handle, so that it does not restart the process.
+    // A restarted meshd that needs no packet process calls `sweep` to end the old process. That
+    // must also erase its keys from the BPF maps. Replace the test's handle first, or the handle
+    // would restart the process.
     let (link, dir) = ("next".to_owned(), test.config.dir.join("next"));
     let local = SocketAddr::new(NODE.ip(), 4600);
     test.vtep = Vtep::open(Config { link, dir, local, ..test.config.clone() }).unwrap();

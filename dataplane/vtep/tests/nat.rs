@@ -218,8 +218,8 @@ fn follow(v6: bool) {
     test.vtep.install(&tables(announced.local_addr().unwrap())).unwrap();
     test.assert_reaches(&announced, &[&behind, &rebound, &stranger]);
 
-    // The peer sends through a NAT, first from `behind` and then from `rebound`. Packets to the
-    // peer must follow each change.
+    // The peer is behind a NAT, so its packets come first from the socket `behind` and then from
+    // `rebound`. The packet process must always send to the latest source address.
     let withheld = packet(3);
     let first = [packet(1), packet(2), packet(4)];
     test.send_and_wait(&behind, &first, true);
@@ -263,17 +263,17 @@ fn follow(v6: bool) {
     test.send_and_wait(&stranger, &[encrypt(41, true)], true);
     test.assert_reaches(&announced, &[&behind, &rebound, &stranger]);
 
-    // A peer that is reached at its private address (a neighbour) keeps that address, wherever its
-    // packets come from.
+    // The peer becomes a neighbour, which is reached at its private address. Packets to it must
+    // then go to the configured address, wherever its own packets come from.
     let mut changed = tables(rebound.local_addr().unwrap());
     changed.routes.neighbours.insert(number(2));
     test.vtep.install(&changed).unwrap();
     test.send_and_wait(&announced, &[packet(42)], true);
     test.assert_reaches(&rebound, &[&announced, &behind, &stranger]);
 
-    // Make the peer one that accepts no inbound connections. Nothing may be sent to it before its
-    // first packet arrives. After that, packets must go to that packet's source, whatever address
-    // is configured.
+    // Mark the peer as outbound-only: it accepts no inbound connections. Nothing may be sent to it
+    // before its first packet arrives. After that, packets must go to that packet's source,
+    // whatever address is configured.
     changed.routes.outbound_peers = std::mem::take(&mut changed.routes.neighbours);
     test.vtep.install(&changed).unwrap();
     test.task.send(b"for the peer").unwrap();

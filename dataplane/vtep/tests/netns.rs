@@ -75,8 +75,9 @@ fn packets_pass_both_ways() {
     }
 }
 
-/// Bulk transfers are only fast with segmentation and coalescing, so each TAP must carry far fewer
-/// frames than the tunnel carries packets.
+/// For fast bulk transfers, the packet process splits large frames from its TAP into packets, and
+/// merges received packets into large frames. So the TAPs must count far fewer frames than there
+/// were tunnel packets.
 fn ipv6_is_segmented_and_coalesced() {
     let mut testbed = Testbed::new(Family::V4);
     testbed.install(1, Suite::Aes256Gcm);
@@ -164,8 +165,8 @@ fn a_flow_keeps_its_queue() {
         let sent = after.iter().map(|(id, sent)| sent - before.get(id).unwrap_or(&0));
         let (most, all) = (sent.clone().max().unwrap(), sent.sum::<u64>());
         println!("{most} of {all} packets by one queue");
-        // Almost all packets must use one queue. A few may use the other, because iperf3's control
-        // connection is a separate flow.
+        // The transfer is one flow, so almost all packets must use the same TAP queue. A few may
+        // use the other queue, because iperf3's control connection is a separate flow.
         assert!(all > 30_000 && all - most < 100);
     }
 }

@@ -1,5 +1,6 @@
-//! Assigns network policy identities to this node's task interfaces, and adds the objects that
-//! enforce the policy where an identity has rules.
+//! Gives each task interface on this node its identity: the number that stands for its service or
+//! container in network policy. If that service or container has rules, this also adds the BPF
+//! hooks and map entries that enforce them.
 
 use mesh_types::{
     record::{EndpointRecord, NO_SERVICE},
@@ -14,8 +15,10 @@ use crate::{
 };
 
 impl Builder<'_> {
-    /// Sets `identity` and `filtered` in the map entries of a namespace's interfaces, and adds the
-    /// objects that filtering needs. All endpoints must have been added before.
+    /// Prepares a namespace's interfaces for network policy. Sets `identity` and `filtered` in
+    /// their BPF map entries, and adds the hooks and further entries that enforce the rules.
+    ///
+    /// Call this after all endpoints have been added, because it edits their entries.
     pub(super) fn identify(&mut self, attachment: &Attachment) {
         let own =
             attachment.interfaces.iter().filter_map(|it| self.local_records.get(&it.endpoint));
@@ -41,22 +44,24 @@ impl Builder<'_> {
         }
     }
 
-    /// The identity under which network policy rules apply to an interface.
+    /// Returns the number that identifies an interface's service or container in network policy.
     ///
-    /// The identity from an endpoint record takes precedence over `spec.identity`, which was set
-    /// when the address was leased. There are three reasons. Other nodes go by the records. An
-    /// attached container can change its service. And leases made by releases 1 and 2 have no
-    /// identity.
+    /// `spec.identity` was fixed when the address was leased, so the identity in the endpoint's
+    /// record takes precedence:
+    ///
+    /// - Other nodes use the record's identity, and this node must agree with them.
+    /// - An attached container can move to another service after the lease was made.
+    /// - Leases made by releases 1 and 2 have no identity.
     fn identity(&self, attachment: &Attachment, spec: &InterfaceSpec) -> Identity {
         let record =
             |interface: &InterfaceSpec| self.local_records.get(&interface.endpoint).copied();
         let all = || attachment.interfaces.iter();
         let has_service = |record: &&EndpointRecord| record.service != NO_SERVICE;
         let found = if spec.default_route {
-            // This is `gw0`, the default-route interface. In an attached container that is not a
-            // task, it has no endpoint record that names a service. But another of the container's
-            // interfaces may be a service's backend, and `gw0` must then obey that service's rules
-            // too.
+            // This is `gw0`, the default-route interface. If any interface of the container is a
+            // backend of a service, `gw0` must obey that service's rules too. Search all interfaces
+            // for the service, because in an attached container (one that is not a task) no record
+            // of `gw0` names it.
             let backend = std::iter::once(spec).chain(all()).filter_map(record).find(has_service);
             let has_all_records = all().all(|it| it.vni.is_none() || record(it).is_some());
             backend.or_else(|| all().find_map(record).filter(|_| has_all_records))

@@ -13,8 +13,8 @@ use crate::{
 };
 
 impl Builder<'_> {
-    /// For an interface on a local network, adds the gateway of its address `own`, and the routes
-    /// through that gateway.
+    /// Adds the gateway address and the routes that an interface on a local network needs. `own` is
+    /// one of the interface's addresses, and selects the subnet whose gateway is used.
     pub(super) fn local_routes(&mut self, interface: &Interface, own: IpAddr) {
         let Interface { attachment, spec, network, .. } = *interface;
         let (netns, id, family) = (attachment.netns, spec.endpoint, Family::of(own));

@@ -62,8 +62,11 @@ impl Interface<'_> {
         if self.has_ipv6() { self.tunnel_mtu.max(Mtu::MIN) } else { self.tunnel_mtu }
     }
 
-    /// The default route of a `gw0`. Its metrics keep TCP segments within the tunnel's MTU. An IPv6
-    /// route cannot have an MTU below 1,280, so for IPv6 only the advertised MSS is lowered.
+    /// The default route through a task's gateway interface (`gw0`).
+    ///
+    /// If the tunnel's MTU is lower than the interface's, the route keeps TCP segments small enough
+    /// for the tunnel. An IPv4 route gets the tunnel's MTU. An IPv6 route cannot have an MTU below
+    /// 1,280, so it lowers the advertised MSS instead.
     fn default_route(&self, family: Family) -> TaskRoute {
         let route_mtu = if self.tunnel_mtu < self.mtu() { self.tunnel_mtu.get() } else { 0 };
         let (gateway, mtu, advmss) = match family {
@@ -121,9 +124,10 @@ impl<'a> Builder<'a> {
             if has_egress || (ingress && self.publishes_ipv6()) {
                 addresses.push(IpNetwork::V6(ipv6::gateway_address(spec.endpoint).into()));
             }
-            // Masquerade only if the host has an IPv6 address. Without one, it could not even send
-            // the ICMPv6 error that makes the task fall back to IPv4. Egress then stays `Refused`,
-            // as on a host without IPv6 NAT, so the BPF programs send that error.
+            // Masquerade only if the host has an IPv6 address. Otherwise the task needs an ICMPv6
+            // error to fall back to IPv4, and a host without an address cannot send one. So
+            // `egress6` stays `Refused`, as on a host without IPv6 NAT, which makes the BPF
+            // programs send the error.
             if has_egress && has_nat && underlay.addresses.keys().any(|address| address.is_ipv6()) {
                 egress6 = Egress6::Masqueraded;
             }
@@ -253,7 +257,8 @@ impl<'a> Builder<'a> {
         }
     }
 
-    /// The subnets of an interface's network in which the interface has no address.
+    /// A network can have several subnets per address family. Returns those that do not contain the
+    /// interface's own address, and so need an explicit route.
     fn other_subnets(&self, spec: &InterfaceSpec) -> Vec<IpNetwork> {
         let is_other = |range: &IpNetwork| {
             spec.addresses()
@@ -268,9 +273,9 @@ impl<'a> Builder<'a> {
         let Interface { attachment, ingress, egress6, .. } = *interface;
         let (netns, family) = (attachment.netns, Family::of(own));
         let route = interface.default_route(family);
-        // If the IPv6 address is routed from outside the cluster, `gw0` shares it with another
-        // interface of the task. Add no reply rules for it: they would divert replies to that
-        // interface's peers through `gw0`.
+        // `reply_rules` makes replies from `own` leave through `gw0`. Skip that for an IPv6 address
+        // that is routed from outside the cluster. Another interface of the task has the same
+        // address, and replies to that interface's peers must not be diverted.
         let is_routed = family == Family::V6 && egress6 == Egress6::Routed;
         if ingress && !is_routed {
             self.reply_rules(netns, own, route, attachment.interfaces.iter());
@@ -278,9 +283,11 @@ impl<'a> Builder<'a> {
         self.default_route(interface, family, route);
     }
 
-    /// Adds a default route. Some tasks may change or delete this route themselves. For those, a
-    /// copy in [`RouteTable::Receipt`] records that it was installed once, so that we do not undo
-    /// their change.
+    /// Adds a task's default route.
+    ///
+    /// If the interface has `owns_route` set, the task may change or delete this route, as a VPN
+    /// client does. A copy in [`RouteTable::Receipt`] then records that the route was installed
+    /// once, so that reconciliation does not undo the task's change.
     pub(super) fn default_route(
         &mut self,
         interface: &Interface,

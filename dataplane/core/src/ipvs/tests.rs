@@ -10,8 +10,8 @@ use proptest::prelude::*;
 use super::*;
 use crate::Target;
 
-/// The IPVS namespace, including state that cannot be read from the kernel: each server's last
-/// nonzero weight.
+/// A model of the kernel's IPVS state. It also tracks each server's last nonzero weight, which
+/// affects the choice of a server but cannot be read from a real kernel.
 #[derive(Debug, Default)]
 struct Model {
     held: Held,
@@ -65,8 +65,9 @@ impl Model {
             .is_some_and(|actual| actual.servers.iter().any(|actual| actual.weight != 0))
     }
 
-    /// Applies the steps that lead to `wanted`, and checks the guarantees of `steps` after each
-    /// one.
+    /// Applies the steps that lead to `wanted`, and checks two rules after each step. A service
+    /// that has an active server both before and after the update must never be without one. Every
+    /// server must have a route and a neighbour entry.
     fn converge(&mut self, wanted: &Table) {
         let chooses = |service: &Service| service.servers.iter().any(|server| !server.draining);
         let must_serve =

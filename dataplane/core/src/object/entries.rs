@@ -50,8 +50,8 @@ pub struct EndpointEntry {
     pub ingress: bool,
     /// Whether the endpoint is draining, and so gets no new flows.
     pub draining: bool,
-    /// Whether the endpoint's node is unreachable. If so, flows to this endpoint that have seen no
-    /// reply are assigned a backend again.
+    /// Whether the endpoint's node is unreachable. If so, the BPF programs choose a new backend for
+    /// each flow to this endpoint that has not seen a reply yet.
     pub withdrawn: bool,
     /// Whether the endpoint is on this node and about to stop. New flows then go to other backends,
     /// even if another node chose this endpoint.
@@ -109,7 +109,8 @@ pub enum Egress6 {
 pub struct ServiceEntry {
     /// The start of the service's slice of `MAGLEV`.
     pub offset: u32,
-    /// The length of the service's slice of `MAGLEV`. 0 means that no backend is active.
+    /// How many entries the service has in `MAGLEV`, the BPF map that holds all services' backend
+    /// tables. 0 means that no backend is active.
     pub len: u32,
     /// The service's first VIP, if it has one.
     pub vip: Option<IpAddr>,
@@ -122,7 +123,8 @@ pub struct ServiceEntry {
     pub draining: bool,
     /// How the BPF programs pick a backend for a new flow.
     pub choice: Choice,
-    /// Identifies the service on this network in `AFFINITY`. 0 without affinity.
+    /// The id of this service and network in `AFFINITY`, the BPF map that remembers each client's
+    /// last backend. 0 if the service does not use affinity.
     pub affinity_id: u64,
     /// How long a client keeps its backend after its last new flow, in seconds. 0 without affinity.
     pub affinity_secs: u32,
@@ -182,11 +184,12 @@ pub struct Config {
     pub uplink_mac: Mac,
     /// Whether the kernel's VXLAN device encapsulates packets, instead of the BPF programs.
     pub via_device: bool,
-    /// Whether to call `bpf_skb_change_type` before `redirect_peer` (kernels before 6.15).
+    /// Whether the BPF programs must call `bpf_skb_change_type` before `redirect_peer`. Kernels
+    /// before 6.15 keep the type `PACKET_OTHERHOST`, so the receiver would drop the packet.
     pub change_type: bool,
-    /// The address ranges of tasks' gateway interfaces (`gw0`): the node-local range, then the
-    /// ingress network's first subnet. The BPF programs check only these two. If the ingress
-    /// network has more subnets, nftables rules drop tasks' packets to them.
+    /// The address ranges of tasks' gateway interfaces (`gw0`), which tasks may not send to: the
+    /// node-local range, then the ingress network's first subnet. The BPF programs block only these
+    /// two ranges. nftables rules block any further subnets of the ingress network.
     pub gateway_ranges: [Option<IpNetwork>; 2],
     /// The client address that backends see when this host connects to a published port at
     /// 127.0.0.1. `None` if the node has IPv4 addresses, but published ports answer at none of
@@ -197,7 +200,8 @@ pub struct Config {
     pub uplink_closed: bool,
     /// Whether this node is behind NAT.
     pub behind_nat: bool,
-    /// Whether any node has a [`NodeEntry::shared`] address.
+    /// Whether two nodes behind different NATs have the same private address
+    /// ([`NodeEntry::shared`]).
     pub shared_addresses: bool,
     /// Whether any task has an IPv6 address that is routed from outside the cluster.
     pub routed: bool,

@@ -13,8 +13,9 @@ use crate::maglev::mix;
 /// The maximum number of entries in a rule set. It is half of `POLICY_RULES`, because during an
 /// update the map must hold both the old set and the new one.
 pub(super) const ENTRIES_MAX: usize = abi::RULES_CAPACITY as usize / 2;
-/// Limits the time that compiling one rule set can take. Each peer prefix gets a copy of the port
-/// ranges of the wider prefixes that cover it, and this is the maximum number of copied ranges.
+/// The maximum number of port ranges that are copied while one rule set is compiled, which bounds
+/// the compile time. Copies arise because a narrow address prefix must also allow the ports of
+/// every wider prefix that covers it.
 const INHERITED_MAX: usize = 4 * ENTRIES_MAX;
 /// The combined width of a protocol number and a port, in bits.
 const PORT_BITS: u32 = 8 + 16;
@@ -71,8 +72,8 @@ pub(super) fn compile(record: &PolicyRecord) -> Option<RuleSet> {
     Some(RuleSet { digest, entries })
 }
 
-/// A set of peers, as a prefix in the longest-prefix trie `POLICY_RULES`. It sorts directly before
-/// the prefixes that it covers.
+/// The peers that a rule matches, as a prefix in the longest-prefix trie `POLICY_RULES`. In the
+/// derived ordering, a prefix comes directly before the narrower prefixes that it covers.
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
 struct Peers {
     kind: u64,
@@ -142,8 +143,8 @@ struct Compiler {
     entries: Vec<(RuleKey, u64)>,
     /// The number that identifies each distinct port set.
     numbers: BTreeMap<Rc<[Span]>, u64>,
-    /// Caches the results of [`Self::union`], because most peers add the same few ports to the same
-    /// set.
+    /// Caches the results of [`Self::union`]. Rules for many different peers often add the same few
+    /// ports to the same inherited port set.
     unions: BTreeMap<(u64, Vec<Span>), PortSet>,
     inherited: usize,
 }
@@ -186,8 +187,9 @@ impl Compiler {
         Some(ports)
     }
 
-    /// Returns the port set that consists of `spans`. A set that has not been seen before gets the
-    /// next number, and its entries are added to the rule set.
+    /// Returns the port set for the port ranges `spans`. On first use, the set gets the next free
+    /// id, and its `POLICY_RULES` entries are generated. Returns `None` if they would exceed
+    /// `ENTRIES_MAX`.
     fn port_set(&mut self, spans: Rc<[Span]>) -> Option<PortSet> {
         if let Some((spans, &number)) = self.numbers.get_key_value(&spans) {
             return Some(PortSet { number, spans: Rc::clone(spans) });

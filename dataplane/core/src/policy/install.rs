@@ -99,7 +99,8 @@ pub struct Installer {
 }
 
 impl Installer {
-    /// Makes the next reconciliation read `POLICY_RULES` again.
+    /// Discards the cached digests of the installed rule sets, so that the next reconciliation
+    /// reads `POLICY_RULES` from the kernel again.
     pub fn forget_rules(&mut self) {
         self.installed = None;
     }
@@ -163,8 +164,10 @@ impl Installer {
     }
 
     /// Disables the rules of workloads that were not passed to the last [`Self::install`], and
-    /// removes entries that have been unused for the grace period. Call it after the plan is
-    /// applied, when no other map refers to those rules any more. `now` is a monotonic time.
+    /// removes map entries that have been unused for `GRACE_PERIOD`.
+    ///
+    /// Call this after the reconciliation's other kernel changes, when no other map refers to those
+    /// rules any more. `now` is a monotonic time.
     ///
     /// # Errors
     /// Returns the first error of the maps.
@@ -186,9 +189,9 @@ impl Installer {
                 outcome.applied.push(format!("delete {POLICIES}[{:x}]", workload.bits()));
             } else {
                 lingering.insert(policy.rules);
-                // The entry stays for the grace period, but clear its flags now. Unlike an
-                // interface, a published port has no `filtered` flag of its own, so it would go on
-                // enforcing the removed rules.
+                // The `POLICIES` entry stays for the grace period, so disable it by clearing its
+                // flags. Interfaces have their own `filtered` flag to switch enforcement off.
+                // Published ports do not, and would go on enforcing the removed rules.
                 if policy.flags != 0 {
                     maps.set_policy(workload, Some(Policy { flags: 0, ..policy }))?;
                     outcome.applied.push(format!("change {POLICIES}[{:x}]", workload.bits()));
@@ -283,8 +286,8 @@ impl Installer {
         Ok(())
     }
 
-    /// Removes the rule sets that no entry of `POLICIES` refers to, without waiting for a later
-    /// reconciliation.
+    /// Frees space in `POLICY_RULES` right away, by removing the rule sets that no entry of
+    /// `POLICIES` refers to. Normally a later reconciliation removes them.
     fn reclaim_unused_sets(
         &mut self,
         maps: &mut impl PolicyMaps,

@@ -45,11 +45,13 @@ pub fn wanted<'a>(desired: &Desired, records: &'a RecordSet) -> Wanted<'a> {
     all.filter_map(|identity| Some((identity, rules(identity)?))).collect()
 }
 
-/// Finds the rules that attached containers (containers that are not tasks) inherit from services.
+/// Finds the policy rules that attached containers (containers that are not tasks) inherit from
+/// services.
 ///
-/// Such a container can be a service's backend on one interface. Its other interfaces keep the
-/// container's own identity, by which all nodes know them. The service's rules must apply to that
-/// identity too, or those interfaces would bypass the rules.
+/// One interface of such a container can be a backend of a service, and then has that service's
+/// policy [`Identity`]. The other interfaces keep the container's own identity, by which all nodes
+/// know them. The service's rules must apply to both identities, or the container could bypass the
+/// rules through its other interfaces.
 pub(crate) fn inherited<'a>(
     records: &'a RecordSet,
     endpoints: impl Iterator<Item = &'a EndpointRecord>,

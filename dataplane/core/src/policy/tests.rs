@@ -1,5 +1,5 @@
-//! Checks that compiled rules decide like the reference implementation in `mesh_types::policy`, and
-//! runs the installer on mock maps that check every write.
+//! Checks that compiled policy rules give the same verdicts as the reference implementation in
+//! `mesh_types::policy`. Also installs rules into mock BPF maps that validate every write.
 
 use std::{cell::Cell, io, net::IpAddr, time::Duration};
 
@@ -233,8 +233,9 @@ fn unchanged_rules_are_neither_read_nor_written() {
 #[test]
 fn removed_rules_are_disabled_at_once_and_deleted_later() {
     let (mut maps, mut installer) = (Maps::default(), Installer::default());
-    // The set of 5 entries is replaced and then used again. When it next becomes unused, its grace
-    // period must start anew.
+    // Install a rule set of 5 entries, replace it, and install it again. When the set is removed
+    // below, the grace period before its deletion must start anew, and not count from the earlier
+    // replacement.
     for entries in [5, 4, 5] {
         maps.round(&mut installer, &[sized(1, entries)]);
     }

@@ -20,9 +20,11 @@ pub(super) struct Claims<'a> {
     /// Whether the cluster's ports answer on IPv6.
     publish_ipv6: bool,
     underlay: &'a Underlay,
-    /// Each port's first claim. It wins over any later claim of the same port.
+    /// The first service or container that asked to publish each port. It gets the port, and later
+    /// requests do not.
     pub(super) first: BTreeMap<PortKey, Claim>,
-    /// The ports with several claims. If the winning claim is removed, the next takes effect.
+    /// The ports that more than one service or container wants to publish. If the one that got the
+    /// port is removed, the port passes to the next.
     pub(super) contested: BTreeSet<PortKey>,
 }
 
@@ -42,9 +44,11 @@ impl<'a> Claims<'a> {
         self.add(endpoint.service, &endpoint.bindings, port);
     }
 
-    /// Claims `port` for `owners`, the containers on local networks that publish it. The claim
-    /// covers all host addresses that they ask for. Call this before adding the other claims,
-    /// because it replaces any existing claim.
+    /// Reserves the published port `port` for `owners`, the containers on local networks that
+    /// publish it, at all host addresses that they ask for.
+    ///
+    /// Call this before adding the ports of services and tasks, because it overwrites an existing
+    /// claim to the port.
     pub(super) fn add_containers(&mut self, port: PortKey, owners: &[Owner]) {
         let places = owners.iter().flat_map(Owner::addresses).map(Place::Address).collect();
         let ipv6 = owners.iter().any(|owner| is_local_with_ipv6(owner.endpoint));
@@ -64,7 +68,8 @@ impl<'a> Claims<'a> {
     }
 }
 
-/// Whether two versions of a record may claim different ports on this node.
+/// Whether a change to the record `key` may affect the ports that are published on `node`. `both`
+/// holds the old and the new records.
 pub(super) fn ports_differ(node: NodeNumber, both: [&RecordSet; 2], key: &RecordKey) -> bool {
     match *key {
         RecordKey::Service(network, id) => {

@@ -109,8 +109,9 @@ fn the_first_owner_keeps_a_port_until_it_is_published_again() {
         assert!(ports.pending().keys().eq(&[SSH, WEB]));
         settle_all(&mut ports, &program(SSH, remaining));
         assert_eq!((ports.answers(SSH), ports.answers(WEB)), (remaining, Answers::Everywhere));
-        // Each port must keep its saved owner after a restart of the daemon or the host, even if
-        // the host program is not running and the records are empty at first.
+        // A host program owns `SSH`, and the service owns `WEB`. Both must keep their port after a
+        // restart of the daemon or the host, even if the host program is not running and the
+        // records are empty at first.
         let saved: Vec<_> = ports.iter().cloned().collect();
         let mut ports = Ports::new([after].into());
         ports.restore(saved);
@@ -118,8 +119,9 @@ fn the_first_owner_keeps_a_port_until_it_is_published_again() {
         ports.follow(NodeNumber::MIN, &published, &underlay());
         assert!(ports.pending().is_empty());
         assert_eq!((ports.answers(SSH), ports.answers(WEB)), (remaining, Answers::Everywhere));
-        // The host program must lose the port if another service publishes it in between, or if the
-        // service unpublishes it and publishes it again.
+        // The host program has exited, so it must lose the port as soon as the port is published
+        // anew. That happens if another service publishes it, or if the same service unpublishes it
+        // and publishes it again.
         for between in [records(&[(2, &[SSH])]), records(&[(1, &[WEB])])] {
             let mut ports = ports.clone();
             for records in [&between, &published] {
@@ -131,9 +133,10 @@ fn the_first_owner_keeps_a_port_until_it_is_published_again() {
     }
 }
 
-/// A port that the mesh owns stays with the mesh even if a host program has bound it since. That
-/// can happen under a daemon of an older release, or before the daemon starts after a reboot. Only
-/// when another service publishes the port does the host program get it.
+/// A service must keep its published port even if a host program binds the port later. Such a
+/// `bind` can succeed under a daemon of an older release, or before the daemon starts after a
+/// reboot. If a different service then publishes the port, the host program came first and must get
+/// it.
 #[test]
 fn the_mesh_keeps_a_port_that_it_owns() {
     let published = records(&[(1, &[SSH])]);
@@ -170,7 +173,8 @@ fn the_mesh_takes_no_port_before_checking_its_owner() {
     let (unguarded, guarded) = (BTreeSet::new(), BTreeSet::from([SSH]));
     assert!(ports.settle(Programs::new(), &unguarded));
     assert_eq!(ports.answers(SSH), Answers::Everywhere);
-    // The port must stay pending for as long as a host program could still `bind` it.
+    // The port's owner must stay undecided (pending) until host programs are barred from binding
+    // the port.
     assert!(!ports.settle(Programs::new(), &unguarded));
     let mut uncontested = ports.clone();
     assert!(!uncontested.settle(Programs::new(), &guarded) && uncontested.pending().is_empty());
@@ -305,8 +309,9 @@ fn following_changes_equals_following_everything() {
         let keys = new.services.keys().map(|(network, id)| RecordKey::Service(*network, *id));
         let (keys, mut ports) = (BTreeSet::from_iter(keys), Ports::default());
         ports.follow(node, old, &underlay());
-        // Each `settle` advances the ports by one stage: without an owner, then owned by the mesh,
-        // then protected against `bind`. Compare at all three stages.
+        // Each `settle` moves the published ports to their next stage: first they have no owner,
+        // then the service owns them, and then host programs are also barred from binding them.
+        // Compare `follow_changes` with `follow` at all three stages.
         for _ in 0..3 {
             let (mut some, mut all) = (ports.clone(), ports.clone());
             all.follow(node, new, &underlay());
@@ -316,7 +321,8 @@ fn following_changes_equals_following_everything() {
             ports.settle(Programs::new(), &[SSH, WEB].into());
         }
     }
-    // In nine of the states, the services publish no port in common. Every change between two of
-    // these states must be handled incrementally, in each of the three passes.
+    // `follow_changes` must not pass this test by always giving up. It must at least handle every
+    // change between the 9 states in which the two services share no port. The inner loop tries
+    // each change 3 times.
     assert!(incremental >= 3 * 9 * 9, "only {incremental} changes were followed");
 }

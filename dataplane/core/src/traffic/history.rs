@@ -16,8 +16,8 @@ use super::{
 pub const RETENTION: Duration = Duration::from_secs(7 * 24 * 3600);
 /// The longest pause between two readings of the kernel's counters.
 pub const SAMPLE_INTERVAL: Duration = Duration::from_secs(10);
-/// The maximum number of keys in a [`Table`]. It exceeds the size of the BPF map that counts
-/// connections, because a key cannot be evicted while that map still has it.
+/// The maximum number of keys in a [`Table`]. A table must keep every key that is still in the BPF
+/// map of connection counters, so this limit is larger than that map.
 pub(super) const KEYS_MAX: usize = 20_000;
 /// The maximum error in the timestamp of a key's last packet. The BPF programs update the timestamp
 /// only about once a second.
@@ -33,10 +33,11 @@ pub struct History {
     /// The connections that are counted under no key, because the BPF map of counters or this
     /// history was full.
     unlisted: Series,
-    /// The kernel's running total of connections that did not fit in its map of counters, as of the
-    /// last reading.
+    /// How many connections the BPF programs could not count because their map was full. This is
+    /// their running total when the daemon last read it.
     overflow: u64,
-    /// When the kernel began to count, which may be long before the first reading.
+    /// When the BPF programs began to count connections. They run without the daemon, so this may
+    /// be long before the daemon first read their counters.
     counting_since: u64,
     first_reading: Option<u64>,
     last_reading: u64,
@@ -53,7 +54,7 @@ struct Row {
     last_seen: u64,
     /// The creation time and the totals of this key's BPF map entry, as of the last reading.
     entry: (u64, Counts),
-    /// When this key was last read from the kernel's table.
+    /// When this key was last seen in the BPF map of connection counters.
     read_at: u64,
 }
 
@@ -120,9 +121,10 @@ impl History {
             let spans = selected.iter().flat_map(|(_, row)| row.series.since(time));
             spans.map(|span| span.from).fold(time, u64::min)
         };
-        // All connections from before the daemon's start are in one time span, which cannot be
-        // split. If that span begins too long before the requested window, it is left out, and the
-        // report covers a shorter window.
+        // The connections that the kernel counted before the daemon started have no individual
+        // times, so they form one span that cannot be split. If that span begins long before the
+        // requested window, it would inflate the counts. The report then leaves it out, and covers
+        // a shorter window.
         let tolerance = (window / PRECISION).max(nanos(SAMPLE_INTERVAL));
         let is_partial = request.window.is_some_and(|window| window < ago(self.counting_since));
         let is_too_coarse = is_partial && window_start - start_of(window_start) > tolerance;
@@ -177,14 +179,16 @@ impl Table {
         let mut candidates: Vec<_> = (self.rows.iter())
             .filter(|(key, row)| row.read_at != now && coarser(**key) != Some(**key))
             .map(|(key, row)| {
-                // A port scan leaves keys with a single attempt, or with only refused attempts.
-                // Such keys do not count as in use, and are merged sooner.
+                // A port scan leaves many keys that have one connection, or only refused ones. Such
+                // keys do not count as in use, so they are the first to be merged when the table is
+                // full.
                 let totals = row.series.sum(0);
                 let is_in_use = totals.connections > totals.refused.max(1);
-                // Keys that sort first are merged first. `was_accepted` is false for all policy
-                // violations, so they sort by how many of their two ends are services or
-                // containers. A single denial between two services thus outlasts many denials of
-                // clients outside the cluster.
+                // Rank the keys: the lowest-ranked lose their own counts first, by being merged
+                // into a less specific key. For policy violations `was_accepted` is always false,
+                // so the rank depends on how many of the two ends are services or containers. A
+                // single denial between two services is thus kept longer than many denials of
+                // external clients.
                 let was_accepted = is_in_use && key.violation.is_none();
                 (was_accepted, workloads(key).count(), is_in_use, row.last_seen, *key)
             })
@@ -209,7 +213,9 @@ impl Table {
 }
 
 impl Row {
-    /// Records the kernel's entry, and returns its increase since the reading at `previous`.
+    /// Updates this row from its entry in the BPF map of connection counters. Returns how much the
+    /// counters grew since the last reading, which was at time `previous`, or `None` if they are
+    /// unchanged.
     fn record(&mut self, entry: &TrafficEntry, previous: u64, now: u64) -> Option<Counts> {
         let totals = Counts { connections: entry.connections, refused: entry.refused };
         let (created, before) = std::mem::replace(&mut self.entry, (entry.created_ns, totals));

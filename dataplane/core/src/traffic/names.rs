@@ -16,8 +16,8 @@ pub struct Names {
     names: WorkloadNames,
     /// The workloads that were learned since the last [`Self::prune`].
     learned: BTreeSet<Identity>,
-    /// The workloads in the latest records. `version` holds the revision of those records and their
-    /// number of endpoints.
+    /// The services and containers in the records that [`Self::learn`] saw last. To detect changes,
+    /// `version` keeps those records' revision and number of endpoints.
     recorded: BTreeSet<Identity>,
     version: (Revision, usize),
     /// The endpoints on local networks, as last seen. They can change while the records' revision
@@ -86,9 +86,9 @@ impl Names {
         self.names.entry(identity).or_default()
     }
 
-    /// Forgets the workloads that are gone, except those in `used`. A name that was learned since
-    /// the previous call is kept until the next call, because the workload's last connections may
-    /// not have been read yet.
+    /// Forgets the names of removed services and containers, except those in `used`. A name that
+    /// was learned since the previous call is kept until the next call, because its last
+    /// connections may not have reached the traffic history yet.
     pub fn prune(&mut self, used: &WorkloadNames) {
         let learned = std::mem::take(&mut self.learned);
         self.names.retain(|identity, _| {
@@ -108,7 +108,8 @@ impl Names {
         identities.into_iter().filter_map(|it| Some((it, self.get(it)?.clone()))).collect()
     }
 
-    /// Whether a selector matches the source or the destination of a key. `None` matches every key.
+    /// Whether `selector` names the source or the destination of the traffic that `key` describes.
+    /// Without a selector, all traffic matches.
     #[must_use]
     pub fn selects(&self, selector: Option<&Selector>, key: &TrafficKey) -> bool {
         let Some(Selector { name, identity }) = selector else { return true };

@@ -1,4 +1,5 @@
-//! Running totals for a bounded number of pairs of services, for the metrics.
+//! Counts the connections between services for the metrics. Only a limited number of
+//! source-destination pairs get a count of their own.
 
 use std::collections::BTreeMap;
 
@@ -10,20 +11,20 @@ use mesh_types::{
 
 use super::{Names, SECOND};
 
-/// A pair without a new connection for this long is evicted.
+/// A source-destination pair is dropped from the metrics after this long without a new connection.
 const IDLE_MAX: u64 = 24 * 3600 * SECOND;
-/// The metric label under which the pairs beyond the limit are summed. It cannot clash with a
-/// service's name, which never has parentheses.
+/// The metric label for all source-destination pairs that get no series of their own because
+/// `Pairs::limit` is reached. It cannot clash with a service's name, which never has parentheses.
 const OTHER: &str = "(other)";
 
-/// Connection totals by the metric labels of source and destination. The default value tracks
-/// nothing.
+/// Counts connections for each pair of source and destination, for the metrics. `Pairs::default()`
+/// has a limit of zero pairs, and so counts nothing.
 #[derive(Debug, Default)]
 pub struct Pairs {
     limit: usize,
     attempts: Totals,
-    /// The totals of network policy violations. They may have up to `limit` pairs of their own, so
-    /// allowed connections never displace them.
+    /// The counts of network policy violations. The `limit` on source-destination pairs applies to
+    /// them separately, so allowed connections cannot crowd them out.
     violations: Totals,
 }
 
@@ -35,8 +36,8 @@ struct Totals {
 }
 
 impl Pairs {
-    /// Tracks up to `limit` pairs separately, and sums all others. A limit of zero disables
-    /// tracking.
+    /// Counts up to `limit` source-destination pairs individually, and all further pairs in one
+    /// sum. With a limit of zero, nothing is counted.
     #[must_use]
     pub fn new(limit: usize) -> Self {
         Self { limit, ..Self::default() }
@@ -56,8 +57,9 @@ impl Pairs {
                 *self.violations.counts_mut((pair.clone(), key.violation), self.limit, now) +=
                     *counts;
             }
-            // In audit mode a forbidden connection passes, so it also appears under a key without a
-            // violation. Skip it here, or it would be counted twice.
+            // In audit mode a forbidden connection is let through, so `increases` lists it twice:
+            // as a violation and as an ordinary connection. Count only the ordinary entry as an
+            // attempt.
             if key.violation.is_none_or(|violation| violation.mode == Mode::Enforce) {
                 *self.attempts.counts_mut((pair, None), self.limit, now) += *counts;
             }

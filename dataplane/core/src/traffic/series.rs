@@ -28,8 +28,8 @@ impl Series {
         self.0.extend(spans);
         self.0.sort_by_key(|span| span.to);
         self.merge(|length, to| length <= now.saturating_sub(to) / PRECISION);
-        // The limit can still be exceeded if readings are very frequent, or if many keys were
-        // merged into this series. Then merge the shortest spans first.
+        // There may still be more than `SPANS_MAX` spans, if the counters are read very often or
+        // many series were combined into this one. Merge further, the shortest spans first.
         let mut length_max = 1_u64 << 20;
         while self.0.len() > SPANS_MAX {
             self.merge(|length, _| length <= length_max);

@@ -1,4 +1,4 @@
-//! Feeds the history with the readings of a simulated kernel.
+//! Tests the traffic history by feeding it the flow counters of a simulated kernel.
 
 use std::{collections::BTreeMap, net::Ipv4Addr, time::Duration};
 

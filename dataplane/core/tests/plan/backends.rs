@@ -79,9 +79,9 @@ fn withdrawal_is_per_tunnel() {
     }
 }
 
-/// A node closes an endpoint when the endpoint's task is about to end there. The endpoint must then
-/// get no new flows, even though its record lags behind and still says ready. This holds even if no
-/// other backend is left.
+/// When a task is about to stop, its own node marks its endpoints `closed`. They must then get no
+/// new flows, even though their records lag behind and still say ready. This holds even if no other
+/// backend is left.
 #[test]
 fn closed_endpoints_get_no_new_flows_and_stay_attached() {
     let mut world = small();
@@ -103,9 +103,9 @@ fn closed_endpoints_get_no_new_flows_and_stay_attached() {
 
 #[test]
 fn a_host_port_leads_to_the_newest_local_task_that_serves() {
-    // `old` and `new` are the states of a local task and of its successor, and `backend` is the
-    // endpoint that must get the port. A third task is ready on another node, and must never get
-    // it.
+    // `old` and `new` are the states of a local task and of its successor: 0 is starting, 1
+    // draining and 2 ready. `backend` is the endpoint to which the host port must lead. A third
+    // task is ready on another node, and must never be chosen.
     for (old, new, backend) in [(2, 0, Some(2)), (2, 2, Some(4)), (2, 1, Some(2)), (1, 0, None)] {
         let world = World {
             nodes: [1, 2].into(),

@@ -23,8 +23,8 @@ fn with_input<T>((world, records): &State, work: impl FnOnce(&Input) -> T) -> T 
     world.with_input(&world.underlay(), records, &world.attachments(), work)
 }
 
-/// The keys of the records that differ between `old` and `new`. One more key is always included, so
-/// that the planner also gets keys of unchanged records.
+/// Returns the keys of the records that differ between `old` and `new`. It always adds the key of
+/// endpoint 3, to test that the planner copes with a key whose record has not changed.
 fn changed_keys(old: &RecordSet, new: &RecordSet) -> BTreeSet<RecordKey> {
     let mut keys = BTreeSet::from([RecordKey::Endpoint(OVERLAY, endpoint(3))]);
     for (one, other) in [(old, new), (new, old)] {
@@ -109,8 +109,9 @@ impl Node {
     }
 }
 
-/// Makes a state in which `variants` gives some endpoints a host port, an externally routed IPv6
-/// address, or a duplicate address.
+/// Builds the records of `world`, and alters the endpoints that `variants` lists by id. The number
+/// in `variants` selects the change: a host port, an externally routed IPv6 address, or a duplicate
+/// address.
 fn state(world: &World, variants: &BTreeMap<u64, u8>) -> State {
     let mut records = world.records();
     for record in records.endpoints.values_mut() {
@@ -178,7 +179,8 @@ fn a_change_touches_its_own_entries_and_the_tables_that_it_displaces() {
         assert_eq!(node.remaining_ops(), []);
         (read, ops.len())
     };
-    // Even without a change, the plan reads the entries of the two gateway addresses.
+    // `follow` returns `(map entries read, operations planned)`. Even without a change, the planner
+    // reads two entries, one for each gateway address.
     assert_eq!(follow(&world), (2, 0));
     world.endpoints.insert(199, (2, 50, 1));
     assert_eq!(follow(&world), (8, 3), "the endpoint, the table and the service");

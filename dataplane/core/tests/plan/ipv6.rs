@@ -1,4 +1,4 @@
-//! Tests the objects for IPv6, and for networks with several subnets.
+//! Tests the desired kernel state for IPv6, and for networks with several subnets.
 
 use std::net::IpAddr;
 

@@ -33,8 +33,9 @@ impl Model {
         }
     }
 
-    /// Removes the objects that the kernel deletes together with a link, and makes the remaining
-    /// references to that link stale.
+    /// Simulates the deletion of an endpoint's veth. Objects that the kernel deletes with it, such
+    /// as routes, are removed. BPF map entries remain, but now refer to an interface index that no
+    /// longer exists.
     pub(crate) fn remove_link_dependents(&mut self, id: EndpointId) {
         let stale = LinkRef::Index(1000 + u32::try_from(id.get()).unwrap());
         let old = std::mem::take(&mut self.0.objects);

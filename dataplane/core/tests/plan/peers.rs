@@ -1,4 +1,5 @@
-//! Tests the entries for peers that are behind NAT, or are not routed through the uplink.
+//! Tests the BPF map entries for peer nodes that are behind NAT, or that are reached through an
+//! interface other than the uplink.
 
 use std::net::{IpAddr, Ipv4Addr};
 
@@ -69,13 +70,14 @@ fn an_outbound_only_node_has_no_clear_tunnels() {
     assert_eq!([2, 3, 4].map(|id| node(&desired, id).vtep), [NO_ADDRESS; 3]);
     assert!((3..=8u64).all(|id| entry(&desired, id).is_some() == id.is_multiple_of(2)));
     // The peer's `Vtep` entry must exist even without a tunnel. The BPF programs also use it to
-    // stop this node's tasks from reaching the peer's cluster ports.
+    // keep this node's tasks away from the peer's ports for node-to-node traffic.
     assert_eq!(desired.objects[&Key::Vtep(address(2))], Value::Vtep(number(2)));
 }
 
-/// A private address that two nodes use is marked `shared`, and the BPF programs build flow keys
-/// differently for such an address. The mark must stay when this node starts to reach one of the
-/// two nodes at that address, or existing flows would no longer be found.
+/// Two nodes behind different NATs may have the same private address. It is then marked `shared`,
+/// which changes how the BPF programs build its flow keys. The mark must stay when this node starts
+/// to reach one of the two nodes directly at that address, or existing flows would no longer be
+/// found.
 #[test]
 fn a_private_address_is_shared_whoever_is_a_neighbour() {
     let world = world();

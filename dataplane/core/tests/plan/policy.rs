@@ -79,9 +79,9 @@ fn gw0_and_host_ports_obey_the_service_of_the_other_interfaces() {
     check(&want);
     assert_eq!(want.services.iter().find(|it| it.host_mode).unwrap().identity, identity(1));
 
-    // A gateway interface (`gw0`) that is not on the ingress network has no endpoint record. The
-    // identity in its `InterfaceSpec` may be unknown, or belong to an earlier service. It must
-    // still get the current service's identity.
+    // Take the gateway interface (`gw0`) off the ingress network, so that it has no endpoint
+    // record. Its `InterfaceSpec` then holds no identity, or the identity of an earlier service. In
+    // both cases it must get the identity of the service that the container belongs to now.
     records.endpoints.remove(&gateway);
     attachments[0].interfaces[1].vni = None;
     for leased in [Identity::UNKNOWN, identity(2)] {
@@ -108,8 +108,9 @@ fn an_interface_without_a_service_obeys_the_service_of_another_interface() {
     assert_eq!((port.identity, port.filtered), (own, true));
     assert_eq!(wanted(&want, &records)[&own].workload, identity(1));
 
-    // On a network that denies connections by default, the attached container gets its own policy
-    // record. That record must take precedence over the service's.
+    // Give the interface a policy record of its own, as a network that denies connections by
+    // default would. It must now obey that record, and no longer the service of its container's
+    // other interface.
     let closed = PolicyRecord { workload: own, ..PolicyRecord::default() };
     records.policies.insert(own, Arc::new(closed));
     assert_eq!(wanted(&want, &records)[&own].workload, own);

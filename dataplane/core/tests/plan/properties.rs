@@ -109,9 +109,9 @@ proptest! {
         model.assert_matches(&want);
     }
 
-    /// An endpoint must have an address for the unencrypted tunnel exactly if its network is
-    /// unencrypted. This holds for local and remote endpoints, and even while the device for
-    /// encrypted traffic does not exist.
+    /// An endpoint's map entry must have a destination in the unencrypted tunnel if and only if its
+    /// network is unencrypted. This holds for local and remote endpoints, and even while the device
+    /// for encrypted traffic does not exist.
     #[test]
     fn encrypted_endpoints_have_no_clear_tunnel(world in worlds()) {
         let want = world.desired();
@@ -170,8 +170,8 @@ proptest! {
         }
     }
 
-    /// The backend tables must be the same whether the cache starts empty or holds another
-    /// cluster's tables.
+    /// `Tables` caches the services' backend tables. It must return the same tables whether it
+    /// starts empty or was last used for an unrelated set of services.
     #[test]
     fn cached_tables_equal_fresh_tables(first in worlds(), second in worlds()) {
         let (mut tables, services) = (Tables::new(65_536), second.desired().services);

@@ -6,8 +6,8 @@ use mesh_types::balance::{Affinity, Preference};
 
 use super::*;
 
-/// The pairs of address and interface index at which the BPF programs would accept a connection to
-/// port 8001.
+/// Returns where the BPF programs would accept a connection to port 8001, as `(destination address,
+/// index of the receiving interface)`.
 fn open_to(model: &Model) -> BTreeSet<(&'static str, u32)> {
     let objects = &model.0.objects;
     let Value::Published { exposure, .. } = objects[&Key::Published(Protocol::Tcp, 8001)] else {

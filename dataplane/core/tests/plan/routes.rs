@@ -33,9 +33,9 @@ fn a_default_route_is_repaired_unless_the_task_owns_it() {
     assert!(written(true, |_| ()).is_empty());
 }
 
-/// The *receipt* is a copy of a task's default route in another routing table. It records that the
-/// route was created and must not be created again. If the receipt were written first, a crash
-/// between the two writes would leave the task without a default route for good.
+/// If a task manages its own routes, mesh creates its default route only once. A copy in another
+/// routing table, the *receipt*, records that this was done. If the receipt were written first, a
+/// crash between the two writes would leave the task without a default route for good.
 #[test]
 fn a_route_is_written_before_its_receipt() {
     let tables = written(true, |seen| _ = seen.remove(&key(RouteTable::Receipt)));

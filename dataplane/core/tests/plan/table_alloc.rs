@@ -25,8 +25,10 @@ fn a_table_without_a_free_slice_is_a_list_until_there_is_one() {
     }
 }
 
-/// The map has five slots: two for the VIP's backend list, two for the published port's, and a free
-/// one at the end. So the port's list can grow in place, but the VIP's cannot.
+/// `MAGLEV` has five slots: two for the VIP's backend list, two for the published port's list, and
+/// a free one at the end. The port's list can therefore grow in place by one backend. The VIP's
+/// list has no room to grow or move, so it must keep its length, and the plan must report a
+/// refusal.
 #[test]
 fn a_list_that_cannot_move_grows_in_place_or_keeps_its_length() {
     for (added, lens, refusals) in [(6, [2, 3], 0), (5, [2, 2], 1)] {
@@ -56,9 +58,9 @@ fn a_refusal_names_the_service_and_the_full_map() {
     assert!(plan.refusals[0].to_string().contains("a fixed limit"), "no option raises it");
 }
 
-/// Every second one of 40 services is removed, which leaves gaps of two slots in `MAGLEV`. Then two
-/// services with longer backend lists are added. Defragmenting takes three plans, so the third plan
-/// must place them.
+/// Removes every other one of 40 services, which leaves gaps of two slots in `MAGLEV`. Then adds
+/// two services whose backend lists fit in no gap. The first two plans refuse them while other
+/// tables are moved to make room, and the third plan must place them.
 #[test]
 fn tables_are_moved_for_lists_that_fit_in_no_gap() {
     let (mut tables, mut model) = (Tables::new(84), Model::default());

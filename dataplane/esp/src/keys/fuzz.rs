@@ -116,8 +116,8 @@ pub fn keyring(data: &[u8]) {
     }
 }
 
-/// Seed inputs: an offer that is installed and confirmed, and answers to the keyring's own
-/// requests.
+/// Returns seed inputs for the fuzzer. In the first, the peer offers keys, which are installed and
+/// confirmed. In the others, the peer answers the keyring's own requests.
 #[must_use]
 pub fn examples() -> Vec<Vec<u8>> {
     let half = [1, 9, 7, 16, 2, 0, 0, 0x80];

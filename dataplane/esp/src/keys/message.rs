@@ -42,8 +42,8 @@ impl BackendKind {
 pub struct BpfAbility {
     /// The node's BPF programs can encrypt.
     pub sends: bool,
-    /// The node can decrypt the packets that a peer's BPF programs encrypt, whether in its own BPF
-    /// programs, its packet process or XFRM.
+    /// The node can decrypt packets that a peer's BPF programs have encrypted. It may do so in its
+    /// own BPF programs, in its packet process or in XFRM.
     pub receives: bool,
 }
 
@@ -74,8 +74,8 @@ pub enum Body {
 pub struct Half {
     /// An ephemeral X25519 public key, used for this agreement only.
     pub public: [u8; 32],
-    /// A random nonce. Each keyring draws its own, so it changes whenever the node has lost its
-    /// keys.
+    /// A random nonce that the node draws when it creates its keyring. A new value therefore tells
+    /// the peer that the node has lost its keys.
     pub boot: [u8; 16],
     /// The SPIs that the peer must use to send to this node. Each selects a different one of this
     /// node's packet queues.
@@ -86,8 +86,9 @@ pub struct Half {
     pub backend: BackendKind,
     /// Whether the node's processor has AES instructions.
     pub aes: bool,
-    /// The latest revision of the cluster's records that the node knows. It shows later whether the
-    /// keys predate a rotation request ([`KeyMetadata::revision`](crate::KeyMetadata)).
+    /// The latest revision of the cluster's records that the node knows. It dates the new keys, so
+    /// that a node can later tell whether they are older than a request for key rotation
+    /// ([`KeyMetadata::revision`](crate::KeyMetadata)).
     pub revision: Revision,
     /// Whether the node's BPF programs can encrypt packets.
     #[serde(default, skip_serializing_if = "std::ops::Not::not")]
@@ -117,10 +118,11 @@ pub struct Offer {
     pub epoch: Epoch,
     /// The sender's contribution.
     pub half: Half,
-    /// The suite that the cluster's settings require, as far as the sender knows.
+    /// The cipher suite that the cluster's settings require, as far as the sender knows.
     pub suite: Option<Suite>,
-    /// The epoch of the sender's current outbound keys. The sender has abandoned all offers between
-    /// that epoch and this offer, so the recipient can drop their keys.
+    /// The epoch of the keys with which the sender currently encrypts. Any offers that it made
+    /// after that epoch and before this offer are abandoned, so the recipient can drop the keys of
+    /// those offers.
     pub sends: Option<Epoch>,
 }
 
@@ -138,8 +140,9 @@ pub struct Accept {
 pub struct Confirm {
     /// The epoch of the keys.
     pub epoch: Epoch,
-    /// The id of one of the sender's outbound SAs. The epoch alone is ambiguous, because a node
-    /// that has lost its state may reuse an epoch for different keys.
+    /// The id of one of the sender's outbound SAs, which identifies the keys that are confirmed.
+    /// The epoch alone is ambiguous, because a node that has lost its state may reuse an epoch for
+    /// different keys.
     pub id: SaId,
     /// The id of the sender's inbound BPF SA in this epoch, if it has one. That SA decrypts what
     /// the recipient's BPF programs encrypt. The recipient keeps its outbound BPF SA only if the

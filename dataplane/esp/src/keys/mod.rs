@@ -54,7 +54,7 @@ pub const BPF_PACKETS: u64 = 1 << 31;
 /// or replay window, and so needs new keys.
 pub const LOST: u64 = u64::MAX;
 
-/// The maximum number of concurrent calls to other nodes. Calls to unreachable peers are slow to
+/// The maximum number of key exchange requests in flight. Requests to unreachable peers are slow to
 /// fail, so they have a lower limit of their own.
 const CALLS_MAX: usize = 32;
 const CALLS_UNREACHABLE_MAX: usize = 8;
@@ -77,7 +77,8 @@ impl<F: FnMut(&mut [u8]) + Send> Entropy for F {
 pub struct Facts {
     /// The node's number.
     pub node: NodeNumber,
-    /// The number of queues: 1 to [`Queue::MAX`], and 1 with [`BackendKind::Kernel`].
+    /// The number of packet queues that this node processes in parallel, from 1 to [`Queue::MAX`].
+    /// It is always 1 with [`BackendKind::Kernel`].
     pub queues: u8,
     /// The encryption backend.
     pub backend: BackendKind,
@@ -109,7 +110,8 @@ impl Default for Settings {
 pub struct Wanted {
     /// The peer's address and ESP port.
     pub address: SocketAddr,
-    /// The revision of the latest key rotation request, among the networks that both nodes share.
+    /// The latest revision at which a key rotation was requested for any network that this node
+    /// shares with the peer.
     pub rotated: Option<Revision>,
 }
 
@@ -201,7 +203,9 @@ struct LocalNode {
     installed: u64,
     /// The latest known revision of the records.
     revision: Revision,
-    /// The calls in flight by id, each with its peer and whether the peer was reachable.
+    /// The key exchange requests in flight, by id. Each has its peer, and whether that peer counted
+    /// as reachable when the request was made. Requests to unreachable peers have a lower
+    /// concurrency limit.
     calls: BTreeMap<u64, (NodeNumber, bool)>,
     next_call: u64,
     outputs: VecDeque<Output>,
@@ -227,22 +231,26 @@ impl LocalNode {
         pause.saturating_mul(384 + u32::from(byte)) / 512
     }
 
-    /// Whether this node may send and receive packets that BPF programs encrypt, given its backend
-    /// and the settings. `None` if that is not known yet.
+    /// Whether this node's encryption backend and cipher suite allow it to send and to receive
+    /// packets that BPF programs encrypt. `None` if that is not known yet.
     fn bpf_ability(&self) -> Option<BpfAbility> {
         if self.settings.suite.is_some_and(|suite| suite != BPF_SUITE) {
             return Some(BpfAbility::default());
         }
-        // The BPF programs encrypt at the packet process's TAP. The kernel backend has no TAP, so
-        // they cannot encrypt there.
+        // The BPF programs encrypt outgoing packets at the packet process's TAP. A node that uses
+        // the kernel's ESP instead has no TAP, so it cannot send BPF-encrypted packets.
         let has_tap = self.facts.backend == BackendKind::User;
         self.bpf.map(|bpf| BpfAbility { sends: bpf.sends && has_tap, ..bpf })
     }
 
-    /// Builds this node's half of a key agreement. It has `bulk` SPIs for ordinary SAs, plus one
-    /// for the peer's BPF programs if this node can receive their packets. `spare` holds the SPIs
-    /// of an undelivered offer: they are reused if exactly that many are needed, and freed
-    /// otherwise. Returns `None` if too few replay window slots are free.
+    /// Builds this node's half of a key agreement. Returns `None` if too few replay window slots
+    /// are free.
+    ///
+    /// The half offers `bulk` inbound SPIs for ordinary SAs. If this node can receive packets that
+    /// the peer's BPF programs encrypt, it offers one more SPI for them.
+    ///
+    /// `spare` holds the SPIs of an earlier offer that never reached the peer. They are reused if
+    /// exactly that many are needed, and freed otherwise.
     fn half(
         &mut self,
         now: Duration,
@@ -279,8 +287,9 @@ impl LocalNode {
         let slots = self.rx_slots.take(now, count.into())?;
         let mut spis = Vec::with_capacity(slots.len());
         for (i, slot) in (0..).zip(slots) {
-            // A peer with fewer queues than this node uses only some of ours. Start at a different
-            // queue for each peer, so that the load spreads over all of them.
+            // A peer with fewer queues than this node sends to only some of this node's receive
+            // queues. Start at a different queue for each peer, so that the load spreads over all
+            // queues.
             let queue = Queue(((peer.get() % queues + i) % queues) as u8);
             // Draw again if the SPI is reserved (below 256), which is rare.
             let spi =
@@ -337,11 +346,11 @@ impl LocalNode {
 pub struct Keyring {
     own: LocalNode,
     pairs: BTreeMap<NodeNumber, Pair>,
-    /// The peer that was called last. Concurrent calls are limited, so the next tick starts after
-    /// this peer to give every peer a turn.
+    /// The peer that got the latest key exchange request. Only a limited number of requests may be
+    /// in flight, so the next tick starts after this peer to give every peer a turn.
     cursor: NodeNumber,
-    /// Whether [`Keyring::set_wanted`] has been called. Until then, the only pairs are those from
-    /// [`Keyring::restore`].
+    /// Whether [`Keyring::set_wanted`] has supplied the peers from the cluster's records. Until
+    /// then, the keyring knows only the peers that [`Keyring::restore`] took over.
     has_records: bool,
 }
 
@@ -427,9 +436,9 @@ impl Keyring {
                 pair.rotated = wanted.rotated;
                 continue;
             }
-            // Both nodes learn of each other at about the same time and one offer is enough, so the
-            // node with the higher number waits. A node that has just started does not wait,
-            // because its peers may not notice that it has no keys.
+            // Two nodes learn of each other at about the same time, but only one needs to offer
+            // keys, so the node with the higher number waits. A node that has just started offers
+            // at once, because its peers may not notice that it has no keys.
             let defers = self.has_records && own.facts.node > *node;
             let wait = if defers { Duration::from_millis(250) } else { Duration::ZERO };
             own.change();
@@ -468,8 +477,11 @@ impl Keyring {
         }
     }
 
-    /// Sets the peers that are known to be reachable. Calls to unreachable peers do not delay calls
-    /// to these. A peer that becomes reachable again is called without further backoff.
+    /// Sets the peers that are known to be reachable.
+    ///
+    /// Key exchange requests to the other peers have a lower concurrency limit, so they cannot
+    /// delay requests to reachable peers. When a peer becomes reachable again, its retry backoff
+    /// ends.
     pub fn set_reached(&mut self, now: Duration, reached: &BTreeSet<NodeNumber>) {
         for (node, pair) in &mut self.pairs {
             pair.set_reached(now, reached.contains(node));
@@ -485,8 +497,9 @@ impl Keyring {
         }
     }
 
-    /// Handles a request from another node. `from` is the sender according to its certificate and
-    /// the records. The answer is an [`Output::Answer`] with `token`, which may be produced later.
+    /// Handles a key exchange request from another node. `from` is the sender, as identified by its
+    /// certificate and the node records. The keyring answers, at once or later, with an
+    /// [`Output::Answer`] that carries `token`.
     pub fn handle_request(
         &mut self,
         now: Duration,
@@ -525,8 +538,8 @@ impl Keyring {
         pair.answered(&mut self.own, now, node, id, answer);
     }
 
-    /// Drops expired keys, and starts the calls to peers that are due. Call it after any other
-    /// input, and at the time that [`Keyring::wake`] returns.
+    /// Drops expired keys, and sends the key exchange requests that are due. Call this after every
+    /// other method that changes the keyring, and at the time that [`Keyring::wake`] returns.
     pub fn tick(&mut self, now: Duration) {
         let own = &mut self.own;
         let calls = own.next_call;

@@ -45,7 +45,8 @@ use crate::{
 /// How long old inbound keys are kept for packets in flight, after the peer has switched to new
 /// keys.
 pub(super) const RETAIN: Duration = Duration::from_secs(60);
-/// How long this node waits for the `Confirm` of an accepted offer before it makes its own offer.
+/// How long this node waits for the peer's `Confirm` after it has accepted the peer's key offer.
+/// After that, it starts a key agreement itself.
 pub(super) const CONFIRM_TIMEOUT: Duration = Duration::from_secs(10);
 /// The maximum number of inbound key generations kept for one peer. At this limit, rekeying waits
 /// until an old generation expires.
@@ -61,8 +62,8 @@ const SUITE_RETRY: Duration = Duration::from_secs(2);
 enum Initiator {
     Idle,
     Offered(Box<Offered>),
-    /// The peer has accepted the offer. `Confirm` is sent once version `generation` of the SA
-    /// tables is installed.
+    /// The peer has accepted this node's key offer, and the new SAs are being installed. They are
+    /// in version `generation` of the SA tables. `Confirm` is sent once that version is in use.
     Installing {
         generation: u64,
     },
@@ -89,21 +90,22 @@ impl std::fmt::Debug for Offered {
 #[derive(Debug)]
 enum Responder {
     None,
-    /// The peer's offer is acceptable. `Accept` is sent once version `generation` of the SA tables
-    /// is installed.
+    /// The peer's key offer is acceptable, and the new inbound SAs are being installed. They are in
+    /// version `generation` of the SA tables. `Accept` is sent once that version is in use.
     Installing {
         generation: u64,
         token: u64,
         accept: Box<Accept>,
         tx: Tx,
     },
-    /// Waiting for the peer's `Confirm`, which says that it can receive what `tx` encrypts.
+    /// This node has sent `Accept`. It switches to the new outbound keys `tx` only after the peer's
+    /// `Confirm` says that the peer can decrypt with them.
     Waiting {
         since: Duration,
         tx: Tx,
     },
-    /// The peer's `Confirm` has arrived. `Confirmed` is sent once version `generation` of the SA
-    /// tables is installed.
+    /// The peer's `Confirm` has arrived, and the new outbound SAs are being installed. They are in
+    /// version `generation` of the SA tables. `Confirmed` is sent once that version is in use.
     Switching {
         generation: u64,
         token: u64,
@@ -114,14 +116,15 @@ enum Responder {
 #[derive(Debug)]
 pub(super) struct Pair {
     pub(super) address: SocketAddr,
-    /// The revision at which the records last requested a rotation.
+    /// The store revision of the latest request to rotate the keys shared with this peer.
     pub(super) rotated: Option<Revision>,
     /// Whether the peer is known to be reachable.
     reached: bool,
     pub(super) tx: Option<Tx>,
     rx: Vec<Rx>,
     pub(super) peer: Option<Abilities>,
-    /// The highest epoch that was agreed on, or that the peer may have accepted.
+    /// The highest epoch (key generation number) used with this peer. It includes offers that the
+    /// peer may have accepted, even if the agreement did not finish.
     highest: Epoch,
     /// When the current outbound keys were agreed on.
     pub(super) since: Duration,
@@ -131,7 +134,8 @@ pub(super) struct Pair {
     initiator: Initiator,
     responder: Responder,
     accepted: Option<Duration>,
-    /// The SPIs of an offer that never reached the peer, kept for the next offer.
+    /// The SPIs that were chosen for a key offer that never reached the peer. The next offer reuses
+    /// them.
     spare: Vec<Spi>,
     /// The earliest time for the next offer.
     next: Duration,
@@ -140,8 +144,8 @@ pub(super) struct Pair {
     /// Rate-limits the rekeys that are triggered when the peer stops answering through the
     /// encrypted tunnel. `None` while the peer answers.
     silent: Option<Backoff>,
-    /// Limits how often the keys are replaced in order to add, remove or renew an SA of the BPF
-    /// programs.
+    /// Rate-limits the rekeys whose purpose is to add, remove or renew the SA with which the BPF
+    /// programs encrypt.
     bpf_backoff: Backoff,
     /// Why the last attempt to agree on keys failed.
     pub(super) error: Option<String>,
@@ -181,9 +185,11 @@ impl Pair {
         }
     }
 
-    /// Restores the keys shared with a peer from the SAs that a previous keyring installed. That
-    /// keyring may have stopped before it sent `Confirm`, so the keys are confirmed again. Returns
-    /// `None` if the SAs are inconsistent.
+    /// Restores the keys shared with a peer after a daemon restart, from the SAs that are still
+    /// installed. Returns `None` if the SAs are inconsistent.
+    ///
+    /// The previous daemon may have stopped before it sent the key agreement's `Confirm` message,
+    /// so that message is sent again.
     pub(super) fn restore(own: &mut LocalNode, now: Duration, peer: Peer) -> Option<Self> {
         let mut pair = Self::new(own, peer.address, None, now);
         pair.peer = peer.made.peer;
@@ -208,8 +214,8 @@ impl Pair {
             if peer.tx.iter().any(|sa| (sa.epoch, sa.suite) != (epoch, suite)) {
                 return None;
             }
-            // An inbound epoch above the outbound one means that the peer started an agreement that
-            // did not finish. The peer may have abandoned it, so start a new one.
+            // If there are inbound keys newer than the outbound keys, a key agreement that the peer
+            // started did not finish. The peer may have abandoned it, so start a new one.
             pair.rekey = (pair.highest > epoch).then_some(RekeyReason::Unfinished);
             pair.highest = pair.highest.max(epoch);
             pair.since = Duration::from_secs(peer.made.at_secs).min(now);
@@ -246,8 +252,8 @@ impl Pair {
         }
     }
 
-    /// The SA that decrypts packets from the peer's BPF programs, in the epoch of this node's
-    /// current outbound keys.
+    /// Returns the inbound SA for packets that the peer's BPF programs encrypt. Inbound keys of
+    /// several epochs may exist, so this picks the epoch with which this node currently sends.
     fn bpf_rx(&self) -> Option<&RxSa> {
         let epoch = self.tx.as_ref()?.epoch;
         self.rx.iter().find(|rx| rx.epoch == epoch)?.bpf.as_ref()
@@ -287,7 +293,8 @@ impl Pair {
         self.next = now;
         self.error = None;
         if self.rekey.take() == Some(RekeyReason::Suite) {
-            // The suite may still be wrong, if either side did not have the new settings yet.
+            // This rekey was meant to change the cipher suite. If either node did not have the new
+            // settings yet, the old suite is still in use, so rekey again after a delay.
             self.check_suite(own);
             self.next = now.saturating_add(self.rekey.map_or(Duration::ZERO, |_| SUITE_RETRY));
         }
@@ -297,8 +304,8 @@ impl Pair {
         }
     }
 
-    /// Advances the key agreements that were waiting for their SAs, now that version `done` of the
-    /// SA tables is installed.
+    /// Resumes the key agreements with this peer that were waiting for their new SAs to be
+    /// installed. `done` is the version of the SA tables that has just been installed.
     pub(super) fn installed(&mut self, own: &mut LocalNode, now: Duration, done: u64) {
         if matches!(self.initiator, Initiator::Installing { generation } if generation <= done) {
             self.initiator = Initiator::Confirming { call: None, next: now };
@@ -317,8 +324,9 @@ impl Pair {
         };
     }
 
-    /// Frees the sequence counter and replay window slots of this peer's SAs, and answers any
-    /// pending request from it. Called when the two nodes no longer share an encrypted network.
+    /// Releases this peer's SAs, so that their sequence counters and replay windows can be reused.
+    /// A pending key agreement request from the peer is refused. Called when the two nodes no
+    /// longer share an encrypted network.
     pub(super) fn end(self, own: &mut LocalNode, now: Duration) {
         own.release_rx(now, self.rx.iter().flat_map(Rx::all));
         if let Some(tx) = &self.tx {

@@ -1,8 +1,8 @@
-//! Allocates slots: the indexes of the SAs' sequence counters and replay windows.
+//! Allocates slots. A slot is the index at which an SA keeps its sequence counter or replay window.
 //!
 //! A released slot stays reserved while an installed SA still uses it. It is then quarantined, so
-//! that packets in flight cannot meet a new SA in it. The slot that has been free longest is reused
-//! first.
+//! that no new SA gets the slot while packets of the old SA are in flight. The slot that has been
+//! free longest is reused first.
 
 use std::{collections::VecDeque, time::Duration};
 
@@ -39,7 +39,8 @@ impl Slots {
         }
     }
 
-    /// Reserves a slot that an earlier keyring allocated. Returns `false` if it is already taken.
+    /// After a daemon restart, reserves the slot of an SA that is still installed. Returns `false`
+    /// if the slot is already taken.
     pub(super) fn restore(&mut self, slot: Slot) -> bool {
         let used = &mut self.used[usize::from(slot.0)];
         if *used {
@@ -72,7 +73,8 @@ impl Slots {
         self.quarantined.pop_front().map(|(_, slot)| slot)
     }
 
-    /// Releases slots that are absent from the SA tables of `generation` and all later generations.
+    /// Releases slots. `generation` is the first version of the SA tables that no longer uses them,
+    /// and their quarantine starts once it is installed.
     pub(super) fn release(&mut self, generation: u64, slots: impl IntoIterator<Item = Slot>) {
         self.released.extend(slots.into_iter().map(|slot| (generation, slot)));
     }

@@ -76,7 +76,7 @@ fn pair_of(keyring: &Keyring) -> &Pair {
     keyring.pairs.values().next().unwrap()
 }
 
-/// Runs one complete agreement, with `a` as the initiator.
+/// Runs one complete key agreement, with `a` as the initiator.
 fn agree(a: &mut Keyring, b: &mut Keyring, now: Duration) {
     let (id, offer) = call(a, now);
     assert_eq!(ask(b, now, &offer), None, "no Accept before the inbound SAs are installed");
@@ -271,8 +271,8 @@ fn keys_are_replaced_once_for_each_rotation_request() {
     };
     a.set_wanted(NOW, revision(10), &wanted(2));
     agree(&mut a, &mut b, NOW);
-    // The nodes start to share a network whose last rotation request is older than their keys, so
-    // they must not rekey.
+    // The keys date from revision 10. Now the nodes start to share a network whose key rotation was
+    // requested at revision 9. Their keys are already newer, so they must not rekey.
     request_rotation(&mut a, 2, 12, 9);
     request_rotation(&mut b, 1, 12, 9);
     assert_eq!((a.poll(), b.poll()), (None, None), "the keys are newer than the request");

@@ -1,4 +1,5 @@
-//! Relay envelopes and echoes: their formats, and what an envelope's tag protects.
+//! Tests the wire formats of relay envelopes and of echoes, which packet processes exchange as
+//! keepalives and probes. Also tests which bytes an envelope's authentication tag protects.
 
 use std::time::Duration;
 

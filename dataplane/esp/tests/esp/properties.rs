@@ -113,7 +113,8 @@ fn encrypted(
 proptest! {
     #![proptest_config(ProptestConfig::with_cases(200))]
 
-    /// Our packets match the reference byte for byte, and they decrypt.
+    /// Our ESP packets must match an independent implementation's byte for byte, and must decrypt
+    /// to the original frame.
     #[test]
     fn packets_match_another_implementation(
         suite in suites(), keys in keys(), spi in spis(), sequence in 1..=SEQUENCE_MAX,
@@ -162,7 +163,8 @@ proptest! {
             wire::open(key, sequence, &mut packet.to_vec()).is_err()
         };
         let mut changed = packet.clone();
-        // Skip the sequence number field: `open` takes the number from its caller instead.
+        // Flip one bit, which must make `open` fail. Avoid the sequence number field (bytes 4 to
+        // 7): `open` gets that number from its caller, so it would not notice the change.
         let at = Some(at.index(packet.len())).filter(|at| !(4..8).contains(at)).unwrap_or(0);
         changed[at] ^= 1_u8 << bit;
         prop_assert!(refused(&key, sequence, &changed));
@@ -219,8 +221,8 @@ fn an_authentic_packet_with_invalid_content_is_rejected() {
         text[at] = byte;
         open(&text)
     };
-    // The source port, the checksum, and VXLAN's other flags and reserved bytes are ignored
-    // (RFC 7348).
+    // `open` must ignore the inner UDP source port and checksum, VXLAN's reserved bytes, and every
+    // VXLAN flag except the VNI flag (RFC 7348).
     for at in [0, 1, 6, 7, 9, 10, 11, 15] {
         assert_eq!(open_with(at, 0x5a), Ok(77), "byte {at}");
     }
@@ -322,7 +324,8 @@ fn nothing_is_encrypted_beyond_the_last_sequence_number() {
     assert!(wire::seal(&key, spi, 1, 5, &mut [0; 112], 60).is_ok());
 }
 
-/// A model of the window: the set of all received numbers.
+/// A reference model of the replay window, which remembers every sequence number that it has
+/// accepted.
 #[derive(Debug, Default)]
 struct Model {
     top: u64,
@@ -431,9 +434,9 @@ proptest! {
         prop_assert_eq!(inferred as u32, low);
         match model.infer(low) {
             Some(expected) => prop_assert_eq!(inferred, expected),
-            // The model has no answer if the number would be negative or above `u64::MAX`. In the
-            // first case the window must infer a high half of 0, and in the second it must reject
-            // the number.
+            // The model returns `None` if the full sequence number would not fit in a `u64`. If it
+            // would be negative, the replay window must take the high 32 bits to be 0. If it would
+            // exceed `u64::MAX`, the window must reject the packet.
             None if top < 8191 => prop_assert_eq!(inferred, u64::from(low)),
             None => prop_assert!(!window.check(inferred)),
         }

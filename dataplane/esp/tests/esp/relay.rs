@@ -100,7 +100,8 @@ fn a_nearer_relay_takes_over_but_not_soon_after_it_failed() {
 fn jitter_and_loss_rarely_change_the_relay() {
     for seed in 0..4 {
         let mut pair = Simulation::new(&[300, 300, 310], seed);
-        // A probe and its reply make four hops in all, and each hop loses 1 %.
+        // Model 1 % loss on each hop. A round trip through a relay has four hops, so about 4 % of
+        // probes go unanswered.
         (pair.loss, pair.jitter) = (0.04, 40);
         assert!(pair.run(600_000).is_some());
         assert!(pair.changes <= 2, "{} changes with seed {seed}", pair.changes);
@@ -135,7 +136,8 @@ fn a_relay_is_inherited_until_the_tables_drop_it() {
     let mut pair = Simulation::new(&[10, 10], 0);
     pair.choice = Choice::new(Some(number(2)));
     pair.choice.set_relays(&[1, 2].map(number));
-    // This reply answers a probe from before the packet process restarted, so it must be ignored.
+    // This reply's send time (9 s) is in the future, as happens if the packet process restarted
+    // after it sent the probe. The reply must be ignored, so relay 2 stays chosen.
     pair.choice.answered(Duration::ZERO, number(1), Duration::from_secs(9));
     assert_eq!(pair.run(5000), Some(2));
     pair.choice.set_relays(&[number(1)]);

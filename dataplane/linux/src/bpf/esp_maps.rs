@@ -94,8 +94,8 @@ struct Entries {
     words_per_entry: usize,
 }
 
-// `unpublish` zeroes the first word of each entry, so the field that marks an entry as valid must
-// come first.
+// `unpublish` invalidates an entry by zeroing its first word. So the field that marks an entry as
+// valid (`node` or `spi_be`) must come first.
 const _: () = assert!(offset_of!(esp::Peer, node) == 0 && offset_of!(esp::Inbound, spi_be) == 0);
 
 impl Entries {

@@ -67,8 +67,9 @@ impl Source {
         })
     }
 
-    /// Each pin's path, with the name of its map in the BPF object. Once the first pin
-    /// (`OLD_FLOWS`) is removed, a restarted daemon considers the migration finished.
+    /// The maps that exist only during a migration, as `(name in the BPF object, pin path)`. Once
+    /// the first of them (`OLD_FLOWS`) is unpinned, a restarted daemon considers the migration
+    /// finished.
     pub(super) fn pins(&self) -> [(&'static str, &Path); 3] {
         [(OLD_FLOWS, &self.flows), (OLD_FLOWS_NEW, &self.flows_new), (TARGET, &self.target)]
     }
@@ -76,8 +77,8 @@ impl Source {
     /// Configures the loader for BPF programs that use both the old and the new flow tables.
     pub(super) fn configure(&self, loader: &mut EbpfLoader<'_>, sizes: &MapSizes) {
         loader.override_global(MIGRATING, &1u64, true);
-        // This size matters only if somebody has removed the table's pin, so that the loader has to
-        // create the table.
+        // The old `FLOWS_NEW` map is normally opened from its pin, and this size is ignored. It
+        // applies only if the pin has been removed, so that the loader must create the map.
         loader.map_max_entries(OLD_FLOWS_NEW, sizes.flows_new.max(1));
         for (name, path) in self.pins() {
             loader.map_pin_path(name, path.to_owned());
@@ -89,7 +90,8 @@ impl Source {
 enum Stage {
     /// Some hooks may still have old BPF programs, which know only the old flow tables.
     Sharing,
-    /// All old programs are detached, but new flows may still go to the old tables.
+    /// All old BPF programs are detached, but their replacements may still insert new flows into
+    /// the old flow tables.
     Replaced,
     Copying(Table, Cursor),
     Copied,
@@ -149,10 +151,10 @@ impl Migration {
             source,
             stage: Stage::Sharing,
         };
-        // The new tables may already be in use: an older release may have started and created the
-        // old tables, but never replaced the attached BPF programs. New flows must then keep going
-        // to the new tables. Otherwise a stale entry in the new tables would hide a newer one in
-        // the old tables.
+        // The new flow tables may already be in use. That happens after an interrupted downgrade:
+        // the older daemon created the old tables, but never attached its own BPF programs. New
+        // flows must then keep going to the new tables. Otherwise a stale entry there would hide a
+        // newer one in the old tables.
         if migration.new.lru.next(None)?.is_some() {
             migration.insert_new()?;
         }
@@ -163,8 +165,8 @@ impl Migration {
         self.target.put(&0u32.to_ne_bytes(), &INSERT_NEW.to_ne_bytes())
     }
 
-    /// Records that no hook runs an earlier daemon's BPF program any more, so that new flows may go
-    /// to the new tables.
+    /// Records that all of the earlier daemon's BPF programs have been replaced. The migration may
+    /// then direct new flows to the new flow tables.
     pub(super) fn note_hooks_replaced(&mut self) {
         if matches!(self.stage, Stage::Sharing) {
             self.stage = Stage::Replaced;
@@ -178,8 +180,9 @@ impl Migration {
             Stage::Sharing | Stage::Copied => {}
             Stage::Replaced => {
                 self.insert_new()?;
-                // A running BPF program that read the flag before `insert_new` set it may still
-                // insert a flow in the old tables. Wait for such programs before copying.
+                // `insert_new` has told the BPF programs to put new flows into the new flow tables.
+                // An invocation that was already running may still insert into the old ones, so
+                // wait for it before copying.
                 bpf_sys::wait_for_running_programs();
                 self.stage = Stage::Copying(Table::Established, Cursor::default());
             }
@@ -242,8 +245,8 @@ fn copy_entry(old: &RawMap, new: &RawMap, key: &[u8], value: &[u8]) -> io::Resul
         return Ok(());
     }
     let current = old.get(key)?;
-    // No correction is needed if the old entry is unchanged, or if the BPF programs have already
-    // updated the copy, which is then the newer of the two.
+    // The entry in the old map may have changed during the copy. If it has not, the copy is
+    // correct. If the BPF programs have already updated the copy, the copy is newer and must stay.
     if current.as_deref() == Some(value) || new.get(key)? != Some(copy) {
         return Ok(());
     }

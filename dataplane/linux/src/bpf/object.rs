@@ -1,5 +1,5 @@
-//! Loads copies of the BPF object. If the kernel rejects the programs that encrypt, it retries
-//! without encryption.
+//! Loads the BPF object file, with options such as tracing and encryption. If the kernel rejects
+//! the programs with encryption enabled, they are loaded again without it.
 
 use std::{
     collections::BTreeMap,
@@ -95,13 +95,13 @@ pub(super) fn with_fallback<T>(
 pub(super) struct Variant {
     pin_dir: PathBuf,
     sizes: MapSizes,
-    /// The flow tables of an earlier version, if the BPF programs must also use those during a
-    /// migration.
+    /// Set while an upgrade migrates flows to a new version of the flow maps. It identifies the old
+    /// maps, which the BPF programs must also use until the migration ends.
     pub(super) migration: Option<Source>,
     /// Whether packet tracing is enabled in the BPF programs.
     pub(super) traced: bool,
-    /// Whether this copy uses the pinned maps with the ESP keys. Otherwise it gets its own
-    /// placeholder maps.
+    /// Whether the loaded programs use the pinned maps that hold the ESP keys. Otherwise they get
+    /// private placeholder maps.
     shares_keys: bool,
     /// Whether the BPF programs include the code that encrypts and decrypts.
     pub(super) cipher: bool,

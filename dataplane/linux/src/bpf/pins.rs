@@ -32,9 +32,11 @@ pub(super) fn links(pin_dir: &Path) -> PathBuf {
 /// The version number in the path of the [`newer_links`] directory.
 const NEWER_LINKS: u32 = 3;
 
-/// The directory for the tcx links of `to_task` and `to_tap`, two programs that releases 1 and 2 do
-/// not have. After a downgrade, those releases remove the directory. That detaches both programs,
-/// and frees the ESP keys that `to_tap` uses.
+/// The pin directory for the tcx links of `to_task` and `to_tap`, two programs that releases 1 and
+/// 2 do not have.
+///
+/// It is separate so that a downgrade detaches both programs: those releases delete every pin
+/// directory but their own. That also frees the ESP keys that `to_tap` uses.
 pub(super) fn newer_links(pin_dir: &Path) -> PathBuf {
     pin_dir.join(format!("v{NEWER_LINKS}/links"))
 }
@@ -69,7 +71,7 @@ pub(super) fn carry_over(pin_dir: &Path, name: &str) -> io::Result<()> {
     Ok(())
 }
 
-/// Lists the directories of all versions, with their numbers.
+/// Lists the subdirectories `v<version>` of `pin_dir`, each with its version number.
 fn directories(pin_dir: &Path) -> io::Result<Vec<(u32, PathBuf)>> {
     let numbered = |path: PathBuf| {
         let version = path.file_name()?.to_str()?.strip_prefix('v')?.parse().ok()?;
@@ -108,7 +110,8 @@ impl Pins {
         Self { directory: pin_dir.to_owned(), held: Vec::new() }
     }
 
-    /// Opens a pin, and registers it to be restored if it is removed.
+    /// Opens a pinned map and keeps it open, so that [`Self::restore`] can pin it again if its file
+    /// is deleted.
     pub(super) fn hold(&mut self, name: &'static str, path: PathBuf) -> io::Result<()> {
         let map = bpf_sys::open_pin(&path)?;
         let id = bpf_sys::map_id(map.as_fd())?;

@@ -38,13 +38,16 @@ impl PinnedPolicy {
         })
     }
 
-    /// Compares the next thousand or so rule entries in the kernel with their cached copy. If they
-    /// differ, it drops that cache and returns true. It always drops the cache of `POLICIES`, so
-    /// that the next reconciliation reads that map from the kernel.
+    /// Checks whether the policy rules in the kernel still match the daemon's cached copy. Each
+    /// call compares the next thousand or so entries. On a mismatch it drops the copy and returns
+    /// true.
+    ///
+    /// The map `POLICIES` is not compared. Its cached copy is always dropped, so that the next
+    /// reconciliation reads it from the kernel.
     pub(crate) fn find_damage(&mut self) -> bool {
         self.policies.forget();
-        // Two steps check a small map completely: one walks the kernel's entries, and one the
-        // cached entries.
+        // Call `compare` twice, so that a small map is checked completely. One call walks the
+        // kernel's entries, and the next walks the cached entries.
         for _ in 0..2 {
             // Treat a read error as a difference. The next reconciliation then reads the map again,
             // and reports the error.

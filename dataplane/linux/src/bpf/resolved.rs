@@ -1,5 +1,6 @@
-//! The DNS resolver process's access to `POLICY_RESOLVED`. It opens the pinned map itself, so it
-//! works while the daemon is down.
+//! Lets the DNS resolver process record, in the BPF map `POLICY_RESOLVED`, the addresses of DNS
+//! names that network policy allows. The resolver opens the pinned map itself, so this works while
+//! the daemon is down.
 
 use std::{fs, io, net::IpAddr, os::unix::fs::MetadataExt as _, path::Path};
 
@@ -19,8 +20,11 @@ pub struct ResolvedNames {
 }
 
 impl ResolvedNames {
-    /// Opens the map if it is not open yet or its pin was replaced, and returns whether it did. An
-    /// open map stays in use while its pin is missing, because the BPF programs still read it.
+    /// Opens the pinned map on the first call, and reopens it whenever the pin has been replaced.
+    /// Returns whether it opened a map.
+    ///
+    /// If the pin has been deleted, the map that is already open is kept, because the BPF programs
+    /// still read it.
     ///
     /// # Errors
     /// The pin cannot be opened, or its map has another layout.

@@ -17,9 +17,11 @@ use crate::{
     netns::{Netns, NetnsPath},
 };
 
-/// A record of the interfaces attached to one namespace. The caller must persist it. A starting
-/// engine needs the valid leases ([`Engine::restore`]) before it first reconciles, because
-/// reconciliation removes every interface without a lease.
+/// A record of the interfaces attached to one namespace.
+///
+/// The caller must persist it. After a restart, the caller must pass the leases that are still
+/// valid to [`Engine::restore`] before the first reconciliation, which removes every interface that
+/// has no lease.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Lease {
     /// The namespace's path.
@@ -178,8 +180,8 @@ impl Engine {
         let failed = |source| AttachError::Netns { path: path.to_owned(), source };
         let netns = open.map_err(failed)?.id();
         let endpoints: BTreeSet<EndpointId> = interfaces.iter().map(|i| i.endpoint).collect();
-        // A restarted daemon attaches all tasks again. Keep `closed`, so that a task that is
-        // stopping does not get new flows again.
+        // A restarted daemon attaches all tasks again. Copy `closed` from the task's existing
+        // lease, or a task that is stopping would get new flows again.
         let closed = self.leases.iter().any(|existing| {
             let same = |interface: &InterfaceSpec| endpoints.contains(&interface.endpoint);
             existing.closed && existing.netns == netns && existing.interfaces.iter().all(same)
@@ -231,7 +233,8 @@ impl Engine {
         self.follow().await
     }
 
-    /// Detaches a lease's interfaces. An unknown lease changes nothing.
+    /// Detaches the interfaces that `lease` lists from their namespace. A lease that the engine
+    /// does not have is ignored.
     pub async fn detach(&mut self, lease: &Lease) -> Report {
         self.detach_all(std::slice::from_ref(lease)).await
     }

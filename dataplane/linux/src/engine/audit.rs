@@ -24,18 +24,19 @@ const STEPWISE_FROM: usize = 2000;
 /// Audits are needed even if the maps show no damage: other reconciliations only patch the desired
 /// state, whereas an audit recomputes it from all records.
 const PAUSE_PER_RECORD: Duration = Duration::from_millis(20);
-/// Replaces [`PAUSE_PER_RECORD`] while reconciliation fails. The last plan is then only partly
-/// applied, so [`Engine::check_maps`] cannot detect damage, and the maps must be read in full more
-/// often.
+/// While reconciliation fails, the interval between full reads of the BPF maps is this time per
+/// record, instead of [`PAUSE_PER_RECORD`]. The last plan is then only partly applied, so the
+/// incremental [`Engine::check_maps`] cannot detect damage, and full reads must be more frequent.
 const PAUSE_WHILE_FAILING: Duration = Duration::from_micros(500);
-/// One call of [`Engine::check_maps`] stops once it has compared this many slots of `MAGLEV`.
+/// The maximum work of one [`Engine::check_maps`] call on the backend selection tables (`MAGLEV`).
+/// It starts no further table after comparing this many slots.
 const SLOTS_PER_STEP: usize = 1 << 17;
 
 /// The part of the BPF maps that the next call of [`Engine::check_maps`] compares with what the
 /// engine wrote.
 #[derive(Debug)]
 enum Step {
-    /// A part of the map with this index in [`Change::MAPS`].
+    /// One BPF map, from the given position on. The number is the map's index in [`Change::MAPS`].
     Map(usize, Position),
     /// The backend selection tables in `MAGLEV`, from this slot on.
     Tables(u32),
@@ -77,8 +78,9 @@ impl Engine {
             return;
         }
         self.check_policies();
-        // Drop the cached copies of the small maps, so that the next reconciliation reads them from
-        // the kernel and repairs any damage.
+        // The BPF maps outside `Change::MAPS` are small enough to read whole. Drop their cached
+        // copies, so that the next reconciliation reads them from the kernel and repairs any
+        // damage.
         let small = MapId::ALL.into_iter().filter(|map| !Change::MAPS.contains(map));
         small.for_each(|map| self.bpf.map(map).forget());
         let (is_equal, next) = match &self.audit.next {

@@ -41,8 +41,10 @@ impl Engine {
     }
 
     /// Reconciles IPVS. This runs after the BPF maps are updated, so they already contain every
-    /// backend that IPVS can choose. Returns whether the veth to IPVS's namespace changed, in which
-    /// case the maps must be reconciled again.
+    /// backend that IPVS can choose.
+    ///
+    /// Returns whether the veth that leads to IPVS's namespace changed. If so, the BPF maps must be
+    /// reconciled again, because they direct packets to that veth.
     pub(super) fn balance(&mut self, report: &mut Report) -> bool {
         let Some(desired) = &self.last else { return false };
         let (node, mut changes) = ((&self.node_netns, &mut self.socket), Changes::default());

@@ -30,7 +30,8 @@ impl Engine {
         self.bpf.esp_maps()
     }
 
-    /// Erases the keys that a packet process has left in the maps, once it and its TAP are gone.
+    /// Erases the encryption keys from the BPF maps if the packet process that wrote them is gone.
+    /// The process counts as gone once its TAP device no longer exists.
     pub(super) fn erase_orphaned_keys(&mut self, report: &mut Report) {
         if matches!(
             self.encrypted_link.as_ref().map(|link| &link.kind),
@@ -42,8 +43,8 @@ impl Engine {
         if self.keys_erased {
             return;
         }
-        // Keep the keys while the TAP exists. A packet process may be writing them, even though
-        // `set_encrypted_link` has not announced it yet.
+        // Keep the keys while the packet process's TAP device exists. The process may be running
+        // and writing keys, although the daemon has not called `set_encrypted_link` yet.
         let Ok(host) = self.host() else { return };
         if !host.links.iter().any(|link| link.name == TAP_NAME) {
             self.erase_keys(report);

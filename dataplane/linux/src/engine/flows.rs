@@ -45,8 +45,9 @@ impl Engine {
     /// Removes ended flows. Each call scans only a part of the table, so calling it every second is
     /// cheap. Returns the number of removed entries. `now_ns` is CLOCK_MONOTONIC.
     pub fn collect_flows(&mut self, now_ns: u64) -> usize {
-        // A flow has an entry for each direction. During a migration only one may have been copied
-        // yet, and it would be removed as an orphan.
+        // Remove nothing while an upgrade copies flows from the previous release's tables. A flow
+        // has an entry for each direction, and if only one has been copied so far, this scan would
+        // remove it as an orphan.
         if self.is_migrating() {
             return 0;
         }
@@ -60,8 +61,8 @@ impl Engine {
                 self.flows_seen = 0;
             }
             if self.flow_cursor.is_none() {
-                // The scan has reached the end of the table, so publish its count. The last entry
-                // is only checked below, and is assumed to be live.
+                // The scan has reached the end of the flow table, so publish the number of live
+                // entries. The last entry has not been checked for expiry yet, so count it as live.
                 self.flows = self.flows_seen + u64::from(previous.is_some());
             }
             // Check the previous entry, not the one at the cursor. The check may delete the entry,

@@ -79,12 +79,12 @@ impl Bpf {
     pub(super) fn count_expired(&self, endpoint: u64) {
         if self.load_of(endpoint).0 > 0 {
             let count = self.expired_of(endpoint) + 1;
-            // If the map is full, the flow stays counted until its backend is removed.
+            // If `EXPIRED` is full, the flow keeps counting as open until its backend is removed.
             let _ = self.expired.put(&endpoint.to_ne_bytes(), &count.to_ne_bytes());
         }
     }
 
-    /// Removes the counts of the endpoints that a plan removes.
+    /// Deletes the flow counts of every endpoint that `ops` deletes.
     pub(super) fn forget_loads(&self, ops: &[Op]) {
         // During an upgrade, delete from the earlier version of `LOADS` too. An entry left there
         // would be copied to the current map again, and never be removed.

@@ -13,9 +13,10 @@ use super::{Engine, Report};
 use crate::{error::OpError, netns, nft::Nft};
 
 impl Engine {
-    /// Why the kernel cannot masquerade IPv6. This is detected only once a task needs masquerading.
-    /// From then until the engine is reopened, the BPF programs refuse tasks' IPv6 packets to
-    /// destinations outside the cluster.
+    /// Returns the reason if the kernel has turned out to lack IPv6 masquerading.
+    ///
+    /// That is detected only once a task needs masquerading. From then on, the BPF programs refuse
+    /// tasks' IPv6 packets to destinations outside the cluster, until a new `Engine` is opened.
     #[must_use]
     pub fn without_nat6(&self) -> Option<&str> {
         self.without_nat6.as_deref()
@@ -32,8 +33,9 @@ impl Engine {
     /// Returns whether `report` reveals that the kernel lacks IPv6 NAT. If so, later
     /// reconciliations omit IPv6 masquerading.
     ///
-    /// If installing the IPv6 nft table failed, this tries the table in an empty namespace. If it
-    /// works there, the failure has another cause and is retried as usual.
+    /// If `report` says that the IPv6 nftables table could not be installed, this tries again in an
+    /// empty network namespace. A failure there means that the kernel lacks IPv6 NAT. Otherwise the
+    /// original failure had another cause, and is retried as usual.
     pub(super) fn detect_missing_nat6(&mut self, report: &Report) -> bool {
         let failed = report.failures.iter().any(|it| it.key == Some(Key::Nft(Family::V6)));
         if !failed || self.without_nat6.is_some() {

@@ -37,8 +37,8 @@ impl Engine {
         report.add_policy(outcome, result);
     }
 
-    /// Compares the next batch of `POLICY_RULES` entries with what was written. The next
-    /// reconciliation repairs any difference.
+    /// Checks whether the BPF map `POLICY_RULES` still holds what the daemon wrote, one batch of
+    /// entries per call. The next reconciliation repairs any difference.
     pub(super) fn check_policies(&mut self) {
         if self.bpf.policy.find_damage() {
             self.policy.forget_rules();

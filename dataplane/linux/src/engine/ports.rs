@@ -41,9 +41,11 @@ impl Engine {
         self.ports.held_by_containers()
     }
 
-    /// Restores the port owners that an earlier daemon saved from [`Engine::ports`]. `published_on`
-    /// is that daemon's `publish_on` setting. If the setting has changed, the ports are checked
-    /// again for host processes.
+    /// Restores who owns each published port (a service or a host process), as an earlier daemon
+    /// saved it from [`Engine::ports`].
+    ///
+    /// `published_on` is that daemon's `publish_on` setting. If the setting has changed, all ports
+    /// are checked again for host processes that listen on them.
     pub fn restore_ports(
         &mut self,
         saved: impl IntoIterator<Item = PublishedPort>,
@@ -70,9 +72,10 @@ impl Engine {
         places.unwrap_or_default().withheld
     }
 
-    /// Whether published ports are unreachable at `127.0.0.1`. The BPF programs must rewrite that
-    /// address to one of the node's IPv4 addresses. They cannot if ports are published at none of
-    /// those.
+    /// Whether published ports are unreachable at `127.0.0.1`.
+    ///
+    /// To serve that address, the BPF programs rewrite it to another IPv4 address of the node at
+    /// which ports are published. This returns `true` if there is no such address.
     #[must_use]
     pub fn lacks_ipv4_loopback(&self) -> bool {
         let config = self.last.as_ref().and_then(|last| last.objects.get(&Key::Config));
@@ -93,8 +96,8 @@ impl Engine {
         self.unreserved.as_deref()
     }
 
-    /// The error from checking newly published ports for host processes, if that failed. Those
-    /// ports may not answer on this node until the check succeeds.
+    /// Returns the error if the engine could not check whether host processes listen on newly
+    /// published ports. Those ports may not answer on this node until the check succeeds.
     #[must_use]
     pub fn port_check_error(&self) -> Option<&str> {
         self.port_check_error.as_deref()
@@ -112,8 +115,8 @@ impl Engine {
         };
         let reach = |port: &PublishedPort| {
             let (_, mut reach) = port.opening();
-            // Ignore loopback addresses: there a host process gets its connections even if the port
-            // is published.
+            // Ignore loopback addresses. A host process that listens on loopback still receives its
+            // connections, even if the port is published.
             reach.addresses.retain(|address, _| !address.is_loopback());
             ((port.protocol, port.port), reach)
         };
@@ -144,8 +147,9 @@ impl Engine {
         }
     }
 
-    /// For each published port that is still undecided, checks whether it belongs to the mesh or to
-    /// a host process that listens on it. Returns whether any owner changed.
+    /// Checks whether a host process already listens on any published port whose owner is not
+    /// settled yet. Such a process keeps the port, and otherwise the service gets it. Returns
+    /// whether any port's owner changed.
     pub(super) fn check_port_owners(&mut self, underlay: &Underlay) -> bool {
         self.port_check_error = None;
         if self.ports.pending().is_empty() {
@@ -153,8 +157,9 @@ impl Engine {
         }
         let pending = self.ports.pending().iter().map(|(port, claim)| (*port, claim.reach.clone()));
         let programs = sockets::programs_at(&pending.collect(), &underlay.addresses);
-        // Once a port is in the BPF maps, binding it fails with "address in use". Until then a
-        // process could still take it, so it must be checked again.
+        // Find the ports that are already in the BPF maps, so that binding them fails with "address
+        // in use". A host process could still bind any of the other ports, so those must be checked
+        // again later.
         let guarded = answered_among(&self.bpf, self.ports.pending().keys().copied());
         match programs.and_then(|programs| Ok((programs, guarded?))) {
             Ok((programs, guarded)) => Arc::make_mut(&mut self.ports).settle(programs, &guarded),
@@ -165,7 +170,8 @@ impl Engine {
         }
     }
 
-    /// Reserves the ports that the mesh answers on, so that none is assigned as an ephemeral port.
+    /// Reserves the published ports in the kernel, so that it does not assign them as ephemeral
+    /// ports.
     pub(super) fn reserve_ports(
         &mut self,
         desired: &Arc<Desired>,
@@ -208,7 +214,8 @@ pub(super) fn answered(bpf: &Bpf) -> io::Result<BTreeSet<PortKey>> {
     Ok(ours)
 }
 
-/// Like [`answered`], but reads only the entries of these ports.
+/// Returns those of `ports` at which the BPF programs answer. Unlike [`answered`], it looks up each
+/// port instead of reading the whole pinned map.
 fn answered_among(
     bpf: &Bpf,
     ports: impl Iterator<Item = PortKey>,

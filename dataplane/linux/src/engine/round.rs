@@ -21,8 +21,8 @@ use crate::{
     reserved_ports::ReserveOutcome,
 };
 
-/// The pause between periodic reconciliations grows by one second for this many tasks. See
-/// [`Engine::is_round_due`].
+/// Every `TASKS_PER_SECOND` tasks on the node add one second to the pause between periodic
+/// reconciliations. See [`Engine::is_round_due`].
 const TASKS_PER_SECOND: usize = 50;
 /// The longest pause between periodic reconciliations, however many tasks there are.
 const PAUSE_MAX: Duration = Duration::from_secs(8);
@@ -100,9 +100,11 @@ impl Engine {
         blocking(round).unwrap_or_else(Report::broken)
     }
 
-    /// A faster [`Engine::round`], for use after the desired state has changed. It trusts the
-    /// cached copies of the BPF maps, so it does not repair damage to them. With many records, it
-    /// plans only the entries of the services that have changed.
+    /// Reconciles the kernel after a change of the desired state, faster than [`Engine::round`].
+    ///
+    /// It compares against cached copies of the BPF maps, so it does not notice if another process
+    /// has altered a map. On a node with many records, it plans only the entries of the services
+    /// that have changed.
     pub async fn follow(&mut self) -> Report {
         blocking(|| self.round_now()).unwrap_or_else(Report::broken)
     }
@@ -112,8 +114,9 @@ impl Engine {
         if self.detect_missing_nat6(&report) {
             self.round_again(&mut report);
         }
-        // Newly published ports are now in the maps, so binding them fails. Check once more for a
-        // process that bound one just before: it keeps the port.
+        // Newly published ports are now in the BPF maps, so host processes can no longer bind them.
+        // But a process may have bound one since the last check. Such a process keeps its port, so
+        // check again, and reconcile again if an owner has changed.
         if !self.ports.pending().is_empty()
             && let Ok(underlay) = self.underlay()
             && self.check_port_owners(&underlay)
@@ -173,9 +176,11 @@ impl Engine {
         mut full: Arc<Desired>,
         tasks: BTreeMap<NetnsId, Netns>,
     ) -> Report {
-        // Drop the other references to the desired state, so that `make_mut` can change it in
-        // place. `_old` keeps the old records alive until the kernel is updated, because freeing
-        // them may be slow.
+        // `self.wanted` and `self.last` share the `Arc` in `full`. Clear both, or `make_mut` would
+        // copy the whole desired state.
+        //
+        // `self.wanted` also holds the previous input records, which may be slow to free. Binding
+        // them to `_old` delays that until the kernel has been updated.
         let _old = self.wanted.take().map(|(old, _)| old);
         (self.last, self.changed) = (None, Some(BTreeSet::new()));
         if !change.is_empty() {
@@ -183,8 +188,9 @@ impl Engine {
             self.patched = true;
         }
         change.reassign_forms(&full, &mut self.tables);
-        // Repairs are counted by comparing the desired state with `last`. This plan covers only the
-        // changed part, so set `last` to the previous desired state of just that part.
+        // `reconcile_now` compares the desired state with `self.last` to tell repairs from intended
+        // changes. It will reconcile only the objects in `change`, so `self.last` must temporarily
+        // hold the previous desired state of just those objects.
         self.last = Some(Arc::new(change.before.clone()));
         let report = self.reconcile_now(Arc::clone(&full), Some(&change), tasks);
         self.last = Some(Arc::clone(&full));
@@ -214,8 +220,9 @@ impl Engine {
         let desired = change.map_or(&*full, |change| &change.after);
         self.settled = false;
         let mut report = Report { gone: self.dead_leases(&tasks), ..Report::default() };
-        // The changes that are made before planning, such as restored pins. They are added to the
-        // report only if reading the kernel's state succeeds.
+        // Collects the kernel changes that are made outside the plan, such as pinning BPF maps
+        // again. They are added to the report only if `observe` then succeeds in reading the
+        // kernel's state.
         let mut changes = Vec::new();
         match self.bpf.restore_pins() {
             Ok(pins) => {
@@ -237,8 +244,9 @@ impl Engine {
                 report.failures.push(Failure { key, message: error.to_string() });
             }
         }
-        // Make `bind` fail for published ports. Skip that if they are published on the uplink only,
-        // since processes may then use them on other links.
+        // Prevent the host's processes from binding published ports. If ports are published on the
+        // uplink only, allow it, because a process can still serve the same port on other
+        // interfaces.
         if !desired.objects.is_empty() && self.config.publish_on != PublishOn::Uplink {
             let guarded = self.bpf.guard_ports();
             self.unguarded = guarded.as_ref().err().map(ToString::to_string);
@@ -291,9 +299,9 @@ impl Engine {
         let done = apply.apply_all(&plan.ops, &mut report.failures);
         self.bpf.forget_loads(&plan.ops);
         self.changed(&plan.ops).into_iter().for_each(|task| self.task_cache.forget(task));
-        // A flow migration must wait while any hook still runs its old BPF program, because
-        // replacing or removing it failed. A failure at a hook that had no program does not hold it
-        // up.
+        // An upgrade's migration of flows to the new tables must wait until no hook runs its old
+        // BPF program. A hook still does if the operation to replace or remove that program failed.
+        // A failure at a hook that had no program does not matter.
         let keeps_old = |op: &Op| {
             let had_program = !matches!(op, Op::Put { old: None, .. });
             matches!(op.key(), Key::Hook(_)) && had_program && !done.contains(op.key())
@@ -320,10 +328,12 @@ impl Engine {
         report
     }
 
-    /// Adds the applied operations to the report, and counts the repairs among them.
+    /// Adds the applied operations to the report, and counts those that repaired outside damage to
+    /// the kernel's state.
     ///
-    /// `were_cramped` means that the previous plan found no room in `MAGLEV` for some backend
-    /// table. Changes to the services' entries then finish that plan's work, and are not repairs.
+    /// `were_cramped` means that the previous plan found no room in the map `MAGLEV` for some
+    /// backend table. Writes to the services' map entries then only finish that plan's work, so
+    /// they do not count as repairs.
     fn record_applied(
         &self,
         ops: &[Op],
@@ -338,17 +348,18 @@ impl Engine {
             let stays = |key: &Key| desired.objects.contains_key(key);
             last.is_some_and(|it| it.services == desired.services && it.objects.keys().all(stays))
         });
-        // An operation is a repair if the previous reconciliation wanted the same state for its
-        // object.
+        // If the previous reconciliation already wanted the same state for an object, something
+        // else must have changed the object since. The operation then counts as a repair.
         let was_wanted = |key: &Key| match (
             last.and_then(|last| last.objects.get(key)),
             desired.objects.get(key),
         ) {
             (Some(before), Some(now)) => before == now,
-            // The object is in neither the previous nor the current `objects`. It may be a
-            // service's map entry, a stray copy of one of our objects, or a leftover of an ended
-            // task. Count a repair only if nothing else explains the operation: no service has
-            // changed, and no desired object was removed.
+            // The key is in neither the previous nor the current `Desired::objects`, so there is
+            // nothing to compare. It may be a service's map entry, a stray copy of one of our
+            // objects, or a leftover of an ended task. Count the operation as a repair only if
+            // nothing else explains it: no service has changed, no desired object was removed, and
+            // the previous plan had room for all backend tables.
             (None, None) => !were_cramped && *only_grew,
             _ => false,
         };

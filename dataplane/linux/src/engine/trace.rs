@@ -34,7 +34,8 @@ impl Engine {
         self.bpf.set_traced(traced)
     }
 
-    /// Whether the swap that [`Engine::set_traced`] requested is still pending.
+    /// Whether the switch between the normal and the tracing BPF programs, requested by
+    /// [`Engine::set_traced`], is still pending.
     #[must_use]
     pub fn is_swapping(&self) -> bool {
         self.bpf.swapping

@@ -27,7 +27,8 @@ pub(super) fn check_table(name: &str, table: &str, ranges: &[String]) -> Vec<Mis
                 continue;
             };
             let owner = if chain.starts_with("ts-") { "Tailscale's" } else { "the firewall's" };
-            // Suggest other ranges only for IPv4: the IPv6 range is the same in every cluster.
+            // Suggest a different address range for tasks only for IPv4. Their IPv6 range is the
+            // same in every cluster, and cannot be chosen.
             let alternative = match family_of(range) {
                 Family::V4 => ", or create the cluster again with other ranges",
                 Family::V6 => "",
@@ -72,8 +73,8 @@ fn walk<'a>(
             Verdict::Drop if rule.names_range && !rule.has_unknown_match => {
                 return Some(Outcome::DroppedBySource(chain, text));
             }
-            // The rule explicitly accepts packets from the range, so the administrator has made an
-            // exception for the tasks.
+            // The rule explicitly accepts packets from the tasks' address range, so the
+            // administrator has already made an exception for them.
             Verdict::Accept if rule.names_range => return Some(Outcome::Other),
             Verdict::Accept | Verdict::Drop if for_all => return Some(Outcome::Other),
             Verdict::Return if for_all => return None,

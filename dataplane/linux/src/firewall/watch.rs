@@ -29,7 +29,8 @@ const NFTA_VERDICT_CODE: u16 = 1;
 /// The verdict of `drop`, and of `reject` too.
 const NF_DROP: u32 = 0;
 
-/// The maximum number of events that one call reads. A packet causes one for each matching rule.
+/// The maximum number of nftables trace events that one call of `FirewallWatch::take` reads. A
+/// traced packet causes an event for each rule that it matches.
 const EVENTS_MAX: usize = 4096;
 /// The maximum number of drops that one call returns.
 const DROPS_MAX: usize = 64;
@@ -50,10 +51,12 @@ pub struct FirewallWatch {
 }
 
 impl FirewallWatch {
-    /// Starts to watch the calling thread's namespace.
+    /// Starts to watch the calling thread's namespace, by installing an nftables table for the
+    /// filter's address family.
     ///
     /// # Errors
-    /// Fails if the kernel refuses the table, as it does while another watch of that family runs.
+    /// Fails if the kernel refuses the table. That happens if another watch already has a table for
+    /// the same address family.
     pub fn start(filter: &Filter) -> Result<Self, NetlinkError> {
         let events = Socket::open(libc::NETLINK_NETFILTER)?;
         // A larger buffer helps but is not required.
@@ -157,8 +160,9 @@ mod tests {
             jump inner; udp dport 9 accept; }
     }\n";
 
-    /// Sends one packet under a watch. If it is dropped, returns the chain's name, and `true` if a
-    /// rule dropped it rather than the chain's policy.
+    /// Sends one packet while a `FirewallWatch` runs. If the firewall drops it, returns the names
+    /// of the table and chain, and a flag. The flag is true if a rule dropped the packet, and false
+    /// if the chain's policy did.
     fn dropped_by(transport: Transport, to: SocketAddr) -> Option<(String, bool)> {
         let mut sender = Sender::open(Probe { from: None, transport, to, size: None }, 77).unwrap();
         let from = SocketAddr::new(to.ip(), sender.port());

@@ -69,8 +69,8 @@ impl Changes {
     }
 }
 
-/// The node's namespace and a socket in it. The calling thread must be allowed to switch
-/// namespaces.
+/// The node's own network namespace, as opposed to IPVS's, and a netlink socket in it. The calling
+/// thread must be allowed to switch namespaces.
 pub(crate) type Node<'a> = (&'a Netns, &'a mut Socket);
 
 /// A node's IPVS.

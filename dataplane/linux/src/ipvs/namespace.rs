@@ -33,8 +33,9 @@ use crate::{
 const DIRECTORY: &str = "/run/netns";
 /// The name of the veth in the node's namespace that leads to IPVS's namespace.
 const OUTER: &str = "mesh-lb";
-/// The MAC of the node's end of the veth pair. No frame is addressed to it. It only marks the veth
-/// as ours between its creation and the setting of its alias.
+/// The MAC of the node's end of the veth pair. No frame is addressed to it. mesh recognises its
+/// interfaces by their alias, but sets the alias only after creating the veth. Until then, this MAC
+/// identifies it.
 const OUTER_MAC: Mac = Mac([0x0a, 0xff, 0xff, 0xff, 0xff, 0xff]);
 const INNER: &str = "mesh0";
 /// The largest MTU that a veth allows. This link need not limit packets: the BPF programs know each
@@ -48,7 +49,8 @@ const SETTINGS: [(&str, &[&str]); 9] = [
     // packets.
     ("conf/all/rp_filter", &["0"]),
     ("conf/mesh0/rp_filter", &["0"]),
-    // A client's address may be one of this node's, if a router hairpins its packets.
+    // Accept packets whose source is one of this node's addresses. A client's packets can have such
+    // a source if a router hairpins them.
     ("conf/all/accept_local", &["1"]),
     ("vs/conntrack", &["0"]),
     // Let IPVS adopt a connection whose SYN it did not see, because the connection began on another
@@ -86,7 +88,8 @@ pub(super) struct Pair {
     pub(super) inner: u32,
 }
 
-/// The namespace, held open so that its contents survive if someone deletes its name.
+/// The network namespace that IPVS runs in. It is held open, so that its contents survive if
+/// someone deletes its name from `/run/netns`.
 #[derive(Debug)]
 pub(super) struct Namespace {
     netns: Netns,
@@ -133,16 +136,17 @@ impl Namespace {
         Ok(Self { netns, route, generic })
     }
 
-    /// Reconciles the namespace's mount under `name`, its veth pair and its sysctls. `node` is a
-    /// socket in `node_netns`.
+    /// Ensures that IPVS's namespace is mounted in `/run/netns` as `name`, and has its veth pair
+    /// and its sysctls. `node` is a netlink socket in the node's own namespace, `node_netns`.
     pub(super) fn reconcile(
         &mut self,
         name: &str,
         (node_netns, node): (&Netns, &mut Socket),
         changes: &mut Changes,
     ) -> Result<Pair, Problem> {
-        // Set our alias on `lo` before mounting the namespace under its name. Otherwise a crash in
-        // between would leave a namespace that the next daemon considers foreign.
+        // The alias on `lo` marks the namespace as mesh's, so set it before mounting the namespace
+        // under its name. Otherwise a crash in between would leave a namespace that the next daemon
+        // takes for someone else's.
         self.reconcile_loopback(node_netns, changes).map_err(cannot("set up its `lo`"))?;
         match namespace_at(&path(name)).map_err(cannot("open its network namespace"))? {
             Some(named) if named.id() == self.netns.id() => {}
@@ -200,8 +204,9 @@ impl Namespace {
         let (outer, inner) = match (outer(node)?, rtnl::link_named(&mut self.route, INNER)?) {
             (Some(outer), Some(inner)) if self.are_paired(node, &outer, &inner)? => (outer, inner),
             (outer, inner) => {
-                // Delete what is left of a broken pair before creating a new one. An end may have
-                // been renamed or moved, or may lead to a namespace that lost its name.
+                // Delete what is left of a broken veth pair before creating a new one. Someone may
+                // have renamed or moved one end, or deleted the name of the namespace that the pair
+                // leads to.
                 for (socket, end) in [(&mut *node, outer), (&mut self.route, inner)] {
                     if let Some(end) = end {
                         ignore_missing(rtnl::delete_link(socket, end.index))?;

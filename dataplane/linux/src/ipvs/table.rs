@@ -23,14 +23,18 @@ use crate::{
 
 /// IPVS's idle timeouts in seconds: for established TCP, for TCP after a FIN, and for UDP.
 ///
-/// The first is twice IPVS's default of 900 s. It is not longer because IPVS does not see a
-/// backend's reset, so the `wlc` scheduler counts such a connection until it times out. A
-/// connection that timed out still works: IPVS schedules its next packet anew, but the BPF programs
-/// remember its original backend.
+/// The timeout for established TCP is twice IPVS's default of 900 s. A longer one would skew the
+/// `wlc` scheduler: IPVS does not see resets from backends, so it counts a reset connection until
+/// it times out.
+///
+/// An idle connection survives the timeout. IPVS picks a backend again for its next packet, but the
+/// BPF programs remember the original backend and use that.
 const TIMEOUTS: Timeouts = [1800, 120, 300];
-/// How many virtual services each reconciliation rereads in rotation, besides those that are new or
-/// that we changed. IPVS sends no change notifications, and rereading all services would take one
-/// request each.
+/// How many cached virtual services each reconciliation rereads from the kernel, in rotation. New
+/// services and those that we changed are always read as well.
+///
+/// IPVS sends no notifications, so only rereading reveals changes by other programs. Each service
+/// costs one request, which is too slow to do for all of them every time.
 const REREADS_PER_ROUND: usize = 32;
 
 /// Looks up IPVS's generic netlink family, which makes the kernel load the IPVS module. A
@@ -48,7 +52,8 @@ pub(super) fn family() -> Result<Option<Family>, NetlinkError> {
 pub(super) struct Kernel {
     family: Family,
     held: Held,
-    /// The virtual service that was reread last. The next reconciliation rereads the ones after it.
+    /// The virtual service whose real servers were last reread from the kernel. Each reconciliation
+    /// refreshes only a few cached services, and continues after this one.
     last_reread: Option<Virtual>,
 }
 

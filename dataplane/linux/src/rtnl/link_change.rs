@@ -93,8 +93,8 @@ fn create(
 /// What to change on a link.
 #[derive(Debug, Default)]
 pub(crate) struct LinkChange<'a> {
-    /// Whether to bring the link up or down. In both cases ARP is enabled and the master is cleared
-    /// too: see [`super::Link::is_usable`].
+    /// Whether to bring the interface up or down. Either value also enables ARP and detaches the
+    /// interface from any bridge or bond, as [`super::Link::is_usable`] requires.
     pub(crate) up: Option<bool>,
     pub(crate) mtu: Option<u32>,
     pub(crate) mac: Option<Mac>,
@@ -139,7 +139,8 @@ pub(crate) fn deletion(index: u32) -> Request {
     request(&RouteNetlinkMessage::DelLink(with_index(index)), 0)
 }
 
-/// Whether a notification with this type and body reports that the link has left its namespace.
+/// Whether a netlink notification reports that the interface `index` was deleted or moved to
+/// another namespace.
 pub(crate) fn is_deletion_of(index: u32, kind: u16, body: &[u8]) -> bool {
     // Check the family, because a bridge also sends `RTM_DELLINK`, with `AF_BRIDGE`, when one of
     // its ports merely leaves it.

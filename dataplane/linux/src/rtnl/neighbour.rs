@@ -16,11 +16,11 @@ use netlink_packet_route::{
 use super::message::{attributes_after, dump, family_of, request};
 use crate::netlink::{NetlinkError, Socket};
 
-/// The interval between a link's ARP requests or neighbour solicitations, in milliseconds.
+/// The interval between an interface's ARP requests or neighbour solicitations, in milliseconds.
 ///
-/// A request for a new task's address goes unanswered until the node has learned of that task. With
-/// the kernel's default of 3 probes, 1000 ms apart, the caller would then wait a full second. The
-/// BPF programs answer the requests locally, so more probes cost little.
+/// A request for a new task's address goes unanswered until the node has learned of that task. By
+/// default the kernel sends 3 requests, 1000 ms apart, so one unanswered request would delay a
+/// connection by a full second. The BPF programs answer locally, so frequent requests cost little.
 const PROBE_INTERVAL: u64 = 100;
 /// The number of requests before address resolution fails. They span three seconds, as with the
 /// kernel's defaults.

@@ -20,7 +20,8 @@ use crate::netlink::{NetlinkError, Socket};
 /// The routing table that our rules select. Its number is unusual, to avoid the tables of other
 /// software.
 pub(crate) const REPLY_TABLE: u32 = 28_005;
-/// The routing table that only records which routes we have installed before: see
+/// A routing table that is used only for bookkeeping. A copy of a route in it records that we
+/// installed the route once, so that we do not restore it if the task deletes it. See
 /// [`mesh_dataplane::RouteTable::Receipt`].
 pub(crate) const RECEIPT_TABLE: u32 = 28_006;
 /// Our rules' priority. They come right before the main table's rule, so rules that a task adds

@@ -23,7 +23,8 @@ const CLSACT_HANDLE: u32 = 0xffff_0000;
 pub(crate) const INGRESS: u32 = CLSACT_HANDLE | TcHandle::MIN_INGRESS as u32;
 /// The parent of a link's egress filters.
 pub(crate) const EGRESS: u32 = CLSACT_HANDLE | TcHandle::MIN_EGRESS as u32;
-/// Filters cannot be pinned, so we recognise ours by priority and handle.
+/// The priority of our tc filters. Unlike BPF links, tc filters cannot be pinned, so a restarted
+/// daemon recognises ours by their priority and handle.
 const FILTER_PRIORITY: u32 = 0x6d65;
 const FILTER_HANDLE: u32 = 1;
 /// The `tcm_info` of our filters: their priority, and all protocols.

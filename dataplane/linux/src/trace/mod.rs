@@ -1,9 +1,9 @@
-//! A node's part in `meshctl trace`: a copy of the BPF programs with tracing enabled, the events
-//! that it reports, and the probe packet.
+//! A node's part in `meshctl trace`: it loads a copy of the BPF programs with tracing enabled,
+//! reads that copy's events, and sends the packet to be traced.
 //!
-//! The copy uses the node's real maps. While the engine has the copy, reconciliation attaches it in
-//! place of the normal programs, and afterwards swaps them back. Both swaps work as after a daemon
-//! restart, so no packet ever passes a hook without a program.
+//! The copy uses the node's real maps. For the duration of a trace, reconciliation attaches it in
+//! place of the normal programs, and afterwards it swaps them back. Both swaps replace the programs
+//! in place, as a daemon restart does, so no packet ever passes a hook without a program.
 
 #![allow(unsafe_code, reason = "the entries of two maps are plain bytes")]
 
@@ -183,12 +183,14 @@ fn sighting(event: &Event, link: &str) -> Option<Sighting> {
     let before = packet(&event.before)?;
     let grew = |counter: &Counter| event.counted.get(*counter as usize).is_some_and(|by| *by != 0);
     let counted = || Counter::ALL.iter().copied().filter(grew);
-    // If `to_tap` encrypted the packet, report it as if it had gone to the packet process: as
-    // passed, and with its inner headers. The next node sees those headers too, and managers of
-    // release 2 need them to follow the packet. Only the counters show that BPF encrypted it.
+    // If the BPF program `to_tap` encrypted the packet, report it as if the packet process had done
+    // so: with the action `Pass`, and with the inner headers. Managers of release 2 follow a packet
+    // by matching these headers with the ones that the next node reports. Only the counter
+    // `BpfEncrypted` shows the difference.
     let is_encrypted = grew(&Counter::BpfEncrypted);
-    // Keep the original headers also if the program changed the IP version. The trace filter has
-    // matched only the original packet, and a manager of release 2 cannot parse IPv6 headers.
+    // If the BPF program translated the packet between IPv4 and IPv6, report its original headers
+    // instead of the translated ones. The trace filter matches only the original packet, and a
+    // manager of release 2 cannot parse IPv6 headers.
     let is_readable = !is_encrypted && event.after.version == event.before.version;
     Some(Sighting {
         at_ns: event.at_ns,

@@ -8,8 +8,9 @@ use mesh_ebpf_core::traffic::pool;
 /// The shorter idle timeout that applies when a port scan or a flood has left too little room for
 /// new entries.
 const CROWDED_IDLE: Duration = Duration::from_secs(600);
-/// Once a table has this many entries, they expire after [`CROWDED_IDLE`] at the latest. Until then
-/// idle entries stay in the kernel, where they survive a restart of the daemon.
+/// Once a map of connection counts has this many entries, the idle timeout is capped at
+/// [`CROWDED_IDLE`]. A less crowded map keeps idle entries for longer, because counts in the kernel
+/// survive a restart of the daemon.
 const CROWDED_ENTRIES: usize = CAPACITY as usize / 4 * 3;
 
 /// How many map entries are charged to each quota and pool. A quota limits the entries of one

@@ -264,7 +264,8 @@ pub(crate) struct Selector {
 pub(crate) enum Action {
     /// Drops the packet.
     Block,
-    /// Requires an SA in transport mode between the same addresses.
+    /// Requires ESP, through a transport-mode SA between the packet's own source and destination
+    /// addresses.
     Esp {
         /// The SA's reqid.
         reqid: u32,
@@ -314,7 +315,8 @@ impl Selector {
             _ => Some((address_at(family, bytes, ADDRESS)?, address_at(family, bytes, 0)?)),
         };
         let selector = Self { direction, between, v6, port: u16_be_at(bytes, 32)? };
-        // A selector that sets any other field is not one of ours.
+        // Encoding the selector again must give the same bytes. Otherwise it uses a field that mesh
+        // never sets, so it belongs to another program.
         (selector.encode() == *bytes).then_some(selector)
     }
 

@@ -68,15 +68,17 @@ const _: () = assert!(ENCRYPTED_VXLAN_PORT == 4790, "RULES hard-codes this port"
 pub struct KernelConfig {
     /// The node's underlay address and ESP port.
     pub local: SocketAddr,
-    /// An existing directory for non-secret state, which a reboot clears (`/run`).
+    /// An existing directory in which state is saved for the next daemon. It gets no secrets. A
+    /// reboot must clear it, as it clears `/run`.
     pub directory: PathBuf,
-    /// A program that runs until it is killed, and its arguments. It holds the socket as its
-    /// standard input while meshd is down. If this is empty, no process holds the socket.
+    /// The command line of a process that keeps the ESP socket open while meshd is down. It gets
+    /// the socket as its standard input, and must run until it is killed. If this is empty, no such
+    /// process is started.
     pub holder: Vec<OsString>,
 }
 
-/// The SAs, policies and socket of a node. All calls must come from the network namespace that it
-/// was opened in.
+/// Manages a node's XFRM SAs and policies, and its ESP socket. Call its methods only from the
+/// network namespace in which it was opened.
 #[derive(Debug)]
 pub struct KernelEncryptor {
     config: KernelConfig,
@@ -124,7 +126,8 @@ pub enum KernelError {
     /// The process that holds the ESP port while meshd is down could not be stopped.
     #[error("cannot stop the process that holds the ESP port: {0}")]
     Holder(io::Error),
-    /// The kernel refused to list its SAs and policies, or to drop cleartext.
+    /// The kernel refused to list its SAs and policies, or to install the policies that drop
+    /// cleartext.
     #[error("XFRM: {0}")]
     Xfrm(#[from] NetlinkError),
     /// The encrypted link could not be removed.
@@ -298,8 +301,9 @@ impl KernelEncryptor {
     /// Returns each SA's latest sequence number, or [`LOST`] if other software removed or changed
     /// the SA.
     ///
-    /// Usually this node notices a lost SA because its probes fail. But its probes never use the
-    /// SAs on which a peer's BPF programs send, so only [`LOST`] tells the keyring about those.
+    /// A lost SA needs new keys. Usually this node notices the loss because its probes to the peer
+    /// fail. But the peer's BPF programs send on separate SAs, which those probes never use.
+    /// [`LOST`] is the only sign that one of these is gone.
     ///
     /// # Errors
     /// Fails if the kernel's state cannot be read.
@@ -405,8 +409,9 @@ fn block_cleartext(socket: &mut Socket, nft: &mut Nft) -> Result<(), KernelError
     Ok(())
 }
 
-/// Removes all our state, starting with the encrypted link: tasks may still send on it, and without
-/// the policies nothing would encrypt those packets.
+/// Removes the VXLAN device of encrypted networks, our SAs and XFRM policies, and the nft table.
+/// The device goes first: tasks may still send on it, and without the policies their packets would
+/// leave unencrypted.
 fn remove_all(socket: &mut Socket, nft: &mut Nft) -> Result<(), KernelError> {
     remove_link().map_err(KernelError::Link)?;
     let observed = observe(socket)?;
@@ -464,7 +469,7 @@ fn describe(op: &Op) -> String {
     }
 }
 
-/// Reports the uplink's sysctls that would let packets bypass the policies.
+/// Returns a message for each sysctl that lets packets on the uplink bypass the XFRM policies.
 fn policy_bypasses(local: IpAddr) -> Vec<String> {
     let links = Socket::route().map_err(NetlinkError::from).and_then(|mut socket| {
         let index = rtnl::addresses(&mut socket)?.into_iter().find(|(_, a)| a.ip() == local);
@@ -517,8 +522,8 @@ fn probe_features(v6: bool) -> Vec<Missing> {
     };
     let between = (end(1), end(2));
     let reqid = plan::reqid(node).unwrap_or_default();
-    // Require both suites, because each peer chooses the suite that it sends with. That also covers
-    // ChaCha20-Poly1305, which a peer's BPF programs always use.
+    // The kernel must support both cipher suites, because each peer chooses the suite that it sends
+    // with. For example, a peer's BPF programs always use ChaCha20-Poly1305.
     for suite in [Suite::Aes256Gcm, Suite::Chacha20Poly1305] {
         let sa = plan::sa(between, reqid, spi, suite, &keys);
         let created = sa.add().map(|request| socket.change(request));

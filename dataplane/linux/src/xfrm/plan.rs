@@ -7,7 +7,8 @@
 //! ```
 //!
 //! Cleartext never passes. The four drop policies exist before the first peer is added and until
-//! the last peer is removed. A peer without keys has no outbound policy that precedes them.
+//! the last peer is removed. A peer without keys has no outbound policy of its own, so packets to
+//! it match a drop policy.
 
 use std::{
     collections::{BTreeMap, BTreeSet},
@@ -53,7 +54,8 @@ fn key(sa: &Sa) -> SaKey {
 /// The observed kernel state.
 #[derive(Debug, Default, Clone)]
 pub(crate) struct Observed {
-    /// ESP SAs in transport mode. The planner ignores any that are foreign.
+    /// The kernel's ESP SAs in transport mode. They include other software's SAs, which the planner
+    /// ignores.
     pub(crate) sas: BTreeMap<SaKey, (Sa, Usage)>,
     /// All policies for UDP to one port, foreign ones too.
     pub(crate) policies: Vec<Policy>,
@@ -76,7 +78,8 @@ impl Observed {
 pub(crate) struct Desired {
     /// The inbound SAs.
     pub(crate) rx: BTreeMap<SaId, Sa>,
-    /// The outbound SAs: only one per peer, because the kernel has no per-queue SAs.
+    /// The outbound SAs, one per peer. Unlike the packet process, XFRM does not use a separate SA
+    /// for each queue.
     pub(crate) tx: BTreeMap<SaId, Sa>,
     pub(crate) policies: BTreeMap<Selector, Policy>,
     /// The peers that get no SAs or policies, each with the reason.
@@ -102,7 +105,8 @@ fn peer_policy(direction: Direction, from: IpAddr, to: IpAddr, reqid: u32, spi: 
     }
 }
 
-/// Builds an SA for our wire format, between two ESP ports.
+/// Builds an SA in mesh's wire format: ESP in UDP, with extended sequence numbers. `from` and `to`
+/// are the two nodes' UDP addresses.
 pub(crate) fn sa(
     (from, to): (SocketAddr, SocketAddr),
     reqid: u32,
@@ -141,9 +145,9 @@ pub(crate) fn desired(local: SocketAddr, tables: &Tables, lost: &BTreeSet<SaId>)
             all.skipped.insert(peer.node, "its number does not fit in 24 bits");
             continue;
         };
-        // The inbound SAs include those on which the peer's BPF programs send. They carry ordinary
-        // ESP and have the peer's reqid, so the same inbound policy covers them. This node never
-        // sends on a BPF SA.
+        // A peer that encrypts in BPF programs uses extra SAs for that, and `inbound` includes
+        // them. They carry ordinary ESP and get the peer's reqid, so one inbound policy covers all
+        // of the peer's SAs. This node encrypts with XFRM, so it needs no outbound BPF SA.
         for rx in peer.inbound().filter(|rx| !lost.contains(&rx.id)) {
             let sa = sa((remote, local), reqid, rx.spi, rx.suite, &rx.keys);
             all.rx.insert(rx.id, sa);
@@ -205,8 +209,8 @@ pub(crate) fn plan(desired: &Desired, observed: &Observed) -> Vec<Op> {
         ops.push(Op::AddSa(*id, sa.clone()));
     }
     ops.extend(set(&mut peer_policies(Direction::Out)));
-    // Delete an old SA only after its policy, because packets that matched the policy may still be
-    // in flight.
+    // Delete obsolete policies first, and obsolete SAs last. Packets that have matched a policy may
+    // still be in flight, and need its SA.
     let mut obsolete: Vec<_> = observed
         .policies
         .iter()

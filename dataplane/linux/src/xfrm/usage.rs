@@ -29,7 +29,7 @@ struct SaSample {
     usage: Usage,
 }
 
-/// The totals of all peers, which are identified by their reqids.
+/// The traffic totals of all peers. A peer is identified by the XFRM `reqid` of its SAs.
 #[derive(Debug, Clone, Default, Serialize, Deserialize)]
 pub(super) struct Totals {
     seen: Vec<SaSample>,
@@ -61,7 +61,8 @@ impl Totals {
         self.seen = seen.collect();
     }
 
-    /// Returns the totals of these peers, and forgets those of all others.
+    /// Returns the total traffic of each of these peers. Discards the saved totals of all other
+    /// peers.
     pub(super) fn for_peers(
         &mut self,
         peers: impl Iterator<Item = NodeNumber>,

@@ -1,5 +1,6 @@
-//! Tests the engine with a very large number of records. It then plans only what changed, and
-//! checks its BPF maps for damage one part at a time.
+//! Tests the data plane engine with thousands of records. At that size it does not compare the
+//! whole state in each reconciliation. It plans only what changed, and checks its BPF maps for
+//! foreign changes a part at a time.
 
 use std::{net::Ipv4Addr, sync::Arc};
 

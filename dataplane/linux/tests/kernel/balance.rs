@@ -134,9 +134,13 @@ fn replies_follow_a_flow_to_another_ingress_node(engine: &Engine) {
     flow.send_reply(engine, TCP_ACK);
 }
 
-/// A client closes a connection, and calls node 2 from the same port. That second flow reaches the
-/// same backend, and takes over the map entry for its replies. When a third flow replaces the
-/// closed one, it must not delete that entry.
+/// A client makes three connections from the same source port:
+///
+/// 1. The first enters at this node, and is closed.
+/// 2. The second enters at node 2 and reaches the same backend. It takes over the first one's map
+///    entry for replies.
+/// 3. The third enters at this node again, and replaces the closed flow. That must not delete the
+///    reply entry, which the second connection still needs.
 fn a_new_flow_keeps_a_reply_entry_that_another_flow_took_over(engine: &Engine) {
     let flow = local_flow("203.0.113.3:4000".parse().unwrap());
     flow.send_request(engine, TCP_SYN);
@@ -151,9 +155,9 @@ fn a_new_flow_keeps_a_reply_entry_that_another_flow_took_over(engine: &Engine) {
     assert_eq!(flow.send(engine, from_task(101), &reply)[30..34], PEER.octets());
 }
 
-/// A client calls 8,000 node addresses from one port, so each flow needs a different translated
-/// source port towards the backend. Each flow is reset at once and must release its port, or later
-/// flows would find none.
+/// A client connects from one source port to 8,000 node addresses, and all flows reach the same
+/// backend. To keep them apart there, each flow gets its own translated source port. Each flow is
+/// reset at once and must release that port, or later flows would find no free one.
 fn flows_that_were_reset_give_up_their_ports(engine: &Engine) {
     let flow = local_flow("203.0.113.2:4000".parse().unwrap());
     for host in 0..if in_vm() { 0 } else { 8000 } {
@@ -311,7 +315,8 @@ impl Run {
                         flow.send_request(engine, TCP_FIN | TCP_ACK);
                     }
                     _ => {
-                        // The client's FIN is lost, and its next SYN ends the flow.
+                        // Only the backend's FIN arrives, as if the client's were lost. The client
+                        // then reuses its port, and that SYN must end the old flow.
                         flow.send_reply(engine, TCP_FIN | TCP_ACK);
                         let earlier = self.flows.swap_remove(at);
                         return self.begin_after(engine, earlier);
@@ -381,8 +386,9 @@ impl Run {
             Algorithm::SourceHash => return by_hash(source_hash(flow.tuple().src)),
             Algorithm::RoundRobin => backends[turn % backends.len()].0,
             Algorithm::Weighted => {
-                // A backend's n-th turn comes at the fraction (n + 1/2) / weight of a round-robin
-                // cycle.
+                // A backend gets `weight` turns per cycle, evenly spaced: turn `n` is due at the
+                // fraction (n + 1/2) / weight of the cycle. Sorting all turns by that fraction
+                // gives the order.
                 let due = |(id, weight): &(u8, u16)| {
                     let (id, weight) = (*id, *weight);
                     (0..weight).map(move |n| ((2 * n + 1) * 60 / weight, id))
@@ -457,7 +463,8 @@ impl Flow {
         assert_eq!(inner[26..30], seen.ip().octets(), "the client of {self:?}");
     }
 
-    /// Sends a packet from the backend, and checks that its source becomes the called address.
+    /// Sends a reply from the backend, and checks that its source is rewritten to the VIP or
+    /// published address that the client connected to.
     fn send_reply(&self, engine: &Engine, flags: u8) {
         let own = SocketAddrV4::new(address(self.backend), 80);
         let frame = |to, from, ends| frame(to, from, ends, self.tcp.then_some(flags), &[]);

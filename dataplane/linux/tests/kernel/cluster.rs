@@ -70,7 +70,8 @@ pub(crate) const NO_RATE_LIMITS: &str = "net.ipv4.icmp_ratelimit=0 net.ipv6.icmp
 pub(crate) struct Mode {
     pub(crate) via_device: bool,
     pub(crate) clsact: bool,
-    /// The node's encrypted link. If any node has one, all networks are encrypted.
+    /// The kind of device that carries the node's encrypted traffic. If any node has such a device,
+    /// the test cluster marks its networks as encrypted.
     pub(crate) encryption: Encryption,
 }
 
@@ -83,7 +84,8 @@ pub(crate) enum Encryption {
     NoneV6,
     /// A TAP device, connected to the TAPs of the other nodes.
     Tap,
-    /// A VXLAN device. A separate route for its port stands in for the kernel's XFRM policies.
+    /// A VXLAN device, as used with kernel encryption. Nothing is really encrypted: instead of XFRM
+    /// policies, a separate route diverts the packets for the device's UDP port.
     Device,
     /// Like `Device`, over IPv6.
     DeviceV6,
@@ -96,7 +98,8 @@ pub(crate) enum Encryption {
 }
 
 impl Encryption {
-    /// Whether there is an encrypted link, which makes all networks encrypted.
+    /// Whether the node has a device for encrypted traffic. If any node has one, the test cluster
+    /// marks its networks as encrypted.
     pub(crate) fn is_enabled(self) -> bool {
         !matches!(self, Self::None | Self::NoneV6)
     }
@@ -185,7 +188,8 @@ impl Cluster {
         cluster
     }
 
-    /// Gives a node its encrypted link. This takes effect in the node's next reconciliation round.
+    /// Sets up the device that carries a node's encrypted traffic, as `encryption` selects. This
+    /// takes effect in the node's next reconciliation round.
     pub(crate) fn set_encryption(&mut self, number: u64, encryption: Encryption) {
         let (name, router) = (self.netns(&format!("n{number}")), self.netns("router"));
         let v6 = tunnel_end(number, encryption).is_ipv6();
@@ -277,7 +281,8 @@ impl Cluster {
         &mut self.records
     }
 
-    /// The records localized for one node, as its daemon would pass them to its engine.
+    /// The records as one node's daemon would pass them to its engine, with addresses adjusted for
+    /// NAT by `RecordSet::localize`.
     fn records_of(&self, number: u64) -> Arc<RecordSet> {
         let mut records = self.records.clone();
         records.localize(node(number), &BTreeSet::new());
@@ -294,7 +299,7 @@ impl Cluster {
         if self.end(1).is_ipv6() { ROUTER6.into() } else { ROUTER.into() }
     }
 
-    /// The simulated connection between the encrypted links.
+    /// The simulated wire that carries encrypted networks' traffic between the nodes.
     pub(crate) fn encrypted_wire(&self) -> &EncryptedWire {
         self.wire.as_ref().expect("an encrypted cluster")
     }
@@ -343,8 +348,9 @@ impl Cluster {
             node: node(number),
             vtep,
             uplink: None,
-            // In these modes a second link stands in for the kernel's encryption. Publish on the
-            // uplink only, so that no BPF program is attached to that link.
+            // These modes imitate the kernel's encryption by routing tunnel packets over a second
+            // interface. Publish ports on the uplink only, so that no BPF program is attached to
+            // that second interface.
             publish_on: match mode.encryption {
                 Encryption::Device | Encryption::DeviceV6 => PublishOn::Uplink,
                 _ => PublishOn::All,
@@ -514,8 +520,8 @@ impl Cluster {
                 address: interface.address.ip(),
                 address6: interface.address6.map(|address| address.ip()),
                 bindings: Default::default(),
-                // Bit 48 keeps task ids apart from service ids, since equal ids would give the same
-                // policy identity.
+                // Set bit 48 so that no task's id equals a service's id. Network policy would treat
+                // two such workloads as the same one.
                 task: TaskId::from_bits(1 << 48 | u128::from(interface.endpoint.get())),
                 task_name: name.to_owned(),
                 service,
@@ -582,7 +588,8 @@ impl Cluster {
         }
     }
 
-    /// Makes `port` the node's only ephemeral port, to simulate the kernel picking a published one.
+    /// Makes `port` the node's only ephemeral port. A test can thus give an outgoing connection a
+    /// source port that equals a published port.
     pub(crate) fn force_ephemeral_port(&self, number: u64, port: u16) {
         let range = format!("net.ipv4.ip_local_port_range='{port} {port}'");
         ip(&format!("netns exec {} sysctl -qw {range}", self.netns(&format!("n{number}"))));

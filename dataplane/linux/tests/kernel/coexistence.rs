@@ -20,9 +20,11 @@ use crate::{
 /// The address of an external host that is connected only to the nodes' second interface, `up1`.
 const SIDE: Ipv4Addr = Ipv4Addr::new(203, 0, 113, 99);
 
-/// Returns a cluster name and a mode for each way of attaching BPF programs: the kernel's default,
-/// and clsact. Virtual machines are slow, so they test only the default. That still covers clsact,
-/// on Linux 6.1.
+/// Returns a cluster name and a mode for each way of attaching BPF programs: the default (tcx where
+/// available), and clsact filters.
+///
+/// Virtual machines are slow, so they test only the default. One that runs Linux 6.1 has no tcx,
+/// and so covers clsact.
 fn attach_modes(test: &str) -> impl Iterator<Item = (String, Mode)> {
     let clsact = (format!("{test}-cls"), Mode { clsact: true, ..Mode::default() });
     [(test.to_owned(), Mode::default())].into_iter().chain((!in_vm()).then_some(clsact))
@@ -77,7 +79,8 @@ fn answers_to_published_ports_arrive() {
         for node in [1, 2] {
             cluster.force_ephemeral_port(node, 8080);
         }
-        // One server uses an ordinary port. The other uses the client's own port number, as in NTP.
+        // Start two external servers. Port 53 is the ordinary case. Port 8080 makes the source and
+        // destination ports of a node's request equal, as in NTP.
         let _servers = [53, 8080].map(|port| Server::start("outside", &outside, port));
         for (from, own, expected) in
             [("n1", 0, (vtep(1), 8080)), ("c", 8081, (vtep(1), 8081)), ("n2", 0, (vtep(2), 8080))]
@@ -106,9 +109,10 @@ fn answers_to_published_ports_arrive() {
     }
 }
 
-/// The BPF programs mark their own packets in `tc_index`, so that the uplink's egress program can
-/// skip them. A task can set the same mark, and it survives the veth. The egress program must still
-/// track the task's packet, or the reply would go to the published port instead.
+/// The uplink's egress program tracks outgoing connections whose source port is also a published
+/// port, so that their replies do not go to the service. It skips packets that our BPF programs
+/// have marked in `tc_index`. A task can forge that mark, and it survives the veth, but the task's
+/// connection must still be tracked.
 #[test]
 fn a_mark_from_elsewhere_does_not_count() {
     let mut cluster = Cluster::new("mark", &[Mode::default()]);
@@ -116,7 +120,8 @@ fn a_mark_from_elsewhere_does_not_count() {
     cluster.add_task("c", 1, 3, false);
     cluster.settle();
     let task = cluster.netns("c");
-    // Forge the mark with a match-all filter: its class id becomes the packet's `tc_index`.
+    // Make the task forge the `tc_index` value with which the BPF programs mark their own packets.
+    // This filter matches every packet and sets `tc_index` to its class id.
     sh(&format!(
         "tc -n {task} qdisc add dev gw0 clsact &&
          tc -n {task} filter add dev gw0 egress bpf bytecode '1,6 0 0 4294967295,' classid :6d65"
@@ -127,7 +132,9 @@ fn a_mark_from_elsewhere_does_not_count() {
     assert_eq!(cluster.counted(1, Counter::HostAnswer), 1);
 }
 
-/// An outgoing connection survives the publishing of its source port, even if the peer sends first.
+/// The host has an outgoing connection from port 9000, and then a service publishes that port. The
+/// connection must survive, even if its next packet comes from the peer and so looks like traffic
+/// for the service.
 #[test]
 fn publishing_a_port_cuts_no_connection_from_it() {
     let mut cluster = Cluster::new("publish", &[Mode::default()]);
@@ -216,7 +223,8 @@ fn links_without_ethernet_have_the_published_ports() {
         }
         assert_eq!(seen.len(), 2, "{seen:?}");
         Connection::open(&side, own, 8080).unwrap().exchange(1_000_000).unwrap();
-        // The node's own request from a published port gets its reply on this link too.
+        // The node sends a request whose source port happens to be the published port 8080. The
+        // reply must reach the node's socket, not the service.
         let _server = Server::start("side", &side, 53);
         cluster.force_ephemeral_port(1, 8080);
         let requester = udp_from(&node, 0, client, 53);
@@ -231,8 +239,8 @@ fn tasks_are_answered_by_links_without_an_address() {
     let mut cluster = Cluster::new("nameless", &[Mode::default()]);
     cluster.add_task("c", 1, 3, false);
     let (node, side) = (cluster.netns("n1"), cluster.second_link());
-    // Make the only route to the neighbouring host use a link without an address, with the uplink's
-    // address as the source.
+    // Remove the address of `up1`, which is the only interface that reaches the host `SIDE`. The
+    // route to `SIDE` then takes its source address from the uplink.
     ip(&format!("-n {node} addr flush dev up1"));
     ip(&format!("-n {node} route add {SIDE}/32 dev up1 src {}", vtep(1)));
     ip(&format!("-n {side} route add {}/32 dev up1", vtep(1)));

@@ -32,8 +32,8 @@ const A: u8 = 1;
 const C: u8 = 3;
 const D: u8 = 4;
 
-/// The backend task and the port on which a [`Pair`] runs its server. The port is published as
-/// [`PUBLISHED`].
+/// The task and the port where the server of a UDP client-server [`Pair`] listens. The service
+/// publishes that port as [`PUBLISHED`].
 const BACKEND: (&str, u16) = ("a", 82);
 const PUBLISHED: u16 = 8082;
 /// The port of a server outside the cluster, in the namespace `client`.

@@ -171,8 +171,11 @@ impl Shared {
     }
 }
 
-/// Marks a routing mesh frame as relayed if node `from` is not the node that the client called. The
-/// packet process does the same after decrypting.
+/// Imitates what the packet process does after it decrypts a frame from node `from`.
+///
+/// A routing mesh frame's source MAC names the node that the client called. If another node sent
+/// the frame, it has already been passed on once. It is then marked `MESH_RELAYED`, so that it is
+/// not passed on again.
 fn open(from: u64, frame: &mut [u8]) {
     if frame[0] == MESH_FORWARD && number_of(&frame[6..12]) != from {
         frame[0] = MESH_RELAYED;
@@ -283,8 +286,8 @@ fn clear_frames(name: &str, encryption: Encryption) {
     let router = cluster.netns("router");
     let [end1, end2, end3] = [1, 2, 3].map(|number| cluster.end(number));
     let router_address = cluster.router_end();
-    // Unencrypted frames are dropped even from the source task's own node, which could send the
-    // same frame encrypted.
+    // Unencrypted frames must be dropped, whoever sends them. That includes the node of the frame's
+    // source task, although the same frame would be accepted from it if it were encrypted.
     for (forged, netns, from, counter) in [
         (good, &n3, end3, Counter::DropClear),
         (good, &n2, end2, Counter::DropClear),
@@ -304,8 +307,9 @@ fn clear_frames(name: &str, encryption: Encryption) {
         let what = format!("{forged:?} from {from} counts as {}", counter.name());
         eventually(&what, || cluster.counted(1, counter) == before + 1);
         if encryption != Encryption::Tap {
-            // Skip the check of port 4790. Without a TAP, the test routes that port separately to
-            // simulate XFRM, so the packet would count as encrypted.
+            // Do not send cleartext to port 4790, the VXLAN port inside ESP. Without a TAP, the
+            // test simulates XFRM with a separate route for that port, so the forged packet would
+            // pass as encrypted.
             continue;
         }
         // Cleartext to port 4790, which is only used inside ESP, must be dropped too.
@@ -327,7 +331,8 @@ fn clear_frames(name: &str, encryption: Encryption) {
     drop(server);
 }
 
-/// Cleartext is dropped even before there is a peer or a second endpoint, and while no daemon runs.
+/// Cleartext packets for an encrypted network must be dropped, even if the node has no peer yet and
+/// the network has only one endpoint. They must also be dropped while no daemon runs.
 #[test]
 fn cleartext_is_dropped_without_peers_or_a_daemon() {
     Node::new("alone").inside(async |sandbox| {
@@ -385,8 +390,8 @@ fn cleartext_is_dropped_without_peers_or_a_daemon() {
     });
 }
 
-/// Without an encrypted link, no packet of an encrypted network leaves the node. Local traffic
-/// continues.
+/// A node loses the interface that carries its encrypted traffic. No packet of an encrypted network
+/// may then leave the node, but traffic between its own tasks must continue.
 #[test]
 fn without_a_link_nothing_leaves() {
     let mut cluster = cluster("no-esp", [TAPS; 3]);
@@ -462,7 +467,8 @@ fn a_device_without_policies_passes_nothing() {
     }
 }
 
-/// Even a decrypted frame must be dropped if it does not match the known endpoints.
+/// The BPF programs must validate a frame even after it was decrypted. They must drop it if it is
+/// malformed, or if its addresses do not match the known endpoints.
 #[test]
 fn forged_frames_of_the_link() {
     let cluster = cluster("forged", [TAPS; 3]);
@@ -610,7 +616,8 @@ fn probes_inside() {
     }
 }
 
-/// If the path MTU is below the link's, both tasks and external clients learn the lower value.
+/// The path MTU between two nodes is below the MTU of their interfaces. Both tasks and external
+/// clients must learn the lower value.
 #[test]
 fn a_low_path_mtu_is_reported() {
     low_path_mtu("lowmtu", Encryption::Tap);
@@ -646,8 +653,8 @@ fn low_path_mtu(name: &str, encryption: Encryption) {
         // Bulk TCP must work in both directions, because the server learns the path MTU too.
         Connection::open(netns, to, port).unwrap().exchange(300_000).unwrap();
     }
-    // This checks only nodes with a TAP, since a VXLAN device's packets do not cross the simulated
-    // wire.
+    // No frame may exceed the path MTU plus the Ethernet header. This measures only the frames that
+    // the test carries between TAPs, so it checks nothing on nodes that use a VXLAN device.
     assert!(cluster.encrypted_wire().longest() <= 1314, "{}", cluster.encrypted_wire().longest());
     // Node 2's path MTU was not lowered, so its task can still send full-size packets.
     ping(&cluster.task("b").netns, &a.address.to_string());
@@ -675,7 +682,8 @@ fn links_have_their_sizes() {
             let size = Mtu::new(1408).unwrap().gso_inside_esp();
             assert!(output.contains(&format!("gso_max_size {size} ")), "{output}");
         }
-        // A node-local `gw0` is on no encrypted network, so it keeps the default GSO size.
+        // This gateway interface (`gw0`) is on a network of this node alone, which is not
+        // encrypted. It must keep the default GSO size.
         let local = host_name(endpoint(103));
         let output = ip(&format!("-n {} -d -o link show {local}", cluster.netns("n1")));
         assert!(output.contains("gso_max_size 65536 "), "{output}");

@@ -166,9 +166,9 @@ fn corruption_heals() {
     });
 }
 
-/// Moves the pin of the uplink's BPF link elsewhere, which leaves our program attached by a stray
-/// link. The engine must detach it, even after a restart. Otherwise the old program would run
-/// instead of the current one.
+/// Moves the pin of the uplink's `bpf_link` elsewhere, so that our program stays attached but the
+/// engine no longer finds its pin. The engine must detach this stray copy, even after a restart.
+/// Otherwise the copy would run instead of the current program.
 #[test]
 fn copies_of_programs_are_removed() {
     run("copies", async |net| {
@@ -206,8 +206,8 @@ fn copies_of_programs_are_removed() {
     });
 }
 
-/// Earlier releases pinned the BPF link on each task's veth. This test plants such a pin, but
-/// points it at the uplink's BPF link. The engine must remove the pin.
+/// Earlier releases pinned a `bpf_link` for each task's veth. This test creates a pin with such a
+/// name, but points it at the uplink's `bpf_link`. The engine must remove the pin.
 #[test]
 fn a_wrong_task_pin_is_removed() {
     run("pinned", async |net| {
@@ -318,7 +318,8 @@ fn published_ports_are_reserved() {
         assert_eq!(list(), "40004-40007,50000-50002");
         let report = engine.round().await;
         assert!(report.applied.is_empty(), "not stable: {:#?}", report.applied);
-        // A new daemon knows which ports are ours, and restores any that someone removed.
+        // A restarted daemon must still tell its own port reservations from the host's, and release
+        // only its own. It must also restore a reservation of its own that someone has removed.
         drop(engine);
         let mut engine = open();
         engine.set_records(publish(&[40006]));
@@ -327,7 +328,8 @@ fn published_ports_are_reserved() {
         sh(&format!("echo 50000 > {LIST}"));
         assert_eq!(engine.round().await.healed, 1);
         assert_eq!(list(), "40006,50000");
-        // Some ephemeral ports stay free for the host, also after its range shrinks.
+        // Publish ports that cover nearly the whole ephemeral range. The engine must leave some of
+        // them unreserved for the host's outgoing connections, even after that range shrinks.
         let many: Vec<u16> = (39_999..50_000).collect();
         engine.set_records(publish(&many));
         assert_converged(&engine.round().await);
@@ -337,7 +339,8 @@ fn published_ports_are_reserved() {
         drop(engine);
         mesh_linux::leave_free_ports(&net.pins);
         assert_eq!(list(), "44000-45499,50000");
-        // With this many ranges, the list is longer than the kernel accepts in one write.
+        // Publish every other port, so that no two merge into a range. The list of reserved ports
+        // is then longer than the kernel accepts in one write, but must still be set in full.
         range("30000 65535");
         let mut engine = open();
         let odd: Vec<u16> = (30_001..50_000).step_by(2).collect();
@@ -377,8 +380,9 @@ fn a_restart_cuts_nothing() {
         engine.set_records(net.records());
         let report = engine.round().await;
         assert_converged(&report);
-        // A restart may replace only the BPF programs and the nftables table. The table is
-        // rewritten because a new engine has no earlier listing to compare it with.
+        // A restart may replace only the BPF programs and the nftables table. The engine detects
+        // changes to that table by comparing it with an earlier listing. A new engine has no such
+        // listing, so it rewrites the table.
         let others: Vec<_> = report
             .applied
             .iter()
@@ -424,8 +428,9 @@ fn a_namespace_that_ends_is_reported() {
     });
 }
 
-/// A link may have the older `ingress` queueing discipline, for example to limit incoming traffic.
-/// It has no egress side, so our egress program would replace our ingress program.
+/// The uplink may already have an `ingress` qdisc instead of `clsact`, for example to limit
+/// incoming traffic. That qdisc has no egress hook, so attaching our egress program would replace
+/// our ingress program. The engine must leave the egress program out.
 #[test]
 fn an_ingress_qdisc_gets_no_egress_program() {
     run("ingress", async |net| {
@@ -440,7 +445,8 @@ fn an_ingress_qdisc_gets_no_egress_program() {
     });
 }
 
-/// Kernels before 6.6 use clsact filters, which a restart replaces in place.
+/// Kernels before 6.6 lack tcx, so the BPF programs are attached as clsact filters. A restart must
+/// replace each filter rather than add a second one, and a deleted filter must be restored.
 #[test]
 fn clsact_filters_work_without_tcx() {
     run("clsact", async |net| {
@@ -527,8 +533,8 @@ fn the_way_out_is_masqueraded() {
     });
 }
 
-/// Replies from a task's address on the `ingress` network leave by `gw0`, even if the client's
-/// address lies in the overlay's subnet.
+/// A task's replies to clients of a published port come from its address on the `ingress` network.
+/// They must leave by `gw0`, even if the client's address lies in the subnet of the task's `eth0`.
 #[test]
 fn replies_of_published_ports_have_their_own_route() {
     run("reply", async |net| {
@@ -545,8 +551,8 @@ fn replies_of_published_ports_have_their_own_route() {
         engine.attach(&a, &[net.eth0(1), gw0.clone()]).await.unwrap();
         assert!(leaves_by("from 10.255.0.2", "gw0"));
         assert!(leaves_by("from 10.0.0.1", "eth0") && leaves_by("", "eth0"));
-        // Replies must go via the gateway even if the client's address lies in the subnet of
-        // `ingress`.
+        // Replies from the task's ingress address must go via the gateway, even if the client's
+        // address happens to lie in the ingress network's subnet.
         let route_get = |to: &str| format!("ip -n {name} route get {to} from 10.255.0.2");
         assert_eq!(count(&route_get("10.255.0.77"), "via 10.255.0.254"), 1);
         // Links that the task creates itself, for example for nested containers, keep their routes.
@@ -562,8 +568,9 @@ fn replies_of_published_ports_have_their_own_route() {
             assert!(leaves_by("from 10.255.0.2", "gw0"), "after `{damage}`");
             assert_eq!(engine.round().await.applied, [""; 0], "after `{damage}`");
         }
-        // A namespace attached through CNI can lose its published ports or its interfaces and live
-        // on. In both cases our routing rules must be removed.
+        // A namespace that is attached through CNI may keep running after it loses its published
+        // ports, or after it is detached. In both cases the engine must remove its routing rules
+        // from the namespace.
         engine.attach(&a, &[net.eth0(1), net.gw0(3)]).await.unwrap();
         assert_eq!(rules(), 0);
         let lease = engine.attach(&a, &[net.eth0(1), gw0]).await.unwrap();
@@ -595,8 +602,9 @@ fn a_gateway_with_another_name_is_also_gw0() {
 /// damaged at once, one round must still repair them all.
 #[test]
 fn many_namespaces_heal_at_once() {
-    // The engine pauses between periodic rounds for one second per 50 tasks. Two seconds outlast a
-    // round even on a busy machine, so the test can see `is_round_due` return false.
+    // The engine's pause between periodic reconciliation rounds is one second per 50 tasks, so 100
+    // tasks give two seconds. That is longer than a round takes even on a busy machine, so the test
+    // can see `is_round_due` return false.
     const TASKS: u64 = 100;
     run("many", async |net| {
         let mut engine = net.engine();
@@ -605,13 +613,15 @@ fn many_namespaces_heal_at_once() {
             .map(|id| (net.task(&format!("t{id}")), vec![net.eth0(id), net.gw0(100 + id)]))
             .collect();
         assert!(engine.attach_all(&wanted).await.iter().all(Result::is_ok));
-        // These rounds reread a few namespaces each, and must find nothing to change.
+        // Each reconciliation round rereads only a few of the tasks' namespaces. Nothing is damaged
+        // yet, so these rounds must change nothing.
         for _ in 0..4 {
             let report = engine.round().await;
             assert_converged(&report);
             assert!(report.applied.is_empty(), "not stable: {:#?}", report.applied);
         }
-        // Wait for the notifications to stop: the kernel may still be configuring IPv6 addresses.
+        // The kernel may still be configuring IPv6 addresses, and each netlink notification makes a
+        // reconciliation round due. Run rounds until the notifications stop.
         let deadline = Instant::now() + timeout();
         while engine.is_round_due() {
             assert!(Instant::now() < deadline, "rounds are due though nothing happens");
@@ -764,9 +774,9 @@ fn old_flows_are_collected() {
         let mut engine = net.engine();
         // `collect_flows` takes the time as an argument, so the test can invent one.
         let now = 1u64 << 50;
-        // Build the entries from bytes. `FlowKey` has the protocol at offset 40, and the kind
-        // (routing mesh) at 41. `FlowValue` has the time at 32, and the state at 44 (replied, with
-        // no entry for the other direction).
+        // Build the flow entries from raw bytes. The key has the protocol (UDP) at offset 40 and
+        // the kind (routing mesh) at 41. The value has the time of last use at 32 and the state at
+        // 44. State 17 means that a reply was seen, and that the other direction has no entry.
         for (client, last) in [(1u8, 0), (2, now), (3, 0), (4, now)] {
             let mut key = vec![0; 44];
             (key[0], key[40], key[41]) = (client, 17, 3);
@@ -784,7 +794,8 @@ fn old_flows_are_collected() {
     });
 }
 
-/// Unmet requirements are reported before anything is changed.
+/// If the pin directory is not on a bpffs, `Engine::open` must fail with the remedy, and must not
+/// create the directory.
 #[test]
 fn a_missing_bpffs_is_reported() {
     run("missing", async |net| {

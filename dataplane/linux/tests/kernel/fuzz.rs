@@ -27,8 +27,9 @@ use crate::{
     random::{Random, seed},
 };
 
-/// `TC_ACT_UNSPEC`, which tcx calls "next". `TC_ACT_OK` would hide packets from the filters behind
-/// ours, so it is not a valid action.
+/// `TC_ACT_UNSPEC` (`TCX_NEXT`), which our programs return to let a packet through. They must never
+/// return `TC_ACT_OK`, because other software's tc filters that run after ours would not see the
+/// packet.
 pub(crate) const PASS: i32 = -1;
 pub(crate) const SHOT: i32 = 2;
 pub(crate) const STOLEN: i32 = 4;
@@ -112,9 +113,10 @@ struct Fuzzer<'a> {
 
 impl Fuzzer<'_> {
     fn run(&mut self, hook: Hook, link: u32, frame: &[u8]) -> Result<(), String> {
-        // Skip the MAC kinds that mark frames which the BPF programs send to their own node.
-        // `from_vxlan` trusts such a frame if it has no tunnel key. A real frame from another host
-        // always has a tunnel key, but `BPF_PROG_TEST_RUN` sets none.
+        // Skip frames whose first MAC byte marks them as internal, meaning that a BPF program sent
+        // them to its own node. `from_vxlan` trusts such a frame if it has no tunnel key, because
+        // frames from other hosts always have one. `BPF_PROG_TEST_RUN` sets no tunnel key, so it
+        // would be testing an input that no other host can send.
         let is_own = matches!(frame.first(), Some(&(mac::REPLAY | mac::REMAINDER | mac::DETOUR)));
         if hook == Hook::FromVxlan && is_own {
             return Ok(());
@@ -128,7 +130,8 @@ impl Fuzzer<'_> {
             action => action.map_err(|error| error.to_string())?,
         };
         let before = std::mem::replace(&mut self.counters, self.engine.counters());
-        // The counters also include other packets, such as the kernel's neighbour discovery.
+        // Unrelated packets, such as the kernel's neighbour discovery, also raise counters. So the
+        // check below must tolerate extra increases, and is exact only about drops.
         let counted = increases(&before, &self.counters);
         let has = |counter| counted.iter().any(|(it, _)| *it == counter);
         let drops: Vec<_> = counted.iter().copied().filter(|(it, _)| it.is_drop()).collect();
@@ -141,8 +144,8 @@ impl Fuzzer<'_> {
                 true
             }
             (PASS | REDIRECT, []) | (SHOT, [(_, 1)]) => true,
-            // A fragment that cannot be stored counts as a drop, but is still passed to the host's
-            // stack.
+            // A fragment that arrives before its packet's first fragment is normally stored. If
+            // that fails, it counts as a drop, but is still passed to the host's stack.
             (PASS, [(Counter::DropFragment, 1)]) => true,
             (SHOT, []) => has(Counter::NeighbourIgnored),
             (REDIRECT, [(reason, 1)]) => ANSWERED.contains(reason),
@@ -238,7 +241,8 @@ impl Random {
         }
     }
 
-    /// Builds a packet from the endpoint `from`. It is usually valid, but occasionally not.
+    /// Builds a random packet from the endpoint `from`. Most are valid, but some have a wrong
+    /// field, such as a spoofed source address.
     fn forged(&mut self, from: u8) -> Forged {
         let near = self.pick(&[1, 2, 3, 9]);
         let (vni, net) = match from {
@@ -306,8 +310,9 @@ impl Random {
         self.vary(frame)
     }
 
-    /// Builds a frame as the packet process would deliver it after decryption. Some routing mesh
-    /// frames get the MAC kind `MESH_RELAYED`.
+    /// Builds a frame as the packet process would deliver it after decryption. Half of the routing
+    /// mesh frames get `MESH_RELAYED` as their first MAC byte, which says that their sender is not
+    /// the ingress node.
     fn decrypted(&mut self) -> Vec<u8> {
         let mut frame = self.inner();
         if frame[0] == 6 && self.below(2) == 0 {
@@ -357,8 +362,9 @@ impl Random {
                     frame[..6].copy_from_slice(&GATEWAY);
                 }
                 if id == 103 {
-                    // Endpoint 103 is a node-local `gw0`, so its source address is not in the
-                    // `ingress` subnet.
+                    // Endpoint 103 is a gateway interface (`gw0`) with a node-local address. Use
+                    // that as the source, instead of the `ingress` subnet address that `forged`
+                    // chose.
                     frame[26..30].copy_from_slice(&[172, 30, 0, 3]);
                 }
                 self.vary(frame)
@@ -393,8 +399,8 @@ impl Random {
         }
         if self.below(4) == 0 {
             let number = self.pick(&[FRAGMENT, FRAGMENT, HOP_BY_HOP, DESTINATION_OPTIONS]);
-            // If this is a fragment header, its offset and flag make the packet the only, first,
-            // middle or last fragment.
+            // Insert the extension header. In a fragment header, the random byte sets the offset
+            // and the M flag, which makes the packet an atomic, first, middle or last fragment.
             rest.splice(0..0, [next, 0, 0, self.pick(&[0, 1, 73, 72]), 0, 0, 0, 0]);
             next = number;
         }

@@ -150,8 +150,8 @@ fn agreement(cluster: &mut Cluster) {
         let (one, other) = (at(1), at(2));
         assert!(one == other && one != "b", "{one} and {other} for port {own}");
     }
-    // IPVS fills its hash table in the order of the servers, so both nodes must list them in the
-    // same order.
+    // IPVS's hash table depends on the order in which the backends were added. So the two nodes
+    // choose the same backends only if they list them in the same order.
     let order =
         |node| listed(cluster, node, "--nosort").into_iter().skip(1).map(|it| it[1].clone());
     assert!(order(1).eq(order(2)));
@@ -222,14 +222,16 @@ fn restart(cluster: &mut Cluster) {
     cluster.restart(1);
     cluster.engine(1).set_balancer(Balancer::Ipvs);
     let mut applied = cluster.round(1).applied;
-    // Ignore the BPF programs and the nftables table, which every new engine replaces.
+    // The restart must change nothing in the kernel, except for the BPF programs and the nftables
+    // table, which every restart replaces.
     applied.retain(|what| !what.contains("program") && !what.contains("nft table"));
     assert_eq!(applied, [""; 0]);
     assert!(requests.stop() > 0);
 }
 
-/// Switches the balancer to eBPF and back to IPVS. In between, the test creates a namespace with
-/// the name that IPVS uses, and the engine must not adopt it.
+/// Switches the balancer to eBPF and back to IPVS. In between, the test creates a foreign network
+/// namespace with the name of the node's IPVS namespace. The data plane must leave it alone, and
+/// use IPVS again only once it is removed.
 fn switch_balancer(cluster: &mut Cluster) {
     let (client, lb) = (cluster.netns("client"), lb(cluster, 1));
     cluster.engine(1).set_balancer(Balancer::Ebpf);

@@ -325,8 +325,9 @@ fn published_ports_answer_where_they_are_bound() {
                 Connection::open(from, to, 8080).unwrap().exchange(100_000).unwrap();
                 exchange_udp(&udp(from, to, 8080), 4000).unwrap();
             }
-            // This client is in the subnet of the server's other interface. Only TCP is tried,
-            // because an unbound UDP socket would answer from that interface's address.
+            // The server has two interfaces, and this client is in the subnet of the one that the
+            // port is not published to. Test only TCP: the server's wildcard UDP socket would reply
+            // from that interface's address, not from the address that received the request.
             request_tcp(&peer.name, at(BACK, 1), 8080);
             assert!(Connection::open(&world, at(WIRE, 1), 8081).is_err());
             assert!(Connection::open(&world, at(WIRE, 1), 8082).is_err());
@@ -363,8 +364,9 @@ fn a_connection_outlives_a_join_and_a_leave() {
         for (config, records, tunnels) in [(member, cluster, 1), (alone, RecordSet::default(), 0)] {
             machine.reopen(config, records).await;
             assert_eq!(count("ip -o link", "mesh-vxlan"), tunnels);
-            // Joining or leaving changes the node's number. Let the server send first, while the
-            // flow entry still has the old number.
+            // Joining or leaving changes the node's number, and the open connection must survive
+            // that. The server sends first, so that its packet meets a flow entry that still has
+            // the old number.
             server.write_all(b"?").unwrap();
             client.read_exact(&mut [0]).unwrap();
             client.write_all(b"!").unwrap();

@@ -38,10 +38,12 @@ use crate::{
 /// The number of idle entries in the old flow table. It is large enough that copying them takes
 /// several migration steps.
 const IDLE_FLOWS: u16 = 1500;
-/// The IP protocol of the idle flow entries. No packet of the test uses it.
+/// The IP protocol number of the filler entries in the old flow table. No packet of the test uses
+/// it, so these entries stay idle.
 const IDLE: u8 = 253;
 const PROTOCOL_AT: usize = std::mem::offset_of!(FlowKey, protocol);
-/// Maps that have a new version, with the size of their values in releases 1 and 2.
+/// The BPF maps whose values have grown since releases 1 and 2, each with its old value size in
+/// bytes.
 const RELEASED: [(&str, usize); 4] =
     [(map::ENDPOINTS, 72), (map::PORTS, 40), (map::SERVICES, 32), (map::ADDRESSES, 16)];
 
@@ -83,7 +85,8 @@ pub(crate) fn pin_map(path: &Path, layout: [u32; 5]) {
     bpf(OBJ_PIN, &[address as u32, (address >> 32) as u32, map.as_raw_fd() as u32]);
 }
 
-/// Replaces a hash map's pin with one of version 2, whose values have only `len` bytes.
+/// Makes a pinned hash map look as if an older release had created it. Moves its entries to a new
+/// map that is pinned as version 2, and truncates each value to `len` bytes.
 fn downgrade(net: &Node, name: &str, len: usize) {
     const HASH: u32 = 1;
     let (path, (key_len, _)) = (pin(&net.pins, 2, name), net.map(name).sizes());
@@ -95,7 +98,8 @@ fn downgrade(net: &Node, name: &str, len: usize) {
     fs::remove_file(pin(&net.pins, map::version(name), name)).unwrap();
 }
 
-/// Pins the flow tables of releases 1 and 2, with [`IDLE_FLOWS`] entries.
+/// Creates and pins flow tables in the layout that releases 1 and 2 used, and fills the old `FLOWS`
+/// with [`IDLE_FLOWS`] entries.
 fn pin_old_tables(pins: &Path) {
     let mut loader = small_loader();
     for (old, name) in [(OLD_FLOWS, map::FLOWS), (OLD_FLOWS_NEW, map::FLOWS_NEW)] {
@@ -208,8 +212,8 @@ fn flows_survive_a_migration_and_restarts_during_it() {
     let mut idle = idle_flows(&old);
     idle.values_mut().for_each(|value| value.resize(size_of::<Flow>(), 0));
 
-    // Until the first `Engine::round`, all flows must stay in the old flow maps, where an earlier
-    // release's BPF programs look for them.
+    // A restart alone must not begin the migration. Until the first `Engine::round`, all flows must
+    // stay in the old flow maps, where an earlier release's BPF programs look for them.
     cluster.restart(1);
     assert!(cluster.drive(1, |engine| block_on(engine.follow())).is_converged());
     let (load, mut flows) = (Load::start(calls.clone()), OpenFlows::default());
@@ -255,8 +259,9 @@ fn flows_survive_a_migration_and_restarts_during_it() {
     // Copying the old table must not have recreated the entry of a closed connection.
     let is_tcp = |key: &Vec<u8>| i32::from(key[PROTOCOL_AT]) == libc::IPPROTO_TCP;
     eventually("all connections to be closed", || !entries(&new).keys().any(is_tcp));
-    // The last flows began after the migration, so their entries must have a start time. That shows
-    // that the normal BPF programs have replaced the migrating ones.
+    // Check that the normal BPF programs have replaced the variant that runs during the migration.
+    // That variant does not preserve flows' start times. The last flows began after the migration,
+    // so they must have one.
     let started = |value: &Vec<u8>| value[size_of::<FlowValue>()..][..8] != [0; 8];
     assert!(entries(&new).values().any(started));
 }

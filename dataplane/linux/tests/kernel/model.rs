@@ -38,7 +38,7 @@ const PIECE: usize = 32;
 enum Entrance {
     /// The veth of the task that sends the frame.
     Task,
-    /// The uplink, from a client. The frame's MACs are ignored.
+    /// The packet arrives on the uplink from an external client. The MACs in `Frame` are ignored.
     Uplink,
     /// The uplink, in a tunnel packet from node 2.
     Tunnel,
@@ -55,7 +55,7 @@ struct Frame {
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 enum Part {
     Whole,
-    /// The fragment with this number, sent after all earlier fragments.
+    /// One fragment of the packet, by its position. All earlier fragments have been sent before it.
     Fragment(usize),
     /// The second fragment, without the first.
     Orphan,
@@ -91,7 +91,8 @@ struct Model {
 }
 
 impl Model {
-    /// Lists the acceptable outcomes for one part of a frame.
+    /// Lists the acceptable outcomes of sending `frame`. `part` says whether it is sent whole,
+    /// truncated or as one fragment.
     fn outcomes(&mut self, entrance: Entrance, frame: &Frame, part: Part) -> Vec<Outcome> {
         let whole = self.decide(entrance, frame.clone());
         let malformed = Outcome::Dropped(Counter::DropMalformed);
@@ -108,8 +109,9 @@ impl Model {
             }
             (Part::Orphan, Entrance::Uplink) => vec![Outcome::HeldAndPassed],
             (Part::Orphan, Entrance::Task) if frame.to == GATEWAY => vec![Outcome::Held],
-            // The program may forward the fragment or keep it waiting: only the first fragment
-            // shows whether it is a reply whose source must become a VIP.
+            // This fragment arrives without its packet's first fragment. The BPF program may
+            // forward it or hold it back: only the first fragment shows whether the packet is a
+            // reply whose source must be rewritten to a VIP.
             (Part::Orphan, Entrance::Task) => vec![whole, Outcome::Held],
             (Part::Whole | Part::Fragment(_), _) => vec![whole],
         }
@@ -182,7 +184,8 @@ impl Model {
     }
 }
 
-/// Generates a valid packet that begins a flow from this port.
+/// Generates a random valid packet that opens a flow from the source port `port`. Also returns
+/// where the packet enters the node.
 fn request(random: &mut Random, port: u16) -> (Entrance, Frame) {
     let family = random.pick(&Family::BOTH);
     let (client, task) = (family.client(), |mac: Mac| family.task(mac.1));

@@ -51,7 +51,8 @@ fn ingress_nodes_with_the_same_private_address_are_distinguished() {
         cluster.settle();
         let _web = Server::start("a", &cluster.netns("a"), 80);
         let client = cluster.netns("client");
-        // Try both orders: with the backend's node (3) called last, and called first.
+        // The client connects to all three nodes from the same source port. Node 3 runs the
+        // backend, so test connecting to it both last and first.
         for nodes in [[1, 2, 3], [3, 2, 1]] {
             let own = unique_port();
             let open = |node| Connection::open_from(&client, own, vtep(node), 8080).unwrap();

@@ -52,7 +52,8 @@ pub(crate) fn send_marked_frame(link: &str, frame: &[u8], mark: u32) {
     send_by(&socket, link, frame);
 }
 
-/// Like [`send_frame_here`], but offloads the UDP checksum that starts at this offset to the link.
+/// Like [`send_frame_here`], but marks the frame for UDP checksum offload. `start` is the offset of
+/// the UDP header in the frame.
 #[allow(unsafe_code, reason = "nix lacks this socket option")]
 pub(crate) fn send_unfinished_frame(link: &str, frame: &[u8], start: u16) {
     const PACKET_VNET_HDR: libc::c_int = 15;
@@ -354,7 +355,8 @@ pub(crate) fn exchange_udp(socket: &UdpSocket, len: usize) -> io::Result<Answer>
     Ok(Answer::parse(&String::from_utf8_lossy(&buffer[..got]), socket.local_addr()?))
 }
 
-/// Sends UDP requests back to back, so that any lost packet is noticed.
+/// A thread that sends one UDP request after another, and waits for each reply. It never
+/// retransmits, so a single lost packet fails the test.
 pub(crate) struct RequestLoop {
     stop: Arc<AtomicBool>,
     thread: JoinHandle<io::Result<usize>>,
@@ -432,13 +434,15 @@ pub(crate) fn snmp(netns: &str, layer: &str, counter: &str) -> u64 {
     values.split(' ').nth(at).unwrap().parse().unwrap()
 }
 
-/// The kinds of mesh MACs, which the first byte identifies:
+/// The first byte of a MAC says what kind it is. The entry node is the node whose published port a
+/// client called.
 ///
 /// - `ENDPOINT`: a task's interface.
-/// - `MESH_FORWARD`: a backend, in a frame from the node whose published port the client called.
-/// - `MESH_RETURN`: the node that the client called, in the backend's reply.
-/// - `MESH_RELAYED`: like `MESH_FORWARD`, but passed on by a third node. Only a TAP delivers this
-///   kind.
+/// - `MESH_FORWARD`: addresses a backend task, when the entry node forwards a client's packet to
+///   it.
+/// - `MESH_RETURN`: addresses the entry node, when the backend replies.
+/// - `MESH_RELAYED`: like `MESH_FORWARD`, but passed on by a third node. Such frames arrive only
+///   through the packet process's TAP.
 pub(crate) const ENDPOINT: u8 = 0x02;
 pub(crate) const MESH_FORWARD: u8 = 0x06;
 pub(crate) const MESH_RETURN: u8 = 0x0a;

@@ -252,7 +252,7 @@ impl Node {
         self.map(name).dump(100_000).unwrap().into_iter().collect()
     }
 
-    /// Changes one entry of a map behind the engine's back.
+    /// Corrupts one entry of a BPF map, without telling the data plane engine under test.
     pub(crate) fn damage(&self, name: &str, damage: Damage) {
         let map = self.map(name);
         let first = self.dump(name).pop_first();

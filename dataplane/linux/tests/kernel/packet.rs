@@ -192,7 +192,8 @@ pub(crate) fn framed(from: [u8; 6], to: [u8; 6], family: Family, packet: &[u8]) 
     [&to[..], &from[..], &family.ethertype().to_be_bytes()[..], packet].concat()
 }
 
-/// The Internet checksum (RFC 1071). It is 0 for bytes that include a correct one.
+/// The Internet checksum (RFC 1071). The result is 0 if `bytes` already contains a correct
+/// checksum.
 pub(crate) fn checksum(bytes: &[u8]) -> u16 {
     let word = |pair: &[u8]| u32::from(pair[0]) << 8 | u32::from(*pair.get(1).unwrap_or(&0));
     let sum: u32 = bytes.chunks(2).map(word).sum();

@@ -16,13 +16,15 @@ use crate::{
     net::{Connection, Server, exchange_udp, request_tcp, request_udp, udp_from},
 };
 
-/// An address that `add_local_routes` gives to the node with a `local` route of its own.
-/// `IN_PREFIX` is covered by a `local` route for a whole prefix instead.
+/// Two addresses that `add_local_routes` makes local to the node without assigning them to an
+/// interface. `SINGLE` gets its own `local` route, and `IN_PREFIX` is covered by one for a /24.
 const SINGLE: Ipv4Addr = Ipv4Addr::new(198, 18, 0, 1);
 const IN_PREFIX: Ipv4Addr = Ipv4Addr::new(198, 18, 1, 77);
 const FLOATING: Ipv4Addr = Ipv4Addr::new(192, 0, 2, 100);
 
-/// Two nodes. The router sends 198.18.0.0/15 to the first, and the backend is on the second.
+/// Starts two nodes, with a client task `c` on the first and a server task `a` on the second. The
+/// router sends 198.18.0.0/15 to the first node, so tests can give that node addresses from this
+/// range.
 fn start(name: &str) -> (Cluster, Server) {
     let mut cluster = Cluster::new(name, &[Mode::default(); 2]);
     cluster.add_task("c", 1, 1, false);
@@ -71,8 +73,9 @@ fn new_addresses_answer_without_a_round() {
         for to in [SINGLE, IN_PREFIX, FLOATING] {
             let connection = Connection::open(&client, to, 8080).unwrap();
             assert_eq!(connection.answer.client, connection.answer.own);
-            // Full-size segments do not fit the tunnel. So this transfer succeeds only if the node
-            // sends ICMP "fragmentation needed" from the new address.
+            // The client's full-size segments exceed the MTU of the tunnel to the backend's node.
+            // So this transfer succeeds only if the first node sends ICMP "fragmentation needed"
+            // from `to`, the address that it has just gained.
             connection.exchange(200_000).unwrap();
             for from in ["client", "n1", "c"] {
                 assert_served(&cluster.netns(from), to);
@@ -80,8 +83,8 @@ fn new_addresses_answer_without_a_round() {
         }
         cluster.settle();
     }
-    // The host sends a request from one of the new addresses, with the published port as its source
-    // port. The reply must reach the host's socket, not the service.
+    // The host sends a request from an address that it has just gained. Its source port is forced
+    // to equal the published port. The reply must reach the host's socket, not the service.
     ip(&format!("-n {node} route add {CLIENT} via 192.0.2.1 src {IN_PREFIX}"));
     cluster.force_ephemeral_port(1, 8080);
     let answer = exchange_udp(&udp_from(&node, 0, CLIENT, 53), 5).unwrap();
@@ -106,13 +109,15 @@ fn forwarded_traffic_is_never_captured() {
     let _behind = Server::start("behind", &side, 8080);
     assert_eq!(request_tcp(&client, Ipv4Addr::new(198, 18, 0, 2), 8080).server, "behind");
     assert_served(&client, SINGLE);
-    // The node loses the address, and no reconciliation runs. Packets for the address must at once
-    // be forwarded instead of reaching the service.
+    // Remove the address from the node, without a reconciliation. The node must at once route
+    // packets for that address on to the server `behind`, instead of giving them to the published
+    // service.
     ip(&format!("-n {node} addr del {SINGLE}/32 dev up0"));
     assert_eq!(request_tcp(&client, SINGLE, 8080).server, "behind");
 
-    // A broadcast and an unroutable packet are not forwarded, but they are not for a local address
-    // either. So the published port must not capture them.
+    // Send an unroutable packet and a broadcast to the published port's number. The node forwards
+    // neither, but that does not make their destinations local addresses. So the routing mesh must
+    // not capture them.
     ip(&format!("-n {node} route del default"));
     ip(&format!("-n {node} route add {CLIENT} via 192.0.2.1"));
     ip(&format!("-n {router} route add 203.0.113.0/24 via {}", vtep(1)));
@@ -126,8 +131,8 @@ fn forwarded_traffic_is_never_captured() {
     // processed them, so the counter can be checked.
     assert_eq!(request_tcp(&client, SINGLE, 8080).server, "behind");
     assert_eq!(cluster.counted(1, Counter::MeshIn), before);
-    // The node now has no default route. A new address inside a link's subnet must still answer at
-    // once.
+    // The node now has no default route. If it gains an address in an interface's subnet, published
+    // ports must still answer at that address without a reconciliation.
     ip(&format!("-n {node} addr add {FLOATING}/32 dev up0"));
     assert_served(&client, FLOATING);
 }
@@ -186,8 +191,8 @@ fn publish_on_restricts_and_an_upgrade_opens_nothing() {
         }
         assert_eq!(withheld(&mut cluster), named);
     }
-    // The node gains two addresses. The one that `PublishOn::Only` lists must answer at once, and
-    // the other must refuse connections.
+    // Restrict published ports to one address, and then give the node that address and another. The
+    // port must answer at the first without a reconciliation, and refuse connections at the second.
     cluster.publish_on(1, only(&["192.0.2.100"]));
     let unnamed = Ipv4Addr::new(192, 0, 2, 101);
     for address in [FLOATING, unnamed] {

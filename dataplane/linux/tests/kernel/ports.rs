@@ -39,8 +39,8 @@ fn a_program_keeps_its_port() {
             assert_eq!(request_udp(&client, vtep(node), PORT).server, expected);
         }
     };
-    // Calls to node 1 reach the host process. Calls to node 2 still reach the backend, although it
-    // runs on node 1.
+    // The host process on node 1 bound the port first, so connections to node 1 must reach it.
+    // Connections to node 2 must reach the service's task `a`, even though `a` also runs on node 1.
     both(["program", "a"]);
     assert_eq!(held(&cluster), [PORT, PORT]);
     program.end();
@@ -51,7 +51,8 @@ fn a_program_keeps_its_port() {
     let program = Server::start("program", &node, PORT);
     both(["program", "a"]);
     program.end();
-    // Publishing the port again while the process is down gives it to the mesh.
+    // The host process has exited, but node 1 still reserves the port for it. Unpublishing and
+    // republishing the port must end that reservation, so that the service answers on it.
     cluster.unpublish(PORT);
     cluster.settle();
     cluster.publish(PORT);

@@ -25,7 +25,8 @@ pub(crate) struct TunLink {
 }
 
 impl TunLink {
-    /// Connects two namespaces. Each end is a namespace and its address on the link.
+    /// Connects two network namespaces. Each element of `ends` is `(namespace, address of its TUN
+    /// device)`.
     pub(crate) fn new(ends: [(&str, &str); 2]) -> Self {
         let tun = Self::named(ends.map(|(netns, _)| (netns, TUN_NAME)));
         for (netns, address) in ends {
@@ -34,7 +35,8 @@ impl TunLink {
         tun
     }
 
-    /// Like [`Self::new`], without addresses. Each end is a namespace and the device's name there.
+    /// Like [`Self::new`], but assigns no addresses. Each element of `ends` is `(namespace, device
+    /// name)`.
     pub(crate) fn named(ends: [(&str, &str); 2]) -> Self {
         const IFF_TUN: i16 = 1;
         const IFF_NO_PI: i16 = 0x1000;

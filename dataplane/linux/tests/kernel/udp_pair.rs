@@ -37,7 +37,8 @@ struct End {
     socket: UdpSocket,
 }
 
-/// A client and a server. The server connects to the source of the first datagram.
+/// A UDP client and a UDP server. The server connects its socket to the source address of the first
+/// datagram that it receives.
 pub(crate) struct Pair<'a> {
     cluster: &'a Cluster,
     client: End,
@@ -85,8 +86,9 @@ impl<'a> Pair<'a> {
         self.carry(&self.server, &self.client, len, order);
     }
 
-    /// Sends one datagram and asserts that it arrives. If the sender learns a smaller path MTU, the
-    /// datagram is sent again, and the learned MTU is cleared afterwards.
+    /// Sends one datagram and asserts that it arrives. If an ICMP error reports a smaller path MTU,
+    /// the datagram is sent again. The sender's cached path MTU is then cleared, so that it does
+    /// not affect later datagrams.
     fn carry(&self, sender: &End, receiver: &End, len: usize, order: Order) {
         let (from, to) = (sender.socket.local_addr().unwrap(), sender.socket.peer_addr().unwrap());
         let netns = self.cluster.netns(&sender.name);
@@ -125,7 +127,8 @@ fn fragments(packet: &Packet, order: Order) -> Vec<Vec<u8>> {
     match order {
         Order::Stack | Order::Forward => {}
         Order::Reversed => numbered.reverse(),
-        // The modulus is a prime above the number of fragments, so all keys differ.
+        // A fixed permutation. The modulus is a prime above the number of fragments, so no two
+        // fragments get the same sort key.
         Order::Shuffled => numbered.sort_by_key(|(nth, _)| (nth * 37 + 20) % 59),
     }
     numbered.into_iter().map(|(_, fragment)| fragment).collect()

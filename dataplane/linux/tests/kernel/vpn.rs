@@ -1,5 +1,5 @@
 //! Tests nodes that reach some peers or clients through a VPN interface, which has no Ethernet
-//! headers. The scenarios of `wire` cover clusters whose uplinks are such interfaces.
+//! headers. The `wire` module tests clusters in which the uplink itself is such an interface.
 
 use std::{
     net::{IpAddr, Ipv4Addr, UdpSocket},
@@ -90,9 +90,9 @@ fn replies_adapt_to_a_low_mtu_link() {
     }
 }
 
-/// A packet from GRO or from a veth is marked as needing checksum offload. If it is too big, the
-/// BPF programs turn it into an ICMP error. The outgoing interface must not then write the original
-/// packet's checksum into that error.
+/// A packet from GRO or from a veth is marked for checksum offload. If it exceeds the MTU, the BPF
+/// programs rewrite it in place into an ICMP error. The outgoing interface must not corrupt that
+/// error by filling in the original packet's checksum.
 #[test]
 fn an_error_about_an_offloaded_packet_is_intact() {
     if in_vm() {

@@ -229,8 +229,8 @@ fn segments(cluster: &mut Cluster) {
     if cluster.has_tun() {
         return;
     }
-    // Without GSO, the data alone would take this many packets in each direction. The counts must
-    // stay below it, although they include acknowledgements.
+    // Without GSO, the data alone would take `single` packets in each direction. The tunnel's
+    // packet counters must grow by less than that, even though they also count acknowledgements.
     let single = bulk() as u64 / 1398;
     for (before, after) in before.into_iter().zip(after) {
         assert!(after > before && after - before < single, "{before} to {after}: not {single}");
@@ -253,8 +253,9 @@ fn vip(cluster: &mut Cluster) {
     Connection::open(&d.netns, VIP, 80).unwrap().exchange(bulk()).unwrap();
 }
 
-/// A backend calls its own service. If the call reaches that same backend, it sees the VIP as the
-/// client, because a reply to its own address would bypass the translation.
+/// A backend connects to its own service's VIP. If the connection is balanced back to that backend,
+/// the source address must be rewritten to the VIP. Otherwise the backend would reply directly to
+/// itself, and the reply would not be translated back.
 fn hairpin(cluster: &mut Cluster) {
     let a = cluster.task("a");
     let check = |answer: &Answer| {
@@ -280,9 +281,9 @@ fn mesh(cluster: &mut Cluster) {
     }
 }
 
-/// A client calls all three nodes from one source port. There are two backends, so at least two
-/// flows reach the same one. The later flow must get a translated source port, so that the flows
-/// stay distinct.
+/// A client connects to a published port on all three nodes, from one source port. There are two
+/// backends, so at least two flows reach the same backend, where their addresses and ports would be
+/// identical. The later flow must therefore get a translated source port.
 fn one_port(cluster: &mut Cluster) {
     let client = cluster.netns("client");
     let own = unique_port();
@@ -305,9 +306,11 @@ fn one_port(cluster: &mut Cluster) {
     assert_eq!(answers(), first);
 }
 
-/// Tasks call the published port on every node, and the backend must always see the address of the
-/// caller's node. The BPF programs translate the source if a task calls its own node, and
-/// masquerading does if it calls another. One caller is a backend and may reach itself.
+/// Tasks connect to a published port on every node. The backend must always see the caller's node
+/// as the client.
+///
+/// If a task calls its own node, the BPF programs translate the source address. If it calls another
+/// node, the host masquerades it. Task `a` is also a backend, so it may reach itself.
 fn mesh_from_inside(cluster: &mut Cluster) {
     for task in [cluster.task("a"), cluster.task("c"), cluster.task("d")] {
         for node in 1..=3 {
@@ -412,11 +415,14 @@ fn strangers(cluster: &mut Cluster) {
     let forward = Forged::forward(9999, "not published");
     dropped(forward, &n3, end3, Counter::DropMesh);
     let impersonating = Forged { text: "in another's name", ..forward };
-    // Node 2 sends in node 3's name. That is allowed when it passes a client's packet on to another
-    // backend, but this port is not published, so the packet must be dropped.
+    // Node 2 sends a routing mesh packet that names node 3 as the node that the client called. That
+    // alone is legal: a node does it to pass a packet on when the chosen backend is gone. But the
+    // port is not published, so node 1 must drop the packet.
     dropped(impersonating, &n2, end2, Counter::DropMesh);
-    // Node 2 has already passed this packet on, so node 1 must not pass it on again. The next two
-    // packets must be dropped because their named or real sender is not a node.
+    // A routing mesh packet whose backend is gone may be passed on to another node only once.
+    // `twice` is for an unknown backend, and node 2 has already passed it on, so node 1 must drop
+    // it. Node 1 must also drop `unknown_node`, which names a nonexistent node as its sender, and
+    // `outsider`, which comes from the router.
     let twice =
         Forged { text: "twice", to: (MESH_FORWARD, 222), target: (vtep(3), 8080), ..forward };
     dropped(twice, &n2, end2, Counter::DropMesh);
@@ -424,8 +430,8 @@ fn strangers(cluster: &mut Cluster) {
     dropped(unknown_node, &n2, end2, Counter::DropTunnelOwner);
     let outsider = Forged { text: "outsider", ..forward };
     dropped(outsider, &router, router_address, Counter::DropTunnelSource);
-    // Node 1 sends a backend's reply on to the client from its own address, but only if the source
-    // port is a published port.
+    // Node 1 forwards routing mesh replies to clients, with its own address as the source. It must
+    // drop a reply whose source port is not a published port, such as 22.
     let back = Forged::back(22, "no published port");
     dropped(back, &n2, end2, Counter::DropMesh);
     let not_its_endpoint = Forged { text: "not its endpoint", ..back };
@@ -433,8 +439,8 @@ fn strangers(cluster: &mut Cluster) {
     let unknown =
         Forged { text: "unknown backend, unpublished port", from: (MESH_FORWARD, 222), ..back };
     dropped(unknown, &n2, end2, Counter::DropMesh);
-    // A reply from a published port is accepted even if its backend is unknown, because the backend
-    // may be newer than node 1's records.
+    // Node 1 must forward a routing mesh reply from an unknown backend if the source port is a
+    // published port. The backend may have just started, so that node 1 has no record of it yet.
     let client = inside(&cluster.netns("client"), || UdpSocket::bind((CLIENT, 4000)).unwrap());
     let newer = Forged { text: "newer", source: (vtep(1), 8080), ..unknown };
     newer.send(&n2, end2, end1);
@@ -602,8 +608,9 @@ fn withdrawn(cluster: &mut Cluster) {
         assert_eq!(goes_to(&half_open), "a");
         cluster.set_withdrawn(3, &[1]);
         assert_eq!(goes_to(&half_open), "b");
-        // The established connection must stay with `a` up to the final ACK, which comes after both
-        // sides have closed it. Otherwise `b` would get that ACK and send a reset.
+        // New flows now go to `b`, but the established connection must stay with `a`. That includes
+        // the final ACK, which comes after both sides have closed. If `b` got that ACK, it would
+        // send a reset.
         let before = resets(&b);
         established.exchange(100_000).unwrap();
         eventually("`a` receives the last ACK", || count_tcp(&a, LAST_ACK) == 0);
@@ -647,8 +654,9 @@ fn draining(cluster: &mut Cluster) {
     cluster.settle();
 }
 
-/// Flows to a backend end once its node is declared lost, and not before. Another backend resets
-/// the connection, or the BPF programs do if there is no other backend.
+/// Connections to a backend must end once its node is declared lost, and not before. Their packets
+/// then go to another backend, which does not know the connections and resets them. If there is no
+/// other backend, the BPF programs send the reset.
 fn lost(cluster: &mut Cluster) {
     let [client, task, host] = ["client", "d", "n3"].map(|name| cluster.netns(name));
     let places = [
@@ -690,10 +698,10 @@ fn lost(cluster: &mut Cluster) {
     cluster.set_withdrawn(3, &[1, 2]);
     to_b.into_iter().for_each(assert_reset);
     assert!(cluster.counted(3, Counter::DropBackendGone) >= places.len() as u64);
-    // Test the reset's checksum, which a veth does not verify while checksum offload is on. First
-    // turn offload off on the node, so that the client verifies the checksum. Then turn it off on
-    // the client too, so that the BPF programs build the reset from a packet with a complete
-    // checksum.
+    // Check that the TCP resets that the BPF programs build have valid checksums. The client
+    // verifies them only if checksum offload is off on the node's uplink, so turn that off first.
+    // Then turn it off on the client too. That covers both inputs from which a reset is built: a
+    // packet with an offloaded checksum, and one with a complete checksum.
     if !in_vm() && !cluster.has_tun() {
         let links = [(&host, "up0"), (&client, "eth0")];
         let offload =
@@ -769,7 +777,8 @@ fn unplugged(cluster: &mut Cluster) {
     // must pass them on to `b`.
     cluster.detach("a");
     let before = cluster.counted(1, Counter::MeshRebalanced);
-    // Node 1 also moves existing flows, and remembers their new backend.
+    // The UDP flow `old` was established with `a`. Node 1 must move it to `b` and remember that, so
+    // that the next datagram does not count as a new flow.
     assert_eq!(exchange_udp(&old, 5).unwrap().server, "b");
     let new = cluster.counted(1, Counter::FlowNew);
     assert_eq!(exchange_udp(&old, 5).unwrap().server, "b");

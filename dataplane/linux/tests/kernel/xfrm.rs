@@ -495,7 +495,7 @@ fn clear_text_and_other_keys_are_dropped() {
     let (mut one, mut two) = (pair.kernel(1), pair.kernel(2));
     let (a, b) = (pair.netns(1), pair.netns(2));
 
-    // Before there is a peer, nothing passes in either direction.
+    // No peer or key is installed yet, so cleartext must be dropped both on arrival and on sending.
     let listener = inside(&b, || UdpSocket::bind((inner(2), SERVER))).unwrap();
     let clear = clear_frame(&pair, 1, "in clear text");
     send_frame(&a, "up0", &clear);
@@ -520,13 +520,14 @@ fn clear_text_and_other_keys_are_dropped() {
     let sa_id = id(1, 2, 2);
     eventually("dropped: authentication fails", || two.stats()[&sa_id].auth_drops == 1);
 
-    // Without sending keys nothing leaves, encrypted or not.
+    // A node that has no outbound keys must send nothing, rather than fall back to cleartext.
     let blocked = drops(&a, "XfrmOutPolBlock");
     one.install(&pair.tables(1, None, &[1]));
     let _ = sender.send(b"nothing encrypts this");
     eventually("dropped: no policy lets it out", || drops(&a, "XfrmOutPolBlock") > blocked);
 
-    // If other software flushes all policies, cleartext is still dropped in both directions.
+    // If other software flushes all XFRM policies, our nftables rules must still drop cleartext in
+    // both directions.
     two.install(&pair.tables(2, Some(1), &[1, 3]));
     one.install(&pair.tables(1, Some(3), &[1]));
     ping(&a, &inner(2).to_string());
@@ -554,7 +555,8 @@ fn clear_text_and_other_keys_are_dropped() {
         Encryptor::User(_) => unreachable!(),
     });
 
-    // Teardown also removes the encrypted link, which could otherwise send cleartext.
+    // Teardown must also remove the VXLAN device `mesh-esp`. Without the XFRM policies, that device
+    // would send cleartext.
     let has_link = || inside(&a, || if_nametoindex("mesh-esp").is_ok());
     ip(&format!("-n {a} link add mesh-esp type vxlan id {VNI} dstport 4791"));
     assert!(has_link());
@@ -667,8 +669,8 @@ fn a_restart_cuts_nothing() {
             );
         }
 
-        // Removed SAs are not recreated, because the same keys would restart their sequence
-        // numbers.
+        // SAs that someone else removed must be reported as lost, not recreated. A recreated SA
+        // would reuse sequence numbers with the same key.
         sh("ip xfrm state flush");
         let installed = second.install(&now).unwrap();
         assert_eq!(installed.lost, BTreeSet::from([id(1, 2, 1), id(2, 1, 1)]));
@@ -680,8 +682,8 @@ fn a_restart_cuts_nothing() {
         assert_eq!(count("ip xfrm policy", "dport 4790"), 5, "four that drop, one of the peer");
         drop(second);
 
-        // When the ESP port changes, the helper process that keeps the old port's socket open is
-        // killed.
+        // A helper process keeps the ESP socket open across daemon restarts. Reopening with another
+        // ESP port must kill that helper, and so free the old port.
         let local = SocketAddr::new(config.local.ip(), PORT + 1);
         let third = KernelEncryptor::open(KernelConfig { local, ..config.clone() }).unwrap();
         let restored = third.tables().unwrap();

@@ -35,7 +35,8 @@ impl Remote<'_> {
     }
 }
 
-/// The verdict of one end's rules on a connection, whether the rules are enforced or only audited.
+/// What one workload's rules say about a connection. The result is the same in enforce mode and in
+/// audit mode.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum Decision<'a> {
     /// No policy restricts this direction, so the connection is allowed.

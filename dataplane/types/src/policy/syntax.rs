@@ -24,7 +24,8 @@ const DNS_NAME_MAX: usize = 253;
 /// Why rules cannot be parsed. The message names the label, the rule, and what to write instead.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct RuleError {
-    /// Identifies the label that has the error. `None` for a rule that was parsed outside a label.
+    /// The direction of the invalid rules. Each direction has its own label, which the message
+    /// names. `None` if the rule did not come from a label.
     direction: Option<Direction>,
     /// The invalid rule, or `None` if the label is wrong as a whole.
     rule: Option<String>,

@@ -184,8 +184,9 @@ mod tests {
     fn only_the_highest_number_is_the_newest() {
         let maps = Maps::in_memory();
         let entry = maps.inbound_at(0);
-        // 70 and 200,000 arrive far behind the highest number. They are still accepted, because no
-        // later number has used their words of the replay window.
+        // 70 and 200,000 arrive far behind the highest number, but are still accepted. Each word of
+        // the replay window tracks its own block of numbers, and no higher number has overwritten
+        // the words of these two.
         let numbers = [1, 3, 2, 31, 32, 30, 100_000, 70, 99_999, 100_001, u32::MAX, 200_000];
         let mut highest = 0;
         for number in numbers {

@@ -116,17 +116,19 @@ impl Maps {
         self.inbound.at(index)
     }
 
-    /// The index of a node's entry in `ESP_PEERS`, if it has one that the BPF programs can see.
+    /// Finds the index of a node's entry in `ESP_PEERS`, by the same search as the BPF programs
+    /// use.
     pub(crate) fn find_peer(&self, node: NodeNumber) -> Option<u32> {
         peer_indexes(node).find(|at| self.peer_at(*at).node.load(Ordering::Acquire) == node.get())
     }
 
-    /// A node's entry in `ESP_PEERS`, if it has one that the BPF programs can see.
+    /// Finds a node's entry in `ESP_PEERS`, by the same search as the BPF programs use.
     pub(crate) fn peer(&self, node: NodeNumber) -> Option<&Peer> {
         self.find_peer(node).map(|at| self.peer_at(at))
     }
 
-    /// The index of an SA's entry in `ESP_INBOUND`, if it has one that the BPF programs can see.
+    /// Finds the index of an SA's entry in `ESP_INBOUND`. Only entries that the BPF programs would
+    /// find by the SA's SPI are considered.
     pub(crate) fn find_inbound(&self, sa: &RxSa) -> Option<u32> {
         inbound_indexes(sa).find(|at| {
             let entry = self.inbound_at(*at);

@@ -26,8 +26,8 @@ use crate::{
     usage,
 };
 
-/// How many entries at the start of each map the model checks. The peers and SAs of these tests are
-/// chosen so that they all compete for those entries.
+/// The tests check only this many entries at the start of each BPF map. That is enough, because
+/// their node numbers and SPIs are chosen to collide on those entries.
 const WATCHED: u32 = PLACES + 1;
 
 fn node(peer: u8) -> NodeNumber {
@@ -235,8 +235,8 @@ fn run_lifecycle(model: &Model, erases_between: bool) {
             }
             writer = model.writer();
         }
-        // The maps must hold only the SAs of `peers`. A killed writer may have left a peer's
-        // current SA out of the maps. That peer must then be reported as needing new keys.
+        // The maps must hold no SAs other than those of `peers`. They may lack a peer's current SA
+        // if the writer was killed. `needs_keys` must report exactly those peers.
         let mut found = 0;
         for peer in peers {
             let tx = peer.bpf_tx.iter().filter(|sa| maps.taken(peer.node, sa).is_none());
@@ -257,14 +257,15 @@ fn run_lifecycle(model: &Model, erases_between: bool) {
 
 #[test]
 fn the_writer_may_be_killed_after_any_store() {
-    // Each call of `run_lifecycle` leaves the maps erased, so all calls can share one pair.
+    // `run_lifecycle` leaves the maps empty, so all calls can reuse them.
     let maps = Arc::new(Maps::in_memory());
     for erases_between in [false, true] {
         let whole = Model::new(&maps, &[]);
         run_lifecycle(&whole, erases_between);
         assert_eq!(whole.accepted.borrow().len(), 7);
         for store in 1..=whole.stores.get() {
-            // Also kill the replacement writer, within its first 11 stores.
+            // Kill the map writer after its memory write number `store`. Then kill its replacement
+            // too, after 1 to 11 more writes.
             run_lifecycle(&Model::new(&maps, &[store, store + 1 + store % 11]), erases_between);
         }
     }

@@ -62,7 +62,8 @@ impl Readers for Programs {
     }
 }
 
-/// A part of the BPF maps that is published, unpublished and erased as a whole.
+/// One record in the BPF maps: an SA or a peer. It is made visible to the BPF programs (published),
+/// hidden and erased as a unit.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
 enum Entry {
     /// Sorts before `Peer`, so an SA is unpublished before the peer that it refers to.
@@ -111,8 +112,9 @@ impl<R: Readers> Writer<R> {
         }
         for at in 0..PEERS_CAPACITY {
             let peer = maps.peer_at(at);
-            // A peer that was just unpublished looks like an entry that was never used. So treat
-            // every unpublished entry as one that a BPF program may still be reading.
+            // Unpublishing a peer's entry zeroes `node`, so it then looks like an entry that was
+            // never used. The previous writer may have done that a moment ago. So assume that a BPF
+            // program may still be reading any entry whose `node` is zero.
             note(Entry::Peer(at), !is_zero(&peer.node), false);
             for (side, sa) in peer.outbound.iter().enumerate() {
                 note(Entry::Outbound(at, side), peer.side() == Some(side), is_zero(&sa.id));
@@ -147,8 +149,9 @@ impl<R: Readers> Writer<R> {
             wanted.extend(rx.filter_map(|sa| self.inbound(at, sa, state)));
             wanted.extend(tx.and_then(|sa| self.outbound(at, sa, state)));
         }
-        // Unpublish the unwanted entries last. The loop above may erase unpublished entries to make
-        // room, and must not erase these, because the packet threads still use them.
+        // Retire the unwanted map entries only after adding the new ones. The loop above may erase
+        // retired entries to make room, and the packet threads still use the unwanted entries until
+        // after this call.
         self.retire_all_but(wanted);
     }
 
@@ -180,8 +183,9 @@ impl<R: Readers> Writer<R> {
         }
     }
 
-    /// Claims the first of these candidate entries that is not published. If it is not erased yet,
-    /// this waits for a grace period and erases it.
+    /// Claims the first map entry among `places` that is not in use. If that entry still holds
+    /// retired data, a BPF program may be reading it, so this first waits for an RCU grace period
+    /// and erases it.
     fn claim_free_entry<P: Copy>(
         &mut self,
         mut places: impl Iterator<Item = P>,
@@ -198,8 +202,8 @@ impl<R: Readers> Writer<R> {
     fn add_peer(&mut self, node: NodeNumber, state: &State) -> Option<u32> {
         let at = self.claim_free_entry(peer_indexes(node), Entry::Peer)?;
         let peer = self.maps.peer_at(at);
-        // If the peer had an entry in maps that were since replaced, continue from its saved
-        // counts.
+        // Start from the traffic counts that the shared state has saved for this peer, so that its
+        // counters do not reset when the BPF maps are replaced.
         for (counter, count) in peer.counters().into_iter().zip(state.bpf_counts(node, None)) {
             self.store(counter, count);
         }
@@ -207,8 +211,11 @@ impl<R: Readers> Writer<R> {
         Some(at)
     }
 
-    /// Returns an inbound SA's map entry, after creating it if the SA is new. Returns `None` if the
-    /// map has no room, or if the SA is not new and has no entry.
+    /// Returns an inbound SA's map entry, and first creates it if the SA is new. Returns `None` if
+    /// the map has no room.
+    ///
+    /// Also returns `None` if the SA was used before but is not in the map. A new entry would start
+    /// with an empty replay window, and so accept replayed packets.
     fn inbound(&mut self, peer: u32, sa: &RxSa, state: &State) -> Option<Entry> {
         let slot = Slot::of(sa.spi);
         match state.rx_location(slot, sa.id) {
@@ -227,8 +234,11 @@ impl<R: Readers> Writer<R> {
         Some(Entry::Inbound(at))
     }
 
-    /// Returns an outbound SA's map entry. Each peer has two such entries. A new SA is written to
-    /// the unused one, which then becomes the active one.
+    /// Returns the BPF map entry of an outbound SA, and first writes the SA if it is new. Returns
+    /// `None` if the SA was written before but is no longer active, or if no entry is free.
+    ///
+    /// Each peer has two entries. A new SA is written to the unused entry, which then becomes
+    /// active.
     fn outbound(&mut self, at: u32, sa: &TxSa, state: &State) -> Option<Entry> {
         if state.is_tx_placed(sa.slot, sa.id) {
             let peer = self.maps.peer_at(at);
@@ -255,8 +265,9 @@ impl<R: Readers> Writer<R> {
                 Entry::Inbound(at) => self.store_half(&self.maps.inbound_at(at).spi_be, 0),
                 Entry::Outbound(at, side) => {
                     let peer = self.maps.peer_at(at);
-                    // Clear `active` only if it still selects this SA. Otherwise the switch to the
-                    // peer's other SA has already unpublished it.
+                    // Each peer has two outbound SAs, and `active` selects the one that the BPF
+                    // programs use. If it already selects the replacement of the SA being retired,
+                    // leave it alone.
                     if peer.side() == Some(side) {
                         self.store_half(&peer.active, 0);
                     }

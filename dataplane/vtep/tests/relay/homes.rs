@@ -61,7 +61,8 @@ fn tables(own: u8) -> Tables {
     let others = || (1..=ACTOR).filter(move |node| *node != own);
     let peer = |node: u8| Peer {
         node: number(node),
-        // Nodes from `A` on are behind NAT, and cannot be reached at their configured address.
+        // Nodes with the number `A` or higher are behind NAT, and cannot be reached at their
+        // configured address.
         address: if node < A { address(node) } else { ([198, 51, 100, 1], 4500).into() },
         tx: (0..QUEUES).map(|queue| sa(own, node, queue)).collect(),
         rx: (0..QUEUES)

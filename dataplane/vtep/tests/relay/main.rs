@@ -94,8 +94,8 @@ fn two_homes_talk_through_a_relay() {
     assert!(forwarded() > 32 << 20);
     assert_eq!(RELAYS.map(|relay| homes.stats(relay, B).rx_packets), opened);
 
-    // The MTU of 1,372 leaves exactly enough room for the relay header: nothing was fragmented so
-    // far, but a packet with one more byte must be.
+    // A packet of 1,372 bytes plus the relay header exactly fits the underlay. So nothing may have
+    // been fragmented so far, but a packet of 1,373 bytes must be.
     let reassembled = || RELAYS.map(|relay| homes.reassembled(relay)).iter().sum::<u64>();
     assert_eq!(reassembled(), 0);
     homes.sh(A, "ip route del 10.77.0.4");
@@ -179,9 +179,9 @@ fn no_number_is_used_twice() {
     thread::scope(|scope| {
         scope.spawn(|| {
             until("the last process was killed", || {
-                // Also send to the relays themselves. One SA protects both the packets to a relay
-                // and the relay headers of the packets for `B`, so the two compete for its sequence
-                // numbers.
+                // Send to the relay nodes as well as to `B`. `A` uses the same SA for packets
+                // addressed to a relay and for the envelopes that it sends through that relay. The
+                // two kinds must never get the same sequence number.
                 for to in [B, RELAYS[0], RELAYS[1]].repeat(4) {
                     socket.send_to(&[0; 100], format!("10.77.0.{to}:9")).unwrap();
                 }
@@ -204,8 +204,9 @@ fn no_number_is_used_twice() {
 /// mappings, which no longer work, so the nodes must switch to new source ports.
 fn a_home_returns_at_a_new_address() {
     let homes = Homes::new();
-    // After the second address change, the NAT mappings of both the ESP port and the spare port are
-    // stale, so recovery takes longer.
+    // The nodes recover from the first address change by sending from a spare port instead of the
+    // ESP port. After the second change, both ports have stale NAT mappings, so recovery takes
+    // longer.
     for (host, seconds) in [(2, 8), (3, 12)] {
         homes.set_public_address(host);
         assert!(!homes.ping(RELAYS[0], A, 100));
@@ -215,7 +216,8 @@ fn a_home_returns_at_a_new_address() {
     }
 }
 
-/// Wraps `inner` in a relay header from the node `ACTOR`, with this sequence number.
+/// Wraps `inner` in a relay envelope, in which the node `ACTOR` asks the node `via` to forward it
+/// to the node `to`.
 fn wrap(via: u8, sequence: u64, to: u8, inner: &[u8]) -> Vec<u8> {
     let sa = sa(ACTOR, via, 1);
     let mut datagram = [&[0; envelope::LEN], inner].concat();

@@ -237,8 +237,8 @@ impl Testbed {
         vtep.install(&tables).unwrap();
     }
 
-    /// Removes the TAP's steering program, so that the kernel picks the queues as in earlier
-    /// versions.
+    /// Removes the BPF program that steers packets to the TAP's queues. The kernel then picks the
+    /// queues itself, as it did with earlier releases of mesh.
     #[allow(unsafe_code, reason = "ioctls")]
     pub(crate) fn remove_steering(&self, node: usize) {
         const TUNSETSTEERINGEBPF: libc::c_ulong = 0x8004_54e0;
@@ -315,7 +315,8 @@ impl Testbed {
         rate.unwrap_or_else(|| panic!("iperf3: {printed}")) * 1e3
     }
 
-    /// Advances all sequence counters and replay windows to `taken`.
+    /// Advances every SA's sequence counter and replay window, as if the SA had already carried
+    /// `taken` packets.
     pub(crate) fn continue_after(&self, taken: u64) {
         for Node { vtep, .. } in &self.nodes {
             for peer in vtep.tables().unwrap().peers {

@@ -1,4 +1,4 @@
-//! The SAs of one generation of a pair's keys, and how they are built from a key agreement.
+//! Builds the SAs that two nodes use between them. Each key agreement yields one generation of SAs.
 
 use super::*;
 
@@ -9,33 +9,36 @@ pub(in crate::keys) struct Tx {
     pub(in crate::keys) suite: Suite,
     pub(super) sas: Vec<TxSa>,
     pub(super) bpf: Option<TxSa>,
-    /// What this node told the peer during the agreement: whether it can send, and whether it can
-    /// receive, packets that BPF programs encrypt.
+    /// What this node told the peer when these keys were agreed: whether it can send BPF-encrypted
+    /// packets, and whether it can receive them.
     pub(super) announced: BpfAbility,
     /// Whether this generation's inbound or outbound BPF SA must be replaced. That happens when it
     /// reaches its packet limit, or loses its sequence counter or replay window.
     pub(super) bpf_spent: bool,
-    /// The latest revision of the cluster's records that either node knew during the agreement.
-    /// Only a rotation request with a higher revision replaces these keys.
+    /// The latest revision of the cluster's records that either node knew when these keys were
+    /// agreed. A request to rotate keys applies to them only if it was made at a later revision.
     pub(super) revision: Revision,
 }
 
 impl Tx {
-    /// Frees the sequence counter slots of these SAs. The SAs must already be out of the desired SA
-    /// tables, and must never return to them.
+    /// Frees the slots that hold these SAs' sequence number counters. Other SAs will reuse the
+    /// slots, so these SAs must already have left the set of SAs to install, and must never be
+    /// installed again.
     pub(super) fn release(&self, own: &mut LocalNode, now: Duration) {
         own.release_tx(now, self.sas.iter().chain(&self.bpf));
     }
 
-    /// Drops the BPF programs' outbound SA if the peer's `Confirm` does not name it. The peer may
-    /// have lost that SA, or restarted as an older release that does not support it.
+    /// Drops the BPF programs' outbound SA if the peer's key confirmation (`confirm`) does not list
+    /// it. The peer may have lost that SA, or restarted with an older release that does not support
+    /// it.
     pub(super) fn check_bpf(&mut self, own: &mut LocalNode, now: Duration, confirm: Confirm) {
         let missing = |sa: &mut TxSa| sa.epoch == confirm.epoch && Some(sa.id) != confirm.bpf;
         if let Some(sa) = self.bpf.take_if(missing) {
             own.change();
             own.release_tx(now, [&sa]);
-            // Pretend that this node never announced that its BPF programs can send. `bpf_due` then
-            // sees a new ability and schedules new keys.
+            // Trigger a rekey to replace the dropped SA. Clearing this flag does that: `bpf_due`
+            // asks for new keys whenever this node can encrypt in BPF but has not yet told the peer
+            // so.
             self.announced.sends = false;
         }
     }
@@ -47,16 +50,16 @@ pub(super) struct Rx {
     pub(super) epoch: Epoch,
     pub(super) sas: Vec<RxSa>,
     pub(super) bpf: Option<RxSa>,
-    /// Whether the peer initiated the agreement on these keys. If so, its next offer shows whether
-    /// it has abandoned them.
+    /// Whether the peer started the agreement on these keys. If so, and its next offer says that it
+    /// is not sending with them, it never completed the agreement and the keys are dropped.
     pub(super) offered: bool,
     /// When to drop the keys. `None` until the peer is known to send with newer keys.
     pub(super) retire: Option<Duration>,
 }
 
 impl Rx {
-    /// All inbound SAs of this generation: the ordinary ones, then the one for the peer's BPF
-    /// programs.
+    /// All inbound SAs of this generation: first `sas`, then the SA for packets that the peer
+    /// encrypts in BPF.
     pub(super) fn all(&self) -> impl Iterator<Item = &RxSa> {
         self.sas.iter().chain(&self.bpf)
     }
@@ -83,7 +86,8 @@ pub(super) struct Derived<'a> {
 }
 
 impl Derived<'_> {
-    /// Derives the outbound SAs. Returns `None` if too few sequence counter slots are free.
+    /// Derives the outbound SAs. Each needs a slot for its sequence number counter, so this returns
+    /// `None` if too few slots are free.
     pub(super) fn tx(
         &self,
         own: &mut LocalNode,
@@ -91,8 +95,8 @@ impl Derived<'_> {
         direction: Direction,
     ) -> Option<Tx> {
         let Self { agreement, epoch, suite, half, peer } = *self;
-        // Each of this node's queues sends with one SA (queue `q` with `sas[q % sas.len()]`), so
-        // SAs beyond the number of queues would never be used.
+        // Use no more of the peer's SPIs than this node has send queues. Each queue sends with a
+        // single SA (queue `q` with `sas[q % sas.len()]`), so further SAs would never be used.
         let spis = &peer.spis[..peer.spis.len().min(half.queues.into())];
         let bpf_spi = half.bpf_spi_to(peer);
         let slots = own.tx_slots.take(now, spis.len() + usize::from(bpf_spi.is_some()))?;

@@ -1,4 +1,5 @@
-//! The agreement that this node starts: its offer, its confirmation, and the peer's answers.
+//! The initiator's side of a key exchange with a peer: this node sends an offer and then a
+//! confirmation, and handles the peer's answers.
 
 use super::*;
 

@@ -1,4 +1,5 @@
-//! The agreement that the peer starts: this node's answers to its offer and its confirmation.
+//! The responder's side of a key agreement: answers the `Offer` and the `Confirm` of the peer that
+//! started it.
 
 use super::*;
 
@@ -17,7 +18,8 @@ impl Pair {
         offer: Offer,
     ) {
         if let Initiator::Offered(own_offer) = &self.initiator {
-            // Of two concurrent offers the higher epoch wins, and on a tie the lower node number.
+            // Both nodes have offered new keys at the same time. The offer with the higher epoch
+            // wins. On a tie, the offer from the node with the lower number wins.
             let peer_wins = (offer.epoch, own.facts.node) > (own_offer.epoch, node);
             if !peer_wins {
                 return own.answer(token, Answer::Busy);
@@ -32,9 +34,9 @@ impl Pair {
         if self.accepted.is_some_and(|at| now.saturating_sub(at) < OFFER_INTERVAL_MIN) {
             return own.answer(token, Answer::Busy);
         }
-        // `offer.sends` names the keys that the peer sends with now. Schedule older inbound keys to
-        // expire. Drop the keys of the peer's unfinished offers at once, because it will never use
-        // them.
+        // `offer.sends` is the generation of keys that the peer sends with now, so schedule older
+        // inbound keys to expire. This offer also replaces any earlier offer that the peer never
+        // completed. The peer will never use the keys from those, so drop them at once.
         if let Some(sends) = offer.sends {
             self.retire_before(now, sends);
         }
@@ -117,8 +119,8 @@ impl Pair {
             {
                 tx.check_bpf(own, now, confirm);
                 self.switch_tx(own, now, tx);
-                // The peer's newer keys supersede any that this node was about to confirm, so
-                // cancel this node's own `Confirm`.
+                // This node may have started a key agreement of its own, which it is about to
+                // confirm. The peer's newer keys supersede that agreement, so abandon it.
                 if matches!(
                     self.initiator,
                     Initiator::Installing { .. } | Initiator::Confirming { .. }
@@ -135,8 +137,9 @@ impl Pair {
                 own.answer(
                     token,
                     match current {
-                        // `Confirmed` would claim that this node sends with the new keys, but they
-                        // are not installed yet. So let the peer retry.
+                        // This node is still installing new keys. `Confirmed` would tell the peer
+                        // that it already sends with them, so answer `Busy`, which makes the peer
+                        // retry.
                         _ if busy => Answer::Busy,
                         Some(current) if current >= confirm.epoch => Answer::Confirmed(current),
                         Some(_) | None => Answer::Unknown(self.highest),

@@ -1,4 +1,5 @@
-//! Decides when a pair needs new keys, and when its next call is due.
+//! Decides when this node and a peer need new keys, and when the next key agreement RPC to that
+//! peer is due.
 
 use super::*;
 
@@ -7,9 +8,9 @@ const BACKOFF: (Duration, Duration) = (Duration::from_millis(200), Duration::fro
 /// How long a peer gets to answer through the encrypted tunnel after a rekey, as `(initial,
 /// maximum)`. The wait doubles after each rekey that does not help.
 const SILENCE_BACKOFF: (Duration, Duration) = (Duration::from_secs(1), Duration::from_secs(60));
-/// If a peer answers neither inside nor outside the encrypted tunnel, new keys are kept for at
-/// least this long. The peer may have just started: a node agrees on keys before its BPF programs
-/// answer any probe.
+/// The minimum age of a peer's keys before its silence triggers a rekey, if it answers neither
+/// encrypted nor unencrypted probes. Such a peer may have just started: a node agrees on keys
+/// before its BPF programs answer any probe.
 const STARTUP_GRACE: Duration = Duration::from_secs(10);
 /// The backoff between rekeys that only add, remove or renew SAs of the BPF programs, as `(initial,
 /// maximum)`. The packet process carries the traffic meanwhile, so retries can be rare.
@@ -37,9 +38,11 @@ fn doubled((initial, max): (Duration, Duration), times: u32) -> Duration {
 }
 
 impl Pair {
-    /// Schedules new keys if the current cipher suite differs from the configured one, or by
-    /// default from the best one for both nodes' processors. Called when the settings change, and
-    /// when the cluster's records first arrive.
+    /// Schedules new keys if the current ones use the wrong cipher suite.
+    ///
+    /// The right suite is the configured one. If none is configured, it is the best one for both
+    /// nodes' processors. Called when the settings change, and when the cluster's records first
+    /// arrive.
     pub(in crate::keys) fn check_suite(&mut self, own: &LocalNode) {
         let Some(tx) = &self.tx else { return };
         let peer = self.peer.map(|peer| peer.aes);
@@ -60,8 +63,8 @@ impl Pair {
         }
     }
 
-    /// The earliest time at which the peer's silence may trigger a rekey. Before then, the current
-    /// keys are too new to be blamed.
+    /// The earliest time at which unanswered encrypted probes may trigger a rekey. Until then, the
+    /// peer is given time to answer with the current keys.
     pub(super) fn trusted_until(&self) -> Duration {
         self.since.saturating_add(if self.reached { SILENCE_BACKOFF.0 } else { STARTUP_GRACE })
     }
@@ -88,8 +91,8 @@ impl Pair {
         (changed || tx.bpf_spent).then_some(self.bpf_backoff.next)
     }
 
-    /// Extends `bpf_backoff` if the BPF programs' SAs are among the reasons for the current rekey,
-    /// so that a lasting fault does not cause constant rekeying.
+    /// Delays the next rekey for the BPF programs' SAs, if they are a reason for the current rekey.
+    /// Without this backoff, a lasting fault in those SAs would cause constant rekeying.
     pub(super) fn back_off_bpf(&mut self, own: &mut LocalNode, now: Duration) {
         if self.bpf_due(own).is_none() {
             return;
@@ -106,8 +109,8 @@ impl Pair {
         }
     }
 
-    /// Cancels the backoff after failed calls, so that the peer is called again at once. Use it
-    /// when the cause of the failures may be gone.
+    /// Cancels the backoff after failed key agreement RPCs, so that the peer is called again at
+    /// once. Use it when the cause of the failures may be gone.
     pub(in crate::keys) fn retry(&mut self, now: Duration) {
         self.failures = 0;
         self.next = self.next.min(now);
@@ -146,8 +149,9 @@ impl Pair {
 
     fn rotation_due(&self, own: &LocalNode, node: NodeNumber) -> Duration {
         let rotate = own.settings.rotate;
-        // Only one of the two nodes needs to start a rotation. The node with the lower number does
-        // so at 90 to 100 % of the interval. If it has not, the other node does at 110 %.
+        // Only one node of the pair needs to start a key rotation. The one with the lower node
+        // number does so at 90 to 100 % of the rotation interval. If it has not, its peer does so
+        // at 110 %.
         let percent = if own.facts.node < node { 90 + u32::from(self.jitter) % 11 } else { 110 };
         self.since.saturating_add((rotate / 100).saturating_mul(percent))
     }
@@ -178,8 +182,8 @@ impl Pair {
         (self.rotation_due(own, node) <= now).then_some(RekeyReason::Age)
     }
 
-    /// Until when this node waits for the peer's `Confirm`. The wait is limited because the peer
-    /// may have forgotten its offer.
+    /// When this node stops waiting for the `Confirm` that completes a key agreement started by the
+    /// peer. There is a deadline because the peer may have forgotten the agreement.
     fn confirm_deadline(&self) -> Option<Duration> {
         let Responder::Waiting { since, .. } = self.responder else { return None };
         Some(since.saturating_add(CONFIRM_TIMEOUT))

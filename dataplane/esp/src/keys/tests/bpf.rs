@@ -84,8 +84,9 @@ fn naming_aes_removes_the_bpf_sas() {
     let (mut a, mut b) = keyed();
     let suites = |peer: Peer| (peer.tx[0].suite, peer.bpf_tx.map(|sa| sa.suite));
     assert_eq!(suites(tables(&a)), (Suite::Aes256Gcm, Some(BPF_SUITE)));
-    // Requiring AES only removes the BPF SAs, because the ordinary SAs already use AES. `b` learns
-    // of the setting after `a` has rekeyed, and must not rekey again.
+    // The BPF programs cannot encrypt with AES, so requiring it must remove the BPF SAs. The other
+    // SAs use AES already. `b` learns of the setting after `a` has rekeyed, and must not rekey
+    // again.
     let aes = Settings { suite: Some(Suite::Aes256Gcm), ..Settings::default() };
     a.set_settings(aes);
     agree(&mut a, &mut b, NOW + SEC);

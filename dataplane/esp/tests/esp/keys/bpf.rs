@@ -80,8 +80,9 @@ fn an_upgrade_gives_each_pair_new_keys_once() {
             sim.restart_as(n, Some(ABLE));
             sim.traffic(15 * SEC);
             assert!(sim.converged() && sim.has_expected_bpf_sas(), "seed {seed}: node {n}");
-            // The upgrade must cause one rekey per pair. The epoch may still rise by two, because
-            // an offer that times out uses up an epoch as well.
+            // The upgraded node must change keys once with each peer. The epoch (the keys'
+            // generation number) may still rise by two, because a key offer that times out also
+            // uses up an epoch.
             let once = |(old, new): (&u64, u64)| (1..=2).contains(&(new - old));
             assert!(before.iter().zip(epochs(&sim)).all(once), "seed {seed}: node {n}");
         }

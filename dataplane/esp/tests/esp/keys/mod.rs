@@ -97,8 +97,9 @@ fn packets_stay_decryptable_under_random_faults() {
         });
         assert!(elapsed < 30 * SEC, "seed {seed}: converged after {elapsed:?}");
         sim.traffic(2 * SEC);
-        // A keyring notices a broken BPF SA only when the counters are reported to it, and backoff
-        // may then delay the rekey by minutes. So report the counters and wait.
+        // An injected fault may have broken an SA of the BPF programs. A keyring notices that only
+        // when it is given the SAs' packet counts, and backoff may then delay the rekey by minutes.
+        // So report the counts, and wait.
         for _ in 0..2 {
             (1..=count).for_each(|n| sim.count(n));
             sim.run(400 * SEC);
@@ -143,7 +144,8 @@ fn inject_fault(sim: &mut Sim, count: u64) {
             };
         }),
         9 => {
-            // The records briefly say that the node shares no network with any peer.
+            // Simulate records that briefly show no network in common with any peer, so that the
+            // node may discard all its keys.
             sim.mark_keys_lost(n);
             sim.update(n, |node, now| {
                 node.keyring.set_wanted(now, revision_at(now), &[].into());
@@ -195,8 +197,8 @@ fn a_partitioned_peer_reuses_its_keys_or_gets_new_ones() {
         let healed = sim.await_within(30 * SEC, "rotated", |sim| sim.epoch(1, 3) > before);
         assert!(healed < 20 * SEC, "seed {seed}: {healed:?}");
         assert!(sim.epoch(1, 3).unwrap() < 8, "unsent offers must not use up epochs");
-        // Node 3 loses its keys while its calls are blocked. It must get new keys soon after calls
-        // work again.
+        // Node 3 restarts without its keys while its key exchange RPCs are blocked. It must get new
+        // keys soon after the block is lifted.
         sim.cut = cut;
         sim.restart(3, false);
         sim.traffic(40 * SEC);

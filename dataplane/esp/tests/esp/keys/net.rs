@@ -1,4 +1,5 @@
-//! Nodes with keyrings, packet processes and a network, in virtual time.
+//! Simulates key agreement between nodes in virtual time. Each node has a real keyring and a
+//! simulated packet process.
 
 use std::{
     cmp::Reverse,
@@ -28,7 +29,8 @@ pub(crate) fn address(n: u64) -> SocketAddr {
     SocketAddr::from(([10, 0, (n >> 8) as u8, n as u8], 4500))
 }
 
-/// The revision of the records at time `now`. Nodes always know the latest one.
+/// The simulated store's revision at time `now`. It rises by one each millisecond, and no node lags
+/// behind it.
 pub(crate) fn revision_at(now: Duration) -> Revision {
     Revision::new(now.as_millis() as u64).unwrap()
 }
@@ -39,7 +41,7 @@ pub(crate) fn revision_at(now: Duration) -> Revision {
 pub(crate) struct Process {
     pub(crate) peers: Vec<Peer>,
     counters: HashMap<Slot, (SaId, u64)>,
-    /// The BPF SAs whose counters or replay windows are gone.
+    /// The BPF SAs whose sequence counters or replay windows the simulated kernel has lost.
     pub(crate) lost: BTreeSet<SaId>,
 }
 
@@ -123,8 +125,8 @@ pub(crate) struct Sim {
     /// When each node last lost its keys or had a clock jump. Packets that were in flight at that
     /// moment may be lost.
     disrupted: BTreeMap<u64, Duration>,
-    /// The inbound BPF SAs that nodes dropped when they were downgraded. A peer may still send on
-    /// such an SA until it learns of the loss.
+    /// The inbound BPF SAs that nodes dropped when they were downgraded to a release without BPF
+    /// encryption. A peer may still send on such an SA until it learns of the loss.
     pub(crate) forgotten: BTreeSet<SaId>,
     /// Every key ever installed, with its SA and its last sequence number.
     keys: HashMap<([u8; 32], [u8; 4]), (Identity, u64)>,
@@ -141,8 +143,8 @@ impl Sim {
         Self::sharing(seed, count, rotate, |_, _| true)
     }
 
-    /// A cluster in which the pairs that `shares` selects share a network. `shares` must be
-    /// symmetric.
+    /// Creates a cluster in which nodes `a` and `b` have a network in common if `shares(a, b)` is
+    /// true. `shares` must be symmetric.
     pub(crate) fn sharing(
         seed: u64,
         count: u64,
@@ -331,7 +333,7 @@ impl Sim {
             Event::Packet { from, sa, sent, broken } => {
                 self.receive(n, from, &sa, (sent, broken));
             }
-            // An installation that was pending when the daemon restarted is dropped.
+            // Install the new SAs, unless the daemon that asked for them has restarted since.
             Event::Installed(generation, peers) => {
                 if current {
                     self.install(n, peers);
@@ -405,8 +407,8 @@ impl Sim {
         assert_eq!(*other, key, "two SAs have the same id");
     }
 
-    /// Sends one packet from `from` to `to` on an ordinary SA. If the sender has an SA for its BPF
-    /// programs, sends a second packet on that.
+    /// Sends one packet from `from` to `to`, using one of the packet process's SAs. If the sender
+    /// also has an SA for its BPF programs, sends a second packet with that SA.
     pub(crate) fn send(&mut self, from: u64, to: u64, delay: Duration) {
         let count = self.rng.random::<u32>() as usize;
         let node = &self.nodes[&from];
@@ -469,7 +471,8 @@ impl Sim {
         );
     }
 
-    /// Updates `broken`, by removing the pairs whose keys match again.
+    /// Removes a (sender, receiver) pair from `broken` once the receiver can again decrypt with
+    /// every key that the sender uses.
     fn clear_recovered_pairs(&mut self) {
         let broken: Vec<_> = self.broken.keys().copied().collect();
         for (from, to) in broken {

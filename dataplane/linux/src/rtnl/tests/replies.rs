@@ -81,8 +81,8 @@ fn vxlan_options_survive_odd_ones() {
 #[test]
 fn sysctls_are_read_from_shorter_and_longer_lists() {
     for count in [27, 100] {
-        // Set each sysctl to its position in the list, so that the result shows which position was
-        // read.
+        // The kernel reports a link's sysctls as an array. Give each element its own index as its
+        // value, so that the result shows which element was read.
         let values = words(&(0..count).collect::<Vec<u32>>());
         let ipv4 = nest(2, &[attr(1, &values)]);
         let ipv6 = nest(10, &[odd_attributes(&[2]), attr(2, &values)]);

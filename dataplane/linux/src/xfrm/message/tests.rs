@@ -66,7 +66,8 @@ fn golden_policy() {
     assert_eq!(policy().selector.delete().body(), hex(POLICY_ID_BYTES));
 }
 
-/// A policy that would let cleartext pass alongside encrypted packets does not count as ours.
+/// An XFRM policy with an optional template lets cleartext pass too. So the parser must not mistake
+/// it for the policy that mesh installs, which requires encryption.
 #[test]
 fn an_optional_template_is_not_ours() {
     let mut body = policy().set().body().to_vec();

@@ -1,4 +1,5 @@
-//! Tests plans against a model of how the kernel applies each step.
+//! Tests the planned changes to XFRM SAs and policies, by applying each step to a model of the
+//! kernel.
 
 use mesh_esp::{Peer, RxSa, Slot, TxSa, tables::KeyMetadata};
 use mesh_types::Epoch;
@@ -83,7 +84,8 @@ fn step(kernel: &mut Observed, op: &Op) {
     }
 }
 
-/// Returns the action of the policy that matches one of our packets, and whether its SA exists.
+/// Finds the XFRM policy that matches mesh's tunnel packets to or from `other`. Returns the
+/// policy's action, and `false` if that action needs an SA that does not exist.
 fn verdict(kernel: &Observed, direction: Direction, other: IpAddr) -> Option<(Action, bool)> {
     let between = match direction {
         Direction::In => (other, local().ip()),

@@ -47,7 +47,8 @@ impl Pair {
             let pins = Path::new("/sys/fs/bpf").join(cluster.netns(&format!("n{own}")));
             Keys::install(&pins, own, other, SocketAddrV4::new(vtep(other), PORT))
         });
-        // Resolve the peer's MAC. In a real cluster the nodes' periodic probes keep it resolved.
+        // Ping node 2, so that its MAC is in node 1's ARP cache. In a real cluster the nodes'
+        // periodic probes keep it there.
         ping(&cluster.netns("n1"), &vtep(2).to_string());
         Self { keys, _server: Server::start("b", &cluster.netns("b"), 80), cluster }
     }
@@ -101,9 +102,10 @@ fn tasks_talk_over_the_bpf_path() {
     super_frames_that_arrive(&pair);
 }
 
-/// A task leaves its checksums to offload. The BPF programs must complete them before encrypting,
-/// and must keep the kernel from writing them into the encrypted packet later. A veth verifies no
-/// checksum, so the test decrypts the packets and checks them itself.
+/// With checksum offload, a task sends packets whose checksums are not computed yet. The BPF
+/// programs must compute them before encrypting, and must keep the kernel from writing them into
+/// the encrypted packet later. A veth verifies no checksum, so the test decrypts the packets and
+/// checks them itself.
 fn checksum_offload(pair: &Pair) {
     let Pair { cluster, keys, .. } = pair;
     let (a, b) = (cluster.task("a"), cluster.task("b"));
@@ -134,9 +136,9 @@ fn checksum_offload(pair: &Pair) {
     assert_eq!(pair.counted(Counter::DropEspForged), [0, 0]);
 }
 
-/// A virtual machine that runs its own tunnel may leave the inner packet's checksum to offload. The
-/// BPF programs cannot locate that checksum, so they must pass the frame to the packet process
-/// unchanged.
+/// A task, such as a virtual machine, may send its own tunnel packets with checksum offload pending
+/// for the inner packet. The BPF programs cannot locate that checksum, so they must pass the frame
+/// to the packet process unchanged.
 fn a_checksum_inside_the_payload(pair: &Pair) {
     let (a, b) = (pair.cluster.task("a"), pair.cluster.task("b"));
     let sink = inside(&b.netns, || UdpSocket::bind((b.address, 9001)).unwrap());
@@ -154,8 +156,9 @@ fn a_checksum_inside_the_payload(pair: &Pair) {
     assert!(received.starts_with(b"a tunnel's header"), "{received:02x?}");
 }
 
-/// A GSO frame goes to the packet process. For a moment the later packets of its flow must go there
-/// too, so that they do not overtake it.
+/// The BPF programs encrypt only single packets, and leave a GSO frame to the packet process. For a
+/// short time they must leave the flow's next packets to it too, so that these do not overtake the
+/// GSO frame.
 fn super_frames_that_leave(pair: &Pair) {
     let Pair { cluster, .. } = pair;
     let (a, b) = (cluster.task("a"), cluster.task("b"));
@@ -180,8 +183,9 @@ fn super_frames_that_leave(pair: &Pair) {
     Connection::open(&a.netns, b.address, 80).unwrap().exchange(200_000).unwrap();
 }
 
-/// A probe with `PROBE_MARK` must be encrypted by the BPF programs, even if the BPF path to the
-/// peer is not proven yet. It must never go to the packet process.
+/// Probes with `PROBE_MARK` test whether the peer receives what the BPF programs encrypt. So the
+/// BPF programs must encrypt them even before that is proven, and never leave them to the packet
+/// process.
 fn marked_probes(pair: &Pair) {
     let Pair { cluster, keys, .. } = pair;
     let (n1, capture) = (cluster.netns("n1"), Capture::start(&cluster.netns("router")));
@@ -225,8 +229,9 @@ fn traces(pair: &mut Pair) {
     }
 }
 
-/// Several packets that arrive as one GSO buffer must reach the packet process's socket unchanged.
-/// The router sends them, because the peer's TUN device would segment the buffer.
+/// If several ESP packets arrive as one GSO buffer, the BPF programs must pass them to the packet
+/// process's socket undecrypted. The test sends them from the router, because the other node sends
+/// through a TUN device, which would split the buffer.
 fn super_frames_that_arrive(pair: &Pair) {
     let Pair { cluster, keys: [keys, _], .. } = pair;
     let process = inside(&cluster.netns("n1"), || UdpSocket::bind((vtep(1), PORT)).unwrap());

@@ -48,8 +48,8 @@ fn the_cipher_has_only_the_listed_jumps() {
         let code = section.data_range(symbol.address(), symbol.size()).unwrap().unwrap();
         let opcodes = || code.iter().copied().step_by(8);
         assert!(!opcodes().any(is_division), "{name} divides");
-        // Allow only the known calls. A library function that was not inlined could hide jumps from
-        // this test.
+        // Allow only one function call each in `aead_absorb` and `aead_xor`. Any other call could
+        // lead to a library function whose jumps this test does not inspect.
         let calls = opcodes().filter(|opcode| *opcode == CALL).count();
         assert_eq!(calls, usize::from(matches!(name, "aead_absorb" | "aead_xor")), "{name}");
         let jumps: Vec<u8> = opcodes().filter(|opcode| is_conditional_jump(*opcode)).collect();

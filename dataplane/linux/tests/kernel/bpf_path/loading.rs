@@ -71,8 +71,9 @@ fn the_path_follows_the_setting_and_the_backend() {
 
 #[test]
 fn the_path_follows_them_with_clsact() {
-    // Skip this in virtual machines: Linux 6.1 has no tcx, so
-    // `the_path_follows_the_setting_and_the_backend` covers clsact there.
+    // Skip this test in virtual machines, where it would be a duplicate. They are there to test
+    // Linux 6.1, which has no tcx, so `the_path_follows_the_setting_and_the_backend` already uses
+    // clsact.
     if !in_vm() {
         follow_the_setting("esp-cls", true);
     }
@@ -83,8 +84,8 @@ fn follow_the_setting(name: &str, clsact: bool) {
     net.clsact = clsact;
     net.inside(async |net| {
         let _tap = open_tap();
-        // Plant keys in an earlier version of the map. The engine must remove that map without
-        // copying them.
+        // Put encryption keys into a `PEERS` map that is pinned under an earlier version's
+        // directory. The engine must remove that map without migrating the keys.
         let earlier = net.pins.join("v2/maps").join(esp::PEERS);
         pin_peers(&earlier, MMAPABLE);
         RawMap::open(&earlier).unwrap().put(&[0; 4], &[7; size_of::<esp::Peer>()]).unwrap();
@@ -92,8 +93,8 @@ fn follow_the_setting(name: &str, clsact: bool) {
         assert_eq!((engine.bpf_path(), engine.esp_maps().is_some()), (BpfPath::On, true));
         assert_eq!(changes(&mut engine, "to_tap").await, ["create"]);
         assert!(Entry::open(&net.pins, esp::PEERS, 0).is_erased());
-        // The pins must be under `v3`. Releases 1 and 2 remove every version directory but `v2`, so
-        // a downgrade then leaves no keys behind.
+        // The maps that hold keys must be pinned under `v3`. Releases 1 and 2 remove every pin
+        // directory except `v2`, so a downgrade to them then leaves no keys in the kernel.
         let pins = pins_of_the_path(net);
         assert!(pins.iter().all(|pin| pin.starts_with("v3/")), "{pins:?}");
 
@@ -112,7 +113,9 @@ fn follow_the_setting(name: &str, clsact: bool) {
         let mut engine = start(net, true);
         assert_eq!(changes(&mut engine, "to_tap").await, ["change"]);
         assert_eq!(engine.round().await.applied, [""; 0]);
-        // The keys must stay while the TAP exists, because the packet process may still be running.
+        // Remove the encrypted link from the configuration, but leave its TAP device. The keys must
+        // stay in the BPF maps, because a remaining TAP means that the packet process may still be
+        // running.
         engine.set_encrypted_link(None);
         assert_eq!(changes(&mut engine, "to_tap").await, ["delete"]);
         let peer = Entry::open(&net.pins, esp::PEERS, keys.peer.index);
@@ -162,8 +165,8 @@ fn a_refused_path_leaves_a_working_node() {
         engine.attach(&b, &[net.eth0(3)]).await.unwrap();
         ping(&net.name("a"), "10.0.0.3");
 
-        // The next daemon tries the BPF path again. Its teardown must erase the keys, even if
-        // another process still has the maps open.
+        // A restarted daemon must try again to load the BPF encryption programs. `teardown` must
+        // then erase the keys from their maps, even if another process still has those maps open.
         let leases = engine.leases().to_vec();
         drop(engine);
         let mut engine = start(net, true);

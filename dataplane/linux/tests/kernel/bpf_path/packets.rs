@@ -143,8 +143,8 @@ impl Rig {
         let payload = self.keys.tx.encrypt(sequence, vni, frame);
         assert!(outer[HEADERS..] == payload, "{len} bytes: {outer:02x?}");
         let (packet, expected) = (&outer[14..], datagram(OWN, PEER, &payload));
-        // Compare these fields of the outer headers: IP version through total length, the protocol,
-        // and the addresses with the UDP header.
+        // Compare the outer IP and UDP headers, except for IP's identification, fragment field, TTL
+        // and checksum.
         for field in [0..4, 9..10, 12..28] {
             assert_eq!(packet[field.clone()], expected[field], "{len} bytes");
         }
@@ -197,8 +197,9 @@ fn the_programs_speak_esp_like_the_packet_process() {
 }
 
 fn every_length(rig: &mut Rig) {
-    // A slow virtual machine tests every 13th length. 13 is coprime to the padding and block sizes,
-    // so every remainder still occurs.
+    // Virtual machines are slow, so test only every 13th frame length there. 13 is coprime to ESP's
+    // alignment and to the cipher's block size, so every padding length and every partial block
+    // size is still covered.
     let lengths = (HEADERS..=esp::FRAME_MAX).rev().step_by(if in_vm() { 13 } else { 1 });
     let (mut packets, mut bytes) = (0, 0);
     for len in lengths {
@@ -249,12 +250,14 @@ fn frames_for_the_process(rig: &Rig) {
     untouched("a peer without a route", &good);
     rig.keys.set_destination(PEER);
     rig.assert_encrypts(&good, OVERLAY_VNI);
-    // Lock the MTU: `bpf_fib_lookup` routes as for forwarding, which honours only a locked MTU.
+    // Use `mtu lock`, because `bpf_fib_lookup` treats the packet as forwarded, and the kernel
+    // applies a route's MTU to forwarded packets only if the MTU is locked.
     ip("route add 192.0.2.2 dev up0 mtu lock 1000");
     untouched("a frame that exceeds the route's MTU", &frame(LOCAL, REMOTE, 1000));
-    // `BPF_PROG_TEST_RUN` sets no flow hash, so both frames are one flow, and the short one must
-    // follow the long one to the packet process. That lasts only briefly, so retry on a busy
-    // machine.
+    // After a frame has gone to the packet process, the next frames of its flow must go there too,
+    // so that they stay in order. `BPF_PROG_TEST_RUN` sets no flow hash, so the long and the short
+    // frame count as one flow. The diversion expires quickly and a busy machine may miss it, so
+    // retry.
     let long = frame(LOCAL, REMOTE, 1000);
     eventually("a short frame stays behind one that exceeds the route's MTU", || {
         rig.send(&long).is_none() && rig.send(&good).is_none()
@@ -291,8 +294,9 @@ fn packets_for_the_process(rig: &mut Rig) {
 }
 
 fn forgeries(rig: &mut Rig) {
-    // Jump far beyond all earlier sequence numbers. Otherwise a flipped bit could produce a used
-    // number, and the packet would count as a replay instead of a forgery.
+    // The loop below flips bits of a packet, including its sequence number. Start far beyond all
+    // earlier sequence numbers. Otherwise a flip could produce a used number, and the packet would
+    // count as a replay instead of a forgery.
     rig.received = 0x5555_0000;
     let inner = frame(REMOTE, LOCAL, 47);
     let packet = rig.packet(OVERLAY_VNI, &inner);

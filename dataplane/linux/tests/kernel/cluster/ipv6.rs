@@ -54,8 +54,11 @@ impl Cluster {
         self.records.networks.get_mut(&INGRESS).unwrap().publish_ipv6 = on;
     }
 
-    /// Configures IPv6 on the underlay. Forwarding hosts get an extra link-local address: they need
-    /// one to solicit neighbours, and the automatic one is tentative for a second or two.
+    /// Configures IPv6 on the underlay.
+    ///
+    /// The router and the nodes need a link-local address to solicit neighbours for forwarded
+    /// packets. The automatic one is unusable for a second or two during duplicate address
+    /// detection, so each gets a second one with `nodad`.
     fn connect_ipv6(&self) {
         let (router, client) = (self.netns("router"), self.netns("client"));
         let mut script = format!(

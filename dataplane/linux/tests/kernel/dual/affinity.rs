@@ -70,8 +70,9 @@ fn a_client_keeps_its_backend_while_that_is_ready() {
     assert_all_reach(cluster, "a+b", "without affinity");
 }
 
-/// A client's affinity to `a` expires, and then the timeout is raised. The node now prefers `b`, so
-/// reaching `a` would mean that the expired entry was revived.
+/// A client's affinity to backend `a` expires, and then the affinity timeout is raised. The expired
+/// entry must not become valid again. The service is also set to prefer the local backend `b`, so
+/// the client must now reach `b`.
 #[test]
 fn a_longer_timeout_revives_no_client() {
     let Fixture { cluster, .. } = &mut Fixture::new("affinity-end", Overlay::V4);
@@ -87,8 +88,8 @@ fn a_longer_timeout_revives_no_client() {
     assert_eq!(backends(cluster, call), "b");
 }
 
-/// With affinity, the default algorithm picks a client's first backend by the client's address, so
-/// all nodes must agree.
+/// With affinity, the default algorithm derives a client's first backend from the client's address.
+/// The client must therefore reach the same backend through every node.
 #[test]
 fn all_nodes_give_a_client_the_same_backend() {
     let Fixture { cluster, .. } = &mut Fixture::new("affinity-all", Overlay::V4);

@@ -51,8 +51,9 @@ fn on_loopback() {
         for (node, task, number) in [("n1", "c", 1), ("n2", "d", 2)] {
             request_both(cluster, node, bound.localhost(), 8080);
             assert_refused(cluster, node, other.localhost(), 8080);
-            // A loopback client's connection is translated to the node's address internally. Direct
-            // calls to that address must still be refused.
+            // The port is bound to loopback only. Internally, a loopback connection is rewritten to
+            // use the node's address, but connecting to that address directly must still be
+            // refused.
             for from in ["client", node, task] {
                 assert_refused(cluster, from, bound.node(number), 8080);
             }
@@ -91,8 +92,8 @@ fn on_one_link() {
         let [at, seen] = addresses.map(|text| text.parse::<IpAddr>().unwrap());
         let on_uplink = Family::of(at).node(2);
         assert_served(cluster, "side", at, 8080, seen);
-        // This client calls the address of `up1`, but its packets arrive on the uplink, so it must
-        // be refused.
+        // The port is bound to the interface `up1`. This client calls `up1`'s address, but its
+        // packets arrive on another interface, the uplink, so it must be refused.
         assert_refused(cluster, "client", at, 8080);
         assert_refused(cluster, "client", on_uplink, 8080);
         assert!(!may_listen(cluster, at) && may_listen(cluster, on_uplink), "{at}");

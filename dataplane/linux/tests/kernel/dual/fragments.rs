@@ -1,4 +1,4 @@
-//! Tests datagrams that need fragments, and packets that are larger than the tunnel.
+//! Tests fragmented datagrams, and packets that exceed the tunnel's MTU.
 
 use std::net::IpAddr;
 
@@ -15,7 +15,8 @@ use crate::{
     uplink::Uplink,
 };
 
-/// Sends datagrams of several sizes in both directions, with their fragments in each order.
+/// Exchanges datagrams of several sizes in both directions. Their fragments are sent in order,
+/// reversed or shuffled.
 fn assert_carries_all(cluster: &Cluster, from: &str, to: (IpAddr, u16), server: (&str, u16)) {
     let pair = Pair::open(cluster, from, to, server);
     // Send the flow's first datagram in reverse, so that the fragment with the ports arrives last.
@@ -67,8 +68,9 @@ pub(super) fn large_of_the_host(cluster: &mut Cluster) {
         assert_carries_all(cluster, "client", (family.node(1), 9000), ("n1", 9000));
         let pair = Pair::open(cluster, "n1", (family.localhost(), 9000), ("n1", 9000));
         pair.exchange(DATAGRAM_MAX, Order::Stack);
-        // `lo` does not fragment these large datagrams. They must reach the backend both from its
-        // own node, `n1`, and through the tunnel from `n2`.
+        // Send large datagrams to the published port on localhost, where `lo` does not fragment
+        // them. They must reach the backend both from `n1`, where it runs, and from `n2` through
+        // the tunnel.
         for node in ["n1", "n2"] {
             let pair = Pair::open(cluster, node, (family.localhost(), PUBLISHED), BACKEND);
             for len in [1500, 9000] {
@@ -109,13 +111,13 @@ pub(super) fn too_big_for_the_tunnel(cluster: &mut Cluster) {
     assert_eq!(sizes(cluster), [0, 1]);
 }
 
-/// The BPF programs store fragments in a map until their first fragment arrives. This test
-/// overflows that map with orphans, whose first fragment never comes. Other flows must keep
-/// working.
+/// A fragment that arrives before its datagram's first fragment waits in a BPF map. This test
+/// overflows that map with orphans: fragments whose first fragment never comes. Other flows must
+/// keep working.
 #[test]
 fn a_flood_of_orphans_harms_no_flow() {
-    // The host's network stack gets copies of some orphans, so keep their number below its
-    // reassembly limit.
+    // How many orphans to send: fragments whose first fragment never arrives. The host's network
+    // stack gets copies of some of them, so the number must stay below its reassembly limit.
     const ORPHANS: u64 = 1000;
     let Fixture { cluster, .. } = &Fixture::new("orphans", Overlay::DualStack);
     for family in Family::BOTH {
@@ -144,8 +146,9 @@ fn a_flood_of_orphans_harms_no_flow() {
             established.exchange(5, Order::Stack);
             assert_eq!(cluster.counted(2, Counter::FlowNew), flows, "the flow was evicted");
             drop(established);
-            // Build the fragments ourselves, because the kernel could pick the same IP
-            // identification as one of the stored fragments from the flood.
+            // Fragment these datagrams in the test, not in the kernel. The kernel could pick the
+            // same IP identification as a fragment left over from the flood, which would then be
+            // taken for part of the new datagram.
             let new = Pair::open(cluster, from, to, BACKEND);
             new.exchange(DATAGRAM_MAX, Order::Forward);
             new.exchange(DATAGRAM_MAX, Order::Shuffled);
@@ -163,7 +166,8 @@ fn ipv6_crosses_a_low_mtu_ipv6_underlay() {
     cross_a_low_mtu_underlay("lowmtu-v6", Encryption::NoneV6);
 }
 
-/// The tunnel's MTU is below IPv6's minimum, so the outer packets are fragmented.
+/// The underlay's MTU leaves the tunnel less than IPv6's minimum of 1280 bytes. IPv6 packets of
+/// that size must still arrive, so the nodes must fragment the outer packets.
 fn cross_a_low_mtu_underlay(name: &str, encryption: Encryption) {
     let Fixture { cluster, .. } =
         &Fixture::over(name, Overlay::DualStack, encryption, Uplink::LowMtu);
@@ -182,8 +186,9 @@ fn cross_a_low_mtu_underlay(name: &str, encryption: Encryption) {
         pair.exchange(9000, Order::Shuffled);
     }
     assert_eq!([1, 2].map(|number| cluster.counted(number, Counter::TooBigSent)), [0, 0]);
-    // TCP must work too, although no ICMP error can shrink its packets below IPv6's minimum MTU,
-    // and they reach the BPF programs as GSO packets.
+    // TCP must work too. That is a separate case: its segments reach the BPF programs as large GSO
+    // packets. No ICMP error can make them fit the tunnel, because the sender never goes below
+    // IPv6's minimum MTU.
     for (from, to, _, port) in paths {
         assert_carries_bulk(cluster, from, to, port);
     }

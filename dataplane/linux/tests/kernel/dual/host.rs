@@ -27,9 +27,9 @@ fn advertise(cluster: &Cluster, lifetime: u16) {
     send_frame(&cluster.netns("router"), "switch", &frame);
 }
 
-/// When forwarding is enabled on a link, Linux deletes the routes from router advertisements and by
-/// default ignores further ones. The host must keep its default route although the mesh enables
-/// forwarding.
+/// When IPv6 forwarding is enabled on an interface, Linux deletes the routes that it learned from
+/// router advertisements, and by default ignores new advertisements. mesh enables forwarding, but
+/// the host must still keep its default route.
 #[test]
 fn the_host_keeps_its_route_from_advertisements() {
     const SHORT: u16 = 2;
@@ -61,8 +61,8 @@ fn the_host_keeps_its_route_from_advertisements() {
         advertise(&cluster, SHORT);
         has_route()
     });
-    // The route might be left from the first advertisement. Withdraw it, to prove that the host
-    // still processes new ones.
+    // The default route could still be the long-lived one from before mesh enabled forwarding.
+    // Withdraw it with a lifetime of 0, to prove that the host still processes advertisements.
     advertise(&cluster, 0);
     eventually("an advertisement withdraws the route", || !has_route());
     advertise(&cluster, LONG);

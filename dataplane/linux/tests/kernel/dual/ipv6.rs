@@ -73,8 +73,9 @@ pub(super) fn published_to_the_inside(cluster: &mut Cluster) {
     }
 }
 
-/// Tests masquerading with both kinds of `gw0`: `a` has one on the ingress network, and `d` has a
-/// node-local one.
+/// Checks that an external host sees a task's connections as coming from the task's node. This
+/// covers both kinds of gateway interface (`gw0`): task `a` has one on the ingress network, and
+/// task `d` has a node-local one.
 pub(super) fn masqueraded(cluster: &mut Cluster) {
     for (from, on) in [("a", 1), ("d", 2)] {
         assert_served(cluster, from, V6.client(), OUTSIDE, V6.node(on));
@@ -122,7 +123,8 @@ fn a_masqueraded_task_reaches_a_routed_one_on_its_node() {
     let Fixture { cluster, .. } = &mut Fixture::new("v6-both", Overlay::DualStack);
     let routed = add_routed(cluster);
     let _server = Server::start_dual("r", &cluster.netns("r"), 9000);
-    // Make `c` reach `r` through `gw0` instead of the overlay, as a task of another network would.
+    // Route task `c`'s packets for task `r` through `c`'s gateway interface (`gw0`) instead of the
+    // overlay, as if they shared no network. `r` must then see the node's address as the source.
     ip(&format!("-n {} route add {routed} via fe80::1 dev gw0", cluster.netns("c")));
     assert_served(cluster, "c", routed, 9000, V6.node(1));
     assert_carries_bulk(cluster, "c", routed, 9000);
@@ -204,7 +206,7 @@ fn ports_answer_on_ipv6_only_while_that_is_set() {
     assert_ne!(error.kind(), ErrorKind::WouldBlock);
 }
 
-/// Sends a frame from the `eth0` of `c`, and waits until its node has counted it.
+/// Sends a frame from task `c`'s `eth0`, and waits until `counter` rises on that task's node.
 fn assert_counts(cluster: &Cluster, what: &str, to: [u8; 6], packet: &Packet, counter: Counter) {
     cluster.step(what);
     let frame = framed([ENDPOINT, 0, 0, 0, 0, C], to, V6, &packet.bytes());

@@ -1,12 +1,12 @@
-//! Tests network policy with real sockets, in both families.
+//! Tests network policy with real sockets, over IPv4 and IPv6. The test cluster has these tasks:
 //!
 //! | service | on node 1 | on node 2 |
 //! |---|---|---|
 //! | `web` | `a`, the only backend, which also has host ports | `b` |
-//! | `api` | `c`, and `r` with a routed address | |
+//! | `api` | `c`, and `r` with an externally routed IPv6 address | |
 //! | `db` | | `d` |
 //!
-//! Related scenarios share a cluster, because a cluster costs more time than its scenarios.
+//! Related scenarios share a cluster, because setting one up takes longer than running them.
 
 mod changes;
 mod connections;
@@ -56,8 +56,8 @@ const CLOSED: u16 = 83;
 /// A server port that is higher than its clients' ports. It catches code that assumes that the
 /// client has the higher port.
 const HIGH: u16 = 50_051;
-/// A port of `web` plus this offset is its published port. [`HOST_OFFSET`] gives its host port in
-/// the same way.
+/// `web` publishes each of its ports at that port's number plus this offset. Its host ports
+/// (`mode=host`) add [`HOST_OFFSET`] instead.
 const PUBLISHED_OFFSET: u16 = 8000;
 const HOST_OFFSET: u16 = 10;
 

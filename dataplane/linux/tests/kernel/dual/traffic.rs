@@ -109,8 +109,9 @@ pub(super) fn each_connection_is_counted_once(cluster: &mut Cluster) {
             let closed = || assert_refused(cluster, from, to, port + 1);
             assert_adds(cluster, both(source, WEB, 81, 1), closed);
         }
-        // Try the closed port only with TCP: a UDP refusal is an ICMP error, which does not reach
-        // these clients.
+        // More clients, each of which calls an open port and then the closed port above it. They
+        // call the closed port only with TCP, because the ICMP error that refuses a UDP datagram
+        // does not reach them.
         for (from, source, to, port) in [
             ("a", WEB, family.vip(), 80),
             ("a", WEB, family.node(1), 8080),
@@ -195,8 +196,8 @@ fn floods_are_folded_and_displace_no_services() {
     let syn = |from: IpAddr, to: IpAddr, port| {
         Packet::new((from, 5000), (to, port), Transport::Tcp(TCP_SYN), Vec::new()).bytes()
     };
-    // These calls also fill the neighbour caches. While an address is unresolved, the kernel would
-    // drop most of a burst.
+    // Make one ordinary connection on each path before flooding it, which fills the neighbour
+    // caches. The kernel would drop most of a burst while the next hop's address is unresolved.
     request_tcp(&cluster.netns("router"), V4.node(1), 8080);
     request_tcp(&cluster.netns("c"), V4.task(A), 80);
     let spoofed = |nth: u16| Ipv4Addr::from_bits(0xc612_0000 + u32::from(nth)).into();

@@ -57,8 +57,9 @@ impl<'a> Programs<'a> {
         Self { engine, underlay, counters: engine.counters() }
     }
 
-    /// Runs the BPF program on a frame or a part of it, and returns which of the acceptable
-    /// `outcomes` occurred. Panics if none did.
+    /// Runs the BPF program on a frame, and returns which of the acceptable `outcomes` occurred.
+    /// Panics if none did. `part` selects what is sent: the whole frame, a fragment or a truncated
+    /// copy.
     pub(super) fn check(
         &mut self,
         entrance: Entrance,
@@ -126,7 +127,8 @@ impl<'a> Programs<'a> {
     fn matches(&self, run: &Run, outcome: &Outcome, part: Part) -> bool {
         let Run { input, action, output, counted } = run;
         let is_held = counted.contains(&Counter::FragmentHeld);
-        // Storing a fragment may evict another one. That drop does not concern this frame.
+        // When the BPF program buffers a fragment, it may evict an older one and count that as a
+        // drop. Ignore that drop, since it is not this frame's.
         let is_own_drop = |it: &Counter| it.is_drop() && !(is_held && *it == Counter::DropFragment);
         let drops: Vec<_> = counted.iter().copied().filter(is_own_drop).collect();
         // Do not require the counter for later fragments, because a fragmented datagram may be

@@ -1,4 +1,4 @@
-//! Tests what a change of the rules does to open connections.
+//! Tests what a change of network policy rules does to open connections.
 
 use std::{
     collections::BTreeMap,
@@ -34,9 +34,9 @@ fn open_connections_follow_the_rules() {
     ]);
 }
 
-/// A service's first policy must reset only the open connections that it forbids. The BPF programs
-/// did not track these connections, so they must infer which end is the server. Otherwise they
-/// would compare the rule with the client's port.
+/// When a service gets its first network policy, only the open connections that the policy forbids
+/// may be reset. The BPF programs tracked no connections before, so they must infer which end of
+/// each is the server. A wrong guess would match the rule against the client's port.
 pub(super) fn a_first_label_resets_only_forbidden_connections(site: &mut Site) {
     let paths = each_kind();
     for (from, to, ports, first) in [
@@ -159,8 +159,8 @@ fn a_connection_to_a_name_outlives_the_answer(site: &mut Site) {
     assert_eq!(site.check(&by_address), 0);
     Family::BOTH.iter().for_each(|family| answer(family.client(), now + 3600));
     assert_eq!(site.check(&by_name), 4);
-    // The DNS answer that `d` got must not let another service reach that address, or let `d` reach
-    // another address.
+    // A DNS answer has allowed service `d` to reach one external address. Service `b` must still be
+    // denied that address, and `d` must still be denied other addresses.
     assert_eq!(site.check(&paths(&[("b", Target::Outside), ("d", Target::Host(1))])), 0);
 
     let mut streams = Streams::open(&site.cluster, &by_name, SPARE);

@@ -52,8 +52,9 @@ impl Streams {
             let listen = || bind(&cluster.netns(path.server()), port, TcpListener::bind);
             let listener: &TcpListener = listeners.entry(path.server()).or_insert_with(listen);
             setsockopt(listener, ReceiveTimeout, &limit).unwrap();
-            // The offset puts the client's port in the kernel's ephemeral range but below `HIGH`,
-            // so that a server on `HIGH` has the higher port.
+            // The offset puts the client's port in the kernel's ephemeral range, but below the
+            // server port `HIGH`. Tests use `HIGH` to catch code that assumes that the client has
+            // the higher port.
             let own = unique_port() + 17_000;
             let connect = || connected(SockType::Stream, own, path.to(port));
             let ends = inside(&cluster.netns(path.from), connect)
@@ -79,8 +80,9 @@ impl Streams {
             let mut turns = [(End::Client, client, server), (End::Server, server, client)];
             turns.sort_by_key(|turn| turn.0 != first);
             for (end, mut sender, receiver) in turns {
-                // Skip this case: if the client is the host itself, the BPF programs cannot send
-                // the server a reset on its behalf, and only drop the segment.
+                // A server that sends on a denied connection normally gets a reset. If the client
+                // is the host, connected to its own published port, the BPF programs can only drop
+                // the segment. So there is no reset to check.
                 if end == End::Server && path.is_host_to_own_port() && !is_allowed(path) {
                     continue;
                 }
@@ -105,14 +107,15 @@ pub(super) fn udp_server(cluster: &Cluster, name: &str) -> UdpSocket {
     socket
 }
 
-/// Opens a UDP socket that calls along `path`. `port` is the port on which the server listens, not
-/// the published one.
+/// Opens a UDP socket in the namespace of `path`'s client, for sending to its server. `port` is the
+/// port on which the server listens, even if the client reaches it through a published port.
 pub(super) fn udp_client(cluster: &Cluster, path: &Path, port: u16) -> UdpSocket {
     let to = path.to(port);
     udp(&cluster.netns(path.from), to.ip(), to.port())
 }
 
-/// Asserts that this is the next datagram, so that none has arrived before it. Returns its source.
+/// Asserts that the next datagram on `socket` is `expected`, which proves that no other datagram
+/// arrived first. Returns its source.
 #[track_caller]
 pub(super) fn assert_receives(path: &Path, socket: &UdpSocket, expected: &str) -> SocketAddr {
     let mut buffer = [0; 64];

@@ -57,7 +57,8 @@ fn both(path: &Path, violation: Option<Violation>) -> Totals {
     [Tcp, Udp].map(|protocol| (TrafficKey { violation, ..key(protocol) }, (1, 0))).into()
 }
 
-/// Asserts that a SYN and a datagram, each sent three times, count as two denied connections.
+/// Sends a TCP SYN and a UDP datagram along `path`, three times each. Asserts that all six packets
+/// are dropped, but are counted as only two denied connections.
 fn assert_denied(site: &Site, path: &Path, direction: Direction) {
     let own = udp_client(&site.cluster, path, SPARE).local_addr().unwrap().ip();
     let counter = match direction {
@@ -120,8 +121,9 @@ fn audit_passes_and_counts(site: &mut Site) {
     assert!(prober.counted(Counter::PolicyAudited) > audited);
 }
 
-/// Connections that are marked as probes go uncounted only while the node expects probes. So a task
-/// cannot hide by marking its packets.
+/// The traffic statistics skip connections that are marked as probes, but only for a while after
+/// `expect_probes` is called. At other times they must be counted, or a task could hide its
+/// connections by marking its packets.
 fn expected_probes_are_not_counted(site: &mut Site) {
     site.enforce(&[("web", "db", OPEN)]);
     let Site { cluster, prober } = &*site;
@@ -147,8 +149,9 @@ fn expected_probes_are_not_counted(site: &mut Site) {
     assert_eq!(counted_probes(), 0);
 }
 
-/// Denied connections must still be counted during a flood of allowed ones. The flood first
-/// exhausts the quota for client addresses, and then the whole map of allowed connections.
+/// Denied connections must still be counted during a flood of allowed ones. The test first uses up
+/// the service's quota of per-client counters, and then fills the whole BPF map that counts allowed
+/// connections.
 fn denials_survive_a_flood(site: &mut Site) {
     site.enforce(&[("web", "outside:83", OPEN)]);
     let first = traffic(&site.cluster, 1);

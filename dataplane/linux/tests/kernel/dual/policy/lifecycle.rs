@@ -33,8 +33,8 @@ fn rules_hold_at_all_times() {
     ]);
 }
 
-/// The node learns of the rules together with the task. They must be in force once the task is
-/// attached, without a further reconciliation round.
+/// A node gets a new task and its network policy rules at the same time. The rules must be in force
+/// as soon as the task is attached, without a further reconciliation.
 fn a_new_task_is_filtered_and_answered_at_once(site: &mut Site) {
     let labels = [("db", "api:80", "web:80, outside:81/udp"), ("web", "db", "none")];
     site.stage(labels.map(|labels| record(labels, Mode::Enforce)));
@@ -45,8 +45,10 @@ fn a_new_task_is_filtered_and_answered_at_once(site: &mut Site) {
     assert_eq!(site.check(&paths(&[("c", Task("new")), ("n1", Gateway("new"))])), 2);
 }
 
-/// A UDP flow must lose no packet while the rules change. The rules that allow it name no port, so
-/// it does not matter which end the BPF programs take for the client.
+/// An allowed UDP flow must lose no packet while the policy rules change.
+///
+/// The BPF programs have to guess which end opened a flow that is older than the rules. The rules
+/// that allow this flow name no port, so it passes with either guess.
 fn changes_lose_no_allowed_packet(site: &mut Site) {
     let _server = Server::start_dual("a", &site.cluster.netns("a"), SPARE);
     let socket = udp_client(&site.cluster, &paths(&[("d", Vip)])[0], SPARE);
@@ -93,8 +95,9 @@ fn damaged_maps_heal(site: &mut Site) {
             site.check(&each_kind());
         }
     }
-    // Check the repaired `NAMESPACES` map. It is read only for untracked connections, so open some
-    // and then erase their tracking entries.
+    // Check that the repaired `NAMESPACES` map works. The BPF programs read it only for an open
+    // connection that has no tracking entry. So open some connections, erase their entries, and
+    // check that they survive.
     site.enforce(&all("any:50051", "any:50051"));
     let mut streams = Streams::open(&site.cluster, &each_kind(), HIGH);
     site.empty(abi::STREAMS);
@@ -117,8 +120,9 @@ fn a_full_map_is_reported(site: &mut Site) {
     for service in ["web", "api"] {
         assert!(failures.iter().any(|it| it.starts_with(service)), "{service}: {failures:?}");
     }
-    // Tell the model which rules should be in force. No reconciliation follows, so the nodes never
-    // see these records.
+    // The oversized rules were refused. So `web` must keep its earlier rules, and `api`, which had
+    // none, must be denied its connections. Stage equivalent records, because `check` derives its
+    // expectations from them. No reconciliation follows, so the nodes never see these records.
     site.stage(in_force.map(|labels| record(labels, Mode::Enforce)));
     let paths = paths(&[("d", Task("a")), ("d", Task("c"))]);
     assert_eq!(site.check(&paths), 2);

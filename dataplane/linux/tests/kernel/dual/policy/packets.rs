@@ -54,16 +54,17 @@ fn assert_dropped(site: &Site, path: &Path, packet: &Packet) {
     site.prober.assert_drops(&what, || send(site, path, &[packet.bytes()]));
 }
 
-/// TCP segments that belong to no connection must be dropped. `web` may call anybody, so they would
-/// pass if they were mistaken for replies.
+/// TCP segments that belong to no connection must not reach a task of `web`. Its policy allows all
+/// outbound connections, so the segments would pass if they were mistaken for replies.
 fn stray_segments_reach_no_task(site: &mut Site) {
     site.enforce(&[("web", "any:82/udp", "any")]);
     let (server, netns) = (udp_server(&site.cluster, "a"), site.cluster.netns("a"));
     let calls = [("c", Task("a")), ("d", Vip), ("client", Published(2)), ("n1", Gateway("a"))];
     for path in &paths(&calls) {
         let before = snmp(&netns, "Tcp", "InSegs");
-        // All segments share a source port. If one wrongly created a tracking entry, the final SYN
-        // would get through.
+        // All segments use the same ports. So if an earlier segment wrongly created a
+        // connection-tracking entry, the final SYN would match it and reach the task, which fails
+        // the test.
         let stray = packet(site, path, 80, Transport::Udp, b"");
         let flags = [TCP_ACK, TCP_SYN | TCP_ACK, TCP_FIN, TCP_RST, 0, TCP_SYN | TCP_FIN, TCP_SYN];
         let segment = |flags| Packet { transport: Transport::Tcp(flags), ..stray.clone() }.bytes();
@@ -92,9 +93,10 @@ fn fragments_follow_the_first(site: &mut Site) {
         let to = path.to(SPARE);
         let pair =
             Pair::open(&site.cluster, path.from, (to.ip(), to.port()), (path.server(), SPARE));
-        // Skip the reversed order on paths through the host's network stack. The BPF programs store
-        // fragments that precede the first one, and do not replay them to that stack. This is
-        // harmless, because a real task sends its fragments in order.
+        // Do not send fragments in reverse on paths through the host's network stack. When
+        // fragments arrive before the one at offset 0, the BPF programs store them, and never pass
+        // them on to that stack. This is harmless, because a real task sends its fragments in
+        // order.
         if !matches!(path.target, Gateway(_) | Outside) {
             pair.exchange(3000, Order::Reversed);
         }
@@ -113,8 +115,8 @@ fn fragments_follow_the_first(site: &mut Site) {
         }
         send(site, path, &[packet(site, path, SPARE, Transport::Udp, b"sentinel").bytes()]);
         assert_receives(path, &server, "sentinel");
-        // If the host is the sender, only the first fragment is dropped. The later ones reach the
-        // server, but cannot be reassembled.
+        // If the host is the sender, network policy drops only a datagram's first fragment. The
+        // later fragments reach the server, but cannot be reassembled without the first.
         let later = if path.from == "n1" { 4 } else { 0 };
         assert!(counted_by_server(site, path, "Ip", "ReasmReqds") <= before + later, "{path}");
     }
@@ -180,8 +182,8 @@ fn errors_about_no_connection_are_dropped(site: &mut Site) {
     }
 }
 
-/// The routing mesh creates a flow entry before the policy denies the connection. ICMP errors that
-/// match this entry must still be dropped.
+/// A denied connection to a published port leaves a flow entry, because the routing mesh creates
+/// the entry before the policy is checked. ICMP errors that match this entry must still be dropped.
 fn errors_about_denied_connections_are_dropped(site: &mut Site) {
     site.enforce(&[("web", "any:82/udp", "none")]);
     let server = udp_server(&site.cluster, "a");
@@ -196,17 +198,17 @@ fn errors_about_denied_connections_are_dropped(site: &mut Site) {
     }
 }
 
-/// Builds an ICMP "destination unreachable" error from the sender of `request`. It quotes a reply
-/// to that request.
+/// Builds an ICMP "destination unreachable" error, as the sender of `request` would send it on
+/// receiving a reply. The error quotes that reply.
 fn error_about_reply(request: &Packet) -> Packet {
     let unreachable = Transport::Icmp(if request.family() == V4 { 3 } else { 1 });
     let reply = Packet::new(request.to, request.from, Transport::Udp, vec![0; 8]);
     Packet::new(request.from, request.to, unreachable, [vec![0; 4], reply.bytes()].concat())
 }
 
-/// An external packet that spoofs a node's address must not match an `own-node` rule. Real local
-/// clients are unaffected, because their source becomes the node's address only after the rules are
-/// checked.
+/// An external packet that spoofs a node's address must not match an `own-node` rule. This
+/// protection does not block real clients on the node: their source is translated to the node's
+/// address only after the rules are checked.
 fn an_outside_client_cannot_pose_as_the_node(site: &mut Site) {
     site.enforce(&[("web", "own-node, api, db, 198.51.100.7, 2001:db8:c::7", OPEN)]);
     let (server, router) = (udp_server(&site.cluster, "a"), site.cluster.netns("router"));

@@ -73,7 +73,8 @@ pub(super) struct Path {
     pub(super) name: Option<&'static str>,
 }
 
-/// Returns an IPv4 and an IPv6 path for each call. `Target::Routed` gets only an IPv6 path.
+/// Returns an IPv4 and an IPv6 path for each `(client, target)` pair. `Target::Routed` gets only an
+/// IPv6 path.
 pub(super) fn paths(calls: &[(&'static str, Target)]) -> Vec<Path> {
     let in_family =
         |family| calls.iter().map(move |&(from, target)| Path { from, target, family, name: None });
@@ -183,8 +184,8 @@ impl Path {
                 leaves(by_identity(self.server()), port) && enters(by_identity(self.from))
             }
             Target::Published(_) | Target::HostPort if is_own_node => {
-                // In the client's outbound rules, `own-node` covers the host's processes but not
-                // the node's published ports.
+                // The client calls a published port on its own node. An outbound rule for
+                // `own-node` does not allow that: it covers only the host's processes.
                 let called = Remote { is_own_node: false, ..called };
                 (leaves(by_identity(self.server()), port) || leaves(called, to.port()))
                     && enters(neighbour)

@@ -55,8 +55,8 @@ struct Probe {
 
 pub(super) struct Prober {
     servers: Vec<(TcpListener, UdpSocket)>,
-    /// Each node's counter map. It is opened through its pin, so it can be read while the node has
-    /// no engine.
+    /// Each node's BPF map of counters. It is opened through its pin, so it can be read even while
+    /// the test simulates a stopped daemon.
     counters: [PerCpuArray<MapData, u64>; 2],
     /// The next source port. It counts down from 50,000, because the range of `unique_port` is too
     /// small for all probes.

@@ -17,7 +17,8 @@ use crate::{
     xfrm::can_encrypt,
 };
 
-/// Rules that allow some probes and deny others, on each kind of path.
+/// Network policy rules that allow some test connections and deny others, on each kind of path from
+/// client to server.
 pub(super) const MIXED: [Labels; 3] = [
     (
         "web",
@@ -71,7 +72,8 @@ fn label(random: &mut Random) -> String {
     }
 }
 
-/// Probes every path under [`MIXED`], and under this many generated rule sets.
+/// Tries a connection on every path, and compares the result with the policy model. It does so
+/// first with the rules [`MIXED`], and then with `sets` random rule sets.
 fn compare(site: &mut Site, sets: u64) {
     let (mut random, paths) = (Random::new(seed()), every_path());
     site.enforce(&MIXED);
@@ -90,7 +92,8 @@ fn compare(site: &mut Site, sets: u64) {
             assert!(report.is_converged() && report.policy_failures.is_empty(), "{report:#?}");
         }
         site.route_via(1 + nth % 2);
-        // Empty the small flow table, because nothing else removes ended flows in this test.
+        // Empty the flow table so that it does not fill up. It is small in tests, and nothing else
+        // removes ended flows here.
         site.empty(map::FLOWS);
         site.check(&paths);
     }
