@@ -1,4 +1,5 @@
-//! Decides how to handle one query: reply, forward, search or drop.
+//! Decides how to handle one DNS query: reply to it, forward it upstream, try the task's search
+//! domains, or drop it.
 
 #[cfg(test)]
 mod family_tests;
@@ -256,8 +257,8 @@ fn resolve_reverse(index: &Index, client: &Client, key: &[u8], kind: RecordType)
         // A partial reverse name that covers cluster addresses, such as `0.10.in-addr.arpa`, exists
         // but has no records.
         let is_parent_name = !range.is_single_address() && !range.is_subdomain;
-        // In a public range, a partial reverse name also covers addresses outside the cluster, so
-        // it is treated as external.
+        // If the addresses are public, a partial reverse name also covers hosts outside the
+        // cluster. The cluster does not own that name, so treat it as external.
         if is_parent_name && !range.is_private() {
             return Found::Outside;
         }

@@ -321,8 +321,9 @@ fn addresses_have_names() {
     let name = |address: &str| reply(pointer(address)).answers[0].data.to_string();
     assert_eq!(name("10.0.0.2"), "web.front.");
     assert_eq!(name("10.0.0.11"), format!("web.1.{}.front.", TaskId::from_bits(1)));
-    // A reverse lookup must get NXDOMAIN, and not be forwarded, if the address is private or is a
-    // cluster address without a visible name.
+    // The querying task can see no name for these addresses. They are cluster addresses or other
+    // private addresses, so their reverse lookups must get NXDOMAIN instead of being forwarded
+    // upstream.
     for address in ["10.0.0.99", "10.0.2.2", "10.9.9.9", "192.168.1.1", "127.0.0.1"] {
         let reply = reply(pointer(address));
         assert_eq!(reply.metadata.response_code, ResponseCode::NXDomain, "{address}");

@@ -38,7 +38,8 @@ const LAYOUT: u64 = 1;
 /// field may hold garbage.
 #[repr(C)]
 struct Received {
-    /// If this is not [`LAYOUT`], the other fields are meaningless.
+    /// The version of this struct's layout. If it differs from [`LAYOUT`], the memory is fresh or
+    /// was written by another version of the resolver, and the other fields are meaningless.
     layout: u64,
     /// The id of the task that sent the queries.
     task: [u64; 2],
@@ -99,7 +100,8 @@ impl Batch {
         }
         let len = NonZeroUsize::MIN.saturating_add(JOURNAL_BYTES - 1);
         let access = ProtFlags::PROT_READ | ProtFlags::PROT_WRITE;
-        // SAFETY: the mapping is new. meshd holds the file only to pass it to the next resolver.
+        // SAFETY: the mapping is new, so nothing in this process refers to it. meshd has the memfd
+        // open too, but only to pass it to the next resolver, and never touches its contents.
         let pointer = unsafe { mmap(None, len, access, MapFlags::MAP_SHARED, journal, 0) }?;
         Ok(Self::from_mapping(pointer.cast()))
     }

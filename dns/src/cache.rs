@@ -40,8 +40,10 @@ const AD_CD_FLAGS: u8 = 0x30;
 pub(crate) struct CacheKey(Arc<[u8]>);
 
 impl CacheKey {
-    /// Builds a query's key, or returns `None` if such a query is never cached. `owner` is the task
-    /// if it has its own DNS servers (`--dns`), and `None` if it uses the node's.
+    /// Builds a query's key, or returns `None` if such a query is never cached.
+    ///
+    /// A task with its own DNS servers (`--dns`) must not share replies with other tasks, so it is
+    /// passed as `owner`. For tasks that use the node's servers, `owner` is `None`.
     pub(crate) fn new(owner: Option<TaskId>, over_tcp: bool, query: &[u8]) -> Option<Self> {
         let plain = PlainQuery::read(query)?;
         let &[_, _, query_flags0, query_flags1, ..] = query else { return None };
@@ -104,7 +106,8 @@ impl Cache {
     }
 
     /// Caches a negative reply for [`HOLD`], even one without a TTL, such as REFUSED (RFC 9520
-    /// section 3.2). Use this for a query that a client is about to repeat.
+    /// section 3.2). Use this for a query that a client is about to repeat, as glibc does when it
+    /// tries the search domains that this resolver has just tried.
     pub(crate) fn hold(&mut self, key: CacheKey, query: &[u8], reply: &[u8], now: Instant) {
         let is_cached = self.entries.get(&key).is_some_and(|entry| now < entry.until);
         if !is_cached && repeats_question(query, reply) {

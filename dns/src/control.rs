@@ -25,8 +25,9 @@ pub enum Request {
     /// The frame carries these tasks' sockets: serve them instead of opening new sockets. Send this
     /// only to a resolver that [supports](Status::takes_sockets) it.
     Sockets(Vec<SocketsOf>),
-    /// The frame carries a [journal](crate::handover::journal), the shared memory for received
-    /// queries. Send this only to a resolver that [supports](Status::takes_journal) it.
+    /// The frame carries a [journal](crate::handover::journal): shared memory that keeps unanswered
+    /// queries across a restart of the resolver. Send this only to a resolver that
+    /// [supports](Status::takes_journal) it.
     Journal,
     /// Delete the state file and exit.
     Shutdown,
@@ -59,7 +60,8 @@ pub struct Status {
     /// The error, if the resolver cannot write the BPF map `POLICY_RESOLVED`. That map holds the
     /// addresses of the DNS names in network policy rules.
     pub learning_failure: Option<String>,
-    /// The tasks whose sockets this frame carries. Each socket is sent once per connection.
+    /// The tasks whose DNS sockets are attached to this message as file descriptors. The resolver
+    /// sends each socket only once per connection from meshd.
     pub sockets: Vec<SocketsOf>,
 }
 
@@ -69,7 +71,8 @@ pub struct Status {
 pub struct FailingServer {
     /// The server's address.
     pub server: SocketAddr,
-    /// The task that configured the server, or `None` for a server of the node.
+    /// The task whose own DNS settings name the server. `None` if it is one of the node's upstream
+    /// servers.
     pub task: Option<TaskId>,
     /// How the server fails, for example `does not answer`.
     pub why: String,

@@ -1,4 +1,5 @@
-//! Tests that the fast path and the slow path give equal replies, as parsed by hickory.
+//! Tests that the resolver's fast path gives the same replies as its general implementation, the
+//! slow path. Replies are compared after parsing them with `hickory_proto`.
 
 use hickory_proto::{
     op::{Edns, Message, Query},
@@ -51,8 +52,8 @@ fn index() -> Index {
         snapshot.endpoints.push(sample::endpoint(2, 300 + id, 16, "many", &format!("fd00::{n}")));
     }
     snapshot.services[0].aliases.push("*.pages".to_owned());
-    // Put `web` in a stack, and make the querying task one of its replicas. Give two tasks host
-    // names. The tests then also cover a stack's own aliases and host names.
+    // Put `web` in a stack and make the querying task one of its replicas, so that the tests cover
+    // aliases within a stack. Also give two tasks host names, to cover lookups by host name.
     snapshot.services[0].stack = Some("shop".to_owned());
     snapshot.services[1].stack = Some("shop".to_owned());
     snapshot.endpoints.push(sample::endpoint(2, 1000, 11, "web.4", "10.0.1.250"));

@@ -243,7 +243,8 @@ impl PendingQuery {
     }
 }
 
-/// Parses only the header and the question. The client validates the rest.
+/// Parses only the header and the question of a DNS message. The rest of a reply is passed on
+/// unparsed, for the DNS client to validate.
 fn question_of(message: &[u8]) -> Option<(Header, Query)> {
     let mut decoder = BinDecoder::new(message);
     let header = Header::read(&mut decoder).ok()?;
@@ -302,8 +303,8 @@ mod tests {
         assert!(pending.accept(&good[..11]).is_none());
     }
 
-    /// Starts a DNS server that replies to only one datagram, after the delay `after`. `answers`
-    /// says which: 1 for the first, 2 for the second.
+    /// Starts a DNS server that ignores all queries except number `answers`, counted from 1. It
+    /// replies to that query after the delay `after`.
     async fn resolver(answers: usize, after: Duration) -> SocketAddr {
         let socket = UdpSocket::bind("127.0.0.1:0").await.unwrap();
         let address = socket.local_addr().unwrap();

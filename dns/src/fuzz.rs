@@ -132,8 +132,8 @@ pub fn query(index: &Index, task: TaskId, query: &[u8]) {
     }
 }
 
-/// Fuzzes an upstream reply. If the reply is accepted or cached, it must be returned with the
-/// client's id.
+/// Fuzzes the handling of an upstream DNS server's reply. A reply that is passed to the client,
+/// directly or from the cache, must carry the id of the client's query.
 pub fn upstream(query: &[u8], reply: &[u8]) {
     fuzz_accept(query, reply);
     let now = Instant::now();

@@ -85,7 +85,8 @@ impl Sockets {
         [self.udp.as_fd(), self.tcp.as_fd()]
     }
 
-    /// Assigns the descriptors of a frame to the tasks that the frame names.
+    /// Pairs each task listed in a message between meshd and the resolver with its UDP socket and
+    /// TCP listener, which arrived in `fds`.
     ///
     /// # Errors
     /// `InvalidData` unless there are exactly two descriptors for each task.

@@ -58,7 +58,8 @@ pub(crate) struct Health {
 }
 
 impl Health {
-    /// Lists the servers that failed their last check and have not answered a task since.
+    /// Lists the upstream DNS servers that failed their last health check, and have answered no
+    /// task's query since.
     pub(crate) fn failing(&self) -> Vec<FailingServer> {
         let failing = |(&(server, task), suspect): (&ServerKey, &Suspect)| {
             let failure = suspect.failure.filter(|_| !suspect.answered)?;
@@ -188,8 +189,8 @@ mod tests {
         }
         shared.forward(task, &inner, Transport::Udp).await.unwrap();
         assert_eq!(failing(), 0);
-        // The server has now answered one name, so it must pass the check although it still refuses
-        // other names.
+        // A health check repeats the last query that the server answered, which is now `inner`. So
+        // the check must pass, although the server still refuses `outer`.
         assert_eq!(check(&shared, (server, None), &outer, Transport::Udp).await, None);
         shared.serve(ServingState::default());
         assert!(lock(&shared.health).last_answered.is_empty());

@@ -86,8 +86,8 @@ pub enum Reverse {
     Outside,
 }
 
-/// A network's position in `Index::zones`. The network's main name table, which all its tasks can
-/// see, has the same number.
+/// A network's index in `Index::zones`. The same number identifies the table of the names that all
+/// tasks on that network can resolve.
 type ZoneIndex = TableIndex;
 
 /// Identifies one of the name tables in `Names`, and the network that it belongs to.
@@ -130,9 +130,11 @@ impl Zone {
         }
     }
 
-    /// Whether a name that was found on the network `first` may also get addresses from this
-    /// network. This network must have an address family that `first` lacks. It must also be
-    /// encrypted if `first` is, so that a client's choice of family cannot bypass encryption.
+    /// Whether an answer may add this network's addresses for a name that was already found on the
+    /// network `first`.
+    ///
+    /// This network must have an address family that `first` lacks. It must also be encrypted if
+    /// `first` is, so that a client's choice of family cannot bypass encryption.
     fn complements(&self, first: &Self) -> bool {
         let adds_family = (self.has_ipv4 && !first.has_ipv4) || (self.has_ipv6 && !first.has_ipv6);
         adds_family && (self.encrypted || !first.encrypted)
@@ -364,8 +366,9 @@ impl Index {
             if let Some(find_match) = self.search(client, &[zone], host) {
                 return find_match;
             }
-            // Report the name as missing only if it looks like a cluster name. Otherwise a network
-            // named `test` would hide the external name `www.example.test`.
+            // The name ends in a network's name, but was not found on that network. Report it as
+            // nonexistent only if it has the form of an internal name, such as `web.NETWORK`.
+            // Otherwise a network named `test` would hide the external name `www.example.test`.
             let is_parent =
                 self.zones.get(zone as usize).is_some_and(|it| it.parents.contains(host));
             if host.is_empty() || has_internal_form(host) || is_parent {
@@ -388,8 +391,8 @@ impl Index {
         }
         for &zone in zones {
             let Some(name) = self.find(zone, key) else { continue };
-            // If the match is a wildcard alias, prefer the same wildcard from the task's own stack,
-            // if there is one.
+            // Several stacks may define the same wildcard alias on one network. If such an alias
+            // matched, prefer its definition in the querying task's own stack.
             let matched = self.names.key(name);
             let own = if matched.starts_with(b"\x01*") { in_stack(matched) } else { None };
             return own.or(Some(Match::Name(zone, name)));
@@ -511,7 +514,8 @@ impl Index {
         Reverse::Name(text(&[self.names.key(*name), &zone.name].concat()))
     }
 
-    /// Whether the address range of a reverse name overlaps a subnet of the cluster.
+    /// Whether a reverse DNS name covers any address in the cluster's subnets. For example,
+    /// `1.0.10.in-addr.arpa` covers 10.0.1.0/24.
     pub(crate) fn has_addresses(&self, range: &ReverseName) -> bool {
         self.subnets.values().any(|(subnet, _)| range.overlaps(subnet))
     }

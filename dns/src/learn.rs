@@ -81,12 +81,13 @@ impl Workload {
         self.patterns.iter().filter(|it| it.matches(name)).map(NamePattern::id).collect()
     }
 
-    /// Adds the name patterns `ids` to a BPF map entry. For those that it already has, this extends
-    /// their expiry time.
+    /// Adds the DNS name patterns `ids` to an address's BPF map entry, valid until `until_secs`. A
+    /// pattern that is already in the entry has its expiry extended.
     ///
-    /// If the entry overflows, patterns that no rule uses any more are evicted first, and then
-    /// those that expire soonest. `ids` are evicted last, because the client is about to connect.
-    /// They get no such priority if `until_secs` has already passed.
+    /// An entry holds only a few patterns. On overflow, those that no rule uses any more are
+    /// evicted first, and then those that expire soonest. `ids` are evicted last, because a task
+    /// has just resolved the name and is about to connect. They get no such priority if
+    /// `until_secs` has already passed.
     fn merge(&self, entry: &Resolved, ids: &[u32], until_secs: u32, now_secs: u32) -> Resolved {
         let mut names: Vec<_> = entry.iter().copied().filter(|name| name.id != 0).collect();
         for &id in ids {
@@ -132,8 +133,8 @@ impl Learner {
         }
     }
 
-    /// Applies a snapshot's rules. For each workload whose rules changed, writes the matching past
-    /// DNS answers to the map.
+    /// Takes the network policy rules that contain DNS names from a snapshot. For each workload
+    /// whose rules changed, writes the addresses of matching past DNS answers to the BPF map.
     pub(crate) fn apply(&mut self, snapshot: &Snapshot) {
         self.pin_dir.clone_from(&snapshot.name_rules.pin_dir);
         let before = std::mem::take(&mut self.workloads);
@@ -165,9 +166,10 @@ impl Learner {
         self.history.insert(source, reply);
     }
 
-    /// Records the addresses in a cached reply, if the task's network policy rules contain DNS
-    /// names. Other tasks need no map entries, and `history` already got the reply when it came
-    /// from the upstream server.
+    /// Like [`Self::forwarded`], but for a reply from the resolver's cache.
+    ///
+    /// Does nothing if the task's network policy rules contain no DNS names. Such a task needs no
+    /// BPF map entries, and the reply was added to `history` when it first arrived.
     pub(crate) fn cached(&mut self, task: TaskId, source: Source, reply: &[u8]) {
         if self.tasks.contains_key(&task) {
             self.forwarded(task, source, reply);
@@ -218,9 +220,9 @@ impl Learner {
         self.workloads.iter().try_for_each(|(identity, workload)| self.seed(*identity, workload))
     }
 
-    /// Writes the past DNS answers that match a workload's rules to the map. They keep their
-    /// original expiry, so an expired answer lets established connections continue but allows no
-    /// new ones.
+    /// Writes the addresses of past DNS answers that match a workload's rules to the BPF map. They
+    /// keep their original expiry times. Expired answers are written too, because an expired entry
+    /// still allows established connections, though no new ones.
     fn seed(&self, identity: Identity, workload: &Workload) -> io::Result<()> {
         let mut remaining = SEEDS_MAX;
         for (name, grants) in self.history.newest_first(&workload.sources) {
@@ -237,9 +239,10 @@ impl Learner {
         Ok(())
     }
 
-    /// Merges the patterns `ids` into the map entry for an address. The entry is read from the map
-    /// every time, because the kernel may have evicted it, or an earlier resolver may have written
-    /// it.
+    /// Records in the BPF map that the DNS name patterns `ids` resolved to an address.
+    ///
+    /// They are merged into the address's existing entry. That entry is not cached, because the
+    /// kernel may have evicted it, or an earlier resolver process may have written it.
     fn write(&self, identity: Identity, ids: &[u32], grant: Grant) -> io::Result<()> {
         let old = self.map.get(identity, grant.address)?;
         let new = self.workloads[&identity].merge(&old, ids, grant.until_secs, self.map.now_secs());

@@ -56,7 +56,7 @@ impl Records<'_> {
 pub(crate) struct Set {
     a: (u32, u16),
     aaaa: (u32, u16),
-    /// A hash of the ids of the services or tasks that have these addresses.
+    /// Identifies the services or tasks that own these addresses, as a hash of their ids.
     owners: u64,
 }
 

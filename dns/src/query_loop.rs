@@ -62,8 +62,8 @@ pub(crate) struct Shared {
     counts: Mutex<Counts>,
     limited: Mutex<BTreeMap<TaskId, u64>>,
     pub(crate) health: Mutex<Health>,
-    /// Records the addresses of the DNS names in outbound rules. `None` if the resolver was started
-    /// without a BPF map for them.
+    /// Outbound network policy rules can allow DNS names. The learner writes the addresses that
+    /// those names resolve to into a BPF map. `None` if the resolver was started without that map.
     learner: Option<Mutex<Learner>>,
     /// Notified when counters or server health changed, so that the change is reported to meshd.
     pub(crate) status_changed: Notify,
@@ -71,8 +71,9 @@ pub(crate) struct Shared {
 
 struct Buffers {
     batch: Batch,
-    /// Picks how far the addresses in a reply are rotated. With a counter instead, a client that
-    /// alternates A and AAAA queries would see only every second rotation.
+    /// Picks a random rotation for the addresses in each reply. A counter would not do: a client
+    /// that alternates A and AAAA queries would see only every second rotation, so some addresses
+    /// might never come first.
     rng: SmallRng,
     /// Shared buffers in which a previous resolver process left unanswered queries, and the task
     /// that sent them. These buffers replace `batch` once the queries are answered or discarded.
@@ -174,8 +175,11 @@ impl Shared {
         (*lock(&self.counts), lock(&self.limited).clone())
     }
 
-    /// Calls the [`Learner`], if there is one. If its last write to the BPF map failed, this also
-    /// schedules a status report to meshd. The write is retried just before that report.
+    /// Calls the [`Learner`], which writes the addresses of names in network policy rules to a BPF
+    /// map. Returns `None` if there is no learner.
+    ///
+    /// If its last write failed, this also schedules a status report to meshd. The write is retried
+    /// just before that report.
     pub(crate) fn learn<T>(&self, call: impl FnOnce(&mut Learner) -> T) -> Option<T> {
         let mut learner = lock(self.learner.as_ref()?);
         let result = call(&mut learner);
@@ -189,9 +193,12 @@ impl Shared {
         self.serving.load()
     }
 
-    /// Switches the receive buffers to a journal: shared memory that outlives this process. If a
-    /// previous resolver left unanswered queries there, the switch is delayed until they can be
-    /// answered on their task's socket.
+    /// Moves the receive buffers into `journal`, which is shared memory that outlives this process.
+    /// If the resolver dies, its successor can then answer the queries that it had already
+    /// received.
+    ///
+    /// If `journal` still holds such queries, the move is delayed until they have been answered or
+    /// discarded.
     pub(crate) fn take_journal(&self, journal: OwnedFd) -> io::Result<()> {
         let mut batch = Batch::shared(journal.as_fd())?;
         let mut buffers = self.buffers();
@@ -258,8 +265,8 @@ impl Shared {
         let mut found = search::Found::default();
         let each_domain = async {
             for query in &queries {
-                // Try the cluster's names before forwarding, because a search domain may be the
-                // name of a network.
+                // A search domain may be the name of a network, in which case the expanded name is
+                // internal. So look it up in the cluster before forwarding it upstream.
                 let decision =
                     answer(&self.serving().index, task, query, transport, self.rotation());
                 let reply = match decision {
@@ -272,8 +279,9 @@ impl Shared {
                 if matches!(found, search::Found::Addresses(_)) {
                     break;
                 }
-                // Cache even a failure briefly. If no domain has the name, glibc runs the search
-                // itself and repeats this query.
+                // Cache the reply briefly, even if it is a failure. If our search finds the name in
+                // no domain, the task's glibc tries the search domains itself, and so sends this
+                // same query again.
                 if let Some(key) = self.serving().cache_key(task, query, transport) {
                     lock(&self.cache).hold(key, query, &reply, Instant::now());
                 }
@@ -287,8 +295,10 @@ impl Shared {
         }
     }
 
-    /// Answers a query for an external name, from the cache or an upstream server. All such answers
-    /// pass through here, so this also records the addresses of the DNS names in outbound rules.
+    /// Answers a query for an external name, from the cache or an upstream server.
+    ///
+    /// Every such answer is also passed to the [`Learner`], so that an outbound network policy rule
+    /// that allows the name also allows its addresses.
     pub(crate) async fn forward(
         self: &Arc<Self>,
         task: TaskId,
@@ -318,7 +328,8 @@ impl Shared {
         };
         health::answered(self, (server, owner), query);
         self.learn(|learner| learner.forwarded(task, owner, &reply));
-        // Do not cache the reply if the snapshot changed, because the servers may have changed too.
+        // Do not cache the reply if meshd sent a new snapshot during the query. The snapshot may
+        // name other upstream servers, which could answer differently.
         if let Some(key) = key
             && Arc::ptr_eq(&serving, &self.serving())
         {
@@ -363,8 +374,8 @@ impl TokenBucket {
     }
 }
 
-/// A query that needs upstream servers, its sender, and either `Decision::Forward` or
-/// `Decision::Search`.
+/// A query that needs upstream servers. The fields are the DNS message, the sender's address, and
+/// how to resolve it: `Decision::Forward` or `Decision::Search`.
 type ToForward = (Vec<u8>, SocketAddr, Decision);
 
 /// The query counts of one batch.
@@ -551,8 +562,9 @@ mod tests {
     use super::*;
     use crate::answer::tests as sample;
 
-    /// Clients alternate A and AAAA queries, so their A queries get only every second value of
-    /// `rotation`. Each address must still come first in some of those replies.
+    /// Replies rotate their addresses to spread the load. A client that alternates A and AAAA
+    /// queries sees only every second rotation in its A replies. Each of four addresses must still
+    /// come first in some of them.
     #[test]
     fn every_address_comes_first_at_some_time() {
         let shared = Shared::new(None).unwrap();

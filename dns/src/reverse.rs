@@ -22,7 +22,8 @@ pub(crate) struct ReverseName {
 }
 
 impl ReverseName {
-    /// Parses a key. Returns `None` if it is not a reverse lookup name.
+    /// Parses `key`, a DNS name in lower-case wire format. Returns `None` if it is not a reverse
+    /// lookup name.
     pub(crate) fn read(key: &[u8]) -> Option<Self> {
         let all: Vec<&[u8]> = labels(key).map(|(_, label)| label).collect();
         let (family, rest) = match all.as_slice() {

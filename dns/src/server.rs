@@ -43,7 +43,8 @@ use crate::{
 
 /// The delay before a failed socket operation is retried.
 pub(crate) const RETRY: Duration = Duration::from_millis(100);
-/// The delay before changed counters and server health are reported to meshd.
+/// The delay before meshd is told of changes in the resolver's counters or in the health of the
+/// upstream DNS servers.
 const REPORT_DELAY: Duration = Duration::from_millis(500);
 /// Snapshots are saved no more often than this.
 const SAVE_INTERVAL: Duration = Duration::from_millis(500);
@@ -202,7 +203,7 @@ impl From<(Arc<OpenSockets>, Loops)> for SocketState {
     }
 }
 
-/// A request together with the descriptors that its frame carried.
+/// A request from meshd, with any file descriptors that were passed along with it.
 enum Incoming {
     Plain(Request),
     Sockets(Vec<(TaskId, Sockets)>),
@@ -292,8 +293,8 @@ impl Resolver {
                 Step::Incoming(Incoming::Plain(Request::Snapshot(snapshot))) => {
                     let snapshot = Arc::new(*snapshot);
                     self.apply(Arc::clone(&snapshot)).await;
-                    // Close the previous resolver's remaining sockets, which no task in this
-                    // snapshot needs.
+                    // `apply` has taken the sockets that this snapshot's tasks need from those
+                    // inherited from the previous resolver process. Close the rest.
                     self.inherited.clear();
                     self.shared.discard_orphaned_queries(|task| self.tasks.contains_key(&task));
                     let when = Instant::now() + SAVE_INTERVAL;
@@ -325,9 +326,9 @@ impl Resolver {
                     while self.saving.join_next().await.is_some() {}
                     self.save();
                     while self.saving.join_next().await.is_some() {}
-                    // Wait for the answers to forwarded queries, and do so last. Queries are still
-                    // forwarded during every `await`, and any that is in flight at the exit is
-                    // lost.
+                    // Wait for upstream servers to answer the forwarded queries, which exiting
+                    // would lose. This must be the last `await`, because the resolver forwards new
+                    // queries during each one.
                     let _ = timeout(SHUTDOWN_TIMEOUT, self.shared.wait_for_forwards()).await;
                     return Ok(());
                 }
@@ -354,8 +355,9 @@ impl Resolver {
         let own_servers = own_servers.collect();
         let rate_limit = snapshot.policy.rate_limit;
         self.shared.serve(ServingState { index, upstreams, own_servers, rate_limit });
-        // Update the BPF map for the DNS names in network policy rules before reporting this
-        // revision. Once meshd has that report, it starts new tasks and enforces the new rules.
+        // Network policy rules can allow DNS names, and the resolver writes those names' addresses
+        // to a BPF map. Update that map before reporting this revision, because meshd then starts
+        // new tasks and enforces the new rules.
         self.shared.learn(|learner| learner.apply(&snapshot));
 
         let desired: HashMap<TaskId, PathBuf> =
@@ -408,8 +410,9 @@ impl Resolver {
 
     fn handle_opened(&mut self, opened: Opened) {
         let Opened { task, netns, result } = opened;
-        // Discard the newly opened sockets if they are no longer needed. Meanwhile the task may
-        // have gone, moved to another namespace, or got the previous resolver's sockets from meshd.
+        // Discard the new sockets if the task no longer needs them. While they were being opened,
+        // the task may have gone or moved to another namespace. Or meshd may have handed over the
+        // sockets that the previous resolver process used for the task.
         let waits = |known: &TaskEntry| matches!(known.state, SocketState::InProgress);
         let entry = self.tasks.get_mut(&task).filter(|known| known.netns == netns && waits(known));
         let Some(entry) = entry else { return };
@@ -448,7 +451,8 @@ impl Resolver {
         }
     }
 
-    /// Starts to save the last snapshot on another thread, so that a slow disk delays no reply.
+    /// Starts writing the latest snapshot from meshd to the state file. The write runs on another
+    /// thread, so that a slow disk does not delay replies.
     fn save(&mut self) {
         let Some((_, snapshot)) = self.unsaved.take() else { return };
         let path = self.state_file.clone();
@@ -545,8 +549,9 @@ async fn serve_control(
         }
     };
     let send_status = async {
-        // The sockets already sent on this connection. The references are weak, so that a task's
-        // sockets close when the task is gone.
+        // The tasks' DNS sockets that were already passed to meshd over this connection, so that
+        // each is passed only once. The references are weak, so that a task's sockets close when
+        // the task is gone.
         let mut sent: BTreeMap<TaskId, Weak<OpenSockets>> = BTreeMap::new();
         loop {
             let Report { status, sockets } = reported.borrow_and_update().clone();
@@ -569,7 +574,8 @@ async fn serve_control(
     }
 }
 
-/// Sends a status with these tasks' sockets, in several frames if they do not fit in one.
+/// Sends the resolver's status to meshd, and passes the file descriptors of `sockets` along with
+/// it. If they do not fit in one frame, the status is repeated in further frames.
 async fn send_status(
     writer: &mut OwnedWriteHalf,
     mut status: Status,

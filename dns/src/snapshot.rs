@@ -49,15 +49,15 @@ pub struct Snapshot {
     pub name_rules: NameRules,
 }
 
-/// The DNS names in outbound network policy rules. The resolver [records](crate::learn) their
-/// addresses for the BPF programs.
+/// The DNS names in outbound network policy rules. When a task resolves such a name, the resolver
+/// [records](crate::learn) the addresses, so that the BPF programs allow connections to them.
 #[derive(Debug, Clone, PartialEq, Eq, Default, Serialize, Deserialize)]
 #[serde(default)]
 pub struct NameRules {
     /// The directory of the node's pinned maps.
     pub pin_dir: PathBuf,
-    /// The DNS name patterns in the rules of each service or attached container on this node. Those
-    /// without patterns are left out.
+    /// Maps each workload on this node (a service or an attached container) to the DNS name
+    /// patterns in its outbound rules. Workloads without patterns are left out.
     pub patterns: BTreeMap<Identity, Vec<NamePattern>>,
 }
 
@@ -163,8 +163,8 @@ impl Snapshot {
         }
     }
 
-    /// The target ports of each service's published ports. Only a service's record for the ingress
-    /// network lists its ports.
+    /// Maps each service to the target ports of its published ports. A service has one record per
+    /// network, but only the record for the ingress network lists the ports.
     pub(crate) fn target_ports(&self) -> HashMap<ServiceId, Vec<(Protocol, u16)>> {
         let mut ports: HashMap<_, Vec<_>> = HashMap::new();
         for service in &self.services {

@@ -2,8 +2,8 @@
 
 /// The length of the header (RFC 1035 section 4.1.1).
 pub(crate) const HEADER_LEN: usize = 12;
-/// The longest name without its root label. With that label the limit is 255 bytes (RFC 1035
-/// section 2.3.4).
+/// The maximum length of a name in bytes, without its root label. With that label the limit is 255
+/// bytes (RFC 1035 section 2.3.4).
 pub(crate) const KEY_MAX: usize = 254;
 const LABEL_MAX: usize = 63;
 /// The length of the type and class that end a question.
@@ -78,7 +78,7 @@ impl Key {
     }
 }
 
-/// Iterates over the labels of a key, each with its offset.
+/// Iterates over the labels of a DNS name in [`Key`] form, each with its byte offset.
 pub(crate) fn labels(key: &[u8]) -> impl Iterator<Item = (usize, &[u8])> {
     let mut at = 0;
     std::iter::from_fn(move || {

@@ -53,7 +53,7 @@ pub(super) struct Builder<'a> {
 }
 
 impl<'a> Builder<'a> {
-    /// Builds the tables that all tasks of a network share.
+    /// Creates the builder, and fills the DNS name tables that all tasks of a network share.
     pub(super) fn new(
         snapshot: &'a Snapshot,
         zones: &'a mut [Zone],
@@ -239,7 +239,7 @@ impl<'a> Builder<'a> {
         self.add_parents(table.zone, alias);
     }
 
-    /// Records the suffixes of a name that has several labels: `b.c` and `c` for `a.b.c`.
+    /// Records the parent domains of `name` in the zone: `b.c` and `c` for `a.b.c`.
     fn add_parents(&mut self, zone: ZoneIndex, name: &str) {
         if let (Some(zone), Some(key)) = (self.zones.get_mut(zone as usize), Key::from_text(name)) {
             let key = key.as_bytes();
@@ -298,8 +298,9 @@ impl<'a> Builder<'a> {
         // The first entry for a name wins. Add tasks first, so that an attached container, which
         // chooses its own names, cannot take a task's name.
         //
-        // An endpoint on a local network is never a task, even if it has no aliases, as on the
-        // default bridge network. It resolves only by its aliases.
+        // A task's endpoint is recognised by having no aliases. A standalone container on the
+        // default bridge network has none either, so endpoints on local networks are never treated
+        // as tasks. They resolve only by their aliases.
         let (tasks, attached): (Vec<_>, Vec<_>) =
             endpoints.iter().partition(|it| it.aliases.is_empty() && !it.id.is_local());
         let mut named: Vec<_> = tasks.into_iter().map(|it| (it, self.add_task(it))).collect();

@@ -1,4 +1,5 @@
-//! Tests how a name resolves for a task: to its own stack, to a host name, or externally.
+//! Tests which meaning of a name wins when a task queries it: a service of the task's own stack, a
+//! container's host name, or an external name.
 
 use mesh_types::{
     record::{EndpointRecord, EndpointState, ServiceRecord},
@@ -123,9 +124,10 @@ fn a_host_name_never_shadows_a_service() {
     check(&all, &[("web", "10.0.0.2"), ("git.example.com", "forwarded")]);
 }
 
-/// An alias such as `auth.example.com` must be forwarded upstream if the querying task is not on
-/// the alias's network. A node knows only the networks of its own tasks. So if the alias hid the
-/// external name, the answer would depend on which other tasks run on the node.
+/// A service's alias, such as `auth.example.com`, may also be a public name. If the querying task
+/// is not on the alias's network, the query must be forwarded upstream. Otherwise the answer would
+/// depend on which other tasks run on the node, because a node knows only the aliases on its own
+/// tasks' networks.
 #[test]
 fn a_dotted_name_on_another_network_hides_nothing() {
     let mut all = snapshot();

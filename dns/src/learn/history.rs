@@ -14,7 +14,7 @@ use super::{
 };
 
 pub(super) const NAMES_MAX: usize = 4096;
-/// The maximum number of addresses of all names together.
+/// The maximum number of addresses in the history of DNS answers, summed over all names.
 const GRANTS_MAX: usize = 32_768;
 
 type Key = (Source, Arc<str>);
@@ -22,7 +22,8 @@ type Key = (Source, Arc<str>);
 /// A bounded history of DNS answers. When it is full, it evicts the least recently answered name.
 #[derive(Default)]
 pub(super) struct History {
-    /// The names with their addresses, by the serial number of their last answer.
+    /// Each DNS name with its addresses. The key is a counter's value at the name's latest answer,
+    /// so the least recently answered name comes first.
     names: BTreeMap<u64, (Key, Vec<Grant>)>,
     serials: HashMap<Key, u64>,
     last_serial: u64,
@@ -58,7 +59,8 @@ impl History {
         }
     }
 
-    /// Lists the names that these upstream servers have answered, with their addresses.
+    /// Lists the DNS names that were resolved through one of the upstream servers in `sources`,
+    /// each with the addresses from the answers.
     pub(super) fn newest_first(
         &self,
         sources: &BTreeSet<Source>,

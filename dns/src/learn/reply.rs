@@ -11,8 +11,9 @@ use hickory_proto::{
 use super::Grant;
 use crate::wire::{Key, text};
 
-/// A DNS answer allows new connections for at least this many seconds, even if its TTL is shorter.
-/// Many clients cache answers beyond the TTL.
+/// When network policy allows a DNS name, its resolved addresses stay allowed for new connections
+/// for at least this many seconds. The TTL alone is not enough, because many clients cache answers
+/// for longer.
 const TTL_MIN_SECS: u32 = 300;
 /// The maximum number of CNAME records that are followed. The limit also ends a loop.
 const ALIASES_MAX: usize = 16;
@@ -36,8 +37,9 @@ impl Reply {
             return None;
         }
         let question = Query::read(&mut decoder).ok()?;
-        // Ignore a name with a dot inside a label. Rules are matched against the name as text,
-        // where it would look like a name in another zone.
+        // Ignore a name that has a literal dot inside a label. Network policy rules are matched
+        // against the name's text form, where that dot would look like a separator. The name could
+        // then match a rule for another zone.
         if question.name.iter().any(|label| label.contains(&b'.')) {
             return None;
         }

@@ -37,7 +37,8 @@ impl Fake {
         if kernel.is_broken { Err(io::Error::other("broken")) } else { Ok(kernel) }
     }
 
-    /// Returns the time until which a pattern allows [`WEB`] to reach an address.
+    /// Returns when [`WEB`]'s permission to reach `address` expires, if a DNS answer for a name
+    /// that matches `pattern` has granted one.
     fn until(&self, pattern: &str, address: &str) -> Option<u32> {
         let id = pattern.parse::<NamePattern>().unwrap().id();
         let entry = *self.kernel().entries.get(&(WEB, address.parse().unwrap()))?;

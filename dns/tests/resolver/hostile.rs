@@ -44,7 +44,8 @@ use tokio::net::UnixStream;
 
 const TIMEOUT: Duration = Duration::from_secs(10);
 const RESOLVER: &str = "127.0.0.11:10053";
-/// The node's upstream server, in the namespace of the test's first task.
+/// The upstream DNS server to which the resolver forwards external names. It runs in the first
+/// task's namespace, as the resolver does.
 const UPSTREAM: &str = "198.51.100.53:53";
 
 fn ip(args: &str) {

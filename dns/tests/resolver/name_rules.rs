@@ -1,6 +1,8 @@
-//! Tests that the addresses of a DNS name in an outbound rule reach the policy map, however the
-//! name was resolved. The resolver, its task and the upstream server share one namespace. Needs
-//! root, `ip` and `dig`.
+//! Tests outbound network policy rules that allow a DNS name. However the name is resolved, the
+//! resolver must write its addresses to the policy map.
+//!
+//! The resolver, the querying task and the upstream server share one namespace. Needs root, `ip`
+//! and `dig`.
 
 #![allow(clippy::unwrap_used, reason = "a failed step should fail the test")]
 
@@ -40,7 +42,8 @@ struct OneEntry {
 }
 
 impl OneEntry {
-    /// Clears the entry, and returns whether it listed this DNS name pattern.
+    /// Clears the fake map's only entry, and returns whether the entry listed this DNS name
+    /// pattern.
     fn take(&self, pattern: &str) -> bool {
         let id = pattern.parse::<NamePattern>().unwrap().id();
         std::mem::take(&mut *self.names.lock().unwrap()).iter().any(|name| name.id == id)
@@ -123,8 +126,9 @@ async fn every_kind_of_answer_reaches_the_map() {
     resolve("b.test");
     assert!(!map.take("*.a.test"));
 
-    // Add a rule for a name that was resolved earlier. Its address must be in the map by the time
-    // the resolver reports the revision, because the data plane relies on that.
+    // Add a rule for a name that was resolved earlier. Its address must be in the policy map by the
+    // time the resolver reports the new revision, because the data plane then starts to enforce the
+    // rule.
     let mut control = Control::connect(&socket).await;
     control.push(with_rule(2, "b.test")).await;
     control.wait("the new rule", |s| s.revision.get() == 2 && s.counts.cached == 1).await;

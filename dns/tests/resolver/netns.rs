@@ -406,8 +406,8 @@ async fn queries_wait_for_the_next_resolver() {
     handover::send(&mut writer, &request, &held.fds()).await.unwrap();
     drop(held);
     write_frame(&mut writer, &Request::Snapshot(Box::new(snapshot(1, vec![view])))).await.unwrap();
-    // The new resolver must send the sockets back, so that meshd could pass them on after another
-    // restart.
+    // The new resolver must send the task's DNS sockets back, so that meshd can hand them to the
+    // next resolver if this one dies too.
     while handover::receive::<Status>(&mut reader).await.unwrap().unwrap().1.is_empty() {}
     tokio::task::spawn_blocking(move || {
         udp.set_read_timeout(Some(TIMEOUT)).unwrap();

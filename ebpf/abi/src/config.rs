@@ -29,9 +29,9 @@ pub struct Config {
     /// The ifindex of the encrypted link, the device that carries the traffic of encrypted
     /// networks. If it is 0, such traffic to other nodes is dropped.
     pub sealed_ifindex: u32,
-    /// The subnets of the tasks' gateway interfaces (`gw0`): the node-local subnet, and the ingress
-    /// network's subnet. A packet from `gw0` cannot reach an address in them directly, only through
-    /// a published port.
+    /// The two subnets from which tasks' gateway interfaces (`gw0`) get their addresses: the
+    /// node-local one, and the ingress network's. A task cannot send to these subnets directly.
+    /// Through `gw0`, it reaches other tasks only at their published ports.
     pub gateway_subnets: [Subnet; 2],
     /// The ingress network's VNI if that network is encrypted, otherwise 0.
     pub sealed_ingress_vni: u32,

@@ -56,8 +56,8 @@ counters! {
     IcmpRelayed = 11, "icmp_relayed";
     /// Other nodes' probes that the BPF programs answered themselves.
     ProbeReflected = 12, "probe_reflected";
-    /// Packets to published ports that were sent to another backend because their backend left this
-    /// node.
+    /// Packets to published ports that arrived for a backend which is no longer on this node. They
+    /// were redirected to another backend.
     MeshRebalanced = 13, "mesh_rebalanced";
     /// Packets sent to the encrypted link, the device that carries the traffic of encrypted
     /// networks.
@@ -65,8 +65,8 @@ counters! {
     /// Frames received from the encrypted link, the device that carries the traffic of encrypted
     /// networks.
     FromSealed = 15, "from_sealed";
-    /// Packets to a published port that were passed to the host's stack, because they were replies
-    /// to the host or to a masqueraded task.
+    /// Replies to the host or to a masqueraded task whose destination port happens to be published.
+    /// They were passed to the host's stack instead of to the service.
     HostAnswer = 16, "host_answer";
     /// Packets that the BPF programs encrypted and sent.
     BpfEncrypted = 17, "bpf_encrypted";
@@ -137,7 +137,8 @@ counters! {
     /// An ARP request for an address that is unknown on the task's network, or an unsolicited ARP
     /// reply.
     DropArp = 52, "arp";
-    /// A probe is malformed, or its MACs do not match its sender and this node.
+    /// A probe, with which nodes test the data path between them, is malformed. Or its MACs do not
+    /// match the sending node and this node.
     DropProbe = 53, "probe";
     /// A task sent to a port that is reserved for traffic between nodes. Such a packet could let
     /// the task impersonate its node.
@@ -158,9 +159,11 @@ counters! {
     DropEspForged = 60, "esp_forged";
     /// An authentic ESP packet held no VXLAN frame.
     DropEspInner = 61, "esp_inner";
-    /// An authentic frame's source endpoint or network does not belong to the node that sent it.
+    /// An ESP packet passed authentication, but the source endpoint or the network of its inner
+    /// frame does not belong to the sending node.
     DropEspNotPeers = 62, "esp_not_peers";
-    /// An authentic frame's destination is not on this node.
+    /// An ESP packet passed authentication, but the destination of its inner frame is not on this
+    /// node.
     DropEspNotHere = 63, "esp_not_here";
     /// An IPv6 neighbour solicitation for an address that is unknown on the task's network.
     DropNeighbour = 64, "neighbour";

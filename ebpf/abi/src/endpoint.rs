@@ -95,8 +95,8 @@ pub struct Port {
     /// The VNI of the endpoint's network. It is 0 for a gateway interface (`gw0`) with a node-local
     /// address, which is on no network.
     pub vni: u32,
-    /// The largest IP packet that fits this network's tunnel, in bytes. An interface with IPv6 has
-    /// an MTU of at least 1,280 even if this is lower.
+    /// The largest IP packet that fits this network's tunnel, in bytes. The interface's own MTU may
+    /// be higher, because IPv6 requires at least 1,280.
     pub mtu: u32,
     /// A combination of the `PORT_*` flags.
     pub flags: u32,
@@ -132,21 +132,22 @@ pub const PORT_LOCAL: u32 = 32;
 #[repr(C)]
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct Node {
-    /// The described node's VTEP address, or zero if the local node has no unencrypted tunnel to
-    /// it.
+    /// The tunnel endpoint (VTEP) address of the node in this entry. It is zero if the local node
+    /// has no unencrypted tunnel to that node.
     pub vtep: Addr,
     /// The next hop on the uplink, equal to `vtep` if the node is on-link. If it is zero, packets
     /// go through the VXLAN device, which uses the host's routing table.
     pub next_hop: Addr,
-    /// The path MTU to the node on the ingress network, or 0 to use the link's MTU.
+    /// The path MTU for the ingress network's packets to this node, or 0 to use the link's MTU.
     pub mtu: u32,
-    /// Normally 0. If another node behind a different NAT has the same private IPv4 address, this
-    /// is that address, in network order.
+    /// The node's private IPv4 address in network order, if a node behind a different NAT has the
+    /// same address. Otherwise 0. Flows to that address must then be told apart by the node at
+    /// which they entered the cluster.
     pub shared_be: u32,
 }
 
-/// A bit that is added to a local network's VNI in a key of [`map::ADDRESSES`], to look up the
-/// network's *ring*.
+/// Marks the keys in [`map::ADDRESSES`] that describe a local network's *ring*. In these keys, this
+/// bit is added to the network's VNI.
 ///
 /// The ring is a circular list of the network's endpoints, along which broadcasts are copied. Each
 /// endpoint's address maps to the next endpoint. The broadcast addresses have entries of the kind

@@ -87,7 +87,8 @@ pub struct Outbound {
 pub struct Peer {
     /// The node's number. While it is 0, the BPF programs do not find this entry.
     pub node: u64,
-    /// A [`Destination`], or 0 if only the packet process can reach the peer.
+    /// Where the BPF programs send this peer's packets, encoded as a [`Destination`]. It is 0 if
+    /// only the packet process can reach the peer.
     pub destination: u64,
     /// The index of the active SA in [`Peer::outbound`] plus one, or 0 if no SA is active.
     pub active: u32,
@@ -153,8 +154,8 @@ impl Destination {
 pub struct Inbound {
     /// The SPI. While it is 0, the BPF programs do not find this entry.
     pub spi_be: u32,
-    /// The sender's index in [`PEERS`]. The sender's entry stays valid for as long as this SA is
-    /// published.
+    /// The sending node's index in [`PEERS`]. That entry stays valid for as long as the BPF
+    /// programs can find this SA.
     pub peer: u32,
     /// The SA's id, or 0 if the entry is erased. The BPF programs do not read it.
     pub id: u64,
@@ -179,14 +180,15 @@ pub mod window {
     /// that is up to 63 blocks behind the newest packet is never too old.
     pub const WORDS: usize = 64;
 
-    /// The index of the word that records this sequence number.
+    /// The index of the replay window's word that holds the bit for this sequence number.
     #[must_use]
     pub const fn index(sequence: u32) -> usize {
         (sequence >> 5) as usize % WORDS
     }
 
-    /// Returns the word with `sequence` recorded in it, or 0 if the number must be refused: it was
-    /// received before, it is too old, or it is 0.
+    /// Marks `sequence` as received in a word of the replay window, and returns the new word.
+    /// Returns 0 if the packet must be dropped, because its sequence number is a duplicate, is too
+    /// old, or is 0.
     #[must_use]
     pub const fn record(word: u64, sequence: u32) -> u64 {
         let (block, bit) = ((sequence >> 5) as u64, 1_u64 << (sequence & 31));

@@ -13,8 +13,8 @@ pub struct FlowKey {
     pub src: Addr,
     /// Destination address.
     pub dst: Addr,
-    /// The network's VNI, or 0 for the underlay. In a [`FLOW_MESH`] entry with
-    /// [`FLOW_STATE_SCOPED`], it identifies the node that the client connected to instead.
+    /// The network's VNI, or 0 for the underlay. A [`FLOW_MESH`] entry with [`FLOW_STATE_SCOPED`]
+    /// uses the field differently, to identify the node that the client connected to.
     pub vni: u32,
     /// The source port, in network order.
     pub sport_be: u16,
@@ -41,8 +41,8 @@ pub const FLOW_MESH: u8 = 3;
 pub const FLOW_MESH_REPLY: u8 = 4;
 /// From a task's gateway interface (`gw0`), or from the host, to a published port on the same node.
 pub const FLOW_SELF: u8 = 5;
-/// The replies of [`FLOW_SELF`]. Both addresses in the key are this node's, because the node's
-/// address has replaced the client's.
+/// The replies of [`FLOW_SELF`]. Both addresses in the key belong to this node, because the
+/// request's source was translated from the client's address to the node's.
 pub const FLOW_SELF_REPLY: u8 = 6;
 
 /// Replies to an outgoing flow whose source port happens to be a published port. A host process or
@@ -69,11 +69,14 @@ pub struct Flow {
     pub bytes: u64,
 }
 
-/// A flow's backend and translation (its *decision*), and its state. This is the start of a
-/// [`Flow`], and the whole value in version 2 of the flow maps.
+/// A flow's backend, address translation and state. The backend and translation together are called
+/// the flow's *decision*.
 ///
-/// The entries for a flow's two directions are called *partners*. The key of each can be derived
-/// from the other entry: see `mesh_ebpf_core::flow::partner`.
+/// This struct is the first field of a [`Flow`]. In version 2 of the flow maps, it is the whole
+/// value.
+///
+/// The entries for a flow's two directions are called *partners*. Each entry is enough to compute
+/// its partner's key: see `mesh_ebpf_core::flow::partner`.
 #[repr(C)]
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct FlowValue {
@@ -90,7 +93,8 @@ pub struct FlowValue {
     /// The time of the last packet (CLOCK_MONOTONIC, nanoseconds). It is accurate only to about a
     /// second.
     pub last_ns: u64,
-    /// The port that replaces the destination (forward) or source (reply) port, in network order.
+    /// The translated port, in network order. A forward entry writes it into the packet's
+    /// destination port, and a reply entry into the source port.
     pub port_be: u16,
     /// The client's port, in network order. A forward entry has the port that the backend sees. A
     /// reply entry has the client's original port.
@@ -110,8 +114,8 @@ pub const FLOW_STATE_FIN_REPLY: u16 = 4;
 /// The client and the backend are the same task, so both the source and the destination address are
 /// translated.
 pub const FLOW_STATE_HAIRPIN: u16 = 8;
-/// The flow has one entry instead of one for each direction. That is the case, for example, on the
-/// node that a client connected to if the backend is on another node.
+/// The flow has one entry instead of one for each direction. For example, a node has only one entry
+/// when it forwards a client's connection to a backend on another node.
 pub const FLOW_STATE_ALONE: u16 = 16;
 
 /// This is the reply entry of a hairpin flow, in which a task is its own backend.
@@ -121,9 +125,9 @@ pub const FLOW_STATE_RESET: u16 = 64;
 /// This node chose the flow's backend, and counts the flow towards that backend's load in
 /// [`map::LOADS`].
 pub const FLOW_STATE_COUNTED: u16 = 128;
-/// Another flow with the same tuple entered the cluster at a different node. That can happen if
-/// nodes behind different NATs have the same private address. To tell the flows apart, the `vni` in
-/// this flow's [`FLOW_MESH`] key holds the node at which it entered.
+/// Another flow with the same addresses and ports entered the cluster at a different node. That can
+/// happen if nodes behind different NATs have the same private address. To tell the flows apart,
+/// the `vni` field of this flow's [`FLOW_MESH`] key identifies the node that the client called.
 pub const FLOW_STATE_SCOPED: u16 = 256;
 
 const _: () = {

@@ -59,9 +59,10 @@ pub const ENCAP_LEN_V6: u32 = ENCAP_LEN_V4 + 20;
 /// The /64 prefix of the IPv6 addresses of tasks' gateway interfaces (`gw0`). If a task has an IPv6
 /// address that is routed from outside the cluster, its `gw0` uses that address instead.
 pub const GATEWAY_PREFIX: u64 = 0xfd7c_91e3_5b26_0000;
-/// The bit that marks a node's own address in [`GATEWAY_PREFIX`]. The address's low 64 bits are
-/// this bit plus the node's number. It replaces `::1` when the host connects to a published port on
-/// loopback.
+/// The bit that tells nodes' addresses from tasks' addresses within [`GATEWAY_PREFIX`].
+///
+/// The low 64 bits of a node's address are this bit plus the node's number. That address replaces
+/// `::1` when the host connects to a published port on loopback.
 pub const GATEWAY_NODE: u64 = 1 << 48;
 
 /// An IP address. An IPv4 address is stored in its IPv4-mapped IPv6 form.

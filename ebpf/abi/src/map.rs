@@ -70,9 +70,9 @@ pub const TURNS: &str = "TURNS";
 /// hash: endpoint id `u64` -> `Load`; each backend's flow counts. The BPF programs write it, and
 /// user space removes an entry together with its endpoint.
 pub const LOADS: &str = "LOADS";
-/// hash: endpoint id `u64` -> `u64`; how many of the backend's flows user space removed as expired
-/// while they were still open. This is subtracted from the count in `LOADS` to give the backend's
-/// load.
+/// hash: endpoint id `u64` -> `u64`; how many of a backend's flows timed out without being closed.
+/// User space removes such flows, so `LOADS` still counts them as open. The backend's load is the
+/// count in `LOADS` minus this value.
 pub const EXPIRED: &str = "EXPIRED";
 /// hash of one entry at most: 0 `u32` -> ifindex `u32`. Packets that IPVS should balance are
 /// redirected to this interface, which leads to IPVS's network namespace.

@@ -15,5 +15,6 @@ pub const TARGET: &str = "MIGRATION";
 /// New flows go into the old tables, because BPF programs that know only those tables may still be
 /// attached, and must see every flow.
 pub const INSERT_OLD: u64 = 0;
-/// New flows go into the new tables, which all attached BPF programs know.
+/// New flows go into the new version of the flow tables. This is safe once every attached BPF
+/// program reads that version.
 pub const INSERT_NEW: u64 = 1;

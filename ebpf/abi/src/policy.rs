@@ -50,8 +50,8 @@ pub const AUDIT: u8 = 4;
 pub struct Policy {
     /// The id of the rule set, which is never 0.
     pub rules: u64,
-    /// The directions ([`INBOUND`], [`OUTBOUND`]) in which connections are denied unless a rule
-    /// allows them, and optionally [`AUDIT`].
+    /// A bit set. [`INBOUND`] and [`OUTBOUND`] each deny the connections in that direction that no
+    /// rule allows. [`AUDIT`] may be set too.
     pub flags: u64,
 }
 
@@ -66,22 +66,23 @@ pub struct Policy {
 pub struct RuleKey {
     /// How many bits of the other fields must match.
     pub bits: u32,
-    /// [`INBOUND`] or [`OUTBOUND`] in a peer's key, and 0 in a port's key.
+    /// [`INBOUND`] or [`OUTBOUND`] in a key that matches peers, and 0 in a key that matches ports.
     pub direction: u32,
     /// The id of the rule set.
     pub rules: u64,
-    /// In a peer's key, a constant of [`peer`]. In a port's key, the number of the port set.
+    /// In a key that matches peers, the kind of peer: a constant of [`peer`]. In a key that matches
+    /// ports, the number of the port set.
     pub kind: u64,
-    /// In a peer's key, the value that [`peer`] describes. In a port's key, the result of
-    /// [`port_words`].
+    /// In a key that matches peers, the value depends on `kind`: see [`peer`]. In a key that
+    /// matches ports, it is the result of [`port_words`].
     pub value: Words,
 }
 
 impl RuleKey {
     /// The key prefix length, in bits, that matches every peer in one direction.
     pub const ANY_BITS: u32 = 32 + 64;
-    /// The key prefix length, in bits, up to and including `kind`. In a peer's key it matches every
-    /// peer of that kind. In a port's key it matches every protocol and port.
+    /// The length in bits of the key prefix that ends with `kind`. In a key for peers, this prefix
+    /// matches every peer of that kind. In a key for ports, it matches every protocol and port.
     pub const KIND_BITS: u32 = Self::ANY_BITS + 64;
     /// The length of the prefix that matches all ports of a protocol. The prefix for a single port
     /// is 16 bits longer.
@@ -132,7 +133,7 @@ pub type Resolved = [Name; 8];
 pub struct Name {
     /// A hash of the name, which is never 0.
     pub id: u32,
-    /// Until when new connections may use the address: CLOCK_MONOTONIC, seconds.
+    /// The time until which new connections may use the address, in seconds of `CLOCK_MONOTONIC`.
     pub until_secs: u32,
 }
 
@@ -158,7 +159,8 @@ pub struct ConnectionKey {
 #[repr(C)]
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct Connection {
-    /// When a packet last passed, to about a second: CLOCK_MONOTONIC, nanoseconds.
+    /// The time of the connection's last packet, in nanoseconds of `CLOCK_MONOTONIC`. It is
+    /// accurate to about a second.
     pub last_ns: u64,
     /// The direction of the first packet.
     pub direction: u32,

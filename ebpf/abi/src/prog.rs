@@ -17,14 +17,15 @@ pub const FROM_SEALED: &str = "from_sealed";
 /// Egress of the encrypted link when it is a VXLAN device: sets the tunnel metadata
 /// (`bpf_tunnel_key`) on outgoing data path probes.
 pub const TO_SEALED: &str = "to_sealed";
-/// Egress of the encrypted link when it is a TAP: encrypts isolated packets in BPF (the [BPF
-/// path](super::esp)), and leaves bulk traffic to the packet process.
+/// Egress of the encrypted link (the device that carries encrypted networks) when it is a TAP:
+/// encrypts sparse traffic in BPF (the [BPF path](super::esp)), and leaves bulk traffic to the
+/// packet process.
 pub const TO_TAP: &str = "to_tap";
 /// Never attached: [tests](super::esp::cipher_test) run the cipher through it.
 pub const CIPHER_TEST: &str = "cipher_test";
-/// Egress of the underlay interface: records flows that the host opens from a published port, so
-/// that their replies reach the host. If the kernel does the encryption, it also drops packets that
-/// should have been encrypted but were not.
+/// Egress of the underlay interface: records the host's outgoing flows whose source port is a
+/// published port, so that their replies reach the host instead of the service. With kernel
+/// encryption (XFRM), it also drops packets that should have been encrypted but were not.
 pub const TO_UPLINK: &str = "to_uplink";
 /// Ingress of an interface without Ethernet headers: handles data path probes, and clients' packets
 /// to published ports.

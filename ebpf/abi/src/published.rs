@@ -13,7 +13,8 @@ pub const ADDR_SILENT: u32 = 2;
 #[repr(C)]
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct RangeKey {
-    /// The prefix length. For an IPv4 range, add 96 for the mapped prefix.
+    /// The prefix length. An IPv4 range is stored as IPv4-mapped IPv6 addresses, so its length is
+    /// increased by 96.
     pub bits: u32,
     /// The range's first address.
     pub addr: Addr,
@@ -56,10 +57,11 @@ pub const PUBLISHED_IDLE: u16 = 4;
 pub const PUBLISHED_IPVS: u16 = 8;
 /// The port answers on IPv6 too.
 pub const PUBLISHED_IPV6: u16 = 16;
-/// On IPv4 the port answers only at its addresses in [`map::BINDINGS`].
+/// On IPv4, the port answers only at the addresses that [`map::BINDINGS`] lists for it.
 pub const PUBLISHED_BOUND4: u16 = 32;
-/// On IPv6 the port answers only at its addresses in [`map::BINDINGS`]. Without [`PUBLISHED_IPV6`]
-/// this flag says that a host process holds the port on IPv6.
+/// The meaning depends on [`PUBLISHED_IPV6`]. If that flag is set too, the port answers only at the
+/// IPv6 addresses that [`map::BINDINGS`] lists for it. Otherwise a host process owns the port on
+/// IPv6.
 pub const PUBLISHED_BOUND6: u16 = 64;
 
 /// Key of [`map::BINDINGS`]: a published port at one address, which may be a loopback address.

@@ -22,7 +22,8 @@ pub struct Filter {
     pub until_ns: u64,
     /// A packet is reported if it matches either pattern in either direction.
     pub patterns: [Pattern; 2],
-    /// ARP requests and neighbour solicitations for this address are also reported, unless it is 0.
+    /// The trace also reports ARP requests and neighbour solicitations for this address. 0 turns
+    /// that off.
     pub arp: Address,
     /// IP protocol number.
     pub protocol: u32,
@@ -59,7 +60,7 @@ impl Address {
 #[repr(C)]
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Default)]
 pub struct Pattern {
-    /// The client. The identifier of an ICMP echo takes the place of its port.
+    /// The client's address and port. For an ICMP echo, the port field holds the echo's identifier.
     pub client: End,
     /// The server. Its port is 0 for an ICMP echo.
     pub server: End,
@@ -134,7 +135,8 @@ pub const AT_TO_BARE: u32 = 8;
 pub const AT_HOST_LO: u32 = 9;
 /// `from_ipvs`.
 pub const AT_FROM_IPVS: u32 = 10;
-/// `to_tap`. If it encrypts the packet, [`Event::after`] describes the ESP packet.
+/// The event comes from the BPF program `to_tap`. If that program encrypts the packet,
+/// [`Event::after`] describes the resulting ESP packet.
 pub const AT_TO_TAP: u32 = 11;
 /// `to_task`.
 pub const AT_TO_TASK: u32 = 12;
@@ -164,8 +166,8 @@ pub struct Headers {
     /// Depending on the packet: the TCP or ICMP echo sequence number, SCTP's initiate tag, or the
     /// MTU in an ICMP error.
     pub sequence: u32,
-    /// IPv4's identification, or the low bits of IPv6's flow label. Address translation leaves both
-    /// unchanged.
+    /// IPv4's identification, or the low bits of IPv6's flow label. Address translation changes
+    /// neither, so this helps to recognise a packet at each hop.
     pub id: u16,
     /// The length of the IP packet with its header.
     pub length: u16,

@@ -7,8 +7,9 @@ pub const COUNTS: &str = "TRAFFIC";
 /// hash: [`Key`] -> [`Counts`], for connections that network policy forbids ([`Key::violation`]).
 /// They have their own table and limits, so that allowed connections never crowd them out.
 pub const VIOLATIONS: &str = "TRAFFIC_DENIED";
-/// hash: [`Key::quota`] -> `u64`; how many entries of [`COUNTS`] and [`VIOLATIONS`] are charged to
-/// that quota. The programs add to it, and user space recomputes it.
+/// hash: [`Key::quota`] -> `u64`. It counts the entries of [`COUNTS`] and [`VIOLATIONS`] per
+/// client-server pair or per workload, to enforce the limit [`QUOTA`]. The BPF programs increment
+/// the counts, and user space recomputes them.
 pub const QUOTAS: &str = "TRAFFIC_QUOTAS";
 /// array: a 4-way set-associative cache of the local tasks' recent connections, with one `u64` for
 /// each. Only the BPF programs use it.
@@ -27,16 +28,20 @@ pub const RECENT_SETS: u32 = 1 << 14;
 /// The capacity of [`EVENTS`].
 pub const EVENTS_CAPACITY: u32 = 1024;
 
-/// The number of entries that one quota allows. A client-server pair may have this many entries for
-/// individual ports. A workload may have this many entries per direction for addresses outside the
-/// cluster.
+/// Limits how many entries of the connection count table one workload can fill. Each client-server
+/// pair gets at most this many entries for individual ports. Each workload gets at most this many
+/// entries per direction for addresses outside the cluster.
 pub const QUOTA: u64 = 64;
-/// How many ports of each client-server pair get an entry for free. Further ports are charged to
-/// the shared budget [`state::EXTRA_PORTS`].
+/// The first this many ports of each client-server pair get their table entries without counting
+/// towards a node-wide limit. Entries for further ports count towards [`state::EXTRA_PORTS`], which
+/// [`POOL`] limits.
 pub const RESERVED_PORTS: u64 = 4;
-/// The limit on each of [`state::ADDRESSES`] and [`state::EXTRA_PORTS`]: a quarter of [`CAPACITY`].
-/// Scans and floods can therefore fill only half of the table. The other half remains for the first
-/// [`RESERVED_PORTS`] ports of each client-server pair.
+/// Keeps address floods and port scans from filling the connection count table.
+///
+/// At most this many entries may be for addresses outside the cluster ([`state::ADDRESSES`]). At
+/// most as many again may be for ports beyond the first [`RESERVED_PORTS`] of a client-server pair
+/// ([`state::EXTRA_PORTS`]). Each limit is a quarter of [`CAPACITY`], so half of the table always
+/// remains for ordinary traffic.
 pub const POOL: u64 = CAPACITY as u64 / 4;
 
 /// The TOS byte of the test connections that `doctor` and `trace` open: DSCP 3, from the pool for
@@ -48,21 +53,26 @@ pub const PROBE_TOS: u8 = 3 << 2;
 pub mod state {
     /// When counting began: CLOCK_MONOTONIC, nanoseconds.
     pub const SINCE_NS: u32 = 0;
-    /// Until when the BPF programs queue events: CLOCK_MONOTONIC, nanoseconds.
+    /// The BPF programs report individual connections in the `EVENTS` queue only until this time
+    /// (CLOCK_MONOTONIC, nanoseconds).
     pub const LISTEN_UNTIL_NS: u32 = 1;
     /// The number of entries in `COUNTS` whose peer is an address outside the cluster.
     pub const ADDRESSES: u32 = 2;
     /// The number of entries in `COUNTS` for ports beyond the first `RESERVED_PORTS` of each
     /// client-server pair.
     pub const EXTRA_PORTS: u32 = 3;
-    /// Like [`ADDRESSES`], but for the table of connections that network policy forbids.
+    /// The number of entries in `VIOLATIONS` whose peer is an address outside the cluster. That
+    /// table counts the connections that network policy forbids.
     pub const VIOLATION_ADDRESSES: u32 = 4;
-    /// Like [`EXTRA_PORTS`], but for the table of connections that network policy forbids.
+    /// The number of entries in `VIOLATIONS` for ports beyond the first `RESERVED_PORTS` of each
+    /// client-server pair.
     pub const VIOLATION_PORTS: u32 = 5;
     /// Until this time, the daemon expects test connections, so connections marked with `PROBE_TOS`
     /// are not counted. Afterwards they are counted like any other.
     pub const PROBES_UNTIL_NS: u32 = 6;
-    /// Connections that were counted without their address or port, because a quota was used up.
+    /// The number of connections that were counted in a catch-all entry, without their address or
+    /// port, because a quota on table entries was used up.
+    ///
     /// The counters from this index on change often, so they have a cache line of their own.
     pub const FOLDED: u32 = 8;
     /// Connections for which no entry could be created, because the table was full.
@@ -73,7 +83,8 @@ pub mod state {
     pub const LEN: u32 = 16;
 }
 
-/// An [address](crate::Addr) as two words in memory order, which programs copy without a loop.
+/// The 16 bytes of an [address](crate::Addr), reinterpreted as two `u64`s so that the BPF programs
+/// can copy them without a loop.
 pub type Words = [u64; 2];
 
 /// Key of [`COUNTS`]. At least one end of a connection is a workload: a service or an attached
@@ -92,8 +103,11 @@ pub struct Key {
     /// 1 if `workload` is the client, and otherwise 0.
     pub outbound: u8,
     /// The [direction](crate::policy::INBOUND) whose policy rules forbid the connection, or 0 if it
-    /// is allowed. In audit mode, [`AUDIT`](crate::policy::AUDIT) is set too. Such a connection is
-    /// not dropped, so it is counted a second time as an allowed one.
+    /// is allowed.
+    ///
+    /// If the rules are in audit mode, the bit [`AUDIT`](crate::policy::AUDIT) is set too. Audit
+    /// mode lets the connection through, so it is counted twice: as a violation and as an allowed
+    /// connection.
     pub violation: u8,
     /// IP protocol number.
     pub protocol: u16,
@@ -106,19 +120,22 @@ pub const PEER_WORKLOAD: u16 = 1;
 pub const PEER_NODE: u16 = 2;
 /// The peer is an address outside the cluster.
 pub const PEER_ADDRESS: u16 = 3;
-/// The peer stands for all addresses outside the cluster that have no entry of their own.
+/// A catch-all peer for the addresses outside the cluster that got no entry of their own, because a
+/// quota was used up.
 pub const PEER_OTHER: u16 = 4;
 
 impl Key {
-    /// Whether an entry with this key is charged to a quota, which it is if the key names an
-    /// address or a port.
+    /// Whether an entry with this key counts towards a [`QUOTA`]. Entries for a specific external
+    /// address or a specific port do, and catch-all entries do not.
     #[inline(always)]
     #[must_use]
     pub const fn has_quota(&self) -> bool {
         self.peer_kind == PEER_ADDRESS || self.port_be != 0
     }
 
-    /// The key in [`QUOTAS`] of the quota to which this entry is charged.
+    /// Returns the key of the counter in [`QUOTAS`] that this entry counts towards. All ports of a
+    /// client-server pair share one counter, and so do all external addresses of a workload in one
+    /// direction.
     #[inline(always)]
     #[must_use]
     pub const fn quota(&self) -> Self {

@@ -7,7 +7,8 @@ use mesh_ebpf_abi::{Addr, Subnet};
 #[inline(always)]
 #[must_use]
 pub const fn wide(v4: u32) -> Addr {
-    // Build one integer in memory order. For a byte array, LLVM would call `memset` for the zeros.
+    // Build the address as one `u128`. With a byte array, LLVM would call `memset` for the leading
+    // zeros.
     let low = u32::from_be(v4) as u128;
     (0xffff << 32 | low).to_be_bytes()
 }

@@ -1,7 +1,10 @@
-//! ESP on the BPF path: its headers, where a frame goes, and what a peer may send.
+//! ESP as the BPF programs implement it: the header layout, which peer a frame is sent to, and
+//! which frames are accepted from a peer.
 //!
 //! The packet process makes the same decisions, in `mesh_esp::wire` and in `frame.rs` of
 //! `mesh-vtep`. A change there must be made here too.
+//!
+//! In this module, *text* means the encrypted part of a packet:
 //!
 //! ```text
 //! | IPv4 | UDP | SPI | seq | IV | UDP | VXLAN | frame | 1, 2, … | pad len | 17 | tag |
@@ -20,8 +23,8 @@ use crate::{
     wire::{EthHeader, IPV4_DF, Ipv4Header, PROTOCOL_UDP, UdpHeader, VxlanHeader},
 };
 
-/// The bytes from the outer IP header to the encrypted part, called the *text*: IPv4, UDP, SPI,
-/// sequence number and IV.
+/// The length of the headers that precede the encrypted payload: outer IPv4, UDP, SPI, sequence
+/// number and IV.
 pub const HEADERS: usize = Ipv4Header::LEN + UdpHeader::LEN + 16;
 /// The length of the UDP and VXLAN headers that precede the frame in the encrypted payload.
 pub const TUNNEL: usize = UdpHeader::LEN + VxlanHeader::LEN;

@@ -8,7 +8,7 @@ use proptest::prelude::*;
 use super::*;
 
 const PEER: Destination = Destination { address_be: 7, port_be: 8, local_port_be: 9 };
-/// The sending node from `PEER`'s point of view, so its local and remote ports are swapped.
+/// The destination that the peer uses to reach this node. It has the ports of `PEER`, swapped.
 const SENDER: Destination = Destination { address_be: 6, port_be: 9, local_port_be: 8 };
 
 /// Builds an ESP plaintext as RFC 4303 lays it out.
@@ -151,8 +151,8 @@ fn frames_are_routed_by_their_destination_mac() {
     assert_eq!(to((6, 5)), Some((INGRESS, THIRD)));
     assert_eq!(to((0x0a, REMOTE)), Some((INGRESS, REMOTE)));
     assert_eq!(route(&config(), &probe_frame(REMOTE, LOCAL), endpoint), Some((0, REMOTE)));
-    // These have no route: a local endpoint, an endpoint on an unencrypted network, an unknown
-    // endpoint, node 0, and a multicast MAC.
+    // Frames to these destinations must not be routed to any peer: a local endpoint, an endpoint on
+    // an unencrypted network, an unknown endpoint, node 0, and a multicast MAC.
     for dst in [(2, 0), (2, 6), (2, 99), (0x0a, 0), (0x33, 1)] {
         assert_eq!(to(dst), None, "{dst:?}");
     }

@@ -10,7 +10,7 @@ use crate::{
     },
 };
 
-/// An address in network order, as it lies in a packet: `u32` for IPv4, and [`V6`].
+/// An IP address in network order, as it appears in a packet: `u32` for IPv4, or [`V6`] for IPv6.
 pub trait Address: Copy + PartialEq {
     /// Whether the family is IPv6.
     const IS_V6: bool;
@@ -28,8 +28,10 @@ pub trait Address: Copy + PartialEq {
     /// Converts the address to the 16-byte form that BPF maps use.
     fn wide(self) -> Addr;
 
-    /// The inverse of [`Self::wide`]. It takes its argument by value because the compiler then
-    /// knows the field's alignment, and does not read it byte by byte.
+    /// Converts an address from the 16-byte form that BPF maps use: the inverse of [`Self::wide`].
+    ///
+    /// `addr` is passed by value. The compiler then knows the alignment of the struct field that it
+    /// comes from, and does not read it byte by byte.
     fn narrow(addr: Addr) -> Self;
 
     /// The endpoint's address of this family, or [`Self::NONE`].
@@ -112,8 +114,8 @@ impl Address for u32 {
 // The conversions in this file read an address's bytes as little-endian integers.
 const _: () = assert!(cfg!(target_endian = "little"));
 
-/// An IPv6 address as two words in memory order. LLVM keeps words in registers, whereas it would
-/// call `memmove` and `memcmp` for an array.
+/// An IPv6 address as two `u64`s that hold its bytes in network order. LLVM keeps those in
+/// registers, whereas it would call `memmove` and `memcmp` for a byte array.
 #[repr(C)]
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct V6 {

@@ -47,7 +47,9 @@ const CLOSED: u16 = FLOW_STATE_FIN | FLOW_STATE_FIN_REPLY;
 /// If any of these flags is set, a SYN starts a new flow.
 const ENDING: u16 = CLOSED | FLOW_STATE_RESET;
 
-/// Like [`crate::addr::copy`], but by value, so that the compiler knows the field's alignment.
+/// Copies an address as one integer, so that LLVM emits no `memmove`. Unlike [`crate::addr::copy`],
+/// it takes the address by value, so the compiler still knows the alignment of the struct field
+/// that it came from.
 #[inline(always)]
 const fn copy(addr: Addr) -> Addr {
     bits(addr).swap_bytes().to_be_bytes()
@@ -65,7 +67,8 @@ pub const fn key(kind: u8, vni: u32, tuple: &Tuple) -> FlowKey {
     key_between(wide(tuple.src), wide(tuple.dst), kind, vni, tuple)
 }
 
-/// [`key`] for either family. It cannot be `const`, because it calls a method of [`Address`].
+/// Like [`key`], but for both IPv4 and IPv6. It cannot be `const`, because it calls a method of
+/// [`Address`].
 #[inline(always)]
 #[must_use]
 pub fn key_any<A: Address>(kind: u8, vni: u32, tuple: &Tuple<A>) -> FlowKey {
@@ -123,8 +126,8 @@ pub const fn partner(key: &FlowKey, value: &FlowValue) -> Option<FlowKey> {
     if write_partner(key, value, &mut out) { Some(out) } else { None }
 }
 
-/// Writes the [`partner`] key into `out`, to save BPF stack. Returns `false` if there is no
-/// partner.
+/// Like [`partner`], but writes the key of the other direction's entry into `out`, which saves BPF
+/// stack. Returns `false` if the flow has only one entry.
 #[inline(always)]
 #[must_use]
 pub const fn write_partner(key: &FlowKey, value: &FlowValue, out: &mut FlowKey) -> bool {
@@ -172,8 +175,9 @@ pub const fn write_partner_of(
             out.sport_be = value.client_port_be;
             out.dport_be = value.port_be;
         }
-        // The client connected to a published port on its own node. Its source was translated to
-        // the node's address, so replies have that address at both ends.
+        // The client connected to a published port on its own node, and its source was translated
+        // to the node's address. A reply therefore has the node's address as both source and
+        // destination.
         FLOW_SELF => {
             out.kind = FLOW_SELF_REPLY;
             out.src = copy(value.addr);
@@ -193,17 +197,20 @@ pub const fn write_partner_of(
     true
 }
 
-/// Encodes the address that a [`FLOW_SELF`] client connected to, for [`FlowValue::node`].
+/// Encodes the address at which a client connected to a published port of its own node
+/// ([`FLOW_SELF`]). The result is stored in [`FlowValue::node`], and [`called_address`] decodes it.
 ///
-/// An IPv6 address does not fit, so only a flag for `::1` is stored. Any other IPv6 address can be
-/// read from the source in the reply entry's key.
+/// An IPv6 address does not fit in that field, so the result only says whether it is `::1`. Any
+/// other IPv6 address need not be stored, because it is the source address in the reply entry's
+/// key.
 #[inline(always)]
 #[must_use]
 pub fn remember_called<A: Address>(called: A) -> u64 {
     if A::IS_V6 { called.is_loopback().into() } else { called.digest().into() }
 }
 
-/// Returns the address that the client connected to, given a [`FLOW_SELF_REPLY`] entry.
+/// Returns the address at which a client connected to a published port of its own node. `key` and
+/// `value` are the flow's reply entry ([`FLOW_SELF_REPLY`]).
 #[inline(always)]
 #[must_use]
 pub const fn called_address(key: &FlowKey, value: &FlowValue) -> Addr {
@@ -221,8 +228,8 @@ pub const fn called_address(key: &FlowKey, value: &FlowValue) -> Addr {
 #[inline(always)]
 #[must_use]
 pub const fn called(key: &FlowKey, value: &FlowValue) -> u32 {
-    // Older releases did not store the original destination, and left `node` at 0. For their
-    // entries it equals the reply's source address.
+    // In these entries, `node` holds the address that the client connected to. An entry written by
+    // an older release has 0 there, and the address is then the reply's source.
     if value.node != 0 { value.node as u32 } else { low(&key.src) }
 }
 
@@ -262,8 +269,8 @@ pub const fn write_partner_value_of(
     out.endpoint = value.endpoint;
     out.node = value.node;
     out.last_ns = value.last_ns;
-    // In a hairpin flow, a task is its own backend. Both entries are then of the forward kind, and
-    // differ in the order of their ports.
+    // In a hairpin flow, a task reaches itself through its service's VIP. Neither entry has a reply
+    // kind then, but each entry's ports mirror the other's, so take the ports as for a reply.
     if reply || value.state & FLOW_STATE_HAIRPIN != 0 {
         out.port_be = key.sport_be;
         out.client_port_be = key.dport_be;
@@ -298,8 +305,10 @@ pub const fn is_closed(state: u16) -> bool {
     state & CLOSED == CLOSED
 }
 
-/// Whether this entry shows that the backend has replied. The forward entry does not show it until
-/// the client sends again, except that the backend's FIN is recorded in both entries.
+/// Whether an entry's state shows that the backend has replied.
+///
+/// The client-to-backend entry lags behind: it learns of a reply only when the client sends again.
+/// The exception is the backend's FIN, which is recorded in both of the flow's entries at once.
 #[inline(always)]
 #[must_use]
 pub const fn is_answered(state: u16) -> bool {
@@ -334,7 +343,8 @@ pub enum Step {
     Mark(u16),
     /// Set this state on both entries.
     MarkBoth(u16),
-    /// Promote a single-entry flow to the established table.
+    /// Move the flow to the table of established flows (`FLOWS`). This step is for flows that have
+    /// no second entry for the other direction.
     Promote,
     /// The flow ends: set this state, and move both entries to the table of unestablished flows
     /// (`FLOWS_NEW`).
@@ -441,11 +451,12 @@ pub const fn unestablished(state: u16, reply: bool, flags: u8) -> Step {
 /// Returns a relayed flow's next state after a client's packet. `None` means that the packet starts
 /// a new flow ([`Step::Restart`]).
 ///
-/// This node relays a flow if the ingress node sent it to a local backend that is gone or stopping,
-/// and the replacement backend is on a third node. Replies bypass this node, so it infers them: a
-/// client that keeps sending must have received a reply, and the client's FIN counts for both
-/// sides. After the FIN, the entry lasts as long as packets arrive. It stays in the LRU table
-/// `FLOWS_NEW`, so it needs no garbage collection.
+/// The ingress node may send a flow to a backend on this node that is gone or stopping. This node
+/// then picks another backend, and *relays* the flow if that backend is on a third node.
+///
+/// Replies bypass this node, so it infers them: a client that keeps sending must have received a
+/// reply, and the client's FIN counts for both sides. After the FIN, the entry lasts as long as
+/// packets arrive. It stays in the LRU table `FLOWS_NEW`, so it needs no garbage collection.
 #[inline(always)]
 #[must_use]
 pub const fn relayed(state: u16, flags: u8) -> Option<u16> {
@@ -470,9 +481,9 @@ pub const fn restarts(state: u16, flags: u8) -> bool {
     flags & (TCP_SYN | TCP_ACK | TCP_RST) == TCP_SYN && state & ENDING != 0
 }
 
-/// Whether the packet is a SYN-ACK on a flow that has already ended, and so belongs to another
-/// connection. A new SYN to the VIP would have replaced the flow, so the client must have reused
-/// its port to connect directly to the backend.
+/// Whether a backend's packet is a SYN-ACK that matches an ended flow but belongs to a new
+/// connection. This happens when the client reuses its port to connect directly to the backend. Had
+/// it connected to the VIP again, its SYN would have replaced the ended flow.
 #[inline(always)]
 #[must_use]
 pub const fn answers_another(state: u16, flags: u8) -> bool {
@@ -509,10 +520,10 @@ const fn established_ns(protocol: u8) -> u64 {
     if protocol == PROTOCOL_TCP { TCP_ESTABLISHED_NS } else { UDP_ESTABLISHED_NS }
 }
 
-/// Whether user space should remove an entry of the established table, together with its
-/// [`partner`]. `other` is the partner's entry, if there is one.
+/// Whether an established flow has been idle for so long that user space should remove this entry
+/// and the other direction's entry (its [`partner`]). `other` is the partner's value, if it exists.
 ///
-/// The clock is CLOCK_MONOTONIC. A flow lives as long as either direction does.
+/// Traffic in either direction keeps both entries alive. `now_ns` is read from `CLOCK_MONOTONIC`.
 #[must_use]
 pub fn expired(now_ns: u64, key: &FlowKey, value: &FlowValue, other: Option<&FlowValue>) -> bool {
     let last = match (other, partner(key, value)) {

@@ -33,8 +33,9 @@ fn forward() -> impl Strategy<Value = (FlowKey, FlowValue)> {
                 2 => (FLOW_SELF, backend, dport_be, remapped),
                 _ => (FLOW_VIP, client, dport_be, sport_be),
             };
-            // A `FLOW_SELF` entry uses `node` to store the address that the client connected to.
-            // That need not be the node's address: it may be 127.0.0.1, for example.
+            // `FLOW_SELF` is a connection to a published port on the client's own node. Its entry
+            // reuses the `node` field for the address that the client connected to, which may be
+            // any local address, such as 127.0.0.1.
             let node = if which == 2 { service.max(1).into() } else { node };
             let tuple = Tuple { dst: if which == 2 { service.max(1) } else { service }, ..tuple };
             let value = FlowValue {
@@ -53,7 +54,8 @@ fn forward() -> impl Strategy<Value = (FlowKey, FlowValue)> {
 }
 
 proptest! {
-    /// Each entry can be derived from the other, so a lost entry can be restored from its partner.
+    /// A flow has a forward entry and a reply entry. Each must be derivable from the other, so that
+    /// a lost entry can be restored.
     #[test]
     fn partners_are_mutual((key, value) in forward()) {
         let other_key = partner(&key, &value).unwrap();
@@ -148,7 +150,8 @@ proptest! {
     }
 
     /// A flow expires exactly when both directions have been idle for the timeout (2 h 11 min for
-    /// TCP). An entry without its partner expires early.
+    /// TCP). If the entry for one direction is lost, the remaining entry expires sooner, after
+    /// `ORPHAN_NS`.
     #[test]
     fn idle_flows_expire(
         (key, value) in forward(),
@@ -165,7 +168,8 @@ proptest! {
         prop_assert_eq!(expired(now, &key, &value, None), now - value.last_ns >= ORPHAN_NS);
         let alone = FlowValue { state: FLOW_STATE_ALONE, ..value };
         prop_assert_eq!(expired(now, &key, &alone, None), now - value.last_ns >= limit);
-        // A clock that lags behind the entry's timestamp does not expire the entry.
+        // An entry must not expire when its timestamp is later than the current time, which is 0
+        // here.
         prop_assert!(!expired(0, &key, &other, Some(&value)) || now == 0 || other.last_ns == 0);
         prop_assert_eq!(is_stale(now, &value), now - value.last_ns >= SECOND);
         let protocol = key.protocol;
@@ -185,7 +189,7 @@ proptest! {
     }
 }
 
-/// A model of a flow's two entries. It applies each `Step` as the BPF programs do.
+/// A model of a flow's forward and reply entries. It applies each `Step` as the BPF programs do.
 #[derive(Default)]
 struct Model {
     established: bool,
@@ -288,7 +292,9 @@ fn udp_is_established_after_a_reply() {
     assert!(flow.established);
 }
 
-/// An ingress node with a remote backend keeps a single entry for both directions.
+/// When the backend is on another node, the ingress node tracks both directions of a flow in one
+/// entry. That entry must become established only once the backend has replied and the client has
+/// sent again.
 #[test]
 fn a_single_entry_flow_is_promoted_after_a_reply() {
     let alone = FLOW_STATE_ALONE;
@@ -300,8 +306,9 @@ fn a_single_entry_flow_is_promoted_after_a_reply() {
     assert_eq!(unestablished(replied | CLOSED, false, ACK), Step::Keep);
 }
 
-/// A node that passes a flow on to a backend on another node never sees the replies. The client's
-/// packets alone must keep its entry alive.
+/// If the ingress node sends a flow to a backend that is gone, that backend's node passes the flow
+/// on to a third node. The replies bypass the node in the middle, so the client's packets alone
+/// must keep its flow entry alive.
 #[test]
 fn a_relayed_flow_lasts_while_its_client_sends() {
     let open = relayed(FLOW_STATE_ALONE, TCP_SYN).unwrap();
@@ -374,8 +381,8 @@ proptest! {
         prop_assert_eq!((answer.sport_be, answer.dport_be), (sport_be, dport_be));
     }
 
-    /// A plain SYN never counts as a reply to a flow that the host opened, so it goes to the
-    /// published port.
+    /// The host may open a flow from a port that is also published. An incoming SYN without ACK
+    /// must never count as a reply to that flow, so that it reaches the published service instead.
     #[test]
     fn a_syn_is_never_a_reply(flags: u8) {
         let begins = flags & (SYN | ACK | RST) == SYN;

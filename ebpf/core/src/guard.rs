@@ -315,8 +315,8 @@ mod tests {
             prop_assert!(owner_by_node(&encrypted, vni, a, node).is_err());
         }
 
-        /// An endpoint of an encrypted network must not send through the unencrypted tunnel, and
-        /// vice versa.
+        /// The unencrypted tunnel must reject packets from an endpoint of an encrypted network. The
+        /// encrypted tunnel must reject packets from an endpoint of an unencrypted network.
         #[test]
         fn each_tunnel_rejects_endpoints_of_the_other(
             vni: u32,
@@ -333,7 +333,9 @@ mod tests {
             prop_assert!(check_encrypted_source(&clear, vni, a, node).is_err());
             let good = vni == other_vni && a == b && (other == 0 || other == node);
             prop_assert_eq!(check_encrypted_source(&ep, other_vni, b, other).is_ok(), good);
-            // No outer IPv4 source matches an encrypted endpoint, not even 0.0.0.0.
+            // An unencrypted packet from an encrypted endpoint must be refused whatever its outer
+            // source address. That includes 0.0.0.0, even though the endpoint's `vtep` is all
+            // zeros.
             for outer in [0, b, 7] {
                 prop_assert!(owner(&ep, vni, a, outer).is_err());
             }

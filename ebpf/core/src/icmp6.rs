@@ -29,7 +29,8 @@ pub const PORT_UNREACHABLE: u8 = 4;
 
 /// Every IPv6 link carries packets of this size, and no sender accepts a smaller path MTU.
 pub const MTU_MIN: u32 = 1280;
-/// How many bytes of a packet an error quotes: its header, a fragment header, and 8 more.
+/// How many bytes of the offending packet an ICMPv6 error quotes: the IPv6 header, a fragment
+/// header, and 8 bytes of the transport header.
 pub const QUOTE: usize = 56;
 /// The length of an error without its IP header.
 pub const ERROR_LEN: u16 = 8 + 56;

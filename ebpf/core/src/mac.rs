@@ -16,19 +16,24 @@ pub const MESH_FORWARD: u8 = 0x06;
 /// The first MAC byte of a routing mesh reply, which goes from the backend's node back to the
 /// ingress node.
 pub const MESH_RETURN: u8 = 0x0a;
-/// Replaces [`MESH_FORWARD`] in a decrypted frame whose sender is not the ingress node, so that the
-/// frame is not passed on again. It appears only on the packet process's TAP, never on the wire.
+/// The first MAC byte of a routing mesh frame that another node has already passed on, and that
+/// must not be passed on again. It replaces [`MESH_FORWARD`] after decryption, if the sender is not
+/// the node that the client connected to. It appears only on the packet process's TAP, never on the
+/// wire.
 pub const MESH_RELAYED: u8 = 0x0e;
-/// The first MAC byte of a placeholder frame that releases a stored fragment. A fragment is stored
-/// if it arrives before its datagram's first fragment. The rest of the MAC gives the stored
-/// fragment's position. A BPF program sends this frame to its own node, never on the wire.
+/// The first MAC byte of a frame that triggers the delivery of a stored IP fragment. The BPF
+/// programs store fragments that arrive before their datagram's first fragment. The rest of the MAC
+/// gives the stored fragment's position. A BPF program sends this frame to its own node, never on
+/// the wire.
 pub const REPLAY: u8 = 0x12;
-/// The first MAC byte of a frame that triggers the next fragment of an oversized tunnel packet. A
-/// BPF program sends this frame to its own node, never on the wire.
+/// The first MAC byte of a frame that holds an oversized tunnel packet while it is being
+/// fragmented. A BPF program sends one fragment per run, and loops this frame back to its own node
+/// to send the next. The frame never appears on the wire.
 pub const REMAINDER: u8 = 0x16;
-/// The first MAC byte of a frame that carries a host packet too large for the MTU of a task's veth.
-/// The rest of the MAC holds the veth's ifindex, and the frame's source is the task's MAC. A BPF
-/// program sends this frame to its own node, never on the wire.
+/// The first MAC byte of a frame that carries an oversized packet from the host to a task: one that
+/// exceeds the MTU of the task's veth. The rest of the MAC holds the veth's ifindex, and the
+/// frame's source is the task's MAC. A BPF program sends this frame to its own node, never on the
+/// wire.
 pub const DETOUR: u8 = 0x1a;
 
 impl Mac {

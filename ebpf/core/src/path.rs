@@ -13,12 +13,12 @@ use mesh_ebpf_abi::esp::FRAME_MAX;
 
 use crate::wire::{Ipv4Header, TCP_FIN, TCP_RST, TCP_SYN, TcpHeader};
 
-/// The number of [`Bucket`]s.
+/// The number of [`Bucket`]s, which record whether BPF or the packet process encrypts a flow.
 ///
-/// Flows whose hashes collide share a bucket, so a bulk transfer also diverts about one in a
-/// thousand other flows to the packet process, which adds latency. A collision never shortens the
-/// fixed time for which a flow stays with the process. It can, however, let a TCP flow leave before
-/// its earlier data is acknowledged.
+/// Flows whose hashes collide share a bucket. A bulk transfer uses the packet process, so it also
+/// diverts about one in a thousand other flows there, which adds latency. A collision never
+/// shortens the minimum time that a flow stays with the process. It can, however, let a TCP flow
+/// return to BPF before its earlier data is acknowledged, which may reorder packets.
 pub const BUCKETS: u32 = 1024;
 
 /// How long a flow keeps using the packet process after a frame that is too large for BPF. The
@@ -37,20 +37,25 @@ pub const DENSE_GAP_NS: u64 = 50_000;
 /// This many back-to-back packets make a burst, which is cheaper to encrypt in batches in the
 /// packet process. TCP's initial window of ten segments stays below this number.
 pub const BURST_RUN: u32 = 16;
-/// How long a flow keeps using the packet process after a burst. This gives the processes at both
-/// ends time to wake up.
+/// How long a flow keeps using the packet process after a burst of packets. The packet processes on
+/// both nodes need time to wake up, and a packet on the BPF path could otherwise overtake the
+/// burst.
 pub const BURST_HOLD_NS: u64 = 250_000;
-/// This many back-to-back packets make a stream. Request-response traffic never reaches this count:
-/// it moves to the packet process at [`BURST_RUN`], where round trips are too slow to count as back
-/// to back.
+/// After this many back-to-back packets, a flow counts as a stream and stays with the packet
+/// process for [`STREAM_HOLD_NS`].
+///
+/// Request-response traffic never reaches this count. It moves to the packet process after
+/// [`BURST_RUN`] packets, and its round trips are then too slow to count as back to back.
 pub const STREAM_RUN: u32 = 24;
-/// How long a flow keeps using the packet process once it counts as a stream. A sender pauses when
-/// it serves other flows or is preempted. If the flow returned to the BPF path at each pause, few
-/// of its packets would be encrypted in batches.
+/// How long a flow keeps using the packet process after [`STREAM_RUN`] back-to-back packets.
+///
+/// The time must outlast the pauses that occur when the sender serves other flows or is preempted.
+/// If the flow returned to the BPF path at each pause, few of its packets would get the process's
+/// cheaper batch encryption.
 pub const STREAM_HOLD_NS: u64 = 10_000_000;
-/// The extra time for which a TCP flow keeps using the packet process if its earlier segments may
-/// still be in flight. This is TCP's shortest retransmission timeout, after which their order no
-/// longer matters.
+/// The extra time for which a TCP flow keeps using the packet process while its earlier segments
+/// may still be in flight. A segment on the BPF path could overtake them. The value is TCP's
+/// shortest retransmission timeout, after which reordering no longer matters.
 pub const IN_FLIGHT_HOLD_NS: u64 = 200_000_000;
 /// The cipher's estimated running time per byte. It predicts when an encryption will end, which
 /// saves reading the clock again afterwards.
@@ -73,8 +78,9 @@ pub enum Earlier {
     Acknowledged,
     /// The sender's TCP socket still waits for an acknowledgement.
     InFlight,
-    /// The flow is TCP, but its socket is on another host. A segment that acknowledges new data is
-    /// assumed to be a response, so the peer has received the earlier frames.
+    /// The flow is TCP, but its socket is on another host and cannot be inspected. A segment that
+    /// acknowledges new data is assumed to answer the peer, which implies that the peer has
+    /// received the earlier frames.
     Forwarded,
     /// The flow is not TCP, so time alone decides when it returns to the BPF path.
     Unknown,
@@ -105,8 +111,8 @@ pub const fn is_empty_ack(len: u16, tcp: &TcpHeader) -> bool {
     tcp.flags & (TCP_SYN | TCP_FIN | TCP_RST) == 0 && len == header
 }
 
-/// Returns the later of `held_until` and `now + hold`, which is the new time until which packets
-/// must go to the packet process.
+/// Extends the time during which the packet process, rather than BPF, encrypts a flow's packets.
+/// Returns the new deadline: the later of `held_until` and `now + hold`.
 #[inline(always)]
 #[must_use]
 pub const fn extended(held_until: u64, now: u64, hold: u64) -> u64 {
@@ -131,7 +137,8 @@ pub struct Bucket {
 }
 
 impl Bucket {
-    /// Records a frame for which [`is_bulk`] is true. `ack` is TCP's acknowledgement number, or 0.
+    /// Records a frame that only the packet process can encrypt ([`is_bulk`]), so that the flow's
+    /// next packets go there too. `ack` is TCP's acknowledgement number, or 0.
     #[inline(always)]
     pub const fn bulk(&mut self, now: u64, ack: u32) {
         self.ack = ack;
@@ -144,11 +151,15 @@ impl Bucket {
         self.held_until_ns = extended(self.held_until_ns, now, BULK_HOLD_NS);
     }
 
-    /// Chooses the path of a frame that is neither bulk ([`is_bulk`]) nor a pure ACK.
+    /// Chooses whether BPF or the packet process encrypts a frame that is neither bulk
+    /// ([`is_bulk`]) nor a pure ACK. Bursts of back-to-back frames go to the process.
     ///
     /// `ack` is TCP's acknowledgement number, or 0. A segment that acknowledges new data is part of
     /// a request-response exchange, so it never counts towards a burst, however short the round
-    /// trip is. `earlier` is called only for a flow whose last frame went to the packet process.
+    /// trip is.
+    ///
+    /// `earlier` reports whether the flow's earlier frames have reached the peer. It is called only
+    /// if the flow's last frame went to the packet process.
     #[inline(always)]
     pub fn small(
         &mut self,
@@ -197,7 +208,7 @@ mod tests {
     const US: u64 = 1_000;
     const START: u64 = 1_000_000 * US;
 
-    /// The path of a frame when nothing is known about its flow's unacknowledged data.
+    /// Calls [`Bucket::small`] for a flow whose earlier frames may or may not have arrived.
     fn small(bucket: &mut Bucket, now: u64, frame_len: u32, ack: u32) -> Path {
         bucket.small(now, frame_len, ack, || Earlier::Unknown)
     }
@@ -303,8 +314,9 @@ mod tests {
     }
 
     proptest! {
-        /// No packet takes the BPF path soon after one that went to the packet process, and every
-        /// flow that pauses returns to the BPF path.
+        /// After a packet goes to the packet process, the flow must avoid the faster BPF path for a
+        /// while, so that no later packet overtakes it. After a long enough pause, the flow must
+        /// return to the BPF path.
         #[test]
         fn holds_preserve_order_and_expire(
             packets in proptest::collection::vec(

@@ -14,7 +14,7 @@ use crate::{
 pub const SECOND_NS: u64 = 1_000_000_000;
 /// After this much silence, a packet of a protocol other than TCP opens a new connection.
 const DATAGRAM_TIMEOUT_NS: u64 = 180 * SECOND_NS;
-/// The first port that Linux gives to a client by default.
+/// The start of Linux's default range of ephemeral ports.
 const EPHEMERAL: u16 = 32_768;
 
 /// How a packet relates to a connection.
@@ -69,7 +69,8 @@ pub const fn direction_of_socket(has_listener: bool, own_port: u16, peer_port: u
     if has_listener || looks_like_server(own_port, peer_port) { INBOUND } else { OUTBOUND }
 }
 
-/// Whether the peer's port is ephemeral and the task's own port is not.
+/// Guesses from the port numbers whether the task is a connection's server: the peer's port is
+/// ephemeral, and the task's is not.
 #[inline(always)]
 #[must_use]
 pub const fn looks_like_server(own_port: u16, peer_port: u16) -> bool {

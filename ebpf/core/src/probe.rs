@@ -56,8 +56,8 @@ pub const fn check(
     if request && network && to && from && complete { Ok(()) } else { Err(Counter::DropProbe) }
 }
 
-/// Like [`check`], for a frame of any length on the encrypted link. `sender` is the node whose key
-/// decrypted it, or 0 if the packet process has already checked the sender.
+/// Like [`check`], for a probe that arrived encrypted. Its length is not checked. `sender` is the
+/// node whose key decrypted it, or 0 if the packet process has already checked the sender.
 ///
 /// # Errors
 ///

@@ -205,9 +205,11 @@ fn transport(frame: &impl Frame, Payload { at, protocol, .. }: Payload, headers:
     headers.kind = IS_FLOW;
 }
 
-/// Whether a packet is reported. TCP and SCTP packets are reported only if they open, accept or
-/// refuse a connection. Their other packets are numerous, and GRO and GSO merge and split them, so
-/// two nodes would not see the same packets.
+/// Whether a packet belongs in the trace that `filter` describes.
+///
+/// TCP and SCTP packets are traced only if they open, accept or refuse a connection. A connection's
+/// other packets are too numerous. GRO and GSO also merge and split them, so two nodes would not
+/// see the same packets.
 #[inline(always)]
 #[must_use]
 pub fn is_wanted(filter: &Filter, packet: &Headers) -> bool {

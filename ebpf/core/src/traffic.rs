@@ -28,7 +28,8 @@ pub mod packet {
     pub const TCP: u32 = 16;
     /// The other end is outside the overlay networks.
     pub const EXTERNAL: u32 = 32;
-    /// The packet is from a test by `doctor` or `trace`. A connection that it opens is not counted.
+    /// The packet belongs to a test connection made by `meshctl doctor` or `meshctl trace`. Such
+    /// connections are not counted.
     pub const PROBE: u32 = 64;
 }
 
@@ -51,7 +52,7 @@ use packet::{DIRECTIONS, EXTERNAL, OPENS, REFUSES, TCP};
 const ANSWERED: u32 = 4;
 /// The connection is established or was refused. Another SYN begins another connection.
 const SETTLED: u32 = 8;
-/// The connection is a test by `doctor` or `trace`, so it is not counted.
+/// The connection is a test by `meshctl doctor` or `meshctl trace`, so it is not counted.
 const UNCOUNTED: u32 = 16;
 const FLAGS: u32 = 63;
 
@@ -65,13 +66,16 @@ const REFRESH: u32 = SKEW + SECOND;
 /// How old a cache slot must be before a packet other than a SYN may evict it. Without this limit,
 /// five active connections in one four-slot set would evict each other with every packet.
 const REPLACEABLE: u32 = SKEW + 2 * SECOND;
-/// After 180 s of silence, a datagram or a SYN begins another connection.
+/// After 180 s without a packet, the next datagram or SYN counts as a new connection. `SECOND` is
+/// really 1.07 s, hence 168.
 const EXPIRED: u32 = SKEW + 168 * SECOND;
 
-/// One set of the cache. A connection may be in any of its slots.
+/// One set of the set-associative cache of recent connections. A connection that hashes to this set
+/// may be in any of its four slots.
 pub type Set = [u64; 4];
 
-/// Derives the [`packet`] bits from the protocol and the TCP flags.
+/// Returns the [`packet`] flags for a packet. They say whether it is TCP, and whether it can open
+/// or refuse a connection.
 #[inline(always)]
 #[must_use]
 pub const fn classify(protocol: u8, tcp_flags: u8) -> u32 {
@@ -86,7 +90,8 @@ pub const fn classify(protocol: u8, tcp_flags: u8) -> u32 {
     }
 }
 
-/// Hashes a connection at the interface `link`. The tuple's source is the task's own end.
+/// Hashes a connection's tuple together with `link`, which identifies the task's interface. The
+/// tuple must have the task's end as its source, whichever way the packet goes.
 #[inline(always)]
 #[must_use]
 pub fn fingerprint<A: Address>(tuple: &Tuple<A>, link: u32) -> u64 {
@@ -101,9 +106,11 @@ pub fn fingerprint<A: Address>(tuple: &Tuple<A>, link: u32) -> u64 {
     mix(mix(mix(addresses) ^ place ^ ports))
 }
 
-/// The index of a connection's set. The cache is split into quarters, by whether a connection is
-/// TCP and whether its peer is outside the overlays. So neither short TCP connections nor a flood
-/// from outside can evict the datagram flows between tasks.
+/// Returns the index of a connection's set in the set-associative cache of recent connections.
+///
+/// The cache is split into quarters: TCP or not, and a peer inside or outside the overlay networks.
+/// So neither short TCP connections nor an external flood can evict the datagram flows between
+/// tasks.
 #[inline(always)]
 #[must_use]
 pub const fn set_of(fingerprint: u64, packet: u32) -> u32 {
@@ -126,8 +133,9 @@ pub fn track(set: &mut Set, fingerprint: u64, packet: u32, now_ns: u64) -> u32 {
         }
         return unless_probe(flags, report);
     }
-    // The low bits of an age are always zero. Put the slot's index there, so that the maximum also
-    // tells which slot is the oldest.
+    // The connection is not cached, so find an empty slot or the oldest one. The low bits of an age
+    // are always zero. Put each slot's index there, so that the maximum yields both the age and the
+    // index.
     let rank = |slot: u64, index: u32| if slot == 0 { !FLAGS | index } else { age(slot) | index };
     let [a, b, c, d] = *set;
     let oldest = rank(a, 0).max(rank(b, 1)).max(rank(c, 2)).max(rank(d, 3));
@@ -177,16 +185,20 @@ const fn advance(flags: u32, age: u32, packet: u32) -> (u32, u32) {
     if age < REFRESH {
         return (flags, 0);
     }
-    // If the cache forgot a datagram flow and then saw a reply first, it mistakes the server for
-    // the client. Flows between tasks are counted at the server, so always report `INBOUND` too, to
-    // keep the flow's last-seen time up to date.
+    // Datagram flows between tasks are counted at the server, as `INBOUND`. But the cached
+    // direction may be wrong: if a flow was evicted and its next packet was a reply, the server
+    // looks like the client. So always report `INBOUND` too, which keeps the flow's last-seen time
+    // up to date.
     let may_serve = if packet & (TCP | EXTERNAL) == 0 { packet::INBOUND } else { 0 };
     (flags, direction | may_serve)
 }
 
-/// The table-wide budget to which a new entry is charged, as an index of [`state`]. `used` is the
-/// number of entries that the key's quota already has. Returns `None` for the first few ports of a
-/// pair of peers, which are free.
+/// Chooses the node-wide limit that a new entry of the traffic tables counts towards. Returns the
+/// index of that limit's counter in [`state`].
+///
+/// Each client-server pair has an entry per port, and `used` is how many it already has. Its first
+/// `RESERVED_PORTS` entries count towards no node-wide limit, and give `None`. An entry whose peer
+/// is an address outside the cluster always counts.
 #[inline(always)]
 #[must_use]
 pub const fn pool(key: &Key, used: u64) -> Option<u32> {

@@ -58,8 +58,8 @@ fn only_a_reset_that_answers_a_syn_is_a_refusal() {
 fn datagrams_are_one_connection_until_they_pause() {
     assert_reports(&[
         (100, OUT | DATAGRAM, OUT | OPENED),
-        // This time is before the previous step's, as when another CPU read the clock earlier. It
-        // must not start a new connection.
+        // The time goes backwards, from 100 to 50 ms, as it can when packets race on two CPUs. This
+        // packet must not count as a new connection.
         (50, IN | DATAGRAM, 0),
         (170_000, IN | DATAGRAM, IN | OUT),
         (360_000, IN | DATAGRAM, IN | OPENED),

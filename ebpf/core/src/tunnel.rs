@@ -103,8 +103,8 @@ pub const fn vni(header: &VxlanHeader) -> Option<u32> {
 const ECN_MASK: u8 = 0b11;
 const ECN_CE: u8 = 0b11;
 
-/// Whether the outer header has a congestion mark, and the inner header is ECN-capable but
-/// unmarked.
+/// Whether decapsulation must copy a congestion mark to the inner header. It must if the outer
+/// header has the mark, and the inner header is ECN-capable but unmarked.
 #[inline(always)]
 #[must_use]
 pub const fn passes_congestion(outer_tos: u8, inner_tos: u8) -> bool {

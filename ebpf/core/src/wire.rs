@@ -129,7 +129,8 @@ headers! {
         next_header: u8,
         /// Sent as zero.
         reserved: u8,
-        /// The offset in bytes, which is a multiple of 8, and [`IPV6_MORE`].
+        /// The fragment's offset in bytes, ORed with the flag [`IPV6_MORE`]. The offset is a
+        /// multiple of 8, which leaves the low three bits free.
         offset_be: u16,
         /// Identifies the datagram.
         id: u32,
@@ -173,7 +174,7 @@ headers! {
         /// Urgent pointer.
         urgent_be: u16,
     }
-    /// ICMP (RFC 792) and the word that follows its checksum.
+    /// The first eight bytes of an ICMP message (RFC 792).
     IcmpHeader, 8 {
         /// The message type: see [`crate::icmp`].
         kind: u8,
@@ -183,7 +184,8 @@ headers! {
         checksum: u16,
         /// Echo: the identifier. Errors: unused.
         id_be: u16,
-        /// Echo: the sequence number. Fragmentation needed: the MTU (RFC 1191 section 4).
+        /// In an echo message, the sequence number. In a "fragmentation needed" error, the next
+        /// hop's MTU (RFC 1191 section 4).
         value_be: u16,
     }
     /// VXLAN (RFC 7348 section 5).

@@ -86,7 +86,8 @@ fn least_loaded(service: &Service, start: u32) -> u32 {
     best
 }
 
-/// Counts a new flow of a backend. `none` is a zeroed load, used to create the entry.
+/// Adds a new flow to a backend's total in `LOADS`. If the backend has no entry yet, it is created
+/// from `none`, which must be all zeros.
 #[inline(always)]
 pub fn began(endpoint: &u64, none: &Load) {
     let load = LOADS.get_ptr_mut(endpoint).or_else(|| {

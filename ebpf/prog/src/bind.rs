@@ -32,8 +32,8 @@ const ALLOWED: i32 = 1;
 
 #[inline(always)]
 pub fn v4(ctx: &SockAddrContext) -> i32 {
-    // SAFETY: the context is valid for the program's run. The read is volatile, because the
-    // verifier requires whole fields and LLVM would load only the bytes in use.
+    // SAFETY: the context is valid for the program's run. The read is volatile to keep LLVM from
+    // narrowing it to the bytes that are used. The verifier accepts only loads of whole fields.
     check_bind(ctx, unsafe { (&raw const (*ctx.sock_addr).user_ip4).read_volatile() })
 }
 
@@ -41,7 +41,8 @@ pub fn v4(ctx: &SockAddrContext) -> i32 {
 pub fn v6(ctx: &SockAddrContext) -> i32 {
     // SAFETY: the context is valid for the program's run.
     let [a, b, c, d] = unsafe { (*ctx.sock_addr).user_ip6 };
-    // The IPv6 wildcard also covers IPv4, and a mapped address is an IPv4 address.
+    // A socket bound to `::` or to an IPv4-mapped address receives IPv4 traffic, so check those
+    // binds as IPv4 binds.
     let any = a | b | c | d == 0;
     if any && is_hosts_on_v6(ctx) {
         return ALLOWED;
@@ -93,8 +94,8 @@ fn is_set(ctx: &SockAddrContext, option: i32) -> bool {
 /// The protocol and the port that a socket asks for.
 #[inline(always)]
 fn port_of(ctx: &SockAddrContext) -> (u8, u16) {
-    // SAFETY: the context is valid for the program's run. The reads are volatile, because the
-    // verifier requires whole fields and LLVM would load only the bytes in use.
+    // SAFETY: the context is valid for the program's run. The reads are volatile to keep LLVM from
+    // narrowing them to the bytes that are used. The verifier accepts only loads of whole fields.
     let (port, protocol) = unsafe {
         (
             (&raw const (*ctx.sock_addr).user_port).read_volatile(),
@@ -105,8 +106,8 @@ fn port_of(ctx: &SockAddrContext) -> (u8, u16) {
     (protocol as u8, port as u16)
 }
 
-/// Whether a host process bound the port on IPv6 before it was published. The port then stays with
-/// the host on IPv6, so that the process can bind it again after a restart.
+/// Whether a host process had already bound the port on IPv6 when the port was published. If so,
+/// mesh does not take over the port's IPv6 side, and the process may bind it again after a restart.
 #[inline(always)]
 fn is_hosts_on_v6(ctx: &SockAddrContext) -> bool {
     let (protocol, port_be) = port_of(ctx);

@@ -19,8 +19,8 @@ const TUNNEL_V6: u64 = 1;
 /// `-EPROTO` instead.
 const NO_KEY: i64 = -22;
 
-/// Sets the tunnel key so that a VXLAN device sends the packet to `vtep`. Over IPv4, the kernel may
-/// fragment an `oversized` packet.
+/// Sets the tunnel key so that a VXLAN device sends the packet to `vtep`. On an IPv4 underlay,
+/// `oversized` clears the outer header's DF bit, so that the kernel can fragment the tunnel packet.
 #[inline(always)]
 pub fn send_to(
     ctx: &TcContext,
@@ -127,8 +127,8 @@ fn set_tunnel_key_v6(ctx: &TcContext, vni: u32, vtep: &Addr, local: &Addr) -> u3
     let mut key = MaybeUninit::<TunnelKey>::uninit();
     let at: *mut u32 = key.as_mut_ptr().cast();
     let ttl = u32::from_ne_bytes([0, 64, 0, 0]);
-    // SAFETY: both addresses are in map values, aligned to eight bytes. If they were read as bytes,
-    // each byte would take a word of the stack.
+    // SAFETY: both addresses are in BPF map values, aligned to eight bytes, so they can be read as
+    // `u32`s. Reading them byte by byte would cost a word of the small BPF stack for each byte.
     let [[a, b, c, d], [e, f, g, h]] =
         [vtep, local].map(|addr| unsafe { *addr.as_ptr().cast::<[u32; 4]>() });
     // SAFETY: the writes fill the key's eleven words. The key lives across the call, and its size

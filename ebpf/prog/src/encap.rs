@@ -71,8 +71,8 @@ pub struct Way {
     /// The destination node's VTEP on an IPv4 underlay. An IPv6 VTEP is not stored here, but looked
     /// up when the packet is sent.
     pub vtep: u32,
-    /// Over IPv4, the next hop on the uplink. If it is 0, the VXLAN device sends by the host's
-    /// routes.
+    /// The next hop on the uplink, if the underlay is IPv4. If it is 0, the packet goes through the
+    /// VXLAN device, which uses the host's routing table.
     pub next_hop: u32,
     /// The inner flow's hash.
     pub hash: u32,
@@ -105,7 +105,8 @@ impl Way {
         self.describe(vni, dst, src, ip, mtu)
     }
 
-    /// Directs a routing mesh packet that entered at the node `ingress` to its backend's node.
+    /// Sets up tunnelling of a routing mesh packet to the node of the backend endpoint `id`.
+    /// `ingress` is the node that the client connected to.
     #[inline(always)]
     pub fn forward<A: Family>(
         &mut self,
@@ -121,8 +122,8 @@ impl Way {
         self.lead(vni, dst, src, endpoint, ip, mesh_mtu(config, endpoint))
     }
 
-    /// Directs a reply from the backend endpoint `id` back to the node `number`, which the client
-    /// connected to.
+    /// Sets up tunnelling of a routing mesh reply from the backend endpoint `id`. `number` is the
+    /// destination: the node that the client connected to.
     #[inline(always)]
     pub fn back<A: Family>(
         &mut self,
@@ -165,7 +166,8 @@ impl Way {
         Ok(TUNNEL)
     }
 
-    /// Copies another `Way` word by word, since LLVM would call `memmove` for an assignment.
+    /// Copies another `Way` word by word. LLVM would compile a plain assignment to a call of
+    /// `memmove`, which this avoids.
     #[inline(always)]
     pub fn copy_from(&mut self, other: &Self) {
         let (to, from) = ((&raw mut *self).cast::<u64>(), (&raw const *other).cast::<u64>());
@@ -242,7 +244,8 @@ pub fn encapsulate(ctx: &TcContext, config: &Config, way: &Way) -> Verdict {
         return Err(Counter::DropNoNode);
     }
     if way.vni == 0 {
-        // This is a routing mesh frame, and there is no unencrypted ingress network to carry it.
+        // VNI 0 means that this is a routing mesh frame, and that no unencrypted ingress network
+        // exists to carry it.
         return Err(Counter::DropClear);
     }
     if oversized || way.next_hop == 0 || needs_device(config, way) {
@@ -287,8 +290,8 @@ fn to_neighbour<A: Family>(ctx: &TcContext, config: &Config, next_hop: A) -> Ver
     Ok(REDIRECT)
 }
 
-/// Looks up the destination node's VTEP and the next hop towards it, on an IPv6 underlay. The maps
-/// hold neither for an endpoint of an encrypted network.
+/// Looks up the destination node's VTEP and the next hop towards it, on an IPv6 underlay. Do not
+/// use this for an endpoint of an encrypted network, whose map entry has neither address.
 #[inline(always)]
 pub fn receiver_v6(config: &Config, way: &Way) -> Result<(&'static Addr, V6, V6), Counter> {
     let (field, vtep, next_hop) = if way.dst.kind() == mac::MESH_RETURN {
@@ -356,8 +359,8 @@ fn seal(ctx: &TcContext, config: &Config, way: &Way, oversized: bool) -> Verdict
         return Err(Counter::DropNoEndpoint);
     }
     write(ctx, 0, way.ethernet())?;
-    // The encrypted link picks its queue or its outer source port by the packet's hash. Not every
-    // sender sets a hash, so set it here.
+    // Set the packet's hash, because not every sender does. The encrypted link needs it: a TAP
+    // picks its queue by the hash, and a VXLAN device picks its outer source port.
     // SAFETY: the context is this program's own.
     unsafe { bpf::bpf_set_hash(ctx.skb.skb, way.hash) };
     if config.flags & CONFIG_ENCRYPTED_DEVICE != 0 {
@@ -370,7 +373,7 @@ fn seal(ctx: &TcContext, config: &Config, way: &Way, oversized: bool) -> Verdict
     to_link(config.sealed_ifindex)
 }
 
-/// Sets the tunnel key for the encrypted link's VXLAN device.
+/// Sets the packet's tunnel key, so that the VXLAN device for encrypted traffic sends it to `node`.
 #[inline(always)]
 pub fn to_node(
     ctx: &TcContext,

@@ -51,8 +51,8 @@ pub fn from_client<A: Family, const AT: usize>(
     Some(way.forward(config, id, config.node, endpoint, ip))
 }
 
-/// Delivers an ICMP error about a reply to the task that sent the reply. `node` is the ingress
-/// node.
+/// Delivers an ICMP error to a local backend of a published port. The error quotes a reply that
+/// this backend sent. `node` is the node that the client connected to.
 #[inline(always)]
 pub fn to_backend<A: Family>(
     ctx: &TcContext,
@@ -67,8 +67,8 @@ pub fn to_backend<A: Family>(
         return Err(Counter::DropMesh);
     }
     translate::ethernet(ctx, Mac::new(mac::ENDPOINT, id), Mac::GATEWAY)?;
-    // A flow entry exists even for a client that network policy denies, so the error must still be
-    // checked against the rules.
+    // Check the ICMP error against network policy. Matching a flow entry is not enough, because
+    // even a denied client gets one.
     ip.parse(ctx, L3)?;
     interface::received(ctx, ip, endpoint, peer::CLIENT, 0)?;
     count(Counter::IcmpRelayed);
@@ -99,8 +99,8 @@ fn try_translate_in<A: Family>(ctx: &TcContext, id: &mut u64, node: u64) -> u32 
 }
 
 global! {
-    /// Translates a task's ICMP error about a client's packet, and stores the number of the flow's
-    /// ingress node in `node`.
+    /// Translates an ICMP error that a backend sends about a routing mesh client's packet. Sets
+    /// `node` to the number of the node that the client connected to.
     pub fn from_backend(ctx, node: &mut u64)
     = try_from_backend as error_from_backend4, error_from_backend6
 }

@@ -19,7 +19,8 @@ pub const UNREACHABLE: i32 = 2;
 /// No route forwards the packet: it is for this host, is broadcast or multicast, or has no route at
 /// all.
 pub const NOT_FORWARDED: i32 = 4;
-/// Forwarding is disabled on the assumed ingress link, so nothing was looked up.
+/// Nothing was looked up, because forwarding is disabled on the interface that the caller gave as
+/// the packet's input interface.
 pub const FORWARDING_OFF: i32 = 5;
 /// The packet is larger than [`Route::mtu`].
 pub const TOO_BIG: i32 = 8;
@@ -54,8 +55,8 @@ pub fn words<A: Family>(addr: A) -> [u32; 4] {
 pub struct Route {
     /// `BPF_FIB_LKUP_RET_*`.
     pub result: i32,
-    /// The egress link, even if the neighbour is not resolved yet. Without a route, this is the
-    /// ingress link.
+    /// The ifindex of the outgoing interface, which is valid even if the next hop's MAC is not
+    /// resolved yet. If there is no route, this is the input interface that the caller passed.
     pub link: u32,
     /// The route's MTU. It is valid only if `result` is [`TOO_BIG`].
     pub mtu: u16,
@@ -81,7 +82,8 @@ struct Parameters {
 const _: () = assert!(size_of::<Parameters>() == 64);
 
 impl Parameters {
-    /// Describes a packet as if it came in by the link `from`.
+    /// Initializes `room` with the parameters of a route look-up, for a packet that arrives on the
+    /// interface `from`.
     #[inline(always)]
     fn new<A: Family>(
         room: &mut MaybeUninit<Self>,
@@ -113,12 +115,15 @@ impl Parameters {
     }
 }
 
-/// Looks up a packet's route as if it came in by the link `from`. A `len` of 0 skips the MTU check.
-/// Call it from a function that is not inlined, to save stack.
+/// Looks up a packet's route as if it arrived on the interface `from`. A `len` of 0 skips the MTU
+/// check.
 ///
-/// The kernel answers only if that link has forwarding enabled. Enabling IPv6 forwarding on a real
-/// link would make it ignore router advertisements, so IPv6 packets are looked up as if they came
-/// from `lo`.
+/// The parameters take 64 bytes of BPF stack. Call this from a function that is not inlined, so
+/// that they do not enlarge the whole program's frame.
+///
+/// The kernel answers only if the input interface has forwarding enabled. Enabling IPv6 forwarding
+/// on a real interface would make it ignore router advertisements, so IPv6 packets are looked up as
+/// if they came from `lo`.
 #[inline(always)]
 pub fn lookup<A: Family>(skb: *mut __sk_buff, from: u32, src: A, dst: A, len: u16) -> Route {
     let mut room = MaybeUninit::uninit();
@@ -129,8 +134,9 @@ pub fn lookup<A: Family>(skb: *mut __sk_buff, from: u32, src: A, dst: A, len: u1
     Route { result, link, mtu: parameters.len }
 }
 
-/// Like [`lookup`], for a UDP datagram. Fills in `hop` and returns the egress link, or 0 if no
-/// route forwards a packet of its size.
+/// Looks up the route of a UDP datagram as if it arrived on the interface `from`. Writes the next
+/// hop to `hop`, and returns the ifindex of the outgoing interface. Returns 0 if no route forwards
+/// the datagram, or if it is too large for the route.
 #[inline(always)]
 pub fn next_hop(
     skb: *mut __sk_buff,

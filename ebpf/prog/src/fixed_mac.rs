@@ -1,8 +1,8 @@
 //! Supports task interfaces with a user-specified MAC.
 //!
 //! The overlay needs MACs that encode an endpoint id, so the user's MAC is translated as frames
-//! leave and enter the task's namespace. Other interfaces pay nothing: their packets reach this
-//! code only if they would be dropped anyway.
+//! leave and enter the task's namespace. This does not slow down other interfaces: their frames
+//! reach this code only if they have a wrong source MAC, and such frames are dropped anyway.
 
 use aya_ebpf::programs::TcContext;
 use mesh_ebpf_abi::Port;
@@ -31,8 +31,11 @@ pub fn outward(ctx: &TcContext, port: &Port) -> u32 {
     1
 }
 
-/// Replaces an incoming frame's destination with the user-specified MAC. This runs on the task's
-/// end of the veth. ARP replies need no change, because they go to the MAC in the request.
+/// Sets the destination of an incoming frame to the MAC that the user chose for the task's
+/// interface. Runs on the task's end of the veth.
+///
+/// ARP replies are left alone: they are addressed to the sender MAC of the task's request, which is
+/// already the user's MAC.
 #[inline(always)]
 pub fn inward(ctx: &TcContext) -> i32 {
     let is_ip = |eth: &EthHeader| eth.ethertype_be != ETHERTYPE_ARP.to_be();
@@ -42,8 +45,8 @@ pub fn inward(ctx: &TcContext) -> i32 {
     let Some(eth) = header::<EthHeader>(ctx, 0) else { return PASS };
     // SAFETY: within the packet, as just checked.
     unsafe { (*eth).dst = Mac::from_words(*fixed).words() };
-    // A frame that crossed the veth without `redirect_peer` was classified by its old MAC as being
-    // for another host, and the stack would drop it.
+    // Mark the frame as addressed to this host. Unless it came by `redirect_peer`, the kernel
+    // classified it as `PACKET_OTHERHOST` before the MAC was replaced, and would drop it.
     let _ = ctx.change_type(PACKET_HOST);
     PASS
 }

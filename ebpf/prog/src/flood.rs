@@ -1,8 +1,9 @@
 //! Broadcast and multicast on local networks: every other endpoint of the network gets a copy. The
 //! endpoints form a circular list in `ADDRESSES`, called the ring.
 //!
-//! Only UDP is carried, so a container cannot pose as a router. Copies are not checked against
-//! network policy, so a container with policy rules can neither send nor receive them.
+//! Only UDP is copied, so a container cannot pose as a router by sending ICMPv6 router
+//! advertisements. Copies are not checked against network policy. So that they cannot bypass it, a
+//! container with policy rules may neither send nor receive them.
 
 use aya_ebpf::{bindings::TC_ACT_SHOT, helpers::generated as bpf, programs::TcContext};
 use mesh_ebpf_abi::{
@@ -28,8 +29,9 @@ pub fn run<A: Family>(ctx: &TcContext, port: &Port, ip: &mut Ip<A>) -> Verdict {
 }
 
 global! {
-    /// Sends a copy to each endpoint in the network's circular list, starting after the sender.
-    /// Returns 0 if the walk does not get back to the sender.
+    /// Sends a copy of a broadcast or multicast packet to the network's other endpoints. They form
+    /// a circular list in `ADDRESSES`, which is walked from the sender onwards. Returns 1 if the
+    /// walk gets back to the sender, and 0 on failure.
     fn copy(ctx, ip: &mut Ip<A>; vni: u32) = try_copy as flood4, flood6
 }
 

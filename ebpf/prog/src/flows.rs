@@ -78,8 +78,9 @@ impl Entry {
         self.transition(key, u32::from(flags) | if reply { REPLY } else { 0 }) != 0
     }
 
-    /// Like [`Entry::advance`], for a flow that this node passes on to a third node. Only the
-    /// client's packets come through this node, so replies are inferred.
+    /// Like [`Entry::advance`], for a flow that this node receives from one node and forwards to
+    /// another. Replies bypass this node, so the flow's state is inferred from the client's packets
+    /// alone.
     #[inline(always)]
     pub fn relay(&self, flags: u8, now_ns: u64) -> bool {
         let value = self.value();
@@ -104,7 +105,8 @@ impl Entry {
             && !flow::is_answered(self.value().state)
     }
 
-    /// Records the ingress node of the client's packets, so that replies go to that node.
+    /// Records the node at which the client's packets enter the cluster, so that replies go back to
+    /// that node.
     #[inline(always)]
     pub fn comes_by(&self, key: &FlowKey, node: u64) {
         if self.value().node != node {
@@ -133,7 +135,8 @@ impl Entry {
     }
 }
 
-/// Writes another ingress node into both entries of a flow to a published port.
+/// Records that a flow to a published port now enters the cluster at `node`, so that its replies go
+/// back there. Updates the entries of both directions.
 #[inline(never)]
 #[unsafe(no_mangle)]
 extern "C" fn flow_reroute(key: *mut FlowKey, value: *mut FlowValue, node: u64) -> u32 {
@@ -151,15 +154,17 @@ extern "C" fn flow_reroute(key: *mut FlowKey, value: *mut FlowValue, node: u64) 
     1
 }
 
-/// A bit of `flow_transition`'s `event`, whose low byte holds the TCP flags: remove the flow.
+/// A bit of `flow_transition`'s `event`: remove the flow. The low byte of `event` holds the TCP
+/// flags.
 const FORGET: u32 = 1 << 8;
 /// A bit of `flow_transition`'s `event`: the packet is a reply.
 const REPLY: u32 = 1 << 9;
 /// A bit of `flow_transition`'s `event`: the entry is in the table of established flows.
 const ESTABLISHED: u32 = 1 << 10;
 
-/// The slow path of [`Entry::advance`], as a [global](crate::global) function. Returns 0 if the
-/// flow has ended, so that its backend and translation no longer apply.
+/// The slow path of [`Entry::advance`], for a packet that may change its flow's state. Returns 0 if
+/// the flow has ended, so that its backend and translation no longer apply. This is a
+/// [global](crate::global) BPF function.
 #[inline(never)]
 #[unsafe(no_mangle)]
 extern "C" fn flow_transition(
@@ -221,15 +226,16 @@ extern "C" fn flow_transition(
             }
             retire(key, &scratch.own.base);
         }
-        // Keep the old entries for a plain SYN, because the flow that it opens can reuse them. A
-        // SYN-ACK might not open a flow, so the next arm removes them.
+        // The packet starts a new connection with the ports of an unestablished flow. A plain SYN
+        // opens a new flow, which can reuse the old flow's entries, so keep them. A SYN-ACK might
+        // not open a flow, so it goes to the next arm, which removes them.
         Step::Restart if !entry.established && flags & (FORGET | u32::from(TCP_ACK)) == 0 => {
             return 0;
         }
         Step::Restart => {
             copy(value, &mut scratch.own.base);
-            // Remove the stale copy in `FLOWS_NEW` before the established entry, or a look-up in
-            // between would find that copy.
+            // A flow that became established may have left a stale copy in `FLOWS_NEW`. Remove that
+            // copy before the established entry, or a concurrent look-up could fall back to it.
             lru::remove(key);
             if paired {
                 lru::remove(&scratch.partner);
@@ -257,8 +263,8 @@ fn mark(established: bool, key: &FlowKey, state: u16) {
     }
 }
 
-/// Inserts the forward entry into the established table. Returns `false` if the table is full. If
-/// two CPUs race, only one counts the flow.
+/// Inserts a flow's client-to-backend entry into the table of established flows. Returns `false` if
+/// the table is full. If two CPUs race, only one adds the flow to its backend's load.
 #[inline(always)]
 fn establish(key: &FlowKey, value: &Flow) -> bool {
     let entered = established::insert(key, value, NO_EXIST);
@@ -298,7 +304,8 @@ fn check_partner(key: &FlowKey, entry: &Entry, syn: bool, scratch: &mut Scratch)
     if !replied || syn {
         return;
     }
-    // Insert the reply entry first, so that an established forward entry always has its partner.
+    // Move the flow's two entries to the established table. The reply direction goes first, so that
+    // the forward entry is never there without it.
     scratch.value.base.state |= FLOW_STATE_REPLIED;
     if established::insert(&scratch.partner, &scratch.value, ANY).is_err() {
         // The established table is full, so the flow stays in `FLOWS_NEW`, where it may be evicted.
@@ -367,8 +374,9 @@ pub fn create<const KIND: u8>(
     let before = lru::get(key).unwrap_or(core::ptr::null_mut());
     // SAFETY: RCU keeps the entry alive for the program's run, and it holds only integers.
     if let Some(before) = unsafe { before.as_ref() } {
-        // Late packets from the previous backend do not belong to the new flow. Remove that
-        // backend's reply entry, unless another flow now uses its key.
+        // An earlier flow had the same key. If it went to another backend, remove its reply entry,
+        // so that late packets from that backend are not taken for replies to the new flow. Keep
+        // the entry if an unrelated flow has taken it over.
         if !flow::is_same(before, &own.base) && flow::write_partner_of(KIND, key, before, partner) {
             flow::write_partner_value_of(KIND, key, before, &mut value.base);
             // SAFETY: RCU keeps the entry alive for the program's run, and it holds only integers.
@@ -412,7 +420,8 @@ pub fn create<const KIND: u8>(
 pub fn note(key: &FlowKey, now_ns: u64) {
     let Some(mut claim) = scratch::claim(&SCRATCH) else { return };
     let own = &mut claim.own;
-    // `key.pad` is always zero. With a literal 0, LLVM would call `memset` to clear the fields.
+    // Use `key.pad`, which is always zero, in place of a literal 0. With a literal, LLVM would
+    // clear the fields with a call to `memset`.
     let none = u64::from(key.pad);
     own.started_ns = now_ns;
     own.base = FlowValue {
@@ -430,11 +439,11 @@ pub fn note(key: &FlowKey, now_ns: u64) {
     insert(key, own);
 }
 
-/// Whether a new flow may take this key, because no other live flow uses it.
+/// Whether a new flow may take this flow table key, because no other live flow uses it.
 ///
-/// A flow that was reset may resume, so its entry lasts for minutes, and such entries could use up
-/// a busy client's ports. They therefore count as free once half of the `PORT_ATTEMPTS` have
-/// failed.
+/// If the key is taken, the caller tries another source port, up to `PORT_ATTEMPTS` in all. In the
+/// second half of those attempts, flows that have seen a TCP reset no longer count as live. Their
+/// entries last for minutes in case they resume, and could otherwise use up a busy client's ports.
 #[inline(always)]
 fn is_free(key: &FlowKey, value: &FlowValue, now_ns: u64, attempt: u32) -> bool {
     find(key, now_ns).is_none_or(|entry| {
@@ -457,7 +466,7 @@ fn copy(from: &FlowValue, to: &mut FlowValue) {
 /// is dropped, and the client will retry.
 const PORT_ATTEMPTS: u32 = 4;
 
-/// Scratch space for the entries that a program is writing.
+/// Scratch space in which a BPF program builds flow table entries before it inserts them.
 #[repr(C)]
 pub struct Scratch {
     partner: FlowKey,

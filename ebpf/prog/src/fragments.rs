@@ -46,8 +46,9 @@ const DATAGRAMS: u32 = 4096;
 /// The size of the ring buffer for fragments that arrive before their first fragment. It has room
 /// for 15 datagrams of the largest size.
 const RING: usize = 1 << 20;
-/// The largest fragment that can be stored for later. To send it, a packet must grow to its size,
-/// and the kernel does not let BPF grow a packet much beyond this.
+/// The largest fragment that can be stored until its datagram's first fragment arrives. A stored
+/// fragment is sent by resizing and overwriting a clone of another packet, and the kernel does not
+/// let BPF grow a packet much beyond this size.
 const HELD_MAX: usize = 1 << 14;
 /// Positions in the ring buffer `HELD_FRAGMENTS` are measured in units of this many bytes.
 const UNIT: usize = 8;
@@ -57,9 +58,10 @@ static FRAGMENTS: LruHashMap<Key, Entry> = LruHashMap::with_max_entries(DATAGRAM
 #[map]
 static HELD_FRAGMENTS: Array<Ring> = Array::with_max_entries(1, 0);
 
-/// Identifies a datagram as it arrives. Later fragments skip checks that the first fragment has
-/// passed, so the key includes the sending node and MAC. Another sender's fragments then cannot
-/// match it.
+/// Identifies a fragmented datagram, by the header fields that it arrives with and by its sender.
+///
+/// Later fragments skip the checks that the first fragment has passed. The key therefore includes
+/// the sending node and MAC, so that another sender cannot use the entry to bypass those checks.
 #[derive(Clone, Copy)]
 #[repr(C)]
 struct Key {
@@ -73,8 +75,9 @@ struct Key {
 impl Key {
     const WORDS: usize = size_of::<Self>() / 8;
 
-    /// Stores this key as the entry's `owner`. The writes are volatile so that they happen before
-    /// the entry's other fields change.
+    /// Stores this key as the entry's `owner`, by which readers detect that the entry was reused
+    /// for another datagram. The writes are volatile so that they happen before the entry's other
+    /// fields change.
     #[inline(always)]
     fn write_to(&self, entry: *mut Entry) {
         for word in 0..Self::WORDS {
@@ -97,7 +100,8 @@ impl Key {
 
     #[inline(always)]
     fn word(&self, word: usize) -> u64 {
-        // SAFETY: a key is aligned to eight and has no padding, and callers stay below `WORDS`.
+        // SAFETY: a key is aligned to eight bytes and has no padding, and callers pass a `word`
+        // below `WORDS`.
         unsafe { core::ptr::from_ref(self).cast::<u64>().add(word).read() }
     }
 }
@@ -118,15 +122,16 @@ struct Entry {
     /// The entry's key. `FRAGMENTS` is an LRU map, and may give this memory to another datagram
     /// while a BPF program still reads it. Readers check this field to detect that.
     owner: Key,
-    /// The start of the timeout. It is set when the entry is created, and again when the fragment
-    /// at offset 0 passes.
+    /// The time from which the entry's expiry is counted. It is set when the entry is created, and
+    /// again when the datagram's first fragment is handled.
     since_ns: u64,
     /// The head of the list of fragments that wait for the first fragment, as a position in
     /// `HELD_FRAGMENTS`. 0 if none waits.
     held: u64,
     /// The number of payload bytes that have passed.
     passed: u64,
-    /// The payload's total length once the last fragment has passed, and 0 before.
+    /// The length of the whole datagram's payload. It is 0 until the final fragment has been
+    /// forwarded.
     len: u32,
     /// Where the first fragment went: a constant of [`exit`]. The fields below have the details.
     exit: u32,
@@ -141,7 +146,8 @@ mod exit {
     pub const UNKNOWN: u32 = 0;
     pub const DROP: u32 = 1;
     pub const STACK: u32 = 2;
-    /// To the local endpoint or the host that the destination MAC names.
+    /// The fragment went to the endpoint on this node that its destination MAC names, or to the
+    /// host itself.
     pub const LOCAL: u32 = 3;
     pub const ROUTE: u32 = 4;
     pub const TUNNEL: u32 = 5;
@@ -151,8 +157,8 @@ mod exit {
 struct Ring {
     /// The space allocated so far, in multiples of [`UNIT`].
     used: u64,
-    /// The ring, plus spare room for one record. A record that begins near the ring's end extends
-    /// into that room instead of wrapping.
+    /// The ring buffer, plus spare room for one stored fragment and its header. A fragment that
+    /// begins near the ring's end extends into that room instead of wrapping.
     bytes: [u8; RING + size_of::<Held>() + HELD_MAX],
 }
 
@@ -191,16 +197,19 @@ pub mod role {
     pub const FIRST: u32 = 1;
     /// A fragment other than the first, which must wait for the first fragment's verdict.
     pub const LATER: u32 = 2;
-    /// Like `LATER`, but the datagram may be for the host itself. If this fragment arrives before
-    /// the first, it is both stored and passed to the host's stack. So the host's own traffic never
-    /// depends on `HELD_FRAGMENTS`.
+    /// A fragment other than the first, whose datagram may be for the host itself.
+    ///
+    /// If it arrives before the first fragment, it is both stored in `HELD_FRAGMENTS` and passed to
+    /// the host's stack. So the host loses none of its own fragments if that buffer overflows.
     pub const LATER_OR_HOSTS: u32 = 3;
     pub const REPLAYED: u32 = 4;
 }
 
-/// Begins to track the parsed fragment whose IP header is at `at`. Returns `None` for a first
-/// fragment, which the caller handles like any packet. Any other fragment gets `later` as its
-/// [`role`], and its verdict is returned.
+/// Begins to track a parsed fragment, whose IP header is at offset `at`.
+///
+/// Returns `None` for a datagram's first fragment, which the caller handles like any packet. For
+/// any other fragment, it sets `datagram.role` to the [`role`] given in `later`, and returns the
+/// verdict.
 #[inline(always)]
 pub fn arrive<A: Family>(
     ctx: &TcContext,
@@ -263,9 +272,12 @@ fn record<A: Family>(skb: *mut __sk_buff, Work { way, datagram, ip, .. }: &mut W
     // SAFETY: RCU keeps the entry alive for the program's run, and it holds only integers.
     settle(unsafe { &mut *entry });
     // SAFETY: RCU keeps the entry's memory alive for the program's run, and all its fields are
-    // integers. The atomic exchanges are barriers, which gives two guarantees. A CPU that sees the
-    // new `exit` also sees the fields written before it. A CPU that stores a fragment after `held`
-    // was emptied also sees the new `exit`.
+    // integers.
+    //
+    // Other CPUs may be handling later fragments, and read `exit` to learn where the first fragment
+    // went. The atomic exchanges are barriers, so a CPU that sees the new `exit` also sees the
+    // fields written before it. A CPU that adds a fragment to the waiting list (`held`) after it
+    // was emptied here also sees the new `exit`.
     let held = unsafe {
         ((*entry).src, (*entry).dst) = (ip.tuple.src.wide(), ip.tuple.dst.wide());
         (*entry).way.copy_from(way);
@@ -298,14 +310,16 @@ fn try_follow<A: Family>(ctx: &TcContext, Work { way, datagram, ip, .. }: &mut W
         if datagram.role == role::REPLAYED || hold(ctx.skb.skb, datagram, entry) == 0 {
             return lost;
         }
-        // Check again. The first fragment may have just passed on another CPU, too early to see the
-        // stored copy. This fragment must then be sent now.
+        // Check again whether the first fragment has been handled. Another CPU may have just done
+        // so, before this fragment was on the waiting list. The stored copy would then never be
+        // sent, so this fragment must be sent now.
         if load!((*entry).exit) == exit::UNKNOWN {
             count(Counter::FragmentHeld);
             return Ok(if may_be_hosts { PASS } else { TC_ACT_SHOT as i32 });
         }
-        // The CPU that handles the first fragment may send the stored copy too, so do not count
-        // these bytes twice.
+        // This fragment is sent now, but the CPU that handles the first fragment may send its
+        // stored copy too. Leave its bytes out of `passed`: if they counted twice, the datagram
+        // could seem complete too early.
         datagram.len = 0;
     }
     // SAFETY: RCU keeps the entry alive for the program's run, and it holds only integers.
@@ -353,7 +367,8 @@ fn try_follow<A: Family>(ctx: &TcContext, Work { way, datagram, ip, .. }: &mut W
 #[inline(always)]
 fn held_at(ring: *mut Ring, position: u32) -> *mut Held {
     let offset = opaque(opaque(position.wrapping_sub(1) as usize * UNIT) & (RING - UNIT));
-    // SAFETY: the ring has room for a whole record at any such offset.
+    // SAFETY: the mask keeps `offset` below `RING`, and the buffer extends past `RING` by enough
+    // for one stored fragment and its header.
     unsafe { (&raw mut (*ring).bytes).cast::<u8>().add(offset).cast() }
 }
 
@@ -361,7 +376,8 @@ fn held_at(ring: *mut Ring, position: u32) -> *mut Held {
 /// wrapped around to it.
 #[inline(always)]
 fn is_intact(ring: *mut Ring, position: u32) -> bool {
-    // SAFETY: the ring lives as long as the map. Adding 0 reads the field behind a barrier.
+    // SAFETY: the ring buffer lives as long as its map. Atomically adding 0 is a way to read `used`
+    // with a memory barrier.
     let used =
         unsafe { atomic_xadd::<u64, u64, { SeqCst }>(&raw mut (*ring).used, opaque(0) as u64) };
     (used as u32).wrapping_sub(position) < (RING / UNIT) as u32
@@ -384,8 +400,9 @@ fn hold(skb: *mut __sk_buff, datagram: &Datagram, entry: *mut Entry) -> u32 {
         return 0;
     }
     let units = (size_of::<Held>() + len as usize).div_ceil(UNIT) as u64;
-    // SAFETY: the ring lives as long as the map, and RCU keeps the entry alive. The record has room
-    // for any length that `bounded` gives, and the atomic addition reserves it for this program.
+    // SAFETY: the ring buffer lives as long as its map, and RCU keeps the entry alive. At any
+    // position, the buffer has room for a header and the longest fragment that `bounded` allows.
+    // The atomic addition reserves this fragment's space, so other CPUs get other positions.
     unsafe {
         let position = (atomic_xadd::<u64, u64, { SeqCst }>(&raw mut (*ring).used, units) as u32)
             .wrapping_add(1);
@@ -433,7 +450,8 @@ fn try_replay<A: Family>(ctx: &TcContext, Work { datagram, ip, .. }: &mut Work<A
     }
     resize(ctx, L3 as u32 + bounded(len)).ok()?;
     let flags = BPF_F_RECOMPUTE_CSUM.into();
-    // SAFETY: the record has room for any length that `bounded` gives.
+    // SAFETY: `bounded` limits the length to `HELD_MAX`, and the ring buffer extends at least that
+    // far past any stored fragment's header.
     if unsafe {
         bpf::bpf_skb_store_bytes(ctx.skb.skb, L3 as u32, held.add(1).cast(), bounded(len), flags)
     } != 0

@@ -32,7 +32,8 @@ pub fn run<A: Family>(ctx: &TcContext, Work { ip, way, datagram, .. }: &mut Work
     if vlan(ctx).is_some() {
         return Err(Counter::DropEtherType);
     }
-    // An ARP frame and the shortest UDP frame both have 42 bytes, so at least those must be linear.
+    // Pull the headers into the skb's linear area, where they can be read directly. For IPv4, skip
+    // this if 42 bytes are already linear, which is enough for ARP and for UDP's headers.
     if A::IS_V6 || header::<[u8; 42]>(ctx, 0).is_none() {
         pull(ctx, L3 + A::PARSED);
     }
@@ -53,9 +54,9 @@ pub fn run<A: Family>(ctx: &TcContext, Work { ip, way, datagram, .. }: &mut Work
         return Err(Counter::DropMulticast);
     }
     if dst.kind() == mac::DETOUR && port.flags & PORT_LOCAL != 0 {
-        // This is a packet from the host that exceeds the veth's MTU. `to_peer` redirected it to
-        // this ingress hook, from which it can be delivered anyway. A container that forges such a
-        // frame reaches only itself.
+        // This packet goes from the host to the container, and exceeds the veth's MTU. Only
+        // `bpf_redirect_peer` can deliver it, and only from an ingress hook, so `to_peer`
+        // redirected it here. A container that forges such a frame reaches only itself.
         translate::ethernet(ctx, Mac::new(mac::ENDPOINT, port.endpoint), Mac::GATEWAY)?;
         return to_peer(ctx, config()?, ifindex(ctx));
     }
@@ -72,8 +73,9 @@ pub fn run<A: Family>(ctx: &TcContext, Work { ip, way, datagram, .. }: &mut Work
     guard::source_addr_any(port, ip.tuple.src)?;
     if ip.is_fragment() {
         let origin = Origin { node: 0, mac: Mac::new(mac::ENDPOINT, port.endpoint).0 };
-        // A fragment that arrives before the first cannot be checked against network policy. So it
-        // may go on to the host's stack only if the task has no rules.
+        // Only a datagram's first fragment has the ports, so a fragment that overtakes it cannot be
+        // checked against network policy. Such a fragment may go on to the host's stack only if the
+        // task has no policy rules.
         let is_open_gateway = port.flags & (PORT_GATEWAY | PORT_FILTERED) == PORT_GATEWAY;
         let later = if is_open_gateway { role::LATER_OR_HOSTS } else { role::LATER };
         if let Some(verdict) = fragments::arrive(ctx, L3, ip, datagram, origin, later) {

@@ -70,8 +70,9 @@ pub fn from_gateway<A: Family>(
             return from_here(ctx, config, ip, way, found, port.endpoint, node);
         }
     } else if port.flags & PORT_INGRESS != 0 && ip.is_error() {
-        // Network policy must check the ICMP error before it is translated, but the verdict applies
-        // only if the error turns out to be about a published port's flow.
+        // The task sends an ICMP error. Check network policy first, because `from_backend` rewrites
+        // the packet. Enforce the verdict only if `from_backend` finds that the error is about a
+        // connection to a published port.
         let allowed = interface::sent(ctx, ip, port, peer::CLIENT, 0);
         let mut node = 0;
         if errors::from_backend::<A>(ctx, &mut node) != 0 {
@@ -115,15 +116,16 @@ fn is_node_port<A: Family>(config: &Config, ip: &Ip<A>) -> bool {
         return false;
     }
     let (port, hidden) = (ip.tuple.dport_be, !ip.is(shape::TRANSPORT));
-    // Behind NAT, a node's tunnel is also reachable at addresses that the maps do not list. So
-    // block the VXLAN port at every address.
+    // Reserved ports are normally blocked only at the nodes' known addresses. But NAT makes a node
+    // reachable at addresses that the BPF maps do not list, so behind NAT block the VXLAN port for
+    // every destination.
     let tunnel = ip.tuple.protocol == PROTOCOL_UDP && (hidden || port == config.vxlan_port_be);
     if tunnel && config.flags & CONFIG_BEHIND_NAT != 0 {
         return true;
     }
     let suspect = match ip.tuple.protocol {
-        // IP options hide the ports, so assume a reserved port. No legitimate packet to a node has
-        // options.
+        // The ports of a packet with IP options are not parsed, so assume that it is for a reserved
+        // port. No legitimate packet to a node has options.
         PROTOCOL_TCP | PROTOCOL_UDP if hidden => true,
         PROTOCOL_UDP if port == config.vxlan_port_be || port == config.esp_port_be => true,
         PROTOCOL_UDP if port == ENCRYPTED_VXLAN_PORT.to_be() => true,
@@ -150,8 +152,9 @@ fn reply_out<A: Family>(
     way: &mut Way,
     reply: &Reply<A>,
 ) -> Verdict {
-    // If the two addresses are equal, the client runs on the ingress node itself. That node applies
-    // network policy and counts the connection, so skip both here.
+    // A reply whose destination is the published address itself is for a client on the ingress
+    // node. That node applies network policy and counts the connection, so skip both for such a
+    // reply.
     if reply.addr != ip.tuple.dst {
         interface::sent(ctx, ip, port, peer::CLIENT, 0)?;
     }
@@ -185,8 +188,8 @@ fn send_out<A: Family>(
     way.back(config, node, ingress, port.endpoint, ip, guard::path_mtu(port.mtu, ingress.mtu))
 }
 
-/// Handles a reply on its ingress node. The reply leaves the cluster, unless its client is a local
-/// task or this host.
+/// Handles a reply from a published port's backend, on the node that the client connected to. The
+/// reply leaves the cluster, unless the client is a local task or this host.
 #[inline(always)]
 pub fn leave<A: Family>(ctx: &TcContext, config: &Config, ip: &mut Ip<A>) -> Verdict {
     count(Counter::MeshOut);
@@ -234,8 +237,9 @@ pub fn from_here<A: Family>(
         client_port_be = if entry.advance(key, false, flags, now) { port_be } else { 0 };
     }
     if client_port_be == 0 {
-        // `zero()` hides the value from LLVM. For the host, `endpoint` is a constant 0, which LLVM
-        // would merge with the zeros of a mapped address into a `memset` call.
+        // `| zero()` keeps LLVM from seeing that `endpoint` is 0 when the client is the host.
+        // Otherwise it would clear that field and the leading zeros of the IPv4-mapped `node` with
+        // a call to `memset`, which is a loop.
         let mut caller = Caller { endpoint: endpoint | zero(), node: V6::narrow(node.wide()) };
         client_port_be = call_self::<A>(ctx, key, &mut caller, hash) as u16;
     }
@@ -261,9 +265,11 @@ struct Caller {
 }
 
 global! {
-    /// Creates a flow that translates the client's source to the node's address and a free port.
-    /// Replies then pass through the BPF programs even if the client is its own backend. Returns
-    /// that port in network order, or 0 on failure.
+    /// Creates the source NAT flow for a client that connects to a published port of its own node.
+    /// Returns the new source port in network order, or 0 on failure.
+    ///
+    /// The client's source becomes the node's address and a free port. Replies then pass through
+    /// the BPF programs even if the client is its own backend.
     fn call_self(ctx, key: &mut FlowKey, caller: &mut Caller; hash: u32)
     = try_call_self as call_self4, call_self6
 }

@@ -82,8 +82,9 @@ macro_rules! global {
                 $(let Some($reference) = (unsafe { $crate::global::argument($reference) }) else {
                     return 0;
                 };)*
-                // Make `skb` look used even if the body ignores it. Otherwise callers would pass
-                // garbage, where the verifier requires the context.
+                // Make `skb` look used even if the body ignores it. Otherwise the compiler would
+                // not set that argument in callers, and the verifier, which expects the context
+                // there, would reject the call.
                 let skb = $crate::packet::opaque(skb as usize) as *mut __sk_buff;
                 $body::<A>(&TcContext::new(skb), $($reference,)* $($number),*)
             }

@@ -2,7 +2,8 @@
 //! or masqueraded tasks. Their replies arrive at the published port, but belong to the host.
 //!
 //! These flows are recorded at egress. Every other packet to a published port belongs to the
-//! routing mesh, even in mid-stream, because clients' flows can move between ingress nodes.
+//! routing mesh. That includes packets from the middle of an unknown connection, because a client's
+//! flow can move from one ingress node to another.
 
 use aya_ebpf::{bindings::__sk_buff, helpers::generated as bpf, programs::TcContext};
 use mesh_ebpf_abi::{Config, Counter, FLOW_HOST, FLOW_MESH, FlowKey};
@@ -34,8 +35,9 @@ pub fn mark(ctx: &TcContext) {
     unsafe { (*ctx.skb.skb).tc_index = MESH_INDEX };
 }
 
-/// Removes the [`mark`] from an incoming packet. `tc_index` survives a veth, so the mark may have
-/// been set by another node on this machine, or by a task's own tc filter.
+/// Clears the "sent by mesh" [`mark`] on an incoming packet, where it cannot be trusted. The mark
+/// is stored in `tc_index`, which survives a veth. So another node on this machine, or a task's own
+/// tc filter, may have set it.
 #[inline(always)]
 pub fn unmark(ctx: &TcContext) {
     if is_marked(ctx) {
@@ -51,8 +53,10 @@ pub fn is_marked(ctx: &TcContext) -> bool {
     unsafe { (*ctx.skb.skb).tc_index == MESH_INDEX }
 }
 
-/// Records the flow of an outgoing packet if its replies will arrive at a published port. The IP
-/// header is at `AT`. `group` is set for broadcast and multicast.
+/// Records the flow of a packet that the host sends, if its source port is also a published port.
+/// The replies would otherwise be mistaken for clients of that port.
+///
+/// The IP header is at offset `AT`. `group` is set for broadcast and multicast.
 #[inline(always)]
 pub fn leaves<A: Family, const AT: usize>(
     ctx: &TcContext,
@@ -96,8 +100,8 @@ fn note(key: &mut FlowKey, group: u32, flags: u32) {
         return;
     }
     if group == 0 {
-        // The host's flow replaces a routing mesh flow with the same tuple, but only if that flow
-        // is still half-open.
+        // The flow table may already have a routing mesh flow with the same tuple. Replace it if it
+        // is still half-open. Otherwise keep it, and do not record the host's flow.
         key.kind = FLOW_MESH;
         if let Some(entry) = flows::find(key, now) {
             if !entry.is_half_open(key) {
@@ -110,8 +114,9 @@ fn note(key: &mut FlowKey, group: u32, flags: u32) {
     flows::note(key, now);
 }
 
-/// Passes a packet to the stack if it is a reply to this host or to a masqueraded task. Returns
-/// `None` for any other packet to a published port.
+/// Handles a packet that is addressed to a published port but is really a reply, to this host or to
+/// a masqueraded task. Such a packet is passed to the host's stack. Returns `None` for any other
+/// packet.
 #[inline(always)]
 pub fn answered<A: Family>(ctx: &TcContext, ip: &mut Ip<A>) -> Option<Verdict> {
     let flags = ip.tcp_flags;
@@ -137,8 +142,9 @@ fn is_answer<A: Family>(skb: *mut __sk_buff, key: &mut FlowKey, flags: u32) -> u
         return 1;
     }
     if tcp {
-        // No flow is recorded, so look for a connected socket. It may have connected before the
-        // port was published or the BPF programs were loaded.
+        // No flow is recorded, but the packet is still a reply if the host has a connected socket
+        // for it. That socket may have connected before the port was published or the BPF programs
+        // were loaded.
         let state = socket::<A>(skb, key);
         return u32::from(state < 32 && CONNECTED >> state & 1 != 0);
     }

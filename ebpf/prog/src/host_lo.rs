@@ -47,7 +47,8 @@ pub fn run<A: Family>(ctx: &TcContext, Work { ip, way, .. }: &mut Work<A>) -> Ve
     gateway::from_here(ctx, config, ip, way, published, 0, node)
 }
 
-/// The address that replaces a loopback address in a connection to a published port.
+/// Returns an address of this node. It stands in for the loopback address when a host program
+/// connects to a published port on `localhost`.
 #[inline(always)]
 pub fn own<A: Address>(config: &Config) -> A {
     A::narrow(if A::IS_V6 { V6::of_node(config.node).wide() } else { config.own.wide() })
@@ -67,7 +68,9 @@ fn address<A: Family>(ctx: &TcContext, config: &Config, published: &Published, c
     }
 }
 
-/// Delivers a reply to the host, with `called` as its source and `client` as its destination.
+/// Delivers a reply from a published port to the host program that connected to it. The source is
+/// rewritten to `called`, the address that the program connected to. The destination is rewritten
+/// to `client` and `port_be`.
 #[inline(always)]
 pub fn deliver<A: Family>(
     ctx: &TcContext,

@@ -32,7 +32,8 @@ pub mod peer {
     /// The peer's packets reach the task through the host's stack. No BPF program sees them unless
     /// the task has network policy rules.
     pub const IS_UNSEEN: u32 = 1 << 11;
-    /// The destination is a published port, so the server is the service that publishes it.
+    /// The destination is a published port. The service that publishes the port counts as the
+    /// connection's server.
     pub const IS_PUBLISHED: u32 = 1 << 12;
     /// The task has network policy rules.
     pub const IS_FILTERED: u32 = 1 << 13;
@@ -42,11 +43,12 @@ pub mod peer {
     pub const FILTER_BITS: u32 = IS_FILTERED | IS_FORWARDED;
     /// The position of [`VIOLATION`].
     pub const VIOLATION_SHIFT: u32 = 28;
-    /// The bits that say which direction's policy rules forbid the connection. They become
-    /// `Key::violation` when it is counted.
+    /// The bits that describe a network policy violation: whether inbound or outbound rules forbid
+    /// the connection, and whether they are in audit mode. Traffic counting copies the bits to
+    /// `Key::violation`.
     pub const VIOLATION: u32 = 7 << VIOLATION_SHIFT;
-    /// The BPF programs refuse the connection. No ifindex has this bit set, so the flag can be ORed
-    /// into an ifindex.
+    /// The BPF programs refuse the connection, because it has no route or no backend. Traffic
+    /// counting ORs this flag into an ifindex, so it uses the top bit, which no ifindex has set.
     pub const IS_REFUSED: u32 = 1 << 31;
 
     /// An endpoint of an overlay network.
@@ -57,14 +59,15 @@ pub mod peer {
     pub const ROUTED: u32 = EXTERNAL | COUNTS_BOTH;
     /// The host, or an address that the task reaches through the host's masquerading.
     pub const HOST: u32 = EXTERNAL | COUNTS_BOTH | IS_UNSEEN;
-    /// A published port of this node. The backend sees the node's address instead of the client's,
-    /// so the connection is counted at the client's interface.
+    /// The peer is a published port on the client's own node. Such a connection is counted at the
+    /// client's end, because the backend sees only the node's address and cannot tell who the
+    /// client is.
     pub const OWN_PORT: u32 = EXTERNAL | COUNTS_OUT | IS_PUBLISHED;
     /// An address to which the task has no route.
     pub const NO_ROUTE: u32 = EXTERNAL | COUNTS_OUT | IS_REFUSED;
     /// A VIP without a backend.
     pub const EMPTY_VIP: u32 = COUNTS_OUT | IS_REFUSED;
-    /// A published port without a backend, for a client outside the cluster.
+    /// A client outside the cluster connected to a published port that has no backend.
     pub const EMPTY_PORT: u32 = OWN_PORT | IS_REFUSED;
 
     /// The directions in which the task's interface counts connections with this kind of peer.
@@ -142,8 +145,9 @@ fn pass<A: Family>(
     own: u64,
     other: u64,
 ) -> Result<(), Counter> {
-    // A client without rules skips the filter, unless it connects to a published port of its own
-    // node. In that case the server's rules are applied here too.
+    // If the task has no network policy rules, only count the packet. A connection to a published
+    // port of the same node is filtered all the same, because the server's rules for it are
+    // enforced here, at the client's end.
     if !is_filtered && place as u32 & peer::IS_PUBLISHED == 0 {
         observe(ctx, ip, place, own, other);
         return Ok(());
@@ -158,14 +162,14 @@ pub fn refused_without_route<A: Family>(ctx: &TcContext, ip: &mut Ip<A>, port: &
     observe(ctx, ip, place(ifindex(ctx), OUTBOUND | peer::NO_ROUTE), port.identity, 0);
 }
 
-/// Counts a task's packet for which a VIP has no backend.
+/// Counts a packet that a task sent to a VIP that has no backend.
 #[inline(always)]
 pub fn refused_at_vip<A: Family>(ctx: &TcContext, ip: &mut Ip<A>, port: &Port) {
     let place = place(ifindex(ctx), OUTBOUND | peer::EMPTY_VIP);
     observe(ctx, ip, place, port.identity, port.vni.into());
 }
 
-/// Counts an outside client's packet for which a published port has no backend.
+/// Counts a packet that an external client sent to a published port that has no backend.
 #[inline(always)]
 pub fn refused_at_port<A: Family>(ctx: &TcContext, ip: &mut Ip<A>) {
     observe(ctx, ip, place(NO_LINK, OUTBOUND | peer::EMPTY_PORT), 0, 0);

@@ -49,8 +49,10 @@ impl Work<V6> {
     }
 }
 
-/// The parsed headers of an IP packet. Its flags are integers instead of `bool`s, because IPv4 and
-/// IPv6 packets reuse the same memory, which may therefore hold any bytes.
+/// The parsed headers of an IP packet.
+///
+/// The IPv4 and IPv6 versions of this struct share one scratch buffer, so a field may hold
+/// arbitrary leftover bytes. Flags are therefore integers, since most bytes are not a valid `bool`.
 #[repr(C)]
 pub struct Ip<A> {
     pub tuple: Tuple<A>,
@@ -64,8 +66,9 @@ pub struct Ip<A> {
     pub shape: u16,
     /// Bytes of IP and transport headers.
     pub headers: u16,
-    /// The connection as the task sees it at its [`interface`](crate::interface). The source is
-    /// always the task's end, whichever way the packet travels.
+    /// The connection's addresses and ports as the task sees them at its
+    /// [`interface`](crate::interface). The source is always the task's end, whichever way the
+    /// packet travels.
     pub observed: Tuple<A>,
     /// The state and result of the network [`policy`](crate::policy) check. Valid once that check
     /// has begun.
@@ -175,7 +178,8 @@ impl<A: Family> Ip<A> {
 
 /// Only the addresses and ports of a packet, which suffice to decide whether mesh must handle it.
 pub struct Head<A> {
-    /// The ports are the first four bytes after the IP header, whatever the protocol.
+    /// The packet's addresses and ports. The ports are read from the first four bytes after the IP
+    /// header, so they are meaningless for a protocol without ports.
     pub tuple: Tuple<A>,
     /// The fragment flags [`shape::MORE`] and [`shape::LATER`]. [`shape::TRANSPORT`] is set too if
     /// the ports were read.
@@ -192,14 +196,19 @@ pub struct Piece {
     pub len: u32,
 }
 
-/// The packet operations of an address family. A method without an `offset` argument expects a
-/// packet that begins with an Ethernet header and has been parsed.
+/// The operations on packets that differ between IPv4 and IPv6.
+///
+/// An `offset` argument gives the position of the IP header. Methods without one expect a packet
+/// that begins with an Ethernet header and has already been parsed.
 pub trait Family: Address {
     /// How many bytes must be linear for parsing, counted from the IP header.
     const PARSED: usize =
         Self::HEADER + TcpHeader::LEN + FragmentHeader::LEN * Self::IS_V6 as usize;
-    /// The offset of a transport header without IP options, rounded up to whole words. Removing
-    /// this many bytes cancels an offloaded checksum.
+    /// How many bytes to remove from the front of the IP packet in order to cancel its checksum
+    /// offload. The kernel cancels the offload once the start of the checksummed data is removed.
+    ///
+    /// The value is the transport header's offset in a frame without IP options, rounded up to a
+    /// multiple of 4.
     const PAST_CHECKSUM: u32 = (crate::packet::L3 + Self::HEADER).next_multiple_of(4) as u32;
     /// `AF_INET` or `AF_INET6`.
     const NUMBER: u32;
@@ -210,7 +219,7 @@ pub trait Family: Address {
     /// Reads the addresses and ports of the packet at `offset`.
     fn head(ctx: &TcContext, offset: usize) -> Option<Head<Self>>;
 
-    /// Reads a fragment's position in its datagram. Its IP header is at `offset`.
+    /// Reads a fragment's position in its datagram. The fragment's IP header is at `offset`.
     fn piece(ctx: &TcContext, offset: usize) -> Option<Piece>;
 
     /// Rewrites an address and a port, with the checksums. Returns 0 on failure.
@@ -228,7 +237,7 @@ pub trait Family: Address {
     /// Writes the IP header of a packet that carries only a TCP header.
     fn write_reset_header(ctx: &TcContext, src: Self, dst: Self) -> Option<()>;
 
-    /// Turns an echo request into a reply, except for its addresses.
+    /// Turns an ICMP echo request into a reply. The caller must swap the IP addresses.
     fn write_echo_reply(ctx: &TcContext) -> Option<()>;
 
     /// Copies an ECN congestion mark from the tunnel's outer header, if the inner packet is

@@ -23,8 +23,9 @@ use crate::{
 /// The IP header at `offset`.
 #[inline(always)]
 fn ip_header(ctx: &TcContext, offset: usize) -> Option<&'static mut Ipv4Header> {
-    // SAFETY: within the packet, as just checked; see `packet::read` about alignment. The verifier
-    // refuses a use after a helper has changed the packet.
+    // SAFETY: `header` checks the packet bounds; see `packet::read` about alignment. The `'static`
+    // reference cannot dangle, because the verifier rejects any use of it after a helper has
+    // changed the packet.
     header(ctx, offset).map(|at| unsafe { &mut *at })
 }
 
@@ -87,8 +88,10 @@ impl Family for u32 {
         Some(())
     }
 
-    /// The quoted IP header's checksum is updated along with its address, so that header's sum
-    /// stays the same. The ICMP checksum therefore needs an update only for the ports.
+    /// Translates an ICMP error, and the original packet's headers that the error quotes.
+    ///
+    /// The ICMP checksum needs an update only for the quoted ports. The change to the quoted
+    /// address is cancelled out by the change to the quoted IP header's checksum.
     #[inline(always)]
     fn translate_error(ctx: &TcContext, change: &Change<Self>) -> Option<()> {
         #[repr(C)]
@@ -121,8 +124,9 @@ impl Family for u32 {
         let [_, _, _, src, dst, ..] = quote;
         let len = L3 as u32 + u32::from(icmp::ERROR_LEN);
         resize(ctx, len + Self::PAST_CHECKSUM).ok()?;
-        // The checksum may be offloaded, as after GRO, and the device would then write it into the
-        // ICMP error. Removing the bytes at which the checksum starts cancels the offload.
+        // The original packet may be marked for checksum offload, for example after GRO. The device
+        // would then write a TCP or UDP checksum into the ICMP error that replaces the packet.
+        // Removing the bytes at the offload's start offset makes the kernel clear the mark.
         ctx.adjust_room(-(Self::PAST_CHECKSUM as i32), BPF_ADJ_ROOM_MAC, 0).ok()?;
         pull(ctx, len as usize);
         let code = match refusal {

@@ -1,7 +1,7 @@
-//! The operations on IPv6 packets.
+//! Parses and rewrites IPv6 packets.
 //!
-//! A fragment header directly after the fixed header is understood. Other extension headers hide
-//! the ports, as options do in IPv4.
+//! The only supported extension header is a fragment header directly after the fixed header. With
+//! any other, the packet's ports are not read. The same is true of IPv4 packets with options.
 
 use aya_ebpf::{
     bindings::{__sk_buff, bpf_adj_room_mode::BPF_ADJ_ROOM_MAC},
@@ -69,21 +69,25 @@ impl Header {
 /// The fixed header at `offset`.
 #[inline(always)]
 pub fn ip_header(ctx: &TcContext, offset: usize) -> Option<&'static mut Header> {
-    // SAFETY: within the packet, as just checked; see `packet::read` about alignment. The verifier
-    // refuses a use after a helper has changed the packet.
+    // SAFETY: `header` has checked that the bytes are within the packet; see `packet::read` about
+    // alignment. The reference is `'static`, but the verifier rejects any use of it after a BPF
+    // helper has changed the packet.
     header(ctx, offset).map(|at| unsafe { &mut *at })
 }
 
-/// The fragment's `MORE` and `LATER` bits. An atomic fragment (RFC 6946) gets neither, and so
-/// counts as a whole packet.
+/// Returns the flags `MORE` (more fragments follow) and `LATER` (not the first fragment) for a
+/// fragment header. An atomic fragment (RFC 6946) gets neither, and so counts as a whole packet.
 #[inline(always)]
 fn fragment_shape(fragment: &FragmentHeader) -> u16 {
     let more = if fragment.offset_be & IPV6_MORE.to_be() != 0 { shape::MORE } else { 0 };
     more | if fragment.offset() != 0 { shape::LATER } else { 0 }
 }
 
-/// The offset and protocol of the transport header of the packet at `offset`. The verifier walks
-/// the caller twice, with and without a fragment header, and so sees a constant offset each time.
+/// Returns the offset and the protocol of the transport header, given the `offset` of the IPv6
+/// header.
+///
+/// The result depends on whether there is a fragment header. The verifier follows the two cases as
+/// separate paths, so it still sees a constant offset in each.
 #[inline(always)]
 fn transport(ctx: &TcContext, offset: usize) -> Option<(usize, u8)> {
     let next_header = ip_header(ctx, offset)?.next_header;
@@ -166,8 +170,9 @@ impl Family for V6 {
         Some(())
     }
 
-    /// The ICMPv6 checksum must be updated for both rewritten addresses: the quoted address is in
-    /// the message, and the outer address is in the pseudo-header.
+    /// Rewrites an address in an ICMPv6 error, both in the outer header and in the quoted packet.
+    /// The ICMPv6 checksum is updated for both, because it also covers the outer addresses through
+    /// the pseudo-header.
     #[inline(always)]
     fn translate_error(ctx: &TcContext, change: &Change<Self>) -> Option<()> {
         #[repr(C)]
@@ -177,8 +182,8 @@ impl Family for V6 {
             quoted: Header,
         }
         let (at, _) = transport(ctx, L4_V6 + IcmpHeader::LEN)?;
-        // SAFETY: `header` checks that both are within the packet. The ports come after the other
-        // headers, so the references do not overlap.
+        // SAFETY: `header` checks that `Error` and `Ports` are within the packet. The ports come
+        // after the headers in `Error`, so the references do not overlap.
         let (Error { ip, icmp, quoted }, ports) =
             unsafe { (&mut *header::<Error>(ctx, L3)?, &mut *header::<Ports>(ctx, at)?) };
         let mut replace = |addr: &mut Self| {
@@ -201,8 +206,10 @@ impl Family for V6 {
     fn write_error(ctx: &TcContext, refusal: Refusal, mtu: u16) -> Option<()> {
         const BODY: usize = L4_V6 + IcmpHeader::LEN;
         const END: usize = BODY + icmp6::QUOTE;
-        // The first `PAST` bytes are removed below, to cancel an offloaded checksum. So the quoted
-        // packet is first copied to `PAST` bytes beyond its final position.
+        // The original packet may have a pending offloaded checksum, which would corrupt the ICMP
+        // error. `adjust_room` below cancels it by removing `PAST` bytes from the front of the IP
+        // packet. To make up for that shift, the quoted bytes are copied to `PAST` bytes beyond
+        // their final position.
         const PAST: usize = V6::PAST_CHECKSUM as usize;
         resize(ctx, (END + PAST) as u32).ok()?;
         let words = header::<[u64; (END + PAST - L3) / 8]>(ctx, L3)?.cast::<u64>();

@@ -32,7 +32,7 @@ use crate::{
     tunnel::Frame,
 };
 
-/// A result of [`sort`]: the packet is for [`from_client`].
+/// A result of [`sort`]: the packet is not tunnelled, so [`from_client`] handles it next.
 pub const CLIENT: i32 = 0x110;
 /// A result of [`sort`]: the packet is unencrypted VXLAN, and the [`Frame`] has been filled in.
 pub const UNDERLAY: i32 = 0x111;
@@ -51,8 +51,9 @@ fn is_of<A: Family, const AT: usize>(ctx: &TcContext) -> bool {
 /// separates VXLAN packets from all others.
 #[inline(always)]
 pub fn sort<const AT: usize>(ctx: &TcContext, frame: &mut Frame) -> Verdict {
-    // Only IP packets to this host's MAC concern mesh. A tagged frame belongs to a VLAN link,
-    // unless its VLAN id is 0, which carries only a priority (IEEE 802.1Q).
+    // Ignore frames that are not addressed to this host's MAC. Also ignore VLAN-tagged frames,
+    // which belong to the VLAN's own interface. VLAN id 0 counts as untagged, because it carries
+    // only a priority (IEEE 802.1Q).
     if !is_to_host(ctx) || vlan(ctx).is_some_and(|id| id != 0) {
         return Ok(PASS);
     }
@@ -66,8 +67,9 @@ fn sort_as<A: Family, const AT: usize>(ctx: &TcContext, frame: &mut Frame) -> Ve
     pull_for_head::<A>(ctx, AT);
     let head = A::head(ctx, AT).filter(|_| is_of::<A, AT>(ctx));
     let Some(Head { tuple, shape }) = head else { return Ok(PASS) };
-    // An IPv6 atomic fragment looks unfragmented in `shape`, but its fragment header shifts the UDP
-    // header. Exclude it, because the offsets below are fixed.
+    // The offsets below assume that UDP directly follows the IP header. For IPv6, `shape` does not
+    // guarantee that: an atomic fragment counts as unfragmented, but has a fragment header in
+    // between.
     let is_plain =
         !A::IS_V6 || ipv6::ip_header(ctx, AT).is_some_and(|ip| ip.next_header == PROTOCOL_UDP);
     let is_tunnel = tuple.protocol == PROTOCOL_UDP
@@ -89,10 +91,10 @@ fn sort_as<A: Family, const AT: usize>(ctx: &TcContext, frame: &mut Frame) -> Ve
             crate::probe::reflect::<AT>(ctx, config)
         };
     }
-    // Let the kernel's VXLAN device decapsulate, unless the packet came by an Ethernet uplink and
-    // `CONFIG_VIA_DEVICE` is off. That way, packets from other interfaces pass the host's reverse
-    // path filter and firewall. Also, a VPN may have merged several datagrams into one packet,
-    // which only the kernel's UDP stack can split.
+    // Decapsulate in BPF only if the packet arrived on an Ethernet uplink and `CONFIG_VIA_DEVICE`
+    // is off. Leave all other packets to the kernel's VXLAN device, for two reasons. Packets from
+    // other interfaces must go through the host's reverse path filter and firewall. And a VPN may
+    // have merged several datagrams into one packet, which only the kernel's UDP stack can split.
     if AT == L3_DEVICE
         || ifindex(ctx) != config.uplink_ifindex
         || config.flags & CONFIG_VIA_DEVICE != 0
@@ -173,14 +175,17 @@ pub fn from_client<A: Family, const AT: usize>(
         && ip.tuple.sport_be == config.vxlan_port_be
         && is_node(ip.tuple.src)
     {
-        // This is another node's answer to a probe. The probe's source port happens to be
-        // published, but the answer must reach the daemon.
+        // Another node is answering one of this daemon's data path probes. The probe's source port
+        // happens to equal a published port, but the answer must go to the daemon, not to the
+        // service.
         return Ok(PASS);
     }
     if AT != L3_DEVICE {
         return mesh::ingress::<A, { mesh::FROM_LINK }>(ctx, config, ip, way, published, 0);
     }
-    // Check for replies to the host before adding the Ethernet header, so that they pass unchanged.
+    // A packet to a published port may really be a reply on one of the host's own connections.
+    // Check for that before adding an Ethernet header, so that such a reply reaches the host's
+    // stack unchanged.
     if flows::find(ip.key(FLOW_MESH, 0), flows::now()).is_none()
         && let Some(verdict) = host::answered(ctx, ip)
     {
@@ -195,15 +200,19 @@ fn is_node<A: Family>(address: A) -> bool {
     get!(VTEPS, &address.wide()).is_some()
 }
 
-/// Drops packets that might reach a VXLAN device but cannot be genuine tunnel traffic: the port is
-/// hidden, encryption is missing, or the destination is not the VTEP.
+/// Drops packets that might reach a VXLAN device but cannot be genuine tunnel traffic:
+///
+/// - packets from a node's address whose UDP port is hidden by IP options or extension headers;
+/// - unencrypted packets to the VXLAN port of encrypted networks;
+/// - VXLAN packets to a local address other than this node's VTEP.
 #[inline(always)]
 fn check_tunnel_ports<A: Family>(
     config: &Config,
     Head { tuple, shape }: &Head<A>,
 ) -> Result<(), Counter> {
-    // An extension header could hide a VXLAN packet that a task has forged. IPsec's authentication
-    // header is exempt, because a masqueraded task cannot produce a valid one.
+    // IPv6 extension headers hide the UDP port, so a task could use one to slip a forged VXLAN
+    // packet past this check. IPsec's authentication header (AH) is exempt: it covers the source
+    // address, so it cannot be valid after a task's packet is masqueraded.
     let is_extended = A::IS_V6 && is_extension(tuple.protocol) && tuple.protocol != PROTOCOL_AH;
     if tuple.protocol != PROTOCOL_UDP && !is_extended || shape & shape::LATER != 0 {
         return Ok(());
@@ -225,8 +234,11 @@ fn check_tunnel_ports<A: Family>(
     reason.filter(|_| local::is_own(tuple.dst)).map_or(Ok(()), Err)
 }
 
-/// The egress program. With kernel encryption, it drops packets that the XFRM policies should have
-/// encrypted. It also records the host's flows whose source port is published.
+/// The egress program of a host interface.
+///
+/// With kernel encryption, it drops packets that the XFRM policies should have encrypted. It also
+/// records the host's own flows whose source port equals a published port, so that their replies go
+/// to the host and not to the service.
 #[inline(always)]
 pub fn to_link<const AT: usize>(ctx: &TcContext) -> Verdict {
     if host::is_marked(ctx) {

@@ -1,9 +1,12 @@
-//! The addresses at which published ports answer.
+//! Decides whether published ports answer at an address.
 //!
-//! The daemon lists the addresses that it has seen (`LOCAL_ADDRS`). But addresses can change while
-//! the daemon is stopped, so a route look-up decides: an address is local if no route forwards it.
-//! Broadcast and unroutable addresses would pass that test too. So an unlisted address is tested
-//! only if it lies in a range that is free of such addresses (`LOCAL_RANGES`).
+//! The daemon lists the host's addresses in `LOCAL_ADDRS`. But they can change while the daemon is
+//! stopped, so the BPF programs also use a route look-up: an address is the host's if no route
+//! forwards it.
+//!
+//! Broadcast and unroutable addresses would pass that test too. So the daemon lists the ranges
+//! without such addresses in `LOCAL_RANGES`. An address that is missing from `LOCAL_ADDRS` is
+//! tested only if it lies in one of those ranges.
 
 use aya_ebpf::{maps::lpm_trie::Key, programs::TcContext};
 use mesh_ebpf_abi::{ADDR_ANSWERS, Addr, Config};
@@ -38,11 +41,13 @@ pub fn answers<A: Family>(ctx: &TcContext, address: A) -> bool {
     ask::<A>(ctx, &mut [address; 2], 0) != 0
 }
 
-/// Whether published ports answer at the destination of an external client's packet. They never do
-/// if the host would forward the packet, even if the daemon still lists the address.
+/// Whether published ports answer at the destination of an external client's packet. If the host's
+/// routes would forward the packet, the address has moved to another host. The result is then
+/// false, even if `LOCAL_ADDRS` still lists the address.
 #[inline(always)]
 pub fn answers_client<A: Family>(ctx: &TcContext, config: &Config, src: A, dst: A) -> bool {
-    // The VTEP never moves to another host, so it needs no route look-up.
+    // `ask` uses a route look-up to check that the address has not moved to another host. This
+    // node's VTEP address never moves, so pass link 0, which skips the look-up.
     let link = if guard::is_vtep_any(config, dst) { 0 } else { ifindex(ctx) };
     ask::<A>(ctx, &mut [src, dst], link) != 0
 }
@@ -72,8 +77,9 @@ fn try_ask<A: Family>(ctx: &TcContext, &mut [src, dst]: &mut [A; 2], link: u32) 
     if result == FORWARDING_OFF
         && let Ok(config) = config()
     {
-        // The route look-up needs an input link with forwarding enabled, so use the uplink. It
-        // always forwards, because replies to tasks arrive there.
+        // The route look-up needs an input interface with forwarding enabled, so use the uplink.
+        // Forwarding is always enabled there, because the host must pass external hosts' replies on
+        // to tasks.
         result = fib::lookup(skb, config.uplink_ifindex, src, dst, 0).result;
     }
     u32::from(result == NOT_FORWARDED || (listed && result == FORWARDING_OFF))

@@ -89,8 +89,8 @@ macro_rules! step {
     };
 }
 
-/// The body of a program whose decision is made by the single function `$decide`. Evaluates to the
-/// tc action.
+/// Expands to the body of a tc program that calls `$decide` for the packet's address family and
+/// carries out its verdict. Evaluates to the tc action.
 macro_rules! decided_by {
     ($ctx:expr, $decide:expr) => {{
         step!(decide = $decide);
@@ -150,8 +150,9 @@ macro_rules! from_link {
 step!(underlay = tunnel::from_underlay);
 step!(deny = policy::deny::run);
 
-/// Claims scratch space, runs `steps` with it, and then tunnels the packet if their verdict asks
-/// for that. The steps are called one after another, so their stack frames do not add up.
+/// Runs `steps`, a program's logic, with scratch memory for the packet. Then sends the packet into
+/// the tunnel if the verdict asks for that. Tunnelling happens here, after `steps` has returned, so
+/// that the stack frames of the two do not add up.
 #[inline(always)]
 fn with_work(ctx: &TcContext, steps: impl FnOnce(*mut __sk_buff, &mut Work<V6>) -> i32) -> i32 {
     host::unmark(ctx);
@@ -168,8 +169,8 @@ fn with_work(ctx: &TcContext, steps: impl FnOnce(*mut __sk_buff, &mut Work<V6>) 
     }
 }
 
-/// Runs the follow-up steps that the verdict `code` asks for and that depend on the address family,
-/// such as fragment handling and routing.
+/// Does the follow-up work that the verdict `code` asks for: fragment handling, routing, or
+/// handling a network policy denial. Unlike tunnelling, this work depends on the address family.
 #[inline(always)]
 fn proceed<A: Family>(skb: *mut __sk_buff, work: &mut Work<A>, mut code: i32) -> i32 {
     if code == REPLAY {
@@ -186,7 +187,7 @@ fn proceed<A: Family>(skb: *mut __sk_buff, work: &mut Work<A>, mut code: i32) ->
     if code == encode(Err(policy::deny::DENIED)) { deny(skb, work) } else { code }
 }
 
-/// The step that sends a packet out of the cluster by the host's routes.
+/// Sends a packet to a client outside the cluster, using the host's routing table.
 #[inline(never)]
 fn route<A: Family>(skb: *mut __sk_buff, Work { ip, way, .. }: &mut Work<A>) -> i32 {
     encode(config().and_then(|config| route::to_client(&TcContext::new(skb), config, ip, way)))
@@ -206,8 +207,8 @@ fn encode(verdict: Verdict) -> i32 {
         Err(reason) => DROP + reason as i32,
     }
 }
-/// A drop is encoded as this value plus its `Counter`. Negative codes would collide with
-/// [`packet::PASS`].
+/// A drop verdict is encoded as this value plus the `Counter` of its reason. Negative numbers
+/// cannot be used for drops, because [`packet::PASS`] is negative.
 const DROP: i32 = 0x1000;
 
 /// Converts an encoded verdict to a tc action, and counts drops.
@@ -301,7 +302,7 @@ pub fn task_lo(ctx: TcContext) -> i32 {
     act(encode(task_lo::run(&ctx)))
 }
 
-/// Ingress of a task's own end of a veth, if it has a user-specified MAC.
+/// Runs on ingress of an interface inside a task, if that interface has a user-specified MAC.
 #[classifier]
 pub fn to_fixed_mac(ctx: TcContext) -> i32 {
     fixed_mac::inward(&ctx)

@@ -1,9 +1,11 @@
 //! The routing mesh: published ports, DNAT on the backend's node, and the return path.
 //!
-//! Forwarding between nodes does not decrement the TTL, because to the client the published port is
-//! on the node that it connected to. Neither direction can loop: a forward frame (MAC prefix `06`)
-//! is delivered, dropped or rebalanced once, and a return frame (MAC prefix `0a`) leaves the
-//! overlay.
+//! Forwarding between nodes does not decrement the TTL, because from the client's point of view the
+//! published port is on the node that it connected to.
+//!
+//! Packets still cannot loop. A client's packet travels in a forward frame (MAC prefix `06`), which
+//! is passed on to another backend at most once. A reply travels in a return frame (MAC prefix
+//! `0a`), and then leaves the overlay.
 
 use aya_ebpf::programs::TcContext;
 use mesh_ebpf_abi::{
@@ -168,8 +170,8 @@ pub fn ingress<A: Family, const FROM: u8>(
         return Err(Counter::DropNoSeal);
     }
     if FROM == FROM_HERE {
-        // The client's source address has been replaced by now, so an ICMP "too big" error could
-        // not reach it. Allow fragmentation instead.
+        // The client is on this node, and its source address has already been rewritten. An ICMP
+        // "too big" error could not reach it, so allow fragmentation instead.
         ip.shape &= !shape::DONT_FRAGMENT;
     }
     if let Some(verdict) = oversize(ctx, config, ip, mtu, sealed) {
@@ -183,7 +185,8 @@ pub fn ingress<A: Family, const FROM: u8>(
     way.forward(config, target.endpoint, config.node, endpoint, ip)
 }
 
-/// The details of a packet to a published port that flow tracking needs besides the key.
+/// Describes a packet to a published port. Flow tracking needs these fields in addition to the
+/// `FlowKey`.
 struct PortRequest {
     now: u64,
     /// TCP's flags.
@@ -218,11 +221,13 @@ impl PortRequest {
 
 /// Returns the backend of a known flow, or no backend if the flow must be balanced again.
 ///
-/// A flow is balanced again if its backend no longer exists or is the endpoint `gone`. It is also
-/// balanced again if the backend is unreachable (`EP_WITHDRAWN`) and has never replied.
+/// A flow is balanced again if its backend no longer exists. It is also balanced again if the
+/// backend is unreachable (`EP_WITHDRAWN`) and has never replied.
 ///
-/// `node` is the packet's ingress node. `RELAYED` means that this node replaces a backend that the
-/// ingress node chose. Replies from a remote replacement bypass this node.
+/// `node` is the ingress node, which received the packet from the client. `RELAYED` means that it
+/// chose the backend `gone`, which cannot take the flow, so this node picks a replacement. A flow
+/// to `gone` is then balanced again too. If the replacement is on another node, its replies bypass
+/// this node.
 #[inline(always)]
 fn follow<const RELAYED: bool>(
     request: &PortRequest,
@@ -338,8 +343,9 @@ fn deliver<A: Family>(
     target: &Target,
     endpoint: &Endpoint,
 ) -> Verdict {
-    // A client on the ingress node has that node's address as its source by now, so source and
-    // destination are equal. That node has already applied network policy to its packets.
+    // Apply network policy only to external clients. A client that runs on the ingress node was
+    // already checked there. Its source was rewritten to that node's address, so it is recognised
+    // by equal source and destination addresses.
     let is_outside = ip.tuple.src != ip.tuple.dst;
     translate::end(ctx, ip, End::Destination, A::of_endpoint(endpoint), target.port_be)?;
     translate::port(ctx, ip, End::Source, target.client_port_be)?;
@@ -350,15 +356,16 @@ fn deliver<A: Family>(
     to_peer(ctx, config, endpoint.ifindex)
 }
 
-/// Whether `vni` is the ingress network's VNI. The frame must also have arrived encrypted (`VIA`)
-/// exactly if that network is encrypted.
+/// Whether a frame with this VNI belongs to the ingress network. `VIA` says whether the frame
+/// arrived encrypted, which must match the network's encryption setting.
 #[inline(always)]
 const fn is_ingress<const VIA: u8>(config: &Config, vni: u32) -> bool {
     let ingress = if VIA == ENCRYPTED { config.sealed_ingress_vni } else { config.ingress_vni };
     vni == ingress && vni != 0
 }
 
-/// Handles a forward frame (MAC prefix `06`), from an ingress node to a local backend.
+/// Handles a client's packet that another node received at a published port, and tunnelled to a
+/// backend on this node as a forward frame (MAC prefix `06`).
 #[inline(always)]
 pub fn forwarded<A: Family, const VIA: u8>(
     ctx: &TcContext,
@@ -370,8 +377,9 @@ pub fn forwarded<A: Family, const VIA: u8>(
 ) -> Verdict {
     let sender = sender::<VIA>(frame)?;
     let src = Mac::from_words(frame.eth.src);
-    // The source MAC names the ingress node. It is usually also the `sender`, unless an
-    // intermediate node has passed the packet on because its own backend was gone or stopping.
+    // The source MAC names the ingress node, which received the packet from the client. That node
+    // is usually also the `sender`. They differ if another node passed the packet on because its
+    // own backend was gone or stopping.
     let node = src.id();
     let first = if sender == 0 { dst.kind() == mac::MESH_FORWARD } else { node == sender };
     if src.kind() != mac::MESH_RETURN || (!first && get!(NODES, &node).is_none()) {
@@ -399,10 +407,12 @@ pub fn forwarded<A: Family, const VIA: u8>(
         {
             endpoint
         }
-        // A packet is rebalanced only once, by the node that the ingress node chose.
+        // Another node has already moved this packet to a different backend. That may happen only
+        // once, so that packets cannot loop.
         _ if !first => return Err(Counter::DropMesh),
-        // Go through the VXLAN device, which clears the encapsulation flags. While they are set,
-        // the kernel refuses to encapsulate the packet again. Such packets are rare.
+        // The packet needs another backend, so it may have to be encapsulated again. The kernel
+        // refuses that while the packet's encapsulation flags are set. Pass it through the VXLAN
+        // device first, which clears them. Such packets are rare.
         _ if VIA == DIRECT => return Ok(PASS),
         here => match relay(ctx, config, ip, way, src, id) {
             Some(verdict) => return verdict,
@@ -425,8 +435,8 @@ pub fn forwarded<A: Family, const VIA: u8>(
     if let Some(entry) = flows::find(key, request.now) {
         target = Target::of(entry.value());
         if target.endpoint != id {
-            // The flow entry names a different backend than the frame does. The ingress node's
-            // choice wins, so replace the entry.
+            // The flow entry names a different backend than the frame does. The node that received
+            // the client's packet chooses the backend, so follow the frame and replace the entry.
             entry.forget(key);
             target.endpoint = 0;
         } else {
@@ -467,9 +477,11 @@ fn keeps<A: Family>(config: &Config, ip: &mut Ip<A>, node: u64, id: u64) -> bool
     )
 }
 
-/// Rebalances a packet whose backend is gone or about to stop. This node's balancing table picks
-/// another backend, and the choice is stored as a flow, because the table may change during the
-/// flow's life. Returns `None` if there is no other backend.
+/// Picks another backend for a packet whose backend is gone or about to stop. Returns `None` if
+/// there is no other.
+///
+/// The choice comes from this node's balancing table. It is saved in a flow entry, so that later
+/// packets reach the same backend even if that table changes.
 #[inline(always)]
 fn relay<A: Family>(
     ctx: &TcContext,
@@ -485,10 +497,10 @@ fn relay<A: Family>(
     let (request, key) = PortRequest::of(config, ip, ingress.id());
     let mut target = follow::<true>(&request, key, ingress.id(), gone);
     if target.endpoint == 0 {
-        // An IPv6 packet may have been addressed to a removed task's externally routed address
-        // instead of to a published port. In that case the ingress node has not checked at which
-        // addresses the port answers. So accept only a port that is published on all IPv6
-        // addresses.
+        // An IPv6 packet can also get here because it was sent straight to the address of a task
+        // that has since been removed. The ingress node then did not treat it as traffic to a
+        // published port, and did not check on which addresses that port is published. So accept
+        // only a port that is published on all IPv6 addresses.
         let published = get!(PUBLISHED, &request.port).filter(|it| {
             !A::IS_V6 || it.flags & (PUBLISHED_IPV6 | PUBLISHED_BOUND6) == PUBLISHED_IPV6
         })?;
@@ -502,9 +514,11 @@ fn relay<A: Family>(
     Some(way.forward(config, target.endpoint, ingress.id(), endpoint, ip))
 }
 
-/// Handles a return frame (MAC prefix `0a`), from a backend's node to this ingress node. GSO
-/// packets come through the VXLAN device, which clears their encapsulation flags so that they can
-/// be forwarded. ICMP errors are rare, and also come through the device.
+/// Handles a backend's reply to a client of this node's published port. The backend's node tunnels
+/// the reply here as a return frame (MAC prefix `0a`).
+///
+/// GSO packets first pass through the VXLAN device, which clears their encapsulation flags so that
+/// they can be forwarded. ICMP errors are rare, and take the same detour.
 #[inline(always)]
 pub fn returned<A: Family, const VIA: u8>(
     ctx: &TcContext,
@@ -558,8 +572,8 @@ pub fn returned<A: Family, const VIA: u8>(
     leave(ctx, config, ip)
 }
 
-/// Checks that a reply from a backend's node has one of this node's addresses and published ports
-/// as its source.
+/// Checks the source of a reply that a backend's node has tunnelled to this node. The address must
+/// belong to this node, and the port must be a published port.
 #[inline(always)]
 fn check_source<A: Family>(
     ctx: &TcContext,

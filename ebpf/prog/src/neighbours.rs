@@ -34,9 +34,11 @@ fn resolve<A: Address>(port: &Port, wanted: A) -> Option<Mac> {
     })
 }
 
-/// Sets a frame's destination MAC from its destination IP address. Returns that MAC, or 0 on
-/// failure. A local network reuses a freed address at once, so the sender may have cached the
-/// former owner's MAC.
+/// Rewrites a frame's destination MAC to match the current owner of its destination IP address.
+/// Returns the new MAC, or 0 on failure.
+///
+/// Local networks need this because they reuse a freed address at once, so the sender may have
+/// cached the former owner's MAC.
 #[inline(never)]
 pub fn readdress<A: Family>(ctx: &TcContext, port: &Port, ip: &Ip<A>) -> u64 {
     let Some(mac) = resolve(port, ip.tuple.dst) else { return 0 };
@@ -84,7 +86,8 @@ pub fn is_discovery(ctx: &TcContext) -> bool {
     }
 }
 
-/// Handles a packet for which [`is_discovery`] is true. Returns an encoded verdict.
+/// Answers or drops a task's IPv6 neighbour discovery packet (see [`is_discovery`]). Returns the
+/// verdict, packed into an `i32` by `encode`.
 #[inline(never)]
 pub fn answer_discovery(ctx: &TcContext, port: &Port) -> i32 {
     encode(try_answer(ctx, port))
@@ -116,8 +119,8 @@ fn try_answer(ctx: &TcContext, port: &Port) -> Verdict {
     if own == V6::NONE {
         return Err(Counter::DropIpv6);
     }
-    // Linux sends its reachability probes from the link-local address, so that address is exempt
-    // from the spoofing check.
+    // When a task's kernel re-checks a cached neighbour, it sends the solicitation from its
+    // link-local address. So link-local sources are exempt from the spoofing check.
     if !asker.is_link_local() {
         guard::source_addr_any(port, asker)?;
     }

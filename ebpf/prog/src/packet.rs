@@ -18,7 +18,8 @@ use mesh_ebpf_core::{
     },
 };
 
-/// A program's decision: a tc action, its next step, or a drop reason.
+/// A BPF program's decision about a packet. `Ok` holds a tc action, or a code such as [`TUNNEL`]
+/// that asks for further processing. `Err` drops the packet, and names the counter to increment.
 pub type Verdict = Result<i32, Counter>;
 
 /// Passes the packet to the link's other programs and filters, and then to the stack. `TCX_NEXT`
@@ -32,18 +33,23 @@ pub const REDIRECT: i32 = TC_ACT_REDIRECT as i32;
 /// [`Way`](crate::encap::Way) describes. Encapsulation then has a single call site, so it costs
 /// stack and verifier work only once.
 pub const TUNNEL: i32 = 0x100;
-/// The next step sends the packet out of the cluster by the host's routes.
+/// A verdict that asks the program's next step to send the packet out of the cluster, using the
+/// host's routes.
 pub const ROUTE: i32 = 0x101;
-/// The packet may be ESP, so the program's last step tries to [decrypt it in BPF](crate::esp).
+/// A verdict for a packet that may be ESP. It asks the program's last step to try to [decrypt the
+/// packet in BPF](crate::esp).
 pub const DECRYPT: i32 = 0x102;
-/// The packet is a fragment that must [follow](crate::fragments) the first one of its datagram.
+/// A verdict for a later fragment of a datagram. Such a fragment has no ports, so it must be
+/// [forwarded like the first fragment](crate::fragments).
 pub const FOLLOW: i32 = 0x103;
-/// The packet is a placeholder. The next step overwrites it with a fragment that was stored to wait
-/// for its datagram's first fragment.
+/// A verdict for a placeholder packet. It asks the program's next step to overwrite the packet with
+/// a stored fragment, which arrived before the first fragment of its datagram.
 pub const REPLAY: i32 = 0x104;
-/// The next step [fragments](crate::split) a packet of an unencrypted tunnel over IPv6.
+/// A verdict that asks the program's next step to [fragment](crate::split) the packet, for an
+/// unencrypted tunnel over IPv6.
 pub const SPLIT: i32 = 0x105;
-/// The next step sends the next fragment of a packet that [`SPLIT`] has begun to fragment.
+/// A verdict that asks the program's next step to send one more fragment of a packet that [`SPLIT`]
+/// has begun to fragment.
 pub const REMAINDER: i32 = 0x106;
 
 /// The offset of the IP header on a link without Ethernet headers.
@@ -56,7 +62,8 @@ pub const L4: usize = L3 + Ipv4Header::LEN;
 pub const L4_V6: usize = L3 + Ipv6Header::LEN;
 
 pub const PACKET_HOST: u32 = 0;
-/// `BPF_F_INGRESS`: as if the link had received the packet.
+/// `BPF_F_INGRESS`: makes a redirect helper deliver the packet as if the target interface had
+/// received it.
 pub const INGRESS: u64 = 1;
 
 /// Returns `value`, but hides it from the optimiser.
@@ -80,8 +87,8 @@ pub fn zero() -> u64 {
 /// merge all branches that produced the value.
 #[inline(always)]
 pub fn settle<T>(value: &mut T) {
-    // SAFETY: only moves a register to itself. The compiler must assume that the statement reads
-    // and writes `value`.
+    // SAFETY: the instruction only moves a register to itself. That register points to `value`, so
+    // the compiler must assume that `value` is read and written.
     unsafe { asm!("{0} = {0}", inout(reg) &raw mut *value => _, options(nostack)) };
 }
 
@@ -238,7 +245,8 @@ pub const LOOPBACK: u32 = 1;
 #[inline(always)]
 pub fn to_peer(ctx: &TcContext, config: &Config, to: u32) -> Verdict {
     if ifindex(ctx) == LOOPBACK {
-        // The host's packets are at an egress hook, where `bpf_redirect_peer` is not available.
+        // The host itself sent this packet, so the program is running at the egress hook of `lo`,
+        // where `bpf_redirect_peer` is not available.
         if exceeds_mtu(skb(ctx), to) == 0 {
             // The mark tells `to_task` that network policy has already been applied.
             crate::host::mark(ctx);
@@ -287,14 +295,16 @@ pub fn to_ingress(ifindex: u32) -> Verdict {
 }
 
 /// Queues a copy of the frame at the ingress of this node's VXLAN device, with the destination MAC
-/// `dst`. A BPF program can redirect only one packet per run, so the copy triggers another run to
-/// send the next packet.
+/// `dst`.
+///
+/// This is how one packet becomes several. A BPF program can redirect only one packet each time it
+/// runs, so the copy triggers another run, which sends the next packet.
 #[inline(always)]
 pub fn send_to_self(ctx: &TcContext, config: &Config, dst: Mac) -> Option<()> {
     let before: [u16; 3] = read(ctx, 0)?;
     write(ctx, 0, dst.words()).ok()?;
-    // SAFETY: takes the context and plain numbers. The copy waits in the CPU's backlog, so no
-    // program runs inside this one.
+    // SAFETY: the helper takes only the context and integers. The cloned packet is queued in the
+    // CPU's backlog, so this call does not re-enter any BPF program.
     let result = unsafe { bpf::bpf_clone_redirect(skb(ctx), config.vxlan_ifindex, INGRESS) };
     write(ctx, 0, before).ok().filter(|()| result == 0)
 }

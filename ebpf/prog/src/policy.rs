@@ -31,8 +31,10 @@ use crate::{
 const AUDIT: u32 = policy::AUDIT as u32;
 const _: () = assert!(INBOUND == policy::INBOUND as u32 && OUTBOUND == policy::OUTBOUND as u32);
 
-/// The per-packet state that the filter's steps share. It lives in a map, whose contents the
-/// verifier does not track, so the verifier walks each step only once.
+/// The per-packet state that the steps of the network policy filter share.
+///
+/// It lives in a map, because the verifier does not track a map's contents. The verifier therefore
+/// walks each step once, instead of once for each possible state.
 #[repr(C)]
 pub struct Check {
     query: Query,
@@ -157,9 +159,9 @@ fn decide<A: Family>(ip: &mut Ip<A>) {
     check.violation = rules::violation(query);
 }
 
-/// Applies both the client's and the backend's rules when a client connects to a published port of
-/// its own node. The backend's node cannot apply the backend's rules, because it sees this node's
-/// address instead of the client's.
+/// Applies both the client's and the backend's network policy when a client connects to a published
+/// port on its own node. The backend's node cannot do its own check, because the packet arrives
+/// there with this node's address instead of the client's.
 #[inline(always)]
 fn decide_at_own_port<A: Family>(ctx: &TcContext, ip: &mut Ip<A>) {
     let Ip { check, observed, .. } = ip;
@@ -184,8 +186,8 @@ fn decide_at_own_port<A: Family>(ctx: &TcContext, ip: &mut Ip<A>) {
         return;
     }
 
-    // In audit mode the rules of both ends can be violated, so count the backend's violation before
-    // the client's overwrites it.
+    // In audit mode, a packet that violates the backend's rules still gets here. Count that
+    // violation now, because the check of the client's rules overwrites `check.violation`.
     count_violation(ctx, ip);
     let Ip { check, observed, .. } = ip;
     check.violation = 0;

@@ -17,8 +17,8 @@ use crate::{
     packet::{L3, L3_DEVICE, Outer, PASS, Verdict, header, ifindex, to_link},
 };
 
-/// Reflects a probe to its sender, through the link and the neighbour that it arrived from. `AT` is
-/// the offset of the IP header.
+/// Answers an unencrypted probe over IPv4. The reply leaves through the interface and the next hop
+/// that the request came from. `AT` is the offset of the IP header.
 #[inline(always)]
 pub fn reflect<const AT: usize>(ctx: &TcContext, config: &Config) -> Verdict {
     let mut reason = Counter::DropProbe;
@@ -40,18 +40,20 @@ pub fn reflect_v6<const AT: usize>(ctx: &TcContext, config: &Config) -> Verdict 
     to_link(ifindex(ctx))
 }
 
-/// The length of a probe's headers on the encrypted link.
+/// The length of an encrypted probe's headers after decryption.
 const ENCRYPTED_HEADERS: usize = EthHeader::LEN + ProbeHeader::LEN;
 
-/// Like [`reflect`], for a frame from the encrypted link. `vni` and `node` are as in
-/// [`crate::tunnel::Frame`]. On a TAP, the probe's VNI and sender were already checked during
-/// decryption. Replies pass on to the daemon, which reads them from the link.
+/// Answers a probe request that arrived encrypted. A reply to one of this node's own probes is
+/// passed on to the daemon instead.
+///
+/// `vni` is the frame's VNI, and `node` is its sender. `node` is 0 for a frame from the packet
+/// process's TAP, whose VNI and sender were already checked during decryption.
 #[inline(always)]
 pub fn reflect_encrypted(ctx: &TcContext, config: &Config, vni: u32, node: u64) -> Verdict {
     let vni = if node == 0 { probe::VNI } else { vni };
     let start = header::<[u8; ENCRYPTED_HEADERS]>(ctx, 0).ok_or(Counter::DropProbe)?.cast::<u8>();
-    // SAFETY: both end within the bytes that were just checked, and do not overlap; see
-    // `packet::read` about alignment.
+    // SAFETY: the two headers lie within the bytes that were just bounds-checked, and do not
+    // overlap; see `packet::read` about alignment.
     let (eth, head) = unsafe {
         (&mut *start.cast::<EthHeader>(), &mut *start.add(EthHeader::LEN).cast::<ProbeHeader>())
     };
@@ -65,7 +67,8 @@ pub fn reflect_encrypted(ctx: &TcContext, config: &Config, vni: u32, node: u64) 
     to_link(ifindex(ctx))
 }
 
-/// Turns a request into its reply. Returns 0 if it is invalid. This is not inlined, to save stack.
+/// Rewrites a probe request into its reply, in place. If the request is invalid, sets `reason` and
+/// returns 0. This function is not inlined, to save BPF stack space.
 #[inline(never)]
 fn turn<const AT: usize>(ctx: &TcContext, own: u64, reason: &mut Counter) -> u32 {
     match answer::<AT>(ctx, own) {
@@ -81,8 +84,8 @@ fn turn<const AT: usize>(ctx: &TcContext, own: u64, reason: &mut Counter) -> u32
 fn answer<const AT: usize>(ctx: &TcContext, own: u64) -> Result<(), Counter> {
     let start =
         header::<[u8; probe::HEADERS - L3]>(ctx, AT).ok_or(Counter::DropProbe)?.cast::<u8>();
-    // SAFETY: all four end within the bytes that were just checked, and none overlaps another; see
-    // `packet::read` about alignment.
+    // SAFETY: all four headers end within the bytes that were just checked, and none overlaps
+    // another; see `packet::read` about alignment.
     let (outer, vxlan, inner, head) = unsafe {
         (
             &mut *start.cast::<Outer>(),
@@ -161,8 +164,8 @@ fn turn_ethernet<const AT: usize>(ctx: &TcContext) -> Result<(), Counter> {
 /// The offset of the checksum within UDP's header.
 const CHECKSUM: usize = UdpHeader::LEN - 2;
 
-/// Updates the UDP checksum at `offset` for the change from request to reply. This needs a helper,
-/// because only the kernel knows whether the checksum is offloaded.
+/// Updates the UDP checksum at `offset` after a probe's kind was changed from request to reply.
+/// This needs a BPF helper, because only the kernel knows whether the checksum is offloaded.
 #[inline(always)]
 fn sum_reply(ctx: &TcContext, offset: usize) -> Result<(), Counter> {
     let words = |kind| u64::from(u16::from_ne_bytes([probe::VERSION, kind]));

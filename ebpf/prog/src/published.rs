@@ -31,9 +31,11 @@ pub fn port<A: Address>(protocol: u8, port_be: u16) -> Option<&'static Published
     reserved::<A>(protocol, port_be).filter(|found| found.flags & PUBLISHED_IDLE == 0)
 }
 
-/// Returns the entry of a packet's destination port, unless the port is restricted to other
-/// addresses or links. `link` is the link that a client came in by, or 0 for this host and its
-/// tasks. The caller must still check that the address is local.
+/// Looks up the published port that a packet is addressed to. Returns `None` if the port is
+/// restricted to other addresses or interfaces.
+///
+/// `link` is the index of the interface on which the packet arrived, or 0 if this host or one of
+/// its tasks sent it. The caller must still check that the destination address is local.
 #[inline(always)]
 pub fn called<A: Address>(tuple: &Tuple<A>, link: u32) -> Option<&'static Published> {
     let found = port::<A>(tuple.protocol, tuple.dport_be)?;
@@ -47,8 +49,8 @@ pub fn is_bound<A: Address>(published: &Published) -> bool {
     published.flags & if A::IS_V6 { PUBLISHED_BOUND6 } else { PUBLISHED_BOUND4 } != 0
 }
 
-/// Whether a port that is restricted to certain addresses answers at `address`, for a client that
-/// arrives by `link`.
+/// Whether a published port with an address restriction answers at `address`. `link` is the index
+/// of the interface on which the packet arrived, or 0 for a client on this host.
 #[inline(always)]
 pub fn is_bound_to<A: Address>(port: PublishedKey, address: A, link: u32) -> bool {
     get!(BINDINGS, &BindingKey { addr: address.wide(), port })

@@ -45,8 +45,8 @@ fn quoted<A: Family>(ctx: &TcContext, offset: usize) -> Option<Tuple<A>> {
 /// The changes that translate an ICMP error. A checksum in the quoted transport header is left as
 /// it is, because hosts do not check it.
 pub struct Change<A> {
-    /// Whether the service is the error's source or its destination. In the quoted packet it is the
-    /// opposite end.
+    /// Which address in the ICMP error's own IP header belongs to the service: the source or the
+    /// destination. The quoted packet travelled the other way, so there it is the other address.
     pub end: End,
     /// The address to write at the service's end.
     pub addr: A,

@@ -28,8 +28,9 @@ pub enum Refusal {
     NoRoute = 2,
 }
 
-/// The verdict on a packet that is too big for a tunnel with this MTU. `None` if the packet fits,
-/// or if it is to be sent anyway in a fragmented outer packet.
+/// Checks a packet against a tunnel's MTU. A packet that is too big is dropped or answered with an
+/// ICMP error. Returns `None` if the caller should send the packet, because it fits or because the
+/// outer packet may be fragmented.
 #[inline(always)]
 pub fn oversize<A: Family>(
     ctx: &TcContext,
@@ -41,13 +42,15 @@ pub fn oversize<A: Family>(
     if encap::fits(ctx, ip.headers, mtu) {
         return None;
     }
-    // Two kinds of packet must be fragmented instead of answered with "too big". One is IPv6 within
-    // the minimum MTU, because its sender will not go any lower. The other is any packet from `lo`,
-    // where an error would lower the MTU for all of the host's traffic to itself.
+    // Two kinds of packet must be sent in fragments instead of being answered with "too big". One
+    // is an IPv6 packet of at most 1280 bytes, because IPv6 senders accept no lower MTU. The other
+    // is any packet from `lo`, where the error would lower the MTU for all of the host's traffic to
+    // itself.
     let must_carry =
         ifindex(ctx) == LOOPBACK || A::IS_V6 && encap::fits(ctx, ip.headers, icmp6::MTU_MIN);
-    // Fragmenting is impossible with kernel encryption on an IPv6 underlay. That uses a VXLAN
-    // device, whose packets Linux does not fragment over IPv6.
+    // The outer packet cannot be fragmented if the kernel (XFRM) encrypts and the underlay is IPv6.
+    // Packets then go through a VXLAN device, and Linux does not fragment that device's IPv6
+    // packets.
     let can_carry =
         !(encrypted && config.flags & CONFIG_ENCRYPTED_DEVICE != 0 && guard::is_over_v6(config));
     if can_carry && (must_carry || !ip.is(shape::DONT_FRAGMENT)) {
@@ -101,9 +104,11 @@ fn try_write_error<A: Family>(ctx: &TcContext, refusal: u32, mtu: u32) -> u32 {
     u32::from(A::write_error(ctx, refusal, mtu as u16).and_then(|()| turn_ethernet(ctx)).is_some())
 }
 
-/// Refuses a packet so that its sender tries another address at once, and counts it as `reason`.
-/// The caller sends the answer. TCP gets a reset, because Linux ignores an ICMP error that arrives
-/// while `connect` still runs.
+/// Rewrites a packet into a refusal, so that its sender fails at once and can try another address.
+/// Increments the counter `reason`. The caller must send the refusal.
+///
+/// TCP gets a reset, because Linux ignores an ICMP error that arrives while `connect` still runs.
+/// Other protocols get an ICMP error.
 #[inline(always)]
 pub fn at_once<A: Family>(
     ctx: &TcContext,
@@ -127,7 +132,8 @@ pub fn at_once<A: Family>(
     Ok(())
 }
 
-/// Turns a segment into the reset that answers it, and counts it as `reason`. The caller sends it.
+/// Rewrites a TCP segment into the reset that answers it, and increments the counter `reason`. The
+/// caller must send the reset.
 #[inline(always)]
 pub fn reset<A: Family>(ctx: &TcContext, ip: &mut Ip<A>, reason: Counter) -> Result<(), Counter> {
     // The reset is written at a fixed offset, so the packet must have no fragment header.
@@ -162,9 +168,9 @@ fn write_reset<A: Family>(ctx: &TcContext, ip: &Ip<A>) -> Option<()> {
     *tcp = if tcp.flags & TCP_ACK != 0 { reset::tcp_header(tcp) } else { reset::refusal(tcp) };
     let (pseudo, own) = reset::sums_between(ip.tuple.src, ip.tuple.dst, tcp);
     turn_ethernet(ctx)?;
-    // The reset inherits checksum offload from the segment, and only the kernel knows whether it is
-    // on. So add the sums separately: the kernel always adds `pseudo`, but adds `own` only to a
-    // checksum that is not offloaded.
+    // The reset reuses the original segment's buffer, so checksum offload may be on, and only the
+    // kernel knows. Pass the two sums separately. The kernel always adds the pseudo-header's sum
+    // (`pseudo`), but adds the TCP header's sum (`own`) only if the checksum is not offloaded.
     let at = at + TCP_CHECKSUM;
     ctx.l4_csum_replace(at, 0, pseudo.into(), u64::from(BPF_F_PSEUDO_HDR) | 2).ok()?;
     ctx.l4_csum_replace(at, 0, own.into(), 2).ok()

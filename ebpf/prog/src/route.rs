@@ -20,11 +20,11 @@ const LOW_MTU: u32 = 1 << 31;
 /// has no route to the destination.
 const UNROUTABLE: u32 = LOW_MTU;
 
-/// Sends a packet to its client.
+/// Sends a task's packet to a client outside the cluster, using the host's routes.
 ///
-/// A packet that is too big for the route, such as a route through a VPN, is turned into an ICMP
-/// error with the MTU and sent back to its task. That task then fragments its next packets, which a
-/// BPF program cannot do.
+/// The packet may exceed the route's MTU, as with a route through a VPN, and a BPF program cannot
+/// fragment it. So it is turned into an ICMP error with that MTU and sent back to the task, which
+/// then fragments its next packets itself.
 #[inline(always)]
 pub fn to_client<A: Family>(
     ctx: &TcContext,
@@ -38,9 +38,9 @@ pub fn to_client<A: Family>(
         BY_FRAGMENTS => 0,
         payload => payload.saturating_add(ip.headers.into()),
     };
-    // The route look-up pretends that the packet came from the uplink, because the kernel requires
-    // an input link with forwarding enabled. The uplink has it enabled, since replies to tasks
-    // arrive there.
+    // The route look-up needs an input interface with forwarding enabled, so `link_to` pretends
+    // that the packet came from the uplink. Forwarding is always enabled there, because the host
+    // must pass external hosts' replies on to tasks.
     let link = link_to(skb(ctx), config, ip, len);
     if link & LOW_MTU == 0 {
         host::mark(ctx);
@@ -58,9 +58,9 @@ pub fn to_client<A: Family>(
         return routed::deliver(ctx, config, ip, way, id);
     }
     let verdict = errors::from_client::<A, L3>(ctx, config, ip, way);
-    // If the ICMP error must go to another node, let the VXLAN device encapsulate it. The packet
-    // came out of a tunnel, so it may still have encapsulation flags, which only that device
-    // clears.
+    // If the ICMP error must go to another node, let the VXLAN device encapsulate it instead of
+    // this program. The error reuses the buffer of a packet that came out of a tunnel. That buffer
+    // may still have the kernel's encapsulation flags, which only the device clears.
     way.by_device = 1;
     verdict.unwrap_or(Err(Counter::DropTooBig))
 }

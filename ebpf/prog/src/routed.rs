@@ -1,8 +1,9 @@
 //! Routed networks, whose tasks use their own IPv6 addresses outside the cluster.
 //!
-//! Such an address also belongs to the task's default-route interface `gw0`, which is on the
-//! ingress network. So any node can deliver a packet for the address as the routing mesh would, but
-//! without flows or translation.
+//! A task's routed address is also assigned to its default-route interface `gw0`, which is on the
+//! ingress network. All nodes are on that network, so any of them can forward an external packet to
+//! the task, as it does for a published port. Unlike a published port, this needs no connection
+//! tracking or NAT.
 
 use aya_ebpf::programs::TcContext;
 use mesh_ebpf_abi::{
@@ -42,9 +43,11 @@ pub fn is_of<A: Family>(config: &Config, endpoint: &Endpoint, address: A) -> boo
     A::IS_V6 && A::of_endpoint(endpoint) == address && !guard::is_gateway_peer_any(config, address)
 }
 
-/// Checks the addresses and decrements the hop limit, as a router must, when a packet enters or
-/// leaves the cluster. Otherwise a task could send neighbour discovery to the node's link, or a
-/// host on that link could send it to a task.
+/// Acts as a router for an IPv6 packet that enters or leaves the cluster: drops unroutable
+/// addresses, such as link-local ones, and decrements the hop limit.
+///
+/// Neighbour discovery is accepted only with a hop limit of 255. The decrement therefore keeps
+/// tasks and the hosts on the node's LAN from sending it to each other.
 #[inline(always)]
 pub fn pass_hop(ctx: &TcContext) -> Result<(), Counter> {
     let ip = ipv6::ip_header(ctx, L3).ok_or(Counter::DropMalformed)?;
@@ -52,9 +55,10 @@ pub fn pass_hop(ctx: &TcContext) -> Result<(), Counter> {
     if is_local(ip.src) || is_local(ip.dst) {
         return Err(Counter::DropIpv6);
     }
-    // Drop a packet whose source equals its destination. If its task has just gone, it may be
-    // passed to a backend of a published port. That code takes equal addresses to mean a local
-    // client, and skips network policy: see `mesh::ingress`.
+    // Drop a packet whose source equals its destination, because it could bypass network policy. If
+    // the destination task has just gone, the packet may be handled as traffic for a published
+    // port. There, equal addresses mark a local client that has already passed the policy (see
+    // `mesh::ingress`).
     if { ip.src } == { ip.dst } {
         return Err(Counter::DropSourceAddr);
     }
@@ -62,8 +66,9 @@ pub fn pass_hop(ctx: &TcContext) -> Result<(), Counter> {
         return Err(Counter::DropTtl);
     }
     ip.hop_limit -= 1;
-    // Subtract the decrement from the kernel's packet checksum. The hop limit is the second byte of
-    // its 16-bit word.
+    // For some NICs the kernel keeps a sum of the packet's bytes (`CHECKSUM_COMPLETE`), which must
+    // reflect the lower hop limit. That field is the second byte of a 16-bit word, so subtract `[0,
+    // 1]`.
     ipv6::add_to_sum(ctx, !u16::from_ne_bytes([0, 1]));
     Ok(())
 }

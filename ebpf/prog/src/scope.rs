@@ -22,8 +22,9 @@ pub fn apply<'a>(config: &Config, key: &'a mut FlowKey, node: u64) -> &'a mut Fl
     key
 }
 
-/// Returns the value for the key's `vni` field. It encodes the ingress node if that is needed to
-/// tell this flow from another. This is a [global](crate::global) function.
+/// Returns the value for the flow key's `vni` field. If flows with the same tuple enter the cluster
+/// at different nodes, the value encodes this flow's ingress node, `node`, to keep them apart. This
+/// is a [global](crate::global) BPF function.
 #[inline(never)]
 #[unsafe(no_mangle)]
 extern "C" fn flow_scope(key: *mut FlowKey, node: u64) -> u32 {

@@ -38,8 +38,9 @@ pub fn claim<T>(map: &PerCpuArray<Slots<T>>) -> Option<Claim<T>> {
     take::<T, false>(map)
 }
 
-/// Like [`claim`], but two programs never share a slot, however they are preempted. The cipher
-/// needs that, because with a shared slot one program could send the other's clear text.
+/// Like [`claim`], but takes the slot atomically, so that preemption can never make two BPF
+/// programs share it. Encryption needs this guarantee: with a shared slot, one program could send
+/// the other's clear text.
 #[inline(always)]
 pub fn claim_atomically<T>(map: &PerCpuArray<Slots<T>>) -> Option<Claim<T>> {
     const { assert!(align_of::<T>() >= align_of::<u32>()) };

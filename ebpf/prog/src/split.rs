@@ -1,9 +1,9 @@
-//! Fragments the packets of an unencrypted tunnel over IPv6, which the kernel's VXLAN device
-//! refuses to do.
+//! Fragments the packets of an unencrypted tunnel over IPv6, because the kernel's VXLAN device
+//! refuses to.
 //!
-//! A BPF program sends the first fragment itself, and a copy of the whole packet to its own node.
-//! The program on the VXLAN device removes the bytes already sent from that copy, and repeats both
-//! steps.
+//! Each run of a BPF program sends one fragment, and loops a copy of the packet back to this node's
+//! VXLAN device. The program on that device strips the bytes that were already sent. It then sends
+//! the next fragment in the same way, until nothing is left.
 
 use aya_ebpf::{
     bindings::{
@@ -43,8 +43,8 @@ const PAYLOAD: usize = L4_V6 + FragmentHeader::LEN;
 const CHUNK: usize = icmp6::MTU_MIN as usize - V6::HEADER - FragmentHeader::LEN;
 /// How many bytes each `bpf_csum_diff` call sums when an offloaded checksum is computed.
 const BLOCK: usize = 256;
-/// The most blocks that are summed to finish an offloaded checksum. This is enough for a jumbo
-/// frame.
+/// The largest packet whose checksum this code can compute, in units of `BLOCK` bytes. It is enough
+/// for a jumbo frame.
 const BLOCKS: usize = 36;
 
 /// Encapsulates an oversized frame, and sends the first fragment of the result. Returns an encoded
@@ -94,7 +94,8 @@ fn finish_checksum(skb: *mut __sk_buff) -> u32 {
     u32::from(offload::is_pending(skb) == 0 || finish().is_some())
 }
 
-/// Does [`offload::cancel`], and restores the bytes that it overwrites. Returns 0 on failure.
+/// Cancels the packet's checksum offload. [`offload::cancel`] destroys the start of the IP packet,
+/// so this saves those bytes and restores them. Returns 0 on failure.
 #[inline(never)]
 fn cancel(skb: *mut __sk_buff, past: u32) -> u32 {
     let ctx = TcContext::new(skb);
@@ -136,7 +137,7 @@ fn finished(skb: *mut __sk_buff, start: u32) -> u32 {
 }
 
 /// Adds the outer headers, including an IPv6 fragment header, but does not split the packet yet.
-/// Returns 0, or an encoded drop.
+/// Returns 0 on success, or a drop reason packed by `encode`.
 #[inline(never)]
 fn wrap(skb: *mut __sk_buff, way: &Way) -> i32 {
     let ctx = &TcContext::new(skb);
@@ -179,7 +180,8 @@ fn advance(skb: *mut __sk_buff) -> u32 {
     u32::from(advance().is_some())
 }
 
-/// Sends as much of the payload as fits, and queues the rest. Returns an encoded verdict.
+/// Sends one fragment. If more payload remains, it also loops a copy of the packet back to this
+/// node, where `resume` continues. Returns a verdict packed by `encode`.
 #[inline(never)]
 fn send(skb: *mut __sk_buff) -> i32 {
     encode(config().and_then(|config| send_fragment(&TcContext::new(skb), config)))

@@ -36,8 +36,8 @@ pub fn run<A: Family>(ctx: &TcContext, Work { ip, .. }: &mut Work<A>) -> Verdict
         return Ok(PASS);
     }
     ip.parse(ctx, L3)?;
-    // Fragments after the first pass unchecked. The host created them itself, and the task cannot
-    // use them without the first fragment, which is checked.
+    // Apply network policy only to whole packets and first fragments. Later fragments are safe to
+    // pass: the host's stack created them, and the task cannot use them without the first fragment.
     if !ip.is(shape::LATER) {
         let forwarded = if arrived_by(ctx) == 0 { 0 } else { peer::IS_FORWARDED };
         interface::routed_by_host(ctx, ip, port, peer::HOST | forwarded)?;

@@ -1,11 +1,12 @@
-//! `meshctl trace`: records what the programs do with the packets that match a filter.
+//! `meshctl trace`: records what the BPF programs do with the packets that match a filter.
 //!
-//! The daemon loads a second copy of the object with [`TRACING`] set, and attaches its programs
-//! instead of the usual ones for as long as a trace lasts. In the usual copy the verifier knows
-//! that the variable is 0, and removes all of this.
+//! For a trace, the daemon loads a second copy of the BPF object with [`TRACING`] set, and attaches
+//! its programs instead of the usual ones. In the usual copy the verifier knows that the variable
+//! is 0, and removes the tracing code.
 //!
-//! Tracing runs before and after a program's logic, never inside it, so no call chain gets deeper.
-//! The decision is inferred from the packet, the action and this CPU's counters.
+//! The tracing code runs before and after a program's logic, never inside it, so no call chain gets
+//! deeper. What the program did is inferred from its tc action, and from the changes to the packet
+//! and to this CPU's counters.
 
 use aya_ebpf::{
     Global,
@@ -28,12 +29,13 @@ pub static TRACING: Global<u64> = Global::new(0);
 
 #[map]
 static TRACE_FILTER: Array<Filter> = Array::with_max_entries(1, 0);
-/// The capacity of 1 is a placeholder, which the loader raises when it loads the BPF programs for a
-/// trace.
+/// The queue of trace events for the daemon to read. Its capacity of 1 is a placeholder, which the
+/// daemon raises when it loads the BPF programs for a trace.
 #[map]
 static TRACE_EVENTS: Queue<Event> = Queue::with_max_entries(1, 0);
-/// This CPU's current event for each hook (`AT_*`). Hooks can nest: a program that sends a copy of
-/// its packet runs the programs of the outgoing link before it returns.
+/// The trace event that this CPU is building, for each hook (`AT_*`). Each hook needs its own entry
+/// because hooks can nest: when a program sends a copy of its packet, the outgoing interface's
+/// programs run before it returns.
 #[map]
 static TRACE_SCRATCH: PerCpuArray<Event> = PerCpuArray::with_max_entries(PLACES, 0);
 
@@ -58,8 +60,11 @@ macro_rules! traced {
 }
 pub(crate) use traced;
 
-/// Records an arriving packet if it matches the filter. Whether it matched is stored in the event
-/// and not returned, because the verifier would walk the whole program for each return value.
+/// Starts a trace event for the packet, if it matches the filter. This runs before the traced
+/// program's logic.
+///
+/// Whether the packet matched is stored in the event. If it were returned, the verifier would check
+/// the rest of the program once for each return value.
 #[inline(never)]
 pub fn before(skb: *mut __sk_buff, place: u32) {
     let (Some(filter), Some(event)) = (TRACE_FILTER.get(0), scratch(place)) else { return };
@@ -103,8 +108,9 @@ pub fn mark_decrypted(skb: *mut __sk_buff) {
 pub fn after(skb: *mut __sk_buff, place: u32, action: i32) {
     let Some(event) = scratch(place).filter(|event| event.place != UNWANTED) else { return };
     event.action = action;
-    // `from_bare` adds an Ethernet header to the packets that it forwards. The first byte shows
-    // whether it did, because none of our MACs starts like an IP header.
+    // On an interface without Ethernet headers, the traced program may have added one in order to
+    // forward the packet. The first four bits show whether it did: an IP header starts with 4 or 6,
+    // and none of our MACs does.
     let lacks_ethernet = is_l3_device(event.place) && matches!(Skb(skb).word(0) >> 28, 4 | 6);
     read(skb, u32::from(!lacks_ethernet), &mut event.after);
     count(event, u32::MAX);
@@ -114,7 +120,8 @@ pub fn after(skb: *mut __sk_buff, place: u32, action: i32) {
 
 #[inline(always)]
 fn scratch(place: u32) -> Option<&'static mut Event> {
-    // SAFETY: the entry is this CPU's own. A program that is preempted may corrupt one event.
+    // SAFETY: the map is per CPU, so no other CPU uses this entry. If another run of the same
+    // program preempts this one, the worst result is one garbled trace event.
     TRACE_SCRATCH.get_ptr_mut(place).map(|event| unsafe { &mut *event })
 }
 
@@ -123,12 +130,15 @@ const fn is_l3_device(place: u32) -> bool {
     matches!(place, AT_FROM_BARE | AT_TO_BARE)
 }
 
-/// Stores this CPU's counters in the event. `since` is a mask: 0 stores their current values, and
-/// all ones stores their increase over the values stored before.
+/// Stores this CPU's packet counters in the trace event.
+///
+/// `since` is a bit mask. With 0, the counters' current values are stored. With all bits set, the
+/// values already in the event are subtracted, which leaves each counter's increase.
 #[inline(never)]
 fn count(event: &mut Event, since: u32) {
     for (index, counted) in (0..Counter::CAPACITY).zip(&mut event.counted) {
-        // Return instead of continuing, or each iteration would double the verifier's paths.
+        // Use `return`, not `continue`. With `continue`, the verifier would follow both outcomes of
+        // each look-up, so its paths would double in every iteration.
         let Some(now) = COUNTERS.get(index) else { return };
         *counted = (*now as u8).wrapping_sub(*counted & since as u8);
     }
@@ -140,7 +150,8 @@ fn read(skb: *mut __sk_buff, ethernet: u32, headers: &mut Headers) {
     trace::read(&Skb(skb), ethernet != 0, port, headers);
 }
 
-/// Reads a packet by copying, because making it linear would change what the traced program sees.
+/// Reads a packet with `bpf_skb_load_bytes`. Direct access would require pulling the data into the
+/// skb's linear part, which would change what the traced program sees.
 struct Skb(*mut __sk_buff);
 
 impl Frame for Skb {

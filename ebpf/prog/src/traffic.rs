@@ -1,7 +1,8 @@
-//! Counts connections by their peers and port.
+//! Counts connections by client, server and port.
 //!
-//! Most packets belong to a recently seen connection, and cost only one look-up in an array. Only
-//! packets with something new to count reach [`table`].
+//! Most packets belong to a recently seen connection, and cost only one look-up in a cache. Only a
+//! packet with something new to count, such as a connection's start or refusal, updates the
+//! counters in [`table`].
 
 mod table;
 
@@ -46,12 +47,13 @@ static TRAFFIC_RECENT: Array<Set> = Array::with_max_entries(RECENT_SETS, BPF_F_M
 #[map]
 static TRAFFIC_SCRATCH: PerCpuArray<Slots<Sighting>> = PerCpuArray::with_max_entries(1, 0);
 
-/// The details of a packet that changes the connection counts.
+/// Describes a packet for which the connection counts must be updated.
 #[repr(C)]
 struct Sighting {
     /// The identity of the workload at whose interface the packet was seen.
     own: u64,
-    /// The identity of a [`peer::TASK`], or the VNI of a [`peer::EMPTY_VIP`].
+    /// Identifies the connection's other end. For a task ([`peer::TASK`]), this is its identity.
+    /// For a VIP without backends ([`peer::EMPTY_VIP`]), it is the VNI of the VIP's network.
     other: u64,
     link: u32,
     /// A constant of [`peer`].
@@ -60,15 +62,17 @@ struct Sighting {
     report: u32,
     /// The directions (inbound, outbound) in which this interface counts connections.
     counted: u32,
-    /// The connection, with the end at this interface as its source. IPv4 addresses are in their
+    /// The connection's addresses and ports. The source is always the workload at whose interface
+    /// the packet was seen, whatever the packet's direction. IPv4 addresses are in their
     /// IPv4-mapped form.
     tuple: Tuple<V6>,
     update: table::Update,
 }
 
 global! {
-    /// Counts a packet's connection. [`place`](crate::interface::place) packs the link, the
-    /// direction and the kind of peer.
+    /// Counts the connection that a packet belongs to. The argument `place` comes from
+    /// [`place`](crate::interface::place). It combines the interface's index, the packet's
+    /// direction and the kind of peer at the connection's other end.
     pub fn observe(ctx, ip: &mut Ip<A>; place: u64, own: u64, other: u64)
     = try_observe as traffic_observe4, traffic_observe6
 }
@@ -84,15 +88,17 @@ fn try_observe<A: Family>(
     let Some(packet) = classify(ctx, ip, place as u32) else { return 0 };
     settle(ip);
     let (link, bits) = ((place >> 32) as u32, place as u32);
-    // A refused or forbidden attempt gets a separate cache slot, because the same connection's next
-    // packet may pass and must then be counted too.
+    // The cache of recent connections ensures that each is counted once. Give a refused or
+    // forbidden attempt a different cache key, because a retry of the same connection may pass and
+    // must then be counted too.
     let slot = link | bits & (peer::IS_REFUSED | peer::VIOLATION);
     let fingerprint = traffic::fingerprint(&ip.observed, slot);
     let violation = (bits & peer::VIOLATION) >> peer::VIOLATION_SHIFT;
     let (mut packet, mut counted) = (packet, peer::counted(bits));
     if violation != 0 {
-        // Treat every packet that violates the policy as a SYN. A SYN always gets a cache slot, and
-        // repeated SYNs count only once.
+        // Count each connection that violates the network policy once, by treating all its packets
+        // as SYNs. A SYN is always entered in the cache of recent connections, which then
+        // recognises later SYNs as repeats.
         counted = if bits & peer::IS_PUBLISHED != 0 { OUTBOUND } else { violation & DIRECTIONS };
         packet = bits & EXTERNAL | counted | TCP | OPENS;
     }
@@ -143,8 +149,9 @@ fn classify<A: Family>(ctx: &TcContext, ip: &mut Ip<A>, bits: u32) -> Option<u32
     if bits & peer::IS_CLIENT != 0 {
         packet &= !OPENS;
     } else if bits & peer::IS_UNSEEN != 0 && ip.tcp_flags & SYN_ACK == SYN_ACK {
-        // The SYN reached the task through the host's stack, where our BPF programs may not have
-        // seen it. So count the task's SYN-ACK as that SYN.
+        // The client's SYN reached the task through the host's stack, where our BPF programs may
+        // not have seen it. So count the connection when the task sends its SYN-ACK, by treating
+        // that packet as an inbound SYN.
         packet = (packet ^ DIRECTIONS) | OPENS;
     }
     Some(packet)
@@ -168,8 +175,8 @@ extern "C" fn traffic_track(fingerprint: u64, packet: u32) -> u32 {
     let Some(set) = TRAFFIC_RECENT.get_ptr_mut(traffic::set_of(fingerprint, packet)) else {
         return 0;
     };
-    // SAFETY: the set lives as long as the map. Other CPUs write whole slots, and any value is
-    // valid, so a race can only miscount a connection.
+    // SAFETY: the cache set lives as long as its BPF map. Other CPUs write its slots whole, and any
+    // value is valid, so a race can only miscount a connection.
     traffic::track(unsafe { &mut *set }, fingerprint, packet, now)
 }
 

@@ -78,9 +78,10 @@ pub fn update_checksum(
         PROTOCOL_TCP => (at + TCP_CHECKSUM, 0),
         _ => (at + UDP_CHECKSUM, u64::from(BPF_F_MARK_MANGLED_0)),
     };
-    // Use the helper, because only the kernel knows whether the checksum is offloaded. The address
-    // and the port need separate calls, because only the address is in the pseudo-header.
-    // `BPF_F_PSEUDO_HDR` for the port would corrupt a received packet's checksum state.
+    // Let the kernel's `l4_csum_replace` update the checksum, because only the kernel knows whether
+    // it is offloaded. The address and the port need separate calls, because only the address is in
+    // the pseudo-header. Passing `BPF_F_PSEUDO_HDR` for the port would corrupt a received packet's
+    // checksum state.
     let pseudo = flags | u64::from(BPF_F_PSEUDO_HDR) | 4;
     if ctx.l4_csum_replace(offset, 0, difference.into(), pseudo).is_err() {
         return 0;
@@ -95,7 +96,8 @@ pub fn update_checksum(
 #[inline(always)]
 pub fn ethernet(ctx: &TcContext, dst: Mac, src: Mac) -> Result<(), Counter> {
     let at = header::<EthHeader>(ctx, 0).ok_or(Counter::DropHelper)?;
-    // SAFETY: within the packet, as just checked; see `packet::read` about alignment.
+    // SAFETY: `header` has just checked that the Ethernet header lies within the packet. See
+    // `packet::read` about alignment.
     let eth = unsafe { &mut *at };
     eth.dst = dst.words();
     eth.src = src.words();

@@ -38,10 +38,10 @@ pub struct Frame {
     pub eth: EthHeader,
     /// The frame's VNI.
     ///
-    /// Frames from the packet process's TAP carry no VNI. This field is then set to the ingress
-    /// network's VNI, or to 0 if that network is not encrypted. That is right for routing mesh
-    /// frames, whose VNI was checked during decryption. All other frames use their endpoint's VNI
-    /// instead.
+    /// Frames from the packet process's TAP device carry no VNI. For them, this field holds the
+    /// ingress network's VNI, or 0 if that network is not encrypted. Only routing mesh frames rely
+    /// on that value, and decryption has already checked that they belong to the ingress network.
+    /// For other frames from the TAP, the VNI is taken from their endpoint.
     pub vni: u32,
     /// The outer source address of an unencrypted frame over IPv4.
     pub vtep: u32,
@@ -49,7 +49,8 @@ pub struct Frame {
     /// unencrypted frame over IPv4, and for a frame from the packet process's TAP, whose sender was
     /// checked during decryption.
     pub node: u64,
-    /// The outer header's DSCP and ECN, or 0 if a device has already handled them.
+    /// The DSCP and ECN bits of the outer IP header. This is 0 if the frame came from a VXLAN or
+    /// TAP device, where the outer header has already been handled.
     pub tos: u8,
 }
 
@@ -111,7 +112,8 @@ pub fn from_underlay<A: Family>(ctx: &TcContext, work: &mut Work<A>) -> Verdict 
     receive::<A, DIRECT>(ctx, config()?, work)
 }
 
-/// Returns the node that sent a frame, or 0 if the frame came from a TAP: see [`Frame::node`].
+/// Returns the number of the node that sent a frame. Returns 0 for a frame from the packet
+/// process's TAP device, whose sender was already checked during decryption (see [`Frame::node`]).
 #[inline(always)]
 pub fn sender<const VIA: u8>(frame: &Frame) -> Result<u64, Counter> {
     if VIA == ENCRYPTED || frame.node != 0 {
@@ -120,7 +122,8 @@ pub fn sender<const VIA: u8>(frame: &Frame) -> Result<u64, Counter> {
     get!(VTEPS, &addr::wide(frame.vtep)).copied().ok_or(Counter::DropTunnelSource)
 }
 
-/// Dispatches a frame by its destination MAC. Only a `DIRECT` frame still has its outer headers.
+/// Dispatches a tunnelled frame by its destination MAC. If `VIA` is `DIRECT`, the frame comes
+/// straight from the underlay and still has its outer headers. Otherwise they have been removed.
 #[inline(always)]
 fn receive<A: Family, const VIA: u8>(
     ctx: &TcContext,
@@ -132,8 +135,9 @@ fn receive<A: Family, const VIA: u8>(
     }
     let dst = Mac::from_words(frame.eth.dst);
     if VIA == DIRECT && dst.kind() == mac::MESH_RETURN && segment(ctx) != 0 {
-        // Leave the packet to the VXLAN device and `from_vxlan`. It will be forwarded again, and
-        // stripping the headers here would leave the tunnel bits in its GSO type.
+        // This is a GSO packet of routing mesh replies, which this node must forward to the client.
+        // If its outer headers were stripped here, its GSO type would still mark it as tunnelled.
+        // So let the VXLAN device decapsulate it and hand it to `from_vxlan`.
         return Ok(PASS);
     }
     match VIA {
@@ -160,8 +164,8 @@ fn receive<A: Family, const VIA: u8>(
         mac::ENDPOINT => unicast::<A, VIA>(ctx, config, frame, ip, dst),
         mac::MESH_FORWARD => mesh::forwarded::<A, VIA>(ctx, config, frame, ip, way, dst),
         mac::MESH_RETURN => mesh::returned::<A, VIA>(ctx, config, frame, ip, dst),
-        // Only this node's decryption writes this kind of MAC, so it is valid only on the packet
-        // process's TAP.
+        // A `MESH_RELAYED` MAC never appears on the wire: this node writes it after decrypting a
+        // frame. So accept it only from the packet process's TAP device.
         mac::MESH_RELAYED if VIA == ENCRYPTED && frame.node == 0 => {
             mesh::forwarded::<A, VIA>(ctx, config, frame, ip, way, dst)
         }
@@ -245,9 +249,11 @@ fn is_stranger(vtep: u32) -> u32 {
     u32::from(get!(VTEPS, &addr::wide(vtep)).is_none())
 }
 
-/// Sets the tunnel metadata of data path probes that leave by the encrypted link's VXLAN device.
-/// The daemon's probes come from a socket and have none. Replies to other nodes' probes still have
-/// the request's metadata.
+/// Sets the tunnel destination of data path probes that leave through the VXLAN device for
+/// encrypted networks.
+///
+/// No probe arrives here with usable tunnel metadata. The daemon's requests come from a socket, so
+/// they have none. A reply to another node's probe still carries the request's metadata.
 #[inline(always)]
 pub fn to_sealed(ctx: &TcContext) -> Verdict {
     let Some(eth) = read::<EthHeader>(ctx, 0) else { return Err(Counter::DropMalformed) };

@@ -200,8 +200,8 @@ fn forward<A: Family>(
     way.lead(port.vni, backend, client, endpoint, ip, mtu)
 }
 
-/// Restores the VIP as the source of a backend's reply that is about to be delivered to the link
-/// `client`. The packet must have no outer headers.
+/// Restores the VIP as the source of a backend's reply, just before the reply is delivered.
+/// `client` is the ifindex of the client's veth. The packet must have no outer headers.
 #[inline(always)]
 pub fn to_client<A: Family>(
     ctx: &TcContext,

@@ -31,8 +31,9 @@ pub fn helper_len(len: usize) -> u32 {
     opaque(opaque(opaque(len.wrapping_sub(1)) & MASK) + 1) as u32
 }
 
-/// A buffer for a plaintext or ciphertext and its tag. It is large enough for any access at an
-/// offset within [`MASK`].
+/// A buffer for a plaintext or ciphertext and its tag. Offsets into it are ANDed with [`MASK`], and
+/// a whole ChaCha20 block fits after the largest offset. So the verifier can see that every access
+/// is in bounds.
 #[repr(C)]
 pub struct Text([u64; (MASK + 1 + CHACHA_BLOCK) / 8]);
 
@@ -102,7 +103,8 @@ struct Keys {
 }
 
 impl State {
-    /// Starts a message with [`State::nonce`]. The additional data must be absorbed next.
+    /// Initialises the cipher for one message, with `key` and [`State::nonce`]. The caller must
+    /// next feed the additional authenticated data to Poly1305.
     #[inline(always)]
     pub fn begin(&mut self, key: &Key) {
         aead_chacha_init(self, key);
@@ -174,17 +176,17 @@ fn aead_chacha_block(state: &mut State) {
     chacha.write_keystream_block(block.into());
 }
 
-/// Takes Poly1305's key from the key stream.
+/// Initialises Poly1305 with a key from the ChaCha20 key stream.
 ///
-/// LLVM compiles the first carry of the `poly1305` crate's final addition `h + s` to a jump, which
-/// would depend on a secret. So the crate gets a key whose second half, `s`, is zero, and
-/// [`aead_poly_finish`] adds the real `s`.
+/// Poly1305 ends by adding `s`, the second half of its key, to the hash. In the `poly1305` crate,
+/// LLVM compiles one carry of that addition to a branch on secret data, which is not constant-time.
+/// So the crate gets a key with `s` set to zero, and [`aead_poly_finish`] adds the real `s`.
 #[inline(never)]
 fn aead_poly_init(state: &mut State) {
     let Keys { stream, s, poly, .. } = &mut state.keys;
     *s = [stream[2], stream[3]];
-    // SAFETY: the four words are 32 bytes, and `Poly1305` consists of exactly 14 words. The writes
-    // are volatile so that LLVM does not merge the zeros into a `memset` call.
+    // SAFETY: four `u64` are 32 bytes, and `Poly1305` consists of exactly 14 `u32`. The writes are
+    // volatile so that LLVM does not merge those that store zero into a `memset` call.
     unsafe {
         let key: [u8; 32] = transmute([stream[0], stream[1], 0, 0]);
         let words: [u32; 14] = transmute(Poly1305::new(&key.into()));

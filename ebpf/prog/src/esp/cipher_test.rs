@@ -20,8 +20,9 @@ pub fn run(skb: *mut __sk_buff) -> u32 {
     }
     fetch(skb, buffer, AAD);
     buffer.cipher.absorb(&mut buffer.text);
-    // After the swap, `cipher.len` is the length of the message, and `frame_len` is the length of
-    // the additional data.
+    // The cipher has absorbed the additional authenticated data, and the message comes next.
+    // `frame_len` is only spare storage here. The swap moves the message's length into
+    // `cipher.len`, and saves the additional data's length in `frame_len`.
     core::mem::swap(&mut buffer.cipher.len, &mut buffer.frame_len);
     fetch(skb, buffer, AAD + load!(buffer.frame_len));
     let aad_len = load!(buffer.frame_len);

@@ -38,8 +38,8 @@ static ESP_ENABLED: Global<u64> = Global::new(0);
 static ESP_PEERS: Array<Peer> = Array::with_max_entries(PEERS_CAPACITY, BPF_F_MMAPABLE);
 #[map]
 static ESP_INBOUND: Array<Inbound> = Array::with_max_entries(INBOUND_CAPACITY, BPF_F_MMAPABLE);
-/// The per-flow state that chooses between BPF and the packet process. It is not per CPU, because a
-/// flow's packets may be sent from several CPUs.
+/// The per-flow state that decides whether a packet is encrypted in BPF or by the packet process.
+/// It is not per CPU, because a flow's packets may be sent from several CPUs.
 #[map]
 static ESP_BUCKETS: Array<Bucket> = Array::with_max_entries(BUCKETS, 0);
 #[map]

@@ -23,9 +23,10 @@ const CHUNK: usize = 512;
 /// Returns 1 if the frame's checksum is offloaded and still unfinished, or if that cannot be
 /// determined. Otherwise returns 0.
 ///
-/// To find out, this asks `bpf_l4_csum_replace` to change a field. The helper leaves the field
-/// alone exactly if the checksum is unfinished. Any field would work. The EtherType is used because
-/// it is never 0 or 0xffff, so the inverse change restores it exactly.
+/// To find out, this asks `bpf_l4_csum_replace` to update the EtherType as if it were a checksum.
+/// The helper skips the update if, and only if, the frame's checksum is unfinished. Any field would
+/// show that. The EtherType is used because it is never 0 or 0xffff, so the inverse update restores
+/// it exactly.
 #[inline(never)]
 pub fn is_pending(skb: *mut __sk_buff) -> u32 {
     let ctx = TcContext::new(skb);
@@ -51,7 +52,8 @@ pub fn cancel(skb: *mut __sk_buff, past: u32) -> u32 {
     u32::from(resize(-past) && resize(past) && is_pending(skb) == 0)
 }
 
-/// Finishes an offloaded checksum as a device would, over `len` bytes of `text` from `start`.
+/// Computes the checksum that the kernel left for the device to finish. It covers `len` bytes of
+/// the frame in `text`, beginning at offset `start`.
 ///
 /// `start` must be below 128, and the checksum field must already hold the sum of the
 /// pseudo-header. The eight bytes after the range are overwritten.

@@ -1,4 +1,5 @@
-//! The step of `from_uplink` and `from_bare` that decrypts ESP packets whose SA is in the BPF maps.
+//! Decrypts incoming ESP packets in BPF, if their SA is in the BPF maps. This is a step of the
+//! programs `from_uplink` and `from_bare`.
 //!
 //! A decrypted frame goes to the TAP's ingress, as if the packet process had written it. Any other
 //! packet is either dropped, or passed unchanged to the stack and so to the packet process.
@@ -35,7 +36,8 @@ use crate::{
     scratch, trace,
 };
 
-/// A decryption stage returns this instead of a verdict to let the next stage run.
+/// Decryption runs as a series of stages. A stage returns either the packet's verdict, or this
+/// value to continue with the next stage.
 const NEXT: i32 = 0;
 /// An invalid index of [`ESP_INBOUND`], which means that no SA was found.
 const NO_SA: u32 = u32::MAX;
@@ -75,8 +77,8 @@ pub fn run(skb: *mut __sk_buff, at: usize) -> i32 {
     if code == NEXT { deliver(skb, at, buffer) } else { code }
 }
 
-/// Returns the index of the packet's SA. Returns [`NO_SA`] if the SA is not in the map, as for the
-/// bulk SAs that only the packet process uses.
+/// Returns the index of the packet's SA in `ESP_INBOUND`, or [`NO_SA`]. A miss is normal: the SAs
+/// for bulk traffic are known only to the packet process.
 #[inline(never)]
 fn find(skb: *mut __sk_buff, at: usize) -> u32 {
     let mut spi_be = 0_u32;
@@ -105,8 +107,8 @@ fn sender(buffer: &Buffer) -> Result<*mut Peer, Counter> {
     ESP_PEERS.get_ptr_mut(load!(buffer.peer)).ok_or(Counter::DropHelper)
 }
 
-/// Returns a pointer to the replay window word that covers this packet. The second value is the
-/// packet's sequence number.
+/// Returns a pointer into the SA's replay window, and the packet's sequence number. The pointer is
+/// to the word that tracks that number.
 #[inline(always)]
 fn window_of(sa: *mut Inbound, buffer: &Buffer) -> (*mut u64, u32) {
     let sequence = u32::from_be(load!(buffer.headers.sequence_be));
@@ -135,24 +137,27 @@ fn try_copy(ctx: &TcContext, at: usize, buffer: &mut Buffer) -> Verdict {
         return Ok(PASS);
     }
     let (word, sequence) = window_of(sa, buffer);
-    // SAFETY: the word is aligned and alive. Adding 0 reads it with a full barrier, so later reads
-    // see all that the packet process wrote to the entry before it published the SPI.
+    // SAFETY: the word is aligned and alive.
+    //
+    // Adding 0 atomically reads the word with a full memory barrier. The packet process fills in an
+    // SA's entry before it sets the SPI, so the reads below see the complete entry.
     let seen = unsafe { atomic_xadd::<u64, u64, { SeqCst }>(word, opaque(0) as u64) };
     let replayed = window::record(seen, sequence) == 0;
     buffer.peer = load!((*sa).peer);
     let peer = sender(buffer)?;
     let from = Destination::decode(load!((*peer).destination));
-    // If the source address is unexpected, the peer may have moved, which only the packet process
-    // handles. Pass it this packet, but do not call `hold` to divert later packets too. Otherwise
-    // anyone who has seen the SPI could turn off decryption in BPF for this SA.
+    // An unexpected source address may mean that the peer's address has changed, which only the
+    // packet process handles. So pass this packet on. Do not call `hold`, which would divert the
+    // SA's later packets too: this packet is not authenticated, so anyone who knows the SPI could
+    // turn off decryption in BPF.
     if !esp::is_from(&buffer.headers.ip, &buffer.headers.udp, from) {
         return Ok(PASS);
     }
     let present = (ctx.len() as usize).wrapping_sub(at);
     let len = esp::received(&buffer.headers.ip, &buffer.headers.udp, present, from);
-    // The packet process handles packets that are malformed, merged by GRO, or VLAN-tagged. If a
-    // tagged packet were decrypted here, `from_sealed` would refuse it, even if the tag only sets a
-    // priority.
+    // Leave the packet to the packet process if it is malformed, merged by GRO, or VLAN-tagged.
+    // Decrypting it here would keep the VLAN tag, and the next BPF program, `from_sealed`, refuses
+    // any tag, even one that only sets a priority.
     let Some(len) = len.filter(|_| segment(ctx) == 0 && vlan(ctx).is_none()) else {
         hold(sa, BULK_HOLD_NS);
         return Ok(PASS);
@@ -189,8 +194,8 @@ fn hold(sa: *mut Inbound, nanoseconds: u64) {
     }
 }
 
-/// Whether the SA's packets must still go to the packet process. An expired deadline is cleared, so
-/// that later packets need not read the clock.
+/// Whether `hold` is still diverting this SA's packets to the packet process, to keep them in
+/// order. An expired deadline is cleared, so that later packets need not read the clock.
 #[inline(always)]
 fn is_held(sa: *mut Inbound) -> bool {
     let held_until = load!((*sa).held_until_ns);
@@ -223,7 +228,8 @@ fn decrypt(buffer: &mut Buffer) -> i32 {
     }))
 }
 
-/// Enters an authentic packet into the replay window, and checks that its peer may send the frame.
+/// Records an authenticated packet in the replay window. Then checks that the sending node is
+/// allowed to send the decrypted frame.
 #[inline(never)]
 fn accept(buffer: &mut Buffer) -> i32 {
     encode(try_accept(buffer))
@@ -305,11 +311,11 @@ fn try_deliver(ctx: &TcContext, at: usize, buffer: &mut Buffer) -> Verdict {
     }
     let frame = buffer.text.start().wrapping_add(TUNNEL).cast();
     let len = helper_len(load!(buffer.frame_len));
-    // The NIC's checksum status and hash apply only to the outer packet. Trimming discards
-    // `CHECKSUM_COMPLETE`, and the reset discards `CHECKSUM_UNNECESSARY`. So the stack that
-    // receives the frame verifies its checksum.
-    // SAFETY: the text has room for any length that `helper_len` gives, and the context is this
-    // program's own.
+    // The NIC's checksum status and hash describe the outer packet, so clear them. The receiving
+    // stack then verifies the inner checksum itself. `bpf_skb_change_tail` clears
+    // `CHECKSUM_COMPLETE`, and `bpf_csum_level` clears `CHECKSUM_UNNECESSARY`.
+    // SAFETY: `buffer.text` has room for any length that `helper_len` gives, and `skb` is this
+    // program's own context.
     unsafe {
         if bpf::bpf_skb_change_tail(skb, len, 0) != 0
             || bpf::bpf_skb_store_bytes(skb, 0, frame, len, BPF_F_INVALIDATE_HASH.into()) != 0

@@ -1,9 +1,10 @@
-//! `to_tap`: intercepts isolated frames on their way to the packet process's TAP, and encrypts them
-//! in BPF.
+//! The program `to_tap`, which intercepts frames on their way to the packet process's TAP. It
+//! encrypts a frame in BPF if the frame is not part of a bulk transfer.
 //!
-//! A frame that BPF cannot encrypt goes on to the packet process unchanged. Encryption works on a
-//! copy of the frame, which is also the only backup. Once that copy has been modified, any failure
-//! must drop the packet, because it may still hold plaintext.
+//! A frame that BPF cannot encrypt goes on to the packet process unchanged. The program copies the
+//! frame to a buffer, and can undo changes to the packet from that copy. But it also encrypts the
+//! copy in place. Once the copy is modified, any failure must drop the packet, which cannot be
+//! restored and may still hold plaintext.
 
 use core::intrinsics::{AtomicOrdering::SeqCst, atomic_xadd};
 
@@ -75,8 +76,8 @@ pub fn to_tap(ctx: &TcContext) -> Verdict {
     count(Counter::BpfEncrypted);
     // The mark lets `to_uplink` skip its look-ups.
     host::mark(ctx);
-    // SAFETY: the context is this program's own. The parameters live across the call, and their
-    // size is given.
+    // SAFETY: `skb` is this program's own context. `next_hop` points into `buffer`, which outlives
+    // the call, and the helper is given its size.
     Ok(unsafe {
         // Clear the firewall mark, to match the ESP packets that the packet process sends.
         (*skb).mark = 0;
@@ -99,9 +100,10 @@ fn decline(skb: *mut __sk_buff) -> i32 {
     PASS
 }
 
-/// Passes a frame to the packet process, and diverts the rest of its flow there for a while, to
-/// keep the flow in order. Use this if BPF could still encrypt later frames, for example if only
-/// this frame exceeds the route's MTU.
+/// Passes a frame to the packet process, and sends the flow's next frames there too for a while.
+/// Otherwise BPF would encrypt them, and they could overtake this frame.
+///
+/// Use this when the obstacle affects only this frame, for example when it exceeds the route's MTU.
 #[inline(never)]
 fn divert(skb: *mut __sk_buff) -> i32 {
     if let Some(bucket) = bucket(skb) {
@@ -112,7 +114,8 @@ fn divert(skb: *mut __sk_buff) -> i32 {
     decline(skb)
 }
 
-/// The state that chooses between BPF and the packet process for the frame's flow.
+/// Looks up the bucket for the frame's flow hash. Its state decides whether BPF or the packet
+/// process encrypts the flow's frames.
 #[inline(always)]
 fn bucket(skb: *mut __sk_buff) -> Option<*mut Bucket> {
     // SAFETY: the context is valid for the program's run. `encap::seal` has set the hash.
@@ -251,8 +254,8 @@ fn try_address(ctx: &TcContext, buffer: &mut Buffer) -> Option<()> {
     Some(())
 }
 
-/// The SA that [`address`] chose. It stays valid for this run even if the peer switches to a new
-/// SA.
+/// The outbound SA that [`address`] chose for this packet. It stays valid until this BPF program
+/// returns, even if the peer's entry is switched to a new SA meanwhile.
 #[inline(always)]
 fn outbound(peer: *mut Peer, buffer: &Buffer) -> *mut Outbound {
     let index = load!(buffer.sa) as usize & 1;
@@ -312,9 +315,12 @@ fn wire_len(buffer: &Buffer) -> usize {
     L3 + esp::packet_len(load!(buffer.cipher.len))
 }
 
-/// Cancels the frame's checksum offload. Returns 0 if the checksummed data starts beyond the first
-/// transport header, as in a tunnel packet from a virtual machine. BPF cannot find out where that
-/// data starts, so such a frame must go to the packet process.
+/// Tells the kernel not to finish the frame's offloaded checksum, because BPF computes it before
+/// encrypting.
+///
+/// Returns 0 if the checksummed data starts beyond the first transport header, as in a tunnel
+/// packet from a virtual machine. BPF cannot find out where that data starts, so such a frame must
+/// go to the packet process.
 #[inline(never)]
 fn cancel_checksum(skb: *mut __sk_buff, buffer: &Buffer) -> u32 {
     let past = if load!(buffer.transport_at) == L4 as u32 {
@@ -337,8 +343,8 @@ fn restore(skb: *mut __sk_buff, buffer: &mut Buffer) -> u32 {
     })
 }
 
-/// Completes the plaintext (checksum, tunnel headers and ESP trailer), and makes the kernel treat
-/// the packet as plain IPv4. Returns 0 on failure.
+/// Completes the plaintext in `buffer` with the frame's checksum, the tunnel headers and the ESP
+/// trailer. Also sets `skb->protocol` to IPv4, to match the outer header. Returns 0 on failure.
 #[inline(never)]
 fn prepare(skb: *mut __sk_buff, buffer: &mut Buffer) -> u32 {
     let ipv4 = u32::from(ETHERTYPE_IPV4.to_be());

@@ -40,8 +40,8 @@ fn is_migrating() -> bool {
     MIGRATING.load() != 0
 }
 
-/// Returns the full [`Flow`] of an entry. Returns `None` during a migration, because the entry may
-/// then be in an old table, whose values are shorter.
+/// Casts a flow table entry to the full [`Flow`]. Returns `None` while an upgrade migrates flows:
+/// the entry may then be in an old table, which stores only the shorter `FlowValue`.
 #[inline(always)]
 pub fn whole(at: *mut FlowValue) -> Option<*mut Flow> {
     if is_migrating() { None } else { Some(at.cast()) }
@@ -53,7 +53,8 @@ macro_rules! table {
         pub mod $name {
             use super::*;
 
-            /// Finds an entry. The new table takes precedence over the old table.
+            /// Looks up a flow. While an upgrade migrates flows, a miss falls back to the previous
+            /// version of the table.
             #[inline(always)]
             pub fn get(key: &FlowKey) -> Option<*mut FlowValue> {
                 match $new.get_ptr_mut(key) {
@@ -75,9 +76,11 @@ macro_rules! table {
             /// Removes an entry. Returns `false` if there was none.
             #[inline(always)]
             pub fn remove(key: &FlowKey) -> bool {
-                // Remove from the old table first, because the daemon may be copying this entry to
-                // the new table right now. It checks the old table again after each copy. So either
-                // the daemon sees that the entry is gone, or its copy is removed here.
+                // During an upgrade, the daemon may be copying this entry from the old table to the
+                // new one right now, which could bring a removed flow back. Removing from the old
+                // table first prevents that, because the daemon rechecks the old table after each
+                // copy. Either the daemon sees that the entry is gone, or the second `remove` here
+                // deletes its copy.
                 if is_migrating() && $old.remove(key).is_ok() {
                     let _ = $new.remove(key);
                     return true;
@@ -89,7 +92,8 @@ macro_rules! table {
 }
 
 table! {
-    /// `FLOWS`: flows whose client sent again after a reply.
+    /// `FLOWS`: established flows. A flow is established once the server has replied and the client
+    /// has then sent another packet.
     established, FLOWS, OLD_FLOWS
 }
 table! {

@@ -40,8 +40,9 @@ static POLICY_DGRAMS: Table = Table::with_max_entries(DATAGRAMS_CAPACITY, 0);
 static POLICY_NETNS: HashMap<u32, i32> =
     HashMap::with_max_entries(POLICIES_CAPACITY, BPF_F_NO_PREALLOC);
 
-/// How a connection's direction was determined. For `PACKET`, `SOCKET` and `OLD_ENTRY`, the
-/// direction is then stored in `POLICY_STREAMS` or `POLICY_DGRAMS`.
+/// The ways of finding out whether a connection is inbound or outbound. With `PACKET`, `SOCKET` and
+/// `OLD_ENTRY`, the result is then written to the connection tracking map (`POLICY_STREAMS` or
+/// `POLICY_DGRAMS`).
 pub mod source {
     /// The packet opens the connection.
     pub const PACKET: u32 = 0;
@@ -51,13 +52,14 @@ pub mod source {
     pub const OLD_ENTRY: u32 = 2;
     /// The connection is already tracked, and its timestamp is recent.
     pub const ENTRY: u32 = 3;
-    /// The connection is to a published port, so it is always inbound and needs no entry. External
-    /// clients therefore cannot evict other connections' entries.
+    /// The connection is to a published port, so it is always inbound and is not tracked. A flood
+    /// of external clients therefore cannot evict other connections from the tracking maps.
     pub const PLACE: u32 = 4;
 }
 
 /// Finds the direction in which the connection was opened, and the DNS name that allowed it, if
-/// any. Stores both in the query, and records in `check.source` how they are known.
+/// any. Writes both to `check.query`. `check.source` says where they came from, such as a tracked
+/// entry or the task's socket.
 #[inline(always)]
 pub fn find<A: Family>(skb: *mut __sk_buff, ip: &mut Ip<A>) {
     let check = &mut ip.check;
@@ -98,8 +100,9 @@ fn read_sockets<A: Family>(skb: *mut __sk_buff, ip: &mut Ip<A>) {
     if matches!(socket(skb, ip, ip.observed.dport_be.into()), 0 | BPF_TCP_LISTEN) {
         return;
     }
-    // Look again with peer port 0. No connection has that port, so only a listening socket can
-    // match.
+    // The task has a socket for this connection. To infer which end opened it, check whether the
+    // task also listens on the local port. A look-up with peer port 0 can match only a listening
+    // socket.
     let has_listener = socket(skb, ip, 0) == BPF_TCP_LISTEN;
     let (own, peer) = (u16::from_be(ip.observed.sport_be), u16::from_be(ip.observed.dport_be));
     ip.check.query.direction = direction_of_socket(has_listener, own, peer).into();
@@ -117,8 +120,8 @@ fn socket<A: Family>(skb: *mut __sk_buff, ip: &Ip<A>, port_be: u32) -> u32 {
     host::socket_in(skb, &arriving, netns)
 }
 
-/// After the policy check, stores the connection's direction for its later packets, if that is
-/// needed.
+/// Writes or refreshes the connection's tracking entry, so that later packets find its direction.
+/// Call it after the policy check, because most denied packets get no entry.
 #[inline(always)]
 pub fn remember<A: Family>(ip: &Ip<A>) {
     if ip.check.source < source::ENTRY
@@ -131,14 +134,15 @@ pub fn remember<A: Family>(ip: &Ip<A>) {
 
 #[inline(always)]
 fn tracks_violation<A: Family>(ip: &Ip<A>) -> bool {
-    // Remember the direction even though the segment is denied. Our reset closes the socket that
-    // revealed the direction, and the peer's next segment must still get a reset too.
+    // Track this TCP connection even though policy denies it. Its direction was inferred from the
+    // task's socket, which our RST is about to close. The direction is needed again to answer the
+    // peer's next segment with an RST too.
     if ip.check.source == source::SOCKET {
         return true;
     }
-    // In audit mode, a datagram that violates the rules may really be a reply in an allowed flow
-    // that is older than the rules. An entry with the wrong direction would cut that flow once the
-    // rules are enforced.
+    // Do not track a violating packet that looks like a server's reply. In audit mode it passes,
+    // and it may belong to an allowed flow that began before the rules existed. Tracking it would
+    // record the wrong direction, which would cut that flow once the rules are enforced.
     let may_be_reply = ip.check.source == source::PACKET
         && ip.check.relation == relation::CONTINUES
         && looks_like_server(u16::from_be(ip.tuple.sport_be), u16::from_be(ip.tuple.dport_be));
@@ -168,8 +172,8 @@ fn lookup(key: &ConnectionKey) -> Option<*mut Connection> {
     if key.protocol == PROTOCOL_TCP.into() {
         POLICY_STREAMS.get_ptr_mut(key)
     } else {
-        // `settle` keeps the compiler from merging this look-up with the one in `POLICY_STREAMS`.
-        // The kernel would not inline a merged look-up.
+        // `settle` is an optimization barrier. Without it, the compiler would merge the two
+        // branches into one look-up with a variable map, which the kernel does not inline.
         let mut found = POLICY_DGRAMS.get_ptr_mut(key);
         settle(&mut found);
         found

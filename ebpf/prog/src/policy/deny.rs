@@ -21,7 +21,8 @@ use crate::{
     refuse,
 };
 
-/// The placeholder drop reason for any denial. The step [`run`] replaces it with the exact reason.
+/// The provisional drop reason for any packet that network policy denies. [`run`] then replaces it
+/// with the reason for the actual direction, inbound or outbound.
 pub const DENIED: Counter = Counter::DropPolicyInbound;
 
 /// The mark of a reset that the BPF programs send on a task's behalf. A task cannot forge it,
@@ -29,12 +30,14 @@ pub const DENIED: Counter = Counter::DropPolicyInbound;
 const RESET_MARK: u32 = 0x6d72_7374;
 
 const DETOURS: u32 = 1024;
-/// How long an entry of `POLICY_DETOURS` lasts, in units of about a second. It must outlast a
-/// retransmission timeout.
+/// How long a denied connection's segments are sent through the VXLAN device (see
+/// `POLICY_DETOURS`), in units of about a second. It must exceed TCP's retransmission timeout, so
+/// that the retransmitted segment can be turned into a reset.
 const DETOUR_TIMEOUT: u32 = 8;
 
-/// Denied connections whose next segments must detour through the VXLAN device before they can be
-/// turned into resets: see [`needs_device`]. An entry is a [`tag`] and a deadline.
+/// The denied connections for which the kernel refused to turn a segment into a TCP reset. Their
+/// next segments go through the VXLAN device, which makes that possible: see [`needs_device`]. An
+/// entry is a [`tag`] and a deadline.
 #[map]
 static POLICY_DETOURS: Array<[u32; 2]> = Array::with_max_entries(DETOURS, 0);
 
@@ -61,14 +64,15 @@ pub fn run<A: Family>(ctx: &TcContext, Work { ip, .. }: &mut Work<A>) -> Verdict
     if bits & OUTBOUND != 0 {
         return if link == NO_LINK { to_ingress(LOOPBACK) } else { to_link(link) };
     }
-    // Inject the reset as if the task had sent it, because `from_task` can route to every kind of
-    // peer.
+    // An inbound packet was denied, so the reset must go back to its sender. Inject it as if the
+    // receiving task had sent it, because the program `from_task` already knows how to reach any
+    // sender.
     ctx.set_mark(RESET_MARK);
     to_ingress(link)
 }
 
-/// Whether this packet is a reset that [`run`] has made on the task's behalf. Clears the mark,
-/// which the host's routing rules must not see.
+/// Whether [`run`] generated this TCP reset on a task's behalf. Such a packet carries `RESET_MARK`.
+/// This clears the mark, so that it cannot affect the host's routing rules.
 #[inline(always)]
 pub fn is_own_reset<A: Family>(ctx: &TcContext, ip: &Ip<A>) -> bool {
     // SAFETY: the context is valid for the program's run.
@@ -79,24 +83,27 @@ pub fn is_own_reset<A: Family>(ctx: &TcContext, ip: &Ip<A>) -> bool {
     is_own
 }
 
-/// Whether a packet from the unencrypted tunnel must pass through the VXLAN device, so that it can
-/// be turned into a reset. The kernel refuses to shorten a packet that still has its encapsulation
-/// flags, and only the device clears them.
+/// Whether the kernel's VXLAN device, rather than BPF, must decapsulate this unencrypted packet,
+/// because a policy denies its connection.
+///
+/// Turning a denied packet into a TCP reset shortens it. The kernel refuses that while the packet
+/// has its encapsulation flags, and only the device clears them.
 #[inline(always)]
 pub fn needs_device<A: Family>(endpoint: &Endpoint, ip: &Ip<A>) -> bool {
     endpoint.flags & EP_FILTERED != 0 && policy_has_detour(tag(endpoint.ifindex, ip)) != 0
 }
 
-/// Like [`needs_device`], for a backend's reply to a client on this node. The client's interface is
-/// not known yet, so one denied connection sends this port's replies to all local clients through
-/// the VXLAN device.
+/// Like [`needs_device`], for a reply from a published port to a client on this node.
+///
+/// The client's interface is not known yet, so the look-up uses only the port. If one connection is
+/// denied, all of that port's replies to local clients therefore go through the VXLAN device.
 #[inline(always)]
 pub fn reply_needs_device<A: Family>(ip: &Ip<A>) -> bool {
     ip.tuple.src == ip.tuple.dst && policy_has_detour(tag(NO_LINK, ip)) != 0
 }
 
-/// Returns 1 if the connection with this tag has an unexpired entry in `POLICY_DETOURS`. This is a
-/// [global](crate::global) function.
+/// Returns 1 if the connection with this tag has an unexpired entry in `POLICY_DETOURS`. It is a
+/// [global](crate::global) BPF function, so the verifier checks it only once.
 #[inline(never)]
 #[unsafe(no_mangle)]
 extern "C" fn policy_has_detour(tag: u32) -> u32 {
@@ -104,8 +111,8 @@ extern "C" fn policy_has_detour(tag: u32) -> u32 {
     u32::from(detour.is_some_and(|&[of, deadline]| of == tag && now() < deadline))
 }
 
-/// Identifies a connection in `POLICY_DETOURS`. It uses only the ifindex and the source port, so it
-/// is the same before and after the packet's addresses are translated.
+/// Returns a connection's key in `POLICY_DETOURS`. The key consists only of the ifindex and the
+/// source port, so address translation does not change it.
 #[inline(always)]
 fn tag<A: Family>(link: u32, ip: &Ip<A>) -> u32 {
     link << 16 | u32::from(u16::from_be(ip.tuple.sport_be))

@@ -57,24 +57,28 @@ pub struct Query {
     pub address_kind: u64,
     /// The protocol and the server's port, encoded as the first word of [`port_words`].
     port: u64,
-    /// The workload's entry in `POLICIES`, which [`violation`] fills in.
+    /// A copy of the workload's entry in `POLICIES`. [`violation`] sets this field, so callers need
+    /// not.
     policy: Policy,
     /// The direction in which the connection was opened.
     pub direction: u32,
     /// The bits of [`also`].
     pub also: u32,
-    /// The DNS name that has allowed the connection, or 0. [`violation`] updates it.
+    /// If a rule for a DNS name allowed the connection, the id of that name, and otherwise 0.
+    /// [`violation`] updates it.
     pub name: u32,
 }
 
 /// Flags for additional ways in which a connection may be allowed.
 pub mod also {
-    /// The peer is this node's host, so rules that allow the node match.
+    /// The connection's peer is this node itself, so rules that allow the node, such as `own-node`,
+    /// match.
     pub const NODE: u32 = 1;
-    /// Rules that allow the node match if the peer's address is one of the host's.
+    /// The connection's peer may be this node itself. If its address is one of the host's
+    /// addresses, this flag acts like [`NODE`].
     pub const NODE_IF_LOCAL: u32 = 2;
-    /// Rules for DNS names match even if the DNS answer has expired, because the connection is open
-    /// already.
+    /// Rules for DNS names match even if the DNS answer has expired. This flag is for checking
+    /// connections that are already open.
     pub const EXPIRED_NAMES: u32 = 4;
     /// Allows the connection if the workload has no entry in `POLICIES`. Without this bit, a
     /// missing entry denies all the workload's connections.
@@ -101,8 +105,10 @@ impl Query {
     }
 }
 
-/// Returns 0 if the connection is allowed, and otherwise the query's direction. [`AUDIT`] is added
-/// if the policy only counts violations and lets the packet pass.
+/// Checks a connection against the workload's network policy. Returns 0 if it is allowed.
+///
+/// Otherwise returns `query.direction`, which says whether the inbound or the outbound rules forbid
+/// it. The [`AUDIT`] bit is also set if the policy only counts violations and lets the packet pass.
 #[inline(always)]
 pub fn violation(query: &mut Query) -> u32 {
     policy_violation(query)
@@ -169,8 +175,9 @@ extern "C" fn policy_allows(rules: u64, first: u64, second: u64, rest: u64) -> u
     let mix = |hash: u64, word: u64| (hash.rotate_left(32) ^ word).wrapping_mul(ODD);
     let index = mix(mix(mix(rules, first), second), rest) >> (64 - CACHE_BITS);
     let Some(cached) = POLICY_CACHE.get_ptr_mut(index as u32) else { return 0 };
-    // Mixing in the time expires a cache entry after about a second. So a wrong result from a
-    // damaged rule set does not persist once the set is repaired.
+    // The cache key includes the time in units of 2^30 ns, so an entry stops matching after about a
+    // second. If a rule set in the map was damaged and allowed too much, the cached result
+    // therefore ends soon after the daemon repairs the set.
     let rules_now = rules ^ flows::now() >> 30;
     // SAFETY: the entry lives as long as the map, and is this CPU's own.
     let [a, b, c, d] = unsafe { &mut *cached };
@@ -196,7 +203,8 @@ extern "C" fn policy_allows(rules: u64, first: u64, second: u64, rest: u64) -> u
 
 #[inline(always)]
 fn longest_match(key: &RuleKey) -> Option<u64> {
-    // SAFETY: both types are a length and `RuleKey::BITS` more bits, without padding.
+    // SAFETY: `RuleKey` and `lpm_trie::Key<Prefix>` have the same layout: a prefix length followed
+    // by `RuleKey::BITS` bits of data, without padding.
     let key = unsafe { &*core::ptr::from_ref(key).cast::<lpm_trie::Key<Prefix>>() };
     POLICY_RULES.get(key).copied()
 }

@@ -41,8 +41,9 @@ pub struct Update {
     /// The connection to count. If it is neither new nor refused, only its last-seen time is
     /// updated.
     pub event: Event,
-    /// 1 if it is unknown which end is the server. The update then does not fall back to the
-    /// catch-all entry with port 0, because that entry would match even a wrong guess.
+    /// 1 if the event only guesses which end is the server. A wrong guess should match no entry. So
+    /// the update does not fall back to the catch-all entry with port 0, which would match either
+    /// way.
     pub is_guess: u32,
 }
 
@@ -110,8 +111,9 @@ fn table(event: &Event) -> &'static HashMap<Key, Counts> {
     if event.key.violation == 0 { &TRAFFIC } else { &TRAFFIC_DENIED }
 }
 
-/// Whether both the key's own quota and the shared pool of entries have room for another entry.
-/// CPUs that ask at the same moment may exceed a limit by one entry each.
+/// Whether an entry may be created for this key. Two limits apply: the quota of the key's workload
+/// or pair of peers, and a pool that all workloads share. The check is not atomic, so racing CPUs
+/// may exceed a limit by one entry each.
 #[inline(always)]
 fn has_room(Event { key, .. }: &Event) -> bool {
     if !key.has_quota() {
@@ -142,7 +144,8 @@ fn create(event: &mut Event) {
     }
 }
 
-/// A copy of a key on the stack, made without `memmove`.
+/// Copies a key to the stack. Passing one word through `opaque` keeps LLVM from compiling the copy
+/// to a call of `memmove`, which is a loop in BPF.
 #[inline(always)]
 fn copy(key: &Key) -> Key {
     Key { peer: [opaque(key.peer[0] as usize) as u64, key.peer[1]], ..*key }
