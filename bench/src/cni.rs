@@ -142,8 +142,8 @@ fn set_up() -> Result<(Lab, Vec<Path>)> {
     Ok((lab, paths))
 }
 
-/// Times ADD and DEL for a new namespace, in milliseconds. Each call must have taken effect by the
-/// time that it returns.
+/// Times the CNI calls ADD and DEL for a new namespace, in milliseconds. Fails unless the namespace
+/// has an interface as soon as ADD returns, and none as soon as DEL returns.
 fn add_and_del(path: &Path) -> Result<[f64; 2]> {
     thread::scope(|scope| {
         let (sender, namespace) = mpsc::channel();

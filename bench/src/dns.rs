@@ -18,15 +18,15 @@ use crate::{
 
 const CLIENT_CPU: usize = 0;
 const SERVER_CPU: usize = 1;
-/// The DNS server that mesh's targets are relative to. Every server's latency is measured at half
-/// of this server's maximum query rate.
+/// The reference server: mesh's performance goals are stated relative to its results. Every
+/// server's latency is measured at half of this server's maximum query rate.
 const UNBOUND: &str = "unbound";
 const NSD: &str = "nsd";
 
 /// Options of the benchmark.
 #[derive(Debug, Args)]
 pub(crate) struct Dns {
-    /// Rounds; every other one runs the servers in reverse order.
+    /// How many times to measure each server. Every second round runs the servers in reverse order.
     #[arg(long, default_value_t = 7)]
     rounds: usize,
     /// Seconds per measurement.
@@ -128,7 +128,8 @@ fn in_turns(
     Ok(())
 }
 
-/// Each server's figures by round, and its counts of lost queries and wrong answers.
+/// The results of one measurement. Each server has one tuple: its value in each round, its number
+/// of lost queries, and its number of wrong answers.
 struct Measured {
     rounds: Vec<(Vec<f64>, u64, u64)>,
 }

@@ -1,5 +1,5 @@
-//! `mesh-bench` compares mesh with similar tools in interleaved rounds of one run, measures how
-//! failures affect users, and writes the results as tables.
+//! `mesh-bench` compares mesh with similar tools, measures how failures affect users, and writes
+//! the results as tables. The compared tools take turns within one run.
 
 mod cluster;
 mod cni;
@@ -59,7 +59,8 @@ enum Command {
     ControlPart(control::Part),
     /// Measures how failures and planned changes affect clients. Each event is repeated many times.
     Trust(trust::Trust),
-    /// Runs one event of the `trust` benchmark in a running lab (used by the demo).
+    /// Runs one failure or planned change from the `trust` benchmark in a running lab (used by the
+    /// demo).
     #[command(hide = true)]
     Event(trust::One),
     /// Builds the networks that mesh is compared with (plain routing and Docker's overlay), and

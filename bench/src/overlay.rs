@@ -59,8 +59,8 @@ struct Measure {
     targets: &'static [(&'static str, &'static str, f64)],
 }
 
-/// The two ways to reach the server on mesh. Each has three names in the result table: for IPv4,
-/// for IPv6, and for the earlier release.
+/// The client reaches the server task either at its own address or at its VIP. Each way has three
+/// labels in the result table: for IPv4, for IPv6, and for the earlier release.
 const WAYS: [(Via, [&str; 3]); 2] = [
     (Via::Address, ["mesh", "mesh, IPv6", "earlier release"]),
     (Via::Vip, ["mesh, VIP", "mesh, VIP, IPv6", "earlier release, VIP"]),

@@ -16,7 +16,8 @@ use nix::{
     unistd::Pid,
 };
 
-/// The environment variable that marks the child process.
+/// The benchmark re-executes itself as a child process. This environment variable tells the child
+/// that it is the child.
 const CHILD: &str = "MESH_BENCH_CHILD";
 /// When a signal kills a program, shells report this number plus the signal's as the exit status.
 const KILLED: i32 = 128;

@@ -96,7 +96,8 @@ impl Peers {
         Ok(())
     }
 
-    /// Adds a host to the switch, with a route to the server of [`Self::raw`].
+    /// Adds a host to the switch. It gets a route to the server task of the plainly routed path
+    /// ([`Self::raw`]).
     pub(crate) fn add_host(&mut self, name: &str, address: &str) -> Result<Netns> {
         self.add_namespace(name)?;
         plug(name, address, 1500)?;

@@ -63,8 +63,11 @@ impl<M: ValueEnum + PartialEq + Send + Sync + 'static> Selection<M> {
         self.out_if(self.only.is_empty(), rounds)
     }
 
-    /// Returns the directory for a result file that covers only `measures`, if it is to be saved.
-    /// Unlike [`Self::out`], it counts a run as complete if all of `measures` are selected.
+    /// Returns the directory in which to save the results of `measures`, or `None` if they are not
+    /// to be saved.
+    ///
+    /// Without `--out`, only complete runs are saved. [`Self::out`] requires every measurement for
+    /// that, whereas this method requires only those in `measures`.
     pub(crate) fn out_of(&self, measures: &[M], rounds: u16) -> Option<&Path> {
         self.out_if(measures.iter().all(|measure| self.has(measure)), rounds)
     }

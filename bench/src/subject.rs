@@ -83,7 +83,8 @@ impl Subject {
         matches!(self, Self::Baseline | Self::BaselineClear)
     }
 
-    /// Returns the settings of the subject's mesh lab, or `None` if the subject is a competitor.
+    /// Returns the settings of the lab cluster in which this variant of mesh is measured. Returns
+    /// `None` for other products, such as WireGuard.
     pub(crate) fn setup(self, baseline: Option<&Path>) -> Option<Setup<'_>> {
         let default = Setup::DEFAULT;
         Some(match self {

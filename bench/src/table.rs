@@ -19,7 +19,8 @@ pub(crate) struct Figure {
 }
 
 impl Figure {
-    /// Summarises the samples of the setup named `path`, one from each round.
+    /// Summarises the samples of one benchmarked setup. `path` is the setup's name, and `rounds`
+    /// has one sample from each repetition.
     pub(crate) fn new(path: &str, rounds: Vec<f64>, stalled: u64, errors: u64) -> Self {
         let mut sorted = rounds.clone();
         sorted.sort_by(f64::total_cmp);
@@ -45,8 +46,8 @@ pub(crate) fn median(figures: &[Figure], path: &str) -> Option<f64> {
 #[derive(Debug, Serialize, Deserialize)]
 pub(crate) struct Verdict {
     pub(crate) path: String,
-    /// The name of the setup that `path` is compared with. For an absolute target, this is the unit
-    /// instead.
+    /// The name of the setup that serves as the baseline for the setup `path`. If the target is an
+    /// absolute value and not a ratio, this holds the value's unit instead.
     pub(crate) against: String,
     pub(crate) ratio: f64,
     pub(crate) target: f64,
@@ -108,8 +109,8 @@ pub(crate) struct Report<'a> {
     pub(crate) stem: &'a str,
     /// The text above the table.
     pub(crate) heading: &'a str,
-    /// The run's conditions other than the machine, such as the length of a sample. The manual
-    /// prints them above its tables.
+    /// The conditions of the run, such as the length of a sample. `write` appends a description of
+    /// the machine. The manual prints the conditions above its tables.
     pub(crate) details: &'a [String],
     /// The heading of the column that counts failures, such as `stalled / errors`.
     pub(crate) failures: &'a str,

@@ -69,7 +69,8 @@ pub struct Stream {
 }
 
 impl Stream {
-    /// Connects two namespaces; `to` is an address of the second.
+    /// Starts a TCP stream from the network namespace `from_netns` to the address `to` in
+    /// `to_netns`.
     ///
     /// # Errors
     /// Fails if the connection cannot be established.
@@ -82,8 +83,8 @@ impl Stream {
         let (mut receiver, _) = listener.accept().context("accept a stream")?;
         sender.set_write_timeout(Some(SOON))?;
         receiver.set_read_timeout(Some(SOON))?;
-        // The sender repeats this block. The receiver never reads more than one block's length, so
-        // its comparison wraps around the block's end at most once.
+        // The sender sends this block over and over, and the receiver compares each read with it. A
+        // read is at most one block long, so it wraps around the block's end at most once.
         let block: Arc<[u8]> = MARKER.bytes().cycle().take(MARKER.len() << 14).collect();
         let blocks = Arc::clone(&block);
         let sender = Background::start(move |stop| {

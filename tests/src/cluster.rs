@@ -42,7 +42,7 @@ pub struct Cluster {
     clear: bool,
     /// Whether its networks have IPv6 beside IPv4.
     ipv6: bool,
-    /// The packet capture on its underlay, if there is one.
+    /// The packet capture of the cluster's underlay, if one is running.
     wire: Option<Wire>,
 }
 
@@ -134,14 +134,14 @@ pub struct Task {
     pub desired: String,
     /// Why it failed.
     pub error: String,
-    /// Its first address on each network, without the prefix length.
+    /// The task's first address on each network, without the prefix length.
     pub addresses: BTreeMap<String, String>,
     /// Its IPv6 address on each network that has IPv6.
     pub addresses6: BTreeMap<String, Ipv6Addr>,
 }
 
 impl Task {
-    /// Returns its addresses on a network: one, or one of each family.
+    /// Returns the task's addresses on a network: one for each of the network's address families.
     ///
     /// # Errors
     /// Fails if the task is not on that network.
@@ -229,7 +229,8 @@ impl Cluster {
         self.wire.as_ref().context("the underlay is not being captured")
     }
 
-    /// Takes the packet capture, so that it can continue until the lab is down.
+    /// Consumes the cluster handle and returns the underlay's packet capture, so that the caller
+    /// can keep capturing while the lab shuts down.
     #[must_use]
     pub fn into_wire(self) -> Option<Wire> {
         self.wire
@@ -317,9 +318,9 @@ impl Cluster {
     /// # Errors
     /// Fails if there is no answer or the answer is not JSON.
     pub fn fetch(&self, machine: &str, url: &str) -> Result<Value> {
-        // Send `MARKER` only from the `client` machine. A request from a node's own namespace
-        // crosses the underlay unencrypted, and the underlay capture would report a marker in it as
-        // a leak.
+        // A packet capture reports a leak if it sees the text `MARKER` between nodes. A request
+        // from a node's own namespace crosses the underlay unencrypted by design, so only the
+        // `client` machine sends the marker.
         let word = if machine == "client" { MARKER } else { "nothing" };
         let header = format!("X-Marker: {word}");
         let curl = ["curl", "-sS", "-H", &header, "--max-time", "5", url];

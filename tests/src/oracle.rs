@@ -306,8 +306,11 @@ fn is_zero(value: &Value) -> bool {
     }
 }
 
-/// Lists where mesh's answers differ from Docker's, as `CALL PATH` with both values. A field that
-/// only mesh has is accepted, and so is a field that mesh omits and Docker leaves empty.
+/// Lists the fields in which mesh's API answers differ from Docker's. Each key is `CALL:
+/// .path.to.field`, and its value shows both answers.
+///
+/// Two cases do not count as differences: a field that only mesh has, and a field that mesh omits
+/// and Docker leaves empty.
 #[must_use]
 pub fn differences(engine: &Value, ours: &Value) -> BTreeMap<String, String> {
     let mut found = BTreeMap::new();

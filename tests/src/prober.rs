@@ -26,8 +26,8 @@ const ECHO_ID: u16 = 0x6d65;
 /// The kind of request to send.
 #[derive(Debug, Clone)]
 pub enum Probe {
-    /// An ICMP echo request whose payload is `MARKER`, the string that the underlay capture
-    /// searches for.
+    /// An ICMP echo request. Its payload is `MARKER`, which tests search for in captured underlay
+    /// traffic to detect unencrypted packets.
     Ping(Ipv4Addr),
     /// A DNS query for a name's IPv4 address.
     Lookup(String),
@@ -58,7 +58,8 @@ impl Probe {
     fn answer_timeout(&self) -> Duration {
         Duration::from_secs(match self {
             Self::Ping(_) => 1,
-            // Five seconds is also how long libc's resolver waits before it retries.
+            // Five seconds matches the time after which libc's resolver gives up on a query and
+            // retries.
             Self::Lookup(_) => 5,
         })
     }
@@ -251,8 +252,8 @@ mod tests {
         assert_eq!(valid_answer_id(&answer), None, "SERVFAIL");
     }
 
-    /// The server fails every fifth query, four in all: it ignores three of them and answers one
-    /// without an address.
+    /// Of 20 queries, the server ignores three and answers one without an address. All four must
+    /// count as lost.
     #[test]
     fn unanswered_queries_count_as_lost() {
         let server = UdpSocket::bind("127.0.0.1:0").unwrap();

@@ -43,7 +43,8 @@ impl Wire {
         Ok(Self { tap, intended: AtomicU64::new(0) })
     }
 
-    /// Waits until every frame sent so far has been searched.
+    /// Waits until the packet capture has searched every frame sent so far. To know that, it sends
+    /// a control packet between two nodes and waits for the capture to find it.
     ///
     /// # Errors
     /// Fails if the tap does not capture a control packet between two nodes of the lab.
@@ -65,7 +66,8 @@ impl Wire {
         })
     }
 
-    /// Returns the number of frames so far in which the marker was readable.
+    /// Returns how many captured frames so far contained the test traffic's `MARKER` text
+    /// unencrypted.
     #[must_use]
     pub fn marked(&self) -> u64 {
         self.tap.found(MARKER_INDEX)
@@ -79,8 +81,8 @@ impl Wire {
         Ok(self.tap.take_spis(&lab.node(from)?, &lab.node(to)?).into_iter().collect())
     }
 
-    /// Runs `work`, which may send the marker unencrypted, and returns the number of frames in
-    /// which the marker was readable. Those frames do not count as leaks.
+    /// Runs `work`, which may deliberately send the text [`MARKER`] over the underlay unencrypted.
+    /// Returns how many captured frames contained it. Those frames do not count as leaks.
     ///
     /// # Errors
     /// Fails if `work` or [`Self::settle`] fails.
@@ -105,7 +107,8 @@ impl Wire {
         );
     }
 
-    /// Checks that nearly all frames were searched.
+    /// Checks that the packet capture kept up, so that nearly all frames were searched for leaked
+    /// plaintext.
     ///
     /// # Errors
     /// Fails if the tap missed too many.
@@ -115,7 +118,8 @@ impl Wire {
         Ok(())
     }
 
-    /// Checks that the marker was readable only where a case intended it.
+    /// Checks that no plaintext leaked onto the underlay. Test traffic contains the text `MARKER`,
+    /// which may appear in the capture only as often as cases deliberately sent it unencrypted.
     ///
     /// # Errors
     /// The error describes the frames that leaked it.

@@ -2,8 +2,8 @@
 //! container, the start of twenty web servers, and an image pull. It also measures the memory per
 //! container.
 //!
-//! Each cluster has two nodes in namespaces of this machine, and both have the same images. They
-//! take turns in every round, and are driven through their CLIs, as a user would drive them.
+//! mesh and Docker each run a two-node cluster in namespaces of this machine, with the same images.
+//! The clusters are measured in turn, through their CLIs, as a user would drive them.
 //! [`standalone`] compares mesh and Docker on a single node outside any cluster.
 
 mod engine;
@@ -56,7 +56,8 @@ enum Part {
 /// Options of every comparison with Docker's engine.
 #[derive(Debug, Args)]
 pub(crate) struct Options {
-    /// The number of rounds. Every other round runs in reverse order.
+    /// How many times each measurement is repeated. Every other repetition runs the compared setups
+    /// in reverse order.
     #[arg(long, default_value_t = 5, value_parser = clap::value_parser!(u16).range(1..))]
     rounds: u16,
     /// The directory for the result files (Markdown and JSON).

@@ -72,6 +72,7 @@ fn deployment(side: &Side) -> Result<(f64, u64)> {
 }
 
 /// Returns the milliseconds that a rolling update takes, and the number of failed requests.
+/// Requests are sent only to mesh, so that number is always 0 for Docker.
 fn rolling_update(side: &Side) -> Result<(f64, u64)> {
     deploy(side, 1, COUNT, "1")?;
     let update = || deploy(side, 1, COUNT, "2");

@@ -37,9 +37,9 @@ const FILE: &str = "target/bench-compose.json";
 const SERVICES: usize = 5;
 /// How often `docker run` is timed in each round. The round's result is the median.
 const RUNS: usize = 5;
-/// The pause before each timed command. It lets the kernel free the previous container. Also,
-/// moving a process between cgroups is faster right after another move, so without the pause a
-/// command would be faster than on an idle machine.
+/// The pause before each timed command, so that the command runs as on an idle machine. Without it,
+/// the kernel would still be freeing the previous container. Joining a cgroup would also be
+/// unrealistically fast, since the kernel is quicker right after another process has moved.
 const PAUSE: Duration = Duration::from_millis(200);
 /// The duration of each traffic measurement, in seconds.
 const SECS: f64 = 1.0;
@@ -91,8 +91,11 @@ fn compose(rest: &str) -> String {
     format!("compose --file {FILE} {rest}")
 }
 
-/// Measures one row of the result table. `sample` measures the setup at the given index of
-/// [`NAMES`]. `target` bounds the ratio of mesh to Docker (see [`Verdict::of`]).
+/// Measures one row of the result table.
+///
+/// `sample` takes one measurement of mesh, Docker or the baseline, given its index in [`NAMES`].
+/// `target` is the goal for mesh's result divided by Docker's: a minimum if positive, and a maximum
+/// if negative (see [`Verdict::of`]).
 fn row(
     options: &Options,
     [measure, unit]: [&str; 2],

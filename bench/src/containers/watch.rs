@@ -20,8 +20,8 @@ const ANSWER: Duration = Duration::from_millis(50);
 
 /// Calls `start` and returns the time until a process on this machine runs `sleep ARGUMENT`.
 pub(super) fn until_runs(argument: &str, start: impl FnOnce() -> Result<()>) -> Result<Duration> {
-    // Only new PIDs are polled. Scanning all processes would take much of a core away from the
-    // system under test.
+    // Poll only the PIDs assigned from now on. Scanning all processes would use much of a CPU core,
+    // and slow down the system under test.
     let before = newest()?;
     let wanted = format!("sleep\0{argument}\0").into_bytes();
     let begin = Instant::now();

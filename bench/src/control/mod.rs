@@ -33,7 +33,8 @@ type Round = (Vec<f64>, Vec<f64>, u64);
 /// Options of the benchmark.
 #[derive(Debug, Args)]
 pub(crate) struct Control {
-    /// The number of rounds of writes. Every other round runs the stores in reverse order.
+    /// How often the write measurements are repeated. Every second repetition runs mesh and etcd in
+    /// reverse order.
     #[arg(long, default_value_t = 5)]
     rounds: usize,
     /// Seconds per measurement.
@@ -128,8 +129,8 @@ pub(crate) fn run(options: &Control) -> Result<()> {
     let mut gaps = vec![(Vec::new(), 0); stores.len()];
     for death in 0..options.deaths {
         for (at, (name, endpoint, store)) in stores.iter_mut().enumerate() {
-            // The leader is about to be killed, so the writers always go through a follower. Skip
-            // the setup that writes to mesh's leader.
+            // This scenario kills the leader, so writers must be connected to a follower. mesh is
+            // benchmarked both through its leader and through a follower: skip the first.
             if (*name, *endpoint) == (MESH, At::Leader) {
                 continue;
             }

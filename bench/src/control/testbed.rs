@@ -22,8 +22,8 @@ const PREFIX: &str = "mbench-raft";
 pub(super) const MEMBERS: u64 = 3;
 /// The timeout for a member to start and for a store to elect a leader.
 const START: Duration = Duration::from_secs(30);
-/// The failover measurement writes for this long. It kills the leader `DIES_AFTER` into that time,
-/// once the writers have warmed up.
+/// How long the writers run in the failover measurement. The leader is killed after `DIES_AFTER`,
+/// which gives the writers time to warm up.
 const UNDER: Duration = Duration::from_secs(6);
 const DIES_AFTER: Duration = Duration::from_millis(1500);
 

@@ -6,8 +6,8 @@ use anyhow::{Context, Result, bail};
 
 use crate::table::{Results, Row};
 
-/// The measured setups that have other names in the result files of release 2. Each entry has the
-/// benchmark, the old name, and the current name.
+/// Translates the names of measured setups in release 2's result files. Each entry is (benchmark,
+/// old name, current name).
 const RENAMED: [(&str, &str, &str); 3] = [
     ("encrypted", "mesh, AES-256-GCM", "mesh"),
     ("lb", "mesh", "mesh, clear"),
@@ -46,7 +46,8 @@ pub(super) enum Better {
 }
 
 impl Better {
-    /// Rates are better when higher, and times, sizes and CPU shares when lower.
+    /// Returns the direction in which a figure with this unit improves. Rates should be high.
+    /// Times, sizes and CPU shares should be low.
     pub(super) fn of(unit: &str) -> Result<Self> {
         Ok(match unit {
             "Gbit/s" | "k/s" | "k queries/s" | "kpps received" | "per second" => Self::More,

@@ -11,9 +11,11 @@ use super::{
 };
 use crate::table::median;
 
-/// The rows of the README's table. The first array has the labels: what is measured, mesh's
-/// network, and the competitor. The second says where the ratio comes from: the benchmark, its row,
-/// and the two setups whose medians are divided.
+/// The rows of the README's table. Each shows the ratio of mesh's median result to a competitor's.
+///
+/// The first array has the row's labels: what is measured, the kind of mesh network, and the
+/// competitor. The second locates the two results: the benchmark, the measurement in it, mesh's
+/// setup, and the competitor's setup.
 const ROWS: &[([&str; 3], [&str; 4])] = &[
     (
         ["time of a request and response", "encrypted", "wireguard-go"],

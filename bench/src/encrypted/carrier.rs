@@ -1,4 +1,4 @@
-//! Sets up the machines for each compared setup: a lab for mesh, or two hosts for a competing
+//! Builds the environment for each benchmarked setup: a mesh lab, or two hosts with a competing
 //! tunnel.
 
 use anyhow::{Result, bail};
@@ -17,7 +17,8 @@ const LAB: &str = "benche";
 const PEERS: [(Subject, &str); 3] =
     [(Subject::Wireguard, "wg"), (Subject::Nebula, "ne"), (Subject::NftablesWireguard, "nw")];
 
-/// The running lab or hosts of one compared setup. They are removed when this is dropped.
+/// The running environment of one benchmarked setup: a mesh lab, or two hosts with a competing
+/// tunnel. Dropping it tears the environment down.
 #[derive(Debug)]
 pub(super) enum Carrier {
     Lab(Cluster),

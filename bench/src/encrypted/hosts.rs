@@ -21,7 +21,8 @@ const PARTS: [&str; 6] = ["1", "2", "sw", "t1", "t2", "c"];
 /// How long a tunnel may take to come up.
 const TIMEOUT: Duration = Duration::from_secs(60);
 
-/// The hosts 192.0.2.1 and 192.0.2.2, which are removed with their daemons when dropped.
+/// Two hosts in network namespaces, at 192.0.2.1 and 192.0.2.2. Dropping this value kills their
+/// daemons and deletes the namespaces.
 #[derive(Debug)]
 pub(super) struct Hosts {
     short: &'static str,

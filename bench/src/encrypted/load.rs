@@ -64,7 +64,8 @@ impl Size {
     }
 }
 
-/// One kind of traffic on one compared setup. Its server runs until the session is dropped.
+/// A measurement of one kind of traffic over one of the compared networks. The traffic's server
+/// runs until this is dropped.
 pub(super) struct Session<'a> {
     load: Load,
     carrier: &'a Carrier,
@@ -82,9 +83,9 @@ impl<'a> Session<'a> {
         };
         let path = carrier.path(subject.name(), via)?;
         if matches!(load, Load::Http { keep_alive: false }) {
-            // wrk sometimes closes before nginx does, which leaves its port in `TIME_WAIT` for a
-            // minute. Allow reuse, or the search for a free port would penalize the fastest setup
-            // most.
+            // wrk sometimes closes a connection before nginx does, which leaves wrk's source port
+            // in `TIME_WAIT` for a minute. Allow such ports to be reused. Otherwise finding a free
+            // port gets slow, most of all on the fastest setup, which uses up the most ports.
             path.client.sh("sysctl -qw net.ipv4.tcp_tw_reuse=1")?;
         }
         let dir = format!("{DIRECTORY}/{subject:?}");

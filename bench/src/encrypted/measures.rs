@@ -90,8 +90,8 @@ const fn less(
 
 const GBIT: (&str, &str, f64) = ("Gbit/s", "gbit_s", 1.0);
 const REQUESTS: (&str, &str, f64) = ("k/s", "per_s", 1e-3);
-/// The setups that have a load balancer. On these, mesh must reach twice the request rate of
-/// nftables over WireGuard (`TWICE`).
+/// The setups that include a load balancer. In the measurements that compare them, mesh must reach
+/// twice the request rate of nftables over WireGuard (`TWICE`).
 const BALANCED: &[Subject] = &[Mesh, Process, Baseline, NftablesWireguard];
 const TWICE: &[Target] = &[Target::Ratio(Mesh, NftablesWireguard, 2.0)];
 
@@ -199,8 +199,8 @@ impl Metric {
             .into_iter()
             .filter_map(|peer| Some((sign * median(&figures, peer.name())?, peer)))
             .max_by(|a, b| a.0.total_cmp(&b.0));
-        // Every row has one more target: mesh may be at most `AS_BEFORE` worse than the earlier
-        // release (`--baseline`).
+        // Every row also checks for regressions: mesh may be worse than the release given with
+        // `--baseline` by at most the fraction `AS_BEFORE`.
         let as_before = [(Mesh, Baseline), (Clear, BaselineClear)]
             .map(|(now, before)| Target::Ratio(now, before, 1.0 - sign * AS_BEFORE));
         let verdicts = self.targets.iter().chain(&as_before).filter_map(|target| match *target {

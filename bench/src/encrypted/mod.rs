@@ -1,7 +1,8 @@
-//! `mesh-bench encrypted`: compares mesh's default settings with other encrypting tunnels.
+//! `mesh-bench encrypted`: compares mesh's encrypted networks, at default settings, with other
+//! encrypted tunnels.
 //!
 //! [`measures`] lists the measurements and their targets. [`carrier`] sets up the labs and tunnels,
-//! and [`load`] runs the clients and servers. This file runs the rounds.
+//! and [`load`] runs the clients and servers. This file runs and repeats the measurements.
 
 mod carrier;
 mod hosts;
@@ -89,7 +90,8 @@ pub(crate) fn run(options: &Encrypted) -> Result<()> {
 struct Series<'a> {
     subject: Subject,
     session: Session<'a>,
-    /// One list for each of `Measure::figures`, with a value per round.
+    /// The measured values: one list for each entry of `Measure::figures`, with one value per
+    /// sample.
     rounds: Vec<Vec<f64>>,
     errors: u64,
 }

@@ -19,11 +19,13 @@ use crate::{
     work::CONN_PORT,
 };
 
-/// Each balancer's name, which also names its host, and the last byte of that host's address.
+/// The hosts that run the load balancers under comparison. Each entry has the balancer's name,
+/// which is also the host's name, and the last byte of the host's IP address.
 pub(super) const HOSTS: [(&str, u8); 3] =
     [(Subject::Nftables.name(), 31), (Subject::Iptables.name(), 32), (Subject::Haproxy.name(), 33)];
 
-/// The address and port at which the server of [`Peers::raw`] accepts connections.
+/// The address and port of the backend behind each load balancer. It is the server of
+/// [`Peers::raw`].
 const BACKEND: &str = "10.90.2.2";
 const PORT: u16 = CONN_PORT;
 const PUBLISHED: u16 = published(PORT);
@@ -31,7 +33,8 @@ const PUBLISHED: u16 = published(PORT);
 /// The three balancers, which are removed when dropped.
 #[derive(Debug)]
 pub(super) struct Balancers {
-    /// The path without a balancer, followed by the path through each balancer.
+    /// The network paths to measure: first the baseline without a load balancer, then one path
+    /// through each load balancer.
     pub(super) paths: Vec<Path>,
     haproxy: Child,
     _peers: Peers,
@@ -131,9 +134,12 @@ COMMIT
     )
 }
 
-/// Returns haproxy's configuration. haproxy runs one thread on the client's core and one on the
-/// server's, because nftables and iptables work on those cores too. Like the client, it closes
-/// connections with a reset, or `TIME_WAIT` would exhaust its ports.
+/// Returns haproxy's configuration.
+///
+/// For a fair comparison, haproxy gets the CPU cores on which nftables and iptables do their work:
+/// one thread runs on the client's core and one on the server's. `nolinger` makes it close
+/// connections with a reset, as the benchmark's client does. Otherwise sockets in `TIME_WAIT` would
+/// exhaust its ports.
 fn haproxy() -> String {
     format!(
         "global

@@ -24,8 +24,8 @@ const PAUSE: Duration = Duration::from_millis(130);
 /// The pause before an isolated change is this time multiplied by the number of services. It lets
 /// the DNS resolver finish processing the previous change.
 const REST_PER_SERVICE: Duration = Duration::from_micros(153);
-/// The maximum number of rounds of isolated changes. They are capped because the pauses make each
-/// round take seconds.
+/// The maximum number of rounds that time isolated changes. Each such change follows a long pause,
+/// so a round takes seconds.
 const SINGLE_ROUNDS: u16 = 7;
 
 /// How long each change took to apply, in milliseconds. There is one list for each of [`KINDS`].
@@ -109,8 +109,8 @@ async fn measure(
     for (netns, interface) in crowd.tasks()? {
         node.attach(netns, interface).await?;
     }
-    // The first phase is a warm-up. Its changes make the node copy all its records, and later
-    // changes reuse those copies.
+    // The first phase is a warm-up. The first changes are slow, because the node must copy all its
+    // records while readers still hold the old version. Later changes reuse those copies.
     let rest = REST_PER_SERVICE * services.into();
     let phases = [(1, PAUSE), (rounds, PAUSE), (rounds.min(SINGLE_ROUNDS), rest)];
     let mut times = <[Times; 3]>::default();
@@ -127,8 +127,9 @@ async fn measure(
             }
         }
     }
-    // Every removal so far was undone, so the audit would pass even if the BPF maps had never been
-    // updated. Leave one backend removed to catch that.
+    // `audit` compares the BPF maps with what a full reconciliation would write. Every removal so
+    // far was undone, so it would pass even if the maps had never been updated. Leave one backend
+    // removed to catch that.
     let [backend, _] = SyntheticNode::sample(services, 0)?;
     node.apply(&Delta { removals: backend.iter().map(Record::key).collect(), ..next()? }).await?;
     node.audit().await?;

@@ -78,7 +78,8 @@ const TARGETS: [(Subject, Subject, f64); 6] = [
     (Subject::Clear, Subject::BaselineClear, BASELINE_SHARE),
 ];
 
-/// The prefix of the labs' names. The lab with many services uses it as its whole name.
+/// The prefix of the names of this benchmark's labs. The lab with many services is named just
+/// `benchl`.
 const LAB: &str = "benchl";
 /// Flags for `network create`. The subnet is large enough for the VIPs of all services, and
 /// `DUAL_STACK` adds IPv6.
@@ -143,8 +144,8 @@ pub(crate) fn run(options: &Lb) -> Result<()> {
     if selection.has(&Part::Published) {
         rows.extend(to_published_port(options)?);
     }
-    // Measuring the rows so far has taken minutes, so errors from here on are collected, and
-    // returned only after the results are written.
+    // From here on, collect errors and return them only after the results are written. Returning
+    // early would discard the measurements so far, which took minutes.
     let mut failed = Failed::default();
     if selection.has(&Part::Cpu) {
         for subject in selection.paths(&[Subject::Mesh, Subject::Clear]) {

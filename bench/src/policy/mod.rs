@@ -22,8 +22,8 @@ use crate::{
 pub(crate) const OVERLAY_STEM: &str = "overlay-policy";
 pub(crate) const LB_STEM: &str = "lb-policy";
 
-/// Each target names a rule set, the rule set to compare it with, and the minimum ratio of their
-/// rates.
+/// The performance targets. `(a, b, ratio)` means that the rate with rule set `a` must be at least
+/// `ratio` times the rate with rule set `b`.
 const TARGETS: [(Rules, Rules, f64); 2] =
     [(Rules::One, Rules::Open, 0.93), (Rules::Many, Rules::One, 0.97)];
 const CHANGE_TARGET_MS: f64 = 1000.0;

@@ -28,9 +28,11 @@ const UNUSED: Ipv4Addr = Ipv4Addr::new(198, 18, 0, 0);
 
 /// The first and the last port on which `mesh-bench work serve` listens.
 const SERVED: (u16, u16) = (7000, 7005);
-/// Only the server's rules deny `SERVER_DENIES`, and only the client's rules deny `CLIENT_DENIES`.
-/// The two ports lie on opposite sides of [`SERVED`], so a single port range can allow the served
-/// ports plus exactly one of them.
+/// Two ports that are probed to check that each side enforces its rules. Only the server's rules
+/// deny `SERVER_DENIES`, and only the client's rules deny `CLIENT_DENIES`.
+///
+/// They lie on opposite sides of [`SERVED`], so a single port range can allow the served ports plus
+/// exactly one of the two.
 const SERVER_DENIES: u16 = 6990;
 const CLIENT_DENIES: u16 = 7010;
 /// [`Rules::One`] allows `ONE_ALLOWS` and denies `MANY_ALLOW`, and [`Rules::Many`] does the
@@ -48,7 +50,7 @@ const PROBE_INTERVAL: Duration = Duration::from_millis(2);
 /// deletion does not distort a sample.
 const CLEANUP: Duration = Duration::from_millis(1400);
 
-/// The network policy rules of the client and the server. The result table compares the variants.
+/// How many network policy rules the benchmark's client and server have: none, one or 10,000.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(super) enum Rules {
     Open,

@@ -27,8 +27,8 @@ use super::{
 const CUT: Duration = Duration::from_secs(3);
 const TIMEOUT: Duration = Duration::from_secs(90);
 
-/// Counts the failed requests. The count has no target, because requests in flight to a dead node
-/// are unavoidably lost.
+/// Counts the failed requests. The benchmark sets no limit for this count, because requests in
+/// flight to a dead node are unavoidably lost.
 fn failed(report: &Report) -> Figure {
     Figure::count("requests failed", report.failed.len(), report.requests.len())
 }
@@ -171,8 +171,8 @@ pub(super) fn daemon_killed(testbed: &Testbed) -> Result<Vec<Figure>> {
         ensure!(info["Swarm"]["LocalNodeState"] == "active", "{}", info["Swarm"]);
         Ok(())
     })?;
-    // Let the restarted daemon reconcile a few times. If it wrongly removed kernel state that its
-    // predecessor created, the probes would show it.
+    // Let the restarted daemon reconcile a few times while the pings and DNS look-ups continue.
+    // They would fail if it wrongly removed kernel state that its predecessor created.
     thread::sleep(Duration::from_secs(2));
     let (pings, lookups) = (pings.count()?, lookups.count()?);
     let report = load.stop()?;

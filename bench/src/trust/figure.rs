@@ -1,5 +1,6 @@
-//! The figures that `mesh-bench trust` measures for each event, their targets, and their statistics
-//! over many rounds.
+//! The results of `mesh-bench trust`, which measures how a cluster handles events such as a killed
+//! leader. Each measured value (a figure) may have a target, and is summarised over many
+//! repetitions (rounds).
 
 use std::fmt;
 
@@ -54,7 +55,7 @@ impl Figure {
 
     /// A count out of the total `of`.
     pub(crate) fn count(what: &'static str, count: usize, of: usize) -> Self {
-        // An event sends far too few requests for the cast to `f64` to lose precision.
+        // The counts are far too small for the cast to `f64` to lose precision.
         Self { what, value: count as f64, unit: Unit::Of(of), target: None }
     }
 
@@ -63,7 +64,7 @@ impl Figure {
         Self { what, value, unit, target: None }
     }
 
-    /// Sets the target that the median of all rounds is at most `most`.
+    /// Sets the figure's target: its median over all rounds must not exceed `most`.
     pub(crate) fn median_at_most(mut self, most: f64) -> Self {
         self.target = Some(Target { most, criterion: Criterion::ByMedian });
         self
@@ -80,7 +81,8 @@ impl Figure {
         self.what
     }
 
-    /// Whether this single round meets the target, even if the target applies to the median.
+    /// Whether this one measurement is within the target's limit. It makes no difference here if
+    /// the target is meant for the median of all rounds.
     pub(crate) fn met(&self) -> bool {
         self.target.is_none_or(|target| self.value <= target.most)
     }
@@ -122,7 +124,8 @@ pub(crate) struct Row {
     worst: f64,
     met: Option<bool>,
     rounds: Vec<f64>,
-    /// For a count such as "3 of 1500 requests failed", the second number, summed over all rounds.
+    /// The total that a count refers to, such as the 1500 in "3 of 1500 requests failed". It is
+    /// summed over all rounds of the benchmark.
     of: usize,
 }
 

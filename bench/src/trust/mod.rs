@@ -48,7 +48,8 @@ pub(crate) struct One {
 /// A scenario that is run and measured, such as a killed leader or a rolling update.
 struct Event {
     name: &'static str,
-    /// Whether it runs only in the last round, because its result does not vary.
+    /// Whether to run this event only in the benchmark's last repetition, because its result does
+    /// not vary.
     once: bool,
     run: fn(&Testbed) -> Result<Vec<Figure>>,
 }

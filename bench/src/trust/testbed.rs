@@ -87,10 +87,11 @@ impl Testbed {
         })
     }
 
-    /// Like [`Self::settle`], but also ensures that every node has a task. If one has none, all
-    /// tasks are replaced, so that the scheduler spreads them again. That may take two roll-outs,
-    /// because the scheduler skips a node that has been silent for two seconds, which happens after
-    /// a leader change.
+    /// Like [`Self::settle`], but also ensures that every node has a task.
+    ///
+    /// If a node has none, all tasks are replaced, so that the scheduler spreads them again. That
+    /// may take two roll-outs: just after a leader change, a node's last heartbeat may be over two
+    /// seconds old, and the scheduler skips such a node.
     pub(crate) fn settle_spread(&self) -> Result<()> {
         self.settle()?;
         eventually("a task on every node", TIMEOUT, || {
@@ -201,7 +202,8 @@ pub(crate) fn put_first(name: &str) -> Result<()> {
     Ok(())
 }
 
-/// Waits briefly, so that the load also covers the time before and after an event.
+/// Waits briefly, so that the load generator also sends requests before and after the event being
+/// measured.
 pub(crate) fn pause() {
     thread::sleep(Duration::from_millis(500));
 }
@@ -220,8 +222,8 @@ pub(crate) fn kill(lab: &Lab, node: &str) -> Result<Instant> {
     Ok(begin)
 }
 
-/// The time that the other nodes get to stop balancing to a failed node. It ends before that node's
-/// tasks are rescheduled.
+/// How long the other nodes are given to stop sending requests to a failed node. This is shorter
+/// than the delay before that node's tasks are rescheduled.
 pub(crate) const NOTICED: Duration = Duration::from_secs(10);
 
 /// Returns for how long after `at` requests were still sent to an unreachable backend, and prints

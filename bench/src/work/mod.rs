@@ -90,7 +90,8 @@ enum Kind {
     Download {
         #[arg(long)]
         to: IpAddr,
-        /// The port to connect to. This is not the server's base port: no offset is added.
+        /// The exact port to connect to. Unlike `udp` and `bulk`, this workload adds no offset to
+        /// it.
         #[arg(long, default_value_t = DOWNLOAD_PORT)]
         port: u16,
         #[arg(long)]
@@ -100,7 +101,8 @@ enum Kind {
     Conn {
         #[arg(long)]
         to: IpAddr,
-        /// The port to connect to. This is not the server's base port: no offset is added.
+        /// The exact port to connect to. Unlike `udp` and `bulk`, this workload adds no offset to
+        /// it.
         #[arg(long, default_value_t = CONN_PORT)]
         port: u16,
         #[arg(long, default_value_t = 2.0)]
@@ -371,7 +373,7 @@ fn bulk(
             }
         }));
     }
-    // Skip the first quarter of a second, which has TCP's slow start.
+    // Do not measure the first 250 ms, while TCP is in slow start.
     std::thread::sleep(Duration::from_millis(250));
     let (before, start, busy) = (total.load(Ordering::Relaxed), Instant::now(), busy_secs()?);
     std::thread::sleep(time);

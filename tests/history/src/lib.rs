@@ -17,8 +17,10 @@ pub use record::Recorder;
 pub use rng::SeededRng;
 pub use search::{Unexplained, check};
 
-/// A client's action on a register. Each value should be written only once: then a read identifies
-/// the write that it saw, and the check misses nothing.
+/// A client's action on a register.
+///
+/// Tests should write each value only once. Otherwise a stale read may look like a read of a later
+/// write, and the checker would miss it.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum Action<V> {
     /// The client read this value.

@@ -33,7 +33,8 @@ impl<V> Recorder<V> {
         self.push(Operation { called, answered, action });
     }
 
-    /// Records an operation whose outcome is unknown. An unanswered read need not be recorded.
+    /// Records an operation whose outcome is unknown. Callers may skip this for a read, because a
+    /// read cannot have changed the register.
     pub fn unanswered(&self, called: u64, action: Action<V>) {
         self.push(Operation { called, answered: None, action });
     }

@@ -51,8 +51,8 @@ pub fn check<V: Clone + Eq + Hash + Debug>(
     Search::new(initial, &relevant).run()
 }
 
-/// Whether the search must consider an operation. An unanswered operation whose effect no other
-/// operation observed can be treated as if it never happened.
+/// Whether the search must consider an operation. An operation that got no response may never have
+/// happened. So it is skipped, unless another operation saw the value that it wrote.
 fn is_relevant<V: Eq>(operation: &Operation<V>, all: &[Operation<V>]) -> bool {
     let (Action::Write(written) | Action::Swap { to: written, .. }) = &operation.action else {
         return operation.answered.is_some();

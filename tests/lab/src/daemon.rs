@@ -123,8 +123,8 @@ fn overrides(own: &str, lab_wide: &str) -> bool {
 /// Waits until a node's daemon answers on its socket.
 pub(crate) fn wait_until_up(places: &Places, node: &str) -> Result<()> {
     let socket = places.socket(node);
-    // `pid` finds the daemon only once it has joined its cgroup. So a missing pid proves an exit
-    // only after the pid has been seen.
+    // `pid` returns `None` both before the daemon has joined its cgroup and after it has exited.
+    // `seen` helps to tell the two cases apart.
     let mut seen = false;
     let waited = wait_for(&format!("a response from {node}'s daemon"), START_TIMEOUT, || {
         let ping = http::send(&socket, "GET", "/_ping", b"", Duration::from_secs(5));
@@ -144,7 +144,8 @@ pub(crate) fn wait_until_up(places: &Places, node: &str) -> Result<()> {
     })
 }
 
-/// Whether the spawned process is alive, although it may not have joined its cgroup yet.
+/// Whether the daemon that was just spawned for `node` is alive. This uses the pid file, because
+/// the daemon may not have joined its cgroup yet.
 fn is_starting(places: &Places, node: &str) -> bool {
     let text = fs::read_to_string(pid_file(places, node)).unwrap_or_default();
     let stat = fs::read_to_string(format!("/proc/{}/stat", text.trim())).unwrap_or_default();

@@ -58,7 +58,8 @@ pub fn run_delay(lab: &LabName, node: &str) -> Result<()> {
 
 fn set_up(lab: &LabName, node: &str) -> Result<(Vec<End>, Delay)> {
     let places = Places::of(lab)?;
-    // Join the machine's cgroup, so that this process is killed with the machine.
+    // Join the simulated node's cgroup, so that this process dies when the lab kills that node's
+    // machine.
     machine::join_cgroup(&places.system_cgroup(node))?;
     let Record { faults, layout, .. } = Record::read(&places)?;
     let impairment = faults.impaired.get(node).context("its link is not impaired")?;

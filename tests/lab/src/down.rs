@@ -70,7 +70,8 @@ pub(crate) fn remove_machine(name: &LabName, places: &Places, member: &str) -> R
     let cgroup = places.cgroup_of(member);
     machine::kill_cgroup(&cgroup)?;
     if host::netns_path(&name.netns(member)).exists() {
-        // The file exists without a namespace if `up` died between creating and mounting it.
+        // A named namespace is a file with the namespace mounted on it. If `lab up` died before the
+        // mount, there is only the file, and no links to remove.
         if let Ok(netns) = machine::open_netns(name, member)
             && is_namespace(&netns)
         {

@@ -279,8 +279,9 @@ impl Faults {
         };
         for (from, to) in partition.iter().flat_map(Partition::cuts) {
             let (source, target) = (layout.place(from), layout.place(to));
-            // Nodes behind the same home router share one public address. So packets for one of
-            // them must be matched on its own link, not by their destination address.
+            // Nodes behind the same home router share one public address, so the destination
+            // address cannot single out `to`. Drop the packets at the interface that leads to it
+            // instead.
             if target != Place::Flat && (source == Place::Flat || layout.home_of(to).is_some()) {
                 let from = addresses(layout, from, target);
                 add(target, "postrouting", format!("oifname {to:?} ip saddr {from} drop"));

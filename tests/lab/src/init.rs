@@ -52,7 +52,8 @@ pub fn run_init(lab: &LabName, name: &str) -> Result<()> {
 
 fn set_up(lab: &LabName, name: &str) -> Result<Option<Outside>> {
     let places = Places::of(lab)?;
-    // Join the cgroup first, so that `down` can kill this process even if `up` dies.
+    // Join the machine's cgroup first. `lab down` kills the processes in it, so it finds this one
+    // even if `lab up` dies midway.
     join_cgroup(&places.system_cgroup(name))?;
     let record = Record::read(&places)?;
     let members = record.members();

@@ -51,7 +51,7 @@ pub(crate) struct Record {
     pub(crate) topology: Topology,
     pub(crate) meshctl: PathBuf,
     pub(crate) meshd: PathBuf,
-    /// The nodes that run a different `meshd`, each with its path.
+    /// Overrides `meshd` for individual nodes: maps a node's name to the binary that it runs.
     #[serde(default)]
     pub(crate) other_meshds: BTreeMap<String, PathBuf>,
     pub(crate) meshd_args: Vec<String>,
@@ -196,7 +196,8 @@ impl Lab {
 
         let router = machine::open_netns(&self.name, "router")?;
         links::set_up_router(&router, families)?;
-        // Connect the client first, because connecting a VPN node also puts the client on the VPN.
+        // Connect the client machine first. Connecting a node that is on a VPN also adds the client
+        // to that VPN, so the client's network must already be set up.
         let (client, nodes) = (self.member("client")?, self.nodes());
         for member in std::iter::once(&client).chain(&nodes) {
             self.connect(member)?;

@@ -194,9 +194,9 @@ pub(crate) fn remove_port(far_end: &File, node: &str, flat: bool) -> Result<()> 
     })
 }
 
-/// Removes every link of a namespace that is about to be deleted. The kernel would do so too, but
-/// only some time after the last process exits. Until then, the links' programs and peers would
-/// look like leaks.
+/// Removes every interface of a namespace that is about to be deleted. The kernel would do so too,
+/// but only some time after the last process exits. Until then, their BPF programs and veth peers
+/// would look as if the lab had leaked them.
 pub(crate) fn remove_links(netns: &File) -> Result<()> {
     inside(netns, async |handle| {
         let mut links = handle.link().get().execute();

@@ -107,9 +107,11 @@ impl Provider<'_> {
     fn route(&self, node: &Member) -> Result<()> {
         let Member { name, address, .. } = node;
         let (veth, mac) = (self.veth(node, *address), mac_text(ROUTER));
-        // With a peer address, the kernel restores the route when a cut link comes up again.
-        // Machines on the switch assume that the node is on their subnet, so the router answers for
-        // it by proxy ARP, without the usual delay.
+        // The router gets its route to the node from a `peer` address. Unlike an explicit route,
+        // the kernel restores that when a test takes the link down and up again.
+        //
+        // Machines on the switch assume that the node is on their subnet, so the router answers
+        // their ARP requests for it. `proxy_delay` 0 makes it answer at once.
         self.configure(
             "router",
             &[(format!("ipv4/neigh/{SWITCH}/proxy_delay").as_str(), "0")],
@@ -163,9 +165,9 @@ impl Provider<'_> {
         if links::on_thread_in(&client, || Ok(nix::net::if_::if_nametoindex(link).is_ok()))? {
             return Ok(());
         }
-        // The client keeps its usual source address over the VPN, so tasks always see the same
-        // client address. Replies to that address come back over Ethernet and not over the VPN, so
-        // reverse-path filtering must be loose.
+        // The lab's `client` machine sends over the VPN with its Ethernet address as the source, so
+        // that tasks always see the same client address. Replies to that address return over
+        // Ethernet. The path is thus asymmetric, and reverse-path filtering must be loose.
         let (loose, own) = ([("ipv4/conf/all/rp_filter", "2")], vpn::CLIENT);
         self.tunnel("client", own)?;
         self.configure("router", &loose, "")?;

@@ -36,7 +36,8 @@ pub enum Shape {
     /// switch.
     #[default]
     Flat,
-    /// A /32 address with an on-link gateway, and strict reverse-path filtering.
+    /// The node has a /32 address and reaches everything through an on-link gateway. Reverse-path
+    /// filtering is strict.
     Routed,
     /// A private address, to which a public one is mapped 1:1.
     Nat(Option<String>),
@@ -121,7 +122,8 @@ impl FromStr for Shapes {
 pub(crate) struct SiteId(u8);
 
 impl SiteId {
-    /// The name of the gateway's port on the switch, and the suffix of its namespace's name.
+    /// The site's name, such as `site11`. It names the switch port of the site's NAT gateway, and
+    /// is the suffix of the gateway's namespace name.
     pub(crate) fn name(self) -> String {
         format!("site{}", self.0)
     }
@@ -161,14 +163,16 @@ pub(crate) enum Place {
     Flat,
     /// To the router.
     Routed,
-    /// To the router, through the process that simulates a VPN.
+    /// The node is connected to the lab's router through a process that simulates a VPN.
     Vpn,
-    /// To the switch of a private network behind NAT. The node has this private address there.
+    /// The node is connected to the switch of a private network behind NAT, and has this private
+    /// address there.
     Site(SiteId, Ipv4Addr),
 }
 
 impl Place {
-    /// The name of the node's end of its link. The other end has the node's name.
+    /// The name of the uplink interface inside the node. The interface at the other end is named
+    /// after the node.
     pub(crate) fn link(self) -> &'static str {
         if self == Self::Vpn { vpn::LINK } else { links::UPLINK }
     }
@@ -243,8 +247,9 @@ impl Layout {
         self.sites.retain(|id, _| places.values().any(|place| place.site() == Some(*id)));
     }
 
-    /// Whether a site (a private network) still uses this node's last address octet as its id. A
-    /// site can outlive its first node, and no new node may take that octet meanwhile.
+    /// Whether the last octet of this node's address is in use as the id of a site (a private
+    /// network). A site takes its id from its first node's address, and can outlive that node. No
+    /// new node may get that octet while the site exists.
     pub(crate) fn holds_number_of(&self, node: &Member) -> bool {
         self.sites.contains_key(&SiteId(last_octet(node.address)))
     }

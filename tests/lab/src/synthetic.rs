@@ -1,5 +1,5 @@
-//! A single node without a daemon, whose data plane is filled with synthetic records. It measures
-//! the cost of packets with more backends than a machine could run.
+//! A single node without a daemon, whose data plane is filled with synthetic records. Benchmarks
+//! use it to measure the cost of a packet when there are more backends than one machine could run.
 //!
 //! The node has two tasks: a caller, and the only backend of the service at [`SyntheticNode::VIP`].
 //! Every other service has [`SyntheticNode::BACKENDS`] backends, spread over
@@ -42,9 +42,9 @@ const VIPS: u32 = 1 << 8;
 const ENDPOINTS: u32 = 1 << 17;
 const INGRESS: NetworkId = NetworkId::from_bits(2);
 const INGRESS_VNI: u64 = 4096;
-/// The offset from the overlay subnet to the ingress subnet, which directly follows it. Adding it
-/// to the address and the id of a task's overlay endpoint gives the address and the id of its
-/// ingress endpoint.
+/// The offset from the overlay subnet to the ingress subnet, which directly follows it. A task's
+/// ingress endpoint is derived from its overlay endpoint, by adding this offset to both the address
+/// and the id.
 const INGRESS_OFFSET: u32 = 1 << (32 - PREFIX);
 /// The base of the published ports: service number `n` publishes port `PORTS + n`.
 const PORTS: u32 = 10_000;
@@ -190,10 +190,11 @@ impl SyntheticNode {
     }
 
     /// Picks a service with a published port, for a benchmark to remove and add again. Returns two
-    /// lists: the records of one of its backends, and all its records.
+    /// lists. The first has the records of one backend, and the second has all records of the
+    /// service.
     ///
-    /// `turn` is multiplied by a large prime, so successive turns spread over the whole range of
-    /// service numbers.
+    /// `turn` numbers the benchmark's repetitions. It is multiplied by a large prime, so that
+    /// successive picks spread over all services.
     ///
     /// # Errors
     /// When there are more services than ports.
@@ -251,7 +252,8 @@ fn vtep(node: u8) -> IpAddr {
     Ipv4Addr::new(192, 0, 2, node).into()
 }
 
-/// The records of the nodes, of the networks, and of this node's tasks with their service.
+/// The records that do not depend on the number of services: all nodes, the networks, this node's
+/// two tasks, and the service of its backend task.
 fn own_records() -> Result<Vec<Record>> {
     let mut records = Vec::new();
     for number in 1..=1 + SyntheticNode::PEERS {

@@ -171,9 +171,11 @@ pub struct Member {
     pub name: String,
     /// Its role in the lab.
     pub role: Role,
-    /// The IPv4 address at which others see it: the public one, if it is behind NAT.
+    /// The IPv4 address at which other machines see this one. Behind NAT, this is its public
+    /// address.
     pub address: Ipv4Addr,
-    /// Its IPv6 address; `::` for a node behind the router, a VPN or NAT, which has none.
+    /// The machine's IPv6 address. A node behind the router, a VPN or NAT has no IPv6 address, and
+    /// gets `::` here.
     pub address6: Ipv6Addr,
 }
 
@@ -181,7 +183,8 @@ pub struct Member {
 /// the router keeps its MAC when machines come and go. ARP caches stay valid, as with real cards.
 pub(crate) fn mac_of(address: Ipv4Addr) -> [u8; 6] {
     let [a, b, c, d] = address.octets();
-    // This is a locally administered unicast MAC, outside the ranges that mesh itself interprets.
+    // The first byte makes this a locally administered unicast MAC. It also differs from the first
+    // bytes by which mesh recognises its own MACs.
     [0xee, 0, a, b, c, d]
 }
 

@@ -25,7 +25,7 @@ use crate::{
 
 /// A machine's link to the VPN.
 pub(crate) const LINK: &str = "vpn0";
-/// The MTU of Tailscale, and the least that IPv6 allows.
+/// The simulated VPN's MTU. It matches Tailscale's, and is the minimum that IPv6 allows.
 pub(crate) const MTU: u32 = 1280;
 /// The router's address on the VPN.
 pub(crate) const ROUTER: Ipv4Addr = Ipv4Addr::new(100, 64, 0, 1);
@@ -72,7 +72,8 @@ fn forward(mut from: File, mut to: File) {
     let mut buffer = vec![0; MTU_MAX as usize];
     loop {
         match from.read(&mut buffer) {
-            // A device that is down refuses the packet, which is then lost as on a cut cable.
+            // Ignore write errors: writing fails while the TUN device is down, and the packet
+            // should then be lost, as on a cut cable.
             Ok(length) => drop(to.write(&buffer[..length])),
             Err(e) if e.kind() == ErrorKind::Interrupted => {}
             Err(_) => return,

@@ -132,9 +132,11 @@ fn one_replica_moves_without_a_gap(c: &Cluster) -> Result<()> {
     report?.none_failed()
 }
 
-/// Kills a node's daemon once all five tasks answer through that node. The wait is needed because
-/// managers report a task as running before other nodes balance to it, and a node without a daemon
-/// gets no more updates. It forwards from frozen tables, even to tasks that are gone.
+/// Waits until all five tasks answer through `node`, and then kills that node's daemon.
+///
+/// Managers report a task as running before every node balances to it. A node without a daemon
+/// keeps its last list of backends, even if they are gone, so that list must be complete before the
+/// kill.
 fn kill_daemon_when_it_serves(c: &Cluster, node: &str) -> Result<()> {
     let url = format!("http://{}:8080/", c.lab.node(node)?.address);
     let mut tasks = BTreeSet::new();
@@ -291,7 +293,8 @@ fn a_minority_refuses_writes(c: &Cluster) -> Result<()> {
     });
     let gap = begin.elapsed();
     let refused = eventually("a refusal by the minority", SOON, || {
-        // The minority refuses reads too, because its data may be stale.
+        // m1 is cut off from the other managers. It must refuse reads as well as writes, because
+        // its store may be stale.
         c.meshctl("m1", "network ls")?.refused(&["leader"])?;
         c.meshctl("m1", "network create --driver overlay minority")?.refused(&["leader"])
     });

@@ -169,8 +169,8 @@ fn check_round_robin(trial: &Trial, weights: Weights) -> Result<()> {
     Ok(())
 }
 
-/// Checks that each connection goes to a task with the fewest open connections for its weight. This
-/// must also hold after one task's connections are closed, which round robin would not notice.
+/// Checks that each connection goes to a task with the fewest open connections for its weight. To
+/// tell this apart from round robin, it also closes all connections of one task and checks again.
 fn check_least_loaded(trial: &Trial, weights: Weights) -> Result<()> {
     let mut connections: Vec<Connection> = Vec::new();
     for emptied in [None, Some(TASKS[2]), Some(TASKS[1])] {
@@ -187,8 +187,8 @@ fn check_least_loaded(trial: &Trial, weights: Weights) -> Result<()> {
                 .iter()
                 .position(|task| *task == connection.task)
                 .context("an unknown task answered")?;
-            // IPVS weighs 256 closed connections like one open connection, so allow the chosen task
-            // one connection too many.
+            // The chosen task must have the fewest open connections for its weight. Allow it one
+            // extra, because IPVS also counts closed connections, each as 1/256 of an open one.
             let least = |other: usize| {
                 open[chosen].saturating_sub(1) * weights[other] <= open[other] * weights[chosen]
             };

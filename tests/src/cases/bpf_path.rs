@@ -106,7 +106,8 @@ fn requests_take_the_bpf_path_and_bulk_does_not(c: &Cluster) -> Result<()> {
     wire.settle(&c.lab)?;
     let marked = wire.marked();
     let fields = ["BPFSentPackets", "BPFReceivedPackets"];
-    // Each of the 20 connections has at least a handshake, a message and a FIN each way.
+    // `send_marker` opens 20 connections. Each sends a handshake packet, a message and a FIN in
+    // both directions, so 40 packets each way is a safe minimum.
     let counted = growth(c, ("m1", "w1"), fields, || send_marker(c, &from, &address))?;
     ensure!(counted.iter().all(|count| *count >= 40), "{counted:?} packets took the BPF path");
 

@@ -147,7 +147,8 @@ fn a_thousand_published_tasks_get_traffic(c: &Cluster) -> Result<()> {
             ensure!(waiting.is_empty(), "{} got no connection", waiting.len());
             Ok(())
         })?;
-        // Connections that are still queued must not count for the next address family.
+        // Drain the listeners. Otherwise a leftover connection could make a task look reachable
+        // when the next address family is tested.
         listeners.iter().for_each(|listener| _ = accept_all(listener));
     }
     Ok(())

@@ -40,8 +40,11 @@ pub(super) fn seeded_rng() -> Result<SeededRng> {
 }
 
 /// A script that prints the resources that a node holds for tasks, omitting values that vary over
-/// time. `D` is the node's state directory, `G` its cgroup and `PINS` its directory of BPF pins.
-/// With cgroup v1 the same hierarchy exists under each controller.
+/// time.
+///
+/// It needs three variables: `D` is the node's state directory, `G` its cgroup and `PINS` its
+/// directory of BPF pins. It searches all of `/sys/fs/cgroup`, because cgroup v1 has a copy of the
+/// node's cgroups under each controller.
 const LIST_RESOURCES: &str = r#"
 echo links; ip -br link | grep -oE '^(mv|mesh-)[0-9a-z]*' | sort
 echo namespaces; ip netns list-id | wc -l
@@ -200,8 +203,11 @@ fn run_random_command(c: &Cluster, rng: &mut SeededRng, number: u64) -> Result<(
 }
 
 /// Kills daemons at random moments. Each is restarted at once, and may be killed again while it
-/// starts. A manager is killed only after `done` has counted two more commands since the last
-/// manager was killed. Otherwise the cluster would never have a quorum, and nothing would change.
+/// starts.
+///
+/// `done` counts the commands that the test runs against the cluster meanwhile. At least two must
+/// finish between kills of managers. Otherwise the cluster might never have a quorum to carry them
+/// out.
 fn kill_at_random(
     c: &Cluster,
     rng: &mut SeededRng,
@@ -282,8 +288,8 @@ fn converged(c: &Cluster) -> Result<()> {
         let missing: Vec<_> = wanted.difference(&present).collect();
         ensure!(missing.is_empty(), "{} lacks {missing:?}", node.name);
         for extra in present.difference(&wanted) {
-            // An extra task is allowed if the managers know it, because it may belong to a service
-            // whose tasks keep exiting.
+            // A node may run a task that was not expected there, as long as the managers list that
+            // task. If a service's tasks keep exiting, their states can change during this check.
             let known = list(&tasks).iter().any(|task| task["ID"] == extra.as_str());
             ensure!(known, "{} runs the unknown task {extra}", node.name);
         }

@@ -213,8 +213,9 @@ fn both_clients_roll_back(c: &Cluster) -> Result<()> {
         let line = "service rollback web";
         let output = if ours { c.meshctl("m2", line)? } else { c.docker("m2", line)? }.ok()?;
         ensure!(output.contains("rollback: manually requested rollback"), "{output}");
-        // The stock CLI does not report convergence if the manager completes the rollback first. It
-        // may also return before the rollback is complete.
+        // Docker's CLI does not print "converged" if the rollback is already complete when it
+        // starts to watch. It may also exit while the rollback is still running, so wait for the
+        // end below.
         ensure!(output.contains("converged") || !ours, "{output}");
         eventually("the end of the rollback", SOON, || {
             ensure!(

@@ -393,7 +393,8 @@ fn the_plugin_is_installed_and_checked(c: &Cluster) -> Result<()> {
 }
 
 fn a_fixed_mac_stays_in_its_namespace(c: &Cluster) -> Result<()> {
-    // A MAC in the form that Docker generates, which resembles the MAC of a mesh endpoint.
+    // A MAC in the form that Docker generates. Like the MACs that mesh assigns, it starts with
+    // `02:`, and it must not be mistaken for one.
     const MAC: &str = "02:42:0a:00:01:05";
     c.network("--attachable app")?;
     c.create(&["--name", "web", "--network", "app", "--replicas", "0"], &["true"])?;
@@ -413,8 +414,8 @@ fn a_fixed_mac_stays_in_its_namespace(c: &Cluster) -> Result<()> {
         fixed.reaches("far", &peer_address)?;
         far.reaches("web", &vip)?;
         fixed.reaches("web", &vip)?;
-        // Ping the VIP too. Its echo reply crosses the veth pair, where the kernel drops it unless
-        // it is addressed to the fixed MAC.
+        // Ping the VIP too. The echo reply must be addressed to the container's user-specified MAC,
+        // or the kernel drops it as it crosses the container's veth pair.
         let ping = format!("ping -c1 -W1 {vip}");
         eventually("the VIP's echo", SOON, || fixed.run(&ping)?.ok()).map(drop)
     };
@@ -481,8 +482,9 @@ fn attach_a_hundred(c: &Cluster, node: &str) -> Result<()> {
     let began = Instant::now();
     c.meshctl(node, "swarm leave")?.ok()?;
     println!("    the node left in {:.1?}", began.elapsed());
-    // The node is still listed in the cluster, so its attachments disappear only if it reported
-    // them gone when it left.
+    // A node that leaves stays in the cluster's node list, so the managers do not remove its
+    // attachments by themselves. The node must have released them as it left, so that only `peer`
+    // on `m1` remains.
     wait_attached(c, &["peer"])?;
     ensure!(!all[0].has("eth0")? && !all[99].has("gw0")?);
     drop(peer);

@@ -96,7 +96,8 @@ fn no_request_fails(c: &Cluster) -> Result<()> {
     eventually("a free volume", SOON, || c.docker("m1", "volume rm shop_rows")?.ok().map(drop))
 }
 
-/// Starts a load on a port, once the port answers on every node that should serve it.
+/// Waits until `port` answers on every node that should serve it, and then starts a steady stream
+/// of requests to it.
 fn load(c: &Cluster, port: u16, rate: u32) -> Result<Load> {
     let nodes = c.lab.nodes();
     let nodes = nodes.iter().filter(|node| port != HOST_PORT || node.name == "m1");

@@ -139,7 +139,8 @@ fn an_update_changes_the_confinement(c: &Cluster) -> Result<()> {
         c.wait_replaced("changed", 1, &old, SOON)
     };
     let old = c.wait_running("changed", 1)?;
-    // Despite the read-only root, the task has the default capabilities plus NET_ADMIN.
+    // Before the update, the task must have the default capabilities plus NET_ADMIN. `--read-only`
+    // must not remove any.
     let before = sh(c, "changed.1", "cat /proc/1/status")?;
     ensure!(field(&before, "CapBnd") == "00000000a80435fb", "{before}");
     c.docker(

@@ -120,7 +120,8 @@ fn push_truncated(c: &Cluster) -> Result<()> {
     let mut image: Value = serde_json::from_slice(&fs::read(&manifest)?)?;
     let layer = read(&image["layers"][0])?;
     write(&mut image["layers"][0], &layer[..layer.len() / 2])?;
-    // Change the diff id too, or a node that has the real busybox layer would reuse it.
+    // Also change the layer's diff id, by which nodes identify the layers that they have. Otherwise
+    // a node with the intact busybox layer would reuse it, and never download the truncated one.
     let mut config: Value = serde_json::from_slice(&read(&image["config"])?)?;
     config["rootfs"]["diff_ids"][0] = image["layers"][0]["digest"].clone();
     write(&mut image["config"], config.to_string().as_bytes())?;

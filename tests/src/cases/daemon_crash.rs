@@ -144,7 +144,8 @@ fn all_answer(c: &Cluster, from: &Path) -> Result<()> {
     Ok(())
 }
 
-/// The baseline: everything that exists apart from the service under test.
+/// The test's environment before the service under test is created. The node must return to this
+/// state once the service is removed.
 struct Baseline<'a> {
     c: &'a Cluster,
     /// The node's files, cgroups and interfaces while the service does not exist.

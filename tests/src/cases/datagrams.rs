@@ -85,8 +85,9 @@ fn the_largest_datagrams_pass_on_every_path(c: &Cluster) -> Result<()> {
     c.on("client", &["sh", "-c", "ip route flush cache && ip -6 route flush cache"])?.ok().map(drop)
 }
 
-/// The underlay's MTU is 1,280, which leaves less inside the tunnel. IPv6 requires 1,280, so tasks
-/// must still get that MTU, and full-size packets must pass.
+/// The underlay's MTU is 1,280, so the tunnel's headers leave less than that for tasks. But 1,280
+/// is IPv6's minimum. Tasks must therefore still get an MTU of 1,280, and packets of that size must
+/// pass.
 fn ipv6_keeps_its_mtu_over_a_low_mtu_underlay(c: &Cluster) -> Result<()> {
     for encrypted in [true, false] {
         let tasks = tasks_on_each_node(c, &format!("--ipv6 --opt encrypted={encrypted}"))?;

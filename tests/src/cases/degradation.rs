@@ -18,7 +18,8 @@ fn is_the_only_warning(c: &Cluster, words: &str) -> Result<()> {
         ensure!(status.contains(words) && status.matches("Warning:").count() == 1, "{status}");
         Ok(())
     })?;
-    // `status` shows the node's own warnings before they reach the store, which `doctor` reads.
+    // `doctor` may show the warning later than `status` does. It reads warnings from the store,
+    // whereas `status` also gets them directly from the node.
     eventually("`doctor` to show the warning", SOON, || {
         let doctor = c.meshctl("m1", "doctor")?;
         ensure!(doctor.stdout.contains(words), "{doctor:?}");

@@ -69,8 +69,9 @@ pub(super) fn send_marker(c: &Cluster, from: &Task, address: &str) -> Result<()>
     Ok(())
 }
 
-/// The text `MARKER` must not appear on the underlay. `networks_may_be_clear` finds it on an
-/// unencrypted network, which proves that the capture would detect it here.
+/// A task sends the text `MARKER` over an encrypted network, and a capture of the underlay must not
+/// contain it. The case `networks_may_be_clear` is the control: without encryption, the capture
+/// does find the text.
 fn traffic_is_unreadable_on_the_wire(c: &Cluster) -> Result<()> {
     let (from, to, address) = pair(c, "")?;
     let wire = c.wire()?;
@@ -177,7 +178,8 @@ fn datagrams(c: &Cluster, task: &Task) -> Result<u64> {
 /// Replays a captured packet immediately, after a key rotation, and after a daemon restart. Each
 /// replay must be dropped, and `network stats` and the metrics must agree on the counts.
 fn replayed_packets_are_dropped(c: &Cluster) -> Result<()> {
-    // Send from m1, whose label in the metrics is known: it is the first node, so its number is 1.
+    // The metrics label each peer with its node number. Send from m1, because it is the first node
+    // and so is known to have number 1.
     let tasks = tasks_on_each_node(c, "")?;
     let (from, to, address) = connected(c, &tasks, "m1", "w1")?;
     let begin = metrics::scrape(c, &to.node)?;
@@ -354,17 +356,18 @@ fn the_packet_process_is_replaced(c: &Cluster) -> Result<()> {
         }
         Ok(())
     })?;
-    // An outage of 50 ms loses 5 pings. Allow more, because a busy machine starts programs slowly.
+    // If the packet process is back within 50 ms, each kill loses 5 pings. Allow 20, because a busy
+    // machine restarts it more slowly.
     ensure!(lost <= KILLS * 20, "{lost} pings were lost over {KILLS} kills");
     Ok(())
 }
 
-/// Damages or deletes `mesh-vtep`, the interface for encrypted traffic. Packets must pass again as
-/// quickly as after any other repair.
+/// Damages or deletes `mesh-vtep`, the interface for encrypted traffic. The node must repair it,
+/// and packets must pass again, within the usual timeout (`SOON`).
 fn the_encrypted_link_is_repaired(c: &Cluster) -> Result<()> {
     let (from, to, address) = pair(c, "")?;
-    // Use small pings. The node may measure a low path MTU while the interface is damaged, and does
-    // not measure again until much later.
+    // The node may measure a low path MTU while the interface is damaged, and does not measure
+    // again until much later. So use small pings, which fit any path MTU.
     let ping = ["ping", "-c1", "-W1", &address];
     for fault in [
         "set mesh-vtep down",
@@ -402,7 +405,8 @@ fn a_node_that_cannot_encrypt_gets_no_task(c: &Cluster) -> Result<()> {
     let tasks = c.wait_running("web", 5)?;
     ensure!(tasks.iter().all(|task| task.node != NODE), "{tasks:?}");
     let output = c.meshctl("m1", "service ps --no-trunc web")?.ok()?;
-    // Match whole words, because an id may contain the node's name too.
+    // Find the task that was placed on `NODE`. Match whole words, because a task's id may contain
+    // the node's name by chance.
     let on = |line: &&str| line.split_whitespace().any(|word| word == NODE);
     // There may be no rejected task to check, because the node is given no tasks once its peers
     // find it unreachable.

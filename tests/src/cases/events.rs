@@ -1,4 +1,4 @@
-//! The event stream, watched with either client on any manager.
+//! Tests the event stream, with both `docker` and `meshctl`, on any manager.
 
 use std::{
     io::{BufRead, BufReader},

@@ -1,4 +1,5 @@
-//! A real CFSSL server on the client's machine signs the nodes' certificates.
+//! Tests an external CA: a real CFSSL server, on the lab's client machine, signs the nodes'
+//! certificates.
 
 use std::{
     fs,
@@ -76,7 +77,8 @@ fn a_cluster_is_created_with_the_external_ca(c: &Cluster, dir: &Path) -> Result<
         format!("swarm init --advertise-addr eth0 --external-ca protocol=cfssl,url={SERVER}");
     let root = format!("cacert={}/ca.crt", dir.display());
     c.docker("w2", &init)?.refused(&["cacert=FILE"])?;
-    // A failed init must leave no cluster behind, or the next init would be refused.
+    // This init fails because the URL lacks the signing path. It must leave no cluster behind, or
+    // the next init would be refused.
     c.meshctl("w2", &format!("{init},{root}"))?.refused(&["the usual path"])?;
     c.docker("w2", &format!("{init}/api/v1/cfssl/sign,{root}"))?.ok()?;
     ensure!(issuer(c, "w2")?.contains("Outside"), "{}", issuer(c, "w2")?);

@@ -51,14 +51,16 @@ impl<'a> Faults<'a> {
         self.open.push((via, words.split('|').collect(), Instant::now()));
     }
 
-    /// Creates a faulty service that runs `script`, and records the expected warning.
+    /// Creates a faulty service that runs `script`, and notes that `status` must show a warning
+    /// with `words`.
     fn service(&mut self, options: &str, script: &str, words: &'static str) -> Result<()> {
         self.c.create(&options.split_whitespace().collect::<Vec<_>>(), &["bash", "-c", script])?;
         self.expect_warning("m1", words);
         Ok(())
     }
 
-    /// Creates a faulty service that runs an image, and records the expected warning.
+    /// Creates a faulty service that runs an image, and notes that `status` must show a warning
+    /// with `words`.
     fn image(&mut self, line: &str, words: &'static str) -> Result<()> {
         let create = "service create --detach --no-resolve-image --stop-grace-period 0s";
         self.c.meshctl("m1", &format!("{create} {line}"))?.ok()?;
@@ -169,8 +171,9 @@ fn a_healthy_cluster_gives_no_false_alarm(c: &Cluster) -> Result<()> {
     wait_no_warnings(c)?;
     let (earlier, done) = (raised(c)?, AtomicBool::new(false));
     let (first, second) = (OnceLock::<String>::new(), OnceLock::<String>::new());
-    // On a slow machine a restarted daemon can be down long enough to cause a correct warning.
-    // Warnings about any other node are false alarms.
+    // `first` and `second` name the nodes whose daemons this case restarts. On a slow machine a
+    // restart can take long enough to cause a correct warning, so tolerate those. Warnings about
+    // any other node are false alarms.
     let is_justified = |kind: &str, text: &str| {
         [&first, &second].into_iter().filter_map(OnceLock::get).any(|node| match kind {
             "node_away" => text.starts_with(&format!("node {node} is ")),
@@ -227,7 +230,7 @@ fn a_healthy_cluster_gives_no_false_alarm(c: &Cluster) -> Result<()> {
         ensure!(false_alarms.is_empty(), "false alarms: {false_alarms:#?}");
         result
     })?;
-    // The absence of warnings proves something only if this case can detect a real one.
+    // Finally, cause a real warning. This shows that the case would have noticed a false one.
     c.create(&["--name", "unfit", "--constraint", "node.hostname==none"], &["true"])?;
     eventually("a real warning to be reported", SOON, || {
         ensure!(raised(c)?.iter().any(|(_, text, _)| text.contains("service unfit")), "not yet");

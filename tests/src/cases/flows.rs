@@ -53,9 +53,9 @@ fn each_connection_is_counted_once(c: &Cluster) -> Result<()> {
         let addresses = c.lab.addresses(&c.lab.node(node)?);
         dialers.extend(addresses.into_iter().map(|address| Dialer::outside(c, address, 8007)));
     }
-    // These first connections may need retries, so their number is unknown. The `flows` query makes
-    // every node read its counters now, so that the later `--since` excludes exactly these
-    // connections.
+    // Wait until every path works. That takes an unknown number of connections, which must not
+    // affect the counts checked below. The `flows` query makes every node read its counters now, so
+    // that the later `--since` excludes exactly these connections.
     dialers.iter().try_for_each(|dialer| answered(dialer)?.close().map(drop))?;
     flows(c, "")?;
     let since = format!("--since {:.6}", UNIX_EPOCH.elapsed()?.as_secs_f64());
@@ -96,8 +96,8 @@ fn each_connection_is_counted_once(c: &Cluster) -> Result<()> {
     })
 }
 
-/// Two `flows --follow` clients must both see each connection. They share one subscription to a
-/// node's flows, which must end when both have disconnected.
+/// Two `flows --follow` clients must both see each connection that is made on `w1`. Once both have
+/// disconnected, `w1` must stop streaming its connections.
 fn connections_are_streamed(c: &Cluster, closed: &Dialer) -> Result<()> {
     let followers = [Follower::start(c, "m1")?, Follower::start(c, "m2")?];
     closed.is_closed()?;

@@ -25,8 +25,8 @@ group!("full_load": nothing_is_lost_while_keys_are_replaced);
 
 /// The minimum duration of the load.
 const DURATION_MIN: Duration = Duration::from_secs(60);
-/// The minimum number of key rotations. One every two seconds makes 30 in [`DURATION_MIN`], but a
-/// busy machine may miss some.
+/// The test fails with fewer key rotations than this. Keys rotate every two seconds, so 30 fit into
+/// [`DURATION_MIN`], but a busy machine may miss some.
 const ROTATIONS_MIN: u64 = 25;
 /// The maximum duration of the load. On a busy machine the case keeps going for up to this long to
 /// reach [`ROTATIONS_MIN`].
@@ -83,8 +83,8 @@ fn nothing_is_lost_while_keys_are_replaced(c: &Cluster) -> Result<()> {
     Ok(())
 }
 
-/// Gives the packet processes the lowest priority, so that other work on the machine runs first and
-/// they use all the remaining time. The streams lower their own priority.
+/// Gives the packet processes the lowest priority, so that this test's load uses only CPU time that
+/// nothing else on the machine needs. The streams that generate the load lower their own priority.
 fn lower_priority(c: &Cluster) -> Result<()> {
     let mut shell = Command::new("sh");
     let script =

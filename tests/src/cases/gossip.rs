@@ -1,4 +1,4 @@
-//! Gossip membership does not depend on any single datagram.
+//! Tests that every node learns the cluster's members, even if gossip datagrams are lost.
 
 use std::time::{Duration, Instant};
 
@@ -64,7 +64,8 @@ fn a_new_node_learns_all_members_at_once(c: &Cluster) -> Result<()> {
     wait_members(&c.lab, SOON, &names(&c.lab), 4).map(drop)
 }
 
-/// One node drops gossip datagrams for longer than the suspicion timeout. All other traffic passes.
+/// One node drops all gossip datagrams, but no other traffic, for longer than the suspicion
+/// timeout. Once the datagrams pass again, every node must see all members again.
 fn membership_recovers_after_gossip_was_blocked(c: &Cluster) -> Result<()> {
     const BLOCK: &str = "nft 'add table inet blocked; \
         add chain inet blocked in { type filter hook input priority 0; }; \

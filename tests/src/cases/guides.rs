@@ -1,4 +1,5 @@
-//! Runs the commands of `tests/guides.txt` through the stock CLI, in a lab without a cluster.
+//! Runs the commands of `tests/guides.txt` through the Docker CLI, in a lab whose nodes have not
+//! yet formed a cluster.
 
 use std::{env, fs, path::Path};
 
@@ -26,8 +27,9 @@ const IMAGES: [(&str, &str); 4] = [
     ),
 ];
 
-/// A shell wrapper that adds `--detach`, unless `MESH_TESTS_ATTACHED` is set. Without it the stock
-/// CLI watches each changed service for five seconds, which adds up to minutes.
+/// A shell function that adds `--detach` to `docker service` commands. Without that flag, the
+/// Docker CLI watches each changed service for five seconds, which adds up to minutes. Setting
+/// `MESH_TESTS_ATTACHED` turns the function off.
 const DETACHED: &str = r#"docker() { case "$1 $2" in
     "service create" | "service update" | "service scale" | "service rollback")
         command docker "$1" "$2" --detach "${@:3}";;

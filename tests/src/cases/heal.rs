@@ -61,10 +61,12 @@ fn sh(c: &Cluster, script: &str) -> Result<String> {
 
 /// Faults that are injected together.
 struct Wave {
-    /// Whether the repair changes the indexes of interfaces or of services. Some BPF maps store
-    /// these indexes, so only their number of entries can then be compared.
+    /// Whether the repair gives interfaces or services new indexes. Some BPF maps store those
+    /// indexes, so the test can then compare only how many entries these maps have, not their
+    /// content.
     recreates: bool,
-    /// One shell command per fault. [`FaultInjector::prelude`] defines the variables and functions.
+    /// One shell command per fault. The commands may use the shell variables and functions from
+    /// [`FaultInjector::prelude`].
     faults: &'static [&'static str],
 }
 
@@ -115,7 +117,8 @@ const WAVES: &[Wave] = &[
          ip link set dup2 alias mesh address 02:00:00:00:00:00",
         "ip link add dup4 type vxlan external dstport 4790; ip link set dup4 alias mesh",
     ]),
-    // Addresses, and the routes that the kernel creates for them.
+    // Addresses: remove them, add stray ones, and delete the routes that the kernel created for
+    // them.
     in_place(&["n ip addr flush dev eth0", "n ip addr flush dev gw0", "n ip addr flush dev lo"]),
     in_place(&["ip addr add 10.9.9.9/24 dev $E", "ip addr add 10.9.8.9/24 dev mesh-vxlan"]),
     in_place(&["n ip route del $NET dev eth0", "n ip route del local $GW table local"]),
@@ -187,9 +190,9 @@ const WAVES: &[Wave] = &[
         "clobber BINDINGS",
         "clobber CONFIG",
         "clobber LOCAL_RANGES",
-        // Keep this fault last. Entries of `LOCAL_ADDRS` are compared by content, whereas some
-        // other maps' entries are only counted. So the test is sure to wait until the last fault is
-        // repaired.
+        // Keep this fault last, because the test can see when it is repaired. It compares the
+        // entries of `LOCAL_ADDRS` by content, but only counts the entries of some other maps. With
+        // one of those last, the test could move on before the repair.
         "clobber LOCAL_ADDRS",
     ]),
     in_place(&[
@@ -246,7 +249,8 @@ const WAVES: &[Wave] = &[
          $PINS/same; n tc filter add dev lo egress pref 7 protocol all bpf da pinned $PINS/same; \
          rm $PINS/same",
     ]),
-    // Pins: remove, point at another map, and remove all at once.
+    // BPF pins: remove them one by one, replace one with a pin of the wrong map, and finally remove
+    // them all at once.
     in_place(&[
         "rm $ANY/maps/ADDRESSES",
         "rm $ANY/maps/ENDPOINTS",
@@ -292,9 +296,8 @@ const WAVES: &[Wave] = &[
     in_place(&["rm -r $ANY/links", "rm -r $ANY/maps"]),
 ];
 
-/// The maps that the eBPF programs fill themselves. The daemon does not restore their entries, and
-/// new flows must pass whatever they contain. `COUNTERS` is listed because statistics need no
-/// restoring either.
+/// The maps that the eBPF programs fill themselves, with flow state or statistics. The daemon does
+/// not restore their entries. New flows must pass even if those entries are corrupt.
 const FLOW_STATE: [&str; 16] = [
     "AFFINITY",
     "TURNS",
@@ -494,20 +497,23 @@ fn every_object_heals(c: &Cluster) -> Result<()> {
         ensure!(is_covered("/maps/"), "no fault removes the pin of {map}");
         let contents =
             ["erase ", "clobber ", "invent "].iter().filter(|verb| is_covered(verb)).count();
-        // How many of the three kinds of fault (`erase`, `clobber`, `invent`) `WAVES` must have for
-        // this map. `CONFIG` and `MAGLEV` are arrays, whose entries cannot be deleted or added.
+        // A map's entries can be deleted (`erase`), corrupted (`clobber`) or added (`invent`).
+        // `least` is how many of these three faults `WAVES` must apply to this map. `CONFIG` and
+        // `MAGLEV` are exempt: they are arrays, whose entries cannot be deleted or added.
         let least = match map {
             "CONFIG" | "MAGLEV" => 0,
             // These maps hold encryption keys with their counters. The daemon cannot restore an
             // entry, because an old counter would repeat nonces.
             "ESP_PEERS" | "ESP_INBOUND" => 0,
-            // These maps are empty on this node, so there is no entry to delete or corrupt.
+            // Require only the fault that adds a bogus entry. These maps are empty on this node, so
+            // there is no entry to delete or corrupt.
             "IPVS" | "FIXED_MACS" | "POLICY_NETNS" | "SHARED_PORTS" => 1,
             // These maps are unused here, because no service has network policy rules. The tests of
             // `mesh_dataplane::policy` cover damaged rule sets.
             "POLICIES" | "POLICY_RULES" | "POLICY_RESOLVED" => 0,
-            // The `invent` fault cannot add an entry to this map. The kernel refuses its made-up
-            // key, whose prefix length exceeds the address length.
+            // Require one fault fewer, because `invent`, which adds a bogus entry, does not work on
+            // this map. The kernel refuses the made-up key, whose prefix length exceeds the address
+            // length.
             "LOCAL_RANGES" => 2,
             _ => 3,
         };

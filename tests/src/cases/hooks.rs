@@ -74,8 +74,9 @@ fn with_hooks_in(c: &Cluster, dir: &Path) -> Result<()> {
     let log = fs::read_to_string(c.lab.places().log("w1"))?;
     ensure!(log.contains("cannot clean up"), "the failure at a detach is not in the log");
 
-    // In a task without a network, the gateway interface is named `eth0`. Hooks must still get
-    // `CNI_IFNAME=gw0`, and that name must find the interface.
+    // A task's gateway interface is normally named `gw0`, but it is `eth0` if the task joins no
+    // network. Hooks must still get `CNI_IFNAME=gw0`, and looking up that name must find the
+    // interface.
     let show = "[ $1 = after-attach ] || exit 0
         echo $CNI_IFNAME $(nsenter --net=$CNI_NETNS ip -br link show $CNI_IFNAME) >${0%/*}/.link";
     install_hook(&dir.join("10-guard"), show)?;

@@ -347,8 +347,9 @@ fn a_node_recovers_from_a_crash_during_a_pull(c: &Cluster) -> Result<()> {
     c.docker(lost, "rmi busybox")?.ok().map(drop)
 }
 
-/// Deletes an image repeatedly while its task starts, so the node must pull it again. This goes on
-/// until deletion is refused because the task uses the image.
+/// Deletes an image repeatedly while a task that needs it is starting, until the deletion is
+/// refused because the image is in use. The node must pull the image again as needed, and the task
+/// must run.
 fn an_image_removed_while_its_task_starts_comes_back(c: &Cluster) -> Result<()> {
     push(c, "busybox")?;
     c.docker("w1", "pull busybox")?.ok()?;

@@ -109,8 +109,9 @@ fn listen(c: &Cluster, task: &Task) -> Result<PacketSocket> {
     Lab::inside_netns(&netns(c, task)?, || {
         // Protocol 3 is ETH_P_ALL, which matches any EtherType.
         let socket = PacketSocket::open(if_nametoindex("eth0")?, 3)?;
-        // Ignore outgoing packets. Nothing listens on the valid frame's port, so the task sends an
-        // ICMP error that quotes the frame, marker included.
+        // Ignore outgoing packets. Nothing listens on the valid frame's port, so the task answers
+        // with an ICMP error. That error quotes the frame's `SECRET` text, and would be counted as
+        // another received frame.
         socket.ignore_outgoing()?;
         Ok(socket)
     })
@@ -119,8 +120,9 @@ fn listen(c: &Cluster, task: &Task) -> Result<PacketSocket> {
 /// An invalid frame's description, its bytes, and the name of the counter for its drops.
 type InvalidFrame = (&'static str, Vec<u8>, &'static str);
 
-/// Sends the invalid frames on `link`. Checks that the node `counting` counts their drops and that
-/// none reaches `victim`, while the valid frame arrives both before and after them.
+/// Sends the `bad` frames on `link`. None may reach `victim`, and the node named by `counting` must
+/// count them as dropped. To prove that the path works, the `good` frame must arrive both before
+/// and after them.
 fn check_dropped(
     c: &Cluster,
     link: &PacketSocket,
@@ -223,11 +225,13 @@ fn oversized_frames_are_dropped(c: &Cluster) -> Result<()> {
         output.parse().with_context(|| format!("{output:?} is not a number"))
     };
     while_pinging(c, &from, &address, || {
-        // The node restores the MTU immediately, so raise it again before each frame.
+        // The daemon undoes a change of the task's MTU immediately, so raise the MTU again before
+        // each oversized frame.
         let before = refused()?;
         eventually("a task's frames to be refused", SOON, || {
             c.task_sh(&from.id, "ip link set eth0 mtu 9000")?;
-            // The other end rejects the frame, which the sender sees as a full queue (ENOBUFS).
+            // The host's end of the veth pair rejects the oversized frame, which `send` reports as
+            // `ENOBUFS`.
             let sent = own.send(&long).map_err(|error| error.raw_os_error());
             ensure!(matches!(sent, Ok(()) | Err(Some(libc::ENOBUFS | libc::EMSGSIZE))), "{sent:?}");
             ensure!(refused()? > before + 10, "not yet");

@@ -118,8 +118,8 @@ fn tasks_reach_each_other(c: &Cluster, from: &Task, tasks: &[Task]) -> Result<()
         let (dialer, mut nodes) = (from_task(c, from, vip, 7)?, BTreeSet::new());
         eventually(&format!("all tasks to answer {dialer}"), SOON, || {
             for connection in dialer.connect_many(tasks.len())? {
-                // The source address is preserved, except when the caller is balanced to itself: it
-                // then sees the VIP as the source.
+                // The server must see the caller's own address. The exception is a task that the
+                // load balancer connects to itself, which sees the VIP as the source.
                 ensure!(
                     connection.preserves_source || connection.node == from.node,
                     "{connection:?}"

@@ -232,7 +232,7 @@ fn a_clear_network_works(c: &Cluster) -> Result<()> {
     })?;
     let clear: usize = frames.iter().filter(|f| is_udp6(f, 4789)).map(Vec::len).sum();
     ensure!(clear > 1_000_000 && any_contains(&frames, MARKER), "{clear} bytes in the clear");
-    // The node's probes are answered too, so no peer is considered dead.
+    // The data path probes between the two nodes must work too, so the path must be reported as up.
     let path = path(c, &from.node, &to.node)?;
     ensure!(path["State"] == "up", "{path}");
     let drops = source_drops()? - before;

@@ -23,7 +23,8 @@ fn run(c: &Cluster, node: &str, verb: &str) -> Result<String> {
     c.on(node, &command.split_whitespace().collect::<Vec<_>>())?.ok()
 }
 
-/// The virtual service for a node's published echo port, as `ipvsadm -Ln` lists it.
+/// The IPVS virtual service for the test service's published port `ECHO`, as `ipvsadm -Ln` lists it
+/// on one node.
 #[derive(Debug)]
 struct VirtualService {
     /// The scheduler's name, followed by its flags.
@@ -53,7 +54,8 @@ fn ipvsadm_shows_services_and_backends(c: &Cluster) -> Result<()> {
     let address = |task: &Task| task.addresses.get("ingress").map(|address| format!("{address}:7"));
     let backends: Option<Vec<_>> = c.wait_running("web", 3)?.iter().map(address).collect();
     let backends = backends.context("a task is not on the ingress network")?;
-    // `holds` receives the weights and the active connections, both in task order.
+    // Waits until `ipvsadm` on `node` shows `scheduler` and the three backends, and `holds` returns
+    // true. `holds` receives the backends' weights and active connections, ordered like `backends`.
     let wait_listed = |node: &str, scheduler: &str, holds: &dyn Fn(&[usize], &[usize]) -> bool| {
         eventually(&format!("{node} to show {scheduler} and {backends:?}"), SOON, || {
             let virtual_service = virtual_service(c, node)?;

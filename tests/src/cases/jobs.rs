@@ -77,8 +77,9 @@ fn a_failed_job_is_reported(c: &Cluster) -> Result<()> {
     Ok(())
 }
 
-/// A job runs while the manager is down. The task in slot 0 succeeds at once, so the node must
-/// start it only once. The task in slot 1 fails twice, so the node must start it three times.
+/// While the manager is down, the worker itself must restart a job's failed tasks, and only those.
+/// The task in slot 0 succeeds at once, so it must run once. The task in slot 1 fails twice before
+/// it succeeds, so it must run three times.
 fn a_node_without_a_manager_restarts_only_failed_tasks(c: &Cluster) -> Result<()> {
     let dir = c.lab.places().state_dir("w1").with_file_name("job-marks");
     fs::create_dir_all(&dir)?;

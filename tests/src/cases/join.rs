@@ -99,7 +99,7 @@ fn join_and_leave(c: &Cluster) -> Result<()> {
     c.meshctl("w1", "swarm leave")?.ok()?;
     ensure!(state(c, "w1")? == "inactive");
     line_of_w1("down")?;
-    // `doctor` does not report a node that has left as unreachable.
+    // `w1` has left the cluster, so `doctor` must not report it as unreachable.
     c.meshctl("m1", "doctor network")?.ok()?;
     leave(c, "m1")
 }
@@ -155,7 +155,8 @@ fn a_new_cluster_has_the_configured_pools(c: &Cluster) -> Result<()> {
                  gateway_range = '10.77.0.0/24'\n";
     fs::write(&file, pools)?;
     let meshd = c.lab.meshctl().with_file_name("meshd");
-    // The lab passes `--config /dev/null` as a daemon's first arguments. The wrapper replaces them.
+    // The lab starts every daemon with `--config /dev/null` as its first two arguments. Run `meshd`
+    // through a wrapper script that passes this test's configuration file instead.
     let configured = c.lab.places().state.join("meshd-with-pools");
     let (real, file) = (meshd.display(), file.display());
     let script = format!("#!/bin/sh\nshift 2\nexec {real} --config {file} \"$@\"\n");
@@ -169,8 +170,8 @@ fn a_new_cluster_has_the_configured_pools(c: &Cluster) -> Result<()> {
     leave_all(c)?;
     c.lab.replace_daemon("m1", &meshd, &[])?;
     let ingress = created?;
-    // The range for the tasks' gateway interfaces takes the pool's first four subnets, so `ingress`
-    // gets the fifth.
+    // The pool's first four /26 subnets are reserved for the tasks' gateway interfaces (`gw0`), so
+    // `ingress` gets the fifth.
     ensure!(ingress["IPAM"]["Config"][0]["Subnet"] == "10.77.1.0/26", "{ingress}");
     Ok(())
 }
@@ -333,9 +334,11 @@ fn an_address_must_lead_to_the_joiner(c: &Cluster) -> Result<()> {
     leave(c, "m1")
 }
 
-/// A join that fails after the manager has admitted the node must leave nothing behind. Two
-/// failures are tested. In one, another program holds the gossip port. In the other, the resolver
-/// cannot create its directory, when the packet process is already running.
+/// A join that fails after the manager has admitted the node must leave nothing behind.
+///
+/// The first join fails because another program holds the gossip port. The second fails because the
+/// DNS resolver cannot create its directory. By then the packet process is running, and must be
+/// stopped again.
 fn a_join_that_fails_late_leaves_nothing(c: &Cluster) -> Result<()> {
     init(c, "m1")?;
     let script = "ip -brief link; nft list tables; ss -Hlntux | awk '{print $1, $5}' | sort";

@@ -16,8 +16,8 @@ fn tasks_have_the_underlays_mtu(c: &Cluster) -> Result<()> {
     let full_mtu = c.mtu();
     let tasks = c.wait_running("each", c.lab.nodes().len())?;
     for task in &tasks {
-        // No port is published, so traffic on `gw0` never enters an encrypted tunnel and needs no
-        // room for its overhead.
+        // `gw0` uses the tunnel only for published ports, and this service has none. So its MTU
+        // leaves room for VXLAN's 50 bytes, but not for encryption.
         for (link, full_mtu) in [("eth0", full_mtu), ("gw0", c.lab.topology().mtu - 50)] {
             let mtu = c.task_sh(&task.id, &format!("cat /sys/class/net/{link}/mtu"))?;
             ensure!(mtu == full_mtu.to_string(), "{link} of {} has an MTU of {mtu}", task.name);

@@ -115,8 +115,8 @@ fn a_rotation_outlives_its_leader(c: &Cluster) -> Result<()> {
     let other = ALL.into_iter().find(|node| *node != leader).context("no other manager")?;
     c.meshctl(&leader, "swarm ca --rotate --detach")?.ok()?;
     c.lab.end_daemon(&leader, DaemonSignal::Kill)?;
-    // The rotation cannot finish without the killed leader's node, so restart its daemon once
-    // another manager leads.
+    // The rotation waits for every node, including the one that was just killed. So restart that
+    // daemon, but only after another manager has become the leader.
     let led = eventually("another leader", SOON, || {
         let now = c.leader(other)?;
         ensure!(now != leader, "the leader is still {now}");

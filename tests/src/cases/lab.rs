@@ -261,7 +261,8 @@ fn down_leaves_nothing(c: &Cluster) -> Result<()> {
     stray.args(["lab", "--name", name, "exec", "w1", "--", "sh", "-c"]);
     stray.arg(format!("setsid sh -c ': {name}; sleep 86399' >/dev/null 2>&1 &"));
     run(stray, b"")?.ok()?;
-    // Run a task with a published port on each node, so that programs, maps and links exist.
+    // Run a task with a published port on each node, so that `lab down` has BPF programs, maps and
+    // interfaces to clean up.
     let manager: LabName = name.parse()?;
     let socket = mesh_lab::Lab::open(&manager)?.places().socket("m1");
     let mut create = Command::new(c.lab.meshctl());
@@ -345,7 +346,8 @@ fn count_delivered(c: &Cluster, from: &str, to: &str, count: usize) -> Result<us
 }
 
 fn partitions_cut_one_way_and_both(c: &Cluster) -> Result<()> {
-    // Resolve the neighbours first, so that the partition drops datagrams and not ARP requests.
+    // Waits until all datagrams from `from` reach `to`. Before the partition, this also fills the
+    // ARP caches, so that the partition drops the datagrams themselves and not ARP requests.
     let all = |from: &str, to: &str| -> Result<()> {
         eventually(&format!("{to} to receive from {from}"), SOON, || {
             let received = count_delivered(c, from, to, 5)?;

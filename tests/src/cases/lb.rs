@@ -1,4 +1,5 @@
-//! The load balancer's flags, labels and listing, from the clients down to the nodes' counters.
+//! Tests a service's load balancing settings end to end. They are set through CLI flags and labels,
+//! and their effect must show in the nodes' connection counts, which `meshctl service lb` lists.
 
 use anyhow::{Result, ensure};
 use serde_json::Value;
@@ -42,7 +43,8 @@ fn flags_change_the_balancing_and_no_task(c: &Cluster) -> Result<()> {
     let table = ctl("service lb web")?;
     ensure!(table.stderr.is_empty(), "{}", table.stderr);
     let table = table.ok()?;
-    // The columns are counted from the end, because a backend may have two addresses.
+    // Read the weight and the state of `web.2`. Count the columns from the end of the row, because
+    // an earlier column may hold one address or two.
     let row: Vec<_> = row_of(&table, "web.2").split_whitespace().rev().skip(3).take(2).collect();
     ensure!(table.starts_with("Algorithm: weighted") && row == ["3", "active"], "{table}");
 

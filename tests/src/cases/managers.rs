@@ -15,7 +15,8 @@ group!("managers": a_locked_manager_keeps_its_tasks,
     one_manager_forces_a_new_cluster_and_the_others_follow,
     a_backup_and_a_copied_directory_restore_elsewhere);
 
-/// Creates a service with a task on each node that `options` allow.
+/// Creates the global service `all` with the extra flags `options`, waits until `count` tasks run,
+/// and returns the running tasks.
 fn tasks(c: &Cluster, options: &str, count: usize) -> Result<Vec<(String, String)>> {
     c.network("app")?;
     c.service(&format!("--name all --mode global --network app -p 8080:80 {options}"), WHOAMI)?;
@@ -28,7 +29,7 @@ fn serves(c: &Cluster, node: &str) -> Result<()> {
     eventually(&format!("an answer through {node}"), SOON, || c.fetch("client", &url).map(drop))
 }
 
-/// Runs a command line of `docker` or `meshctl` with a key on standard input.
+/// Runs a command line of `docker` or `meshctl`, with the unlock key `key` on standard input.
 fn with_key(c: &Cluster, node: &str, line: &str, key: &str) -> Result<CommandResult> {
     let (program, args) = line.split_once(' ').context("no command")?;
     let program = if program == "meshctl" { c.lab.meshctl().into() } else { program.into() };

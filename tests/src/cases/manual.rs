@@ -28,8 +28,8 @@ const HARMLESS: &str =
 /// lab.
 const OUTSIDE_LAB: &[&str] = &["cni install", "cni check", "lab up", "lab down", "lab env", "-H"];
 
-/// Arguments that could leave the cluster broken for the pages tested later. Commands with these
-/// arguments run only on pages that are listed in `tests/manual.txt`.
+/// Arguments of commands that could break the test cluster, which later pages of the manual still
+/// need. Such a command is run only if its page is listed in `tests/manual.txt`.
 const DISRUPTIVE: &[&str] = &[
     "swarm",
     "node rm",
@@ -115,9 +115,9 @@ impl Reader<'_> {
                 succeeded += 1;
                 continue;
             }
-            // This page is not listed in `tests/manual.txt`, so its examples may need a fault or
-            // objects that nothing has set up. A refusal is therefore acceptable, but a usage error
-            // or a crash is not.
+            // `tests/manual.txt` has no setup for this page, so its examples may assume objects or
+            // failures that this cluster does not have. The command may therefore be refused (exit
+            // status 1) or time out. A usage error or a crash still fails the test.
             let CommandResult { status, stdout, .. } =
                 self.shell(Some("m1"), &text, UNSCRIPTED_TIMEOUT)?;
             ensure!(
@@ -139,8 +139,9 @@ impl Reader<'_> {
         for words in &parsed.calls {
             let line = words.join(" ") + " ";
             for (name, create) in &self.script.objects {
-                // For the object `web`, match `web`, `web.1`, `web:80`, `web=5` and `tasks.web`. In
-                // `lab exec NAME` the name means a lab machine, so it does not count.
+                // Check whether the command mentions the object. For example, `web`, `web.1`,
+                // `web:80`, `web=5` and `tasks.web` all mention the service `web`. `lab exec web`
+                // does not, because it names a lab machine.
                 let names = |word: &String| {
                     let host = word.trim_start_matches("http://").trim_start_matches("tasks.");
                     host.split(['.', ':', '=', '/']).next() == Some(name)

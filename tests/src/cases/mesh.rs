@@ -218,8 +218,9 @@ fn connect_from_published_ports(c: &Cluster, node: &str) -> Result<()> {
     };
     let url = format!("http://{CLIENT}/");
     let curl = ["curl", "-s", "--max-time", "5", &url];
-    // mesh adds published ports to `ip_local_reserved_ports`, but leaves part of the ephemeral
-    // range unreserved for the host. Use a port from that part, so that the kernel can choose it.
+    // mesh normally keeps the kernel from choosing published ports, through
+    // `ip_local_reserved_ports`. But it leaves part of the ephemeral range unreserved for the host,
+    // so use a published port in that part.
     choose("34902")?;
     let own = c.on(node, &curl)?;
     let from = [&curl[..4], &["--local-port", "34903", &url]].concat();

@@ -78,7 +78,8 @@ fn follow(
             Ok(())
         })?;
         // After each change of the NAT port, pings are lost until the peer learns the new port from
-        // the node's next packet. The node sends a probe every 100 ms, so that is about 10 pings.
+        // the node's next packet. The node sends a probe every 100 ms, so expect about 10 lost
+        // pings per change, and allow 100.
         ensure!(lost <= 100 * PORTS.len(), "{lost} of 800 pings were lost");
         let fetched = fetched.join().map_err(|_| anyhow::anyhow!("the request panicked"))??;
         ensure!(fetched.parse::<u64>().is_ok_and(|n| n >= 6_000_000), "received {fetched} bytes");

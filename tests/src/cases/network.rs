@@ -43,7 +43,7 @@ fn overlaps_are_refused(c: &Cluster) -> Result<()> {
         let line = format!("network create --driver overlay --subnet {subnet} second");
         c.meshctl("m1", &line)?.refused(&["overlap"])?;
     }
-    // An overlap with addresses that the nodes use outside the cluster causes only a warning.
+    // A subnet that overlaps a node's own routes or DNS servers is accepted, with a warning.
     for (name, subnet, used) in [
         ("under", "192.0.2.128/25", "192.0.2.0/24, a route of m1"),
         ("resolver", "198.51.100.0/24", "198.51.100.7, a DNS server of m1"),

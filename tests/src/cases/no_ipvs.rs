@@ -27,7 +27,8 @@ fn the_node_warns_and_serves(c: &Cluster) -> Result<()> {
         })
     };
     c.lab.restart_daemon_with("w1", &["--balancer=ipvs"])?;
-    // The node's probe for IPVS loads the kernel module, if there is one.
+    // Find out whether the kernel has IPVS. `/proc/net/ip_vs` exists only once the module is
+    // loaded, so first wait until the daemon has tried to use IPVS, which loads it.
     let has_ipvs = eventually("w1 to probe for IPVS", SOON, || {
         let status = c.meshctl("w1", "status")?.ok()?;
         ensure!(status.contains("ip_vs") || status.contains("ipvsadm"), "{status}");

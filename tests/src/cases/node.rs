@@ -150,8 +150,9 @@ fn workers_continue_without_a_quorum(c: &Cluster) -> Result<()> {
     };
     let before = alone()?;
     check_survives_without(c, &["m2", "m3"], || {
-        // Wait until w1 knows that there is no quorum. Until then it would report a task's exit to
-        // the remaining manager, and leave the restart to it.
+        // Wait until w1 knows that there is no quorum, because only then does it restart tasks
+        // itself. Before that, it would report a task's exit and wait for the remaining manager to
+        // act.
         eventually("w1 to notice the lost quorum", SOON, || {
             ensure!(alone()? > before, "w1 has not logged the lost quorum");
             Ok(())

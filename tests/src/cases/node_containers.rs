@@ -152,8 +152,9 @@ fn commands_and_terminals_reach_containers(c: &Cluster) -> Result<()> {
     ] {
         let keys = [
             ("# ", "stty size; tty\n"),
-            // A single awk process prints 42 and then waits. With two commands, the Ctrl-C that
-            // follows could arrive between them and interrupt neither.
+            // The test types Ctrl-C as soon as it sees 42, so one awk process both prints 42 and
+            // then waits. With two separate commands, Ctrl-C could arrive between them and
+            // interrupt neither.
             ("/dev/pts/", "awk 'BEGIN { print 6 * 7 } { }'\n"),
             ("42", "\x03"),
             ("# ", "exit 5\n"),
@@ -175,8 +176,8 @@ fn attach_relays_output_and_status(c: &Cluster) -> Result<()> {
             ensure!(!c.docker("w1", events)?.ok()?.is_empty(), "no attach event");
             Ok(())
         })?;
-        // Creating `/end` makes the main process exit, which kills any exec that is still running.
-        // Detach, so that this cannot fail the command.
+        // Creating `/end` makes the container's main process exit, which kills `touch` if it is
+        // still running. Use `-d`, so that `docker exec` succeeds even then.
         c.docker("w1", &format!("exec -d {id} touch /end"))?.ok()?;
         attached.join().map_err(|_| anyhow::anyhow!("attach panicked"))?
     })?;

@@ -78,7 +78,7 @@ fn fill_and_free(
 ) -> Result<()> {
     wait_voter(c, node)?;
     on(&format!("cat /dev/zero > {raft}/filler 2> /dev/null || true"))?;
-    // Write large entries, so that the raft log soon needs a new file.
+    // Write large entries, so that the raft log soon needs a new file and runs into the full disk.
     let padding = "x".repeat(200_000);
     for number in 0..10 {
         let (name, labels) = (format!("large{number}"), json!({ "words": padding }));

@@ -1,5 +1,5 @@
-//! Tunnel packets between two nodes pass in only one direction, while all traffic outside the
-//! tunnel passes in both.
+//! Tests a one-way failure: tunnel packets between two nodes are dropped in one direction, while
+//! all traffic outside the tunnel still passes.
 
 use std::{
     collections::BTreeSet,
@@ -22,20 +22,21 @@ use crate::{
 group!("one_way": a_blocked_path_is_avoided_until_it_recovers,
     keys_that_fail_one_way_are_replaced_at_once);
 
-/// Tunnel packets from this node to [`TO`] are dropped.
+/// The sending end of the broken path: the tests drop its tunnel packets to [`TO`].
 const FROM: &str = "m2";
 const TO: &str = "w1";
 /// The time allowed from the first lost packet until every balancer has stopped using the path.
 const WITHDRAW_TIMEOUT: Duration = Duration::from_secs(1);
-/// Extra time on top of the limits, because the test has to start a command to observe each change.
+/// Added to this test's time limits, because it observes each change through a command, which takes
+/// time to start.
 const SLACK: Duration = Duration::from_secs(1);
 /// The time allowed from the first lost packet until the two nodes have new keys. It leaves room
 /// for one failed key exchange.
 const REKEY_TIMEOUT: Duration = Duration::from_secs(4);
 /// How long to keep sending requests in order to see which nodes answer them.
 const SAMPLE_TIME: Duration = Duration::from_secs(1);
-/// The timeout for waits in this module. It must cover the extra time for which a flapping peer has
-/// to answer probes before it gets traffic again.
+/// The timeout for waits in this module. After a path has failed repeatedly, it must answer probes
+/// for longer before it gets traffic again, and the timeout allows for that.
 const SOON: Duration = Duration::from_secs(20);
 
 /// Drops ESP packets from [`FROM`] to [`TO`]: those with one of `spis`, or all if `spis` is empty.
@@ -122,9 +123,9 @@ fn wait_path_state(c: &Cluster, state: &str) -> Result<(Duration, Value)> {
     Ok((begin.elapsed(), path))
 }
 
-/// Waits until [`FROM`] has reported its path to [`TO`] as up for a while. One report is not
-/// enough. After [`TO`] has repaired the path, earlier lost probes can still make [`FROM`] mark it
-/// `silent` once more.
+/// Waits until [`FROM`] reports its path to [`TO`] as up, and still does so after `SAMPLE_TIME`.
+/// One report is not enough: probes that were lost before the path recovered can still make
+/// [`FROM`] mark it `silent` once more.
 fn stays_up(c: &Cluster) -> Result<()> {
     eventually("the path to stay up", SOON, || {
         wait_path_state(c, "up")?;
@@ -181,7 +182,8 @@ fn a_blocked_path_is_avoided_until_it_recovers(c: &Cluster) -> Result<()> {
 /// Returns the epoch and the SPIs of the keys with which [`FROM`] sends to [`TO`].
 fn keys_in_use(c: &Cluster) -> Result<(u64, Vec<u32>)> {
     let wire = c.wire()?;
-    // Retry, because probes that were lost earlier may still make the nodes replace their keys.
+    // Retry if the keys change during the capture. Probes that were lost earlier may still trigger
+    // a key exchange.
     eventually("stable keys", SOON, || {
         wire.settle(&c.lab)?;
         wire.take_spis(&c.lab, FROM, TO)?;

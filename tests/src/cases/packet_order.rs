@@ -35,17 +35,19 @@ const ROUNDS: usize = 1500;
 /// The messages, each given as the sizes of its writes. A connection cycles through them.
 const MESSAGES: [&[usize]; 5] =
     [&[100], &[60_000, 100], &[100, 8000, 100, 100], &[100, 100], &[200_000, 1000]];
-/// TCP counters that indicate reordering, each with its allowed excess over a baseline run. In that
-/// run the packet process encrypts all packets.
+/// TCP counters that indicate reordering, and by how much each may exceed its baseline. The
+/// baseline is measured with the BPF path off, so that the packet process encrypts all packets.
 ///
-/// Some excess is allowed because a busy machine causes retransmissions by itself. Real reordering
-/// would affect most exchanges, and so exceed these limits.
+/// The margin is needed because a busy machine causes some retransmissions by itself. Real
+/// reordering would affect most of the test's messages, and so exceed the margin.
 const COUNTERS: [(&str, u64); 4] =
     [("TCPOFOQueue", 12), ("TCPSACKReorder", 12), ("TCPTSReorder", 12), ("RetransSegs", 120)];
 
-/// The pause between two writes. After a GSO frame, the flow's small packets also go through the
-/// packet process for a fixed time, and this pause outlasts it. It is still short enough that no
-/// probe fails while the packet process is suspended.
+/// The pause between two writes.
+///
+/// To keep a flow in order, its small packets follow a GSO frame through the packet process for at
+/// least a fixed time. The pause is longer than that time, so that this timer alone cannot make the
+/// test pass. It is also short enough that no probe fails while the packet process is suspended.
 const PAUSE: Duration = Duration::from_millis(20);
 
 fn a_small_write_waits_for_a_stalled_process(c: &Cluster) -> Result<()> {
@@ -70,8 +72,9 @@ fn a_small_write_waits_for_a_stalled_process(c: &Cluster) -> Result<()> {
     server.read_exact(&mut [0; 5100])?;
     ensure!(out_of_order()? == before, "the small write overtook the large one");
 
-    // All data is acknowledged now, so the flow's small packets must be encrypted in BPF again.
-    // They must arrive even while the packet process is suspended.
+    // All data is acknowledged now, so small packets have nothing to overtake, and the BPF programs
+    // must encrypt them again. To prove that, check that a small write arrives while the packet
+    // process is suspended.
     thread::sleep(PAUSE);
     server.set_read_timeout(Some(10 * PAUSE))?;
     while_stalled(&mut || {
@@ -114,7 +117,8 @@ fn a_mixed_load_is_no_more_disordered_than_without_the_bpf_path(c: &Cluster) -> 
     Ok(())
 }
 
-/// Runs the load, and returns the growth of [`COUNTERS`], summed over both ends.
+/// Exchanges messages over `CONNECTIONS` parallel TCP connections. Returns how much each of
+/// [`COUNTERS`] grew, summed over the client's and the server's namespace.
 fn measure(ends: &[PathBuf; 2], address: &str, first_port: u16) -> Result<[u64; 4]> {
     let read = || Ok::<_, anyhow::Error>([counters(&ends[0])?, counters(&ends[1])?]);
     let before = read()?;

@@ -100,8 +100,8 @@ fn warnings(c: &Cluster) -> Result<Vec<String>> {
     Ok(output.filter(|warning| warning.contains("carries")).collect())
 }
 
-/// An external client learns the path MTU from the node that it calls, although the small MTU is on
-/// another node's link.
+/// An external client sends to a published port on one node, and the backend is behind another
+/// node's low-MTU link. The first node must report that path MTU to the client.
 fn a_client_learns_the_path_mtu(c: &Cluster, path_mtu: u32) -> Result<()> {
     let node = c.lab.node("m1")?.address;
     let result = eventually("the client to know the path's MTU", SOON, || {

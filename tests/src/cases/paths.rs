@@ -111,8 +111,9 @@ fn a_started_daemon_does_not_balance_to_a_dead_peer(c: &Cluster) -> Result<()> {
     let m2 = c.lab.node("m2")?.address;
     c.lab.crash("w2")?;
     let load = crate::cluster::eventually("m2 to leave w2 out", WITHDRAW_TIMEOUT * 5, || {
-        // Ten requests could avoid w2 by chance while m2 still balances to it. So first wait until
-        // w2 is reported as disconnected: by then the probes have already found its data path dead.
+        // The ten requests below could miss w2 by chance even if m2 still balanced to it. So first
+        // wait until w2 is reported as disconnected. That takes longer than m2's probes need to
+        // find that w2 is dead.
         c.wait_disconnected("m2", "w2")?;
         for _ in 0..10 {
             let begin = Instant::now();
@@ -163,7 +164,8 @@ fn a_flapping_link_does_not_flap_services(c: &Cluster) -> Result<()> {
     }
     println!("    cut six times, returned {returns} times");
     ensure!(returns <= 3, "{returns} times back in the balancers");
-    // Once the link is known to flap, no more requests are sent there, so none fail.
+    // Once the load balancers notice that w1 is flapping, they stop sending it requests. So no
+    // request may fail in the second half of the run.
     if let Some(failure) = report.last_failure() {
         ensure!(failure < end / 2, "a request failed at {failure:?} of {end:?}");
     }

@@ -60,8 +60,8 @@ fn url(host: &str) -> String {
     format!("http://{host}:{PORT}/")
 }
 
-/// Returns the name of the service that answers at a node's port. The name is empty if the server
-/// that runs directly on the host answers.
+/// Sends an HTTP request to `PORT` on `node`, and returns the name of the service that answers. The
+/// name is empty if the answer comes from the test's host program rather than from a task.
 fn answers(c: &Cluster, node: &str) -> Result<String> {
     field(&c.fetch("client", &url(&c.lab.node(node)?.address.to_string()))?, "service")
 }
@@ -106,8 +106,8 @@ fn check_program_owns_port(c: &Cluster) -> Result<()> {
         Ok(())
     })?;
     wait_persisted(c, true)?;
-    // The host program must remain the port's owner, even if it is not running when the daemon
-    // restarts.
+    // Stop the host program and restart the daemon. The daemon must remember that the program owns
+    // the port, and must not give the port to the service.
     stop_server(c)?;
     c.lab.end_daemon(NODE, mesh_lab::DaemonSignal::Stop)?;
     c.lab.start(NODE)?;
@@ -169,9 +169,9 @@ fn nodes_reach_their_own_published_ports(c: &Cluster) -> Result<()> {
     c.web("--replicas 1 --publish 8007:7 --publish 8007:7/udp")?;
     for node in c.lab.nodes() {
         let (own, own6) = (IpAddr::V4(node.address), IpAddr::V6(node.address6));
-        // Each loopback address, with the source address that the task must see. For `::1` that is
-        // a cluster-internal address of the node, so `None` accepts any IPv6 address except
-        // loopback.
+        // Each pair is a loopback address to call, and the source address that the task must see. A
+        // call to `::1` arrives from a cluster-internal address of the node. Its source is given as
+        // `None`, which accepts any IPv6 address except loopback.
         let loopbacks =
             [(Ipv4Addr::LOCALHOST.into(), Some(own)), (Ipv6Addr::LOCALHOST.into(), None)];
         for (called, source) in [(own, Some(own)), (own6, Some(own6))].into_iter().chain(loopbacks)

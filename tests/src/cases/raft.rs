@@ -285,8 +285,9 @@ fn named(c: &Cluster, name: &str) -> Result<Vec<(String, String)>> {
     mine.map(|node| Ok((field(node, "ID")?, field(&node["Status"], "State")?))).collect()
 }
 
-/// A manager that has lost its store refuses to resume. After it is wiped and its old entry is
-/// removed, it joins again and votes.
+/// A manager that has lost its store must refuse to resume its membership. The test then deletes
+/// its state, joins it as a new node and removes the old node from the cluster. The manager must
+/// then vote again.
 fn a_manager_without_its_store_does_not_vote(c: &Cluster) -> Result<()> {
     all_reachable(c)?;
     let lost = if c.leader("m1")? == "m5" { "m4" } else { "m5" };
@@ -354,8 +355,8 @@ fn a_manager_removed_while_cut_off_ends_its_tasks(c: &Cluster) -> Result<()> {
     let removed = eventually("the manager's removal", SOON, || {
         c.meshctl("m1", &format!("node rm --force {isolated}"))?.ok()
     });
-    // Restart the removed manager while it is still partitioned. It then asks itself first for its
-    // tasks, and its stale store does not show the removal.
+    // Restart the removed manager while it is still partitioned. A restarted manager first gets its
+    // task assignments from its own store, which here is stale and does not show the removal.
     c.lab.end_daemon(isolated, DaemonSignal::Kill)?;
     c.lab.start(isolated)?;
     let up = eventually("the manager to start", SOON, || {
@@ -364,8 +365,8 @@ fn a_manager_removed_while_cut_off_ends_its_tasks(c: &Cluster) -> Result<()> {
     let logged = |words: &str| -> Result<usize> {
         Ok(fs::read_to_string(c.lab.places().log(isolated))?.matches(words).count())
     };
-    // Raft logs this for each failed vote request. The case must see the message now, or its
-    // absence later would prove nothing.
+    // Raft logs "while requesting" for each failed vote request. The test later checks that these
+    // messages stop, which proves something only if they appear now.
     let vote_requests = || logged("while requesting");
     let mut last = vote_requests()?;
     let campaigned = eventually("the manager to request votes", SOON, || {
@@ -386,8 +387,8 @@ fn a_manager_removed_while_cut_off_ends_its_tasks(c: &Cluster) -> Result<()> {
     });
     let (mut since, mut again) = (Instant::now(), 0);
     let silent = eventually("the manager to stop requesting votes", SOON, || {
-        // The removed node's own store still lists the task. The task must stay stopped, whichever
-        // manager the node connects to next.
+        // The removed manager's stale store still lists its task. Check that the task is not
+        // started again, even if the node gets its assignments from that store.
         let info = c.lab.call(isolated, "GET", "/info", None)?;
         again = again.max(info["ContainersRunning"].as_u64().context("no count")?);
         let now = vote_requests()?;

@@ -1,5 +1,5 @@
-//! A node's address changes after it has joined: behind NAT, or to the address of another node.
-//! These cases run in a lab without a cluster.
+//! Tests nodes whose address changes after they have joined. For example, a node behind NAT gets a
+//! new address, or a node takes another node's address. Each case creates its own cluster.
 
 use std::process::Command;
 
@@ -39,7 +39,7 @@ fn wait_at(c: &Cluster, (via, node): (&str, &str), addresses: [&str; 2]) -> Resu
     })
 }
 
-/// Waits until the client reaches a task on `node` through the published port of `entry`.
+/// Waits until a request to the published port on the node `entry` is answered by a task on `node`.
 fn serves(c: &Cluster, entry: &str, node: &str) -> Result<()> {
     let url = format!("http://{}:8080/", c.lab.node(entry)?.address);
     eventually(&format!("{node} to serve through {entry}"), SOON, || {
@@ -77,7 +77,7 @@ fn two_nodes_with_one_address(c: &Cluster) -> Result<()> {
             is_named(c, "the same address 192.0.2.21")
         })?;
         readdress(c, "w2", ("192.0.2.21", "192.0.2.22"), "192.0.2.1")?;
-        // Other machines may have cached the wrong MAC for this address.
+        // `m1` may still have the MAC of `w2` in its ARP entry for the address of `w1`.
         c.on("m1", &["ip", "neigh", "flush", "dev", "eth0"])?.ok()?;
         eventually("the warnings to end", SOON * 2, || {
             let warnings = c.api("GET", "/mesh/warnings")?;
@@ -105,8 +105,9 @@ fn a_clone_of_a_node(c: &Cluster) -> Result<()> {
         // name. Wait until the manager lists that name, `w2`.
         c.wait_node("m1", "w2", "Ready")?;
         eventually("the clone to be named", SOON * 2, || {
-            // The original node reaches the manager again only when its ARP entry for the manager
-            // expires. Flush the entry rather than wait.
+            // The manager now sends packets for the shared address to the clone's MAC. That changes
+            // only with the original's next ARP request, so flush the original's ARP cache to cause
+            // one.
             c.on("w1", &["ip", "neigh", "flush", "dev", "eth0"])?.ok()?;
             is_named(c, "two machines run as node")
         })?;
@@ -189,8 +190,9 @@ fn a_home_gets_another_address(c: &Cluster) -> Result<()> {
     })
 }
 
-/// `swarm init` cannot verify a public address. If it is mistyped, a join through the correct
-/// address must fail visibly.
+/// `swarm init` cannot verify the public address of a manager behind NAT, so it accepts a mistyped
+/// one. A node that then joins through the correct address must fail, with an error that names the
+/// mistyped address.
 fn a_mistyped_public_address_fails_the_first_join(c: &Cluster) -> Result<()> {
     with_a_node(c, &Shape::Nat(None), || {
         c.meshctl("w2", "swarm init --advertise-addr 192.0.2.99")?.ok()?;

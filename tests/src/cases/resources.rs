@@ -273,7 +273,8 @@ fn both_clients_show_and_update_resources(c: &Cluster) -> Result<()> {
     let task = c.wait_running("all", 1)?.pop().context("no task")?;
     let resources = &c.api("GET", &format!("/tasks/{}", task.id))?["Spec"]["Resources"];
     ensure!(resources["Limits"]["Pids"] == 20, "{resources}");
-    // The stock CLI changes some of the values and must leave the others unchanged.
+    // Update two limits with the Docker CLI. The service's other resource settings must stay
+    // unchanged.
     c.docker("m1", "service update --detach --limit-memory 96m --limit-cpu 1 all")?.ok()?;
     eventually("the new limits", SOON, || {
         let now = c.running("all")?.pop().context("no task")?;

@@ -1,5 +1,5 @@
-//! Daemons and resolvers are killed and restarted without losing a packet, a connection, a lookup
-//! or a task.
+//! Tests that killing and restarting daemons and resolvers loses no packet, connection, DNS lookup
+//! or task.
 
 use std::{
     fs,

@@ -87,7 +87,8 @@ fn the_leader_demotes_itself(c: &Cluster) -> Result<()> {
     let leader = c.leader("m1")?;
     let other = if leader == "m1" { "m2" } else { "m1" };
     c.docker(&leader, &format!("node demote {leader}"))?.ok()?;
-    // Leadership is transferred, so writes do not wait for an election timeout.
+    // The demoted leader hands leadership to another manager, so a write must succeed without
+    // waiting for an election timeout.
     let begin = std::time::Instant::now();
     eventually("a write", SOON, || {
         c.meshctl(other, "network create --driver overlay next")?.ok().map(drop)
@@ -110,8 +111,9 @@ fn changes_that_would_lose_quorum_are_refused(c: &Cluster) -> Result<()> {
         (others.next().context("no other manager")?, others.next().context("no third")?);
     c.lab.end_daemon(down, mesh_lab::DaemonSignal::Kill)?;
     let refused = (|| {
-        // Removing or demoting a live manager would now lose the quorum. Try it at once: it must be
-        // refused even before missing heartbeats reveal that the other manager is dead.
+        // One of the three managers is dead, so removing or demoting a live one would lose the
+        // quorum. The request must be refused at once, even before missed heartbeats reveal the
+        // death.
         let words = [up, "loss of quorum", &format!("Unreachable managers: {down}.")];
         for manager in [up, leader.as_str()] {
             c.meshctl(manager, &format!("node rm --force {up}"))?.refused(&words)?;

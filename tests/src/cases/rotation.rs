@@ -93,8 +93,8 @@ fn rotate_during_partition(c: &Cluster, from: &Task, far: &str) -> Result<()> {
     Ok(())
 }
 
-/// Packets keep passing with the old keys while the daemon is down, and with new keys after it
-/// returns.
+/// The keys are rotated while one node's daemon is down. That node's packets must keep passing:
+/// with the old keys while the daemon is down, and with new keys after it returns.
 fn a_node_without_its_daemon_loses_no_packet(c: &Cluster) -> Result<()> {
     let tasks = tasks_on_each_node(c, "")?;
     let [one, other] = CONNECTED;

@@ -25,7 +25,7 @@ group!("secrets": a_secret_is_where_it_should_be_and_nowhere_else, a_stack_is_de
 
 const SECRET: &str = "hunter2-on-no-disk";
 
-/// Runs a client against `m1`, with `input` on its standard input.
+/// Runs `docker` or `meshctl` against the node `m1`, with `input` on its standard input.
 fn with_stdin(c: &Cluster, program: &str, line: &str, input: &str) -> Result<CommandResult> {
     let meshctl = (program == "meshctl").then(|| c.lab.meshctl().to_owned());
     let mut command = c.host_command(meshctl.unwrap_or_else(|| program.into()), "m1");
@@ -33,7 +33,8 @@ fn with_stdin(c: &Cluster, program: &str, line: &str, input: &str) -> Result<Com
     run(command, input.as_bytes())
 }
 
-/// A temporary directory of files for the clients to read. Dropping it removes the directory.
+/// A temporary directory with input files for `docker` and `meshctl`. Dropping it removes the
+/// directory.
 struct Scratch(PathBuf);
 
 impl Scratch {
@@ -157,8 +158,9 @@ fn a_driver_gives_the_value(c: &Cluster) -> Result<()> {
     c.docker("m1", "secret rm outer lost")?.ok().map(drop)
 }
 
-/// The daemon dies, and then the container is killed while no manager is running. The node must
-/// restart the container with its secret.
+/// A worker's daemon crashes and restarts. Then the manager is stopped, and the worker's container
+/// is killed. The worker must restart the container with its secret, although it cannot fetch the
+/// secret again.
 fn a_task_restarts_with_its_secrets(c: &Cluster) -> Result<()> {
     push(c, "busybox")?;
     with_stdin(c, "docker", "secret create key -", SECRET)?.ok()?;
@@ -379,9 +381,9 @@ fn a_deployment_resumes_after_a_failure(c: &Cluster, dir: &Path) -> Result<()> {
     an_empty_name_switches_no_volume(c)
 }
 
-/// A stack declares an external volume with an empty `name`. Earlier releases mounted
-/// `<stack>_<key>` for it, but this release mounts `<key>`. If the stack already uses
-/// `<stack>_<key>`, the deployment must be refused rather than silently switch volumes.
+/// A stack declares the external volume `data` with an empty `name`. Older releases take that to
+/// mean `<stack>_data`, but this release takes it to mean `data`. If the stack already uses
+/// `<stack>_data`, the deployment must be refused rather than silently switch volumes.
 fn an_empty_name_switches_no_volume(c: &Cluster) -> Result<()> {
     let with_name = |verb: &str, name: &str| {
         let text = format!(

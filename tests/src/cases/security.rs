@@ -74,8 +74,8 @@ fn inject(c: &Cluster, from: &str, to: Ipv4Addr, payload: &[u8]) -> Result<()> {
     })
 }
 
-/// Runs `attack` and checks that a counter of `node` grew by the packets sent, and that the task
-/// got none of them.
+/// Runs `attack`, which sends `COPIES` packets. Checks that the drop counter `counter` on `node`
+/// grows by at least that number, and that `victim` receives fewer packets than were sent.
 fn dropped_as(
     c: &Cluster,
     node: &str,
@@ -134,8 +134,8 @@ fn a_spoofed_source_address_is_dropped(c: &Cluster) -> Result<()> {
 fn a_spoofed_mac_is_dropped(c: &Cluster) -> Result<()> {
     let (from, to) = pair(c)?;
     let target = address(&to)?;
-    // The node restores the MAC immediately, so forge it again before each packet. Add a static
-    // neighbour entry, because ARP with a forged MAC would be dropped too.
+    // meshd immediately restores the task's real MAC, so forge it again before each packet. Add a
+    // static neighbour entry, because ARP with a forged MAC would be dropped too.
     let script = format!(
         "ip neigh replace {target} lladdr {} nud permanent dev eth0; for i in $(seq 60); do \
          ip link set eth0 address 02:00:00:00:00:01; ping -c 1 -W 0.02 {target}; done; \

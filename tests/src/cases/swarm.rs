@@ -35,7 +35,8 @@ fn changed_settings_take_effect(c: &Cluster) -> Result<()> {
     let swarm = c.api("GET", "/swarm")?;
     let spec = &swarm["Spec"];
     ensure!(spec["CAConfig"]["NodeCertExpiry"] == 720 * 3600 * 1_000_000_000_u64, "{spec}");
-    // The stock CLI does not know `--reschedule-after`, and its updates must leave it unchanged.
+    // Docker's CLI does not know the setting `--reschedule-after`. A `swarm update` from that CLI
+    // must not reset it.
     c.docker("m1", "swarm update --cert-expiry 2160h")?.ok()?;
     let swarm = c.api("GET", "/swarm")?;
     let after = &swarm["Spec"]["Orchestration"]["RescheduleAfter"];

@@ -136,8 +136,8 @@ fn check_paths(c: &Cluster) -> Result<()> {
     let watch = Watch::start(c, "m1", "--watch front.1 web:80")?;
     c.fetch_in_task("front.1", "http://web/")?;
     check_trace(&watch.end()?, "answered", "m1 w1 < w1 m1", &["SYN-ACK"])?;
-    // A TTL of 1 is enough between tasks, because the eBPF programs do not decrement it. So this
-    // traffic never causes a `ttl` drop.
+    // A ping with a TTL of 1 must reach a task on another node, because the BPF programs do not
+    // decrement the TTL between tasks. So a trace between tasks never shows a `ttl` drop.
     let web = c.running("web")?.remove(0).addresses.remove("app").context("no address")?;
     c.in_task("front.1", &["ping", "-c1", "-t1", "-W5", &web])?.ok().map(drop)
 }

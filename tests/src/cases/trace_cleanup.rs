@@ -1,4 +1,5 @@
-//! A trace leaves nothing behind, whichever process dies, and it reports what it could not observe.
+//! Tests that `meshctl trace` leaves no tracing state on the nodes when the client or a daemon
+//! dies, and that it names the nodes that it could not observe.
 
 use std::collections::BTreeSet;
 
@@ -49,7 +50,8 @@ fn a_trace_ends_with_its_client_or_daemon(c: &Cluster) -> Result<()> {
     let _watch = Watch::start(c, "m2", "any w1:8080")?;
     c.lab.end_daemon("m2", DaemonSignal::Kill)?;
     let over = is_over("the trace to end with its manager").and_then(|()| {
-        // The eBPF programs on m2 keep forwarding without their daemon.
+        // m2's daemon is dead, but its eBPF programs keep forwarding. So a probe through m2 must be
+        // answered, and the trace must say that it could not observe m2.
         let blind = trace(c, "m1", "front.1 m2:8080")?;
         check_trace(
             &blind,

@@ -52,8 +52,10 @@ impl Drop for Client {
     }
 }
 
-/// Returns a script that execs wireguard-go, and runs `then` once the link is set up. The script
-/// needs a mount namespace of its own, so that the control socket stays out of the host's `/run`.
+/// Returns a script that execs wireguard-go, and runs the command `then` once `wg0` is up.
+///
+/// Run it in its own mount namespace: it mounts a tmpfs on `/run`, to keep WireGuard's control
+/// socket off the host.
 fn script(address: &str, keys: &Keys, settings: &str, then: &str) -> String {
     let private = &keys.0;
     format!(

@@ -49,9 +49,10 @@ pub fn pages() -> Result<Vec<Page>> {
 pub struct Page {
     /// Its path from the [`root`].
     pub path: String,
-    /// The commands of its `sh` blocks, and those after a `$` prompt in any block.
+    /// The shell commands in the page's code blocks. In a block with `$` prompts, only the prompted
+    /// lines count. Other blocks count only if they are marked `sh` or `bash`.
     pub commands: Vec<Line>,
-    /// Its inline code spans: the text in backticks outside code blocks.
+    /// The page's inline code spans: the text in backticks outside code blocks.
     pub spans: Vec<Line>,
     /// The targets of its links.
     pub links: Vec<Line>,
@@ -62,7 +63,7 @@ pub struct Page {
 /// A command, an inline code span or a link target, with its position in the page.
 #[derive(Debug, PartialEq, Eq)]
 pub struct Line {
-    /// The number of the line on which it begins, counted from 1.
+    /// The number of the line on which `text` begins, counted from 1.
     pub number: usize,
     /// The text, as it is written in the page.
     pub text: String,
@@ -88,8 +89,8 @@ impl Page {
             } else if line.starts_with('#') {
                 page.parse_heading(line);
             } else if !line.is_empty() {
-                // An inline code span may continue on a paragraph's next line, but not in a table's
-                // next row.
+                // Join the lines of a paragraph, because an inline code span may continue on the
+                // next line. A table row, a heading or a code fence ends the paragraph.
                 let continues = |(_, next): &(usize, &str)| {
                     !next.is_empty() && !next.starts_with(['|', '#']) && fence(next).is_none()
                 };

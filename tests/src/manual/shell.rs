@@ -6,7 +6,8 @@ use std::{iter::Peekable, mem, str::Chars};
 /// Stands for the output of `$(…)` or `<(…)`.
 const SUBSTITUTED: &str = "$…";
 
-/// Words that may precede a program without changing its arguments.
+/// Wrappers and shell keywords that can precede a program's name. The parser skips them to find the
+/// program.
 const PREFIXES: &[&str] = &["sudo", "watch", "time", "!", "if", "then", "while", "until", "do"];
 
 /// The programs and files that a shell command uses.
@@ -46,7 +47,8 @@ impl Parser<'_> {
         while let Some(&c) = self.rest.peek() {
             if !" \t\n#|&;()<>".contains(c) {
                 let word = self.word()?;
-                // Neither a line continuation nor the descriptor in `2>` is a word.
+                // Leave two things out of the argument list: a line continuation, for which `word`
+                // is `None`, and the descriptor number of a redirection such as `2>`.
                 let redirects = self.rest.peek() == Some(&'>');
                 words.extend(word.filter(|word| !(redirects && word.parse::<u8>().is_ok())));
                 piped &= words.is_empty();

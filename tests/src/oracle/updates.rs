@@ -20,8 +20,11 @@ const SECOND: &str = "sleep 2d";
 const MISSING: &str = "nosuch";
 const BRIEF: &str = "sleep 6";
 
-/// The name, update flags and new program of each case. In Docker, the next update step races with
-/// the report of a task's failure, so cases that depend on that report set `--update-delay`.
+/// The cases for `service update`. Each has a name, its `--update-*` flags, and the tasks' new
+/// command.
+///
+/// Docker may update the next task before it learns that the previous one failed. Cases whose
+/// outcome depends on such a failure avoid this race with `--update-delay`.
 const UPDATES: &[(&str, &str, &str)] = &[
     ("two-at-once", "--update-parallelism 2 --update-delay 4s", SECOND),
     ("all-at-once", "--update-parallelism 0 --update-delay 4s --update-order start-first", SECOND),
@@ -106,8 +109,8 @@ impl Service<'_> {
         Ok(ended)
     }
 
-    /// Waits until the update has completed or paused, and returns the service.
-    /// `UpdateStatus.State` must also start with `state`, such as `rollback`.
+    /// Waits until the update has completed or paused, and returns the service. `state` is a prefix
+    /// that `UpdateStatus.State` must have: pass `rollback` to wait for the end of a rollback.
     fn ended(&self, state: &str) -> Result<Value> {
         eventually("the update's end", TIMEOUT, || {
             let service = self.get(&format!("/services/{}", self.name))?;

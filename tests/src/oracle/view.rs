@@ -1,6 +1,7 @@
-//! What a process sees of its container: files, mounts, links, variables, limits, sysctls and its
-//! own status. The same script runs on Docker's engine and on mesh. The engine's view is recorded
-//! in `tests/oracle/view.json`, without the values that depend on the machine.
+//! Compares how a container looks from the inside under Docker and under mesh. The same script runs
+//! on both, and reports files, mounts, links, environment variables, limits, sysctls and its own
+//! process status. Docker's results are recorded in `tests/oracle/view.json`, without the values
+//! that depend on the machine.
 
 use std::{
     collections::{BTreeMap, BTreeSet},
@@ -36,16 +37,16 @@ const SERVICES: [(&str, &str); 2] = [
 /// The sysctls that are private to a container's namespaces.
 const SYSCTLS: &str = "net fs.mqueue kernel.domainname kernel.msgmax kernel.msgmnb kernel.msgmni \
                        kernel.sem kernel.shm_rmid_forced kernel.shmall kernel.shmmax kernel.shmmni";
-/// Sysctls whose names contain these words are ignored. Those of `conntrack` include changing
-/// counters. Those of `rp_filter` would show as changed only on hosts that default to strict
-/// filtering.
+/// Sysctls whose names contain these words are ignored, because they are not reproducible. The
+/// `conntrack` sysctls include live counters. A container's `rp_filter` differs from the host's
+/// default only if that default is strict filtering.
 const VOLATILE_SYSCTLS: [&str; 2] = ["conntrack", "rp_filter"];
 
 /// Maps each property that the script reports to its value.
 type View = BTreeMap<String, String>;
 
-/// The named views of the test containers. Each holds the properties seen by one service's main
-/// process or by an `exec`.
+/// The properties that the inspection script reported, for each named run. The script runs either
+/// as a test container's main process or through `exec`.
 pub type Views = BTreeMap<String, View>;
 
 /// Runs the inspection script in the containers of `SERVICES`, and returns what it saw. The
@@ -59,8 +60,8 @@ pub type Views = BTreeMap<String, View>;
 pub fn ask(socket: &Path) -> Result<Views> {
     let info = send(socket, "GET", "/info", "")?.json()?;
     let node = info["Swarm"]["NodeID"].as_str().context("the node is in no cluster")?;
-    // Set `since` back by a second, because file timestamps come from a coarser clock and may lag
-    // behind `SystemTime::now`.
+    // The script lists the files that have changed since this time. Subtract a second, because file
+    // timestamps come from a coarser clock and may lag behind `SystemTime::now`.
     let since = (SystemTime::now().duration_since(UNIX_EPOCH)?.as_secs() - 1).to_string();
     docker(socket, ["network", "create", "--driver", "overlay", "view"])?;
     for kind in ["secrets", "configs"] {

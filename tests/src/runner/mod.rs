@@ -60,17 +60,17 @@ pub struct Plan {
     pub name: &'static str,
     /// How big the lab is.
     pub topology: Topology,
-    /// Whether its cluster is formed before the first case.
+    /// Whether the lab's nodes form a cluster before the first case runs.
     pub cluster: bool,
     /// Extra command-line arguments for every daemon.
     pub meshd_args: &'static [&'static str],
-    /// Whether its networks, including `ingress`, are unencrypted.
+    /// Whether the lab's networks, including `ingress`, are unencrypted.
     pub clear: bool,
-    /// Whether `Cluster::network` creates dual-stack networks for its cases.
+    /// Whether `Cluster::network` creates dual-stack networks for this plan's cases.
     pub ipv6: bool,
-    /// Whether it must run while no other plan does, because its cases measure time.
+    /// Whether this plan must run while no other plan does, because its cases measure time.
     pub alone: bool,
-    /// Whether its nodes pull images from a registry of the lab.
+    /// Whether the lab runs an image registry from which its nodes pull.
     pub registry: bool,
     /// The timeout for one case, and for bringing the lab up.
     pub step_timeout: Duration,
@@ -164,8 +164,8 @@ fn retry(plans: &[Plan], first: &Results, meshctl: &Path) -> Option<Results> {
         return None;
     }
     println!("\ntrying again, alone: {}", Vec::from_iter(to_retry.clone()).join(", "));
-    // Match by plan name and not by case, because a check of the plan's packet capture can fail
-    // even when all its cases pass.
+    // Rerun every plan that has a failure under its name, even if no case failed. The check of a
+    // plan's packet capture is not a case, but can fail too.
     let has_retries =
         |plan: &&Plan| to_retry.iter().any(|name| name.split('/').next() == Some(plan.name));
     let jobs =

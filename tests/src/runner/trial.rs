@@ -129,8 +129,8 @@ impl<'a> Job<'a> {
                 break;
             }
         }
-        // Wait until the packet capture has searched all frames, even after a failed case. Skip
-        // that only if a timeout has removed the lab.
+        // Wait until every frame that was captured on the underlay has been searched for plaintext,
+        // even after a failed case. Skip that only if a case timed out, which removes the lab.
         let capture = cluster.wire().ok().filter(|_| !removed);
         let flushed = capture.map_or(Ok(()), |wire| wire.settle(&cluster.lab));
         let logs = cluster.logs();
@@ -195,14 +195,16 @@ impl Drop for LabGuard {
 /// of all labs share one `cpu` cgroup, which by default gets no more CPU time than a single daemon.
 fn raise_cpu_weight(lab: &Lab) -> Result<()> {
     const HIERARCHY: &str = "/sys/fs/cgroup/cpu";
-    // The containers compete with about 16 daemons, shims and builds of 1024 shares each.
+    // Give the containers as much CPU weight as their competitors together: about 16 daemons, shims
+    // and builds, with 1024 shares each.
     const SHARES: &str = "16384";
     if !Path::new(HIERARCHY).join("cpu.shares").exists() {
         return Ok(());
     }
     let own = Path::new(HIERARCHY).join(lab.places().cgroup.strip_prefix(cgroup_root()?)?);
-    // Create this lab's cgroup now. Otherwise another lab's teardown could remove the empty parent
-    // cgroup, and the raised weight with it.
+    // The CPU weight is set on the parent cgroup, which all labs share. Create this lab's child
+    // cgroup first. Otherwise another lab's teardown could find the parent empty and remove it,
+    // together with the weight.
     fs::create_dir_all(&own).with_context(|| format!("create {}", own.display()))?;
     let shares = own.with_file_name("cpu.shares");
     fs::write(&shares, SHARES).with_context(|| format!("write {}", shares.display()))

@@ -66,8 +66,8 @@ pub(super) struct Verdict {
 }
 
 impl Verdict {
-    /// Combines the first try with the retry of the cases in [`Results::to_retry`], if there was
-    /// one.
+    /// Combines the results of both tries. `second` has the results of rerunning the cases in
+    /// [`Results::to_retry`], or is `None` if nothing was retried.
     pub(super) fn new(first: Results, second: Option<Results>) -> Self {
         let mut passed: BTreeSet<_> = first.passed.into_iter().collect();
         let mut skipped = first.skipped;

@@ -1,5 +1,7 @@
-//! Enforces the deadlines of cases and plans. A case is a function on its plan's thread, so it
-//! cannot be cancelled. Instead its lab is removed, which makes whatever the case waits for fail.
+//! Enforces the deadlines of end-to-end test cases and of plans (groups of cases).
+//!
+//! A case is a plain function call, so it cannot be cancelled. On a timeout the watchdog removes
+//! the case's lab instead, so that the operation on which the case is blocked fails.
 
 use std::{
     fmt, process,
@@ -10,10 +12,10 @@ use anyhow::Result;
 use mesh_lab::{LabName, down};
 use xtask::deadline;
 
-/// The timeout for all cases of a plan, in all its labs.
+/// The timeout for a whole plan (a group of test cases), summed over all the labs that it starts.
 const PLAN_TIMEOUT: Duration = Duration::from_secs(25 * 60);
-/// When a case or a lab start times out, its lab is removed. This is how long the function may then
-/// take to return before the process exits.
+/// How long a timed-out test case or lab start may take to return after the watchdog has removed
+/// its lab. If it is still blocked then, the whole test process exits.
 const RETURN_TIMEOUT: Duration = Duration::from_secs(2 * 60);
 
 /// The error of a case or lab start that reached its deadline. Its lab has been removed.

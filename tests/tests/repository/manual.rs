@@ -14,7 +14,7 @@ use mesh_tests::manual::{Page, files, pages, root, script::Script, shell};
 /// directory.
 const INSTALLED: &str = "/usr/share/doc/mesh/";
 
-/// The subcommands of `docker` whose verbs and flags `meshctl` shares.
+/// The subcommands that have the same verbs and flags in `docker` and `meshctl`.
 const SHARED: &[&str] = &["service", "stack", "swarm", "node", "network", "secret", "volume"];
 
 /// How much of a command is written out.
@@ -22,7 +22,7 @@ const SHARED: &[&str] = &["service", "stack", "swarm", "node", "network", "secre
 enum Written {
     /// The whole command, as in a code block.
     Whole,
-    /// Only its beginning, as in a sentence: `meshctl service ps`.
+    /// Only the start of the command, as prose might mention it: `meshctl service ps`.
     Partly,
 }
 
@@ -167,7 +167,7 @@ fn the_readme_or_the_architecture_links_to_every_page() {
 fn pages_that_programs_name_are_installed_there() {
     let (mut wrong, mut named) = (Vec::new(), 0);
     let sources = ["control/*.rs", "dataplane/*.rs", "dns/*.rs", "dist/*.service", "dist/package"];
-    // Tests are skipped, because users never see the pages that tests name.
+    // Skip test code, because users never see the documentation paths that it mentions.
     for path in files(&sources).unwrap().into_iter().filter(|path| !path.contains("tests")) {
         let text = fs::read_to_string(root().join(&path)).unwrap();
         for (number, line) in (1..).zip(text.lines().take_while(|line| *line != "mod tests {")) {
@@ -195,9 +195,9 @@ fn the_script_names_commands_that_exist() {
         let page = Page::read(&script.path).unwrap();
         let mut commands: Vec<_> = page.commands.iter().collect();
         for cue in &script.cues {
-            // Each command of the manual uses only the first `at` line in `tests/manual.txt` that
-            // matches it. Remove the commands that this line matches. If there are none, the line
-            // is unused.
+            // Each `at` line of `tests/manual.txt` must apply to some command of the manual. Only
+            // the first matching line applies to a command, so remove commands as they match. A
+            // line that removes none is unused.
             let before = commands.len();
             commands.retain(|command| !command.text.contains(&cue.at));
             if commands.len() == before {

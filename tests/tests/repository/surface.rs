@@ -1,5 +1,6 @@
-//! Compares `tests/surface.txt`, the table of the stock CLI's verbs and flags, with the help of
-//! `docker` itself. A test in meshctl checks that meshctl follows the table.
+//! Checks `tests/surface.txt`, which lists the Docker CLI's commands and flags, against the
+//! `--help` output of the real `docker`. A test in meshctl checks that meshctl follows the same
+//! list.
 #![expect(clippy::unwrap_used, reason = "a test")]
 
 use std::{
@@ -10,7 +11,8 @@ use std::{
 /// Flags that exist only in a newer `docker` than the one installed for the tests.
 const LATER: &[&str] = &["--memory-swap=", "--memory-swappiness="];
 
-/// Parses the table into the flags of each verb, each in the form `-s --name=`.
+/// Parses `surface.txt` into a map from each `docker` command to its flags. A flag has the form `-s
+/// --name`, followed by `=` if it takes a value.
 fn table() -> BTreeMap<String, BTreeSet<String>> {
     let text = include_str!("../../surface.txt");
     let mut verbs: BTreeMap<String, BTreeSet<String>> = BTreeMap::new();

@@ -361,7 +361,8 @@ fn log_fields(text: &str) -> Vec<String> {
     for level in ["error", "warn", "info", "debug"] {
         let macro_call = format!("tracing::{level}!(");
         for (at, _) in text.match_indices(&macro_call) {
-            // The fields end at the message, which is the first argument that is a bare string.
+            // A logging macro's fields come before its message, so stop at the first argument that
+            // is a string literal.
             let arguments = &text[at + macro_call.len()..];
             let (mut depth, mut argument) = (0, String::new());
             for c in arguments.chars() {

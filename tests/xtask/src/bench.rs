@@ -10,7 +10,8 @@ use crate::{
     shell::{build_release, require_root, visible},
 };
 
-/// Builds everything and runs one benchmark, or `docs`, which copies the results to the manual.
+/// Builds the release binaries and runs the benchmark `name`. The special name `docs` measures
+/// nothing, but copies the saved results into the manual.
 pub(crate) fn run(name: &str, arguments: &[String]) -> Result<()> {
     if name != "docs" {
         install_peers(name)?;

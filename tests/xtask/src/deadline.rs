@@ -1,4 +1,5 @@
-//! Deadlines for work that cannot be interrupted from within.
+//! Deadlines for blocking work that cannot check the time itself. A second thread watches the
+//! clock.
 
 use std::{
     sync::mpsc::{self, RecvTimeoutError},

@@ -46,7 +46,8 @@ mod tests {
 
     #[test]
     fn cargo_inherits_no_package_variables() {
-        // This test is meaningful only as long as cargo sets the variables for tests.
+        // Make sure that cargo has set its package variables for this test. Otherwise there would
+        // be nothing to remove.
         assert!(std::env::var_os("CARGO_MANIFEST_DIR").is_some());
         let cargo = cargo(&["build"]);
         let removed: Vec<_> = cargo.get_envs().filter(|(_, value)| value.is_none()).collect();

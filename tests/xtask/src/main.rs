@@ -131,7 +131,7 @@ enum Command {
     Setup,
 }
 
-/// The flags that select other tests than the standard run.
+/// The arguments of `cargo xtask test` that choose which tests to run, instead of the default set.
 #[derive(Debug, Args)]
 #[group(multiple = false)]
 struct Selection {
@@ -166,8 +166,8 @@ impl Selection {
 enum Part {
     /// Only the tests that boot other kernels in virtual machines
     Vm {
-        /// Run the IPVS lab cases and data plane tests whose name contains this text, including
-        /// those that do not run in virtual machines by default
+        /// Run the IPVS lab cases and data plane tests whose name contains this text, even if they
+        /// do not run in virtual machines by default
         filter: Option<String>,
     },
 }

@@ -96,8 +96,10 @@ pub(crate) fn run(seeds: &Range<u64>, only: Option<&str>) -> Result<()> {
 }
 
 impl Suite {
-    /// Runs the simulation with the first `1 / share` of `seeds`, starting one process per `chunk`
-    /// seeds. Returns how many processes failed.
+    /// Runs this simulation and returns how many of its processes failed.
+    ///
+    /// Each process tests `self.chunk` seeds. If `self.share` is above 1, only the start of `seeds`
+    /// is tested: 10 means the first tenth.
     fn run(&self, seeds: &Range<u64>) -> Result<usize> {
         let count = (seeds.end - seeds.start).div_ceil(self.share);
         let end = seeds.start + count;

@@ -32,8 +32,8 @@ const FILES: &[(&str, &str)] = &[
     ("LICENSE", "usr/share/doc/mesh/copyright"),
     ("control/meshctl/src/dashboard/page/vendor/LICENSE", "usr/share/doc/mesh/copyright.dagre"),
 ];
-/// The file that lists the manual's pages and the files that they link to. All are installed below
-/// [`DOCUMENTS`], with their relative paths unchanged.
+/// A list of the files that make up the manual: its pages, and the other files that they link to.
+/// Each is installed below [`DOCUMENTS`], with its relative path unchanged.
 const MANUAL: &str = "dist/package/manual";
 /// Where the manual is installed. Error messages refer to pages by this path.
 const DOCUMENTS: &str = "usr/share/doc/mesh";
@@ -101,8 +101,8 @@ fn commit() -> Result<String> {
 }
 
 fn debian(dir: &Path, version: &str, architecture: Architecture) -> Result<PathBuf> {
-    // This machine's glibc version is also right for a cross-build, because Debian's
-    // cross-compiling glibc has the same version.
+    // The package declares a dependency on this machine's glibc version. That is also right for a
+    // cross-build, because Debian's cross-compiling glibc has the same version.
     let libc = output("getconf", &["GNU_LIBC_VERSION"])?;
     let root = dir.join("deb");
     fs::write(place(&root, "DEBIAN/conffiles")?, format!("/{CONFIGURATION}\n"))?;

@@ -41,7 +41,8 @@ impl BridgeVxlan {
         format!("{}-peer-node{side}", self.lab)
     }
 
-    /// The namespace of the task on `side`. The server is on side 1.
+    /// The network namespace of one of the two tasks. `side` is 0 for the client and 1 for the
+    /// server.
     pub(crate) fn task(&self, side: usize) -> String {
         format!("{}-peer-task{side}", self.lab)
     }

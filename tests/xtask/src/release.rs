@@ -26,8 +26,8 @@ impl Release {
         target.join("released").join(self.commit)
     }
 
-    /// The path of an optional compressed copy of a program, beside the checkout. If the copy
-    /// exists, the program need not be built.
+    /// The path at which a prebuilt, xz-compressed binary of this release may be found, next to the
+    /// checkout. If that file exists, the binary need not be built.
     #[must_use]
     pub fn archive(self, checkout: &Path, program: &str) -> PathBuf {
         checkout.join("../shared/released").join(self.commit).join(format!("{program}.xz"))

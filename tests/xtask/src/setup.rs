@@ -252,8 +252,9 @@ pub(crate) fn cargo_deny() -> Result<PathBuf> {
 
 /// Unpacks packages of a Debian suite into `directory`, without installing them.
 ///
-/// If `program` is already there, nothing is done, so it must belong to the last package in the
-/// list. Dependencies are not fetched, so the programs must need only a C library.
+/// Does nothing if `program` is already there. `program` must come from the last package in the
+/// list, so that its presence proves that all were unpacked. Dependencies are not fetched, so the
+/// packages may need only a C library.
 fn unpack(suite: &str, directory: &str, packages: &[&str], program: &str) -> Result<()> {
     if Path::new(directory).join("package/usr/bin").join(program).exists() {
         return Ok(());

@@ -1,5 +1,7 @@
-//! A file in which all processes of a test run record when each part, lab and case begins and ends.
-//! It answers two questions: what was still running at the deadline, and what took longest.
+//! A file in which the processes of a test run record the start and end of each lab, each test
+//! case, and each larger part such as the lints.
+//!
+//! It answers two questions: what was still running at the run's deadline, and what took longest.
 
 use std::{
     env, fs,

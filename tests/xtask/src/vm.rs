@@ -31,7 +31,8 @@ mod systemd;
 /// Each kernel series, as its display name and the name prefix of its Debian packages. The newest
 /// matching package is used.
 const KERNELS: [(&str, &str); 2] = [("6.1", "linux-image-6.1.0-"), ("6.12", "linux-image-6.12.")];
-/// The integration test of mesh-linux, which also runs on other kernels.
+/// The name of mesh-linux's integration test binary, which is run in virtual machines to cover
+/// other kernel versions.
 const KERNEL_TEST: &str = "kernel";
 /// The tests that every run executes on the oldest kernel. Together they pass each BPF program
 /// through that kernel's verifier, and send a packet along each path. The list is short because,
@@ -79,15 +80,16 @@ const THOROUGH: &[&str] = &[
 /// The tests of IPv6 and of fragments. They get their own virtual machine, because running them
 /// with [`THOROUGH`] would exceed the [`DEADLINE`].
 const DUAL_STACK: &[&str] = &["dual::", "model::", "verifier::the_cipher"];
-/// The cases of IPVS clusters that depend on the version of IPVS. Only these run on the oldest
-/// kernel, where a case takes twice as long as on the newest.
+/// The end-to-end IPVS tests whose results depend on the kernel's version. The other IPVS tests are
+/// skipped on the oldest kernel, where each test takes twice as long as on the newest.
 const IPVS_ESSENTIAL: &[&str] =
     &["ipvs/ipvs/", "ipvs/balance/algorithms", "ipvs/balance/flows", "ipvs/balance/a_roll_out"];
 /// The time limit for one virtual machine. Without KVM, a guest boots in 10 s and finishes its
 /// kernel tests within ten minutes.
 const DEADLINE: Duration = Duration::from_secs(1200);
 
-/// Downloads the kernels that are missing, so that guests can start side by side later.
+/// Downloads any missing kernels in advance, so that virtual machines that later start in parallel
+/// do not each download them.
 pub(crate) fn fetch_kernels() -> Result<()> {
     kernels(&directory()?).map(drop)
 }
@@ -138,9 +140,11 @@ pub(crate) fn with_systemd(notes: &mut Notes) -> Result<()> {
     summarize([systemd::run(&dir, &newest)], notes)
 }
 
-/// Runs the kernel tests and IPVS labs that match `filter`, on every kernel. Without a filter it
-/// runs [`ESSENTIAL`], [`THOROUGH`], [`DUAL_STACK`] and the systemd machine. Returns whether
-/// anything matched.
+/// Runs the tests that match `filter` in virtual machines, on each kernel version. Returns whether
+/// any test matched.
+///
+/// The filter selects among mesh-linux's kernel tests and the end-to-end IPVS cases. Without a
+/// filter, this runs [`ESSENTIAL`], [`THOROUGH`], [`DUAL_STACK`] and the systemd tests.
 pub(crate) fn run(filter: Option<&str>, notes: &mut Notes) -> Result<bool> {
     if filter == Some(systemd::NAME) {
         return with_systemd(notes).map(|()| true);

@@ -1,4 +1,5 @@
-//! Known good and known bad histories, and many random ones.
+//! Tests the linearizability checker on histories that are known to be valid or invalid, and on
+//! many random ones.
 
 use super::*;
 use crate::SeededRng;

@@ -75,7 +75,9 @@ pub(super) fn suggested_rules_are_audited_and_enforced(c: &Cluster) -> Result<()
     ensure!(flow["Denied"].as_u64() > Some(0) && flow["Audited"].as_u64() > Some(0), "{flow}");
     the_map_shows_the_denial(c)?;
 
-    // The load continues until all four services enforce their rules.
+    // Keep the background traffic running until all four services enforce their rules, to show that
+    // enforcement breaks none of it. A service has switched once its connections to the external
+    // client are denied.
     let tasks = [web, api, db, jobs];
     let outward = tasks.iter().map(|task| from_task(c, task, CLIENT.into(), 80));
     become_denied(&outward.collect::<Result<Vec<_>>>()?)?;

@@ -100,8 +100,9 @@ pub(super) fn a_first_packet_is_filtered(c: &Cluster) -> Result<()> {
     Ok(())
 }
 
-/// A network labelled `mesh.policy=deny` denies the connections of members that have no rules of
-/// their own. Their peer `hub` allows everything, so each denial must come from that label.
+/// On a network labelled `mesh.policy=deny`, services and containers without rules of their own
+/// must have their connections denied. They talk to the service `hub`, whose rules allow
+/// everything, so only the label can cause a denial.
 pub(super) fn a_network_closes_its_members(c: &Cluster) -> Result<()> {
     c.network("--attachable --label mesh.policy=deny app")?;
     let hub = start(c, ("hub", "w1"), "--network app --allow-from any --allow-to any", WHOAMI)?;

@@ -70,8 +70,8 @@ fn a_stack_is_updated_under_load(c: &Cluster) -> Result<()> {
     wait_healthy(c)
 }
 
-/// A node behind a home router accepts no inbound connections, so each command goes through a
-/// connection that the node opened.
+/// Logs, exec, stats and traces must work for a node behind a home router. Such a node accepts no
+/// inbound connections, so the manager must call it over a connection that the node opened.
 fn a_home_is_managed_like_any_node(c: &Cluster) -> Result<()> {
     let tasks = running(c)?;
     let (one, other) = (&task_on(&tasks, "w2")?.id, &task_on(&tasks, "w3")?.id);
@@ -84,8 +84,9 @@ fn a_home_is_managed_like_any_node(c: &Cluster) -> Result<()> {
     ensure!(c.task_sh(one, "echo $MESH_NODE")? == "w2");
     let stats = c.meshctl("m1", &format!("task stats --format {{{{.Node}}}} {other}"))?.ok()?;
     ensure!(stats == "w3", "{stats}");
-    // The path from `w2` to `w1` has a low MTU, because `w1` is on the VPN. A worker cannot know
-    // that reason by itself, but `doctor` on `w2` must still report no fault.
+    // The path from `w2` to `w1` has a low MTU, which is expected because `w1` is on a VPN. As a
+    // worker, `w2` does not know about that VPN, but its `doctor` must still not report the low MTU
+    // as a fault.
     eventually("the home's own doctor to find nothing", SOON, || c.meshctl("w2", "doctor")?.ok())?;
     eventually("a trace from home to home", SOON, || {
         let traced = trace(c, "m1", &format!("{one} {other}"))?;

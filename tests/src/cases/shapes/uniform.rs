@@ -24,9 +24,9 @@ fn an_encrypted_network_works(c: &Cluster) -> Result<()> {
     if !matches!(c.lab.shape("m1")?, Shape::Nat(Some(_))) {
         return Ok(());
     }
-    // `m1` and `w1` share a private subnet, so they must use their private addresses. Their NAT
-    // gateway would also carry packets between their public addresses, so only a packet capture
-    // shows which addresses they use.
+    // `m1` and `w1` share a private subnet, so they must reach each other at their private
+    // addresses. Their public addresses would work too, through their NAT gateway. So connectivity
+    // proves nothing, and the test checks a packet capture.
     let (from, to) = (task_on(&tasks, "m1")?, task_on(&tasks, "w1")?);
     let private = c.lab.local_address("w1")?.octets();
     eventually("ESP to go to the private address", SOON, || {

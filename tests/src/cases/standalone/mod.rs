@@ -26,7 +26,7 @@ const SERVER: &str = "--stop-signal KILL busybox busybox httpd -f -p 80 -h /etc"
 /// A script is killed after this many seconds, so that a hanging `docker` command fails its case.
 const SCRIPT_SECONDS_MAX: &str = "40";
 
-/// Like [`super::group`], for cases that take a [`Node`].
+/// Declares a module's test cases, as [`super::group`] does, for cases that take a [`Node`].
 macro_rules! cases {
     ($name:literal: $($case:ident),* $(,)?) => {
         /// The cases of this module.
@@ -56,8 +56,8 @@ fn isolated(c: &Cluster, case: fn(&Node<'_>) -> Result<()>) -> Result<()> {
         node.ok("docker pull -q busybox")?;
     }
     case(&node)?;
-    // A failed cleanup does not fail this case, or one bug in removal would fail every case. Other
-    // cases test removal itself.
+    // Do not fail this case if its cleanup fails. Otherwise one bug in removing containers would
+    // fail every case, not only those that test removal.
     match node.empty().and(join::leave_all(c)) {
         Ok(()) => fs::remove_dir_all(scratch)?,
         Err(error) => println!("  the next case gets new nodes: {error:#}"),

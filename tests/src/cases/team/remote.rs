@@ -1,4 +1,4 @@
-//! The remote API, as both CLIs use it from the client machine.
+//! Tests the remote API with `docker` and `meshctl`, both run on a client machine.
 
 use std::{
     env, fs,

@@ -104,8 +104,8 @@ fn recipe(first_key: &str) -> Result<&'static str> {
     blocks.find(|block| block.starts_with(first_key)).context("the manual lacks the recipe")
 }
 
-/// The path of a third-party program. Cases mount it into an `nginx` container, because that image
-/// has a C library.
+/// Returns the path of a third-party program, such as Traefik. The tests mount it into an `nginx`
+/// container, because that image has the C library that the program needs.
 fn program(name: &str) -> Result<String> {
     let missing = || format!("no {name}: install micromamba, and run `cargo xtask test --all`");
     let path = Path::new(PROGRAMS).join(name).canonicalize().with_context(missing)?;

@@ -1,5 +1,6 @@
-//! The last release did not serve published ports at an address that a node has only through a
-//! `local` route. An upgrade must not open them there.
+//! Tests that an upgrade exposes published ports at no new address. The node has an address that
+//! comes from a `local` route and is on no interface. The previous release did not serve published
+//! ports there, so they must stay closed after the upgrade.
 
 use anyhow::{Result, ensure};
 

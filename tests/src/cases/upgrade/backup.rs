@@ -42,8 +42,8 @@ pub(super) fn a_backup_of_the_last_release_is_restored(c: &Cluster) -> Result<()
     let restore = |key| new.run("m1", "swarm restore --advertise-addr eth0", &[&file], key);
     let wrong = format!("SWMKEY-1-{}", "A".repeat(43));
     restore(&wrong)?.refused(&["unlock key"])?;
-    // Retry: the restore is refused while the worker reports a working manager, which it does until
-    // its session has timed out.
+    // A restore is refused while a node reports that it still has a manager. The worker reports
+    // that until its session with the destroyed manager times out, so retry.
     eventually("the restore", SOON, || restore(&key)?.ok())?;
     daemons::wait_level_raised(c)?;
     before.is_preserved(c)?;

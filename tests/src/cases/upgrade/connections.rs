@@ -35,7 +35,8 @@ type Streams = Vec<(String, TcpStream)>;
 pub(super) struct Connections {
     idle: Streams,
     busy: JoinHandle<Result<()>>,
-    /// The busy connections end when this sender is dropped.
+    /// Dropping this sender stops the `busy` thread, which keeps sending requests on its
+    /// connections.
     running: mpsc::Sender<()>,
     /// The worker's `arp_answered` counter before the upgrade. It is used to check that the upgrade
     /// does not reset counters.
@@ -86,8 +87,8 @@ fn connect(c: &Cluster, workload: &Workload<'_>) -> Result<Streams> {
     };
     let mut streams: Streams =
         c.lab.inside("client", || c.lab.nodes().into_iter().map(through).collect())?;
-    // The service uses round robin, so one of these connections goes to the task on the caller's
-    // own node.
+    // Open as many connections to the VIP as there are nodes. The service uses round robin, so this
+    // covers both the task on the caller's node and those on other nodes.
     for _ in c.lab.nodes() {
         streams.push(("the VIP".to_owned(), workload.connect_to_vip()?));
     }

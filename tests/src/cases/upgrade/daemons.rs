@@ -168,8 +168,9 @@ pub(super) fn wait_level_raised(c: &Cluster) -> Result<()> {
 /// whose `Store::level` is too high for it. Installing this build again brings it back.
 pub(super) fn a_downgraded_manager_stays_out(c: &Cluster, release: Release) -> Result<()> {
     const NODE: &str = "m3";
-    // Wait until the manager has stored the raised `Store::level`. Otherwise its downgraded daemon
-    // would start normally, and stop only later.
+    // Wait until this manager's own store has the raised `Store::level`. Otherwise the earlier
+    // release would find a level that it understands and start normally. It would stop only when
+    // the new level reached it.
     wait_level_raised(c)?;
     c.lab.call(NODE, "GET", "/nodes", None)?;
     install(c, NODE, release)?;

@@ -481,17 +481,17 @@ fn new_nodes_resolve_new_names(c: &Cluster) -> Result<()> {
     Ok(())
 }
 
-/// `stack deploy` looks for a volume on all nodes, and warns about nodes that are too old to
-/// answer.
+/// `stack deploy` asks which nodes have a volume. A worker of the last release cannot answer, so
+/// the API must list it as `Unknown`, which makes `stack deploy` warn.
 fn the_old_workers_volumes_are_unknown(c: &Cluster) -> Result<()> {
     let nodes = c.api("GET", "/mesh/volume/nosuch/nodes")?;
     ensure!(nodes == json!({"Found": [], "Unknown": [WORKER]}), "{nodes}");
     Ok(())
 }
 
-/// A task without a network has the interface `eth0`, with the alternative name `gw0`. On a worker
-/// of the last release the interface must still be named `gw0`, because that release would neither
-/// add the alternative name nor pass it to its hooks.
+/// A task without a network has only its gateway interface. This release names it `eth0`, and adds
+/// `gw0` as an alternative name. The last release does not support that alternative name, so on its
+/// worker the interface must still be named `gw0`.
 fn the_old_worker_keeps_gw0(c: &Cluster) -> Result<()> {
     for (node, name) in [(WORKER, "gw0"), ("m1", "eth0")] {
         c.service(&format!("--name {name} --constraint node.hostname=={node}"), "sleep 1d")?;
@@ -501,9 +501,9 @@ fn the_old_worker_keeps_gw0(c: &Cluster) -> Result<()> {
     Ok(())
 }
 
-/// Publishes more services than the first subnet of `ingress` has addresses. The last release
-/// needed a VIP in that subnet for each published service. A worker of that release must still
-/// serve the additional service.
+/// Publishes 33 services, although the first subnet of `ingress` has only 32 addresses. The last
+/// release needed a VIP in that subnet for each published service. A worker of that release must
+/// still serve the port of the 33rd.
 fn a_service_beyond_the_first_subnet_is_served(c: &Cluster) -> Result<()> {
     for port in 8200..8232 {
         let idle = json!({
@@ -536,8 +536,8 @@ fn tasks_move_to_the_old_worker_at_a_shutdown(c: &Cluster) -> Result<()> {
         load.stop()?.none_failed()
     });
     c.lab.start(NODE)?;
-    // `lab.start` omits the daemon flags that later rows of `FEATURES` need, so restart the daemon
-    // with them.
+    // Restart the daemon with the flags that the remaining tests in `FEATURES` need. `lab.start`
+    // has just started it without them.
     daemons::upgrade(c, NODE)?;
     moved
 }

@@ -95,8 +95,8 @@ fn diagnostics_name_the_old_nodes(c: &Cluster) -> Result<()> {
     })?;
     c.meshctl("m1", "doctor")?.refused(&["too old for the doctor"])?;
     c.meshctl("m1", "trace m3 web")?.refused(&["too old to trace"])?;
-    // Every node in a trace has to load the tracing BPF programs. So trace only pings between two
-    // machines, which involve few nodes.
+    // Every node that takes part in a trace has to load the tracing BPF programs. To keep that to a
+    // few nodes, trace only pings from one machine to another.
     c.meshctl("m2", "trace m1 198.51.100.7")?.refused(&["node m1", "too old to trace"])?;
     eventually("an upgraded node to trace", SOON, || c.meshctl("m2", "trace m3 m1")?.ok()).map(drop)
 }

@@ -1,5 +1,6 @@
-//! A worker of the last release joins a cluster that this build has created. The worker does not
-//! know the cluster's address range for tasks' `gw0` interfaces, so it keeps using its own.
+//! A worker that runs the previous release joins a cluster that this build has created. That
+//! release does not know the cluster's setting for the address range of tasks' gateway interfaces
+//! (`gw0`). So the worker must keep using its built-in range, even after it is upgraded.
 
 use anyhow::{Result, ensure};
 
@@ -44,7 +45,8 @@ fn join_and_upgrade(c: &Cluster) -> Result<()> {
         c.service(&format!("--name {name} --constraint node.hostname=={node}"), WHOAMI)?;
         c.wait_running(name, 1).map(drop)
     };
-    // The external DNS server can reply only if the task's address was masqueraded.
+    // Checks a task's default gateway, and that its outbound traffic is masqueraded. Without
+    // masquerading, the DNS server outside the cluster could not reply to the task.
     let check_outbound = |task: &str, gateway: &str| -> Result<()> {
         let script = format!("timeout 10 bash -c ': </dev/tcp/{outside}/53' && ip route");
         let routes = c.task_sh(task, &script)?;

@@ -55,7 +55,8 @@ const STILL_WORK: &[&str] = &[
     "system df",
 ];
 
-/// Upgrades with autolock on, as docs/install.md describes.
+/// Upgrades the nodes one by one under load, following docs/install.md. Autolock is on, so each
+/// manager must be unlocked after its restart.
 pub(super) fn node_by_node_under_load(c: &Cluster) -> Result<()> {
     daemons::form_cluster(c, Release::LAST)?;
     let mut workload = Workload::create(c, 4)?;

@@ -35,6 +35,6 @@ group!("upgrade": node_by_node_under_load, a_backup_of_the_last_release_is_resto
 
 const MANAGERS: [&str; 3] = ["m1", "m2", "m3"];
 const WORKER: &str = "w1";
-/// New connections per second. The rate is low because other labs run on the machine at the same
-/// time.
+/// How many connections per second the load generator opens during an upgrade. The rate is low
+/// because other labs run on the machine at the same time.
 const RATE: u32 = 100;

@@ -1,5 +1,5 @@
-//! The managers run this build, and the worker stays at the last release. Each row of
-//! [`FEATURES`] is tried in that cluster.
+//! Tests each new feature in [`FEATURES`] in a partly upgraded cluster: the managers run this
+//! build, and the worker runs the previous release.
 
 use std::time::Instant;
 

@@ -45,8 +45,8 @@ impl Snapshot {
 
     /// Checks that every recorded value is still shown. Objects and fields may have been added.
     pub(super) fn is_preserved(&self, c: &Cluster) -> Result<()> {
-        // Retry, because a node is not ready until its session is back. Retrying cannot hide lost
-        // data.
+        // Retry, because a restarted node is not listed as ready until it has reconnected to a
+        // manager. Data that was really lost never comes back, so it still fails the check.
         eventually("the cluster to show what it showed before", SOON, || {
             let now = Self::take(c, self.fields, |_, _| true)?;
             let mut found = Vec::new();

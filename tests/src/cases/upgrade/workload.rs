@@ -93,8 +93,8 @@ impl<'a> Workload<'a> {
         Ok(workload)
     }
 
-    /// Records the objects for which `include` holds, except the tasks of the job `often`, which
-    /// keep changing.
+    /// Takes a snapshot of the API objects that `include` selects. The tasks of the job named
+    /// `often` are always left out, because they keep changing.
     pub(super) fn snapshot(&self, include: impl Fn(&str, &Value) -> bool) -> Result<Snapshot> {
         let often = field(&self.c.api("GET", "/services/often")?, "ID")?;
         Snapshot::take(self.c, FIELDS, |path, it| it["ServiceID"] != *often && include(path, it))

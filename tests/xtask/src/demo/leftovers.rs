@@ -22,7 +22,8 @@ impl Leftovers {
             ("nft", "nft", &["list", "tables"]),
         ] {
             let listed = output(program, args)?;
-            // Only a link's name is compared, because its state may change for other reasons.
+            // Record only an interface's name. Its state may change for reasons unrelated to the
+            // lab, and would then look like a leftover.
             let name = |line: &str| if kind == "link" { first_word(line) } else { line.to_owned() };
             lines.extend(listed.lines().map(|line| format!("{kind} {}", name(line))));
         }

@@ -50,8 +50,8 @@ impl Demo {
             self.on("m1", &[&head[..], &options, &["--"], &command].concat())?;
         }
         let took = begin.elapsed().as_secs_f64();
-        // The time includes five seconds in which each `service create` checks that its tasks stay
-        // up.
+        // Each `service create` waits five seconds to check that its tasks stay up, and `took`
+        // includes those waits.
         Ok(format!("{REPLICAS} replicas run; four services were seen to be stable in {took:.1} s"))
     }
 

@@ -11,9 +11,9 @@ use serde_json::Value;
 
 use super::{Demo, LAB};
 
-/// Each scenario's name in `mesh-bench trust`, and the claim that the demo prints for it. The order
-/// matters: a crashed worker comes back without tasks, and the following roll-out spreads the tasks
-/// again.
+/// Each scenario's name in `mesh-bench trust`, and the claim that the demo prints for it. The
+/// roll-out must come after the crash: the crashed worker comes back without tasks, and the
+/// roll-out gives it some again.
 pub(super) const EVENTS: [(&str, &str); 4] = [
     ("leader killed", "leader killed under load"),
     ("meshd killed and restarted", "meshd killed and restarted"),

@@ -1,8 +1,9 @@
 //! `cargo xtask test --changed`: maps changed files to the tests that they can affect.
 //!
-//! Lints and unit tests are selected through the dependencies between packages, so none that is
-//! affected is missed. The same method would select every lab case, because each runs the whole
-//! product. So lab cases come from a table of source paths, and only a full run tries them all.
+//! Lints and unit tests are selected by following the dependencies between packages, which finds
+//! all that are affected. That method would always select every lab case, because each case runs
+//! the whole product. So a table maps source paths to lab cases instead. It can miss an affected
+//! case, which only a full run then covers.
 
 use std::{
     collections::{BTreeMap, BTreeSet},
@@ -167,7 +168,8 @@ fn with_dependents<'a>(
 
 fn labs_of(file: &str) -> Vec<String> {
     if let Some(module) = file.strip_prefix("tests/src/cases/") {
-        // The name of a group of cases is declared in the root file of its module.
+        // A change to a file of lab cases selects that file's group. Read the group's name from the
+        // `group!` call in the module's root file.
         let module = module.split(['/', '.']).next().unwrap_or_default();
         let sources = [format!("{module}.rs"), format!("{module}/mod.rs")];
         let read = |name: &String| fs::read_to_string(format!("tests/src/cases/{name}")).ok();

@@ -1,6 +1,6 @@
 //! `cargo xtask test`: decides in which order the build, the lints and the tests run.
 //!
-//! CPU time limits a run, so work that mostly waits runs in parallel with work that computes.
+//! The CPU is the bottleneck, so work that mostly waits runs in parallel with work that computes.
 //! Set-up runs during the build. While the labs run, all work that does not depend on timing runs
 //! at idle priority. The remaining unit tests run alongside a virtual machine.
 
@@ -298,7 +298,8 @@ pub(crate) fn lab_programs() -> Result<(PathBuf, PathBuf)> {
 /// Counts the matching tests in the output of `--list`. Zero is an error, because an empty run
 /// would pass.
 fn count(listed: &str, filter: &str) -> Result<usize> {
-    // A program with a harness of its own may list all its tests, whatever the filter.
+    // Apply the filter again, because an executable with a custom test harness may ignore it and
+    // list all its tests.
     let names = listed.lines().filter_map(|line| line.strip_suffix(": test"));
     let tests = names.filter(|name| name.contains(filter)).count();
     ensure!(tests > 0, "no test's name contains {filter:?}: not of units, labs or other kernels");

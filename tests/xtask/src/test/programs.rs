@@ -44,7 +44,7 @@ pub(crate) struct Program {
     /// NAME`.
     target: String,
     executable: PathBuf,
-    /// The package's directory, in which cargo would start it.
+    /// The package's directory, in which cargo would run the executable.
     directory: PathBuf,
 }
 
@@ -162,7 +162,7 @@ impl Program {
 }
 
 impl Failure {
-    /// The number of failed tests. A program that names none counts as one.
+    /// The number of failed tests. It is 1 if the executable failed without naming a test.
     pub(super) fn count(&self) -> usize {
         self.tests.len().max(1)
     }
@@ -261,7 +261,8 @@ mod tests {
 
     #[test]
     fn a_retry_passes_only_if_every_test_ran_and_passed() {
-        // `echo` prints its arguments, so a test's name can fake the harness's result line.
+        // Use `echo` as the test executable. It prints the test names that it is given, so one name
+        // can pose as the harness's result line.
         let retry = |executable: &str, result: &str| {
             let tests = vec!["a".to_owned(), format!("\ntest result: ok. {result} passed")];
             Failure { program: program(executable), tests }.retry(None).map(|names| names.len())

@@ -77,8 +77,8 @@ impl Report {
 
     /// Ends the run at its deadline: names what still runs, kills it, and removes its labs.
     pub(super) fn abort(&self, timeout: Duration) -> ! {
-        // Hold the lock on the outcomes, so that other threads cannot start their next part when
-        // their processes are killed.
+        // Keep `outcomes` locked until the process exits. A thread whose child processes are killed
+        // below then blocks while recording that failure, and cannot start more tests.
         let summary = self.summary();
         let _outcomes = lock(&self.outcomes);
         let running = self.timeline.read().running;

@@ -26,11 +26,11 @@ pub(crate) enum Part {
     Kernels,
     /// Clusters of IPVS nodes in virtual machines (--all)
     Ipvs,
-    /// The package and the tarball in empty Debian systems (--all)
+    /// Installing the Debian package and the tarball on fresh Debian systems (--all)
     Packages,
     /// The unit tests and a lab of one node in an arm64 virtual machine (--all)
     Arm64,
-    /// Licences, bans and sources of the dependencies (--all)
+    /// The dependencies' licences and sources, and banned crates (--all)
     Deny,
 }
 
@@ -119,7 +119,8 @@ impl Scope {
         self.has(part) && has_meshctl && is_named
     }
 
-    /// Whether the run has the lab plan `long-clients`, whose clients take minutes to install.
+    /// Whether this test run includes the lab plan `long-clients`, which tests API clients that
+    /// take minutes to install.
     pub(super) fn has_clients(&self) -> bool {
         let names_it = |name: &String| name.trim_start_matches(LONG_PLANS).starts_with("clients");
         self.has(Part::LongLabs) || self.labs.iter().any(names_it)
@@ -135,9 +136,9 @@ impl Scope {
         self.parts.iter().any(|part| part.boots_a_vm())
     }
 
-    /// The time after which the run aborts itself. CI kills a job after 90 minutes without
-    /// reporting the cause, so the standard run must end well before that. The parts that `--all`
-    /// adds have three hours of their own.
+    /// The time after which the test run aborts itself. CI kills a job after 90 minutes without
+    /// reporting the cause, so the default tests must time out well before that. The slow tests of
+    /// `--all` add three hours to the timeout.
     pub(super) fn timeout(&self) -> Duration {
         let (standard, long): (Vec<&Part>, Vec<_>) =
             self.parts.iter().partition(|part| Part::STANDARD.contains(part));

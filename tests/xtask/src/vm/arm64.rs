@@ -26,7 +26,7 @@ use crate::{
 
 /// The machine's name on the command line.
 pub(super) const NAME: &str = "arm64";
-/// The kernel, and the tools that tests and scripts call.
+/// The guest's Debian packages: the kernel, and the tools that tests and scripts call.
 const PACKAGES: &str = "linux-image-arm64,bash,busybox-static,coreutils,curl,dash,gzip,iproute2,\
                         iputils-ping,ipvsadm,jq,libgcc-s1,nftables,tar,tcpdump,util-linux";
 /// The parts of the unpacked Debian system that are left out of the guest's image. The kernel
@@ -47,8 +47,8 @@ const NO_ATTRIBUTES: &str = "--skip logs::tests::a_gap_is --skip logs::tests::a_
                              --skip logs::tests::output_is_read_once \
                              --skip log::tests::a_slow_reader_gets \
                              --skip unpack::tests::attributes_and";
-/// The kernel tests that send packets through the BPF programs, and so exercise the code from the
-/// arm64 JIT.
+/// The kernel tests to run on arm64. They send packets through the BPF programs, and so run the
+/// machine code that the arm64 JIT generates.
 const KERNEL_TESTS: &str = "wire::mixed bpf_path::cipher";
 /// The script that starts and tests a one-node lab in the guest.
 const LAB: &str = include_str!("arm64.sh");
@@ -117,7 +117,8 @@ pub(crate) fn run() -> Result<()> {
     Ok(())
 }
 
-/// Builds the product's unit tests and the kernel tests. Returns each with its arguments.
+/// Builds the product's unit tests and the kernel tests. Returns each test executable with the
+/// arguments to run it with.
 fn tests() -> Result<Vec<(Program, String)>> {
     let build = |targets: &[&str]| {
         let mut build = Arm64.cargo(&["test", "--workspace"]);

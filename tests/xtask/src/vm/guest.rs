@@ -102,7 +102,7 @@ struct Console {
     failed: Vec<String>,
     /// Whether the guest was killed at its deadline.
     timed_out: bool,
-    /// What the tests that failed printed: between `failures:` and `test result:`.
+    /// The output of the failed tests: the lines between `failures:` and `test result:`.
     failures: Vec<String>,
     /// Whether the output is currently between `failures:` and `test result:`.
     in_failures: bool,
@@ -144,8 +144,8 @@ impl Console {
         self.failed.is_empty() && self.passed == programs
     }
 
-    /// Returns the tests to retry. There are none if some program did not finish, or if so many
-    /// tests failed that the run fails whatever the retry shows.
+    /// Returns the failed tests if a retry could still make the run pass. It cannot if a test
+    /// program did not finish, or if more than `UNSTABLE_MAX` tests failed.
     fn retryable(&self, programs: usize) -> &[String] {
         let all_tried = self.passed + self.ended == programs;
         if all_tried && self.failed.len() <= UNSTABLE_MAX { &self.failed } else { &[] }

@@ -151,8 +151,8 @@ pub(super) fn products(dir: &Path) -> Vec<PathBuf> {
 /// Builds `meshd` and `meshctl` without optimisation, and returns their paths.
 pub(super) fn build_products(architecture: Architecture) -> Result<Vec<PathBuf>> {
     let build = ["build", "--workspace", "--bin", "meshd", "--bin", "meshctl"];
-    // Also build a test. Dependencies then get the same features as in test builds, and are not
-    // compiled a second time.
+    // Add a test target to the build, so that cargo enables the same features of dependencies as
+    // `cargo test` does. Otherwise it would compile the dependencies a second time.
     visible(architecture.cargo(&build).args(["--test", super::KERNEL_TEST]))?;
     Ok(products(&architecture.programs("debug")))
 }
@@ -205,7 +205,8 @@ impl Cases {
         println!("vm {series} labs: booting {release}");
         let (start, mut unstable) = (Instant::now(), Vec::new());
         let Self { programs, script: text } = self;
-        // The timeout is doubled because guests share the host, and a lab may be tried twice.
+        // Allow twice the usual time: several virtual machines share the host, and a failed test
+        // case may be run a second time.
         let script = Script { name: "labs", kernel, programs, text, timeout: DEADLINE * 2 };
         let status = script.run(dir, |line| match line.strip_prefix(UNSTABLE) {
             Some(case) => unstable.push(format!("{series}: {case}")),

@@ -66,8 +66,8 @@ const PROGRAM_32: &[u8] = &[
     0x31, 0xc0, 0x40, 0xb3, 7, 0xcd, 0x80, // xor eax, eax; inc eax; mov bl, 7; int 0x80
 ];
 
-/// Boots the machine and checks the script's results. Returns the tests that passed only at the
-/// second try.
+/// Boots a VM with systemd, runs the test script in it, and checks the results. Returns the tests
+/// that passed only at the second try.
 pub(super) fn run(dir: &Path, kernel: &Kernel) -> Result<Vec<String>> {
     println!("vm {NAME}: booting {}", kernel.release);
     visible(&mut cargo(&["build", "--workspace", "--quiet"]))?;
