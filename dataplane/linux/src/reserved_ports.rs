@@ -31,9 +31,9 @@ const BITS: usize = (u16::MAX as usize + 1) / 8;
 /// The maximum number of bytes per write to the sysctl. The kernel takes less than a page at a
 /// time, and could cut a longer write in the middle of a port number.
 const CHUNK_MAX: usize = 4000;
-/// The most bytes that are read from `ip_local_reserved_ports`. It allows six bytes each for 32,768
-/// port numbers, which is the list when every second port is reserved.
-const LIST_LEN_MAX: usize = 6 * (1 << 15);
+/// The longest possible `ip_local_reserved_ports`, in bytes. The worst case reserves two of every
+/// three ports, and spends twelve bytes on each such range.
+const LIST_LEN_MAX: usize = 4 << 16;
 
 type PortSet = BTreeSet<u16>;
 
@@ -286,8 +286,8 @@ mod tests {
         assert_eq!(format_chunks(&PortSet::from([7, 9, 10, 11, 65535])), ["7,9-11,65535\n"]);
         assert_eq!(format_chunks(&PortSet::new()), ["\n"]);
         assert_eq!(parse_range("32768\t60999\n"), 32768..=60999);
-        let odd: PortSet = (0..=u16::MAX).filter(|port| port % 2 == 1).collect();
-        assert!(format_chunks(&odd).concat().len() <= LIST_LEN_MAX);
+        let pairs: PortSet = (0..=u16::MAX).filter(|port| port % 3 != 0).collect();
+        assert!(format_chunks(&pairs).concat().len() <= LIST_LEN_MAX);
     }
 
     proptest! {
