@@ -331,6 +331,8 @@ fn flag_value(arg: &Arg, value: &DeValue<'_>) -> Result<String, String> {
 }
 
 /// Returns the message of a clap error, without its prefix and usage hints.
+///
+/// Decides by text: clap offers the message only in its rendered form.
 fn clap_message(error: &clap::Error) -> String {
     let text = error.to_string();
     let message = text.split("\n\n").next().unwrap_or_default().replace("\n ", "");

@@ -13,8 +13,8 @@ const TEXTS: &[&str] = &[
     "reason",
     "complaint",
     "detail",
-    "whole(&err)",
-    "whole(&error)",
+    "error_chain(&err)",
+    "error_chain(&error)",
 ];
 /// Source fragments that search or compare a string. Each ends with the opening quote of the
 /// literal that is searched for.

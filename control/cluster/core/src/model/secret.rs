@@ -51,6 +51,8 @@ fn is_valid_name(name: &str) -> bool {
 
 impl SecretSpec {
     /// Why the spec is invalid, if it is. The messages are Docker's where Docker has one.
+    ///
+    /// Decides by text: the template library's error has its position only in its text.
     #[must_use]
     pub fn validation_error(&self, kind: SecretKind) -> Option<String> {
         let bytes = self.data.bytes();

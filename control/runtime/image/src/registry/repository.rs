@@ -430,22 +430,30 @@ impl<'a> Repository<'a> {
         let (status, host) = (response.status(), endpoint.host.clone());
         let wait = retry_after(response.headers(), Timestamp::now());
         let body = self.read(&host, response, ERROR_BYTES_MAX).await.unwrap_or_default();
-        let said = error_message(status, &body);
+        let reply_text = error_message(status, &body);
         match status {
             StatusCode::UNAUTHORIZED | StatusCode::FORBIDDEN if call.path.is_empty() => {
-                RegistryError::Login { host, said }
+                RegistryError::Login { host, said: reply_text }
             }
             StatusCode::UNAUTHORIZED | StatusCode::FORBIDDEN if call.writes() => {
-                RegistryError::Closed { name: self.name.familiar_name(), host, said }
+                RegistryError::Closed { name: self.name.familiar_name(), host, said: reply_text }
             }
             StatusCode::UNAUTHORIZED | StatusCode::FORBIDDEN => {
-                RegistryError::Denied { name: self.name.familiar_name(), host, said }
+                RegistryError::Denied { name: self.name.familiar_name(), host, said: reply_text }
             }
             StatusCode::NOT_FOUND => {
-                RegistryError::NotFound { name: self.name.to_string(), host, said }
+                RegistryError::NotFound { name: self.name.to_string(), host, said: reply_text }
             }
-            StatusCode::TOO_MANY_REQUESTS => RegistryError::TooMany { host, said, wait },
-            _ => RegistryError::Status { host, status, path: call.path.clone(), said, wait },
+            StatusCode::TOO_MANY_REQUESTS => {
+                RegistryError::TooMany { host, said: reply_text, wait }
+            }
+            _ => RegistryError::Status {
+                host,
+                status,
+                path: call.path.clone(),
+                said: reply_text,
+                wait,
+            },
         }
     }
 
