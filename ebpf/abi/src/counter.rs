@@ -52,7 +52,7 @@ counters! {
     /// Packets whose flow did not fit in the table of established flows (`FLOWS`). The flow stays
     /// in the table of unestablished flows (`FLOWS_NEW`), from which it may be evicted.
     FlowTableFull = 10, "flow_table_full";
-    /// ICMP errors about a flow to a VIP or a published port that were translated and passed on.
+    /// Translated and forwarded ICMP errors. Each concerns a flow to a VIP or a published port.
     IcmpRelayed = 11, "icmp_relayed";
     /// Other nodes' probes that the BPF programs answered themselves.
     ProbeReflected = 12, "probe_reflected";

@@ -209,7 +209,7 @@ fn an_ended_tasks_output_is_retained_while_managers_list_it() {
     single.core.handle_full_set(4, Vec::new(), &ended);
     assert!(steps(&mut single.core).is_empty());
     assert_eq!(single.core.leaving(), 0, "an ended task does not count as leaving");
-    // A restarted daemon finds the ended task on disk, and must also keep its output.
+    // A restarted daemon finds the ended task on disk, and must not remove the task or its output.
     let found = vec![(single.id, FoundState::Exited(exit(3)))];
     let mut again = Core::restore(5, single.core.all_persisted(), found);
     again.handle_full_set(6, Vec::new(), &ended);

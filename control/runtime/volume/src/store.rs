@@ -248,8 +248,8 @@ impl Volumes {
     /// [`VolumeError::Busy`], or an I/O error.
     pub fn fill(&self, name: &str, layers: &[PathBuf], path: &Path) -> Result<(), VolumeError> {
         let _lock = self.0.lock(name)?;
-        // The volume's last task may have ended while we waited for the lock, which unmounts its
-        // device. Do not copy into the bare mount point.
+        // A volume's device is unmounted when the volume's last task ends. That may have happened
+        // while we waited for the lock. Do not copy into the empty mount point.
         let is_unmounted =
             self.0.entries().get(name).is_some_and(|entry| entry.is_device() && !entry.is_used());
         if is_unmounted {

@@ -167,9 +167,9 @@ impl Variant {
         ebpf: &mut Ebpf,
     ) -> Result<(ProgramIds, Option<String>), LoadError> {
         let (mut ids, mut guard_error) = (BTreeMap::new(), None);
-        // Load `to_tap` now, although there is no TAP yet. The node tells its peers that it can
-        // encrypt in BPF before the TAP exists, so it must already know that the verifier accepts
-        // this program.
+        // Load `to_tap` now, although there is no TAP yet. Before the TAP exists, the node
+        // announces to its peers that it can encrypt in BPF. So the node must already know that the
+        // verifier accepts this program.
         for name in self.cipher.then_some(prog::TO_TAP).into_iter().chain(PROGRAMS) {
             ids.insert(name, load_program(ebpf, name)?);
         }

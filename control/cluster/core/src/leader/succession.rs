@@ -89,9 +89,9 @@ pub(super) fn is_exclusive(store: &Store, task: &Task) -> bool {
 /// unless the task needs exclusive access to its persistent mounts.
 ///
 /// A leaving node counts as lost at once, but still stops its tasks gracefully and reports when
-/// they end. The deadline allows twice the time of a graceful stop, in case the node loses its
-/// connection to the managers. The node then spends the first half waiting for the managers, and
-/// the second half stopping the tasks by itself.
+/// they end. The managers normally order that stop. A node that cannot reach them waits for the
+/// time of one graceful stop, and then stops its tasks by itself. So the deadline allows twice that
+/// time.
 pub(super) fn leave_deadline_ms(store: &Store, task: &Task) -> Option<u64> {
     let node = node_of(store, task).filter(|node| node.status.has_left())?;
     let since_ms = node.lost_since_ms.filter(|_| is_exclusive(store, task))?;
