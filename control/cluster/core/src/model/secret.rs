@@ -52,7 +52,7 @@ fn is_valid_name(name: &str) -> bool {
 impl SecretSpec {
     /// Why the spec is invalid, if it is. The messages are Docker's where Docker has one.
     ///
-    /// Decides by text: the template library's error has its position only in its text.
+    /// Decides by text: `secret_template_error` returns the error's position only within its text.
     #[must_use]
     pub fn validation_error(&self, kind: SecretKind) -> Option<String> {
         let bytes = self.data.bytes();
