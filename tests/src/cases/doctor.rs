@@ -189,7 +189,7 @@ fn a_full_queue_is_the_only_row(c: &Cluster) -> Result<()> {
     let rows: Vec<_> = result
         .stdout
         .lines()
-        .filter(|row| row.contains(" failed ") || row.contains(" ok "))
+        .filter(|row| matches!(row.split_whitespace().nth(1), Some("failed" | "ok")))
         .collect();
     ensure!(matches!(rows[..], [row] if row.contains("queue of 5432/tcp is full")), "{result:?}");
     ensure!(result.status == 1 && result.stdout.contains("explained by the above"), "{result:?}");
