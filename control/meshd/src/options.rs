@@ -10,6 +10,7 @@ use std::{
 
 use clap::{ArgAction, Args, ValueEnum, builder::BoolishValueParser};
 use ipnetwork::IpNetwork;
+use mesh_api::SOCKET_PATH_MAX;
 use mesh_control::model::{ClusterSpec, GatewayRange};
 use mesh_image::{Proxies, ProxyUrl};
 use mesh_linux::PublishOn;
@@ -529,8 +530,6 @@ pub enum Balancer {
     Ipvs,
 }
 
-/// The longest path of a unix socket: the size of `sun_path` in unix(7), minus the final NUL.
-const SOCKET_PATH_MAX: usize = 107;
 /// The longest name of a network interface: `IFNAMSIZ` in netdevice(7), minus the final NUL.
 const LINK_NAME_MAX: usize = 15;
 /// The limits that managers enforce on a node's labels: see `NodeDescription::check`.

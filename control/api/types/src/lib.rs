@@ -79,6 +79,7 @@ pub use job::{JobStatus, ReplicatedJob};
 pub use join_token::{JoinTokenCreate, TemporaryToken};
 pub use limits::{
     API_VERSION, BACKUP_BYTES_MAX, BACKUP_STALE, BODY_BYTES_MAX, DEFAULT_SOCKET, MIN_API_VERSION,
+    SOCKET_PATH_MAX,
 };
 pub use network::{
     AttachedContainer, ConfigFrom, EndpointAddresses, EndpointConfig, HOST_NETWORK, Ipam,

@@ -9,6 +9,8 @@ pub const MIN_API_VERSION: (u32, u32) = (1, 24);
 pub const BODY_BYTES_MAX: usize = 4 << 20;
 /// The default path of the daemon's socket.
 pub const DEFAULT_SOCKET: &str = "/run/mesh/mesh.sock";
+/// The longest path of a unix socket: the size of `sun_path` in unix(7), minus the final NUL.
+pub const SOCKET_PATH_MAX: usize = 107;
 /// The maximum size of a backup, in bytes. The raft snapshots that managers send to each other have
 /// the same limit.
 pub const BACKUP_BYTES_MAX: usize = 1 << 30;

@@ -9,7 +9,7 @@ use std::{fmt, path::PathBuf};
 
 use anyhow::{Context as _, Result, anyhow, bail};
 use http::uri::Authority;
-use mesh_api::REMOTE_API_PORT;
+use mesh_api::{REMOTE_API_PORT, SOCKET_PATH_MAX};
 use tokio::{
     io::{self, AsyncRead, AsyncWrite, AsyncWriteExt as _},
     net::UnixStream,
@@ -17,9 +17,6 @@ use tokio::{
 
 use self::ssh::Ssh;
 use crate::Usage;
-
-/// The longest path of a unix socket: `sun_path` has 108 bytes, including the final NUL.
-const SOCKET_PATH_MAX: usize = 107;
 
 /// A connection to a daemon.
 pub(crate) trait Stream: AsyncRead + AsyncWrite + Unpin + Send {}

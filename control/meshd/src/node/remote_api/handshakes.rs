@@ -6,9 +6,10 @@
 use std::{
     cmp::Reverse,
     collections::HashMap,
-    net::{IpAddr, Ipv6Addr, SocketAddr},
+    net::{IpAddr, SocketAddr},
 };
 
+use mesh_rpc::server::source;
 use tokio::task::{AbortHandle, JoinSet};
 
 const WAITING_MAX: usize = 256;
@@ -56,15 +57,6 @@ impl<T: Send + 'static> PendingHandshakes<T> {
         if let Some((_, Reverse(oldest))) = sources.into_values().max() {
             self.waiting.remove(oldest).1.abort();
         }
-    }
-}
-
-/// The key under which a client's connections are counted. An IPv6 host can use any address of its
-/// /64, so that prefix counts as one source.
-fn source(address: IpAddr) -> IpAddr {
-    match address.to_canonical() {
-        IpAddr::V6(v6) => Ipv6Addr::from_bits(v6.to_bits() & (u128::MAX << 64)).into(),
-        v4 @ IpAddr::V4(_) => v4,
     }
 }
 
