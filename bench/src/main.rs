@@ -19,7 +19,6 @@ mod selection;
 mod shell;
 mod subject;
 mod table;
-mod trust;
 mod work;
 
 use anyhow::Result;
@@ -58,11 +57,7 @@ enum Command {
     #[command(hide = true, subcommand)]
     ControlPart(control::Part),
     /// Measures how failures and planned changes affect clients. Each event is repeated many times.
-    Trust(trust::Trust),
-    /// Runs one failure or planned change from the `trust` benchmark in a running lab (used by the
-    /// demo).
-    #[command(hide = true)]
-    Event(trust::One),
+    Trust(mesh_trust::Options),
     /// Builds the networks that mesh is compared with (plain routing and Docker's overlay), and
     /// checks that they carry packets.
     Peers,
@@ -86,8 +81,7 @@ fn main() -> Result<()> {
         Command::Record(options) => containers::record(&options),
         Command::Control(options) => control::run(&options),
         Command::ControlPart(part) => control::part(part),
-        Command::Trust(options) => trust::run(&options),
-        Command::Event(options) => trust::one(&options),
+        Command::Trust(options) => mesh_trust::run(&options, &table::machine()),
         Command::Peers => {
             let peers = peers::Peers::build(1500)?;
             for path in [peers.raw(), peers.docker(), peers.routed_from_outside()] {

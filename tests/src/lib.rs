@@ -7,14 +7,11 @@
 //! its underlay is captured throughout ([`wire`]): the cases' traffic contains a marker string,
 //! which must never be readable there.
 
-pub mod background;
 pub mod cases;
-pub mod cluster;
 mod dialer;
-pub mod load;
 pub mod manual;
 pub mod oracle;
-pub mod prober;
 pub mod released;
 pub mod runner;
-pub mod wire;
+
+pub use mesh_harness::{background, cluster, load, prober, wire};

@@ -96,6 +96,9 @@ const ARROWS: &[(&str, &[&str])] = &[
     ("mesh-cni", &["mesh-api", "mesh-http", "mesh-types"]),
     ("mesh-lab", &["mesh-types", "mesh-api", "mesh-http", "mesh-linux"]),
     ("mesh-history", &[]),
+    // The demo builds these two, so they must not pull in the tests or the other benchmarks.
+    ("mesh-harness", &["mesh-esp", "mesh-lab", "xtask"]),
+    ("mesh-trust", &["mesh-harness", "mesh-lab"]),
     // `xtask` installs what the other crates need to compile, so it cannot depend on them.
     ("xtask", &[]),
 ];
@@ -189,12 +192,12 @@ fn crates_depend_only_along_the_arrows() {
     assert!(wrong.is_empty(), "arrows that are not allowed:\n{}", wrong.join("\n"));
 }
 
-/// Lists the packages that the workspace builds, with their features. `edges` selects the kinds of
-/// dependency, as in `cargo tree --edges`.
-fn built(edges: &str) -> BTreeSet<String> {
+/// Lists the packages that a build with these arguments of `cargo tree` compiles, with their
+/// features.
+fn built(arguments: &str) -> BTreeSet<String> {
     let output = Command::new(std::env::var_os("CARGO").unwrap_or_else(|| "cargo".into()))
-        .args(["tree", "--workspace", "--offline", "--prefix=none", "--format={p} [{f}]"])
-        .args(["--edges", edges])
+        .args(["tree", "--offline", "--prefix=none", "--format={p} [{f}]"])
+        .args(arguments.split(' '))
         .current_dir(root())
         .output()
         .unwrap();
@@ -205,14 +208,28 @@ fn built(edges: &str) -> BTreeSet<String> {
 
 #[test]
 fn builds_and_tests_share_what_they_compile() {
-    let (products, tests) = (built("normal,build"), built("normal,build,dev"));
+    let (products, tests) = (built("--workspace --edges=no-dev"), built("--workspace"));
     let apart: Vec<_> = products.difference(&tests).map(String::as_str).collect();
     assert!(
         apart.is_empty(),
         "tests ask for more features of these, so they and all that needs them are compiled once \
-         for `cargo build` and once for `cargo test`; ask for the same in tests/Cargo.toml:\n{}",
+         for `cargo build` and once for `cargo test`; ask for the same in tests/features:\n{}",
         apart.join("\n")
     );
+}
+
+#[test]
+fn a_plain_build_makes_only_the_product() {
+    let product = built("--edges=no-dev");
+    let is_tool = |line: &&String| {
+        ["tests", "bench"].iter().any(|dir| line.contains(&*root().join(dir).to_string_lossy()))
+            || line.rsplit_once('[').is_some_and(|(_, features)| features.contains("fuzz"))
+    };
+    assert_eq!(Vec::from_iter(product.iter().filter(is_tool)), [""; 0]);
+    // The demo and the benchmarks must measure the product that users get.
+    let measured = built("--edges=no-dev -pmeshd -pmeshctl -pmesh-cni -pmesh-bench -pmesh-trust");
+    let changed = Vec::from_iter(product.difference(&measured));
+    assert!(changed.is_empty(), "the benchmarks turn on more features of {changed:#?}");
 }
 
 #[test]

@@ -16,7 +16,7 @@ pub(crate) fn run(name: &str, arguments: &[String]) -> Result<()> {
     if name != "docs" {
         install_peers(name)?;
     }
-    build_release()?;
+    build_release("mesh-bench")?;
     // Run the binary directly. `cargo run` would resolve features for a single package, and so
     // rebuild some dependencies.
     visible(Command::new("target/release/mesh-bench").arg(name).args(arguments))

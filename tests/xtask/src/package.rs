@@ -13,11 +13,10 @@ use anyhow::{Context, Result, ensure};
 use crate::{
     architecture::Architecture,
     setup,
-    shell::{output, require_root, visible},
+    shell::{PROGRAMS, output, require_root, visible},
 };
 
 const DIR: &str = "target/dist";
-const PROGRAMS: [&str; 3] = ["meshd", "meshctl", "mesh-cni"];
 const CONFIGURATION: &str = "etc/mesh/meshd.toml";
 /// The packaged files, each as its source and its installed path.
 const FILES: &[(&str, &str)] = &[
@@ -59,7 +58,6 @@ pub(crate) fn run(architecture: Architecture, test: bool) -> Result<()> {
     architecture.install_toolchain()?;
     println!("building {version} for {} (release)", architecture.debian());
     let mut build = architecture.cargo(&["build", "--release"]);
-    build.args(PROGRAMS.iter().flat_map(|program| ["--bin", program]));
     visible(build.env("MESH_BUILD_VERSION", &version))?;
     let dir = path::absolute(DIR)?;
     clear(&dir, architecture)?;

@@ -11,6 +11,9 @@ use std::{
 use anyhow::{Context, Result, bail, ensure};
 use xtask::cargo;
 
+/// The programs of the product, each of which is a package of the same name.
+pub(crate) const PROGRAMS: [&str; 3] = ["meshd", "meshctl", "mesh-cni"];
+
 /// Runs a command and returns its trimmed stdout. If it fails, the error includes its stderr.
 pub(crate) fn output(program: impl AsRef<Path>, args: &[&str]) -> Result<String> {
     let program = program.as_ref();
@@ -39,11 +42,13 @@ pub(crate) fn command_line(command: &Command) -> String {
     words.map(|word| word.to_string_lossy()).collect::<Vec<_>>().join(" ")
 }
 
-/// Builds the binaries for the demo and the benchmarks, in release mode. It uses the same cargo
-/// command as README.md, so an earlier build by the user is reused.
-pub(crate) fn build_release() -> Result<()> {
+/// Builds the product and the package `tool`, which measures the product, in release mode. The
+/// tools turn on no feature of a dependency, so the product is the one that `cargo build --release`
+/// makes, and an earlier build by the user is reused.
+pub(crate) fn build_release(tool: &str) -> Result<()> {
     println!("building (release)");
-    visible(&mut cargo(&["build", "--release"]))
+    let packages = PROGRAMS.into_iter().chain([tool]).flat_map(|name| ["--package", name]);
+    visible(cargo(&["build", "--release"]).args(packages))
 }
 
 /// Builds the integration tests named `test`, and returns their executables.

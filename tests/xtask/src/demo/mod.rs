@@ -43,11 +43,11 @@ pub(crate) fn run(keep: bool) -> Result<()> {
     require_root("the demo")?;
     setup::install(setup::DEMO)?;
     images::make()?;
-    build_release()?;
+    build_release("mesh-trust")?;
     let dir = fs::canonicalize(release_dir())?;
     let demo = Demo {
         meshctl: dir.join("meshctl"),
-        bench: dir.join("mesh-bench"),
+        trust: dir.join("mesh-trust"),
         claim: RefCell::default(),
         failed: 0,
     };
@@ -63,8 +63,8 @@ fn release_dir() -> PathBuf {
 
 struct Demo {
     meshctl: PathBuf,
-    /// The path of `mesh-bench`, which injects failures and measures their effect on clients.
-    bench: PathBuf,
+    /// The path of `mesh-trust`, which injects failures and measures their effect on clients.
+    trust: PathBuf,
     /// The claim that is being checked.
     claim: RefCell<String>,
     failed: u32,

@@ -25,14 +25,14 @@ impl Demo {
     /// Runs a scenario of `mesh-bench trust` and returns its figures. Fails if they miss the
     /// promised limits.
     pub(super) fn survives(&self, event: &str) -> Result<String> {
-        let mut child = Command::new(&self.bench)
-            .args(["event", event, "--lab", LAB])
+        let mut child = Command::new(&self.trust)
+            .args([event, "--lab", LAB])
             .env_remove("RUST_BACKTRACE")
             .stdin(Stdio::null())
             .stdout(Stdio::piped())
             .stderr(Stdio::piped())
             .spawn()
-            .with_context(|| format!("start {}", self.bench.display()))?;
+            .with_context(|| format!("start {}", self.trust.display()))?;
         let steps = child.stderr.take().context("no standard error")?;
         let mut last = String::new();
         for step in BufReader::new(steps).lines() {

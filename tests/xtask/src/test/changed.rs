@@ -55,6 +55,7 @@ const LABS: &[(&str, &[&str])] = &[
     ("ebpf/", &["clear/", "direct/mesh/", "direct/bindings/", "load/bpf_path/"]),
     ("tests/clients/", &["clients/"]),
     ("tests/guides.txt", &["guides/"]),
+    ("tests/harness/", &["direct/cluster/"]),
     ("tests/manual.", &["manual/"]),
     ("tests/oracle/", &["images/oracle/"]),
     ("tests/src/cases/standalone/clients.rs", &["clients/"]),

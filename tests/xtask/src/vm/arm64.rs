@@ -34,7 +34,7 @@ const PACKAGES: &str = "linux-image-arm64,bash,busybox-static,coreutils,curl,das
 const UNUSED: [&str; 6] =
     ["boot", "lib/modules", "usr/share/doc", "usr/share/locale", "usr/share/man", "var/cache"];
 /// The packages that are not part of the product, and so need not work on arm64.
-const TOOLING: [&str; 5] = ["mesh-bench", "mesh-fuzz", "mesh-history", "mesh-tests", "xtask"];
+const TOOLING: &[&str] = &["mesh-bench", "mesh-fuzz", "mesh-harness", "mesh-history", "mesh-tests", "mesh-trust", "xtask"];
 /// Leaves out the simulations of clusters. They are plain logic, and take hours in an emulator.
 const NO_SIMULATIONS: &str = "--skip sim:: --skip tests::histories --skip tests::distance \
                               --skip tests::cluster:: --skip tests::every_two_nodes \

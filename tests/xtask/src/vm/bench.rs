@@ -56,7 +56,7 @@ pub(crate) fn run(arguments: &[String]) -> Result<()> {
     setup::install(setup::ALL)?;
     let dir = directory()?;
     let kernel = &Kernel::of(&dir, &kernel)?;
-    build_release()?;
+    build_release("mesh-bench")?;
     let built = Path::new("target/release");
     let programs = &[products(built), vec![built.join("mesh-bench")]].concat();
     let text = &format!("ROUNDS={rounds} SECS={SECONDS}\n{SCRIPT}");

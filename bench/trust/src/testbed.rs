@@ -12,11 +12,11 @@ use std::{
 };
 
 use anyhow::{Context, Result, ensure};
-use mesh_lab::{DaemonSignal, Lab};
-use mesh_tests::{
+use mesh_harness::{
     cluster::{Cluster, WHOAMI, eventually, list},
     load::{Load, Outcome, RATE, Report, Request},
 };
+use mesh_lab::{DaemonSignal, Lab};
 
 /// The service under load.
 pub(crate) const SERVICE: &str = "web";

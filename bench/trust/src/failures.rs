@@ -6,7 +6,7 @@ use std::{
 };
 
 use anyhow::{Context, Result, ensure};
-use mesh_tests::{
+use mesh_harness::{
     cluster::eventually,
     load::{Outcome, Report},
     prober::{Probe, Prober},
@@ -138,7 +138,7 @@ pub(super) fn link_cut(testbed: &Testbed) -> Result<Vec<Figure>> {
     testbed.step("waiting for requests to go there again");
     thread::sleep(CUT);
     let report = load.stop()?;
-    let there = |request: &&mesh_tests::load::Request| {
+    let there = |request: &&mesh_harness::load::Request| {
         request.node.as_deref() == Some(NODE)
             && request.outcome == Outcome::Ok
             && request.start > back

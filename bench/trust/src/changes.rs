@@ -3,7 +3,7 @@
 use std::time::Instant;
 
 use anyhow::{Result, ensure};
-use mesh_tests::cluster::{SOON, eventually};
+use mesh_harness::cluster::{SOON, eventually};
 
 use super::{
     figure::Figure,

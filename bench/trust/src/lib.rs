@@ -22,7 +22,7 @@ const LAB: &str = "trust";
 
 /// Options of the benchmark.
 #[derive(Debug, Args)]
-pub(crate) struct Trust {
+pub struct Options {
     /// How many times each event happens.
     #[arg(long, default_value_t = 10)]
     rounds: usize,
@@ -32,17 +32,6 @@ pub(crate) struct Trust {
     /// The directory for the result files (Markdown and JSON).
     #[arg(long, default_value = "bench/results")]
     out: PathBuf,
-}
-
-/// Options of one event.
-#[derive(Debug, Args)]
-pub(crate) struct One {
-    /// The event to run. If it is omitted, all events are listed.
-    name: Option<String>,
-    /// The running lab to use. It must have a service `web` with five tasks on network `app`,
-    /// published on port 8080.
-    #[arg(long)]
-    lab: LabName,
 }
 
 /// A scenario that is run and measured, such as a killed leader or a rolling update.
@@ -74,12 +63,16 @@ const EVENTS: &[Event] = &[
     Event { name: "idle, 30 s", once: true, run: background::idle },
 ];
 
-/// Runs one event in a running lab. It prints the result as JSON, and progress on standard error.
-pub(crate) fn one(options: &One) -> Result<()> {
+/// Runs the event `name` once in a running lab. It prints the result as JSON, and progress on
+/// standard error.
+///
+/// # Errors
+/// When there is no such event or lab.
+pub fn one(name: &str, lab: &LabName) -> Result<()> {
     let names: Vec<_> = EVENTS.iter().map(|event| event.name).collect();
-    let event = EVENTS.iter().find(|event| options.name.as_deref() == Some(event.name));
+    let event = EVENTS.iter().find(|event| event.name == name);
     let Some(event) = event else { bail!("the events are: {}", names.join(", ")) };
-    let (summary, met) = match (event.run)(&Testbed::of(Lab::open(&options.lab)?)) {
+    let (summary, met) = match (event.run)(&Testbed::of(Lab::open(lab)?)) {
         Ok(figures) => {
             let summary: Vec<_> = figures.iter().map(Figure::to_string).collect();
             (summary.join(", "), figures.iter().all(Figure::met))
@@ -101,7 +94,11 @@ impl Drop for Guard {
     }
 }
 
-pub(crate) fn run(options: &Trust) -> Result<()> {
+/// Runs the benchmark and writes its results, in which `machine` describes this machine.
+///
+/// # Errors
+/// When the lab does not come up, or the results cannot be written.
+pub fn run(options: &Options, machine: &str) -> Result<()> {
     let wanted = |event: &&Event| options.only.as_ref().is_none_or(|o| event.name.contains(o));
     let events: Vec<_> = EVENTS.iter().filter(wanted).collect();
     let name: LabName = LAB.parse()?;
@@ -138,8 +135,7 @@ pub(crate) fn run(options: &Trust) -> Result<()> {
     }
     let minutes = begin.elapsed().as_secs_f64() / 60.0;
     let conditions = format!(
-        "{}; load average {before} before the first round, {} after the last",
-        crate::table::machine(),
+        "{machine}; load average {before} before the first round, {} after the last",
         load_average(),
     );
     let text = render(options.rounds, minutes, &conditions, &table, &broken);

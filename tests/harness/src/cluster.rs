@@ -211,7 +211,7 @@ impl Cluster {
     }
 
     /// The `curl` and `ping` flags (`-4`, `-6`) for the address families of the cluster's networks.
-    pub(crate) fn family_flags(&self) -> &'static [&'static str] {
+    pub fn family_flags(&self) -> &'static [&'static str] {
         if self.ipv6 { &["-4", "-6"] } else { &["-4"] }
     }
 
@@ -238,18 +238,18 @@ impl Cluster {
 
     /// Returns the overlay MTU: the underlay's MTU minus the outer IP, UDP, VXLAN and Ethernet
     /// headers. Encryption also costs ESP's headers, trailer and tag, and a second UDP header.
-    pub(crate) fn mtu(&self) -> u32 {
+    pub fn mtu(&self) -> u32 {
         let Topology { mtu, underlay, .. } = self.lab.topology();
         let v6 = if underlay == Family::Ipv6 { 20 } else { 0 };
         mtu - if self.clear { 50 } else { 92 } - v6
     }
 
     /// Whether its networks are unencrypted.
-    pub(crate) fn is_clear(&self) -> bool {
+    pub fn is_clear(&self) -> bool {
         self.clear
     }
 
-    pub(crate) fn host_command(&self, program: PathBuf, node: &str) -> Command {
+    pub fn host_command(&self, program: PathBuf, node: &str) -> Command {
         let mut command = Command::new(program);
         let host = format!("unix://{}", self.lab.places().socket(node).display());
         command.env("MESH_HOST", &host).env("DOCKER_HOST", &host);
@@ -339,7 +339,7 @@ impl Cluster {
 
     /// Like [`Self::fetch_in_task`], with the family that `flag` selects. Without a flag, curl
     /// would fall back to the other family and hide a fault.
-    pub(crate) fn fetch_in_task_over(&self, flag: &str, task: &str, url: &str) -> Result<Value> {
+    pub fn fetch_in_task_over(&self, flag: &str, task: &str, url: &str) -> Result<Value> {
         let header = format!("X-Marker: {MARKER}");
         let curl = ["curl", flag, "-sS", "-H", &header, "--max-time", "5", url];
         let body = self.in_task(task, &curl)?.ok()?;
@@ -497,7 +497,7 @@ impl Cluster {
 
     /// Creates an overlay network with `meshctl` or `docker`. Unlike [`Self::network`], it never
     /// adds `--ipv6` by itself.
-    pub(crate) fn network_via(&self, program: &str, options_and_name: &str) -> Result<String> {
+    pub fn network_via(&self, program: &str, options_and_name: &str) -> Result<String> {
         let clear = if self.clear { "--opt encrypted=false" } else { "" };
         let line = format!("network create --driver overlay {clear} {options_and_name}");
         self.client(program, "m1", &Vec::from_iter(line.split_whitespace()))?.ok()
