@@ -1,6 +1,6 @@
 //! Parses the command line of the lab tests, which take the same arguments as any cargo test.
 
-use anyhow::{Context, Result};
+use anyhow::{Context, Result, ensure};
 
 /// The arguments that `cargo test` passes on.
 ///
@@ -47,11 +47,24 @@ impl Arguments {
         Ok(parsed)
     }
 
+    /// Fails if a `--skip` matches none of these cases, as after a case was renamed. A name filter
+    /// may match nothing, because `cargo test NAME` passes it to every test executable.
+    pub(super) fn check_skips(&self, names: &[String]) -> Result<()> {
+        for skip in &self.skipped {
+            let is_used = names.iter().any(|name| self.matches(name, skip));
+            ensure!(is_used, "--skip {skip} skips no lab case");
+        }
+        Ok(())
+    }
+
+    fn matches(&self, name: &str, filter: &str) -> bool {
+        if self.exact { name == filter } else { name.contains(filter) }
+    }
+
     /// Whether a case is to run. The slow cases, in the plans named `long-*`, run only if a filter
     /// names them.
     pub(super) fn wants(&self, name: &str) -> bool {
-        let is_match =
-            |filter: &String| if self.exact { name == filter } else { name.contains(filter) };
+        let is_match = |filter: &String| self.matches(name, filter);
         if self.skipped.iter().any(is_match) {
             return false;
         }
@@ -98,6 +111,9 @@ mod tests {
         assert!(!parse(&["direct", "--skip", "dns"])?.wants("direct/dns/names"));
         assert!(parse(&["--exact", "--skip", "dns"])?.wants("direct/dns/names"));
         assert!(parse(&["--skip"]).is_err());
+        let names = ["direct/dns/names".to_owned()];
+        parse(&["--skip", "dns"])?.check_skips(&names)?;
+        assert!(parse(&["--skip", "dns", "--skip", "typo"])?.check_skips(&names).is_err());
         Ok(())
     }
 

@@ -113,6 +113,8 @@ pub fn run(in_vms: &[Plan], plans: &[Plan]) -> ExitCode {
 /// Runs the selected cases and returns whether the run passed.
 fn run_plans(plans: &[Plan], elsewhere: &[Plan]) -> Result<bool> {
     let arguments = Arguments::parse(env::args().skip(1))?;
+    let all = plans.iter().chain(elsewhere).flat_map(Plan::names);
+    arguments.check_skips(&Vec::from_iter(all.map(|(name, _)| name)))?;
     let mut jobs: Vec<_> =
         plans.iter().map(|plan| Job::new(plan, |name| arguments.wants(name))).collect();
     jobs.retain(|job| !job.cases.is_empty());

@@ -11,7 +11,7 @@ use std::{
 use anyhow::{Context, Result, bail, ensure};
 
 use crate::{
-    apt,
+    apt, dependencies, setup,
     shell::{output, visible},
 };
 
@@ -28,8 +28,10 @@ const OBJECT: &str = "ebpf/mesh.bpf.o";
 /// fails if the two differ.
 pub(crate) fn run(check: bool) -> Result<()> {
     let toolchain = toolchain()?;
-    linker()?;
-    let built = build(&toolchain)?;
+    let linker = linker()?;
+    dependencies::BPF.restore();
+    let built = build(&toolchain, &linker)?;
+    dependencies::BPF.save();
     let object = fs::read(&built).with_context(|| format!("read {}", built.display()))?;
     let committed = fs::read(OBJECT).unwrap_or_default();
     let same = object == committed;
@@ -52,7 +54,7 @@ pub(crate) fn run(check: bool) -> Result<()> {
 }
 
 /// Builds the object. The result does not depend on the path of the checkout.
-fn build(toolchain: &str) -> Result<PathBuf> {
+fn build(toolchain: &str, linker: &Path) -> Result<PathBuf> {
     // The flags are joined as CARGO_ENCODED_RUSTFLAGS requires. They must hold no absolute path,
     // because cargo includes them in the hash that names each crate.
     let flags = [
@@ -72,6 +74,7 @@ fn build(toolchain: &str) -> Result<PathBuf> {
         .arg(format!("--manifest-path={SOURCE}/Cargo.toml"))
         .arg("--target-dir")
         .arg(target)
+        .env("BPF_LINKER", linker)
         .env("CARGO_ENCODED_RUSTFLAGS", flags);
     // Drop the variables that the outer cargo set for its own toolchain.
     for name in ["CARGO", "RUSTC", "RUSTUP_TOOLCHAIN", "RUSTFLAGS", "CARGO_BUILD_TARGET"] {
@@ -116,11 +119,11 @@ fn commit(toolchain: &str) -> Result<String> {
     Ok(commit.unwrap_or_default().to_owned())
 }
 
-/// Installs the pinned linker if it is not there.
-fn linker() -> Result<()> {
+/// Returns the pinned linker. It is built into the cache, unless it is on the `PATH`.
+fn linker() -> Result<PathBuf> {
     let wanted = format!("bpf-linker {LINKER}");
     if output("bpf-linker", &["--version"]).is_ok_and(|version| version == wanted) {
-        return Ok(());
+        return Ok("bpf-linker".into());
     }
     let prefix = format!("/usr/lib/llvm-{LLVM}");
     if !Path::new(&prefix).join("include").is_dir() {
@@ -129,12 +132,10 @@ fn linker() -> Result<()> {
         apt::install(&[&llvm, &polly, "zlib1g-dev", "libzstd-dev", "libxml2-dev"])
             .with_context(|| format!("install LLVM {LLVM}, which bpf-linker needs"))?;
     }
-    let mut install = Command::new("cargo");
-    install
-        .args(["install", "bpf-linker", "--locked", "--no-default-features"])
-        .args(["--version", LINKER, "--features", &format!("llvm-{LLVM}")])
-        .env("LLVM_PREFIX", prefix);
-    visible(&mut install).with_context(|| format!("install bpf-linker {LINKER}"))
+    setup::cargo_tool("bpf-linker", LINKER, |install| {
+        install.args(["--no-default-features", "--features", &format!("llvm-{LLVM}")]);
+        install.env("LLVM_PREFIX", prefix);
+    })
 }
 
 /// LLVM's full version. It is only reported, not pinned, because Debian may update it within a

@@ -30,6 +30,8 @@ exec \"$@\" -Cpasses=sancov-module -Cllvm-args=-sanitizer-coverage-level=4 \\
 ";
 /// The name of the target that fuzzes the BPF programs in the kernel.
 const PROGRAMS: &str = "programs";
+/// The pattern that selects that target among the kernel tests.
+pub(crate) const PROGRAMS_TEST: &str = "fuzz::";
 /// The environment variable that sets how long the BPF programs are fuzzed.
 const PROGRAMS_SECONDS: &str = "MESH_FUZZ_SECONDS";
 /// The memory limit of a target, in MiB.
@@ -207,7 +209,7 @@ fn programs(plan: Plan) -> Command {
     let tests = ["test", "--workspace", "--quiet", "--test", "kernel"];
     let mut command = cargo(&tests);
     command
-        .args(["--", "fuzz::", "--nocapture"])
+        .args(["--", PROGRAMS_TEST, "--nocapture"])
         .env(PROGRAMS_SECONDS, plan.each.as_secs().to_string());
     command
 }

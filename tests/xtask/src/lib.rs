@@ -3,6 +3,7 @@
 
 use std::{env, process::Command};
 
+pub mod cache;
 pub mod deadline;
 pub mod notes;
 pub mod release;

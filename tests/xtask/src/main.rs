@@ -5,9 +5,11 @@ mod apt;
 mod architecture;
 mod bench;
 mod demo;
+mod dependencies;
 mod ebpf;
 mod fuzz;
 mod images;
+mod libraries;
 mod nightly;
 mod package;
 mod peer;
@@ -21,10 +23,14 @@ use std::{path::PathBuf, time::Duration};
 
 use anyhow::Result;
 use clap::{Args, Parser, Subcommand};
+use xtask::release::Release;
 
 use crate::{
     architecture::Architecture,
-    test::scope::{self, Scope},
+    test::{
+        scope::{self, Scope},
+        slices::Slice,
+    },
 };
 
 /// Set-up, demo, tests and benchmarks of mesh.
@@ -43,7 +49,7 @@ enum Command {
         #[arg(long)]
         keep: bool,
     },
-    /// Set up, then run the lints, the tests, the labs and a virtual machine
+    /// Set up, then run the lints, the tests, the labs, a virtual machine and a slice of --all
     #[command(args_conflicts_with_subcommands = true)]
     Test {
         #[command(flatten)]
@@ -51,6 +57,9 @@ enum Command {
         /// Leave out the tests that boot other kernels in virtual machines
         #[arg(long)]
         no_vm: bool,
+        /// Run the named lab cases with the programs of a release, given by its number or commit
+        #[arg(long, value_name = "RELEASE", requires = "filter")]
+        against: Option<Release>,
         #[command(subcommand)]
         part: Option<Part>,
     },
@@ -138,25 +147,33 @@ struct Selection {
     /// Run only the tests whose name contains this text, and no lints
     filter: Option<String>,
     /// Also run the slow parts: more labs, systemd, fuzzing, all kernels, arm64, IPVS clusters,
-    /// packages and cargo deny
+    /// packages, cargo deny, the libraries' interfaces and the demo
     #[arg(long)]
     all: bool,
     /// Run only these parts
     #[arg(long, value_name = "PART", value_delimiter = ',')]
     only: Vec<scope::Part>,
+    /// Run only this slice of --all, instead of the standard run with the slice whose turn it is
+    #[arg(long, value_name = "NUMBER")]
+    slice: Option<usize>,
     /// Run only the tests that the changes since a commit can affect
     #[arg(long, value_name = "COMMIT", num_args = 0..=1, default_missing_value = "HEAD")]
     changed: Option<String>,
 }
 
 impl Selection {
-    fn scope(self) -> Result<Scope> {
+    fn scope(self, against: Option<Release>) -> Result<Scope> {
         Ok(match self {
-            Self { filter: Some(filter), .. } => Scope::named(filter),
+            Self { filter: Some(filter), .. } => match against {
+                Some(release) => Scope::against(release, filter),
+                None => Scope::named(filter),
+            },
+            _ if against.is_some() => anyhow::bail!("--against needs the name of lab cases"),
+            Self { slice: Some(number), .. } => Scope::of(&[]).with(Slice::numbered(number)?),
             Self { changed: Some(commit), .. } => test::changed::scope(&commit)?,
             Self { all: true, .. } => Scope::all(),
             Self { only, .. } if !only.is_empty() => Scope::of(&only),
-            Self { .. } => Scope::standard(),
+            Self { .. } => Scope::standard(Slice::current()?),
         })
     }
 }
@@ -181,8 +198,8 @@ fn main() -> Result<()> {
     match cli.command {
         Command::Demo { keep } => demo::run(keep),
         Command::Test { part: Some(Part::Vm { filter }), .. } => test::in_vms(filter.as_deref()),
-        Command::Test { selection, no_vm, .. } => {
-            let scope = selection.scope()?;
+        Command::Test { selection, no_vm, against, .. } => {
+            let scope = selection.scope(against)?;
             test::run(&if no_vm { scope.without_vms() } else { scope })
         }
         Command::Vm { kernel, script } => {
@@ -195,7 +212,11 @@ fn main() -> Result<()> {
             if name != Some("upgrade") {
                 nightly::run(&(first..first.saturating_add(seeds)), name)?;
             }
-            if name.is_none_or(|name| name == "upgrade") { released::run() } else { Ok(()) }
+            if name.is_none_or(|name| name == "upgrade") {
+                test::run(&Scope::upgrades())
+            } else {
+                Ok(())
+            }
         }
         Command::Fuzz { target, seconds, jobs, save } => {
             let each = Duration::from_secs(seconds);
@@ -203,7 +224,7 @@ fn main() -> Result<()> {
             fuzz::build()?.run(target.as_deref(), plan)
         }
         Command::Ebpf { check } => ebpf::run(check),
-        Command::Package { test, arch } => package::run(arch, test),
+        Command::Package { test, arch } => package::run(arch, test).map(drop),
         Command::Images => images::make(),
         Command::Setup => setup::install_all(),
     }
@@ -224,10 +245,14 @@ mod tests {
         };
         assert_eq!(filter.as_deref(), Some("xfrm"));
         let named = test("xtask test encryption --no-vm");
-        let Ok(Command::Test { selection, no_vm: true, part: None }) = named else {
+        let Ok(Command::Test { selection, no_vm: true, part: None, .. }) = named else {
             panic!("no name");
         };
         assert_eq!(selection.filter.as_deref(), Some("encryption"));
         assert!(test("xtask test encryption --all").is_err(), "one selection would be dropped");
+        for (release, is_known) in [("0.3", true), ("6994efa2", true), ("0.9", false)] {
+            assert_eq!(test(&format!("xtask test dns --against {release}")).is_ok(), is_known);
+        }
+        assert!(test("xtask test --against 0.3").is_err(), "only lab cases can run a release");
     }
 }

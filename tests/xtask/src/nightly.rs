@@ -75,6 +75,11 @@ const SUITES: &[Suite] = &[
     },
 ];
 
+/// The patterns that select the simulations' tests.
+pub(crate) fn filters() -> impl Iterator<Item = &'static str> {
+    SUITES.iter().map(|suite| suite.filter)
+}
+
 fn first_and_count(seeds: &Range<u64>) -> Vec<(&'static str, String)> {
     let count = seeds.end.saturating_sub(seeds.start);
     vec![("MESH_SIM_SEED", seeds.start.to_string()), ("MESH_SIM_SEEDS", count.to_string())]

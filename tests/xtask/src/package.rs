@@ -42,8 +42,8 @@ const COMPLETIONS: [(&str, &str); 3] = [
     ("zsh", "usr/share/zsh/vendor-completions/_meshctl"),
 ];
 
-/// Builds the package and the tarball, and tests them if `test` is set.
-pub(crate) fn run(architecture: Architecture, test: bool) -> Result<()> {
+/// Builds the package and the tarball, and tests them if `test` is set. Returns the package.
+pub(crate) fn run(architecture: Architecture, test: bool) -> Result<PathBuf> {
     if test {
         ensure!(
             architecture == Architecture::HOST,
@@ -65,9 +65,10 @@ pub(crate) fn run(architecture: Architecture, test: bool) -> Result<()> {
     artifacts.iter().for_each(|file| println!("{}", file.display()));
     if test {
         let script = "tests/xtask/src/package.sh";
-        visible(Command::new("bash").arg(script).args(artifacts).arg(dir.join("root")))?;
+        visible(Command::new("bash").arg(script).args(&artifacts).arg(dir.join("root")))?;
     }
-    Ok(())
+    let [package, _] = artifacts;
+    Ok(package)
 }
 
 /// Removes what earlier runs left in `dir`, except the packages of other architectures.

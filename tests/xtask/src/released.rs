@@ -1,38 +1,38 @@
-//! Runs the upgrade tests. Earlier releases whose binaries are missing are first built from git
-//! history.
+//! Provides the programs of earlier releases. Those that are missing are built from git history.
 
-use std::{fs, path::Path, process::Command};
+use std::{
+    fs,
+    path::{Path, PathBuf},
+    process::Command,
+};
 
 use anyhow::{Context, Result};
 
 use xtask::{cargo, release::Release};
 
-use crate::shell::{output, require_root, visible};
+use crate::shell::{output, visible};
 
-/// Builds any earlier release whose binaries are missing, and runs the upgrade tests.
-pub(crate) fn run() -> Result<()> {
-    require_root("a test of upgrades")?;
-    for release in [Release::FIRST, Release::LAST] {
-        let dir = release.dir(Path::new("target"));
-        let exists = |program: &&str| {
-            dir.join(program).exists() || release.archive(Path::new("."), program).exists()
-        };
-        if !release.programs.iter().all(exists) {
-            build(release, &dir).with_context(|| format!("build release {}", release.commit))?;
+/// Returns the directory with all programs of a release, after building them if necessary.
+pub(crate) fn provide(release: Release) -> Result<PathBuf> {
+    for name in release.programs {
+        if release.program(name)?.is_none() {
+            build(release, &release.dir())
+                .with_context(|| format!("build release {} from git history", release.number))?;
         }
     }
-    visible(&mut cargo(&["test", "--workspace", "--test", "lab", "--", "upgrade/"]))
+    Ok(release.dir())
 }
 
-fn build(Release { commit, programs, .. }: Release, into: &Path) -> Result<()> {
-    println!("upgrade: building release {commit}");
+fn build(Release { number, commit, programs, .. }: Release, into: &Path) -> Result<()> {
+    println!("set-up: building release {number} ({commit})");
     let source = into.join("source");
     fs::create_dir_all(&source).with_context(|| format!("make {}", source.display()))?;
     let archive = into.join("source.tar");
-    output("git", &["archive", "--output", &archive.to_string_lossy(), commit])?;
+    output("git", &["archive", "--output", &archive.to_string_lossy(), commit])
+        .context("a shallow clone needs `git fetch --unshallow`")?;
     visible(Command::new("tar").arg("-xf").arg(&archive).arg("-C").arg(&source))?;
     let target = into.join("target");
-    let mut build = cargo(&["build", "--release", "--workspace"]);
+    let mut build = cargo(&["build", "--release", "--locked", "--workspace"]);
     build.args(programs.iter().flat_map(|program| ["--bin", program]));
     build.arg("--manifest-path").arg(source.join("Cargo.toml"));
     visible(build.arg("--target-dir").arg(&target))?;

@@ -235,17 +235,21 @@ fn install_without_starting(tools: &[Tool]) -> Result<()> {
     installed
 }
 
-/// Builds cargo-deny, which Debian 12 lacks, unless this machine has it. Returns the program.
-pub(crate) fn cargo_deny() -> Result<PathBuf> {
-    if on_path("cargo-deny") {
-        return Ok("cargo-deny".into());
-    }
-    let root = env::current_dir()?.join("target/tools");
-    let program = root.join("bin/cargo-deny");
+/// Builds a version of a Rust program that Debian 12 lacks, unless the cache has it. Returns the
+/// program. `configure` can add to the command `cargo install`.
+pub(crate) fn cargo_tool(
+    name: &str,
+    version: &str,
+    configure: impl FnOnce(&mut Command),
+) -> Result<PathBuf> {
+    let root = xtask::cache::dir().join("tools").join(format!("{name}-{version}"));
+    let program = root.join("bin").join(name);
     if !program.exists() {
-        println!("set-up: building cargo-deny");
-        let mut install = cargo(&["install", "--locked", "--quiet", "--debug", "cargo-deny"]);
-        visible(install.env("CARGO_PROFILE_DEV_DEBUG", "false").arg("--root").arg(&root))?;
+        println!("set-up: building {name} {version}");
+        let mut install = cargo(&["install", "--locked", "--quiet", "--debug", name]);
+        install.args(["--version", version, "--root"]).arg(&root);
+        configure(&mut install);
+        visible(install.env("CARGO_PROFILE_DEV_DEBUG", "false"))?;
     }
     Ok(program)
 }

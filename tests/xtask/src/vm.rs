@@ -17,7 +17,7 @@ use anyhow::{Context, Result, anyhow, ensure};
 use xtask::notes::Notes;
 
 use self::{guest::Guest, initramfs::initramfs, kernel::Kernel};
-use crate::shell::executables;
+use crate::{shell::executables, test::patterns};
 
 pub(crate) mod arm64;
 pub(crate) mod bench;
@@ -33,11 +33,11 @@ mod systemd;
 const KERNELS: [(&str, &str); 2] = [("6.1", "linux-image-6.1.0-"), ("6.12", "linux-image-6.12.")];
 /// The name of mesh-linux's integration test binary, which is run in virtual machines to cover
 /// other kernel versions.
-const KERNEL_TEST: &str = "kernel";
+pub(crate) const KERNEL_TEST: &str = "kernel";
 /// The tests that every run executes on the oldest kernel. Together they pass each BPF program
 /// through that kernel's verifier, and send a packet along each path. The list is short because,
 /// without KVM, the verifier takes seconds for each node of each test.
-const ESSENTIAL: &[&str] = &[
+pub(crate) const ESSENTIAL: &[&str] = &[
     "wire::mixed",
     "wire::encrypted_kernel",
     "bpf_path::exchange",
@@ -51,7 +51,7 @@ const ESSENTIAL: &[&str] = &[
     "dual::sctp::over_a_clear",
 ];
 /// The tests, beyond [`ESSENTIAL`], that depend heavily on the kernel.
-const THOROUGH: &[&str] = &[
+pub(crate) const THOROUGH: &[&str] = &[
     "wire::via_device",
     "wire::over_tun",
     "bpf_path::cipher",
@@ -79,10 +79,12 @@ const THOROUGH: &[&str] = &[
 ];
 /// The tests of IPv6 and of fragments. They get their own virtual machine, because running them
 /// with [`THOROUGH`] would exceed the [`DEADLINE`].
-const DUAL_STACK: &[&str] = &["dual::", "model::", "verifier::the_cipher"];
+pub(crate) const DUAL_STACK: &[&str] = &["dual::", "model::", "verifier::the_cipher"];
+/// How the names of the lab cases that run in virtual machines begin.
+pub(crate) const IPVS_PLAN: &str = "ipvs/";
 /// The end-to-end IPVS tests whose results depend on the kernel's version. The other IPVS tests are
 /// skipped on the oldest kernel, where each test takes twice as long as on the newest.
-const IPVS_ESSENTIAL: &[&str] =
+pub(crate) const IPVS_ESSENTIAL: &[&str] =
     &["ipvs/ipvs/", "ipvs/balance/algorithms", "ipvs/balance/flows", "ipvs/balance/a_roll_out"];
 /// The time limit for one virtual machine. Without KVM, a guest boots in 10 s and finishes its
 /// kernel tests within ten minutes.
@@ -107,27 +109,35 @@ pub(crate) fn oldest_kernel(notes: &mut Notes) -> Result<()> {
     summarize([run_in(&dir, &oldest, &tests, ESSENTIAL)], notes)
 }
 
-/// Runs [`THOROUGH`] and [`DUAL_STACK`] on both kernels, and [`ESSENTIAL`] on the newer one.
-/// [`oldest_kernel`] covers `ESSENTIAL` on the older one.
-pub(crate) fn other_kernels(notes: &mut Notes) -> Result<()> {
+/// Runs the kernel tests that match `patterns` on both kernels. Without patterns, it runs all that
+/// [`oldest_kernel`] leaves out: [`THOROUGH`], [`DUAL_STACK`], and [`ESSENTIAL`] on the newer one.
+pub(crate) fn other_kernels(patterns: &[&str], notes: &mut Notes) -> Result<()> {
     let (dir, tests) = (directory()?, executables(KERNEL_TEST)?);
     let [oldest, newest] = kernels(&dir)?;
     let usual = [ESSENTIAL, THOROUGH].concat();
+    let [on_oldest, on_newest] = match patterns {
+        [] => [vec![THOROUGH, DUAL_STACK], vec![&usual, DUAL_STACK]],
+        _ => [vec![patterns], vec![patterns]],
+    };
     let guests: Vec<Boot<'_>> = vec![
-        Box::new(|| run_each(&dir, &oldest, &tests, &[THOROUGH, DUAL_STACK])),
-        Box::new(|| run_each(&dir, &newest, &tests, &[&usual[..], DUAL_STACK])),
+        Box::new(|| run_each(&dir, &oldest, &tests, &on_oldest)),
+        Box::new(|| run_each(&dir, &newest, &tests, &on_newest)),
     ];
     all_at_once(guests, notes)
 }
 
-/// Runs clusters of IPVS nodes on both kernels.
-pub(crate) fn ipvs_clusters(notes: &mut Notes) -> Result<()> {
+/// Runs the cases that match `patterns` in clusters of IPVS nodes, on both kernels. Without
+/// patterns, it runs [`IPVS_ESSENTIAL`] on the older kernel and all cases on the newer one. The
+/// nodes run the programs in `binaries`.
+pub(crate) fn ipvs_clusters(patterns: &[&str], binaries: &Path, notes: &mut Notes) -> Result<()> {
     let dir = directory()?;
     let [oldest, newest] = kernels(&dir)?;
-    let chosen = |filters: &[&str]| {
-        lab::Cases::chosen(filters)?.with_context(|| format!("no lab case matches {filters:?}"))
+    let chosen = |usual: &[&str]| {
+        let filters = if patterns.is_empty() { usual } else { patterns };
+        lab::Cases::chosen(filters, Some(binaries))?
+            .with_context(|| format!("no lab case matches {filters:?}"))
     };
-    let (essential, all) = (chosen(IPVS_ESSENTIAL)?, chosen(&["ipvs/"])?);
+    let (essential, all) = (chosen(IPVS_ESSENTIAL)?, chosen(&[IPVS_PLAN])?);
     let guests: Vec<Boot<'_>> =
         vec![Box::new(|| essential.run(&dir, &oldest)), Box::new(|| all.run(&dir, &newest))];
     all_at_once(guests, notes)
@@ -150,8 +160,9 @@ pub(crate) fn run(filter: Option<&str>, notes: &mut Notes) -> Result<bool> {
         return with_systemd(notes).map(|()| true);
     }
     let (dir, tests) = (&directory()?, &executables(KERNEL_TEST)?);
-    let some_tests = filter.map_or(Ok(true), |filter| has_test(tests, filter))?;
-    let labs = filter.map_or(Ok(None), |filter| lab::Cases::chosen(&[filter]))?;
+    let all = test_names(tests)?;
+    let some_tests = filter.is_none_or(|filter| all.iter().any(|name| name.contains(filter)));
+    let labs = filter.map_or(Ok(None), |filter| lab::Cases::chosen(&[filter], None))?;
     if let (Some(filter), false, None) = (filter, some_tests, &labs) {
         println!("no test whose name contains {filter:?} runs in other kernels");
         return Ok(false);
@@ -229,9 +240,7 @@ fn run_each(
 /// Boots `kernel` in a virtual machine, and runs the tests whose name contains one of `names`.
 fn run_in(dir: &Path, kernel: &Kernel, tests: &[PathBuf], names: &[&str]) -> Result<Vec<String>> {
     let Kernel { series, release, .. } = kernel;
-    for name in names {
-        ensure!(has_test(tests, name)?, "no kernel test's name contains {name:?}");
-    }
+    patterns::each_matches(names, &test_names(tests)?, "kernel test")?;
     println!("vm {series}: booting {release}");
     let start = Instant::now();
     let words = format!("'{}'", names.join("' '"));
@@ -249,14 +258,9 @@ fn run_in(dir: &Path, kernel: &Kernel, tests: &[PathBuf], names: &[&str]) -> Res
     Ok(unstable)
 }
 
-/// Whether one of these executables has a test whose name contains `filter`.
-fn has_test(tests: &[PathBuf], filter: &str) -> Result<bool> {
-    for test in tests {
-        if text(&test.to_string_lossy(), &["--list", filter])?.contains(": test") {
-            return Ok(true);
-        }
-    }
-    Ok(false)
+fn test_names(tests: &[PathBuf]) -> Result<Vec<String>> {
+    let names = tests.iter().map(|test| patterns::listed(&mut Command::new(test)));
+    Ok(names.collect::<Result<Vec<_>>>()?.concat())
 }
 
 fn text(program: &str, args: &[&str]) -> Result<String> {

@@ -104,6 +104,11 @@ struct Package {
     dependencies: BTreeSet<String>,
 }
 
+/// All patterns that select lab cases here.
+pub(super) fn lab_patterns() -> impl Iterator<Item = &'static &'static str> {
+    LABS.iter().flat_map(|(_, patterns)| *patterns)
+}
+
 /// Selects the tests that the difference between the working tree and `commit` can affect.
 pub(crate) fn scope(commit: &str) -> Result<Scope> {
     let changed = output("git", &["diff", "--name-only", "--no-renames", "-z", commit, "--"])

@@ -12,6 +12,7 @@ use xtask::cargo;
 
 use crate::{
     apt,
+    dependencies::BOLLARD,
     shell::{output, visible},
 };
 
@@ -33,7 +34,10 @@ pub(super) fn lint() -> Result<()> {
     visible(&mut python(&["ruff", "check"])?)?;
     visible(&mut python(&["mypy", "."])?)?;
     visible(&mut bollard(&["fmt", "--check"])?)?;
-    visible(&mut bollard(&["clippy", "--locked", "--quiet", "--", "-D", "warnings"])?)
+    BOLLARD.restore();
+    visible(&mut bollard(&["clippy", "--locked", "--quiet", "--", "-D", "warnings"])?)?;
+    BOLLARD.save();
+    Ok(())
 }
 
 fn install_python_clients() -> Result<()> {

@@ -7,16 +7,20 @@
 pub(crate) mod changed;
 mod clients;
 mod dashboard;
+mod passes;
+pub(crate) mod patterns;
 mod processes;
 pub(crate) mod programs;
 mod report;
 pub(crate) mod scope;
+pub(crate) mod slices;
 
 use std::{
-    collections::BTreeSet,
+    collections::BTreeMap,
     fs, panic,
     path::{self, PathBuf},
     process::Command,
+    sync::{Mutex, PoisonError},
     thread,
     time::Duration,
 };
@@ -25,17 +29,19 @@ use anyhow::{Context as _, Result, ensure};
 use xtask::{
     LONG_PLANS, cargo, deadline,
     notes::{NOTES, Notes, UNSTABLE_MAX},
+    release::Release,
 };
 
 use self::{
+    patterns::ALL_CASES,
     programs::{Failure, Program},
     report::Report,
     scope::{Part, Scope},
 };
 use crate::{
     architecture::Architecture,
-    fuzz, images, package, setup,
-    shell::{executables, lower_priority, require_root, visible},
+    demo, dependencies, fuzz, images, libraries, package, released, setup,
+    shell::{PROGRAMS, executables, lower_priority, require_root, visible},
     vm,
 };
 
@@ -50,8 +56,16 @@ const FUZZING: fuzz::Plan =
 pub(crate) fn run(scope: &Scope) -> Result<()> {
     require_root("`cargo xtask test`")?;
     let (report, timeout) = (Report::new()?, scope.timeout());
-    let run = Run { scope, report: &report };
+    let run = Run { scope, report: &report, passed: Mutex::default() };
     deadline::within(timeout, || report.abort(timeout), || run.all_parts());
+    let passed = run.passed.into_inner().unwrap_or_else(PoisonError::into_inner);
+    // A pass with a release's programs says nothing about this tree, and neither does a part that
+    // had no test of the given name.
+    let passed = passed.into_iter().filter(|(_, passed)| *passed && scope.filter.is_none());
+    let passed: Vec<_> = passed.map(|(part, _)| (part, scope.extent(part))).collect();
+    if let Err(error) = passes::record(&passed) {
+        println!("the passed parts are not recorded: {error:#}");
+    }
     report.close()
 }
 
@@ -69,29 +83,59 @@ pub(crate) fn in_vms(filter: Option<&str>) -> Result<()> {
 struct Run<'a> {
     scope: &'a Scope,
     report: &'a Report,
+    /// For each part that has begun, whether all its steps have passed.
+    passed: Mutex<BTreeMap<Part, bool>>,
+}
+
+/// The lab test, and the programs that its nodes run.
+struct Labs {
+    test: PathBuf,
+    binaries: PathBuf,
+}
+
+impl Labs {
+    fn command(&self) -> Command {
+        let mut labs = Command::new(&self.test);
+        labs.env("MESH_BIN_DIR", &self.binaries).current_dir("tests");
+        labs
+    }
+
+    /// The names of the cases that contain one of `patterns`, including those for virtual machines.
+    fn cases(&self, patterns: &[&str]) -> Result<Vec<String>> {
+        patterns::listed(self.command().args(patterns))
+    }
 }
 
 impl Run<'_> {
-    /// Runs the set-up, the build, and all selected lints and tests. Returns `None` early if a
-    /// prerequisite, such as the build, fails.
-    fn all_parts(&self) -> Option<()> {
-        let Self { scope, report } = self;
-        let ((set_up, has_page_tools), built) = side_by_side(
-            || (report.part("set-up", || self.set_up()), self.set_up_page()),
-            || report.part("build", lab_programs),
-        );
-        let ((), (lab, binaries)) = (set_up?, built?);
-        let labs = || {
-            let mut labs = Command::new(&lab);
-            labs.env("MESH_BIN_DIR", &binaries).current_dir("tests");
-            labs
-        };
-        if scope.filter.is_some() {
-            report.part("tests of that name", || self.some_test(&labs()))?;
+    /// Runs all selected parts. Those of `--all` come last and one at a time, since each keeps two
+    /// processors busy.
+    fn all_parts(&self) {
+        if self.scope.needs_build() && self.unoptimised_parts().is_none() {
+            return;
         }
+        self.part(Part::Deny, "cargo deny", libraries::deny);
+        self.part(Part::Semver, "interfaces of the libraries", libraries::semver);
+        self.part(Part::Demo, "demo", || demo::run(false));
+        self.part(Part::Packages, "packages", || package::run(Architecture::HOST, true));
+        self.part(Part::Arm64, "arm64", || vm::arm64::run(self.scope.patterns(Part::Arm64)));
+    }
+
+    /// Runs the set-up, the unoptimised build, and all selected parts that need them. Returns
+    /// `None` early if a prerequisite, such as the build, fails.
+    fn unoptimised_parts(&self) -> Option<()> {
+        let Self { scope, report, .. } = self;
+        let ((set_up, has_page_tools), labs) = side_by_side(
+            || (report.part("set-up", || self.set_up()), self.set_up_page()),
+            || report.part("build", || self.build()),
+        );
+        let ((), labs) = (set_up?, labs?);
+        if scope.filter.is_some() {
+            report.part("tests of that name", || self.some_test(&labs))?;
+        }
+        let chosen: Vec<_> = scope.labs.iter().map(String::as_str).collect();
         let ((programs, mut failures), _) = side_by_side(
-            || self.at_idle_priority(has_page_tools),
-            || self.part(Part::Labs, "labs", || self.labs(labs(), &scope.labs)),
+            || self.at_idle_priority(&labs, has_page_tools),
+            || self.part(Part::Labs, "labs", || self.labs(&labs, &chosen)),
         );
         let mut browser_failed = false;
         // Run only two things at once: a virtual machine keeps one processor busy, and the
@@ -101,8 +145,8 @@ impl Run<'_> {
             || {
                 self.units("unit and namespace tests", &programs, &mut failures);
                 if has_page_tools && scope.checks_page(Part::Units) {
-                    report.part(dashboard::BROWSER_TEST, || {
-                        if let Err(error) = dashboard::browser_test(&binaries) {
+                    self.part(Part::Units, dashboard::BROWSER_TEST, || {
+                        if let Err(error) = dashboard::browser_test(&labs.binaries) {
                             println!("{error:#}; the test gets a second try");
                             browser_failed = true;
                         }
@@ -113,36 +157,42 @@ impl Run<'_> {
             },
         );
         if !failures.is_empty() {
-            report.part("second tries", || self.retry(&failures));
+            self.part(Part::Units, "second tries", || self.retry(&failures));
         }
         if browser_failed {
-            report.part("second try of the dashboard", || {
-                dashboard::browser_test(&binaries)?;
+            self.part(Part::Units, "second try of the dashboard", || {
+                dashboard::browser_test(&labs.binaries)?;
                 report.notes().unstable.push(dashboard::BROWSER_TEST.to_owned());
                 Ok(())
             });
         }
-        self.part(Part::LongLabs, "long labs", || {
-            self.labs(labs(), &[LONG_PLANS.to_owned()].into())
-        });
-        self.long_parts();
+        self.long_parts(&labs);
         Some(())
     }
 
     /// Runs `work` and records its result, if this test run includes `part`.
     fn part<T>(&self, part: Part, name: &str, work: impl FnOnce() -> Result<T>) -> Option<T> {
-        self.scope.has(part).then(|| self.report.part(name, work))?
+        let result = self.scope.has(part).then(|| self.report.part(name, work))?;
+        self.record(part, result.is_some());
+        result
+    }
+
+    fn record(&self, part: Part, passed: bool) {
+        let mut parts = self.passed.lock().unwrap_or_else(PoisonError::into_inner);
+        *parts.entry(part).or_insert(true) &= passed;
+    }
+
+    fn build(&self) -> Result<Labs> {
+        dependencies::MAIN.restore();
+        let (test, built) = lab_programs()?;
+        Ok(Labs { test, binaries: self.scope.against.map_or(Ok(built), released::provide)? })
     }
 
     fn set_up(&self) -> Result<()> {
         setup::install_all()?;
         images::make()?;
-        if self.scope.has(Part::LongLabs) {
-            setup::install_wireguard()?;
-            setup::install_discovery()?;
-        }
-        if self.scope.has_clients() {
-            clients::set_up()?;
+        if self.scope.builds_releases {
+            Release::ALL.into_iter().try_for_each(|it| released::provide(it).map(drop))?;
         }
         if self.scope.has_vms() && self.scope.filter.is_none() {
             vm::fetch_kernels()?;
@@ -155,57 +205,81 @@ impl Run<'_> {
     /// these tools.
     fn set_up_page(&self) -> bool {
         let browser = self.scope.checks_page(Part::Units);
-        (browser || self.scope.checks_page(Part::Lints))
-            && self.report.part("set-up for the dashboard", || dashboard::set_up(browser)).is_some()
+        if !browser && !self.scope.checks_page(Part::Lints) {
+            return false;
+        }
+        let set_up = self.report.part("set-up for the dashboard", || dashboard::set_up(browser));
+        if set_up.is_none() {
+            [Part::Lints, Part::Units].into_iter().for_each(|part| self.record(part, false));
+        }
+        set_up.is_some()
     }
 
-    /// Fails unless some test's name contains the filter. Tests that run only in virtual machines
-    /// count too.
-    fn some_test(&self, labs: &Command) -> Result<()> {
+    /// Fails unless the name of some test that this run can execute contains the filter.
+    fn some_test(&self, labs: &Labs) -> Result<()> {
         let filter = self.scope.filter.as_deref().unwrap_or_default();
-        let programs = programs::build(&self.scope.packages)?;
-        let mut listed = Vec::new();
-        let labs = Command::new(labs.get_program());
-        for mut program in programs.iter().map(Program::command).chain([labs]) {
-            listed.extend(program.args([filter, "--list"]).output()?.stdout);
+        let mut names = labs.cases(&[filter])?;
+        if !self.scope.has_vms() {
+            names.retain(|name| !name.starts_with(vm::IPVS_PLAN));
         }
-        println!("{} of them", count(&String::from_utf8_lossy(&listed), filter)?);
+        let what = if self.scope.has(Part::Units) { "test" } else { "lab case" };
+        if self.scope.has(Part::Units) {
+            for program in programs::build(&self.scope.packages)? {
+                names.extend(patterns::listed(program.command().arg(filter))?);
+            }
+        }
+        // An executable with a custom test harness may ignore the filter and list all its tests.
+        names.retain(|name| name.contains(filter));
+        patterns::each_matches([filter], &names, what)?;
+        println!("{} of them", names.len());
         Ok(())
     }
 
-    /// Runs the lab cases whose name contains one of `filters`. Without filters, it runs all cases
-    /// except the slow `long-*` plans.
-    fn labs(&self, mut labs: Command, filters: &BTreeSet<String>) -> Result<()> {
+    /// Runs the lab cases whose name contains one of `patterns`. Without patterns, it runs all
+    /// cases except the slow `long-*` plans.
+    fn labs(&self, labs: &Labs, patterns: &[&str]) -> Result<()> {
+        let cases = labs.cases(patterns)?;
         if self.scope.filter.is_none() {
-            let listed = Command::new(labs.get_program()).arg("--list").args(filters).output()?;
-            let listed = String::from_utf8_lossy(&listed.stdout);
-            filters.iter().try_for_each(|part| count(&listed, part).map(drop))?;
+            patterns::each_matches(patterns, &cases, "lab case")?;
         }
+        // Only these plans need programs that take long to install.
+        let has = |plan: &str| cases.iter().any(|case| case.starts_with(plan));
+        has("long-wireguard/").then(setup::install_wireguard).transpose()?;
+        has("long-team/").then(setup::install_discovery).transpose()?;
+        has("long-clients/").then(clients::set_up).transpose()?;
         let notes = path::absolute("target/lab-notes")?;
         let _ = fs::remove_file(&notes);
-        labs.args(filters).env(NOTES, &notes).envs(self.report.timeline.environment());
+        let mut labs = labs.command();
+        labs.args(patterns).env(NOTES, &notes).envs(self.report.timeline.environment());
         visible(&mut labs).and(self.report.notes().take(&notes))
     }
 
     /// Runs the work that does not depend on timing: lints, test builds, and tests that read no
     /// clock. It uses idle priority, so that it does not disturb the labs. Returns the test
     /// programs that remain to be run, and those that failed.
-    fn at_idle_priority(&self, has_page_tools: bool) -> (Vec<Program>, Vec<Failure>) {
+    fn at_idle_priority(&self, labs: &Labs, has_page_tools: bool) -> (Vec<Program>, Vec<Failure>) {
         if let Err(error) = lower_priority() {
             println!("the builds keep their priority beside the labs: {error:#}");
         }
         let packages = &self.scope.packages;
         self.part(Part::Lints, "format", || visible(&mut cargo(&["fmt", "--all", "--check"])));
         let programs = self.part(Part::Units, "build of tests", || programs::build(packages));
-        self.part(Part::Lints, "clippy", || {
+        let linted = self.part(Part::Lints, "clippy", || {
             let mut clippy = cargo(&["clippy", "--all-targets", "--quiet"]);
             visible(clippy.args(packages.arguments()).args(["--", "-D", "warnings"]))
         });
+        if let Some(programs) = programs.as_ref().filter(|_| self.scope.builds_everything()) {
+            self.part(Part::Lints, "patterns that choose tests", || {
+                patterns::check(programs, &labs.cases(&[ALL_CASES])?)
+            });
+            linted.inspect(|()| dependencies::MAIN.save());
+        }
         if has_page_tools && self.scope.checks_page(Part::Lints) {
-            self.report.part("tsc and eslint", dashboard::lint);
+            self.part(Part::Lints, "tsc and eslint", dashboard::lint);
         }
         if self.scope.lints_clients() {
-            self.report.part("lints of the clients' tests", clients::lint);
+            let linted = self.report.part("lints of the clients' tests", clients::lint);
+            self.record(Part::Lints, linted.is_some());
         }
         let (pure, others): (Vec<_>, _) =
             programs.into_iter().flatten().partition(Program::is_pure);
@@ -220,7 +294,7 @@ impl Run<'_> {
         if programs.is_empty() {
             return;
         }
-        self.report.part(name, || {
+        self.part(Part::Units, name, || {
             let mut errors = Vec::new();
             for program in programs {
                 match program.run(self.scope.filter.as_deref(), &self.report.timeline) {
@@ -252,23 +326,26 @@ impl Run<'_> {
         self.report.notes().unstable.extend(notes.unstable);
     }
 
-    /// Runs the parts that `--all` adds, one at a time, since each keeps two processors busy.
-    fn long_parts(&self) {
-        self.vms(Part::Kernels, "other kernels", |notes| match self.scope.filter.as_deref() {
-            None => vm::other_kernels(notes),
+    /// Runs the parts of `--all` that use the unoptimised build.
+    fn long_parts(&self, labs: &Labs) {
+        let (scope, filter) = (self.scope, self.scope.filter.as_deref());
+        self.part(Part::LongLabs, "long labs", || match scope.patterns(Part::LongLabs) {
+            [] => self.labs(labs, &[LONG_PLANS]),
+            plans => self.labs(labs, plans),
+        });
+        self.vms(Part::Kernels, "other kernels", |notes| match filter {
+            None => vm::other_kernels(scope.patterns(Part::Kernels), notes),
             filter => vm::run(filter, notes).map(drop),
         });
-        self.vms(Part::Ipvs, "IPVS clusters", vm::ipvs_clusters);
-        self.part(Part::Fuzz, "fuzzers", || fuzz::build()?.run(None, FUZZING));
-        self.part(Part::Packages, "packages", || package::run(Architecture::HOST, true));
-        self.part(Part::Arm64, "arm64", vm::arm64::run);
-        self.part(Part::Deny, "cargo deny", || {
-            // Skip the check for security advisories. Their database changes on its own, so the
-            // check could fail without any change in this repository.
-            visible(
-                Command::new(setup::cargo_deny()?).args(["check", "bans", "licenses", "sources"]),
-            )
+        self.vms(Part::Ipvs, "IPVS clusters", |notes| {
+            let needs_ipvs = |case: &String| case.starts_with(vm::IPVS_PLAN);
+            match filter {
+                None => vm::ipvs_clusters(scope.patterns(Part::Ipvs), &labs.binaries, notes),
+                Some(filter) if !labs.cases(&[filter])?.iter().any(needs_ipvs) => Ok(()),
+                Some(filter) => vm::ipvs_clusters(&[filter], &labs.binaries, notes),
+            }
         });
+        self.part(Part::Fuzz, "fuzzers", || fuzz::build()?.run(None, FUZZING));
     }
 }
 
@@ -286,34 +363,11 @@ fn side_by_side<A: Send, B>(
 /// Builds the lab test and the programs that it runs. Returns the test's path and the programs'
 /// directory.
 pub(crate) fn lab_programs() -> Result<(PathBuf, PathBuf)> {
-    let binaries = ["--bin", "meshd", "--bin", "meshctl", "--bin", "mesh-cni"];
+    let binaries = PROGRAMS.into_iter().flat_map(|program| ["--bin", program]);
     visible(cargo(&["build", "--workspace", "--test", LAB_TEST]).args(binaries))?;
     let lab = executables(LAB_TEST)?.pop().context("the labs' test is not built")?;
     // The test is target/debug/deps/lab-…, so the programs are two levels up.
     let lab = fs::canonicalize(lab)?;
     let built = lab.ancestors().nth(2).context("the labs' test is not in a target directory")?;
     Ok((lab.clone(), built.to_owned()))
-}
-
-/// Counts the matching tests in the output of `--list`. Zero is an error, because an empty run
-/// would pass.
-fn count(listed: &str, filter: &str) -> Result<usize> {
-    // Apply the filter again, because an executable with a custom test harness may ignore it and
-    // list all its tests.
-    let names = listed.lines().filter_map(|line| line.strip_suffix(": test"));
-    let tests = names.filter(|name| name.contains(filter)).count();
-    ensure!(tests > 0, "no test's name contains {filter:?}: not of units, labs or other kernels");
-    Ok(tests)
-}
-
-#[cfg(test)]
-mod tests {
-    use super::count;
-
-    #[test]
-    fn a_run_of_no_test_fails() {
-        assert_eq!(count("a::b: test\nlab/c/d: test\n\n2 tests, 0 benchmarks\n", "b").unwrap(), 2);
-        let none = count("other: test\n0 tests, 0 benchmarks\n", "typo").unwrap_err().to_string();
-        assert!(none.contains("no test's name contains \"typo\""), "{none}");
-    }
 }

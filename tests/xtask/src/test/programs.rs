@@ -20,7 +20,7 @@ use super::{LAB_TEST, processes, scope::Packages};
 use crate::shell::command_line;
 
 /// Packages that read no clock, so their tests pass however long they wait for a processor.
-const PURE: &[&str] = &[
+pub(super) const PURE: &[&str] = &[
     "mesh-api",
     "mesh-control",
     "mesh-dataplane",
@@ -71,7 +71,7 @@ pub(crate) fn built_by(mut build: Command) -> Result<Vec<Program>> {
     ensure!(built.status.success(), "{}: {}", command_line(&build), built.status);
     let messages = String::from_utf8_lossy(&built.stdout);
     let mut programs: Vec<_> = messages.lines().filter_map(Program::of_message).collect();
-    programs.retain(|program| program.target != format!("--test {LAB_TEST}"));
+    programs.retain(|program| !program.is_test(LAB_TEST));
     programs.sort_by_key(Program::to_string);
     Ok(programs)
 }
@@ -101,6 +101,20 @@ impl Program {
         };
         let executable = message["executable"].as_str()?.into();
         Some(Self { package, target, executable, directory })
+    }
+
+    pub(crate) fn package(&self) -> &str {
+        &self.package
+    }
+
+    /// Whether this is the integration test of that name.
+    pub(crate) fn is_test(&self, name: &str) -> bool {
+        self.target.strip_prefix("--test ") == Some(name)
+    }
+
+    /// Whether it has the unit tests of its package's library.
+    pub(crate) fn is_library(&self) -> bool {
+        self.target == "--lib"
     }
 
     pub(crate) fn executable(&self) -> &Path {

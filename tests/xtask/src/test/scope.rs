@@ -1,9 +1,11 @@
 //! What a test run covers.
 
-use std::{collections::BTreeSet, time::Duration};
+use std::{collections::BTreeSet, fmt, time::Duration};
 
 use clap::ValueEnum;
-use xtask::LONG_PLANS;
+use xtask::{LONG_PLANS, release::Release};
+
+use super::slices::Slice;
 
 /// A part of the tests.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, ValueEnum)]
@@ -28,15 +30,34 @@ pub(crate) enum Part {
     Ipvs,
     /// Installing the Debian package and the tarball on fresh Debian systems (--all)
     Packages,
-    /// The unit tests and a lab of one node in an arm64 virtual machine (--all)
+    /// The unit tests and a lab of one packaged node in an arm64 virtual machine (--all)
     Arm64,
     /// The dependencies' licences and sources, and banned crates (--all)
     Deny,
+    /// That `mesh-api` and `mesh-lab` keep the interfaces of the last release (--all)
+    Semver,
+    /// The README's demo, with optimised programs (--all)
+    Demo,
+}
+
+/// How much of a part a run covers.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub(super) enum Extent {
+    Whole,
+    Some,
+}
+
+/// Writes the part's name on the command line.
+impl fmt::Display for Part {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        self.to_possible_value().map_or(Ok(()), |value| f.write_str(value.get_name()))
+    }
 }
 
 impl Part {
     /// The parts that `cargo xtask test` runs by default.
-    const STANDARD: [Self; 4] = [Self::Lints, Self::Units, Self::Labs, Self::OldestKernel];
+    pub(super) const STANDARD: [Self; 4] =
+        [Self::Lints, Self::Units, Self::Labs, Self::OldestKernel];
 
     fn boots_a_vm(self) -> bool {
         matches!(
@@ -73,18 +94,38 @@ pub(crate) struct Scope {
     /// The name filter for tests other than lab cases: such a test runs if its name contains this
     /// text.
     pub(super) filter: Option<String>,
+    /// The slice to which its part is limited.
+    slice: Option<Slice>,
+    /// The release whose programs the lab cases run, instead of this tree's.
+    pub(super) against: Option<Release>,
+    /// Whether releases to upgrade from are built if they are missing. Otherwise their cases are
+    /// skipped.
+    pub(super) builds_releases: bool,
 }
 
 impl Scope {
     /// A scope that runs all tests of these parts.
     pub(crate) fn of(parts: &[Part]) -> Self {
-        let parts = parts.iter().copied().collect();
-        Self { parts, packages: Packages::All, labs: BTreeSet::new(), filter: None }
+        Self {
+            parts: parts.iter().copied().collect(),
+            packages: Packages::All,
+            labs: BTreeSet::new(),
+            filter: None,
+            slice: None,
+            against: None,
+            builds_releases: parts.contains(&Part::LongLabs),
+        }
     }
 
-    /// What continuous integration runs.
-    pub(crate) fn standard() -> Self {
-        Self::of(&Part::STANDARD)
+    /// What continuous integration runs: the standard parts, and one slice of the others.
+    pub(crate) fn standard(slice: Slice) -> Self {
+        Self::of(&Part::STANDARD).with(slice)
+    }
+
+    /// Adds a slice of a part that this scope lacks.
+    pub(crate) fn with(mut self, slice: Slice) -> Self {
+        self.parts.insert(slice.part);
+        Self { slice: Some(slice), ..self }
     }
 
     /// Every part.
@@ -98,6 +139,19 @@ impl Scope {
         Self { labs: [filter.clone()].into(), filter: Some(filter), ..whole }
     }
 
+    /// Selects the lab cases whose name contains `filter`, to run them with a release's programs.
+    /// Other tests have the code under test compiled in.
+    pub(crate) fn against(release: Release, filter: String) -> Self {
+        let parts = [Part::Labs, Part::Ipvs].into();
+        Self { parts, against: Some(release), ..Self::named(filter) }
+    }
+
+    /// The upgrade cases of all plans.
+    pub(crate) fn upgrades() -> Self {
+        let labs = ["upgrade/".to_owned()].into();
+        Self { labs, builds_releases: true, ..Self::of(&[Part::Labs]) }
+    }
+
     /// Removes the parts that boot a virtual machine.
     pub(crate) fn without_vms(mut self) -> Self {
         self.parts.retain(|part| !part.boots_a_vm());
@@ -106,6 +160,27 @@ impl Scope {
 
     pub(super) fn has(&self, part: Part) -> bool {
         self.parts.contains(&part)
+    }
+
+    /// Whether this run needs the unoptimised programs and the lab test.
+    pub(super) fn needs_build(&self) -> bool {
+        let own_build = [Part::Packages, Part::Arm64, Part::Deny, Part::Semver, Part::Demo];
+        self.parts.iter().any(|part| !own_build.contains(part))
+    }
+
+    /// Whether this run compiles all that the standard run does.
+    pub(super) fn builds_everything(&self) -> bool {
+        self.has(Part::Lints) && self.has(Part::Units) && self.packages == Packages::All
+    }
+
+    /// The patterns to which a slice limits `part`. Without any, the whole part runs.
+    pub(super) fn patterns(&self, part: Part) -> &'static [&'static str] {
+        self.slice.filter(|slice| slice.part == part).map_or(&[], |slice| slice.patterns)
+    }
+
+    pub(super) fn extent(&self, part: Part) -> Extent {
+        let has_all_tests = self.packages == Packages::All && self.labs.is_empty();
+        if has_all_tests && self.patterns(part).is_empty() { Extent::Whole } else { Extent::Some }
     }
 
     /// Whether this run includes the dashboard's checks for `part`: its lints for `Lints`, or its
@@ -119,17 +194,11 @@ impl Scope {
         self.has(part) && has_meshctl && is_named
     }
 
-    /// Whether this test run includes the lab plan `long-clients`, which tests API clients that
-    /// take minutes to install.
-    pub(super) fn has_clients(&self) -> bool {
-        let names_it = |name: &String| name.trim_start_matches(LONG_PLANS).starts_with("clients");
-        self.has(Part::LongLabs) || self.labs.iter().any(names_it)
-    }
-
     /// Whether the run lints the client programs in `tests/clients`, which are outside the
     /// workspace.
     pub(super) fn lints_clients(&self) -> bool {
-        self.has_clients() || self.has(Part::Lints) && matches!(self.packages, Packages::All)
+        let names_them = |name: &String| name.trim_start_matches(LONG_PLANS).starts_with("clients");
+        self.labs.iter().any(names_them) || self.has(Part::Lints) && self.packages == Packages::All
     }
 
     pub(super) fn has_vms(&self) -> bool {
@@ -137,12 +206,11 @@ impl Scope {
     }
 
     /// The time after which the test run aborts itself. CI kills a job after 90 minutes without
-    /// reporting the cause, so the default tests must time out well before that. The slow tests of
-    /// `--all` add three hours to the timeout.
+    /// reporting the cause, so the standard run must time out before that. The slow tests of
+    /// `--all` add four hours to the timeout.
     pub(super) fn timeout(&self) -> Duration {
-        let (standard, long): (Vec<&Part>, Vec<_>) =
-            self.parts.iter().partition(|part| Part::STANDARD.contains(part));
-        let minutes = |parts: &[&Part], minutes| if parts.is_empty() { 0 } else { minutes };
-        Duration::from_secs(60 * (minutes(&standard, 75) + minutes(&long, 180)))
+        let is_long = |part: &Part| !Part::STANDARD.contains(part) && self.slice.is_none();
+        let is_long = self.builds_releases || self.parts.iter().any(is_long);
+        Duration::from_secs(60 * if is_long { 320 } else { 80 })
     }
 }

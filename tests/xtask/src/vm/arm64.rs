@@ -15,12 +15,12 @@ use anyhow::{Context as _, Result, ensure};
 
 use super::{
     Kernel, directory,
-    lab::{Script, build_products},
+    lab::{Script, products},
     quiet,
 };
 use crate::{
     architecture::Architecture::Arm64,
-    setup,
+    package, setup,
     test::programs::{self, Program},
 };
 
@@ -34,21 +34,37 @@ const PACKAGES: &str = "linux-image-arm64,bash,busybox-static,coreutils,curl,das
 const UNUSED: [&str; 6] =
     ["boot", "lib/modules", "usr/share/doc", "usr/share/locale", "usr/share/man", "var/cache"];
 /// The packages that are not part of the product, and so need not work on arm64.
-const TOOLING: &[&str] = &["mesh-bench", "mesh-fuzz", "mesh-harness", "mesh-history", "mesh-tests", "mesh-trust", "xtask"];
-/// Leaves out the simulations of clusters. They are plain logic, and take hours in an emulator.
-const NO_SIMULATIONS: &str = "--skip sim:: --skip tests::histories --skip tests::distance \
-                              --skip tests::cluster:: --skip tests::every_two_nodes \
-                              --skip tests::hours_of";
-/// Leaves out the tests that need `user.*` extended attributes. The guest has only tmpfs, which
-/// lacks them before Linux 6.6.
-const NO_ATTRIBUTES: &str = "--skip logs::tests::a_gap_is --skip logs::tests::a_rotation_while \
-                             --skip logs::tests::an_older_file --skip logs::tests::only_a_resumed \
-                             --skip logs::tests::output_is_read_once \
-                             --skip log::tests::a_slow_reader_gets \
-                             --skip unpack::tests::attributes_and";
+const TOOLING: &[&str] = &[
+    "mesh-bench",
+    "mesh-fuzz",
+    "mesh-harness",
+    "mesh-history",
+    "mesh-tests",
+    "mesh-trust",
+    "xtask",
+];
+/// The patterns of the unit tests that are left out.
+pub(crate) const SKIPPED: &[&str] = &[
+    // The simulations of clusters are plain logic, and take hours in an emulator.
+    "sim::",
+    "tests::histories",
+    "tests::distance",
+    "tests::cluster::",
+    "tests::every_two_nodes",
+    "tests::hours_of",
+    // These need `user.*` extended attributes. The guest has only tmpfs, which lacks them before
+    // Linux 6.6.
+    "logs::tests::a_gap_is",
+    "logs::tests::a_rotation_while",
+    "logs::tests::an_older_file",
+    "logs::tests::only_a_resumed",
+    "logs::tests::output_is_read_once",
+    "log::tests::a_slow_reader_gets",
+    "unpack::tests::attributes_and",
+];
 /// The kernel tests to run on arm64. They send packets through the BPF programs, and so run the
 /// machine code that the arm64 JIT generates.
-const KERNEL_TESTS: &str = "wire::mixed bpf_path::cipher";
+pub(crate) const KERNEL_TESTS: &[&str] = &["wire::mixed", "bpf_path::cipher"];
 /// The script that starts and tests a one-node lab in the guest.
 const LAB: &str = include_str!("arm64.sh");
 const TIMEOUT: Duration = Duration::from_secs(3600);
@@ -91,20 +107,31 @@ pub(super) fn lay_out(kernel: &Kernel, root: &Path) -> Result<()> {
     quiet(Command::new("sh").args(["-c", copy]).arg(repository))
 }
 
-/// Runs the unit tests, and then the lab.
-pub(crate) fn run() -> Result<()> {
+/// Runs the unit tests and the kernel tests, and then a lab with the package's programs. With
+/// `patterns`, it runs only the kernel tests that match them, which are quick to build.
+pub(crate) fn run(patterns: &[&str]) -> Result<()> {
     let dir = directory()?;
     let kernel = &fetch(&dir)?;
-    let mut programs = build_products(Arm64)?;
+    let (mut programs, is_whole) = (Vec::new(), patterns.is_empty());
     let mut text = String::from("export PROPTEST_CASES=8\nfailed=\n");
-    for (test, arguments) in tests()? {
+    let kernel_tests = if is_whole { KERNEL_TESTS } else { patterns }.join(" ");
+    let mut tests = build(&["--test", super::KERNEL_TEST], &kernel_tests)?;
+    if is_whole {
+        tests.extend(build(&["--lib"], &format!("--skip {}", SKIPPED.join(" --skip ")))?);
+    }
+    for (test, arguments) in tests {
         let name = test.executable().file_name().unwrap_or_default().display();
         let directory = test.directory().display();
         writeln!(text, "echo '{test}'; cd '{directory}'")?;
         writeln!(text, "CARGO_MANIFEST_DIR=$PWD {name} --quiet {arguments} || failed+=' {test};'")?;
         programs.push(test.executable().to_owned());
     }
-    writeln!(text, "cd /tmp; (\n{LAB})\n[ $? = 0 ] || failed+=' the lab'")?;
+    if is_whole {
+        let unpacked = dir.join("arm64-package");
+        quiet(Command::new("dpkg-deb").arg("-x").arg(package::run(Arm64, false)?).arg(&unpacked))?;
+        programs.extend(products(&unpacked.join("usr/bin")));
+        writeln!(text, "cd /tmp; (\n{LAB})\n[ $? = 0 ] || failed+=' the lab'")?;
+    }
     text += "echo \"failed:${failed:- nothing}\"; [ -z \"$failed\" ]\n";
     println!("vm {NAME}: booting {}", kernel.release);
     let start = Instant::now();
@@ -116,16 +143,14 @@ pub(crate) fn run() -> Result<()> {
     Ok(())
 }
 
-/// Builds the product's unit tests and the kernel tests. Returns each test executable with the
-/// arguments to run it with.
-fn tests() -> Result<Vec<(Program, String)>> {
-    let build = |targets: &[&str]| {
-        let mut build = Arm64.cargo(&["test", "--workspace"]);
-        build.args(TOOLING.iter().flat_map(|package| ["--exclude", package])).args(targets);
-        programs::built_by(build)
-    };
-    let units = build(&["--lib"])?;
-    let kernel = build(&["--test", super::KERNEL_TEST])?;
-    let units = units.into_iter().map(|test| (test, format!("{NO_SIMULATIONS} {NO_ATTRIBUTES}")));
-    Ok(units.chain(kernel.into_iter().map(|test| (test, KERNEL_TESTS.to_owned()))).collect())
+/// Whether the arm64 machine runs this executable's unit tests.
+pub(crate) fn runs(program: &Program) -> bool {
+    program.is_library() && !TOOLING.contains(&program.package())
+}
+
+/// Builds the product's test executables that `targets` selects, and pairs each with `arguments`.
+fn build(targets: &[&str], arguments: &str) -> Result<Vec<(Program, String)>> {
+    let mut build = Arm64.cargo(&["test", "--workspace"]);
+    build.args(TOOLING.iter().flat_map(|package| ["--exclude", package])).args(targets);
+    Ok(programs::built_by(build)?.into_iter().map(|test| (test, arguments.to_owned())).collect())
 }

@@ -25,7 +25,7 @@ use crate::{
     architecture::Architecture,
     setup,
     shell::{require_root, visible},
-    test::lab_programs,
+    test::{lab_programs, patterns},
 };
 
 /// Tools for inspecting a lab, in addition to those that every guest has.
@@ -149,7 +149,7 @@ pub(super) fn products(dir: &Path) -> Vec<PathBuf> {
 }
 
 /// Builds `meshd` and `meshctl` without optimisation, and returns their paths.
-pub(super) fn build_products(architecture: Architecture) -> Result<Vec<PathBuf>> {
+fn build_products(architecture: Architecture) -> Result<Vec<PathBuf>> {
     let build = ["build", "--workspace", "--bin", "meshd", "--bin", "meshctl"];
     // Add a test target to the build, so that cargo enables the same features of dependencies as
     // `cargo test` does. Otherwise it would compile the dependencies a second time.
@@ -179,14 +179,11 @@ pub(super) struct Cases {
 
 impl Cases {
     /// Builds the lab test executable, and selects the cases whose name contains one of `filters`.
-    /// Returns `None` if no case matches.
-    pub(super) fn chosen(filters: &[&str]) -> Result<Option<Self>> {
+    /// Returns `None` if no case matches. The nodes run the programs in `binaries`, by default this
+    /// tree's.
+    pub(super) fn chosen(filters: &[&str], binaries: Option<&Path>) -> Result<Option<Self>> {
         let (test, built) = lab_programs()?;
-        let listed = Command::new(&test).arg("--list").args(filters).env(IN_VM, "1").output();
-        let listed = listed.context("list the labs' cases")?;
-        ensure!(listed.status.success(), "the labs' cases cannot be listed: {}", listed.status);
-        let listed = String::from_utf8_lossy(&listed.stdout);
-        let names: Vec<_> = listed.lines().filter_map(|line| line.strip_suffix(": test")).collect();
+        let names = patterns::listed(Command::new(&test).args(filters).env(IN_VM, "1"))?;
         if names.is_empty() {
             return Ok(None);
         }
@@ -196,7 +193,8 @@ impl Cases {
             test.file_name().unwrap_or_default().display(),
             names.join(" ")
         );
-        Ok(Some(Self { programs: [products(&built), vec![test]].concat(), script }))
+        let programs = [products(binaries.unwrap_or(&built)), vec![test]].concat();
+        Ok(Some(Self { programs, script }))
     }
 
     /// Runs the cases on a kernel, and returns those that passed only at the second try.

@@ -1,0 +1,189 @@
+//! Copies compiled dependencies between a clone and the [cache](xtask::cache), so that a fresh clone
+//! compiles only our own crates.
+//!
+//! Our own crates are never shared. Cargo judges them by the times of their files, so it could take
+//! another clone's code for this one's. A registry's crates are judged by version and settings.
+
+use std::{
+    collections::BTreeSet,
+    fs,
+    hash::{DefaultHasher, Hash as _, Hasher as _},
+    path::{Path, PathBuf},
+    process,
+};
+
+use anyhow::{Context as _, Result};
+
+use crate::shell::output;
+
+/// One of the repository's cargo workspaces.
+pub(crate) struct Workspace<'a> {
+    name: &'a str,
+    /// The directory of its `Cargo.toml` and `Cargo.lock`.
+    root: &'a str,
+    target: &'a str,
+    /// The directories below `target` that cargo compiles into.
+    profiles: &'a [&'a str],
+}
+
+pub(crate) const MAIN: Workspace<'_> =
+    Workspace { name: "main", root: ".", target: "target", profiles: &["debug"] };
+pub(crate) const BPF: Workspace<'_> = Workspace {
+    name: "bpf",
+    root: "ebpf",
+    target: "target/ebpf",
+    profiles: &["release", "bpfel-unknown-none/release"],
+};
+pub(crate) const BOLLARD: Workspace<'_> = Workspace {
+    name: "bollard",
+    root: "tests/clients/bollard",
+    target: "target/clients/bollard",
+    profiles: &["debug"],
+};
+
+/// The package that runs this code, which is compiled even in a fresh clone.
+const RUNNING: &str = env!("CARGO_PKG_NAME");
+
+impl Workspace<'_> {
+    /// Takes the dependencies from the cache, if it has them and nothing was built here yet.
+    pub(crate) fn restore(&self) {
+        if let Err(error) = self.restore_from(&xtask::cache::dir()) {
+            println!("the cache is not used: {error:#}");
+        }
+    }
+
+    /// Puts the dependencies into the cache, unless it has them. Call this after a whole build.
+    pub(crate) fn save(&self) {
+        if let Err(error) = self.save_to(&xtask::cache::dir()) {
+            println!("the cache is not filled: {error:#}");
+        }
+    }
+
+    fn restore_from(&self, cache: &Path) -> Result<()> {
+        let (archive, own) = (self.archive(cache)?, self.own_packages()?);
+        let units: Vec<_> = self.entries(".fingerprint").collect();
+        let is_built = |unit: &PathBuf| {
+            split(unit).is_some_and(|(package, _)| package != RUNNING && own.contains(package))
+        };
+        if !archive.exists() || units.iter().any(is_built) {
+            return Ok(());
+        }
+        println!("dependencies: from {}", archive.display());
+        // The archive may replace what was compiled for this program, so all of that starts anew.
+        let forget = |units: Vec<PathBuf>| {
+            units.iter().try_for_each(|unit| fs::remove_dir_all(Path::new(self.target).join(unit)))
+        };
+        forget(units)?;
+        fs::create_dir_all(self.target)?;
+        let unpacked = output("tar", &["-xzf", &archive.to_string_lossy(), "-C", self.target]);
+        if unpacked.is_err() {
+            // Without their fingerprints, cargo trusts none of the files that were unpacked.
+            forget(self.entries(".fingerprint").collect())?;
+            let _ = fs::remove_file(&archive);
+        }
+        unpacked.map(drop)
+    }
+
+    fn save_to(&self, cache: &Path) -> Result<()> {
+        let (archive, own) = (self.archive(cache)?, self.own_packages()?);
+        if archive.exists() {
+            return Ok(());
+        }
+        let units: Vec<_> = self.entries(".fingerprint").collect();
+        let foreign = units.iter().filter_map(|unit| split(unit));
+        let hashes: BTreeSet<_> =
+            foreign.filter(|(package, _)| !own.contains(*package)).map(|(_, hash)| hash).collect();
+        let files = [".fingerprint", "build", "deps"].into_iter().flat_map(|dir| self.entries(dir));
+        let files = files.filter(|file| split(file).is_some_and(|(_, hash)| hashes.contains(hash)));
+        let list = format!("{}/cached-files", self.target);
+        fs::write(&list, files.map(|file| format!("{}\n", file.display())).collect::<String>())?;
+        // The cache keeps one archive of each workspace, so it does not grow.
+        let dir = archive.parent().unwrap_or(cache);
+        let _ = fs::remove_dir_all(dir);
+        fs::create_dir_all(dir).with_context(|| format!("create {}", dir.display()))?;
+        let part = archive.with_extension(process::id().to_string());
+        let path = part.to_string_lossy();
+        // Cargo compares times to the nanosecond, which only the POSIX format keeps.
+        let tar = ["--format=posix", "-Igzip -1", "-cf", &path, "-C", self.target, "-T", &list];
+        output("tar", &tar).inspect_err(|_| drop(fs::remove_file(&part)))?;
+        fs::rename(&part, &archive).with_context(|| format!("write {}", archive.display()))
+    }
+
+    /// The archive's name changes with all that decides what is compiled.
+    fn archive(&self, cache: &Path) -> Result<PathBuf> {
+        let mut key = DefaultHasher::new();
+        (self.read("Cargo.toml")?, self.read("Cargo.lock")?).hash(&mut key);
+        output("rustc", &["-vV"])?.hash(&mut key);
+        Ok(cache.join("dependencies").join(self.name).join(format!("{:016x}.tgz", key.finish())))
+    }
+
+    /// The packages of the lock file that come from no registry.
+    fn own_packages(&self) -> Result<BTreeSet<String>> {
+        let lock = self.read("Cargo.lock")?;
+        let own = lock.split("[[package]]").skip(1).filter(|it| !it.contains("\nsource = "));
+        Ok(own.filter_map(|package| Some(package.split('"').nth(1)?.to_owned())).collect())
+    }
+
+    fn read(&self, name: &str) -> Result<String> {
+        let path = Path::new(self.root).join(name);
+        fs::read_to_string(&path).with_context(|| format!("read {}", path.display()))
+    }
+
+    /// Lists the directory `dir` of each profile, with paths relative to the target directory.
+    fn entries(&self, dir: &str) -> impl Iterator<Item = PathBuf> {
+        self.profiles.iter().map(move |profile| Path::new(profile).join(dir)).flat_map(|dir| {
+            let entries = fs::read_dir(Path::new(self.target).join(&dir)).into_iter().flatten();
+            entries.flatten().map(move |entry| dir.join(entry.file_name()))
+        })
+    }
+}
+
+/// Splits the name of one of cargo's files, `NAME-HASH` or `NAME-HASH.EXTENSION`.
+fn split(path: &Path) -> Option<(&str, &str)> {
+    path.file_stem()?.to_str()?.rsplit_once('-')
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    const LOCK: &str = "version = 4\n\n[[package]]\nname = \"our-crate\"\n\n\
+                        [[package]]\nname = \"their-crate\"\nsource = \"registry\"\n";
+    const THEIRS: [&str; 3] =
+        [".fingerprint/their-crate-1/lib", "build/their-crate-1/output", "deps/libtheirs-1.rlib"];
+    const OURS: [&str; 2] = [".fingerprint/our-crate-2/lib", "deps/libours-2.rlib"];
+
+    #[test]
+    fn a_fresh_clone_gets_the_dependencies_and_none_of_our_crates() {
+        let dir = std::env::temp_dir().join(format!("mesh-dependencies-{}", process::id()));
+        let write = |path: &str, text: &str| {
+            fs::create_dir_all(dir.join(path).parent().unwrap()).unwrap();
+            fs::write(dir.join(path), text).unwrap();
+        };
+        write("Cargo.toml", "");
+        write("Cargo.lock", LOCK);
+        THEIRS.iter().chain(&OURS).for_each(|file| write(&format!("first/debug/{file}"), "first"));
+        let (cache, root) = (dir.join("cache"), dir.to_str().unwrap());
+        let target = |name: &str| format!("{root}/{name}");
+        let workspace = |target| Workspace { name: "w", root, target, profiles: &["debug"] };
+        let (first, fresh, used) = (target("first"), target("fresh"), target("used"));
+        let has = |target: &str, file: &str| Path::new(target).join("debug").join(file).exists();
+
+        workspace(&fresh).restore_from(&cache).expect("an empty cache is no error");
+        workspace(&first).save_to(&cache).unwrap();
+        workspace(&fresh).restore_from(&cache).unwrap();
+        assert_eq!(THEIRS.map(|file| has(&fresh, file)), [true; 3]);
+        assert_eq!(OURS.map(|file| has(&fresh, file)), [false; 2]);
+
+        write(&format!("used/debug/{}", OURS[0]), "used");
+        workspace(&used).restore_from(&cache).unwrap();
+        assert!(!has(&used, THEIRS[0]), "a clone with a build of its own is left alone");
+
+        let archive = workspace(&fresh).archive(&cache).unwrap();
+        let whole = fs::read(&archive).unwrap();
+        fs::write(&archive, &whole[..whole.len() - 4]).unwrap();
+        assert!(workspace(&fresh).restore_from(&cache).is_err());
+        assert!(!has(&fresh, THEIRS[0]) && !archive.exists(), "a damaged archive is not trusted");
+        fs::remove_dir_all(&dir).unwrap();
+    }
+}
