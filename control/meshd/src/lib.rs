@@ -8,6 +8,7 @@ mod backup;
 mod cfssl;
 pub mod cli;
 pub mod config;
+pub mod daemon;
 pub mod dns_process;
 pub mod gossip;
 pub mod log;
