@@ -25,7 +25,12 @@ use mesh_types::{
 };
 
 use super::{
-    ApiError, Shared, convert::service::raw_spec, read, request::typed, routes::Rule, volumes,
+    convert::service::raw_spec,
+    error::ApiError,
+    request::typed,
+    rule::Rule,
+    shared::{Shared, read},
+    volume_nodes::locate,
 };
 
 /// The client of a connection, as authenticated by the listener. Every request carries it as an
@@ -239,7 +244,7 @@ impl Access {
     async fn claim(&self, node_api: &Shared, id: UserId, claim: Claim) -> Result<(), ApiError> {
         let Claim { stack, volumes } = claim;
         for name in &volumes {
-            let nodes = volumes::locate(node_api, name).await?;
+            let nodes = locate(node_api, name).await?;
             let conflict = match (nodes.found.first(), nodes.unknown.first()) {
                 (Some(node), _) => format!("already exists on node {node}"),
                 (None, Some(node)) => format!("may exist on node {node}, which does not respond"),

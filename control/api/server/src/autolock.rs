@@ -5,7 +5,12 @@ use base64::{Engine as _, engine::general_purpose::STANDARD_NO_PAD};
 use mesh_api::SwarmUnlock;
 use mesh_control::model::UnlockKey;
 
-use super::{ApiError, Shared, node_api::SwarmState, read, request::Body};
+use super::{
+    error::ApiError,
+    node_api::SwarmState,
+    request::Body,
+    shared::{Shared, read},
+};
 
 const PREFIX: &str = "SWMKEY-1-";
 

@@ -11,7 +11,9 @@ use axum::{
 use mesh_api::{BACKUP_BYTES_MAX, BACKUP_STALE, SwarmRestore};
 use tokio::time::timeout;
 
-use super::{ApiError, Shared, autolock, convert::cluster, node_api::RestoreRequest};
+use super::{
+    autolock, convert::cluster, error::ApiError, node_api::RestoreRequest, shared::Shared,
+};
 
 /// The maximum length of the JSON line that precedes the backup in the body of a restore request.
 const LINE_BYTES_MAX: usize = 4096;

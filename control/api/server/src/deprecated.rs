@@ -5,7 +5,7 @@ use std::sync::Arc;
 use mesh_api::Map;
 use mesh_image::Store as Images;
 
-use crate::events::LocalEvents;
+use super::node_api::events::LocalEvents;
 
 impl LocalEvents {
     #[doc(hidden)]

@@ -3,13 +3,13 @@
 use axum::{
     Json,
     extract::{Path, State},
-    http::{HeaderMap, HeaderValue, StatusCode},
+    http::{HeaderMap, StatusCode},
 };
-use mesh_image::{Credentials, Reference, RegistryError};
+use mesh_image::{Reference, RegistryError};
 use mesh_types::image_id::ImageId;
 use serde_json::{Value, json};
 
-use super::{ApiError, Shared};
+use super::{error::ApiError, request::credentials, shared::Shared};
 
 /// `GET /distribution/{image}/json`.
 pub(super) async fn inspect(
@@ -52,12 +52,6 @@ pub(super) async fn inspect(
         },
         "Platforms": platforms,
     })))
-}
-
-/// Reads the client's registry credentials from `X-Registry-Auth`.
-pub(super) fn credentials(headers: &HeaderMap) -> Result<Credentials, ApiError> {
-    let header = headers.get("x-registry-auth").map_or(&[][..], HeaderValue::as_bytes);
-    Credentials::from_header(header).map_err(|error| ApiError::bad_request(error.to_string()))
 }
 
 impl From<RegistryError> for ApiError {

@@ -5,13 +5,7 @@
 //! out of the history, it gets a last event that says so, and its stream ends. The history never
 //! waits or grows for a slow client.
 
-mod local;
-
-use std::{
-    convert::Infallible,
-    sync::{Arc, Mutex, PoisonError},
-    time::Duration,
-};
+use std::{convert::Infallible, sync::Arc, time::Duration};
 
 use axum::{
     body::Body,
@@ -23,28 +17,18 @@ use bytes::Bytes;
 use futures::StreamExt;
 use jiff::Timestamp;
 use mesh_api as api;
-use mesh_control::events::{Event, EventKind, EventLog, Forgotten, Number};
-use tokio::sync::{mpsc, watch};
+use mesh_control::events::{Event, EventKind, Forgotten};
+use tokio::sync::mpsc;
 use tokio_stream::wrappers::ReceiverStream;
 
-pub use self::local::LocalEvents;
 use super::{
-    ApiError, Shared,
     access::{Access, redact},
-    images::forms,
-    logs::unix_ns,
+    error::ApiError,
+    image_fields::forms,
     request::{Filters, Params},
+    shared::Shared,
+    time::unix_ns,
 };
-
-/// A manager's history of cluster events, and a way to wait for new events.
-#[derive(Debug, Clone)]
-pub struct Feed {
-    /// The history.
-    pub log: Arc<Mutex<EventLog>>,
-    /// The sequence number that the next event will get. The channel closes when this node stops
-    /// being a manager.
-    pub next: watch::Receiver<Number>,
-}
 
 /// The filter keys that Docker accepts for events, and `task`.
 const FILTERS: [&str; 15] = [
@@ -187,12 +171,6 @@ async fn follow(
     }
 }
 
-impl Feed {
-    fn with_log<T>(&self, read: impl FnOnce(&EventLog) -> T) -> T {
-        read(&self.log.lock().unwrap_or_else(PoisonError::into_inner))
-    }
-}
-
 impl Selection {
     fn in_time(&self, at_ns: i64) -> bool {
         self.since_ns.is_none_or(|since| at_ns >= since)
@@ -315,9 +293,16 @@ fn lost_event(count: u64) -> api::Event {
     }
 }
 
+// Aliases for code written against earlier releases.
+#[doc(hidden)]
+pub use crate::node_api::events::{Feed, LocalEvents};
+
 #[cfg(test)]
 mod tests {
-    use mesh_control::events::Action;
+    use std::sync::Mutex;
+
+    use mesh_control::events::{Action, EventLog};
+    use tokio::sync::watch;
 
     use super::*;
 

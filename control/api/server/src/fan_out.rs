@@ -7,7 +7,7 @@ use mesh_control::{model::Node, store::Store};
 use mesh_types::{NodeId, NodeNumber};
 use tokio::time::timeout;
 
-use super::ApiError;
+use super::error::ApiError;
 
 /// The timeout of each request.
 const NODE_TIMEOUT: Duration = Duration::from_secs(4);

@@ -13,7 +13,7 @@ use mesh_control::{
 };
 use mesh_types::{TaskId, secret::SecretKind};
 
-use super::ApiError;
+use super::error::ApiError;
 
 /// The maximum number of matching ids to list when a name or prefix is ambiguous.
 const LISTED_MAX: usize = 5;

@@ -11,7 +11,7 @@ use mesh_control::{
 use mesh_types::{NodeId, Revision, ServiceId};
 use tokio::time::{sleep, timeout};
 
-use super::{Shared, read};
+use super::shared::{Shared, read};
 
 /// How many nodes are queried concurrently.
 const CONCURRENCY: usize = 64;

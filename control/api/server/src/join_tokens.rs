@@ -15,7 +15,14 @@ use mesh_control::{
 };
 use mesh_types::TokenId;
 
-use super::{ApiError, Shared, convert, find, read, request::Body};
+use super::{
+    convert,
+    error::ApiError,
+    find,
+    request::Body,
+    shared::{Shared, read},
+    time::now_ms,
+};
 
 const DAY: Duration = Duration::from_secs(24 * 3600);
 const LIFETIMES: RangeInclusive<Duration> = Duration::from_secs(1)..=DAY.saturating_mul(366);
@@ -24,7 +31,7 @@ const LIFETIMES: RangeInclusive<Duration> = Duration::from_secs(1)..=DAY.saturat
 pub(super) async fn list(
     State(node_api): State<Shared>,
 ) -> Result<Json<Vec<api::TemporaryToken>>, ApiError> {
-    let now_ms = crate::now_ms();
+    let now_ms = now_ms();
     read(&node_api, |store| {
         let valid = store.join_tokens.iter().filter(|(_, token)| token.grants(now_ms).is_ok());
         let mut valid: Vec<_> = valid.collect();

@@ -3,7 +3,12 @@
 use axum::extract::State;
 use mesh_control::command::Command;
 
-use super::{ApiError, Shared, find, read, request::Params};
+use super::{
+    error::ApiError,
+    find,
+    request::Params,
+    shared::{Shared, read},
+};
 
 /// `POST /mesh/gossip-key/rotate`: starts a rotation. `GET /mesh/status` shows its progress.
 pub(super) async fn rotate_gossip_key(State(node_api): State<Shared>) -> Result<(), ApiError> {

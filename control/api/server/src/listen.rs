@@ -16,7 +16,10 @@ use tokio::{
 };
 use tower::ServiceExt as _;
 
-use super::{Caller, NodeApi, router, strip_version};
+use super::{
+    access::Caller, node_api::NodeApi, request::ConnectionPermit, router::router,
+    version::strip_version,
+};
 
 /// The limits on clients.
 #[derive(Debug, Clone, Copy)]
@@ -33,13 +36,6 @@ impl Default for Limits {
     fn default() -> Self {
         Self { connections: 1024, request: Duration::from_secs(60), headers: 64 << 10 }
     }
-}
-
-/// A connection's slot in the connection limit. Each request carries a clone as an extension, so
-/// that an upgraded connection can keep the slot after the response.
-#[derive(Debug, Clone)]
-pub(super) struct ConnectionPermit {
-    _permit: Arc<OwnedSemaphorePermit>,
 }
 
 /// The API of one node, for any transport. Clones share their `exec` sessions.

@@ -26,7 +26,15 @@ use mesh_types::{
 use tokio::{sync::mpsc, time::interval};
 use tokio_stream::wrappers::ReceiverStream;
 
-use super::{ApiError, Shared, access::Access, find, read, request::Params};
+use super::{
+    access::Access,
+    error::ApiError,
+    find,
+    frame::frame,
+    request::Params,
+    shared::{Shared, read},
+    time::unix_ns,
+};
 
 /// How often a followed stream checks for new tasks, and retries nodes that were unreachable.
 const POLL_INTERVAL: Duration = Duration::from_millis(500);
@@ -182,18 +190,6 @@ fn parse_options(params: &Params) -> Result<LogOptions, ApiError> {
     })
 }
 
-/// Parses a Unix time like `1795218673` or `1795218673.000000250` into nanoseconds. The digits
-/// after the point are a decimal fraction, so `1.5` is one and a half seconds.
-pub(super) fn unix_ns(text: &str) -> Option<i64> {
-    let (seconds, rest) = text.split_once('.').unwrap_or((text, ""));
-    let digits = |text: &str| text.bytes().all(|byte| byte.is_ascii_digit());
-    if !digits(rest) || rest.len() > 9 || !digits(seconds.strip_prefix('-').unwrap_or(seconds)) {
-        return None;
-    }
-    let nanos: i64 = format!("{rest:0<9}").parse().ok()?;
-    seconds.parse::<i64>().ok()?.checked_mul(1_000_000_000)?.checked_add(nanos)
-}
-
 fn start(
     node_api: Shared,
     target: Target,
@@ -278,13 +274,6 @@ fn context(task: &PlacedTask) -> String {
         "com.docker.swarm.node.id={},com.docker.swarm.service.id={},com.docker.swarm.task.id={}",
         task.node, task.service, task.task
     )
-}
-
-/// Appends a frame in Docker's format.
-pub(super) fn frame(out: &mut BytesMut, stream: u8, payload: &[u8]) {
-    out.put_slice(&[stream, 0, 0, 0]);
-    out.put_u32(u32::try_from(payload.len()).unwrap_or(u32::MAX));
-    out.put_slice(payload);
 }
 
 /// A stream of log lines from one node, for one or more of its tasks.
@@ -528,41 +517,12 @@ async fn forward(mut source: Source, updates: mpsc::Sender<StreamUpdate>) {
 
 #[cfg(test)]
 mod tests {
-    use proptest::prelude::*;
-
     use super::*;
-
-    #[test]
-    fn times_are_unix_seconds_with_nanoseconds() {
-        assert_eq!(unix_ns("1795218673"), Some(1_795_218_673_000_000_000));
-        assert_eq!(unix_ns("1.000000250"), Some(1_000_000_250));
-        assert_eq!(unix_ns("1.5"), Some(1_500_000_000));
-        for bad in ["x", "", "1.x", "1.0000000001", "99999999999999", "1.-5", "--1", "1e3"] {
-            assert_eq!(unix_ns(bad), None, "{bad}");
-        }
-    }
 
     #[test]
     fn frames_use_dockers_format() {
         let mut out = BytesMut::new();
         frame(&mut out, STDERR, b"hi\n");
         assert_eq!(&out[..], b"\x02\0\0\0\0\0\0\x03hi\n");
-    }
-
-    proptest! {
-        #[test]
-        fn no_time_panics(text in ".{0,40}") {
-            let _ = unix_ns(&text);
-        }
-
-        #[test]
-        fn all_written_times_are_read(
-            seconds in 0i64..4_000_000_000, nanos in 0i64..1_000_000_000,
-        ) {
-            prop_assert_eq!(
-                unix_ns(&format!("{seconds}.{nanos:09}")),
-                Some(seconds * 1_000_000_000 + nanos)
-            );
-        }
     }
 }

@@ -17,7 +17,7 @@ use hyper_util::{
 use mesh_metrics::CONTENT_TYPE;
 use tokio::{net::TcpListener, sync::Semaphore, time::timeout};
 
-use crate::NodeApi;
+use super::node_api::NodeApi;
 
 /// The maximum number of concurrent connections. Others wait in the kernel's queue.
 const CONNECTIONS_MAX: usize = 16;

@@ -2,7 +2,6 @@
 //! from the store, and a worker shows the overlays that it is attached to.
 
 mod connect;
-mod node;
 mod patterns;
 
 use std::{collections::BTreeSet, sync::Arc, time::Duration};
@@ -12,7 +11,6 @@ use axum::{
     extract::{Path, State},
     http::StatusCode,
 };
-use jiff::{SignedDuration, Timestamp};
 use mesh_api as api;
 use mesh_control::{
     command::Command,
@@ -26,19 +24,18 @@ use mesh_types::{
     spec::{NetworkAttachment, NetworkSpec, TaskSpec},
 };
 
-pub(crate) use self::connect::{connect, disconnect, join};
-pub use self::node::{LocalNetwork, Networks, Overlay, driver};
+pub(crate) use self::connect::{connect, disconnect};
 use self::patterns::Patterns;
 use super::{
-    ApiError, Shared,
     access::Access,
     convert::{self, local_network, network::PREDEFINED},
+    error::ApiError,
     find,
-    logs::unix_ns,
     node_api::SwarmState,
-    paths, read,
+    paths,
     request::{Body, Filters, Params},
-    wait_while,
+    shared::{Shared, manager, read, wait_while},
+    time::until_ms,
 };
 
 /// How long the removal of a network waits for its tasks to end, on top of their grace period.
@@ -46,14 +43,6 @@ use super::{
 /// `docker stack rm` removes the networks right after the services, while the stopping tasks are
 /// still attached. (Docker does not wait: it removes the network while the tasks still run.)
 const REMOVAL_MARGIN: Duration = Duration::from_secs(30);
-
-/// Returns this node's id if it is a manager.
-pub(super) fn manager(node_api: &Shared) -> Option<NodeId> {
-    match node_api.local().swarm {
-        SwarmState::Active(member) if member.role == Role::Manager => Some(member.node),
-        _ => None,
-    }
-}
 
 fn node_networks(node_api: &Shared) -> Result<Arc<dyn Networks>, ApiError> {
     let reason = "this node cannot run containers, so it has no local networks: see meshd's log";
@@ -364,44 +353,13 @@ pub(super) async fn prune(
     Ok(Json(pruned))
 }
 
-/// Parses the filter `until`: a single timestamp, Unix time, or duration before now.
-pub(super) fn until_ms(filters: &Filters) -> Result<Option<u64>, ApiError> {
-    let Some(values) = filters.values("until") else { return Ok(None) };
-    let only = values.first().filter(|_| values.len() == 1);
-    let text = only.ok_or_else(|| ApiError::bad_request("more than one until filter specified"))?;
-    let at = point_in_time(text, Timestamp::now()).ok_or_else(|| {
-        ApiError::bad_request(format!(
-            "invalid until filter `{text}`: use 2026-01-02T15:04:05Z, Unix seconds, or an age such \
-             as 10m"
-        ))
-    })?;
-    Ok(Some(u64::try_from(at.as_millisecond()).unwrap_or(0)))
-}
-
-fn point_in_time(text: &str, now: Timestamp) -> Option<Timestamp> {
-    if let Some(nanos) = unix_ns(text) {
-        return Timestamp::from_nanosecond(nanos.into()).ok();
-    }
-    let ago = || now.checked_sub(text.parse::<SignedDuration>().ok()?).ok();
-    text.parse().ok().or_else(ago)
-}
+// Aliases for code written against earlier releases.
+#[doc(hidden)]
+pub use crate::node_api::networks::{LocalNetwork, Networks, Overlay, driver};
 
 #[cfg(test)]
 mod tests {
     use super::*;
-
-    #[test]
-    fn points_in_time_are_absolute_or_ago() {
-        let now: Timestamp = "2026-01-02T15:04:05Z".parse().unwrap();
-        let offset = |text| point_in_time(text, now).map(|at| at.as_second() - now.as_second());
-        assert_eq!(offset("10m"), Some(-600));
-        assert_eq!(offset("1h30m"), Some(-5400));
-        assert_eq!(offset("2026-01-02T15:04:00Z"), Some(-5));
-        assert_eq!(offset("1767366245"), Some(0));
-        for bad in ["", "yesterday", "10 parsecs"] {
-            assert_eq!(offset(bad), None, "{bad}");
-        }
-    }
 
     #[test]
     fn a_removal_outlasts_the_longest_grace_period() {

@@ -12,10 +12,12 @@ use mesh_control::{
 use mesh_types::Revision;
 
 use super::{
-    ApiError, Shared, convert, find,
+    convert,
+    error::ApiError,
+    find,
     quorum::{self, Departure},
-    read,
     request::{Body, Params},
+    shared::{Shared, read},
 };
 
 /// `GET /nodes`.

@@ -12,7 +12,13 @@ use mesh_types::{
     path::{PathReport, PathRoute, PathState, PathsResponse},
 };
 
-use super::{ApiError, Shared, access::Access, convert, read, request::Params};
+use super::{
+    access::Access,
+    convert,
+    error::ApiError,
+    request::Params,
+    shared::{Shared, read},
+};
 
 /// How many nodes are queried concurrently.
 const CONCURRENCY: usize = 16;

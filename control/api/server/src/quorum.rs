@@ -6,7 +6,11 @@ use mesh_control::{
 };
 use mesh_types::{NodeId, NodeNumber};
 
-use super::{ApiError, Shared, node_api::Leadership, read};
+use super::{
+    error::ApiError,
+    node_api::Leadership,
+    shared::{Shared, read},
+};
 
 /// How a node stops being a manager.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]

@@ -13,10 +13,11 @@ use mesh_control::{
 };
 
 use super::{
-    ApiError, Shared,
     access::{Access, redact},
-    find, read,
+    error::ApiError,
+    find,
     request::Params,
+    shared::{Shared, read},
 };
 
 type RebalanceResponse = Result<Json<Vec<api::Rebalance>>, ApiError>;

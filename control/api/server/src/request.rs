@@ -3,22 +3,24 @@
 
 use std::{
     collections::{BTreeMap, BTreeSet},
+    sync::{Arc, OnceLock},
     time::Duration,
 };
 
 use axum::{
     body::to_bytes,
     extract::{FromRequest, FromRequestParts, Query, Request},
-    http::{StatusCode, header, request::Parts},
+    http::{HeaderMap, HeaderValue, StatusCode, header, request::Parts},
 };
 use bytes::Bytes;
 use mesh_api::strip_nulls;
+use mesh_image::Credentials;
 use regex::Regex;
 use serde::de::DeserializeOwned;
 use serde_json::Value;
-use tokio::time::timeout;
+use tokio::{sync::OwnedSemaphorePermit, time::timeout};
 
-use super::{ApiError, audit::CapturedBody, json_case};
+use super::{error::ApiError, json_case};
 
 /// How long a request's body may take to arrive.
 const BODY_TIMEOUT: Duration = Duration::from_secs(30);
@@ -251,6 +253,24 @@ impl Filters {
             None => Ok(()),
         }
     }
+}
+
+/// A connection's slot in the connection limit. Each request carries a clone as an extension, so
+/// that an upgraded connection can keep the slot after the response.
+#[derive(Debug, Clone)]
+pub(crate) struct ConnectionPermit {
+    pub(crate) _permit: Arc<OwnedSemaphorePermit>,
+}
+
+/// Holds a request's JSON body for the audit record. It is filled only if the handler reads the
+/// body, because the audit code never reads one itself.
+#[derive(Debug, Clone, Default)]
+pub(crate) struct CapturedBody(pub(crate) Arc<OnceLock<Body>>);
+
+/// Reads the client's registry credentials from `X-Registry-Auth`.
+pub(crate) fn credentials(headers: &HeaderMap) -> Result<Credentials, ApiError> {
+    let header = headers.get("x-registry-auth").map_or(&[][..], HeaderValue::as_bytes);
+    Credentials::from_header(header).map_err(|error| ApiError::bad_request(error.to_string()))
 }
 
 #[cfg(test)]

@@ -16,11 +16,13 @@ use mesh_control::{
 use mesh_types::{Revision, SecretId, secret::SecretKind};
 
 use super::{
-    AUDIT, ApiError, Shared,
     access::{Access, Caller},
-    convert, find, networks, read,
+    convert,
+    error::ApiError,
+    find,
+    node_api::trail::AUDIT,
     request::{Body, Params},
-    wait_while,
+    shared::{Shared, manager, read, wait_while},
 };
 
 /// How long a request to remove a secret or config waits if a service update is still replacing
@@ -52,7 +54,7 @@ impl Requester {
     /// Writes an action to the audit log, with the user and the node.
     fn audit(&self, node_api: &Shared, action: &str, kind: SecretKind, name: &str) {
         let (kind, uid) = (kind.name(), self.0);
-        let node = networks::manager(node_api).map(tracing::field::display);
+        let node = manager(node_api).map(tracing::field::display);
         tracing::info!(target: AUDIT, kind, payload = name, node, uid, "{action}");
     }
 }

@@ -22,13 +22,13 @@ use mesh_types::{
 };
 
 use super::{
-    ApiError, Shared,
     access::{Access, images::share_repository, redact},
     balancing::advice,
     convert::{self, bindings, spec::service_spec},
-    distribution::credentials,
-    find, held_ports, json_case, random_names, read,
-    request::{Body, Filters, Params, typed},
+    error::ApiError,
+    find, held_ports, json_case, random_names,
+    request::{Body, Filters, Params, credentials, typed},
+    shared::{Shared, read},
 };
 
 /// `GET /services`.

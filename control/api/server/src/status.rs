@@ -5,10 +5,11 @@ use mesh_api as api;
 use mesh_control::{level::Level, model::Role};
 
 use super::{
-    ApiError, Shared, find,
+    error::ApiError,
+    find,
     node_api::{KnownManager, SwarmState},
-    read,
     request::Params,
+    shared::{Shared, read},
 };
 
 /// `GET /mesh/status`. It also works on workers and outside a cluster.

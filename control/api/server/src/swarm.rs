@@ -12,13 +12,12 @@ use mesh_control::{
 use mesh_types::NodeId;
 
 use super::{
-    ApiError, Shared,
     access::{Access, redact},
     autolock, convert,
+    error::ApiError,
     node_api::{InitRequest, NextRoot},
-    read,
     request::{Body, Params},
-    wait_while,
+    shared::{Shared, read, wait_while},
 };
 
 /// How long the first node of a cluster may take to get its certificate from an external CA.

@@ -18,12 +18,12 @@ use mesh_types::logging::DRIVERS;
 use serde_json::{Value, json};
 
 use super::{
-    Shared,
     access::{Access, redact},
-    containers::{self, DRIVER},
+    containers::{DRIVER, lookup},
     convert,
     node_api::{EngineFacts, LocalState, Membership, SwarmState},
-    paths, read,
+    paths,
+    shared::{Shared, read},
 };
 
 /// The build time in seconds since the Unix epoch. Only reproducible builds set this variable;
@@ -121,7 +121,7 @@ pub(super) async fn info(State(node_api): State<Shared>, access: Access) -> Json
     let version = engine.cgroup_version.to_string();
     let labels: Vec<String> = engine.labels.iter().map(|(k, v)| format!("{k}={v}")).collect();
     let registries = registries(&engine);
-    let (containers, running, paused) = containers::count(&node_api).await;
+    let (containers, running, paused) = lookup::count(&node_api).await;
     let encryption = paths::local_summary(&node_api, |_| true).await;
     let mut security = engine.security;
     security.extend(encryption.iter().map(paths::security_option));

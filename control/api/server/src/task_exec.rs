@@ -16,13 +16,12 @@ use tokio::{
 };
 
 use super::{
-    ApiError, Shared,
     access::Access,
+    error::ApiError,
     find,
-    listen::ConnectionPermit,
     node_api::{ExecInput, ExecOutput, ExecRequest, ExecSession, TerminalSize},
-    read,
-    request::Body,
+    request::{Body, ConnectionPermit},
+    shared::{Shared, read},
 };
 
 /// `POST /mesh/task/{id}/exec`: an upgraded connection that carries [`Frame`]s.

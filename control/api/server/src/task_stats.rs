@@ -12,7 +12,12 @@ use mesh_types::{
     usage::{Usage, UsageRequest},
 };
 
-use super::{ApiError, Shared, find, read, request::Params};
+use super::{
+    error::ApiError,
+    find,
+    request::Params,
+    shared::{Shared, read},
+};
 
 /// The interval between the two samples from which CPU usage is computed.
 const SAMPLE_INTERVAL: Duration = Duration::from_secs(1);

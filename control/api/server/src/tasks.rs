@@ -11,10 +11,12 @@ use mesh_control::{model::Task, store::Store};
 use mesh_types::{spec::Labels, task::TaskState};
 
 use super::{
-    ApiError, Shared,
     access::{Access, redact},
-    convert, find, read,
+    convert,
+    error::ApiError,
+    find,
     request::{Filters, Params},
+    shared::{Shared, read},
 };
 
 /// `GET /tasks`.

@@ -7,7 +7,7 @@ use axum::{
 };
 use serde_json::{Value, json};
 
-use super::{ApiError, Shared, containers::find};
+use super::{containers::lookup::find, error::ApiError, shared::Shared};
 
 /// For the path of an unsupported request, returns the Docker command that sends it and advice on
 /// what to use instead.

@@ -6,7 +6,8 @@ use std::{fs, io, path::Path};
 use axum::{Json, extract::State};
 use serde_json::{Value, json};
 
-use super::{ApiError, Shared, containers, images, volumes};
+pub use super::disk::bytes;
+use super::{containers, disk::entries, error::ApiError, images, shared::Shared, volumes};
 
 /// `GET /system/df`.
 pub(super) async fn disk(State(node_api): State<Shared>) -> Result<Json<Value>, ApiError> {
@@ -51,24 +52,6 @@ pub(super) async fn disk(State(node_api): State<Shared>) -> Result<Json<Value>, 
 /// route.
 pub(super) async fn prune_builds() -> Json<Value> {
     Json(json!({"CachesDeleted": null, "SpaceReclaimed": 0}))
-}
-
-/// The total size of all files below a directory. Files that are removed meanwhile are skipped.
-pub fn bytes(dir: &Path) -> io::Result<u64> {
-    let mut sum = 0;
-    for entry in entries(dir)? {
-        let Ok(metadata) = entry.metadata() else { continue };
-        sum += if metadata.is_dir() { bytes(&entry.path())? } else { metadata.len() };
-    }
-    Ok(sum)
-}
-
-fn entries(dir: &Path) -> io::Result<Vec<fs::DirEntry>> {
-    match fs::read_dir(dir) {
-        Ok(entries) => entries.collect(),
-        Err(error) if error.kind() == io::ErrorKind::NotFound => Ok(Vec::new()),
-        Err(error) => Err(error),
-    }
 }
 
 #[cfg(test)]

@@ -16,10 +16,11 @@ use mesh_control::{
 use mesh_types::{Revision, UserId, template::quoted};
 
 use super::{
-    ApiError, Shared,
     access::Access,
-    convert, read,
+    convert,
+    error::ApiError,
     request::{Body, Params},
+    shared::{Shared, read},
 };
 
 /// The default and maximum lifetime of a user's certificate.
@@ -27,41 +28,6 @@ const LIFETIME_MAX: Duration = Duration::from_secs(90 * 24 * 3600);
 /// The minimum lifetime of a user's certificate. It cannot be less, because a certificate's dates
 /// are in whole seconds.
 const LIFETIME_MIN: Duration = Duration::from_secs(1);
-
-/// Signs users' certificates. A signed certificate authenticates its user only once it is recorded
-/// in the store.
-pub trait Issuer: Send + Sync {
-    /// Issues a certificate for the key of a signing request (PEM).
-    ///
-    /// # Errors
-    /// 400 for a bad request, and if the cluster has an external CA.
-    fn issue(
-        &self,
-        cluster: &Cluster,
-        name: &str,
-        csr: &str,
-        lifetime: Duration,
-    ) -> Result<UserCertificate, ApiError>;
-
-    /// Renews `held`, the user's current certificate in PEM.
-    ///
-    /// Returns the digest of `held` and the certificate to use from now on. If the user already has
-    /// a certificate for the same key, from the current root and with over half its lifetime left,
-    /// that one is returned instead of a new one.
-    ///
-    /// # Errors
-    /// 400 if `held` is not a valid certificate of this user.
-    fn renew(
-        &self,
-        cluster: &Cluster,
-        user: &User,
-        held: &str,
-    ) -> Result<([u8; 32], UserCertificate), ApiError>;
-
-    /// Returns the `HOST:PORT` of this manager's remote API, and whether the manager is listening
-    /// on it.
-    fn endpoint(&self) -> (String, bool);
-}
 
 /// `GET /mesh/users`.
 pub(super) async fn list(
@@ -241,3 +207,7 @@ fn to_api(user: &User) -> api::User {
         certificates: user.certificates.iter().map(certificate).collect(),
     }
 }
+
+// Aliases for code written against earlier releases.
+#[doc(hidden)]
+pub use crate::node_api::users::Issuer;

@@ -1,24 +1,20 @@
 //! `/volumes`: the volumes of this node, whether it is in a cluster or not.
 
-use std::time::Duration;
-
 use axum::{
     Json,
     extract::{Path, State},
     http::StatusCode,
 };
-use futures::future::join_all;
 use mesh_api as api;
 use mesh_types::TaskId;
 use mesh_volume::{ANONYMOUS, NewVolume, Volume, VolumeError, Volumes};
 
 use super::{
-    ApiError, Shared, read,
+    error::ApiError,
     request::{Body, Filters, Params},
+    shared::Shared,
+    volume_nodes::locate,
 };
-
-/// How long a node may take to say whether it has a volume.
-const NODE_TIMEOUT: Duration = Duration::from_secs(5);
 
 impl From<VolumeError> for ApiError {
     fn from(error: VolumeError) -> Self {
@@ -108,29 +104,6 @@ pub(super) async fn nodes(
     Path(name): Path<String>,
 ) -> Result<Json<api::VolumeNodes>, ApiError> {
     locate(&node_api, &name).await.map(Json)
-}
-
-/// Asks every node whether it has a volume.
-pub(super) async fn locate(node_api: &Shared, name: &str) -> Result<api::VolumeNodes, ApiError> {
-    let mut nodes = read(node_api, |store| {
-        let members = store.nodes.values().filter(|node| !node.status.has_left());
-        Vec::from_iter(members.map(|node| (node.name().to_owned(), node.id)))
-    })?;
-    nodes.sort();
-    let mut calls = Vec::new();
-    for (_, id) in &nodes {
-        calls.push(tokio::time::timeout(NODE_TIMEOUT, node_api.has_volume(*id, name)));
-    }
-    let answers = join_all(calls).await;
-    let mut result = api::VolumeNodes::default();
-    for ((node, _), answer) in nodes.into_iter().zip(answers) {
-        match answer {
-            Ok(Ok(true)) => result.found.push(node),
-            Ok(Ok(false)) => {}
-            Ok(Err(_)) | Err(_) => result.unknown.push(node),
-        }
-    }
-    Ok(result)
 }
 
 /// `POST /volumes/create`.

@@ -14,12 +14,13 @@ use mesh_control::{
 };
 
 use super::{
-    ApiError, Shared,
     access::{Access, redact},
+    error::ApiError,
     find,
     node_api::{LocalState, SwarmState},
-    read,
     request::Params,
+    shared::{Shared, read},
+    time::now_ms,
 };
 
 /// Lists the cluster's warnings, or only this node's if the store cannot be read.
@@ -43,7 +44,7 @@ pub(super) async fn list(
         }),
         _ => None,
     };
-    let now_ms = crate::now_ms();
+    let now_ms = now_ms();
     let visible = |store: &Store, all| redact::warnings(&access, store, all);
     let found = match (params.text("service"), params.text("network")) {
         ("", "") => read(&node_api, |store| visible(store, warnings::all(store, own, now_ms)))

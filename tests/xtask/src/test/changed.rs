@@ -24,6 +24,8 @@ const LABS: &[(&str, &[&str])] = &[
     ("control/api/metrics/", &["direct/metrics/"]),
     ("control/api/server/src/containers/", &["images/node_containers/", "standalone/"]),
     ("control/api/server/src/flows/", &["direct/flows/"]),
+    ("control/api/server/src/node_api/containers.rs", &["images/node_containers/", "standalone/"]),
+    ("control/api/server/src/node_api/standalone.rs", &["images/node_containers/", "standalone/"]),
     ("control/api/", &["direct/cli/", "direct/service/", "images/node_containers/"]),
     ("control/cluster/core/", &["direct/service/", "load/updates/", "load/jobs/"]),
     ("control/cluster/gossip/", &["long-few/"]),

@@ -14,7 +14,10 @@ use mesh_types::{
 use tokio::time::timeout;
 
 use super::Access;
-use crate::{ApiError, Shared, read};
+use crate::{
+    error::ApiError,
+    shared::{Shared, read},
+};
 
 const REGISTRY_TIMEOUT: Duration = Duration::from_secs(10);
 

@@ -10,7 +10,7 @@ use mesh_types::{UserId, audit::AuditRecord, secret::SecretKind};
 use serde::{Deserialize, Serialize, de::DeserializeOwned};
 use serde_json::Value;
 
-use crate::{find, request::Body, routes::Rule};
+use crate::{find, request::Body, rule::Rule};
 
 /// The read-only routes that are audited anyway, because they hand out keys or a container's files.
 const RECORDED_READS: &[&str] = &[

@@ -1,9 +1,6 @@
 //! Collects the audit data of one request, and writes the audit record when the request ends.
 
-use std::{
-    mem,
-    sync::{Arc, OnceLock},
-};
+use std::{mem, sync::Arc};
 
 use axum::{
     RequestExt as _,
@@ -14,18 +11,16 @@ use axum::{
 use mesh_control::model::UserRole;
 use mesh_types::audit::{AuditRecord, AuditResult};
 
-use super::{describe, trail::Class};
+use super::describe;
 use crate::{
-    ApiError, Caller, Shared,
-    containers::{self, Execs},
-    request::Body,
-    routes::Rule,
+    access::Caller,
+    containers::{Execs, lookup},
+    error::ApiError,
+    node_api::trail::Class,
+    request::CapturedBody,
+    rule::Rule,
+    shared::Shared,
 };
-
-/// Holds a request's JSON body for the audit record. It is filled only if the handler reads the
-/// body, because the audit code never reads one itself.
-#[derive(Debug, Clone, Default)]
-pub(crate) struct CapturedBody(pub(crate) Arc<OnceLock<Body>>);
 
 /// The audit entry of a request in progress. It is written on drop, so a client cannot hide a write
 /// by disconnecting.
@@ -118,7 +113,7 @@ impl Entry {
     async fn container_name(&self) -> Option<String> {
         match describe::kind(&self.rule) {
             "container" if !self.needle.is_empty() => {
-                let (_, found) = containers::find(&self.node_api, &self.needle).await.ok()?;
+                let (_, found) = lookup::find(&self.node_api, &self.needle).await.ok()?;
                 Some(found.assignment.name)
             }
             "exec" => self.execs.as_ref()?.container_name(&self.needle),

@@ -9,15 +9,14 @@ use mesh_types::{
     template::quoted,
 };
 
-use super::trail::TEXT_MAX;
 use crate::{
-    ApiError, Shared,
+    error::ApiError,
     fan_out::{self, QueriedNode},
     find,
-    logs::unix_ns,
-    networks,
-    node_api::Question,
+    node_api::{Question, trail::TEXT_MAX},
     request::Params,
+    shared::{Shared, manager},
+    time::unix_ns,
 };
 
 const DEFAULT_LIMIT: usize = 1000;
@@ -72,7 +71,7 @@ async fn ask(
     request: &AuditRequest,
 ) -> Result<(String, AuditPage), UncountedNode> {
     let call = async {
-        if networks::manager(node_api) == Some(node.id) {
+        if manager(node_api) == Some(node.id) {
             return read_local(node_api, request).await.map(Some);
         }
         let mut answer = None;

@@ -7,12 +7,7 @@
 
 mod describe;
 mod entry;
-mod files;
 mod list;
-mod trail;
 
-pub use self::trail::Trail;
-pub(crate) use self::{
-    entry::{CapturedBody, Entry},
-    list::list,
-};
+pub(crate) use self::{entry::Entry, list::list};
+pub use crate::node_api::trail::Trail;

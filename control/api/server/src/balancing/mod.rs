@@ -27,9 +27,10 @@ use mesh_types::{
 use tokio::time::sleep;
 
 use super::{
-    ApiError, Shared,
+    error::ApiError,
     fan_out::{self, QueriedNode, is_unavailable},
-    find, read,
+    find,
+    shared::{Shared, read},
 };
 
 /// The pause between the two samples of a node's flow counters, from which the rate is computed.

@@ -10,13 +10,15 @@ use tokio::sync::mpsc;
 
 use super::{
     detach::DetachKeys,
-    find, record_event,
+    events::record_event,
+    lookup::find,
     stream::{Connection, StreamOptions, relay},
 };
 use crate::{
-    ApiError, Shared,
+    error::ApiError,
     node_api::{ExecOutput, ExecSession},
     request::Params,
+    shared::Shared,
 };
 
 /// `POST /containers/{id}/attach`.

@@ -12,15 +12,17 @@ use mesh_api as api;
 use mesh_image::{Image, Platform, Reference, ReferenceError};
 use mesh_types::{TaskId, template::quoted};
 
-use super::{
-    Container, find,
-    standalone::{Change, Lifecycle},
-};
+use super::lookup::find;
 use crate::{
-    ApiError, Shared,
     convert::run::{self, Context},
+    error::ApiError,
     images,
+    node_api::{
+        containers::Container,
+        standalone::{Change, Lifecycle},
+    },
     request::{Body, Params},
+    shared::Shared,
 };
 
 /// `POST /containers/create`.

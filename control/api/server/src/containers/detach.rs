@@ -3,7 +3,7 @@
 
 use mesh_types::template::quoted;
 
-use crate::ApiError;
+use crate::error::ApiError;
 
 const DEFAULT: &str = "ctrl-p,ctrl-q";
 /// The maximum number of keys in a sequence.

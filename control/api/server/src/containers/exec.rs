@@ -8,7 +8,7 @@ use std::{
 use axum::{
     Extension, Json,
     body::Body as HttpBody,
-    extract::{FromRequest, Path, Request, State},
+    extract::{Path, Request, State},
     http::StatusCode,
     response::{IntoResponse, Response},
 };
@@ -17,15 +17,18 @@ use mesh_types::{TaskId, task::TaskAssignment};
 use tokio::sync::{mpsc, oneshot};
 
 use super::{
-    Containers,
     detach::DetachKeys,
-    find, record_event,
+    events::record_event,
+    lookup::find,
     stream::{Connection, StreamOptions, relay},
 };
 use crate::{
-    ApiError, Shared,
-    node_api::{ExecInput, ExecOutput, ExecRequest, ExecSession, TerminalSize},
+    error::ApiError,
+    node_api::{
+        ExecInput, ExecOutput, ExecRequest, ExecSession, TerminalSize, containers::Containers,
+    },
     request::{Body, Params},
+    shared::Shared,
 };
 
 /// How many exec instances are remembered, including those that have ended.

@@ -1,11 +1,6 @@
 //! `docker cp`, `diff` and `export`: access to a container's files, whether or not it is running.
 
-use std::{
-    collections::BTreeMap,
-    fmt, io,
-    os::{fd::AsFd, unix::fs::MetadataExt as _},
-    path::PathBuf,
-};
+use std::{collections::BTreeMap, io, os::unix::fs::MetadataExt as _, path::PathBuf};
 
 use axum::{
     Json,
@@ -14,12 +9,18 @@ use axum::{
     response::{IntoResponse as _, Response},
 };
 use base64::{Engine as _, engine::general_purpose::STANDARD};
-use mesh_image::files::{self, Change, Extract, Found, Root};
+use mesh_image::files::{self, Change, Extract, Found};
 use mesh_types::{spec::Runtime, task::TaskAssignment};
 use serde_json::{Value, json};
 
-use super::{Container, find, record_event};
-use crate::{ApiError, Shared, request::Params, tar_body};
+use super::{events::record_event, lookup::find};
+use crate::{
+    error::ApiError,
+    node_api::containers::{Container, Files},
+    request::Params,
+    shared::Shared,
+    tar_body,
+};
 
 const STAT_HEADER: &str = "x-docker-container-path-stat";
 /// The paths that are created whenever a container starts. They are not reported as changes,
@@ -37,27 +38,6 @@ const CREATED_AT_START: &[&str] = &[
     // below it remains. So `/etc` must come after its files.
     "/etc",
 ];
-
-/// A container's file system, mounted so that the daemon can access it.
-pub struct Files {
-    /// The root directory. Dropping it unmounts the files, which may block.
-    pub root: Box<dyn AsFd + Send>,
-    /// The uid and gid that the container runs as. `Ok(None)` if it specifies no user, and `Err`
-    /// with the reason if the user cannot be resolved.
-    pub user: Result<Option<(u32, u32)>, String>,
-}
-
-impl fmt::Debug for Files {
-    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        f.debug_struct("Files").field("user", &self.user).finish_non_exhaustive()
-    }
-}
-
-impl Files {
-    fn root(&self) -> Root<'_> {
-        Root(self.root.as_fd())
-    }
-}
 
 /// `GET` and `HEAD /containers/{id}/archive`.
 pub(crate) async fn read(

@@ -18,11 +18,11 @@ use mesh_types::{
     task::TaskAssignment,
 };
 
-use super::{Container, Interface};
 use crate::{
-    ApiError,
     convert::{self, health, ipam, time},
-    usage::bytes,
+    disk::bytes,
+    error::ApiError,
+    node_api::containers::{Container, Interface},
 };
 
 /// The storage driver that is reported: Docker's name for overlayfs.

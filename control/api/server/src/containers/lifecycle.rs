@@ -18,10 +18,21 @@ use mesh_types::{TaskId, signal::parse_signal, spec::RestartCondition};
 use tokio::time::interval;
 
 use super::{
-    Container, Containers, all, exec::requested_size, find, inspect, record_event,
-    standalone::Until,
+    events::record_event,
+    exec::requested_size,
+    inspect,
+    lookup::{all, find},
 };
-use crate::{ApiError, Shared, networks::until_ms, request::Params};
+use crate::{
+    error::ApiError,
+    node_api::{
+        containers::{Container, Containers},
+        standalone::Until,
+    },
+    request::Params,
+    shared::Shared,
+    time::until_ms,
+};
 
 /// The default time between the stop signal and SIGKILL.
 const DEFAULT_GRACE: Duration = Duration::from_secs(10);

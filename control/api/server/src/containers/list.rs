@@ -5,11 +5,17 @@ use std::io;
 use axum::{Json, extract::State};
 use mesh_api as api;
 
-use super::{Container, all, inspect, pick};
+use super::{
+    inspect,
+    lookup::{all, pick},
+};
 use crate::{
-    ApiError, Shared,
+    disk::bytes,
+    error::ApiError,
+    node_api::containers::Container,
     request::{Filters, Params, like},
-    usage::bytes,
+    shared::Shared,
+    time::now_ms,
 };
 
 /// The filter keys that Docker accepts for containers.
@@ -55,7 +61,7 @@ pub(crate) async fn list(
     let chosen = choose(&found, &filters, include_stopped)?;
     let mut summaries = Vec::new();
     for container in chosen.into_iter().take(limit.unwrap_or(usize::MAX)) {
-        let mut summary = inspect::summary(container, crate::now_ms());
+        let mut summary = inspect::summary(container, now_ms());
         if params.flag("size") {
             let written = inspect::size(container).await?;
             summary.size_rw = Some(written);
@@ -76,7 +82,7 @@ pub(crate) async fn usage(node_api: &Shared) -> Result<Vec<api::ContainerSummary
             Ok(api::ContainerSummary {
                 size_rw: Some(written),
                 size_root_fs: Some(inspect::root_size(container, written)),
-                ..inspect::summary(container, crate::now_ms())
+                ..inspect::summary(container, now_ms())
             })
         };
         found.iter().map(with_size).collect::<io::Result<_>>()

@@ -15,12 +15,8 @@ use mesh_types::output::{LogLine, LogsOutput, LogsRequest};
 use tokio::{sync::mpsc, time::sleep};
 use tokio_stream::wrappers::ReceiverStream;
 
-use super::{find, stream::media};
-use crate::{
-    ApiError, Shared,
-    logs::{frame, unix_ns},
-    request::Params,
-};
+use super::{lookup::find, stream::media};
+use crate::{error::ApiError, frame::frame, request::Params, shared::Shared, time::unix_ns};
 
 /// The longest expected delay between a container writing a log line and its arrival here. The
 /// stream stays open this long past `until`, so that it includes lines written just before.

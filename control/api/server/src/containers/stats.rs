@@ -17,8 +17,13 @@ use serde_json::{Value, json};
 use tokio::{sync::mpsc, time::interval};
 use tokio_stream::wrappers::ReceiverStream;
 
-use super::{Container, Containers, find};
-use crate::{ApiError, Shared, request::Params};
+use super::lookup::find;
+use crate::{
+    error::ApiError,
+    node_api::containers::{Container, Containers},
+    request::Params,
+    shared::Shared,
+};
 
 /// The interval between two samples.
 const SAMPLE_INTERVAL: Duration = Duration::from_secs(1);

@@ -26,10 +26,10 @@ use tokio::{
 
 use super::detach::DetachKeys;
 use crate::{
-    RequestedVersion,
-    listen::ConnectionPermit,
-    logs::frame,
+    frame::frame,
     node_api::{ExecInput, ExecOutput, ExecSession},
+    request::ConnectionPermit,
+    version::RequestedVersion,
 };
 
 /// The size of a read buffer, in bytes.

@@ -10,8 +10,8 @@ use axum::{
 use mesh_api as api;
 use tokio::{process::Command, time::timeout};
 
-use super::find;
-use crate::{ApiError, Shared, request::Params};
+use super::lookup::find;
+use crate::{error::ApiError, request::Params, shared::Shared};
 
 /// How long `ps` may run.
 const PS_TIMEOUT: Duration = Duration::from_secs(10);

@@ -5,7 +5,7 @@ use http::Uri;
 use mesh_api as api;
 use mesh_control::model::ExternalCa;
 
-use crate::{ApiError, node_api::OwnRoot};
+use crate::{error::ApiError, node_api::OwnRoot};
 
 const PROTOCOL: &str = "cfssl";
 const SERVERS_MAX: usize = 8;

@@ -14,7 +14,7 @@ use x509_parser::prelude::{FromDer as _, X509Certificate};
 
 use super::{ca, time, version};
 use crate::{
-    ApiError,
+    error::ApiError,
     node_api::{Addresses, InitRequest, JoinRequest, JoinTokens, NodeAddress},
 };
 

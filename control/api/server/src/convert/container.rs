@@ -12,7 +12,7 @@ use mesh_types::{
 };
 
 use super::{mounts, secrets};
-use crate::ApiError;
+use crate::error::ApiError;
 
 /// Converts a container spec to the store's form.
 pub(super) fn container(

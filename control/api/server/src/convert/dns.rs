@@ -6,7 +6,7 @@ use std::net::IpAddr;
 use mesh_api as api;
 use mesh_types::spec::DnsSpec;
 
-use crate::ApiError;
+use crate::error::ApiError;
 
 /// The maximum number of name servers. Resolvers ignore any further ones (resolv.conf(5)).
 const SERVERS_MAX: usize = 3;

@@ -5,7 +5,7 @@ use std::time::Duration;
 use mesh_api as api;
 use mesh_types::container::Health;
 
-use crate::ApiError;
+use crate::error::ApiError;
 
 /// The shortest duration that Swarm accepts in a health check. 0 is allowed too, and selects the
 /// image's value.

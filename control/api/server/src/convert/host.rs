@@ -8,8 +8,8 @@ use mesh_types::{
     spec::{PortSpec, TaskSpec},
 };
 
-use super::{service, spec, time};
-use crate::ApiError;
+use super::{spec, time};
+use crate::error::ApiError;
 
 const MODE: &str = "host";
 

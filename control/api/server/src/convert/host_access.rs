@@ -10,7 +10,7 @@ use mesh_types::{
     template::quoted,
 };
 
-use crate::ApiError;
+use crate::error::ApiError;
 
 /// Reads the privileged mode and the devices that a service's labels request.
 ///

@@ -14,7 +14,7 @@ use mesh_types::{
     task::EndpointLease,
 };
 
-use crate::ApiError;
+use crate::error::ApiError;
 
 /// The driver options that turn IPv4 or IPv6 on or off. Stack files need them, because the Compose
 /// format of `docker stack deploy` has no key for enabling an address family.

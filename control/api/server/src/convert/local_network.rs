@@ -16,8 +16,8 @@ use super::{
     time,
 };
 use crate::{
-    ApiError,
-    networks::{LocalNetwork, Overlay, driver},
+    error::ApiError,
+    node_api::networks::{LocalNetwork, Overlay, driver},
 };
 
 const ICC_OPTION: &str = "com.docker.network.bridge.enable_icc";

@@ -3,7 +3,7 @@
 use mesh_api as api;
 use mesh_types::{container::LogDriver, logging::DRIVERS};
 
-use crate::ApiError;
+use crate::error::ApiError;
 
 /// Validates a client's log driver. An unsupported driver or option is refused with an error that
 /// names it. `field` is the request's field that holds the driver.

@@ -10,6 +10,7 @@ pub(super) mod health;
 pub(super) mod host;
 mod host_access;
 pub(super) mod ipam;
+pub(super) mod join;
 pub(super) mod local_network;
 mod log_driver;
 mod mode;

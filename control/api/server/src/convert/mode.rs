@@ -5,7 +5,7 @@ use mesh_control::{leader::JobProgress, model::Service, schedule, store::Store};
 use mesh_types::spec::ServiceMode;
 
 use super::time;
-use crate::ApiError;
+use crate::{error::ApiError, time::now_ms};
 
 /// The mode that a spec asks for, with Docker's defaults.
 pub(super) fn mode(spec: &api::ServiceSpec) -> Result<ServiceMode, ApiError> {
@@ -40,7 +40,7 @@ pub(super) fn mode(spec: &api::ServiceSpec) -> Result<ServiceMode, ApiError> {
         if !mode.is_job() {
             return Err(refuse("only jobs have a schedule: use --mode replicated-job"));
         }
-        let now_ms = crate::now_ms();
+        let now_ms = now_ms();
         schedule::next(cron, now_ms).map_err(|reason| {
             refuse(&format!("{reason}; use a cron expression like `30 2 * * *`"))
         })?;

@@ -5,7 +5,7 @@
 use mesh_api as api;
 use mesh_types::container::{Mount, MountSource};
 
-use crate::ApiError;
+use crate::error::ApiError;
 
 /// Converts mounts to the store's form.
 pub(super) fn mounts(input: &[api::Mount]) -> Result<Vec<Mount>, ApiError> {

@@ -17,7 +17,7 @@ use mesh_types::{
 };
 
 use super::{ipam, time};
-use crate::ApiError;
+use crate::error::ApiError;
 
 /// The driver option that sets the tasks' MTU.
 pub(super) const MTU_OPTION: &str = "com.docker.network.driver.mtu";

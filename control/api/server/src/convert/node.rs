@@ -5,7 +5,7 @@ use mesh_control::model::{Cluster, Node, NodeKeys, NodeSpec, Role};
 use mesh_types::{logging::DRIVERS, nat::Nat};
 
 use super::{cluster::availability, resources::generic, time, version};
-use crate::{ApiError, node_api::Leadership};
+use crate::{error::ApiError, node_api::Leadership};
 
 /// A node as clients see it.
 pub(crate) fn node(

@@ -11,7 +11,7 @@ use mesh_types::{
     spec::Spread,
 };
 
-use crate::ApiError;
+use crate::error::ApiError;
 
 /// The smallest CPU and memory values that Swarm accepts. 0 is allowed too, and means unset.
 const NANO_CPUS_MIN: u64 = 1_000_000;

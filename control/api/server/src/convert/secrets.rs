@@ -13,7 +13,7 @@ use mesh_types::{
 };
 
 use super::{time, version};
-use crate::ApiError;
+use crate::error::ApiError;
 
 /// The name of Docker's template driver.
 pub(crate) const GOLANG: &str = "golang";

@@ -23,7 +23,7 @@ use serde_json::{Value, json};
 use super::{
     container, dns, health, host, host_access, log_driver, mode, network, resources, update,
 };
-use crate::{ApiError, find, json_case, request::typed};
+use crate::{error::ApiError, find, json_case, request::typed};
 
 /// The container label that chooses whether a task runs as a container or as a host process.
 const RUNTIME_LABEL: &str = "mesh.runtime";

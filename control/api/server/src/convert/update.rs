@@ -8,7 +8,7 @@ use mesh_control::model::UpdateStatus;
 use mesh_types::spec::{FailureAction, ServiceMode, UpdateOrder, UpdatePolicy};
 
 use super::time;
-use crate::ApiError;
+use crate::error::ApiError;
 
 /// Converts `UpdateConfig` or `RollbackConfig`. `prefix` is `update` or `rollback`, for naming the
 /// CLI's flags in errors.

@@ -11,7 +11,7 @@ use mesh_types::{
 use tokio::time::timeout;
 
 use super::CONCURRENCY;
-use crate::Shared;
+use crate::shared::Shared;
 
 /// How long to wait for one node's addresses. It is short because the checks cannot start until all
 /// nodes have answered or timed out.

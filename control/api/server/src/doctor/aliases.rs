@@ -8,7 +8,7 @@ use mesh_control::{model::Service, store::Store};
 use mesh_types::NetworkId;
 
 use super::{finding, note, plan::listed};
-use crate::{ApiError, find};
+use crate::{error::ApiError, find};
 
 /// Finds services by name, alias or id. The result is never empty. If several services share the
 /// alias, returns those that `caller` would reach through it.

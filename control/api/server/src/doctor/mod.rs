@@ -26,7 +26,7 @@ use std::{
 use axum::{Json, extract::State};
 use futures::{StreamExt as _, future::join_all, stream};
 use mesh_api::{Finding, Verdict};
-use mesh_control::{model::Node, store::Store, warnings::conflicts};
+use mesh_control::{model::Node, warnings::conflicts};
 use mesh_types::{
     NodeId,
     doctor::{DoctorRequest, DoctorResponse, Outcome, TRIES_MAX},
@@ -39,7 +39,12 @@ use self::{
     plan::{Plan, Step, Tolerance},
 };
 use super::{
-    ApiError, Shared, node_api::SwarmState, policy::workloads::Workloads, request::Params,
+    error::ApiError,
+    node_api::SwarmState,
+    policy::workloads::Workloads,
+    request::Params,
+    shared::{Shared, read_stale},
+    time::now_ms,
 };
 
 /// How many nodes are queried concurrently.
@@ -99,14 +104,6 @@ pub(super) async fn diagnose(
 /// has failed while its daemon is still connected.
 fn is_callable(node: &Node) -> bool {
     !node.is_down() || node.is_cut_off()
-}
-
-/// Reads this manager's copy of the store, which may be stale. The doctor must work without a
-/// quorum, since it may be run to find out why the quorum is lost.
-fn read_stale<T>(node_api: &Shared, reader: impl Fn(&Store) -> T) -> Result<T, ApiError> {
-    let mut result = None;
-    node_api.recall(&mut |store| result = Some(reader(store)))?;
-    result.ok_or_else(ApiError::no_leader)
 }
 
 /// Checks the cluster. A manager checks all nodes; a worker can check only itself.
@@ -254,9 +251,9 @@ async fn run(
         let (node, addresses) = (managers.clone(), managers.is_some());
         let request = DoctorRequest { node, tries, addresses, expect_probes: false };
         async move {
-            let began = crate::now_ms();
+            let began = now_ms();
             let answer = node_api.doctor(id, request).await;
-            (id, name, steps, answer, (began, crate::now_ms()))
+            (id, name, steps, answer, (began, now_ms()))
         }
     });
     let calls: Vec<_> = calls.collect();

@@ -7,8 +7,8 @@ use futures::{StreamExt as _, stream};
 use mesh_types::doctor::{CheckKind, DoctorRequest};
 use tokio::time::timeout;
 
-use super::{CONCURRENCY, is_callable, plan::Plan, read_stale};
-use crate::Shared;
+use super::{CONCURRENCY, is_callable, plan::Plan};
+use crate::shared::{Shared, read_stale};
 
 /// How long to wait for a node to confirm that it expects the doctor's test connections. The wait
 /// is short, because it delays all the checks.

@@ -27,10 +27,15 @@ use super::{
     listen::{Expected, Ports},
     measured,
     plan::{Plan, Purpose, Step, Tolerance, listed},
-    policy, ports, read_stale, run,
+    policy, ports, run,
     tasks::{BACKENDS_MAX, InspectionReport, add, has_callable_node, inspect, label, runs},
 };
-use crate::{ApiError, Shared, policy::workloads::Workloads, request::Params};
+use crate::{
+    error::ApiError,
+    policy::workloads::Workloads,
+    request::Params,
+    shared::{Shared, read_stale},
+};
 
 /// The maximum number of client tasks per network that make test connections. Each runs on a
 /// different node.

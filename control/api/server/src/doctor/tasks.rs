@@ -19,9 +19,12 @@ use super::{
     finding, is_callable,
     listen::{Expected, Ports, ipv4_only_ports, reachable},
     plan::{Plan, Purpose, Step, Tolerance},
-    read_stale, run,
+    run,
 };
-use crate::{ApiError, Shared};
+use crate::{
+    error::ApiError,
+    shared::{Shared, read_stale},
+};
 
 /// The maximum number of the service's tasks that are checked.
 pub(super) const BACKENDS_MAX: usize = 64;

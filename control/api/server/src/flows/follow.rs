@@ -38,11 +38,12 @@ use super::{
     peers::{Peers, forbidding_label},
 };
 use crate::{
-    ApiError, Shared, convert,
+    convert,
+    error::ApiError,
     fan_out::{self, QueriedNode},
     node_api::ConnectionStream,
-    read,
     request::Params,
+    shared::{Shared, read},
 };
 
 /// How often to try to open a stream from nodes that have just joined or have not answered.

@@ -17,12 +17,12 @@ use mesh_types::{
 
 use self::{peers::Peers, sum::Sum};
 use super::{
-    ApiError, Shared,
+    error::ApiError,
     fan_out::{self, QueriedNode},
     find,
-    logs::unix_ns,
-    read,
     request::Params,
+    shared::{Shared, read},
+    time::unix_ns,
 };
 
 /// How many nodes are asked at a time. This bounds the memory that their reports take.

@@ -11,7 +11,7 @@ use mesh_types::{
 };
 
 use super::peers::{Peers, forbidding_label};
-use crate::{convert, fan_out::QueriedNode};
+use crate::{convert, fan_out::QueriedNode, time::now_ms};
 
 /// The maximum number of allowed flows in a response. Flows that violate network policy have a
 /// separate limit of the same size.
@@ -47,7 +47,7 @@ struct Total {
 
 impl Sum {
     pub(super) fn add(&mut self, node: &QueriedNode, report: &TrafficReport, peers: &Peers) {
-        let now_ms = crate::now_ms();
+        let now_ms = now_ms();
         let mut unlisted = report.unlisted;
         for row in &report.rows {
             let key = (peers.ends(&row.key, node, &report.names), row.key.port, row.key.protocol);

@@ -13,15 +13,16 @@ use axum::{
 };
 use jiff::Timestamp;
 use mesh_api as api;
-use mesh_image::{Config, Credentials, Image, Reference, RemoveError, Removed, StoreError};
+use mesh_image::{Credentials, Image, Reference, RemoveError, Removed, StoreError};
 use serde_json::{Value, json};
 
 pub(super) use self::stream::{create, get, load};
 use super::{
-    ApiError, Shared,
-    distribution::credentials,
-    networks::until_ms,
+    error::ApiError,
+    image_fields::{forms, labels},
     request::{Body, Filters, Params},
+    shared::Shared,
+    time::until_ms,
 };
 
 impl From<StoreError> for ApiError {
@@ -41,12 +42,6 @@ fn strings<T: ToString>(values: &[T]) -> Vec<String> {
 
 fn created(image: &Image) -> Option<Timestamp> {
     image.config.oci.created().as_ref()?.parse().ok()
-}
-
-pub(super) fn labels(config: &Config) -> api::Map {
-    let config = config.oci.config().as_ref();
-    let labels = config.and_then(|config| config.labels().clone()).unwrap_or_default();
-    labels.into_iter().collect()
 }
 
 pub(super) fn summary(image: &Image) -> api::ImageSummary {
@@ -152,16 +147,6 @@ fn is_older(image: &Image, until_ms: u64) -> bool {
 /// Whether a pattern matches a name in any of its [`forms`].
 fn name_matches(name: &str, pattern: &str) -> bool {
     forms(name).iter().any(|form| matches(form.as_bytes(), pattern.as_bytes()))
-}
-
-/// Returns three forms of an image name: `repo:tag@digest` as given, `repo:tag`, and `repo`.
-pub(super) fn forms(name: &str) -> [&str; 3] {
-    let (path, _) = name.split_once('@').unwrap_or((name, ""));
-    let repository = match path.rsplit_once(':') {
-        Some((repository, tag)) if !tag.contains('/') => repository,
-        _ => path,
-    };
-    [name, path, repository]
 }
 
 /// Matches a glob pattern. `*` and `?` do not match a slash.

@@ -20,8 +20,13 @@ use tokio::{
 };
 use tokio_stream::wrappers::ReceiverStream;
 
-use super::{ApiError, Params, Shared, credentials, reference};
-use crate::tar_body;
+use super::reference;
+use crate::{
+    error::ApiError,
+    request::{Params, credentials},
+    shared::Shared,
+    tar_body,
+};
 
 /// The interval between progress updates. A user would not notice more frequent ones.
 const PROGRESS_INTERVAL: Duration = Duration::from_millis(100);

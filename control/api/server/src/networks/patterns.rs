@@ -5,7 +5,7 @@
 
 use regex::bytes::{Regex, RegexBuilder};
 
-use crate::{ApiError, access::Access, request::Filters};
+use crate::{access::Access, error::ApiError, request::Filters};
 
 /// The maximum total length of one filter's expressions for non-admins, in bytes.
 const TEXT_MAX: usize = 256;

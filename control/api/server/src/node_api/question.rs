@@ -13,7 +13,8 @@ use mesh_types::{
 };
 use tokio::sync::mpsc;
 
-use super::{ApiError, ConnectionStream, NodeStats};
+use super::{ConnectionStream, NodeStats};
+use crate::error::ApiError;
 
 /// The output parameter for an answer. It stays `None` if the node's release is too old to know the
 /// question.

@@ -15,7 +15,7 @@ use super::{
     connection::{Connection, own_node, single_port},
     workloads::{Port, Workload, Workloads},
 };
-use crate::{ApiError, doctor::plan::listed};
+use crate::{doctor::plan::listed, error::ApiError};
 
 /// The client or the server of the connection to check, as the user has named it.
 #[derive(Debug)]

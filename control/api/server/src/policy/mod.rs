@@ -12,7 +12,12 @@ use axum::{Json, extract::State};
 use mesh_api::{Flows, PolicyCheck, PolicySuggestion, WorkloadPolicy};
 
 use self::workloads::{Workload, Workloads};
-use super::{ApiError, Shared, flows, read, request::Params};
+use super::{
+    error::ApiError,
+    flows,
+    request::Params,
+    shared::{Shared, read},
+};
 
 /// `GET /mesh/policy`.
 pub(super) async fn list(

@@ -50,9 +50,10 @@ use self::{
     target::Target,
 };
 use super::{
-    ApiError, Shared,
     doctor::{addresses, exposure::Family},
+    error::ApiError,
     request::Params,
+    shared::Shared,
 };
 
 /// How long a trace waits by default for the answer to the traced packet.

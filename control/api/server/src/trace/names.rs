@@ -8,8 +8,8 @@ use mesh_types::NetworkId;
 
 use super::directory::{Directory, Party, ServiceEntry, ServiceNetwork};
 use crate::{
-    ApiError,
     doctor::{aliases::only_owner, exposure::Family, plan::listed},
+    error::ApiError,
 };
 
 impl ServiceNetwork {

@@ -21,8 +21,8 @@ use super::{
     target::{Target, literal},
 };
 use crate::{
-    ApiError,
     doctor::exposure::{Exposure, Family, PUBLISH_IPV6},
+    error::ApiError,
 };
 
 /// Where the packet is first seen.

@@ -4,7 +4,7 @@ use std::net::IpAddr;
 
 use mesh_types::Protocol;
 
-use crate::{ApiError, doctor::exposure::Family};
+use crate::{doctor::exposure::Family, error::ApiError};
 
 /// `TO[:PORT[/PROTOCOL]]`.
 #[derive(Debug, Clone, PartialEq, Eq)]

@@ -13,7 +13,7 @@ use mesh_local::{
 use serde_json::{Value, json};
 
 use super::endpoint_settings;
-use crate::containers::Interface;
+use crate::node_api::containers::Interface;
 
 /// The networks that a container has joined. It has addresses on them only while it runs.
 pub(super) fn networks(

@@ -8,7 +8,7 @@ use mesh_types::{
 };
 
 use super::conflicting;
-use crate::ApiError;
+use crate::error::ApiError;
 
 /// Converts `--security-opt` to the form that services use.
 pub(super) fn privileges(options: &[String]) -> Result<api::Privileges, ApiError> {

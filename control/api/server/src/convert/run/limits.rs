@@ -6,7 +6,7 @@ use mesh_types::{
     spec::TaskSpec,
 };
 
-use crate::{ApiError, convert::container::swappiness};
+use crate::{convert::container::swappiness, error::ApiError};
 
 /// Docker's lowest memory limit. A container with less would fail to start.
 const MEMORY_MIN: u64 = 6 << 20;

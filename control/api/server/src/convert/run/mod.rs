@@ -31,7 +31,7 @@ use serde_json::{Value, json};
 
 pub(crate) use self::access::device_to_api;
 use super::{dns, health, log_driver, spec::is_empty};
-use crate::{ApiError, request::typed};
+use crate::{error::ApiError, request::typed};
 
 /// The kernel's limit for a domain name, in bytes.
 const DOMAIN_MAX: usize = 64;

@@ -7,7 +7,7 @@ use mesh_local::networks::{Join, NetworkRequest, PortRequest};
 use mesh_types::{Protocol, TaskId, container::HOST_GATEWAY, template::quoted};
 
 use super::conflicting;
-use crate::{ApiError, networks::join};
+use crate::{convert::join::join, error::ApiError};
 
 /// Takes the networks out of a request, and normalizes its network mode.
 pub(super) fn take(

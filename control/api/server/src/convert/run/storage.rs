@@ -6,7 +6,7 @@ use mesh_api as api;
 use mesh_types::template::quoted;
 
 use super::Context;
-use crate::ApiError;
+use crate::error::ApiError;
 
 impl Context {
     /// Adds another container's bind mounts and volumes, for `--volumes-from`. `mode` is `ro` or

@@ -3,7 +3,7 @@
 use mesh_types::template::quoted;
 use serde_json::Value;
 
-use crate::{ApiError, convert::spec::is_empty, json_case};
+use crate::{convert::spec::is_empty, error::ApiError, json_case};
 
 /// The unsupported fields. Each entry has the JSON pointer, the CLI flag that sets the field, and
 /// the non-zero values that are accepted anyway.

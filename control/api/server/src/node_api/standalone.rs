@@ -5,7 +5,8 @@ use futures::future::BoxFuture;
 use mesh_local::{Spec, Stop};
 use mesh_types::TaskId;
 
-use crate::{ApiError, node_api::ExecSession};
+use super::exec::ExecSession;
+use crate::error::ApiError;
 
 /// Operations on standalone containers. The implementation emits the Docker events for each
 /// operation.

@@ -1,5 +1,5 @@
 //! The events of this node's containers and images. Every node records its own, whatever its role,
-//! and does not share them with other nodes.
+//! and does not share them with other nodes. A manager also has a [`Feed`] of the cluster's events.
 
 use std::{
     collections::VecDeque,
@@ -8,10 +8,11 @@ use std::{
 
 use jiff::Timestamp;
 use mesh_api as api;
+use mesh_control::events::{EventLog, Number};
 use mesh_image::{Action, Event, Store as Images};
 use tokio::sync::watch;
 
-use crate::images::labels;
+use crate::image_fields::labels;
 
 /// How many events are remembered.
 const HISTORY_MAX: usize = 1024;
@@ -79,19 +80,19 @@ impl LocalEvents {
     }
 
     /// Returns a receiver of the next event's sequence number, which changes with each new event.
-    pub(super) fn watch(&self) -> watch::Receiver<u64> {
+    pub(crate) fn watch(&self) -> watch::Receiver<u64> {
         self.next.subscribe()
     }
 
     /// The sequence number of the oldest event in the history.
-    pub(super) fn oldest(&self) -> u64 {
+    pub(crate) fn oldest(&self) -> u64 {
         let history = self.history();
         *self.next.borrow() - history.len() as u64
     }
 
     /// Returns the events from sequence number `position` on. If some have already dropped out of
     /// the history, the error says how many.
-    pub(super) fn since(&self, position: u64) -> Result<Vec<Arc<api::Event>>, u64> {
+    pub(crate) fn since(&self, position: u64) -> Result<Vec<Arc<api::Event>>, u64> {
         let history = self.history();
         let oldest = *self.next.borrow() - history.len() as u64;
         let skip = position.checked_sub(oldest).ok_or(oldest.saturating_sub(position))?;
@@ -106,6 +107,22 @@ fn image(event: &Event<'_>) -> (String, String) {
         (Action::Pull | Action::Push, Some(name)) => (name.to_string(), name.familiar_name()),
         (_, Some(name)) => (event.id.to_string(), name.to_string()),
         (_, None) => (event.id.to_string(), event.id.to_string()),
+    }
+}
+
+/// A manager's history of cluster events, and a way to wait for new events.
+#[derive(Debug, Clone)]
+pub struct Feed {
+    /// The history.
+    pub log: Arc<Mutex<EventLog>>,
+    /// The sequence number that the next event will get. The channel closes when this node stops
+    /// being a manager.
+    pub next: watch::Receiver<Number>,
+}
+
+impl Feed {
+    pub(crate) fn with_log<T>(&self, read: impl FnOnce(&EventLog) -> T) -> T {
+        read(&self.log.lock().unwrap_or_else(PoisonError::into_inner))
     }
 }
 

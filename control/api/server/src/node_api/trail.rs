@@ -1,5 +1,7 @@
 //! One node's audit trail. Records wait in bounded queues, so that no request waits for the disk.
 
+mod files;
+
 use std::{
     io, mem,
     net::IpAddr,
@@ -14,13 +16,16 @@ use jiff::Timestamp;
 use mesh_types::audit::{AuditPage, AuditRecord, AuditRequest, AuditResult, RECORDS_MAX};
 use tokio::{runtime::Handle, task::spawn_blocking};
 
-use super::files::{self, FILE_BYTES, Files};
-use crate::{AUDIT, ApiError};
+use self::files::{FILE_BYTES, Files};
+use crate::error::ApiError;
 
 /// The maximum number of audit records per [`Class`] that are queued for writing.
 const QUEUED_MAX: usize = 4096;
 /// The maximum size of each text in a record, in bytes.
-pub(super) const TEXT_MAX: usize = 300;
+pub(crate) const TEXT_MAX: usize = 300;
+/// The `tracing` target of audit records. Neither the log's filter nor its rate limit applies to
+/// it.
+pub const AUDIT: &str = "audit";
 /// The `tracing` target for rejected requests and logins. Anybody can cause a flood of those, so
 /// this target is rate-limited.
 const AUDIT_LIMITED: &str = "audit::limited";
@@ -28,7 +33,7 @@ const AUDIT_LIMITED: &str = "audit::limited";
 /// A category of audit records. Each has its own queue and files, so a flood in one category cannot
 /// push out the records of another.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub(super) enum Class {
+pub(crate) enum Class {
     /// Requests on the node's unix socket, except refused or invalid ones.
     Local,
     /// Admins' requests, except refused or invalid ones.
@@ -107,7 +112,7 @@ impl Trail {
     }
 
     /// Fills in an audit record's time and result, and queues it for writing.
-    pub(super) fn record(&self, class: Class, mut record: AuditRecord) {
+    pub(crate) fn record(&self, class: Class, mut record: AuditRecord) {
         let AuditRecord { object, reason, details, .. } = &mut record;
         details.values_mut().chain([object, reason]).for_each(shorten);
         record.result = AuditResult::of(record.status);

@@ -12,7 +12,7 @@ use mesh_types::{
     task::EndpointLease,
 };
 
-use crate::ApiError;
+use crate::error::ApiError;
 
 /// Manages a node's local networks, and connects its standalone containers to networks.
 #[async_trait]
