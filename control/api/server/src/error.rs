@@ -8,6 +8,8 @@ use axum::{
 use mesh_api::{ErrorBody, ErrorCause};
 use mesh_control::command::Rejection;
 
+use super::query_error::QueryError;
+
 /// Why a request failed: an HTTP status and a message for the user. Clients match on messages, so
 /// Docker's wording is used wherever Docker has the same error.
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
@@ -212,6 +214,16 @@ impl From<Rejection> for ApiError {
         };
         let message = format!("rpc error: code = {code}{GRPC_DESCRIPTION}{rejection}");
         Self { status, message, cause }
+    }
+}
+
+impl From<QueryError> for ApiError {
+    fn from(error: QueryError) -> Self {
+        match error {
+            QueryError::NotFound(message) => Self::not_found(message),
+            QueryError::Conflict(message) => Self::conflict(message),
+            error => Self::bad_request(error.to_string()),
+        }
     }
 }
 

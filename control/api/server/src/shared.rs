@@ -55,7 +55,7 @@ pub(crate) fn manager(node_api: &Shared) -> Option<NodeId> {
 /// quorum, since it may be run to find out why the quorum is lost.
 pub(crate) fn read_stale<T>(
     node_api: &Shared,
-    reader: impl Fn(&Store) -> T,
+    mut reader: impl FnMut(&Store) -> T,
 ) -> Result<T, ApiError> {
     let mut result = None;
     node_api.recall(&mut |store| result = Some(reader(store)))?;

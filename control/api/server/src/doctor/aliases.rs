@@ -7,16 +7,18 @@ use mesh_api::{Finding, Verdict};
 use mesh_control::{model::Service, store::Store};
 use mesh_types::NetworkId;
 
-use super::{finding, note, plan::listed};
-use crate::{error::ApiError, find};
+use super::finding::{finding, note};
+use crate::{listed::listed, query_error::QueryError};
 
 /// Finds services by name, alias or id. The result is never empty. If several services share the
-/// alias, returns those that `caller` would reach through it.
-pub(super) fn services<'a>(
+/// alias, returns those that `caller` would reach through it. `found` is the result of looking
+/// up `name` as a service's name or id.
+pub(super) fn services<'a, E>(
     store: &'a Store,
     name: &str,
+    found: Result<&'a Service, E>,
     caller: Option<&Service>,
-) -> Result<Vec<&'a Service>, ApiError> {
+) -> Result<Vec<&'a Service>, E> {
     let has_alias = |service: &Service, caller: Option<&Service>| {
         service.spec.networks.iter().any(|joined| {
             joined.aliases.iter().any(|alias| alias.eq_ignore_ascii_case(name))
@@ -36,7 +38,6 @@ pub(super) fn services<'a>(
         it.id.to_string() == name
             || (it.spec.name.eq_ignore_ascii_case(name) && best != Some((true, true)))
     };
-    let found = find::service(store, name);
     if owners.is_empty() || found.as_ref().is_ok_and(is_exact) {
         return Ok(vec![found?]);
     }
@@ -51,12 +52,12 @@ pub(crate) fn only_owner<'a, T>(
     alias: &str,
     mut owners: Vec<&'a T>,
     name: fn(&T) -> &String,
-) -> Result<Option<&'a T>, ApiError> {
+) -> Result<Option<&'a T>, QueryError> {
     if owners.len() <= 1 {
         return Ok(owners.pop());
     }
     let names = listed(owners.into_iter().map(name));
-    Err(ApiError::bad_request(format!(
+    Err(QueryError::invalid(format!(
         "the services {names} share the alias {alias}: name one of them"
     )))
 }

@@ -13,7 +13,7 @@ use mesh_types::{
     spec::PortSpec,
 };
 
-use super::plan::listed;
+use crate::listed::listed;
 
 /// The command that makes published ports answer on IPv6.
 pub(crate) const PUBLISH_IPV6: &str = "`meshctl swarm update --publish-ipv6`";

@@ -12,9 +12,9 @@ use mesh_types::{Protocol, doctor::AcceptQueue};
 use super::{
     addresses::{Addresses, lacks_ipv4},
     exposure::{Exposure, Family, publishes_ipv6},
-    finding, note,
-    plan::listed,
+    finding::{finding, note},
 };
+use crate::listed::listed;
 
 pub(super) type Ports = BTreeSet<(Protocol, u16)>;
 

@@ -3,7 +3,7 @@
 
 use std::{
     collections::BTreeSet,
-    net::{IpAddr, Ipv6Addr},
+    net::{IpAddr, Ipv6Addr, SocketAddr},
 };
 
 use mesh_api::{Finding, Verdict};
@@ -12,8 +12,10 @@ use mesh_types::{
     doctor::{Gateway, NodeAddress, Outcome},
 };
 
-use super::{NodeResponse, Responses, finding};
-use crate::node_api::KnownManager;
+use super::{
+    finding::finding,
+    responses::{NodeResponse, Responses},
+};
 
 /// The largest acceptable clock skew, in milliseconds.
 const SKEW_MS: i64 = 1000;
@@ -23,16 +25,18 @@ const SKEW_MS: i64 = 1000;
 /// finding explains it.
 pub(super) fn evaluate(
     answers: &Responses,
-    managers: &[KnownManager],
+    managers: &[(NodeId, &str, SocketAddr)],
     down: &BTreeSet<NodeId>,
 ) -> Vec<Finding> {
     let mut findings = clocks(answers.values());
     for NodeResponse { name, answer, .. } in answers.values() {
         let Some(facts) = &answer.node else { continue };
         for (id, reason) in &facts.managers {
-            let Some(manager) = managers.iter().find(|it| it.node == *id) else { continue };
-            let to = format!("{} ({})", manager.name, manager.address);
-            let port = manager.address.port();
+            let Some((_, manager, address)) = managers.iter().find(|(it, ..)| it == id) else {
+                continue;
+            };
+            let to = format!("{manager} ({address})");
+            let port = address.port();
             findings.push(match reason {
                 None => finding("manager", (name, &to), Verdict::Ok, "it accepts new connections"),
                 Some(reason) => {

@@ -8,7 +8,7 @@ use mesh_control::{
 };
 use mesh_types::ServiceId;
 
-use super::finding;
+use super::finding::finding;
 
 const CHECKS: [(Kind, &str); 2] = [(Kind::PathLoss, "loss"), (Kind::CpuLimit, "cpu")];
 

@@ -10,7 +10,8 @@ use mesh_types::{
     doctor::{NodeFacts, PathFacts, TunnelFacts, TunnelState},
 };
 
-use super::{Responses, finding, plan::listed, tasks::runs};
+use super::{finding::finding, responses::Responses, state::runs};
+use crate::listed::listed;
 
 /// The tolerance when comparing path MTUs, in bytes. ESP pads packets to a multiple of four bytes,
 /// so encrypted probes may underestimate a path MTU by this much.

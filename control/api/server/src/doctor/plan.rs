@@ -13,8 +13,9 @@ use mesh_types::{
 
 use super::{
     causes::{Callee, Causes},
-    finding, note,
+    finding::{finding, note},
 };
+use crate::listed::listed;
 
 /// The note for a dual-stack port that refuses IPv6 connections.
 const FALLS_BACK: &str = "refused at once, so IPv6 clients fall back to IPv4. A task listens on \
@@ -181,15 +182,10 @@ impl Step {
     }
 }
 
-/// Joins the first few items, and says how many more there are.
-pub(crate) fn listed<T: ToString>(items: impl IntoIterator<Item = T>) -> String {
-    const LISTED_MAX: usize = 6;
-    let mut items = items.into_iter();
-    let first: Vec<_> = items.by_ref().take(LISTED_MAX).map(|item| item.to_string()).collect();
-    match items.count() {
-        0 => first.join(", "),
-        more => format!("{} and {more} more", first.join(", ")),
-    }
+/// Whether the plan has a test connection.
+pub(super) fn connects(plan: &Plan) -> bool {
+    let mut steps = plan.nodes.values().flat_map(|(_, steps)| steps);
+    steps.any(|step| matches!(step.tried.what, CheckKind::Connect(_)))
 }
 
 #[cfg(test)]

@@ -10,7 +10,7 @@ use mesh_types::{
 };
 
 use super::{
-    finding, note,
+    finding::{finding, note},
     plan::{Plan, Purpose, Step},
 };
 use crate::policy::{

@@ -25,8 +25,9 @@ use super::{
     addresses::{Addresses, lacks_ipv4},
     causes::Callee,
     exposure::{Exposure, Family, PUBLISH_IPV6, publishes_ipv6},
-    finding, is_callable,
+    finding::finding,
     plan::{Plan, Purpose, Step, Tolerance},
+    state::is_callable,
 };
 
 fn is_present(node: &Node) -> bool {

@@ -10,7 +10,7 @@ use mesh_types::{
     task::{EndpointLease, InterfaceKind},
 };
 
-use super::{Responses, finding};
+use super::{finding::finding, responses::Responses};
 
 /// Warns about each node that runs a task on a routed (NAT-free IPv6) network but has no IPv6
 /// default route. The task cannot answer clients outside the cluster.

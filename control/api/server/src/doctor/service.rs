@@ -6,7 +6,6 @@ use std::{
     net::{IpAddr, SocketAddr},
 };
 
-use futures::future::{join, try_join_all};
 use mesh_api::{Finding, Verdict};
 use mesh_control::{
     model::{Network, Service, Task},
@@ -18,25 +17,21 @@ use mesh_types::{
 };
 
 use super::{
-    SERVICES_MAX,
-    addresses::{self, Addresses},
-    aliases,
+    addresses::Addresses,
     causes::{Callee, Causes},
     exposure::Family,
-    finding,
+    finding::finding,
     listen::{Expected, Ports},
-    measured,
-    plan::{Plan, Purpose, Step, Tolerance, listed},
-    policy, ports, run,
-    tasks::{BACKENDS_MAX, InspectionReport, add, has_callable_node, inspect, label, runs},
+    plan::{Plan, Purpose, Step, Tolerance},
+    policy, ports,
+    results::PlanResults,
+    state::{has_callable_node, runs},
+    tasks::{BACKENDS_MAX, InspectionReport, add, label},
 };
-use crate::{
-    error::ApiError,
-    policy::workloads::Workloads,
-    request::Params,
-    shared::{Shared, read_stale},
-};
+use crate::{listed::listed, policy::workloads::Workloads};
 
+/// The maximum number of services whose tasks one request inspects.
+pub(super) const SERVICES_MAX: usize = 8;
 /// The maximum number of client tasks per network that make test connections. Each runs on a
 /// different node.
 const CALLERS_MAX: usize = 8;
@@ -44,72 +39,24 @@ const CALLERS_MAX: usize = 8;
 const PORTS_MAX: usize = 4;
 
 /// The service's ports that get test connections.
-struct TargetPorts {
+pub(super) struct TargetPorts {
     ports: Vec<u16>,
     /// The ports on which some task listens with IPv4 alone.
     ipv4_only: Ports,
 }
 
-pub(super) async fn diagnose(node_api: &Shared, params: &Params) -> Result<Vec<Finding>, ApiError> {
-    let (name, from) = (params.text("service"), params.text("from"));
-    let port = match params.text("port") {
-        "" => None,
-        text => Some(text.parse::<u16>().ok().filter(|port| *port > 0).ok_or_else(|| {
-            ApiError::bad_request(format!("port {text:?} is not a number from 1 to 65535"))
-        })?),
-    };
-    let caller = read_stale(node_api, |store| {
-        let owners =
-            if from.is_empty() { Vec::new() } else { aliases::services(store, from, None)? };
-        aliases::only_owner(from, owners, |it| &it.spec.name).map(Option::<&Service>::cloned)
-    })??;
-    let services = read_stale(node_api, |store| {
-        let services = aliases::services(store, name, caller.as_ref());
-        services.map(|services| services.into_iter().cloned().collect::<Vec<_>>())
-    })??;
-    let is_selected = |name: &str| services.iter().any(|service| service.spec.name == name);
-    let mut findings = read_stale(node_api, |store| aliases::check(store, is_selected))?;
-    if services.len() > SERVICES_MAX {
-        let reason = format!("{SERVICES_MAX} of its {} services are tried", services.len());
-        findings.push(finding("alias", ("", name), Verdict::Skipped, reason));
-    }
-    let checks =
-        services.iter().take(SERVICES_MAX).map(|it| check(node_api, it, caller.as_ref(), port));
-    let checks: Vec<_> = checks.collect();
-    findings.extend(try_join_all(checks).await?.concat());
-    Ok(findings)
+/// The finding for an alias that `count` services share, if that is more than are checked.
+pub(super) fn skipped(alias: &str, count: usize) -> Option<Finding> {
+    (count > SERVICES_MAX).then(|| {
+        let reason = format!("{SERVICES_MAX} of its {count} services are tried");
+        finding("alias", ("", alias), Verdict::Skipped, reason)
+    })
 }
 
-async fn check(
-    node_api: &Shared,
-    service: &Service,
-    caller: Option<&Service>,
-    port: Option<u16>,
-) -> Result<Vec<Finding>, ApiError> {
-    let nodes = read_stale(node_api, |store| ports::nodes_to_ask(store, [service]))?;
-    let (inspection, addresses) =
-        join(inspect(node_api, service), addresses::query(node_api, nodes)).await;
-    let expected = read_stale(node_api, |store| Expected::new(store, service, port, &addresses))?;
-    let mut causes = Causes::default();
-    let InspectionReport { mut findings, open, ipv4_only } =
-        inspection?.evaluate(service, &expected, &mut causes);
-
-    let ports = if expected.declared.is_empty() { &open } else { &expected.declared };
-    let ports = ports.iter().filter(|(protocol, _)| *protocol == Protocol::Tcp);
-    let ports: Vec<u16> = ports.map(|(_, port)| *port).take(PORTS_MAX).collect();
-    let targets = TargetPorts { ports, ipv4_only };
-    let plan = read_stale(node_api, |store| calls(store, service, caller, &targets, &addresses))?;
-    let results = run(node_api, plan, None).await;
-    // If a test connection timed out, the doctor's own connections may have filled a short accept
-    // queue. The first inspection ran before them, so inspect the tasks' sockets again.
-    if causes.full.is_empty() && results.tried.iter().any(|(_, it)| *it == Outcome::Silent) {
-        causes = Causes::default();
-        findings =
-            inspect(node_api, service).await?.evaluate(service, &expected, &mut causes).findings;
-    }
-    findings.extend(results.findings(causes));
-    findings.extend(read_stale(node_api, |store| measured::findings(store, Some(service.id)))?);
-    Ok(findings)
+/// If a test connection timed out, the doctor's own connections may have filled a short accept
+/// queue. The first inspection ran before them, so inspect the tasks' sockets again.
+pub(super) fn needs_second_inspection(results: &PlanResults, causes: &Causes) -> bool {
+    causes.full.is_empty() && results.tried.iter().any(|(_, it)| *it == Outcome::Silent)
 }
 
 fn is_on(task: &Task, network: NetworkId) -> bool {
@@ -118,7 +65,7 @@ fn is_on(task: &Task, network: NetworkId) -> bool {
 
 /// Plans the test connections to a service: from tasks on each of its networks, and to its
 /// published ports.
-fn calls(
+pub(super) fn calls(
     store: &Store,
     service: &Service,
     from: Option<&Service>,
@@ -190,6 +137,14 @@ fn calls(
 }
 
 impl TargetPorts {
+    /// Chooses among the declared TCP ports, or among the open ones if no port is declared.
+    pub(super) fn new(expected: &Expected, report: &InspectionReport) -> Self {
+        let ports = if expected.declared.is_empty() { &report.open } else { &expected.declared };
+        let ports = ports.iter().filter(|(protocol, _)| *protocol == Protocol::Tcp);
+        let ports = ports.map(|(_, port)| *port).take(PORTS_MAX).collect();
+        Self { ports, ipv4_only: report.ipv4_only.clone() }
+    }
+
     /// Tolerates a refused IPv6 connection if a task listens on that port with IPv4 only, and the
     /// network is dual-stack. Clients can then fall back to IPv4.
     fn tolerance(&self, network: &Network, what: &CheckKind) -> Tolerance {

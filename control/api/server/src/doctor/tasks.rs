@@ -14,16 +14,12 @@ use mesh_types::{
 };
 
 use super::{
-    PlanResults,
     causes::{Callee, Causes},
-    finding, is_callable,
+    finding::finding,
     listen::{Expected, Ports, ipv4_only_ports, reachable},
     plan::{Plan, Purpose, Step, Tolerance},
-    run,
-};
-use crate::{
-    error::ApiError,
-    shared::{Shared, read_stale},
+    results::PlanResults,
+    state::{has_callable_node, runs},
 };
 
 /// The maximum number of the service's tasks that are checked.
@@ -34,6 +30,11 @@ const READS_QUEUES: u8 = 3;
 /// What the nodes have reported about one service's tasks.
 pub(super) struct Inspection {
     results: PlanResults,
+    states: TaskStates,
+}
+
+/// The states of a service's tasks when their inspection began.
+pub(super) struct TaskStates {
     running: BTreeSet<TaskId>,
     has_ready_task: bool,
 }
@@ -48,16 +49,23 @@ pub(super) struct InspectionReport {
     pub(super) ipv4_only: Ports,
 }
 
-pub(super) async fn inspect(node_api: &Shared, service: &Service) -> Result<Inspection, ApiError> {
-    let (plan, running, has_ready_task) = read_stale(node_api, |store| {
-        let running = || store.tasks.of(service.id).filter(|task| runs(task));
-        let is_ready = |task: &Task| !task.status.unhealthy && has_callable_node(store, task);
-        (plan(store, service), running().map(|task| task.id).collect(), running().any(is_ready))
-    })?;
-    Ok(Inspection { results: run(node_api, plan, None).await, running, has_ready_task })
+/// Plans the inspection of a service's tasks.
+pub(super) fn prepare(store: &Store, service: &Service) -> (Plan, TaskStates) {
+    let running = || store.tasks.of(service.id).filter(|task| runs(task));
+    let is_ready = |task: &Task| !task.status.unhealthy && has_callable_node(store, task);
+    let states = TaskStates {
+        running: running().map(|task| task.id).collect(),
+        has_ready_task: running().any(is_ready),
+    };
+    (plan(store, service), states)
 }
 
 impl Inspection {
+    /// Joins the states that [`prepare`] returned with the results of its plan.
+    pub(super) fn new(states: TaskStates, results: PlanResults) -> Self {
+        Self { results, states }
+    }
+
     /// Turns the nodes' reports into findings. It also adds each fault to `causes`, so that the
     /// fault can explain failed test connections.
     pub(super) fn evaluate(
@@ -68,8 +76,8 @@ impl Inspection {
     ) -> InspectionReport {
         let PlanResults { findings, answers, tried, .. } = self.results;
         let mut all = InspectionReport { findings, ..InspectionReport::default() };
-        causes.running.insert(service.id, self.running.len());
-        causes.unready.extend((!self.has_ready_task).then_some(service.id));
+        causes.running.insert(service.id, self.states.running.len());
+        causes.unready.extend((!self.states.has_ready_task).then_some(service.id));
         for (Step { to, callee, .. }, outcome) in &tried {
             if let Outcome::Untried(reason) = outcome {
                 all.findings.push(finding("listen", ("", to), Verdict::Skipped, reason));
@@ -78,7 +86,7 @@ impl Inspection {
                 continue;
             };
             let (open, ipv4_only) = (reachable(sockets), ipv4_only_ports(sockets));
-            let is_running = self.running.contains(&task);
+            let is_running = self.states.running.contains(&task);
             let backend = |&(protocol, port): &(Protocol, u16)| {
                 (is_running && protocol == Protocol::Tcp)
                     .then_some(Callee { port: Some(port), ..*callee })
@@ -120,15 +128,6 @@ pub(super) fn label(store: &Store, task: &Task) -> String {
     let slot = task.slot.map(|slot| format!(".{slot}")).unwrap_or_default();
     let node = task.node.map(|node| format!(" on {}", store.node_name(node))).unwrap_or_default();
     format!("{}{slot}{node}", task.service_name)
-}
-
-pub(super) fn runs(task: &Task) -> bool {
-    task.desired == TaskState::Running && task.status.state == TaskState::Running
-}
-
-/// Whether the task has a node that may answer an RPC.
-pub(super) fn has_callable_node(store: &Store, task: &Task) -> bool {
-    task.node.and_then(|node| store.nodes.get(&node)).is_some_and(is_callable)
 }
 
 pub(super) fn add(store: &Store, plan: &mut Plan, task: &Task, step: Step) {

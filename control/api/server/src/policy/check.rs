@@ -15,7 +15,7 @@ use super::{
     connection::{Connection, own_node, single_port},
     workloads::{Port, Workload, Workloads},
 };
-use crate::{doctor::plan::listed, error::ApiError};
+use crate::{listed::listed, query_error::QueryError};
 
 /// The client or the server of the connection to check, as the user has named it.
 #[derive(Debug)]
@@ -62,7 +62,7 @@ struct Query<'a> {
     port: Option<Port>,
 }
 
-pub(super) fn check(all: &Workloads, from: &str, to: &str) -> Result<PolicyCheck, ApiError> {
+pub(super) fn check(all: &Workloads, from: &str, to: &str) -> Result<PolicyCheck, QueryError> {
     let query = Query::parse(all, from, to)?;
     let (mut ends, mut results) = (Vec::<PolicyEnd>::new(), BTreeSet::new());
     for (node, address) in query.nodes() {
@@ -78,7 +78,7 @@ pub(super) fn check(all: &Workloads, from: &str, to: &str) -> Result<PolicyCheck
         }
     }
     let Some(&result) = results.last() else {
-        return Err(ApiError::bad_request(
+        return Err(QueryError::invalid(
             "no rule applies, because neither end is a service, an attached container or a \
              published port: name one",
         ));
@@ -92,9 +92,9 @@ pub(super) fn check(all: &Workloads, from: &str, to: &str) -> Result<PolicyCheck
 }
 
 impl<'a> Query<'a> {
-    fn parse(all: &'a Workloads, from: &str, to: &str) -> Result<Self, ApiError> {
+    fn parse(all: &'a Workloads, from: &str, to: &str) -> Result<Self, QueryError> {
         let parse = |text: &str| {
-            text.parse::<Rule>().map_err(|error| ApiError::bad_request(error.to_string()))
+            text.parse::<Rule>().map_err(|error| QueryError::invalid(error.to_string()))
         };
         // A client has no port, so its IPv6 address needs no brackets.
         let from = match from.parse::<IpAddr>() {
@@ -103,7 +103,7 @@ impl<'a> Query<'a> {
         };
         let to = parse(to)?;
         if from.ports.is_some() || to.ports.is_some_and(|ports| ports.first != ports.last) {
-            return Err(ApiError::bad_request(
+            return Err(QueryError::invalid(
                 "give the client without a port and the server with one, as in `api db:5432`",
             ));
         }
@@ -117,14 +117,14 @@ impl<'a> Query<'a> {
         })?;
         let server = find(all, &to.peer, stack_of(&client).as_deref())?;
         if let End::Name(name) = &client {
-            return Err(ApiError::bad_request(format!(
+            return Err(QueryError::invalid(format!(
                 "the client cannot be the DNS name {name}: give its address"
             )));
         }
         let ends = [client.workload(), server.workload()];
         let on_host = ends.into_iter().flatten().find(|it| it.is_on_host_network);
         if let Some(Workload { name, .. }) = on_host {
-            return Err(ApiError::bad_request(format!(
+            return Err(QueryError::invalid(format!(
                 "service {name} is on the host's network, where rules cannot distinguish it from \
                  the host: give `own-node` or its node's address"
             )));
@@ -258,11 +258,15 @@ fn target_of(server: &Workload, port: Port) -> Option<Port> {
     server.targets().all(|target| target != port).then_some((spec.protocol, spec.target))
 }
 
-fn find<'a>(all: &'a Workloads, peer: &RulePeer, stack: Option<&str>) -> Result<End<'a>, ApiError> {
+fn find<'a>(
+    all: &'a Workloads,
+    peer: &RulePeer,
+    stack: Option<&str>,
+) -> Result<End<'a>, QueryError> {
     match peer {
         RulePeer::Service(name) => find_name(all, name, stack),
         RulePeer::Container(name) => (all.named(Kind::Attachment, name).map(End::Workload))
-            .ok_or_else(|| ApiError::not_found(format!("attached container {name} not found"))),
+            .ok_or_else(|| QueryError::NotFound(format!("attached container {name} not found"))),
         RulePeer::OwnNode => Ok(End::OwnNode),
         RulePeer::Range(range) if *range == IpNetwork::from(range.ip()) => {
             let plain =
@@ -276,14 +280,18 @@ fn find<'a>(all: &'a Workloads, peer: &RulePeer, stack: Option<&str>) -> Result<
             let found = names.find_map(|name| find_name(all, name, stack).ok());
             Ok(found.unwrap_or(End::Name(name)))
         }
-        _ => Err(ApiError::bad_request(format!(
+        _ => Err(QueryError::invalid(format!(
             "`{peer}` matches many peers: give one service, attached container, address or DNS \
              name, or `own-node`"
         ))),
     }
 }
 
-fn find_name<'a>(all: &'a Workloads, name: &str, stack: Option<&str>) -> Result<End<'a>, ApiError> {
+fn find_name<'a>(
+    all: &'a Workloads,
+    name: &str,
+    stack: Option<&str>,
+) -> Result<End<'a>, QueryError> {
     if let Some(found) = all.service(name, stack).or_else(|| all.named(Kind::Attachment, name)) {
         return Ok(End::Workload(found));
     }
@@ -292,10 +300,10 @@ fn find_name<'a>(all: &'a Workloads, name: &str, stack: Option<&str>) -> Result<
     match (&all.iter().filter(has_name).collect::<Vec<_>>()[..], node) {
         ([only], _) => Ok(End::Workload(only)),
         ([], Some((_, addresses))) => Ok(End::Address(addresses[0])),
-        ([], None) => Err(ApiError::not_found(format!(
+        ([], None) => Err(QueryError::NotFound(format!(
             "service or attached container {name} not found: `meshctl policy ls` lists them"
         ))),
-        (several, _) => Err(ApiError::bad_request(format!(
+        (several, _) => Err(QueryError::invalid(format!(
             "several stacks have a service {name}: name one of {}",
             listed(several.iter().map(|it| &it.name))
         ))),

@@ -9,7 +9,7 @@ use mesh_types::policy::{
 };
 
 use super::workloads::{Port, Workload, Workloads};
-use crate::doctor::plan::listed;
+use crate::listed::listed;
 
 /// The hint on how to allow a denied connection normally includes a complete command. The command
 /// is left out if the policy label already has this many rules.

@@ -35,7 +35,7 @@ pub(super) async fn check(
     params: Params,
 ) -> Result<Json<PolicyCheck>, ApiError> {
     let all = read(&node_api, Workloads::from_store)?;
-    check::check(&all, params.text("from"), params.text("to")).map(Json)
+    Ok(Json(check::check(&all, params.text("from"), params.text("to"))?))
 }
 
 /// `GET /mesh/policy/suggest[?stack=NAME][&since=UNIX_SECONDS]`.

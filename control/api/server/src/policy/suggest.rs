@@ -21,7 +21,7 @@ use super::{
     connection::{Connection, most_specific_peer, single_port},
     workloads::{Workload, Workloads},
 };
-use crate::doctor::plan::listed;
+use crate::listed::listed;
 
 /// The maximum number of external addresses that get individual rules for one port. With more
 /// addresses, a single rule with the selector `outside` is suggested.

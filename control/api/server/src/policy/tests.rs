@@ -163,7 +163,7 @@ fn an_end_that_is_unknown_or_not_one_peer_is_refused() {
         ("api", "web:http", "is not a port"),
         ("198.51.100.7", "203.0.113.9:80", "no rule applies"),
     ] {
-        let message = check(&closed(), from, to).unwrap_err().message;
+        let message = check(&closed(), from, to).unwrap_err().to_string();
         assert!(message.contains(expected), "{message}");
     }
 }

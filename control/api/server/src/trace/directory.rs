@@ -232,6 +232,11 @@ impl Directory {
         }
     }
 
+    /// Adds the tasks and attached containers of a later snapshot.
+    pub(super) fn add_parties_of(&mut self, later: Self) {
+        self.parties.extend(later.parties);
+    }
+
     /// Whether any service publishes a port only on specific host addresses or interfaces.
     pub(super) fn has_bindings(&self) -> bool {
         self.services.iter().any(|service| !service.bindings.is_empty())

@@ -12,6 +12,8 @@ mod journey;
 mod names;
 mod plan;
 mod policy;
+mod probe;
+mod reports;
 mod target;
 #[cfg(test)]
 mod tests;
@@ -19,21 +21,20 @@ mod tests;
 use std::{
     collections::{BTreeMap, BTreeSet},
     convert::Infallible,
-    net::SocketAddr,
     time::Duration,
 };
 
 use axum::{
     body::Body,
     extract::State,
-    http::{StatusCode, header},
+    http::header,
     response::{IntoResponse, Response},
 };
 use futures::{StreamExt as _, future::join_all};
 use mesh_api::{Trace, TraceProgress, TraceResult, Unwatched};
 use mesh_types::{
     NodeId,
-    trace::{Probe, ProbeResult, SIZES, STEP_TIMEOUT, TraceRequest, TraceResponse, TraceStep},
+    trace::{Probe, STEP_TIMEOUT, TraceRequest, TraceResponse, TraceStep},
 };
 use tokio::{
     sync::mpsc,
@@ -42,16 +43,16 @@ use tokio::{
 use tokio_stream::wrappers::ReceiverStream;
 
 use self::{
-    describe::Evidence,
     directory::Directory,
-    firewall::Firewalls,
-    journey::{Journey, NodeEvent},
     plan::{Origin, Plan},
+    probe::probe,
+    reports::Reports,
     target::Target,
 };
 use super::{
-    doctor::{addresses, exposure::Family},
+    doctor::{calls, exposure::Family},
     error::ApiError,
+    query_error::QueryError,
     request::Params,
     shared::Shared,
 };
@@ -67,9 +68,6 @@ const POLL_INTERVAL: Duration = Duration::from_millis(100);
 const DNS_TIMEOUT: Duration = Duration::from_secs(3);
 /// The maximum number of nodes in one trace.
 const NODES_MAX: usize = 128;
-/// The maximum number of packet sightings that a trace collects from the nodes. The limit applies
-/// only once the trace has picked the packet to follow.
-const SIGHTINGS_MAX: usize = 1 << 16;
 /// The maximum length of `from` and of `to`, in bytes.
 const NAME_MAX: usize = 300;
 const OVERFLOW_MESSAGE: &str =
@@ -147,22 +145,22 @@ async fn build_plan(
     };
     let mut target = Target::parse(from, to, family)?;
     let mut plan = Plan::new(directory, from, &target);
-    if plan.as_ref().is_err_and(|error| error.status == StatusCode::NOT_FOUND) {
+    if plan.as_ref().is_err_and(|error| matches!(error, QueryError::NotFound(_))) {
         resolve(&mut target).await;
         plan = Plan::new(directory, from, &target);
     }
     let is_final = match &plan {
         Ok(plan) => plan.overlay || (plan.family == Family::V4 && !directory.has_bindings()),
-        Err(error) => error.status != StatusCode::BAD_REQUEST || target.family.is_none(),
+        Err(error) => !matches!(error, QueryError::Invalid(_)) || target.family.is_none(),
     };
     if is_final {
-        return plan;
+        return Ok(plan?);
     }
     let up = directory.hosts.iter().filter(|host| host.down_reason.is_none() && !host.is_old);
     let up: Vec<NodeId> = up.map(|host| host.id).collect();
-    let reported = addresses::query(node_api, up).await;
+    let reported = calls::addresses(node_api, up).await;
     directory.learn(&reported);
-    Plan::new(directory, from, &target)
+    Ok(Plan::new(directory, from, &target)?)
 }
 
 /// Resolves the destination with this node's DNS servers, if it looks like a domain name.
@@ -177,32 +175,6 @@ async fn resolve(target: &mut Target) {
     let found = found.into_iter().flatten().flatten().map(|address| address.ip());
     let found = found.filter(|address| target.allows(*address));
     target.address = found.min_by_key(|address| Family::of(*address));
-}
-
-/// The probe to send; `None` if the trace only watches for a packet.
-fn probe(plan: &Plan, watch: bool, size: Option<u64>) -> Result<Option<Probe>, ApiError> {
-    if size.is_some() && (watch || plan.transport.connects()) {
-        return Err(ApiError::bad_request(
-            "--size applies only to a ping or a datagram that the trace sends",
-        ));
-    }
-    let sizes = match plan.family {
-        Family::V4 => SIZES,
-        Family::V6 => SIZES.start() + 20..=*SIZES.end(),
-    };
-    let size = size.map(|size| {
-        u16::try_from(size).ok().filter(|size| sizes.contains(size)).ok_or_else(|| {
-            ApiError::bad_request(format!(
-                "--size must be {} to {} bytes",
-                sizes.start(),
-                sizes.end()
-            ))
-        })
-    });
-    let size = size.transpose()?;
-    let from = if let Origin::Task(_, own) = &plan.origin { own.first().copied() } else { None };
-    let to = plan.addresses.first().filter(|_| !watch).map(|to| SocketAddr::new(*to, plan.port));
-    Ok(to.map(|to| Probe { from, transport: plan.transport, to, size }))
 }
 
 /// The nodes of one trace.
@@ -267,16 +239,6 @@ struct Tracer {
     time_limit: Duration,
 }
 
-/// What the nodes have reported so far.
-#[derive(Default)]
-struct Reports {
-    events: Vec<NodeEvent>,
-    /// The report of the traced packet's first step.
-    first: Option<NodeEvent>,
-    probe_result: Option<ProbeResult>,
-    firewalls: Firewalls,
-}
-
 impl Tracer {
     async fn follow(&mut self, progress: &mpsc::Sender<TraceProgress>) -> Result<Trace, String> {
         let port = self.begin().await?;
@@ -320,7 +282,7 @@ impl Tracer {
         self.poll_reports(&mut reports).await;
         // Add the names of tasks that were created during the trace.
         if let Ok(latest) = read_directory(&self.nodes.node_api) {
-            self.directory.parties.extend(latest.parties);
+            self.directory.add_parties_of(latest);
         }
         self.query_routes(&reports).await;
         Ok(self.trace(&reports))
@@ -402,38 +364,24 @@ impl Tracer {
 
     async fn poll_reports(&mut self, reports: &mut Reports) {
         for (node, answer) in self.nodes.round(|_| Some(TraceStep::Take)).await {
-            let full = reports.first.is_some()
-                && reports.events.len() + answer.sightings.len() > SIGHTINGS_MAX;
-            if answer.crowded || full {
+            if !reports.add(&self.directory, node, answer) {
                 self.nodes.unwatched.insert(node, OVERFLOW_MESSAGE.to_owned());
             }
-            if !full {
-                let events =
-                    answer.sightings.into_iter().map(|sighting| NodeEvent { node, sighting });
-                reports.events.extend(events.filter(|event| !event.is_stray(&self.directory)));
-            }
-            reports.firewalls.add(node, answer.firewall);
-            reports.probe_result = reports.probe_result.take().or(answer.heard);
         }
     }
 
     fn trace(&self, reports: &Reports) -> Trace {
-        let journey =
-            reports.first.as_ref().map(|first| Journey::starting_at(first, &reports.events));
-        let facts = Evidence {
-            directory: &self.directory,
-            plan: &self.plan,
-            journey: journey.unwrap_or_default(),
-            probed: self.probe.is_some(),
-            probe_result: reports.probe_result.as_ref(),
-            firewalls: &reports.firewalls,
-            watched: self.nodes.watched(),
-        };
+        let trace = reports.describe(
+            &self.directory,
+            &self.plan,
+            self.probe.is_some(),
+            self.nodes.watched(),
+        );
         let unwatched = self.nodes.unwatched.iter();
         let unwatched = unwatched.map(|(node, reason)| Unwatched {
             node: self.directory.node_name(*node),
             why: reason.clone(),
         });
-        Trace { unwatched: unwatched.collect(), ..facts.describe() }
+        Trace { unwatched: unwatched.collect(), ..trace }
     }
 }

@@ -8,8 +8,9 @@ use mesh_types::NetworkId;
 
 use super::directory::{Directory, Party, ServiceEntry, ServiceNetwork};
 use crate::{
-    doctor::{aliases::only_owner, exposure::Family, plan::listed},
-    error::ApiError,
+    doctor::{aliases::only_owner, exposure::Family},
+    listed::listed,
+    query_error::QueryError,
 };
 
 impl ServiceNetwork {
@@ -22,7 +23,7 @@ impl ServiceNetwork {
 pub(super) fn aliased<'a>(
     directory: &'a Directory,
     name: &str,
-) -> Result<Option<&'a ServiceEntry>, ApiError> {
+) -> Result<Option<&'a ServiceEntry>, QueryError> {
     let owners = directory
         .services
         .iter()

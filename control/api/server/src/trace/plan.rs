@@ -22,7 +22,7 @@ use super::{
 };
 use crate::{
     doctor::exposure::{Exposure, Family, PUBLISH_IPV6},
-    error::ApiError,
+    query_error::QueryError,
 };
 
 /// Where the packet is first seen.
@@ -99,13 +99,13 @@ enum Destination<'a> {
 }
 
 impl Plan {
-    /// Plans a trace. Fails with 404 if the sender or the destination is unknown, and with 400 if
-    /// no packet can go between them.
+    /// Plans a trace. Fails with `NotFound` if the sender or the destination is unknown, and with
+    /// `Invalid` if no packet can go between them.
     pub(super) fn new(
         directory: &Directory,
         from: &str,
         target: &Target,
-    ) -> Result<Self, ApiError> {
+    ) -> Result<Self, QueryError> {
         let source = source(directory, from)?;
         let mut port = target.port;
         let destination = destination(directory, source, target, &mut port)?;
@@ -189,7 +189,7 @@ impl Plan {
         (host, address): (Option<&Host>, Option<IpAddr>),
         target: &Target,
         port: Option<(Protocol, u16)>,
-    ) -> Result<(), ApiError> {
+    ) -> Result<(), QueryError> {
         self.addresses.extend(address);
         self.nodes.extend(host.map(|host| host.id));
         let published = self.target_published_port(directory, host, port);
@@ -210,7 +210,7 @@ impl Plan {
                 .min_by_key(|it| (is_closed(*it), it.is_loopback(), Family::of(*it)));
             self.addresses.push(best.ok_or_else(|| {
                 let (family, name) = (target.family_prefix(), &host.name);
-                ApiError::bad_request(format!(
+                QueryError::invalid(format!(
                     "no {family}address of {name} is known: specify an address"
                 ))
             })?);
@@ -321,12 +321,12 @@ fn service_named<'a>(directory: &'a Directory, name: &str) -> Option<&'a Service
     directory.services.iter().find(|service| service.name.eq_ignore_ascii_case(name))
 }
 
-fn no_task(service: &ServiceEntry) -> ApiError {
+fn no_task(service: &ServiceEntry) -> QueryError {
     let name = &service.name;
-    ApiError::conflict(format!("no task of {name} runs: see `meshctl service ps {name}`"))
+    QueryError::Conflict(format!("no task of {name} runs: see `meshctl service ps {name}`"))
 }
 
-fn source<'a>(directory: &'a Directory, name: &str) -> Result<Source<'a>, ApiError> {
+fn source<'a>(directory: &'a Directory, name: &str) -> Result<Source<'a>, QueryError> {
     // A task on its host's network has no interfaces of its own, so treat its node as the sender.
     let to_source = |party: &'a Party| match directory.host(party.node) {
         Some(host) if party.interfaces.is_empty() => Source::Node(host),
@@ -350,7 +350,7 @@ fn source<'a>(directory: &'a Directory, name: &str) -> Result<Source<'a>, ApiErr
     } else if let Some(service) = names::aliased(directory, name)? {
         directory.parties_of(service.id).next().map(to_source).ok_or_else(|| no_task(service))
     } else {
-        Err(ApiError::not_found(format!(
+        Err(QueryError::NotFound(format!(
             "`{name}` is not a running task, service or node: name one of those, an address or \
              `any` as the sender"
         )))
@@ -363,7 +363,7 @@ fn destination<'a>(
     source: Source<'a>,
     target: &Target,
     port: &mut Option<(Protocol, u16)>,
-) -> Result<Destination<'a>, ApiError> {
+) -> Result<Destination<'a>, QueryError> {
     let name = target.name.as_str();
     if let Some(address) = target.address {
         return at_address(directory, source, address);
@@ -394,7 +394,7 @@ fn destination<'a>(
     }
     match (task, service) {
         (Some(task), _) if service.is_some() || party.is_some() => {
-            Err(ApiError::bad_request(format!(
+            Err(QueryError::invalid(format!(
                 "{name} shares no {}network with {}: attach both to the same network, or trace to \
                  a published port as NODE:PORT",
                 target.family_prefix(),
@@ -402,12 +402,12 @@ fn destination<'a>(
             )))
         }
         (_, Some(service)) => published(directory, source, service, port),
-        _ if party.is_some() => Err(ApiError::bad_request(format!(
+        _ if party.is_some() => Err(QueryError::invalid(format!(
             "only tasks on its networks reach {name}: from elsewhere, trace to a published port"
         ))),
         _ => match host_named(directory, name) {
             Some(host) => Ok(Destination::Node(Some(host), None)),
-            None => Err(ApiError::not_found(format!(
+            None => Err(QueryError::NotFound(format!(
                 "`{name}` is not a service, running task or node, and DNS has no {}address for it",
                 target.family_prefix()
             ))),
@@ -421,7 +421,7 @@ fn on_shared_network<'a>(
     directory: &'a Directory,
     task: &Party,
     target: &Target,
-) -> Option<Result<Destination<'a>, ApiError>> {
+) -> Option<Result<Destination<'a>, QueryError>> {
     let (name, family) = (target.name.as_str(), target.family);
     let Some((network, services)) = names::services_for(directory, task, name, family) else {
         let party = party_named(directory, name)?;
@@ -454,13 +454,13 @@ fn at_address<'a>(
     directory: &'a Directory,
     source: Source<'a>,
     address: IpAddr,
-) -> Result<Destination<'a>, ApiError> {
+) -> Result<Destination<'a>, QueryError> {
     match source {
         Source::Node(host) if address.is_loopback() => {
             return Ok(Destination::Node(Some(host), Some(address)));
         }
         _ if address.is_loopback() || address.is_unspecified() => {
-            return Err(ApiError::bad_request(format!(
+            return Err(QueryError::invalid(format!(
                 "a packet to {address} never leaves its sender: there is nothing to trace"
             )));
         }
@@ -506,7 +506,7 @@ fn published<'a>(
     source: Source<'a>,
     service: &ServiceEntry,
     port: &mut Option<(Protocol, u16)>,
-) -> Result<Destination<'a>, ApiError> {
+) -> Result<Destination<'a>, QueryError> {
     let host_ports = directory.parties_of(service.id).flat_map(|party| &party.host_ports);
     let ports: BTreeSet<_> = service.ports.iter().chain(host_ports).map(PortSpec::key).collect();
     if ports.len() == 1 {
@@ -515,7 +515,7 @@ fn published<'a>(
     let Some(port) = port.filter(|port| ports.contains(port)) else {
         let name = &service.name;
         let format_port = |(protocol, port): &(Protocol, u16)| format!("{port}/{protocol}");
-        return Err(ApiError::bad_request(if ports.is_empty() {
+        return Err(QueryError::invalid(if ports.is_empty() {
             format!("{name} publishes no port: only tasks on its networks reach it")
         } else {
             let ports: Vec<_> = ports.iter().take(8).map(format_port).collect();

@@ -4,7 +4,7 @@ use std::net::IpAddr;
 
 use mesh_types::Protocol;
 
-use crate::{doctor::exposure::Family, error::ApiError};
+use crate::{doctor::exposure::Family, query_error::QueryError};
 
 /// `TO[:PORT[/PROTOCOL]]`.
 #[derive(Debug, Clone, PartialEq, Eq)]
@@ -30,9 +30,9 @@ impl Target {
         from: &str,
         to: &str,
         mut family: Option<Family>,
-    ) -> Result<Self, ApiError> {
+    ) -> Result<Self, QueryError> {
         if to.contains("://") {
-            return Err(ApiError::bad_request(format!(
+            return Err(QueryError::invalid(format!(
                 "`{to}` is a URL: write the destination as NAME:PORT, without a scheme or path"
             )));
         }
@@ -44,21 +44,21 @@ impl Target {
         if name.contains([':', '['])
             && (address.is_none() || (port.is_some() && !name.starts_with('[')))
         {
-            return Err(ApiError::bad_request(format!(
+            return Err(QueryError::invalid(format!(
                 "`{to}` is not a valid destination: write an IPv6 address and a port as \
                  [2001:db8::1]:80"
             )));
         }
         for address in literal(from).into_iter().chain(address) {
             if matches!(address, IpAddr::V6(address) if address.is_unicast_link_local()) {
-                return Err(ApiError::bad_request(format!(
+                return Err(QueryError::invalid(format!(
                     "{address} is link-local, and mesh does not forward such traffic: name another \
                      address"
                 )));
             }
             let chosen = *family.get_or_insert(Family::of(address));
             if chosen != Family::of(address) {
-                return Err(ApiError::bad_request(format!(
+                return Err(QueryError::invalid(format!(
                     "{address} is not an {chosen} address: a trace uses one address family, chosen \
                      by -4, -6 or an address"
                 )));
@@ -80,13 +80,11 @@ impl Target {
     }
 }
 
-fn parse_port(text: &str) -> Result<(Protocol, u16), ApiError> {
+fn parse_port(text: &str) -> Result<(Protocol, u16), QueryError> {
     let (number, protocol) = text.split_once('/').unwrap_or((text, "tcp"));
-    let protocol = protocol.parse::<Protocol>().map_err(ApiError::bad_request)?;
+    let protocol = protocol.parse::<Protocol>().map_err(QueryError::invalid)?;
     let number = number.parse().ok().filter(|number| *number != 0).ok_or_else(|| {
-        ApiError::bad_request(format!(
-            "`{number}` is not a valid port: use a number from 1 to 65535"
-        ))
+        QueryError::invalid(format!("`{number}` is not a valid port: use a number from 1 to 65535"))
     })?;
     Ok((protocol, number))
 }

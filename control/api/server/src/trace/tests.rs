@@ -134,7 +134,7 @@ fn plan_in(
 ) -> Result<Plan, String> {
     let result =
         Target::parse(from, to, family).and_then(|target| Plan::new(directory, from, &target));
-    result.map_err(|error| error.message)
+    result.map_err(|error| error.to_string())
 }
 
 #[test]
@@ -168,7 +168,7 @@ fn the_family_is_chosen_by_a_flag_an_address_or_the_network() {
 fn the_sender_has_the_family_of_the_address_that_dns_found() {
     let mut target = Target::parse("front.1", "web.example:80", None).unwrap();
     target.address = Some(ip("fd00:1::12"));
-    let plan = Plan::new(&dual_stack(), "front.1", &target).map_err(|it| it.message).unwrap();
+    let plan = Plan::new(&dual_stack(), "front.1", &target).map_err(|it| it.to_string()).unwrap();
     assert_eq!(plan.client, Some(ip("fd00:1::11")));
     assert!(plan.filter(None).is_ipv6());
 }
