@@ -48,6 +48,7 @@ const ARROWS: &[(&str, &[&str])] = &[
     // Replaces a dependency of libcontainer.
     ("rust-criu", &[]),
     ("mesh-api", &["mesh-types"]),
+    ("mesh-diagnosis", &["mesh-types", "mesh-control", "mesh-api"]),
     ("mesh-http", &[]),
     ("mesh-dns", &["mesh-types", "mesh-ebpf-abi"]),
     ("mesh-metrics", &[]),
@@ -60,6 +61,7 @@ const ARROWS: &[(&str, &[&str])] = &[
             "mesh-types",
             "mesh-control",
             "mesh-api",
+            "mesh-diagnosis",
             "mesh-image",
             "mesh-local",
             "mesh-metrics",
@@ -115,6 +117,7 @@ const SIMULATED: &[&str] = &[
     "mesh-paths",
     "mesh-gossip",
     "mesh-ebpf-core",
+    "mesh-diagnosis",
 ];
 const FORBIDDEN_IN_SIMULATED: &[&str] = &["tokio", "rtnetlink", "nix", "aya", "hyper"];
 

@@ -7,8 +7,7 @@ use axum::{
 };
 use mesh_api::{ErrorBody, ErrorCause};
 use mesh_control::command::Rejection;
-
-use super::query_error::QueryError;
+use mesh_diagnosis::QueryError;
 
 /// Why a request failed: an HTTP status and a message for the user. Clients match on messages, so
 /// Docker's wording is used wherever Docker has the same error.

@@ -24,6 +24,7 @@ pub(super) const PURE: &[&str] = &[
     "mesh-api",
     "mesh-control",
     "mesh-dataplane",
+    "mesh-diagnosis",
     "mesh-ebpf-core",
     "mesh-esp",
     "mesh-fuzz",

@@ -4,16 +4,18 @@ use std::{net::SocketAddr, time::Duration};
 
 use futures::{StreamExt as _, stream};
 use mesh_control::model::Service;
+use mesh_diagnosis::{
+    addresses::Addresses,
+    doctor::{
+        plan::{Plan, connects},
+        results::PlanResults,
+        state::is_callable,
+        tasks::{self, Inspection},
+    },
+};
 use mesh_types::{NodeId, doctor::DoctorRequest};
 use tokio::time::timeout;
 
-use super::{
-    addresses::Addresses,
-    plan::{Plan, connects},
-    results::PlanResults,
-    state::is_callable,
-    tasks::{self, Inspection},
-};
 use crate::{
     error::ApiError,
     shared::{Shared, read_stale},

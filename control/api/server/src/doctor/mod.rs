@@ -1,27 +1,7 @@
-//! `/mesh/doctor`: runs checks on the nodes, and evaluates the results. [`paths`] and [`machine`]
-//! check the whole cluster, [`service`] checks one service, and [`ports`] and [`tasks`] are used in
-//! both cases. [`causes`] marks failures that are only consequences of another failure.
+//! `/mesh/doctor`: runs checks on the nodes. [`mesh_diagnosis::doctor`] plans the checks and
+//! evaluates their results.
 
-pub(crate) mod addresses;
-pub(crate) mod aliases;
 pub(crate) mod calls;
-mod causes;
-mod cluster;
-pub(crate) mod exposure;
-mod finding;
-mod listen;
-mod machine;
-mod measured;
-mod paths;
-pub(crate) mod plan;
-mod policy;
-mod ports;
-mod responses;
-mod results;
-mod routed;
-mod service;
-mod state;
-mod tasks;
 
 use std::collections::BTreeSet;
 
@@ -29,16 +9,20 @@ use axum::{Json, extract::State};
 use futures::future::{join, join_all, try_join_all};
 use mesh_api::Finding;
 use mesh_control::model::Service;
-
-use self::{
+use mesh_diagnosis::{
     addresses::Addresses,
-    causes::Causes,
-    cluster::StoreFacts,
-    finding::sort,
-    listen::Expected,
-    results::PlanResults,
-    service::{SERVICES_MAX, TargetPorts},
+    doctor::{
+        aliases,
+        causes::Causes,
+        cluster::{self, StoreFacts},
+        finding::sort,
+        listen::Expected,
+        measured, ports,
+        results::PlanResults,
+        service::{self, SERVICES_MAX, TargetPorts},
+    },
 };
+
 use super::{
     error::ApiError,
     find,

@@ -1,0 +1,31 @@
+//! Builds the doctor's findings, and puts them in order.
+
+use mesh_api::{Finding, Verdict};
+
+/// The order of the checks in the response. Basic checks come first, because their failures often
+/// explain later ones.
+const ORDER: [&str; 17] = [
+    "node", "manager", "clock", "path", "loss", "mtu", "dns", "way out", "host", "alias", "task",
+    "cpu", "listen", "name", "policy", "call", "port",
+];
+
+pub(super) fn finding(
+    check: &str,
+    (from, to): (&str, &str),
+    result: Verdict,
+    detail: impl Into<String>,
+) -> Finding {
+    let (check, from, to) = (check.to_owned(), from.to_owned(), to.to_owned());
+    Finding { check, from, to, result, detail: detail.into(), note: false, secondary: false }
+}
+
+/// Builds a finding that passes, but that the CLI shows even when it hides other passing findings.
+pub(super) fn note(check: &str, ends: (&str, &str), detail: &str) -> Finding {
+    Finding { note: true, ..finding(check, ends, Verdict::Ok, format!("note: {detail}")) }
+}
+
+/// Sorts findings by their checks, and removes repeats.
+pub fn sort(findings: &mut Vec<Finding>) {
+    findings.sort_by_key(|finding| ORDER.iter().position(|check| *check == finding.check));
+    findings.dedup();
+}

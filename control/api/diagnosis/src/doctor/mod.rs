@@ -1,0 +1,21 @@
+//! Plans the doctor's checks, and evaluates their results. [`cluster`] checks the whole cluster,
+//! [`service`] checks one service, and [`ports`] and [`tasks`] are used in both cases. [`causes`]
+//! marks failures that are only consequences of another failure.
+
+pub mod aliases;
+pub mod causes;
+pub mod cluster;
+pub mod finding;
+pub mod listen;
+mod machine;
+pub mod measured;
+mod paths;
+pub mod plan;
+mod policy;
+pub mod ports;
+mod responses;
+pub mod results;
+mod routed;
+pub mod service;
+pub mod state;
+pub mod tasks;

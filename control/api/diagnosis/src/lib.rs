@@ -1,0 +1,14 @@
+//! The plans and verdicts of `meshctl doctor`, `trace` and `policy`.
+//!
+//! They are functions of the store and of what the nodes report. This crate does no IO and reads no
+//! clock: the API server calls the nodes, and passes their answers in.
+
+pub mod addresses;
+pub mod doctor;
+pub mod exposure;
+mod listed;
+pub mod policy;
+mod query_error;
+pub mod trace;
+
+pub use query_error::QueryError;
