@@ -9,8 +9,7 @@
 
 use std::{
     collections::BTreeSet,
-    fs,
-    net::{IpAddr, UdpSocket},
+    net::IpAddr,
     sync::{Arc, Weak},
     time::Duration,
 };
@@ -20,7 +19,7 @@ use mesh_control::model::Role;
 use tokio::{net::TcpStream, time::timeout};
 
 use super::{
-    advertise,
+    advertise::{self, is_local},
     member::Member,
     persist::{self, Settings},
 };
@@ -46,22 +45,6 @@ fn link_of(own: &LinkAddresses, ip: IpAddr) -> Option<&String> {
     own.iter().find(|(_, address)| *address == ip).map(|(link, _)| link)
 }
 
-/// Returns the address at which a task reaches this machine. IPv4 is preferred, since every task
-/// that can reach hosts outside its networks has IPv4. An IPv6 address is chosen only if the
-/// machine has no IPv4 address and the task has IPv6 (`ipv6`).
-pub(super) fn for_tasks(advertised: IpAddr, ipv6: bool) -> Option<IpAddr> {
-    if advertised.is_ipv4() && !advertised.is_loopback() {
-        return Some(advertised);
-    }
-    for_tasks_among(&local_addresses(), advertised, ipv6)
-}
-
-fn for_tasks_among(own: &LinkAddresses, advertised: IpAddr, ipv6: bool) -> Option<IpAddr> {
-    let all = || std::iter::once(advertised).chain(own.iter().map(|(_, ip)| *ip));
-    let first = |v6: bool| all().find(|ip| ip.is_ipv6() == v6 && !ip.is_loopback());
-    first(false).or(first(true).filter(|_| ipv6))
-}
-
 /// Records in `settings.links` which interface has each of the node's addresses. A lost address can
 /// then be replaced by another on the same interface.
 pub(super) fn with_links(settings: Settings) -> Settings {
@@ -83,16 +66,6 @@ pub(super) fn overruled(options: &Options, address: IpAddr, vtep: IpAddr) -> BTr
     both.into_iter()
         .filter_map(|(configured, actual)| configured.filter(|configured| *configured != actual))
         .collect()
-}
-
-/// Tests whether this machine has an address by binding a socket to it. `false` may also mean that
-/// the test was inconclusive. Listing all addresses instead would be slow on a node with many
-/// tasks.
-pub(super) fn is_local(ip: IpAddr) -> bool {
-    let family = if ip.is_ipv4() { "ipv4" } else { "ipv6" };
-    // With `ip_nonlocal_bind` set, binding succeeds for any address.
-    let nonlocal_bind = fs::read_to_string(format!("/proc/sys/net/{family}/ip_nonlocal_bind"));
-    nonlocal_bind.is_ok_and(|value| value.trim() == "0") && UdpSocket::bind((ip, 0)).is_ok()
 }
 
 /// Returns the node's advertised and data path addresses that this machine no longer has.
@@ -358,16 +331,6 @@ mod tests {
             let new = new.map(|new| [new.address.ip(), new.vtep]);
             assert_eq!(new, expected.map(|new| new.map(ip)), "{args:?} {address} {vtep}");
         }
-    }
-
-    #[test]
-    fn tasks_reach_the_node_by_ipv6_only_if_it_has_no_ipv4() {
-        let (v4, v6) = (("eth1", "192.0.2.9"), ("eth0", "2001:db8::1"));
-        let advertised = ip("2001:db8::9");
-        assert_eq!(for_tasks_among(&machine(&[v6, v4]), advertised, true), Some(ip(v4.1)));
-        assert_eq!(for_tasks_among(&machine(&[v6]), advertised, true), Some(advertised));
-        assert_eq!(for_tasks_among(&machine(&[v6]), ip("127.0.0.1"), true), Some(ip(v6.1)));
-        assert_eq!(for_tasks_among(&machine(&[v6]), advertised, false), None);
     }
 
     #[test]

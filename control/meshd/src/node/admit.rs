@@ -23,9 +23,10 @@ use mesh_types::{NodeId, TokenId};
 
 use super::{
     advertise::{ONE_MACHINE, ensure_reachable, is_unicast},
-    call_back, clock,
-    handler::{addresses, denied, proposal_error, unavailable},
-    manager::Manager,
+    call_back,
+    calls::{denied, proposal_error, unavailable},
+    clock,
+    manager::{Manager, addresses},
     signer::sign,
 };
 use crate::{

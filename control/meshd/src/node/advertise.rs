@@ -3,6 +3,7 @@
 
 use std::{
     collections::BTreeSet,
+    fs,
     io::ErrorKind,
     net::{IpAddr, Ipv4Addr, Ipv6Addr, UdpSocket},
 };
@@ -17,13 +18,11 @@ use nix::{
     sys::socket::SockaddrStorage,
 };
 
-use super::{
-    address::is_local,
-    error::{MembershipError, failed},
-    member::MANAGER_PORT,
-};
+use super::error::{MembershipError, failed};
 use crate::{options::Options, rpc::messages::ManagerAddress};
 
+/// The managers' port, as in Swarm.
+pub(crate) const MANAGER_PORT: u16 = 2377;
 /// A reference to the manual. It is appended to every message about a cluster that runs on a
 /// loopback address.
 pub(super) const ONE_MACHINE: &str = "See /usr/share/doc/mesh/docs/install.md#one-machine";
@@ -302,6 +301,36 @@ fn choose(
     }
 }
 
+/// Tests whether this machine has an address by binding a socket to it. `false` may also mean that
+/// the test was inconclusive. Listing all addresses instead would be slow on a node with many
+/// tasks.
+pub(super) fn is_local(ip: IpAddr) -> bool {
+    let family = if ip.is_ipv4() { "ipv4" } else { "ipv6" };
+    // With `ip_nonlocal_bind` set, binding succeeds for any address.
+    let nonlocal_bind = fs::read_to_string(format!("/proc/sys/net/{family}/ip_nonlocal_bind"));
+    nonlocal_bind.is_ok_and(|value| value.trim() == "0") && UdpSocket::bind((ip, 0)).is_ok()
+}
+
+/// Returns the address at which a task reaches this machine. IPv4 is preferred, since every task
+/// that can reach hosts outside its networks has IPv4. An IPv6 address is chosen only if the
+/// machine has no IPv4 address and the task has IPv6 (`ipv6`).
+pub(super) fn for_tasks(advertised: IpAddr, ipv6: bool) -> Option<IpAddr> {
+    if advertised.is_ipv4() && !advertised.is_loopback() {
+        return Some(advertised);
+    }
+    for_tasks_among(&host_addresses().unwrap_or_default(), advertised, ipv6)
+}
+
+fn for_tasks_among(
+    own: &BTreeSet<(String, IpAddr)>,
+    advertised: IpAddr,
+    ipv6: bool,
+) -> Option<IpAddr> {
+    let all = || std::iter::once(advertised).chain(own.iter().map(|(_, ip)| *ip));
+    let first = |v6: bool| all().find(|ip| ip.is_ipv6() == v6 && !ip.is_loopback());
+    first(false).or(first(true).filter(|_| ipv6))
+}
+
 #[cfg(test)]
 mod tests {
     use mesh_types::{NodeId, NodeNumber};
@@ -401,5 +430,19 @@ mod tests {
         let is_compatible = |a, b| ensure_compatible("data path", a, b).is_ok();
         assert!(is_compatible(v4, v4) && is_compatible(v6, v6));
         assert!(!is_compatible(v4, v6) && !is_compatible(v6, v4));
+    }
+
+    #[test]
+    fn tasks_reach_the_node_by_ipv6_only_if_it_has_no_ipv4() {
+        let ip = |text: &str| text.parse::<IpAddr>().unwrap();
+        let machine = |addresses: &[(&str, &str)]| -> BTreeSet<_> {
+            addresses.iter().map(|(link, address)| ((*link).to_owned(), ip(address))).collect()
+        };
+        let (v4, v6) = (("eth1", "192.0.2.9"), ("eth0", "2001:db8::1"));
+        let advertised = ip("2001:db8::9");
+        assert_eq!(for_tasks_among(&machine(&[v6, v4]), advertised, true), Some(ip(v4.1)));
+        assert_eq!(for_tasks_among(&machine(&[v6]), advertised, true), Some(advertised));
+        assert_eq!(for_tasks_among(&machine(&[v6]), ip("127.0.0.1"), true), Some(ip(v6.1)));
+        assert_eq!(for_tasks_among(&machine(&[v6]), advertised, false), None);
     }
 }

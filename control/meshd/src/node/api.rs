@@ -35,14 +35,15 @@ use mesh_types::{NodeId, NodeNumber, TaskId, error_chain, task::TaskState};
 use mesh_volume::Volumes;
 
 use super::{
-    Node, State, bootstrap,
+    bootstrap,
     containers::NodeContainers,
     error::{MembershipError, failed},
     exec,
     manager::Manager,
-    member::Member,
+    member::{Member, leave},
     peer::{CALL_TIMEOUT, Peer},
     recovery, roots,
+    state::{Node, State},
 };
 use crate::{
     backup::Backup,
@@ -194,7 +195,7 @@ impl Node {
             State::Active(member) => member,
             State::Inactive | State::Pending => return Err(ApiError::not_part_of_swarm()),
             State::Error(_) if force => {
-                super::member::sweep(&self.machine)
+                leave::sweep(&self.machine)
                     .await
                     .map_err(|error| ApiError::internal(error_chain(&error)))?;
                 self.set_state(State::Inactive);

@@ -5,22 +5,15 @@
 //! agent keep their last known state, as on any node that reaches no manager.
 
 use std::{
-    sync::{Arc, MutexGuard, PoisonError, Weak},
+    sync::{Arc, Weak},
     time::Duration,
 };
 
-use anyhow::{Context, Result};
-use mesh_control::model::UnlockKey;
+use anyhow::Result;
 use mesh_types::error_chain;
 use tokio::{task::block_in_place, time::timeout};
 
-use super::{
-    Machine, Node, State,
-    error::{MembershipError, failed},
-    manager::Manager,
-    member::{self, Member},
-    resume, role,
-};
+use super::{manager::Manager, manager_parts, member::Member};
 use crate::{
     identity::{Identity, Lock},
     rpc::RpcServer,
@@ -30,93 +23,24 @@ use crate::{
 /// How long to wait before retrying a failed rewrite of the keys on disk. It is also the interval
 /// for checking whether a stopped raft store has restarted.
 const RETRY: Duration = Duration::from_secs(5);
-/// How long `swarm unlock` waits for a quorum, so that the operator's next command does not fail
-/// for lack of a leader.
-const QUORUM_TIMEOUT: Duration = Duration::from_secs(3);
-
-impl Machine {
-    fn lock(&self) -> MutexGuard<'_, Lock> {
-        self.lock.lock().unwrap_or_else(PoisonError::into_inner)
-    }
-
-    /// Loads the identity from disk, and unlocks it if the operator has given the key.
-    pub(super) fn load_identity(&self) -> Result<Identity> {
-        let stored =
-            Identity::load(&self.options.state_dir)?.context("the node's identity is missing")?;
-        let mut lock = self.lock();
-        let identity = match *lock {
-            Lock::Unlocked(key) => stored.unlock(key).unwrap_or(stored),
-            Lock::Off | Lock::Locked(_) => stored,
-        };
-        if identity.is_locked() && *lock != identity.lock {
-            tracing::warn!(
-                "this manager is locked until `swarm unlock`; tasks and traffic continue"
-            );
-        }
-        lock.clone_from(&identity.lock);
-        Ok(identity)
-    }
-
-    /// Records in memory whether the node's keys on disk are encrypted by autolock, and the unlock
-    /// key if it is known.
-    pub(super) fn set_lock(&self, lock: Lock) {
-        *self.lock() = lock;
-    }
-}
-
-impl Node {
-    /// Whether the node is waiting for the operator to supply the autolock key.
-    ///
-    /// This can also be true in `State::Error`, because fixing the error may require unlocking
-    /// first. For example, a manager started from a copied state directory must be unlocked before
-    /// it can be recovered.
-    pub(super) fn is_locked(&self) -> bool {
-        match self.state() {
-            State::Active(member) => member.identity().is_locked(),
-            State::Error(_) => matches!(*self.machine.lock(), Lock::Locked(_)),
-            State::Inactive | State::Pending => false,
-        }
-    }
-
-    pub(super) async fn unlock_now(&self, key: UnlockKey) -> Result<(), MembershipError> {
-        let _changing = self.changing.lock().await;
-        if !self.is_locked() {
-            return Err(MembershipError::NotLocked);
-        }
-        let unlock = |identity: &Identity| {
-            identity.unlock(key).ok_or_else(|| {
-                tracing::warn!("this manager was given a wrong unlock key");
-                MembershipError::WrongUnlockKey
-            })
-        };
-        if let State::Active(member) = self.state() {
-            let started = member.start_unlocked(unlock(&member.identity())?).await;
-            started.context("the key is correct, but this manager stays locked").map_err(failed)?;
-        } else {
-            self.machine.set_lock(unlock(&self.machine.load_identity().map_err(failed)?)?.lock);
-            self.set_state(resume::attempt(&self.machine, Duration::ZERO).await);
-        }
-        tracing::info!("this manager is unlocked");
-        if let State::Active(member) = self.state() {
-            member.await_quorum(QUORUM_TIMEOUT).await;
-        }
-        Ok(())
-    }
-}
 
 impl Member {
     /// Starts the components that could not run while the keys were locked, such as the RPC server
     /// and raft.
-    async fn start_unlocked(&self, identity: Identity) -> Result<()> {
+    pub(super) async fn start_unlocked(&self, identity: Identity) -> Result<()> {
         let _role = self.leaving.lock().await;
         let settings = Arc::clone(&self.settings.borrow());
         let (address, handler) = (settings.address, Arc::clone(&self.handler));
         let listening = settings.listening(address.port());
         let server = RpcServer::bind(listening, ServerTls::new(&identity)?, handler).await?;
-        let raft =
-            member::start_raft(&self.options, &identity, address, &self.client, true).await?;
-        *self.parts() =
-            Some(role::start_manager(&self.handler, &self.client, Manager::new(raft), server));
+        let raft = manager_parts::start_raft(&self.options, &identity, address, &self.client, true)
+            .await?;
+        *self.parts() = Some(manager_parts::start_manager(
+            &self.handler,
+            &self.client,
+            Manager::new(raft),
+            server,
+        ));
         self.use_identity(identity)
     }
 

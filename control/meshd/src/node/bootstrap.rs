@@ -20,17 +20,18 @@ use mesh_server::node_api::{InitRequest, JoinRequest};
 use mesh_types::{ClusterId, NetworkId, NodeId, NodeNumber, error_chain};
 
 use super::{
-    Machine,
     address::{overruled, with_links},
     advertise::{
-        NodeAddresses, ONE_MACHINE, assumed_nat, default_address, ensure_compatible,
+        MANAGER_PORT, NodeAddresses, ONE_MACHINE, assumed_nat, default_address, ensure_compatible,
         ensure_reachable, host_addresses, is_own, source_towards, unspecified_like,
     },
     call_back::{self, Listeners},
     clock,
     error::{MembershipError, failed},
     facts, host_networks,
-    member::{self, MANAGER_PORT, Member},
+    machine::Machine,
+    manager_parts,
+    member::{Member, leave},
     persist::{self, Settings},
     roots,
 };
@@ -70,7 +71,7 @@ pub(crate) async fn init(
     let now = SystemTime::now();
     let (cluster, node) = (ClusterId::from_bits(rand::random()), NodeId::from_bits(rand::random()));
     let root = roots::first(cluster, request.root.as_ref(), now)?;
-    member::forget(options).map_err(failed)?;
+    leave::forget(options).map_err(failed)?;
     let unlock_key = request.autolock.then(|| UnlockKey(rand::random()));
     let key_pem = pki::generate_key().map_err(failed)?;
     let subject = Subject { node, role: Role::Manager, cluster };
@@ -90,7 +91,7 @@ pub(crate) async fn init(
         lock: unlock_key.into(),
     };
     let mut description =
-        host_networks::with_routes(facts::describe(&machine.facts, options), &engine);
+        host_networks::with_routes(facts::describe(&machine.facts, options), &engine.local_subnets);
     description.nat = nat;
     let chosen = || GatewayRange::choose(&request.spec, &description);
     let gateway_range = request.spec.gateway_range.unwrap_or_else(chosen);
@@ -141,7 +142,7 @@ pub(crate) async fn init(
         first,
     }));
     let client = RpcClient::new(ClientTls::member(&identity).map_err(failed)?);
-    let raft = member::start_raft(options, &identity, address, &client, false).await;
+    let raft = manager_parts::start_raft(options, &identity, address, &client, false).await;
     let raft = raft.map_err(failed)?;
     raft.bootstrap().await.map_err(failed)?;
     let propose = |command| raft.propose(Proposal { now_ms: clock::wall_ms(), command });
@@ -158,7 +159,7 @@ pub(crate) async fn init(
     };
     if let Err(error) = outcome.await {
         raft.shutdown().await;
-        let _ = member::forget(options);
+        let _ = leave::forget(options);
         return Err(match error {
             mesh_raft::ProposeError::Rejected(rejection) => rejection.into(),
             other => failed(other),
@@ -181,7 +182,7 @@ pub(crate) async fn join(
     [advertise, vtep].into_iter().flatten().try_for_each(ensure_reachable)?;
     preflight(options)?;
     machine.start_engine().await.map_err(failed)?;
-    member::forget(options).map_err(failed)?;
+    leave::forget(options).map_err(failed)?;
 
     let key_pem = pki::generate_key().map_err(failed)?;
     let any = IpAddr::from([0, 0, 0, 0]);
@@ -276,7 +277,8 @@ async fn start_joined(
     let started = async {
         if identity.role == Role::Manager {
             let client = RpcClient::new(ClientTls::member(&identity)?);
-            let store = member::start_raft(options, &identity, settings.address, &client, false);
+            let store =
+                manager_parts::start_raft(options, &identity, settings.address, &client, false);
             raft = Some((store.await?, client));
         }
         save_membership(options, &identity, &settings)?;
@@ -341,10 +343,10 @@ pub(super) async fn begin(
 /// Deletes the state of a member that did not start, and returns the error for the operator.
 async fn roll_back(machine: &Machine, error: &anyhow::Error) -> MembershipError {
     // A partial start may have left kernel state and helper processes behind, so remove them.
-    if let Err(error) = member::sweep(machine).await {
+    if let Err(error) = leave::sweep(machine).await {
         tracing::warn!(error = error_chain(&error), "cannot clean up after a failed join");
     }
-    MembershipError::Failed(match member::forget(&machine.options) {
+    MembershipError::Failed(match leave::forget(&machine.options) {
         Ok(()) => error_chain(error),
         Err(cleanup_error) => {
             format!("{}; and {}", error_chain(error), error_chain(&cleanup_error))

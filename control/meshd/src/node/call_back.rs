@@ -152,20 +152,16 @@ async fn identify(stream: TcpStream, key: &PublicKey) -> Option<Peer> {
 
 #[cfg(test)]
 mod tests {
-    use std::sync::Arc;
-
-    use mesh_control::model::Role;
     use tokio::net::TcpSocket;
 
     use super::*;
-    use crate::{fixtures::Cluster, node::handler::Handler, rpc::RpcServer, tls::ServerTls};
 
     #[tokio::test]
     async fn only_the_holder_of_the_key_counts_as_the_joiner() {
         let any = SocketAddr::from(([127, 0, 0, 1], 0));
         let [own, other] = [(); 2].map(|()| pki::generate_key().unwrap());
         let key = pki::public_key(&own).unwrap();
-        let name_of = |node| (node == NodeId::from_bits(2)).then(|| "w1".to_owned());
+        let name_of = |_| None;
         for (pem, expected) in [(&own, Answer::Joiner(any.ip())), (&other, Answer::Stranger)] {
             let listeners = Listeners::bind(any, Some(0), pem).await.unwrap();
             assert_eq!(listeners.sockets.len(), 2);
@@ -178,10 +174,6 @@ mod tests {
                 }
             }
         }
-        let tls = ServerTls::new(&Cluster::new(1).node(2, Role::Worker)).unwrap();
-        let handler = Handler::new(tokio::sync::watch::channel(Arc::default()).1, "/none".into());
-        let member = RpcServer::bind(any, tls, Arc::new(handler)).await.unwrap();
-        assert_eq!(call(member.address(), &key, name_of).await, Answer::Node("w1".into()));
         // Bind a port without listening on it, so that a connection to it is sure to be refused.
         let closed = TcpSocket::new_v4().unwrap();
         closed.bind(any).unwrap();

@@ -3,7 +3,7 @@
 
 mod api;
 mod describe;
-mod events;
+pub(super) mod events;
 
 use std::sync::Arc;
 
@@ -11,7 +11,7 @@ use mesh_agent::AgentHandle;
 use mesh_executor::usage;
 use mesh_types::usage::{UsageRequest, UsageResponse};
 
-pub(super) use self::{api::NodeContainers, events::watch};
+pub(super) use self::api::NodeContainers;
 
 /// Returns the resource usage of this node's tasks, for managers. Omits tasks that do not run.
 pub(super) async fn usage_of(agent: &AgentHandle, request: UsageRequest) -> UsageResponse {

@@ -15,16 +15,17 @@ use ipnetwork::IpNetwork;
 use mesh_agent::{Agent, AgentConfig, AgentHandle, Plumber, SecretError, SecretSource};
 use mesh_executor::{DockerPaths, ExecutorConfig, Runtimes};
 use mesh_linux::HostRoutes;
+use mesh_server::events::LocalEvents;
 use mesh_types::{SecretId, TaskId, record::RecordSet, secret::SecretContent};
+use mesh_volume::Volumes;
 use tokio::{sync::watch, time::timeout};
 
 use self::network::{Network, Running};
-pub(crate) use super::records::Generation;
 use super::{
-    Machine, attachments::Attached, containers, dataplane::Facts, host_networks,
-    plumbing::Plumbing, secrets::ManagerSecrets,
+    attachments::Attached, containers::events, dataplane::Facts, host_networks, images::NodeImages,
+    plumbing::Plumbing, records::Generation, secrets::ManagerSecrets,
 };
-use crate::gossip::update;
+use crate::{gossip::update, options::Options};
 
 /// How long the data plane may take to apply the local store's records to the kernel.
 const APPLY_TIMEOUT: Duration = Duration::from_secs(10);
@@ -49,20 +50,25 @@ impl Engine {
     ///
     /// # Errors
     /// The machine cannot run tasks, or the agent cannot read its state. Nothing has changed then.
-    pub(super) async fn start(machine: &Machine) -> Result<Arc<Self>> {
-        let Machine { options, facts, events, .. } = machine;
+    pub(super) async fn start(
+        options: &Options,
+        hostname: &str,
+        images: &Arc<NodeImages>,
+        volumes: &Volumes,
+        events: &Arc<LocalEvents>,
+    ) -> Result<Arc<Self>> {
         let network = Arc::new(Network::new(options)?);
         let plumbing = Arc::new(Plumbing::new(options, Arc::clone(&network)));
         let secrets = Arc::<ClusterSecrets>::default();
         let config = AgentConfig {
             state_dir: options.state_dir.clone(),
-            node_name: facts.hostname.clone(),
+            node_name: hostname.to_owned(),
             path_dir: options.path_prefix(),
             resolv_conf: AgentConfig::RESOLV_CONF.to_owned(),
             step_timeout: AgentConfig::STEP_TIMEOUT,
             payloads: Arc::clone(&secrets) as _,
         };
-        let executor = Arc::new(executor(machine)?);
+        let executor = Arc::new(executor(options, hostname, images, volumes)?);
         let agent = Agent::start_held(config, executor, Arc::clone(&plumbing) as _).await?;
         // Register the tasks that outlived the last daemon before the first snapshot goes to the
         // resolver. The resolver closes the DNS sockets of every task that a snapshot omits.
@@ -72,7 +78,7 @@ impl Engine {
             }
         }
         tokio::spawn(Arc::clone(&network).follow_names());
-        tokio::spawn(containers::watch(agent.watch(), Arc::clone(events)));
+        tokio::spawn(events::watch(agent.watch(), Arc::clone(events)));
         let (attached, local_subnets) = Default::default();
         Ok(Arc::new(Self { agent, network, plumbing, secrets, attached, local_subnets }))
     }
@@ -184,13 +190,17 @@ impl Engine {
 }
 
 /// Creates the executor that runs this node's tasks.
-fn executor(machine: &Machine) -> Result<Runtimes> {
-    let options = &machine.options;
+fn executor(
+    options: &Options,
+    hostname: &str,
+    images: &Arc<NodeImages>,
+    volumes: &Volumes,
+) -> Result<Runtimes> {
     let config = ExecutorConfig {
-        volumes: Some(machine.volumes.clone()),
+        volumes: Some(volumes.clone()),
         log_driver: options.logging(),
         ulimits: options.default_ulimits.clone(),
-        node_name: machine.facts.hostname.clone(),
+        node_name: hostname.to_owned(),
         docker_paths: Some(DockerPaths {
             socket: options.socket.clone(),
             logs: options.logs_dir(),
@@ -200,7 +210,7 @@ fn executor(machine: &Machine) -> Result<Runtimes> {
         cdi_dirs: options.cdi_spec_dirs.0.iter().map(Into::into).collect(),
         ..ExecutorConfig::new(options.tasks_dir(), options.cgroup())
     };
-    Ok(Runtimes::new(config, Arc::clone(&machine.images) as _)?)
+    Ok(Runtimes::new(config, Arc::clone(images) as _)?)
 }
 
 /// Fetches secrets and configs from the managers of the cluster that the node is in now.

@@ -2,7 +2,7 @@
 
 use std::{
     collections::{BTreeMap, BTreeSet},
-    net::{IpAddr, SocketAddr},
+    net::IpAddr,
     path::PathBuf,
     sync::{Arc, PoisonError, RwLock, Weak},
     time::{Duration, Instant},
@@ -20,7 +20,7 @@ use mesh_control::{
     timing::HEARTBEAT,
 };
 use mesh_esp::keys;
-use mesh_raft::{ProposeError, RpcKind};
+use mesh_raft::RpcKind;
 use mesh_types::{
     Encryption, NodeId, NodeNumber, Revision, TaskId,
     audit::{AuditPage, AuditRequest},
@@ -36,20 +36,23 @@ use tokio_stream::wrappers::ReceiverStream;
 use super::{
     address_change,
     admit::Admission,
-    attachments, clock, containers, dataplane, doctor,
+    attachments,
+    calls::{denied, proposal_error, unavailable},
+    clock,
+    contact::Contact,
+    containers, dataplane, doctor,
     encryption::Encryptor,
     exec, logs,
-    manager::Manager,
+    manager::{Manager, addresses, catch_up},
     neighbours::Finder,
     path_mtu::MtuDiscovery,
     redirect::ManagerTracker,
     secret_driver::Drivers,
     secrets::{self, SecretLookup},
     signer::sign,
-    task_api::{ApiSlot, answer},
+    task_requests::{self, ApiSlot},
     trace::Tracer,
     traffic,
-    warnings::Contact,
 };
 use crate::{
     dns_process::Resolver,
@@ -57,7 +60,7 @@ use crate::{
     identity::Identity,
     pki::{self, Subject},
     rpc::{
-        Joiner, Refusals, RpcClient, RpcError, RpcErrorKind, RpcHandler, Standing,
+        Joiner, Refusals, RpcError, RpcErrorKind, RpcHandler, Standing,
         frames::{FrameReader, FrameWriter},
         messages::{
             AttachmentsRequest, AttachmentsResponse, ClusterKeys, CounterValue, DoctorRequest,
@@ -77,8 +80,6 @@ use crate::{
 const BATCH_GAP: Duration = Duration::from_millis(1);
 /// The longest that a session update is delayed to batch further store changes.
 const BATCH_DELAY: Duration = Duration::from_millis(5);
-/// How long a call waits for this manager to catch up with the leader.
-const CATCH_UP_TIMEOUT: Duration = Duration::from_secs(3);
 /// The maximum length of each text in a task's status, in bytes.
 const TEXT_MAX: usize = 4096;
 const OLD_COPY: &str = "the node knows a later state of the cluster than the manager. If the \
@@ -91,14 +92,10 @@ pub(super) struct Parts {
     pub(super) volumes: Volumes,
     pub(super) audit: mesh_server::audit::Trail,
     pub(super) dataplane: dataplane::Handle,
-    /// The peers that answer probes on the unencrypted data path.
-    pub(super) reached: watch::Receiver<BTreeSet<NodeNumber>>,
     pub(super) mtu_discovery: MtuDiscovery,
     pub(super) resolver: Arc<Resolver>,
-    /// The upstream name servers to which the resolver forwards queries.
-    pub(super) upstreams: Vec<SocketAddr>,
+    pub(super) doctor: doctor::Sources,
     pub(super) flows: traffic::Sources,
-    pub(super) client: RpcClient,
     pub(super) manager_tracker: Arc<ManagerTracker>,
     /// This node's identity, which it presents to external CAs.
     pub(super) identity: watch::Receiver<Arc<Identity>>,
@@ -145,24 +142,6 @@ pub(crate) struct Handler {
     refusals: Refusals,
 }
 
-pub(super) fn unavailable(message: impl std::fmt::Display) -> RpcError {
-    RpcError::new(RpcErrorKind::Unavailable, message)
-}
-
-pub(super) fn denied(message: impl std::fmt::Display) -> RpcError {
-    RpcError::new(RpcErrorKind::Denied, message)
-}
-
-pub(super) fn proposal_error(error: &ProposeError) -> RpcError {
-    let kind = match error {
-        ProposeError::Rejected(_) | ProposeError::TooLarge { .. } => RpcErrorKind::Invalid,
-        ProposeError::NoLeader | ProposeError::Behind { .. } | ProposeError::Stopped(_) => {
-            RpcErrorKind::Unavailable
-        }
-    };
-    RpcError::new(kind, error)
-}
-
 impl Handler {
     pub(super) fn new(records: watch::Receiver<Arc<RecordSet>>, secret_drivers: PathBuf) -> Self {
         Self {
@@ -192,7 +171,7 @@ impl Handler {
 
     /// Returns the agent, the data plane and the other components that RPC handlers use. Fails
     /// while the node is still starting.
-    pub(super) fn parts(&self) -> Result<Arc<Parts>, RpcError> {
+    fn parts(&self) -> Result<Arc<Parts>, RpcError> {
         self.stage(|stages| &stages.parts)
     }
 
@@ -303,16 +282,20 @@ impl Handler {
         Ok(counters)
     }
 
+    /// Runs the checks of `meshctl doctor` on this node.
+    pub(super) async fn run_doctor(
+        &self,
+        request: DoctorRequest,
+    ) -> Result<DoctorResponse, RpcError> {
+        doctor::answer(&self.parts()?.doctor, request).await
+    }
+
     /// Reports the state of the encrypted paths from this node to its peers.
     pub(crate) async fn encrypted_paths(
         &self,
         request: PathsRequest,
     ) -> Result<PathsResponse, RpcError> {
-        let (parts, encryptor) = (self.parts()?, self.stage(|stages| &stages.encryptor)?);
-        let records = Arc::clone(&self.records.borrow());
-        let reached = parts.reached.borrow().clone();
-        let advice = parts.dataplane.advice().borrow().clone();
-        Ok(PathsResponse { advice, ..encryptor.paths(request.probe, &records, &reached).await })
+        Ok(self.parts()?.doctor.encrypted_paths(request).await)
     }
 
     /// Returns this node's `Manager`, after checking that `node` is in the cluster. A `NotFound`
@@ -360,13 +343,6 @@ fn sanitize_statuses(
         }
     }
     statuses
-}
-
-/// Waits until this manager has applied every write that was committed before the call.
-pub(super) async fn catch_up(manager: &Manager) -> Result<(), RpcError> {
-    let barrier = timeout(CATCH_UP_TIMEOUT, manager.raft.read_barrier()).await;
-    let timed_out = |_| unavailable("this manager cannot reach a majority of the managers");
-    barrier.map_err(timed_out)?.map(drop).map_err(unavailable)
 }
 
 #[async_trait]
@@ -629,7 +605,7 @@ impl RpcHandler for Handler {
     }
 
     async fn doctor(&self, _: Subject, request: DoctorRequest) -> Result<DoctorResponse, RpcError> {
-        doctor::answer(self, request).await
+        self.run_doctor(request).await
     }
 
     async fn link(&self, from: Subject, request: LinkRequest) -> Result<LinkResponse, RpcError> {
@@ -679,10 +655,10 @@ impl RpcHandler for Handler {
         request: TaskApiRequest,
     ) -> Result<BoxStream<'static, TaskApiOutput>, RpcError> {
         let manager = self.manager()?;
-        answer::authorize(&manager, from.node, request.task).await?;
+        task_requests::authorize(&manager, from.node, request.task).await?;
         let api = self.stage(|stages| &stages.api)?.get().and_then(Weak::upgrade);
         let api = api.ok_or_else(|| unavailable(STARTING))?;
-        answer::start(Arc::unwrap_or_clone(api), &manager, from.node, request)
+        task_requests::start(Arc::unwrap_or_clone(api), &manager, from.node, request)
     }
 
     async fn attachments(
@@ -767,20 +743,6 @@ impl Feed {
         }
         Some(update)
     }
-}
-
-/// Returns the addresses of one manager.
-pub(super) fn address(node: &Node) -> ManagerAddress {
-    let private = node.description.nat.map(|nat| nat.address);
-    ManagerAddress { node: node.id, number: node.voter(), address: node.address, private }
-}
-
-/// Lists the managers' addresses, to be sent to nodes. The list is sorted, so that it stays the
-/// same when the leader changes.
-pub(super) fn addresses(manager: &Manager) -> Vec<ManagerAddress> {
-    let mut managers: Vec<ManagerAddress> = manager.managers().iter().map(address).collect();
-    managers.sort_unstable();
-    managers
 }
 
 #[cfg(test)]

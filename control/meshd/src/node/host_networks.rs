@@ -15,8 +15,6 @@ use mesh_linux::HostRoutes;
 use nix::net::if_::if_nametoindex;
 use tokio::{sync::watch, time::Instant};
 
-use super::engine::Engine;
-
 const DNS_PORT: u16 = 53;
 
 /// The stub address of systemd-resolved, and the file that lists its upstream servers.
@@ -83,8 +81,11 @@ pub(super) fn with_local(routes: &HostRoutes, local: &BTreeSet<IpNetwork>) -> Ho
 
 /// Adds the host's routes to a node's description. `swarm init` needs them to choose a free subnet
 /// for the `ingress` network, before the data plane runs and can report them.
-pub(super) fn with_routes(mut description: NodeDescription, engine: &Engine) -> NodeDescription {
-    let routes = with_local(&routes(), &engine.local_subnets.borrow());
+pub(super) fn with_routes(
+    mut description: NodeDescription,
+    local_subnets: &watch::Sender<BTreeSet<IpNetwork>>,
+) -> NodeDescription {
+    let routes = with_local(&routes(), &local_subnets.borrow());
     let HostRoutes { main, extra } = within_limits(&routes);
     (description.host_routes, description.extra_routes) = (main, extra);
     description

@@ -7,11 +7,14 @@ use std::{
     time::Duration,
 };
 
+use anyhow::Result;
+use async_trait::async_trait;
 use mesh_esp::{
     Peer, SaId, Tables,
     keys::{
         Answer, BpfAbility, Facts, Failure, Keyring, Output, Request, Settings, Status, Wanted,
     },
+    view::View,
 };
 use mesh_types::{Encryption, NodeNumber, Revision, error_chain};
 use ring::rand::{SecureRandom, SystemRandom};
@@ -21,15 +24,23 @@ use tokio::{
     time::{Instant, MissedTickBehavior, interval, sleep_until},
 };
 
-use super::{
-    encryption::{Install, View},
-    persist,
-};
+use super::persist;
 use crate::{
     gossip::update,
     rpc::{CallError, Route, RpcClient},
     tls::Expect,
 };
+
+/// The interface through which key negotiation installs peers and their keys in the encryption
+/// backend.
+#[async_trait]
+pub(crate) trait Install: Send + Sync {
+    /// Replaces the installed peers and their keys with `peers`. Returns once the new set is in
+    /// effect for both sending and receiving.
+    async fn install(&self, peers: Vec<Peer>) -> Result<()>;
+    /// Packets sent by each SA so far.
+    async fn sent(&self) -> BTreeMap<SaId, u64>;
+}
 
 /// The timeout of a key request to a peer. It must cover a handshake and up to two key
 /// installations on that peer.

@@ -37,7 +37,8 @@ use tokio::{
     time::Instant,
 };
 
-use super::clock;
+use super::{calls::unavailable, clock};
+use crate::rpc::{RpcError, messages::ManagerAddress};
 
 /// The interval at which the leader checks which nodes are alive.
 const TICK: Duration = Duration::from_millis(500);
@@ -636,6 +637,30 @@ pub(crate) trait ReportForwarder: Send + Sync + 'static {
         address: std::net::SocketAddr,
         follower_report: FollowerReport,
     ) -> impl Future<Output = ()> + Send;
+}
+
+/// How long a call waits for this manager to catch up with the leader.
+const CATCH_UP_TIMEOUT: Duration = Duration::from_secs(3);
+
+/// Waits until this manager has applied every write that was committed before the call.
+pub(super) async fn catch_up(manager: &Manager) -> Result<(), RpcError> {
+    let barrier = tokio::time::timeout(CATCH_UP_TIMEOUT, manager.raft.read_barrier()).await;
+    let timed_out = |_| unavailable("this manager cannot reach a majority of the managers");
+    barrier.map_err(timed_out)?.map(drop).map_err(unavailable)
+}
+
+/// Returns the addresses of one manager.
+pub(super) fn address(node: &Node) -> ManagerAddress {
+    let private = node.description.nat.map(|nat| nat.address);
+    ManagerAddress { node: node.id, number: node.voter(), address: node.address, private }
+}
+
+/// Lists the managers' addresses, to be sent to nodes. The list is sorted, so that it stays the
+/// same when the leader changes.
+pub(super) fn addresses(manager: &Manager) -> Vec<ManagerAddress> {
+    let mut managers: Vec<ManagerAddress> = manager.managers().iter().map(address).collect();
+    managers.sort_unstable();
+    managers
 }
 
 #[cfg(test)]

@@ -3,7 +3,7 @@
 use std::{
     collections::{BTreeMap, BTreeSet},
     net::{IpAddr, SocketAddr},
-    sync::{Arc, Mutex, MutexGuard, PoisonError},
+    sync::{Arc, Mutex, MutexGuard, PoisonError, Weak},
     time::Duration,
 };
 
@@ -12,59 +12,53 @@ use async_trait::async_trait;
 use bytes::Bytes;
 use mesh_agent::AgentHandle;
 use mesh_control::{
-    level::Level,
     model::{GossipKeys, NodeDescription, NodeKeys},
     warnings::NodeWarning,
 };
 use mesh_gossip::{Expected, GossipKey, Keyring, Member as Peer, Timings};
-use mesh_metrics::list;
 use mesh_paths::probe::Limits;
-use mesh_raft::{Raft, RaftConfig, Timed};
+use mesh_raft::Raft;
 use mesh_types::{NodeNumber, net::Mtu, record::RecordSet};
 use tokio::{sync::watch, task::AbortHandle};
 
+use self::stages::{Control, Network};
 use super::{
-    Machine,
     attachments::{Attached, managers::Managers},
-    autolock, clock, dataplane,
+    autolock,
+    data_paths::Answers,
+    dataplane, doctor,
     encryption::{self, Encryptor},
     engine::Engine,
     facts,
     handler::{Handler, Parts},
     host_networks,
-    manager::{FollowerReport, Manager, ReportForwarder},
+    machine::Machine,
+    manager::Manager,
+    manager_parts::ManagerParts,
     neighbours::{self, Finder},
     path_mtu::MtuDiscovery,
     persist::{self, Settings},
     probe,
     records::Records,
     redirect::ManagerTracker,
-    role::{self, ManagerParts},
+    role,
     secrets::ManagerSecrets,
-    session::{Answers, Session, in_ms},
+    session::Session,
     traffic::Sources,
-    warnings::{self, Contact, WarningSinks},
+    warnings::{self, WarningSinks},
 };
 use crate::{
     dns_process::Resolver,
     gossip::{Compare, GOSSIP_PORT, GossipConfig, GossipHandle, update},
     identity::Identity,
     options::Options,
-    rpc::{
-        RaftTransport, Route, RpcClient, RpcServer,
-        messages::{ReportRequest, ReportResponse},
-    },
+    rpc::{Route, RpcClient, RpcServer},
     tls::{ClientTls, Expect},
 };
 
-mod leave;
+pub(super) mod leave;
 mod stages;
 
-pub(super) use leave::{forget, remove_store, sweep};
-use stages::{Control, Network};
-
-/// The managers' port, as in Swarm.
-pub(crate) const MANAGER_PORT: u16 = 2377;
 /// How long an anti-entropy exchange may take. It may carry a large cluster's whole membership.
 const ANTI_ENTROPY_TIMEOUT: Duration = Duration::from_secs(10);
 
@@ -130,49 +124,12 @@ impl Drop for Tasks {
     }
 }
 
-/// Builds a manager's raft configuration from the log's directory and encryption key, and the
-/// manager's voter number and address.
-pub(super) fn raft_config(
-    options: &Options,
-    identity: &Identity,
-    address: SocketAddr,
-) -> RaftConfig {
-    RaftConfig::new(options.raft_dir(), identity.voter, address, identity.data_key)
-}
-
-/// Starts a manager's raft. Set `resume` if the node has run as this manager before: a missing
-/// store is then an error.
-pub(crate) async fn start_raft(
-    options: &Options,
-    identity: &Identity,
-    address: SocketAddr,
-    client: &RpcClient,
-    resume: bool,
-) -> Result<Raft> {
-    // Sync the state directory first. After a cluster recovery, starting raft erases the old log,
-    // so the manager's new identity must already be safe on disk.
-    let synced = async { tokio::fs::File::open(&options.state_dir).await?.sync_all().await };
-    synced.await.context("syncing the state directory")?;
-    let mut config = raft_config(options, identity, address);
-    config.resume = resume;
-    config.observe = |timed, elapsed| {
-        let metric = match timed {
-            Timed::Write => &list::SWARM_TRANSACTION,
-            Timed::Apply => &list::SWARM_WRITE,
-            Timed::Snapshot => &list::SWARM_SNAPSHOT,
-        };
-        metric.observe(&[], elapsed);
-    };
-    let transport = Arc::new(RaftTransport::new(client.clone()));
-    Raft::start(config, transport).await.context("starting the store")
-}
-
 impl Member {
     /// Starts all components of a cluster member. `raft` is given if `swarm init` or `swarm join`
     /// has already started it.
     ///
     /// If this fails, the node may be unable to attach tasks to their networks until this is called
-    /// again or [`sweep`] cleans up.
+    /// again or [`leave::sweep`] cleans up.
     pub(crate) async fn start(
         machine: &Machine,
         identity: Identity,
@@ -274,7 +231,10 @@ impl Member {
             keys: keys.held(),
             nat: settings.nat,
             gateway_range,
-            ..host_networks::with_routes(facts::describe(&machine.facts, options), &engine)
+            ..host_networks::with_routes(
+                facts::describe(&machine.facts, options),
+                &engine.local_subnets,
+            )
         };
         let (description, described) = watch::channel(base);
         let sinks = WarningSinks {
@@ -307,12 +267,20 @@ impl Member {
             volumes: machine.volumes.clone(),
             audit: machine.audit.clone(),
             dataplane: dataplane.clone(),
-            reached: probes.reached.clone(),
             mtu_discovery: mtu_discovery.clone(),
             resolver: Arc::clone(&resolver),
-            upstreams,
+            doctor: doctor::Sources {
+                identity: identity.subscribe(),
+                records: watched.clone(),
+                client: client.clone(),
+                agent: agent.clone(),
+                dataplane: dataplane.clone(),
+                encryptor: Arc::clone(&encryptor),
+                reached: probes.reached.clone(),
+                mtu_discovery: mtu_discovery.clone(),
+                upstreams,
+            },
             flows,
-            client: client.clone(),
             manager_tracker: Arc::clone(&manager_tracker),
             identity: identity.subscribe(),
         };
@@ -374,7 +342,7 @@ impl Member {
         tokio::spawn(role::run(Arc::downgrade(&member), member.settings.clone()));
         tokio::spawn(role::supervise_store(Arc::downgrade(&member)));
         tokio::spawn(autolock::run(Arc::downgrade(&member)));
-        tokio::spawn(warnings::run(Arc::downgrade(&member), sinks));
+        tokio::spawn(poll_warnings(Arc::downgrade(&member), sinks));
         Ok(member)
     }
 
@@ -434,42 +402,30 @@ impl Member {
     }
 }
 
-pub(super) struct Forward {
-    pub(super) client: RpcClient,
-    pub(super) contact: Arc<Contact>,
-}
-
-impl ReportForwarder for Forward {
-    async fn forward(&self, _leader: NodeNumber, address: SocketAddr, report: FollowerReport) {
-        let FollowerReport {
-            reporters,
-            reached,
-            missed,
-            encrypted_only,
-            clear_only,
-            acks,
-            distances,
-        } = report;
-        let request = ReportRequest {
-            distances_ms: distances.into_iter().filter_map(in_ms).collect(),
-            heard: reporters,
-            reached,
-            missed_by: missed,
-            sealed_only_by: encrypted_only,
-            clear_only_by: clear_only,
-            acks,
-            level: Level::OWN,
-            ..ReportRequest::default()
+/// Polls for problems until the `Member` is dropped.
+async fn poll_warnings(member: Weak<Member>, sinks: WarningSinks) {
+    let mut checks = warnings::Checks::default();
+    for poll in 1_u64.. {
+        tokio::time::sleep(warnings::POLL_INTERVAL).await;
+        let Some(member) = member.upgrade() else { return };
+        let sources = warnings::Sources {
+            options: &member.options,
+            identity: &member.identity,
+            settings: &member.settings,
+            description: &member.description,
+            records: &member.handler.records,
+            client: &member.client,
+            contact: &member.handler.contact,
+            manager_tracker: &member.manager_tracker,
+            agent: &member.agent,
+            dataplane: &member.dataplane,
+            resolver: &member.resolver,
+            probes: &member.probes,
+            encryptor: &member.encryptor,
+            manager: &|| member.manager(),
+            alive: &|| member.alive(),
         };
-        let sent_ms = clock::wall_ms();
-        let sent: Result<ReportResponse, _> = self
-            .client
-            .call(address, Expect::Manager, Route::Report, &request, Duration::from_secs(1))
-            .await;
-        match sent {
-            Ok(answer) => self.contact.compare(address, sent_ms, answer.now_ms),
-            Err(error) => tracing::debug!(%error, "could not forward the nodes' heartbeats"),
-        }
+        checks.poll(&sources, &sinks, poll).await;
     }
 }
 

@@ -36,8 +36,11 @@ mod autolock;
 mod autoscale;
 mod bootstrap;
 mod call_back;
+mod calls;
 mod clock;
+mod contact;
 mod containers;
+mod data_paths;
 mod dataplane;
 mod distance;
 mod doctor;
@@ -46,6 +49,7 @@ mod engine;
 mod error;
 mod exec;
 mod facts;
+mod force_new;
 mod handler;
 mod hooks;
 mod host_networks;
@@ -54,7 +58,9 @@ mod interfaces;
 mod keys;
 mod loads;
 mod logs;
+mod machine;
 mod manager;
+mod manager_parts;
 mod member;
 mod neighbours;
 mod path_mtu;
@@ -80,178 +86,12 @@ mod shutdown;
 mod signer;
 pub mod simulated;
 mod standalone;
+mod state;
 mod task_api;
+mod task_requests;
 mod trace;
 mod traffic;
+mod unlock;
 mod warnings;
 
-use std::{
-    os::unix::fs::PermissionsExt,
-    sync::{Arc, Mutex, PoisonError, RwLock, Weak},
-    time::Duration,
-};
-
-use anyhow::{Context, Result};
-use mesh_server::{audit::Trail, events::LocalEvents, node_api::EngineFacts};
-use mesh_types::error_chain;
-use mesh_volume::Volumes;
-use tokio::sync::OnceCell;
-
-use self::{engine::Engine, images::NodeImages, member::Member, standalone::Standalone};
-pub use self::{remote_api::RemoteApi, task_api::TaskApi};
-use crate::{
-    identity::{Identity, Lock},
-    options::Options,
-};
-
-/// This machine, whether it is in a cluster or not.
-struct Machine {
-    options: Options,
-    facts: EngineFacts,
-    images: Arc<NodeImages>,
-    events: Arc<LocalEvents>,
-    volumes: Volumes,
-    audit: Trail,
-    task_api: task_api::ApiSlot,
-    /// Whether the node's identity is encrypted on disk (autolock), and whether it has been
-    /// unlocked. This is needed only after the daemon starts, until it has resumed its cluster
-    /// membership.
-    lock: Mutex<Lock>,
-    /// Runs the node's tasks and data plane. It is unset only on a machine that cannot run tasks,
-    /// where the daemon stays up to report why.
-    engine: OnceCell<Arc<Engine>>,
-    /// The standalone containers. Unset if the engine could not start, or while the local store
-    /// cannot be read.
-    standalone: OnceCell<Arc<Standalone>>,
-}
-
-impl Machine {
-    /// Returns the engine. First starts the engine and opens the local store, unless earlier calls
-    /// have done so.
-    async fn start_engine(&self) -> Result<Arc<Engine>> {
-        let is_new = !self.standalone.initialized();
-        let engine = self.engine.get_or_try_init(|| Engine::start(self)).await?;
-        let Self { options, events, .. } = self;
-        let open = || Standalone::open(options, Arc::clone(engine), Arc::clone(events));
-        // A local store that cannot be opened is not fatal, since the cluster's tasks do not need
-        // it.
-        if let Err(error) = self.standalone.get_or_try_init(open).await {
-            tracing::error!(
-                error = error_chain(&error),
-                "this node cannot run standalone containers"
-            );
-            return Ok(Arc::clone(engine));
-        }
-        // Outside a cluster, let the data plane start only now that the local store is open.
-        // Otherwise its first reconciliation would lack the standalone containers' records, and
-        // would remove their kernel state.
-        if is_new && matches!(Identity::load(&options.state_dir), Ok(None)) {
-            engine.run_standalone().await;
-        }
-        Ok(Arc::clone(engine))
-    }
-}
-
-/// This node.
-pub struct Node {
-    machine: Machine,
-    state: RwLock<State>,
-    /// Held while the node joins or leaves.
-    changing: tokio::sync::Mutex<()>,
-    /// Held while the metrics are collected.
-    scraping: tokio::sync::Mutex<()>,
-    /// A handle to this node, for spawning work that outlives the call that asked for it.
-    me: Weak<Self>,
-}
-
-#[derive(Clone)]
-enum State {
-    Inactive,
-    Pending,
-    Active(Arc<Member>),
-    Error(String),
-}
-
-impl std::fmt::Debug for Node {
-    fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
-        f.debug_struct("Node").field("options", &self.machine.options).finish_non_exhaustive()
-    }
-}
-
-impl Node {
-    /// Resumes the membership in the state directory, if there is one. A failure to resume does not
-    /// end the daemon: `docker info` shows it, and it is retried.
-    ///
-    /// # Errors
-    /// If the state directory cannot be used.
-    pub async fn start(options: Options, version: &str) -> Result<Arc<Self>> {
-        private_dir(&options.state_dir)
-            .with_context(|| format!("creating {}", options.state_dir.display()))?;
-        clock::set_ahead(Duration::from_secs(options.fault_clock_ahead.into()));
-        let facts = facts::read(&options, version);
-        let images = Arc::new(NodeImages::open(&options).await?);
-        let identity = Identity::load(&options.state_dir)?;
-        let directory = options.volumes_dir();
-        let open = move || Volumes::open(&directory);
-        let volumes = tokio::task::spawn_blocking(open).await?.context("opening the volumes")?;
-        let events = Arc::<LocalEvents>::default();
-        events.subscribe_to(&images.store);
-        let machine = Machine {
-            audit: Trail::new(&options.state_dir.join("audit"), options.audit_to_log),
-            options,
-            facts,
-            images,
-            events,
-            volumes,
-            task_api: Arc::default(),
-            lock: Mutex::default(),
-            engine: OnceCell::new(),
-            standalone: OnceCell::new(),
-        };
-        if let Err(error) = machine.start_engine().await {
-            tracing::error!(error = error_chain(&error), "this node cannot run tasks");
-        }
-        let state = match identity {
-            None => State::Inactive,
-            Some(_) => resume::attempt(&machine, Duration::ZERO).await,
-        };
-        let node = Arc::new_cyclic(|me| Self {
-            machine,
-            state: RwLock::new(state),
-            changing: tokio::sync::Mutex::new(()),
-            scraping: tokio::sync::Mutex::new(()),
-            me: Weak::clone(me),
-        });
-        tokio::spawn(resume::retry(Arc::downgrade(&node)));
-        Ok(node)
-    }
-
-    /// Waits until the daemon must restart because the node's address has changed, and returns the
-    /// reason.
-    pub async fn must_restart(&self) -> String {
-        loop {
-            let member = match self.state() {
-                State::Active(member) => Arc::downgrade(&member),
-                State::Inactive | State::Pending | State::Error(_) => Weak::new(),
-            };
-            if let Some(why) = address::lost(member).await {
-                return why;
-            }
-        }
-    }
-
-    fn state(&self) -> State {
-        self.state.read().unwrap_or_else(PoisonError::into_inner).clone()
-    }
-
-    fn set_state(&self, state: State) {
-        *self.state.write().unwrap_or_else(PoisonError::into_inner) = state;
-    }
-}
-
-/// Creates the state directory with access for root only, because it holds keys, tokens and the
-/// tasks' environment variables.
-fn private_dir(path: &std::path::Path) -> std::io::Result<()> {
-    std::fs::create_dir_all(path)?;
-    std::fs::set_permissions(path, std::fs::Permissions::from_mode(0o700))
-}
+pub use self::{remote_api::RemoteApi, state::Node, task_api::TaskApi};

@@ -21,9 +21,9 @@ use tokio::{
 };
 
 use super::{
+    data_paths::DataPaths,
     persist::{NEIGHBOURS, Settings},
     records::{NatView, Records},
-    session::DataPaths,
 };
 use crate::{
     gossip::GOSSIP_PORT,

@@ -21,7 +21,7 @@ use mesh_types::{
 use tokio::time::timeout;
 
 use super::{
-    address,
+    advertise,
     engine::network::{Network, Running},
     hooks::{Attachment, Hooks},
     interfaces,
@@ -148,7 +148,7 @@ impl Plumber for Plumbing {
         let advertised =
             self.network.current().and_then(|it| Some(it.cluster.as_ref()?.advertised));
         let ipv6 = task.spec.host_network || interfaces::has_ipv6_egress(task, &records);
-        address::for_tasks(advertised.unwrap_or(Ipv4Addr::LOCALHOST.into()), ipv6).context(
+        advertise::for_tasks(advertised.unwrap_or(Ipv4Addr::LOCALHOST.into()), ipv6).context(
             "--host NAME:host-gateway: this node has no IPv4 address besides loopback, and the \
              task cannot reach it by IPv6. Give one of its links an IPv4 address, or attach the \
              service to a network with IPv6 that is not internal",

@@ -25,13 +25,14 @@ use tokio::{task::block_in_place, time::timeout};
 use zeroize::Zeroizing;
 
 use super::{
-    Machine, Node, State,
-    advertise::{self, NodeAddresses},
+    advertise::{self, MANAGER_PORT, NodeAddresses},
     bootstrap, clock,
     error::{MembershipError, failed},
-    member::{self, MANAGER_PORT, Member},
+    machine::Machine,
+    manager_parts,
+    member::{Member, leave},
     persist::{self, Settings},
-    redirect, resume, signer,
+    redirect, signer,
 };
 use crate::{
     backup::{Backup, BadBackup},
@@ -47,7 +48,7 @@ use crate::{
 
 /// How long a recovery waits for this manager, now the only voter, to elect itself. The wait for
 /// the node's session to switch to this manager has the same limit.
-const QUORUM_TIMEOUT: Duration = Duration::from_secs(10);
+pub(super) const QUORUM_TIMEOUT: Duration = Duration::from_secs(10);
 /// The pause between attempts to confirm that no node has a working manager, which a recovery from
 /// a backup or an outdated store requires. A node may still report a manager that has only just
 /// died.
@@ -312,7 +313,10 @@ impl Prepared {
     fn commit(self, options: &Options) -> Result<(Identity, Settings), MembershipError> {
         let (Self { store, identity, settings }, dir) = (self, &options.state_dir);
         let write = || {
-            mesh_raft::stage(&member::raft_config(options, &identity, settings.address), store)?;
+            mesh_raft::stage(
+                &manager_parts::raft_config(options, &identity, settings.address),
+                store,
+            )?;
             persist::stage_settings(dir, &settings)?;
             // Saving the identity commits the recovery. `save` may fail after it has renamed the
             // new file into place, so ignore its error if the new identity is on disk.
@@ -333,7 +337,7 @@ async fn salvage(
     identity: &Identity,
     plan: Plan<'_>,
 ) -> Result<Store, MembershipError> {
-    let config = member::raft_config(options, identity, plan.survivor.address);
+    let config = manager_parts::raft_config(options, identity, plan.survivor.address);
     mesh_raft::salvage(&config).await.context("reading this manager's log").map_err(failed)
 }
 
@@ -370,7 +374,7 @@ pub(super) async fn restore(
         .with_addresses(options, &request.addresses)?
         .prepare_copy(store, Marks::default())
         .await?;
-    member::forget(options).map_err(failed)?;
+    leave::forget(options).map_err(failed)?;
     // The node is in no cluster and has no settings to preserve, so the new settings can be saved
     // before the commit.
     persist::save_settings(&options.state_dir, &prepared.settings).map_err(failed)?;
@@ -389,50 +393,30 @@ fn settle(options: &Options, identity: &Identity) {
     }
 }
 
-impl Node {
-    /// `swarm init --force-new-cluster`, on a node that is in a cluster.
-    pub(super) async fn force_new(&self, request: InitRequest) -> Result<NodeId, MembershipError> {
-        let _changing = self.changing.lock().await;
-        if self.is_locked() {
-            return Err(MembershipError::Locked);
-        }
-        match self.state() {
-            State::Active(member) => member.force_new(&request).await?,
-            State::Error(_) => self.force_new_from_disk(&request).await?,
-            State::Inactive | State::Pending => return Err(MembershipError::NotAMember),
-        }
-        let member = match self.state() {
-            State::Active(member) => member,
-            State::Error(why) => return Err(MembershipError::NotResumed(why)),
-            State::Inactive | State::Pending => return Err(MembershipError::NotAMember),
-        };
-        member.await_quorum(QUORUM_TIMEOUT).await;
-        Ok(member.identity().node)
+/// Recovers the cluster from the on-disk store of a manager that could not start. Usually its
+/// state directory was copied from another machine.
+pub(super) async fn force_new_from_disk(
+    machine: &Machine,
+    request: &InitRequest,
+) -> Result<(), MembershipError> {
+    let options = &machine.options;
+    let old = machine.load_identity().map_err(failed)?;
+    if old.role != Role::Manager {
+        return Err(MembershipError::NotAManager);
     }
-
-    /// Recovers the cluster from the on-disk store of a manager that could not start. Usually its
-    /// state directory was copied from another machine.
-    async fn force_new_from_disk(&self, request: &InitRequest) -> Result<(), MembershipError> {
-        let (machine, options) = (&self.machine, &self.machine.options);
-        let old = machine.load_identity().map_err(failed)?;
-        if old.role != Role::Manager {
-            return Err(MembershipError::NotAManager);
-        }
-        let settings = persist::settings(&options.state_dir).map_err(failed)?;
-        let plan = Plan::from_settings(&old, &settings, request)
-            .with_addresses(options, &request.addresses)?;
-        bootstrap::preflight(options)?;
-        let store = salvage(options, &old, plan).await?;
-        let (identity, _) = plan.prepare_copy(store, Marks::default()).await?.commit(options)?;
-        machine.set_lock(identity.lock);
-        self.set_state(resume::attempt(machine, Duration::ZERO).await);
-        Ok(())
-    }
+    let settings = persist::settings(&options.state_dir).map_err(failed)?;
+    let plan = Plan::from_settings(&old, &settings, request)
+        .with_addresses(options, &request.addresses)?;
+    bootstrap::preflight(options)?;
+    let store = salvage(options, &old, plan).await?;
+    let (identity, _) = plan.prepare_copy(store, Marks::default()).await?.commit(options)?;
+    machine.set_lock(identity.lock);
+    Ok(())
 }
 
 impl Member {
     /// Replaces the store of a running manager. Its tasks and data plane are not affected.
-    async fn force_new(&self, request: &InitRequest) -> Result<(), MembershipError> {
+    pub(super) async fn force_new(&self, request: &InitRequest) -> Result<(), MembershipError> {
         let _role = self.leaving.lock().await;
         let (Some(manager), manager_tracker) = (self.manager(), &self.manager_tracker) else {
             return Err(MembershipError::NotAManager);

@@ -21,7 +21,11 @@ use mesh_control::{
 use mesh_types::{NodeId, Revision, nat::Nat, record::RecordSet};
 use tokio::sync::watch;
 
-use super::{clock, handler, manager::Manager, persist::Settings};
+use super::{
+    clock,
+    manager::{self, Manager},
+    persist::Settings,
+};
 use crate::{
     gossip::GOSSIP_PORT,
     rpc::{
@@ -110,7 +114,7 @@ pub(super) fn directory(store: &Store, own: NodeId) -> Directory {
         Some((node.id, BehindNat { neighbour, ..peer_nat }))
     });
     let managers = store.nodes.values().filter(|node| node.spec.role == Role::Manager);
-    let mut managers: Vec<_> = managers.map(handler::address).collect();
+    let mut managers: Vec<_> = managers.map(manager::address).collect();
     managers.sort_by_key(|manager| manager.node != own);
     Directory { own: Some(own), nodes: nodes.collect(), managers }
 }
@@ -152,7 +156,7 @@ pub(super) async fn announce(manager: &Manager, client: &RpcClient) {
                 let nodes = manager
                     .raft
                     .read(|store| store.nodes.values().filter(missed).map(target).collect());
-                let managers = handler::addresses(manager);
+                let managers = manager::addresses(manager);
                 let request = RecoveryRequest { revision: recovered.revision, managers };
                 for (node, answer) in call_all(client, nodes, &request).await {
                     if let Err(CallError::Refused(error)) = answer

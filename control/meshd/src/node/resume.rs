@@ -9,7 +9,13 @@ use std::{
 
 use anyhow::Result;
 
-use super::{Machine, Node, State, address, member::Member, persist};
+use super::{
+    address,
+    machine::Machine,
+    member::Member,
+    persist,
+    state::{Node, State},
+};
 use mesh_types::error_chain;
 
 /// The first and the longest delay between attempts.

@@ -16,15 +16,14 @@ use mesh_types::error_chain;
 use tokio::sync::watch;
 
 use super::{
-    handler::Handler,
     manager::Manager,
-    member::{self, Member},
+    manager_parts::{remove_store, spawn_loops, start_manager, start_raft},
+    member::Member,
     persist::Settings,
-    redirect,
 };
 use crate::{
     identity::{self, Identity, Lock},
-    rpc::{RpcClient, RpcServer},
+    rpc::RpcServer,
     tls::ServerTls,
 };
 
@@ -40,53 +39,6 @@ const RESTART_DELAY: (Duration, Duration) = (Duration::from_secs(1), Duration::f
 /// If the raft store has run for this long since its last restart, its next stop counts as a new
 /// failure and resets the backoff.
 const STABLE_RUN: Duration = Duration::from_secs(60);
-
-/// The store, background loops and RPC server that only a manager runs. Dropping them stops the
-/// manager.
-pub(super) struct ManagerParts {
-    pub(super) manager: Arc<Manager>,
-    pub(super) run: tokio::task::AbortHandle,
-    /// Listens on the managers' port.
-    pub(super) server: RpcServer,
-}
-
-impl Drop for ManagerParts {
-    fn drop(&mut self) {
-        self.run.abort();
-        self.manager.close();
-    }
-}
-
-/// Starts a manager: it answers other nodes and runs the leader's loops.
-pub(super) fn start_manager(
-    handler: &Handler,
-    client: &RpcClient,
-    manager: Arc<Manager>,
-    server: RpcServer,
-) -> ManagerParts {
-    let run = spawn_loops(handler, client, &manager);
-    ManagerParts { manager, run, server }
-}
-
-fn spawn_loops(
-    handler: &Handler,
-    client: &RpcClient,
-    manager: &Arc<Manager>,
-) -> tokio::task::AbortHandle {
-    handler.set_manager(Some(Arc::clone(manager)));
-    let forward = member::Forward { client: client.clone(), contact: Arc::clone(&handler.contact) };
-    let (manager, client) = (Arc::clone(manager), client.clone());
-    let distance = handler.managers_distance.subscribe();
-    let run = async move {
-        tokio::join!(
-            Arc::clone(&manager).run(forward),
-            redirect::announce(&manager, &client),
-            super::autoscale::run(&manager, &client),
-            super::distance::pace(&manager.raft, distance),
-        );
-    };
-    tokio::spawn(run).abort_handle()
-}
 
 /// Returns the reason why a manager's store has stopped, if it has.
 fn stopped(manager: &Manager) -> Option<String> {
@@ -218,7 +170,7 @@ impl Member {
     /// previous instance must have been shut down.
     pub(super) async fn reopen_store(&self) -> Result<()> {
         let (identity, address) = (self.identity(), self.settings.borrow().address);
-        let raft = member::start_raft(&self.options, &identity, address, &self.client, true).await;
+        let raft = start_raft(&self.options, &identity, address, &self.client, true).await;
         let manager = Manager::new(raft?);
         if let Some(parts) = self.parts().as_mut() {
             parts.run.abort();
@@ -236,11 +188,11 @@ impl Member {
         };
         // A crash during an earlier demotion may have left a store on disk. Its encryption key is
         // gone, so delete it.
-        member::remove_store(&self.options)?;
+        remove_store(&self.options)?;
         let handler = Arc::clone(&self.handler);
         let server = RpcServer::bind(listening, ServerTls::new(&new)?, handler).await?;
         let client = self.client.clone();
-        let raft = member::start_raft(&self.options, &new, address, &client, false).await?;
+        let raft = start_raft(&self.options, &new, address, &client, false).await?;
         // Save the identity only now that the store exists on disk, since a manager without a store
         // refuses to start.
         if let Err(error) = new.save(&self.options.state_dir) {
@@ -265,7 +217,7 @@ impl Member {
         if let Some(parts) = parts {
             parts.manager.raft.shutdown().await;
         }
-        member::remove_store(&self.options)?;
+        remove_store(&self.options)?;
         tracing::info!(node = %self.identity().node, "this node is now a worker");
         Ok(())
     }

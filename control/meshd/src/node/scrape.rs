@@ -12,7 +12,12 @@ use mesh_metrics::{Metric, list};
 use mesh_server::{node_api::EngineFacts, usage};
 use mesh_types::{path::PathRoute, task::TaskState};
 
-use super::{Node, State, clock, manager::Manager, member::Member};
+use super::{
+    clock,
+    manager::Manager,
+    member::Member,
+    state::{Node, State},
+};
 use crate::{
     pki,
     rpc::messages::{CounterValue, PathReport, PathState, PathsRequest},

@@ -16,7 +16,9 @@ use mesh_types::{
 use tokio::sync::{Mutex, watch};
 
 use super::{
-    handler::unavailable, persist::Settings, secret_driver::DriverRequest, session::candidates,
+    calls::{candidates, unavailable},
+    persist::Settings,
+    secret_driver::DriverRequest,
 };
 use crate::{
     rpc::{

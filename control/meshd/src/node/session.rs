@@ -25,17 +25,17 @@ use mesh_types::{
 };
 use tokio::{sync::watch, time::Instant};
 
-use super::{clock, persist, records::Records, redirect::ManagerTracker, warnings::Contact};
+use super::{
+    calls::candidates, clock, contact::Contact, data_paths::DataPaths, persist, records::Records,
+    redirect::ManagerTracker,
+};
 use crate::{
     dns_process::Resolver,
     identity::Identity,
     options::Options,
     rpc::{
         CallError, Route, RpcClient, RpcErrorKind,
-        messages::{
-            ClusterKeys, ManagerAddress, NodeUpdate, Place, ReportRequest, ReportResponse,
-            SessionRequest,
-        },
+        messages::{ClusterKeys, NodeUpdate, Place, ReportRequest, ReportResponse, SessionRequest},
     },
     tls::Expect,
 };
@@ -97,45 +97,6 @@ pub(crate) struct Session {
     pub(super) contact: Arc<Contact>,
     /// The DNS resolver, to which the session passes the names of services.
     pub(super) resolver: Arc<Resolver>,
-}
-
-/// The combined results of probing the peers' data paths.
-#[derive(Debug, Clone, PartialEq, Eq, Default)]
-pub(crate) struct DataPaths {
-    /// Peers that answer unencrypted or encrypted probes.
-    pub(crate) reached: BTreeSet<NodeNumber>,
-    /// Peers that answer no probes at all, or that need an encrypted path to this node and do not
-    /// answer encrypted probes.
-    pub(crate) missed: BTreeSet<NodeNumber>,
-    /// Peers that answer only encrypted probes. The managers decide whether that matters, since
-    /// they know whether unencrypted networks are in use.
-    pub(crate) encrypted_only: BTreeSet<NodeNumber>,
-    /// Peers in `missed` that answer unencrypted probes, so only their encrypted path is broken.
-    pub(crate) clear_only: BTreeSet<NodeNumber>,
-}
-
-/// Which peers answer probes and which do not, for either the unencrypted or the encrypted path.
-#[derive(Debug, Clone, PartialEq, Eq, Default)]
-pub(crate) struct Answers {
-    pub(crate) reached: BTreeSet<NodeNumber>,
-    pub(crate) missed: BTreeSet<NodeNumber>,
-}
-
-impl DataPaths {
-    /// Combines the results of unencrypted and encrypted probes.
-    ///
-    /// A peer that answers only encrypted probes does not count as missed. A peer in
-    /// `encrypted.missed` always does, because that set lists only peers to which this node needs
-    /// an encrypted path.
-    pub(crate) fn combine(clear: &Answers, encrypted: &Answers) -> Self {
-        let missed = &(&clear.missed - &encrypted.reached) | &encrypted.missed;
-        Self {
-            reached: &clear.reached | &encrypted.reached,
-            encrypted_only: &clear.missed - &missed,
-            clear_only: &(&missed & &clear.reached) - &clear.missed,
-            missed,
-        }
-    }
 }
 
 impl Session {
@@ -372,15 +333,6 @@ impl Session {
         self.received
             .send_if_modified(|received| std::mem::replace(received, to.max(*received)) < to);
     }
-}
-
-/// Orders the managers to try. This node comes first if it is a manager. The order of the rest
-/// differs between nodes, which spreads the workers across the managers.
-pub(super) fn candidates(managers: &[ManagerAddress], node: NodeId) -> Vec<SocketAddr> {
-    let mut managers = managers.to_vec();
-    let spread = |m: &ManagerAddress| m.node.bits() ^ node.bits();
-    managers.sort_by_key(|m| (m.node != node, spread(m)));
-    managers.into_iter().map(|m| m.address).collect()
 }
 
 /// Returns once the node's certificate differs from `cert_pem`.

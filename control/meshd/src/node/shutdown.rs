@@ -6,7 +6,11 @@ use mesh_control::model::{Node as StoredNode, NodeDescription};
 use mesh_types::error_chain;
 use tokio::time::timeout;
 
-use super::{Node, State, manager::Manager, member::Member};
+use super::{
+    manager::Manager,
+    member::Member,
+    state::{Node, State},
+};
 
 /// A manager that is shutting down assumes that its tasks have been replaced once the raft store
 /// has not changed for this long.

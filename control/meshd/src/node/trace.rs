@@ -13,7 +13,7 @@ use tokio::{
     time::{Instant, sleep, timeout},
 };
 
-use super::{dataplane::Handle, member::Member, peer::Peer, traffic};
+use super::{dataplane::Handle, peer::Peer, traffic};
 use crate::rpc::CallError;
 
 /// A node ends a trace if the manager that directs it sends no further step for this long. This
@@ -187,9 +187,13 @@ async fn end(dataplane: &Handle) {
 }
 
 /// Runs a step on this node, which is the manager that directs the trace.
-pub(super) async fn ask_self(member: &Member, request: TraceRequest) -> Result<TraceResponse> {
+pub(super) async fn ask_self(
+    tracer: &Arc<Tracer>,
+    dataplane: &Handle,
+    request: TraceRequest,
+) -> Result<TraceResponse> {
     let limit = request.step.timeout();
-    let done = timeout(limit, member.handler.tracer.serve(&member.dataplane, request)).await;
+    let done = timeout(limit, tracer.serve(dataplane, request)).await;
     done.map_err(|_| anyhow!(TOO_SLOW))?
 }
 

@@ -9,8 +9,9 @@ use mesh_types::{NodeId, error_chain};
 
 use crate::{
     node::{
-        Node, doctor, logs,
+        logs,
         peer::{CALL_TIMEOUT, Peer, StatsRequest, unless_old},
+        state::Node,
         trace,
     },
     rpc::{
@@ -42,11 +43,12 @@ pub(super) async fn ask(
             *answer = Some(paths.map_err(|error| ApiError::unavailable(error.message))?);
         }
         Question::Doctor(request, answer) if node == own => {
-            let checks = doctor::answer(&member.handler, request).await;
+            let checks = member.handler.run_doctor(request).await;
             *answer = Some(checks.map_err(|error| ApiError::unavailable(error.message))?);
         }
         Question::Trace(request, answer) if node == own => {
-            *answer = Some(trace::ask_self(&member, request).await.map_err(trace_failed)?);
+            let asked = trace::ask_self(&member.handler.tracer, &member.dataplane, request);
+            *answer = Some(asked.await.map_err(trace_failed)?);
         }
         question => {
             let (_, manager) = this.manager()?;

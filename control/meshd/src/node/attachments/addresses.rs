@@ -11,7 +11,7 @@ use mesh_types::{
     task::{EndpointLease, InterfaceKind},
 };
 
-use super::AttachError;
+use super::error::AttachError;
 
 /// Parses the requested addresses into the primary address and, for a dual-stack network, the
 /// additional IPv6 address.

@@ -8,7 +8,7 @@ use mesh_api::{self as api, Attach, AttachmentKey};
 use mesh_control::command::Rejection;
 use mesh_server::{ApiError, attachments::Attachments};
 
-use super::{AttachError, Attached, AttachmentsRequest, ManagerError, Record};
+use super::{Attached, AttachmentsRequest, Record, error::AttachError, managers::ManagerError};
 
 /// Runs `work` to completion, even if the requesting client disconnects.
 async fn run_to_completion<T: Send + 'static>(

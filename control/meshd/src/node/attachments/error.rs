@@ -1,7 +1,7 @@
 //! Why attaching or detaching a namespace failed. [`super::api`] maps each reason to an HTTP
 //! status.
 
-use super::ManagerError;
+use super::managers::ManagerError;
 
 /// A request for an attachment was refused, or has failed.
 #[derive(Debug, thiserror::Error)]

@@ -18,10 +18,9 @@ use tokio::sync::watch;
 
 use crate::{
     node::{
-        handler::{catch_up, proposal_error},
-        manager::Manager,
+        calls::{candidates, proposal_error},
+        manager::{Manager, catch_up},
         persist::Settings,
-        session::candidates,
     },
     rpc::{
         CallError, Route, RpcClient, RpcError, RpcErrorKind,

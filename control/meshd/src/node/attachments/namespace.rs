@@ -13,7 +13,7 @@ use mesh_linux::netns::Netns;
 use mesh_types::mac::Mac;
 use nix::{ifaddrs::getifaddrs, net::if_::InterfaceFlags};
 
-use super::AttachError;
+use super::error::AttachError;
 
 /// Identifies the namespace at `path`. The path is not opened, since that would keep the namespace
 /// alive, or block on a pipe.

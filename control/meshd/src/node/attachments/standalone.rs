@@ -15,7 +15,7 @@ use mesh_local::networks::NetworkError;
 use mesh_types::{NetworkId, NodeId, TaskId, task::EndpointLease};
 use tokio::{sync::watch, time::timeout};
 
-use super::{Attached, AttachmentsRequest, DETACH_TIMEOUT, ManagerError, Record};
+use super::{Attached, AttachmentsRequest, DETACH_TIMEOUT, Record, managers::ManagerError};
 
 /// How long `swarm leave` waits for containers to be disconnected from their overlays.
 const DISCONNECT_TIMEOUT: Duration = Duration::from_secs(10);

@@ -4,6 +4,7 @@
 
 mod checks;
 mod paths;
+mod sources;
 
 use std::{
     collections::{BTreeMap, BTreeSet},
@@ -30,9 +31,8 @@ use nix::{
 };
 use tokio::task::spawn_blocking;
 
-use super::{
-    advertise::ip_of, clock, dataplane, handler::Handler, host_networks::upstreams, traffic,
-};
+pub(super) use self::sources::Sources;
+use super::{advertise::ip_of, clock, dataplane, host_networks::upstreams, traffic};
 use crate::{
     rpc::{
         CallError, Route, RpcClient, RpcError,
@@ -51,15 +51,15 @@ const TASKS_MAX: usize = 16;
 
 /// Runs the requested checks.
 pub(super) async fn answer(
-    handler: &Handler,
+    sources: &Sources,
     request: DoctorRequest,
 ) -> Result<DoctorResponse, RpcError> {
-    let (began, parts) = (clock::wall_ms(), handler.parts()?);
+    let began = clock::wall_ms();
     if request.expect_probes {
-        traffic::expect_probes(&parts.dataplane).await;
+        traffic::expect_probes(&sources.dataplane).await;
     }
-    let tasks = parts.agent.snapshot();
-    let directory = parts.client.directory();
+    let tasks = sources.agent.snapshot();
+    let directory = sources.client.directory();
     let listing = request.tries.iter().take(TRIES_MAX).filter(|it| it.what == CheckKind::Listeners);
     let queues = listing.filter_map(|it| {
         let task = it.from?;
@@ -85,7 +85,7 @@ pub(super) async fn answer(
     let attempts: Vec<_> = attempts.collect();
     // Ping the gateway only from tasks without enforced outbound rules. Such rules could drop the
     // ping, which would look like a problem of the host.
-    let enforcing = enforcing_outbound(handler);
+    let enforcing = enforcing_outbound(sources);
     let unrestricted = || {
         let all = tasks.cluster_tasks().map(|(_, task)| task);
         all.filter(|task| !enforcing.contains(&Identity::of_service(task.assignment.service)))
@@ -102,15 +102,15 @@ pub(super) async fn answer(
         match request.node {
             Some(managers) => {
                 let namespaces6 =
-                    masqueraded6(&parts.dataplane, interfaces).await.unwrap_or_default();
-                facts(handler, managers, namespaces, namespaces6).await.map(Some)
+                    masqueraded6(&sources.dataplane, interfaces).await.unwrap_or_default();
+                facts(sources, managers, namespaces, namespaces6).await.map(Some)
             }
             None => Ok(None),
         }
     };
     let outcomes = stream::iter(attempts).buffered(CONCURRENT_MAX).collect();
     let (outcomes, queues, node, places) =
-        tokio::join!(outcomes, queues, node, PublishAddresses::read(&parts.dataplane));
+        tokio::join!(outcomes, queues, node, PublishAddresses::read(&sources.dataplane));
     let publishes_elsewhere = places.as_ref().is_some_and(PublishAddresses::exclude_vtep);
     let addresses = match places.filter(|_| request.addresses) {
         Some(places) => spawn_blocking(move || places.addresses()).await.unwrap_or_default(),
@@ -121,8 +121,8 @@ pub(super) async fn answer(
 }
 
 /// The workloads whose outbound network policy rules are enforced, rather than only audited.
-fn enforcing_outbound(handler: &Handler) -> BTreeSet<Identity> {
-    let records = handler.records.borrow();
+fn enforcing_outbound(sources: &Sources) -> BTreeSet<Identity> {
+    let records = sources.records.borrow();
     let closed = records.policies.values().filter(|it| it.outbound.is_some());
     closed.filter(|it| it.mode == Mode::Enforce).map(|it| it.workload).collect()
 }
@@ -171,21 +171,20 @@ impl PublishAddresses {
 }
 
 async fn facts(
-    handler: &Handler,
+    sources: &Sources,
     managers: Vec<(NodeId, SocketAddr)>,
     tasks: Vec<PathBuf>,
     tasks6: Vec<PathBuf>,
 ) -> Result<NodeFacts, RpcError> {
-    let parts = handler.parts()?;
-    let identity = parts.identity.borrow().clone();
-    let used = in_use(&parts.upstreams);
+    let identity = sources.identity.borrow().clone();
+    let used = in_use(&sources.upstreams);
     let servers_changed = used != in_use(&upstreams());
     let servers =
         used.into_iter().map(|server| async move { (server, checks::ask_for_root(server).await) });
     let servers = join_all(servers);
     let (paths, managers, servers, gateway, gateway6) = tokio::join!(
-        paths::diagnose(handler, identity.number),
-        call_managers(parts.client.unconnected(), managers),
+        paths::diagnose(sources, identity.number),
+        call_managers(sources.client.unconnected(), managers),
         servers,
         gateway(tasks),
         gateway6(tasks6),

@@ -19,12 +19,9 @@ use mesh_types::{
 };
 use tokio::time::{Instant, timeout_at};
 
+use super::sources::Sources;
 use crate::{
-    node::{
-        handler::{Handler, unavailable},
-        path_mtu::is_on_vpn,
-        probe::clear_nodes,
-    },
+    node::{calls::unavailable, path_mtu::is_on_vpn, probe::clear_nodes},
     rpc::RpcError,
 };
 
@@ -36,23 +33,21 @@ const KEEPALIVE: [u8; 1] = [0xff];
 
 /// Diagnoses the data paths to the peers. The fields of `NodeFacts` that are not about paths are
 /// left empty.
-pub(super) async fn diagnose(handler: &Handler, own: NodeNumber) -> Result<NodeFacts, RpcError> {
-    let parts = handler.parts()?;
-    let (mtu_discovery, reached) = (&parts.mtu_discovery, &parts.reached);
-    let records = Arc::clone(&handler.records.borrow());
-    let before = handler.encrypted_paths(PathsRequest { probe: false }).await?;
+pub(super) async fn diagnose(sources: &Sources, own: NodeNumber) -> Result<NodeFacts, RpcError> {
+    let (mtu_discovery, reached) = (&sources.mtu_discovery, &sources.reached);
+    let records = Arc::clone(&sources.records.borrow());
+    let before = sources.encrypted_paths(PathsRequest { probe: false }).await;
     let peers = records.nodes.keys().copied().filter(|number| *number != own).collect();
     let tunnel = mtu_discovery.tunnel;
-    let (seen, after, _) = tokio::join!(
+    let (seen, _, _) = tokio::join!(
         capture_matching(own, tunnel.is_ipv6()),
-        handler.encrypted_paths(PathsRequest { probe: true }),
+        sources.encrypted_paths(PathsRequest { probe: true }),
         mtu_discovery.measure(peers),
     );
     let seen = seen.map_err(|error| unavailable(format!("watching for probes: {error}")))?;
-    after?;
     // Read the state of the paths again. The path MTU searches and the capture above have finished,
     // so probes have had time to detect any failing path.
-    let after = handler.encrypted_paths(PathsRequest { probe: false }).await?;
+    let after = sources.encrypted_paths(PathsRequest { probe: false }).await;
     let measured = mtu_discovery.measure(BTreeSet::new()).await;
     let reached = reached.borrow().clone();
     let arrived = |path: &PathReport| path.rx_packets + path.auth_drops + path.replay_drops;

@@ -3,6 +3,7 @@
 use std::{
     collections::{BTreeMap, BTreeSet},
     env,
+    net::SocketAddr,
     path::PathBuf,
     sync::{Arc, Mutex, MutexGuard, PoisonError},
     thread::available_parallelism,
@@ -17,13 +18,28 @@ use mesh_types::{NodeNumber, error_chain, net::Mtu};
 use mesh_vtep::Vtep;
 use tokio::task::spawn_blocking;
 
-use super::{Facts, bpf, paths::Usage};
+use super::{bpf, paths::Usage};
 use crate::options::{BackendChoice, Options};
 
 /// The TAP's name.
 const LINK: &str = mesh_linux::TAP_NAME;
 /// The maximum number of TAP queues. More queues were no faster in benchmarks.
 const QUEUES_MAX: usize = 4;
+
+/// This node's number and address.
+#[derive(Debug, Clone, Copy)]
+pub(crate) struct Facts {
+    /// The node's number.
+    pub(crate) node: NodeNumber,
+    /// The node's tunnel endpoint, with its ESP port.
+    pub(crate) esp: SocketAddr,
+    /// Whether the node is outbound-only (accepts no connections). Such a node cannot use the
+    /// kernel backend (XFRM).
+    pub(crate) outbound_only: bool,
+}
+
+/// The encryption backend, or the reason why there is none, with the remedy.
+pub(crate) type Opened = Result<Arc<Backend>, String>;
 
 /// This node's encryption backend. It keeps running when dropped, since packets need no daemon.
 #[derive(Debug)]

@@ -13,7 +13,6 @@ mod proof;
 
 use std::{
     collections::{BTreeMap, BTreeSet},
-    net::SocketAddr,
     sync::Arc,
     time::Duration,
 };
@@ -21,8 +20,7 @@ use std::{
 use anyhow::{Context, Result};
 use async_trait::async_trait;
 use mesh_dataplane::EncryptedLink;
-pub(crate) use mesh_esp::view::View;
-use mesh_esp::{Peer, SaId, keys as esp};
+use mesh_esp::{Peer, SaId, keys as esp, view::View};
 use mesh_linux::BpfPath;
 use mesh_paths::{distance::Distances, probe::Limits};
 use mesh_types::{NodeNumber, Revision, error_chain, net::Mtu, path::BpfState, record::RecordSet};
@@ -32,12 +30,15 @@ use tokio::{
     time::{Instant, sleep, sleep_until},
 };
 
-pub(crate) use self::nat::Obstacle;
+pub(crate) use self::{backend::Facts, nat::Obstacle};
 use self::{
-    backend::Backend,
+    backend::{Backend, Opened},
     paths::{KeyInfo, Negotiation, PathFacts, Usage, keyed},
 };
-use super::{keys, persist};
+use super::{
+    keys::{self, Install},
+    persist,
+};
 use crate::{
     gossip::{Accusations, update},
     options::Options,
@@ -103,29 +104,6 @@ impl ForEngine {
     }
 }
 
-/// This node's number and address.
-#[derive(Debug, Clone, Copy)]
-pub(crate) struct Facts {
-    /// The node's number.
-    pub(crate) node: NodeNumber,
-    /// The node's tunnel endpoint, with its ESP port.
-    pub(crate) esp: SocketAddr,
-    /// Whether the node is outbound-only (accepts no connections). Such a node cannot use the
-    /// kernel backend (XFRM).
-    pub(crate) outbound_only: bool,
-}
-
-/// The interface through which key negotiation installs peers and their keys in the encryption
-/// backend.
-#[async_trait]
-pub(crate) trait Install: Send + Sync {
-    /// Replaces the installed peers and their keys with `peers`. Returns once the new set is in
-    /// effect for both sending and receiving.
-    async fn install(&self, peers: Vec<Peer>) -> Result<()>;
-    /// Packets sent by each SA so far.
-    async fn sent(&self) -> BTreeMap<SaId, u64>;
-}
-
 /// Background tasks, which are aborted on drop.
 #[derive(Debug, Default)]
 struct Tasks(Vec<AbortHandle>);
@@ -135,9 +113,6 @@ impl Drop for Tasks {
         self.0.iter().for_each(AbortHandle::abort);
     }
 }
-
-/// The encryption backend, or the reason why there is none, with the remedy.
-pub(crate) type Opened = Result<Arc<Backend>, String>;
 
 /// The encrypted networks of a running node.
 #[derive(Debug)]

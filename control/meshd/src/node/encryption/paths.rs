@@ -8,6 +8,7 @@ use std::{
 use mesh_esp::{
     Peer, Route, Suite,
     keys::{BackendKind, Status},
+    view::View,
 };
 use mesh_types::{
     Epoch, NodeNumber,
@@ -17,7 +18,7 @@ use mesh_types::{
 };
 use mesh_vtep::BpfStats;
 
-use super::{Obstacle, View, bpf::ToPeer, probe::Measurement};
+use super::{bpf::ToPeer, nat::Obstacle, probe::Measurement};
 use crate::rpc::messages::{PathReport, PathState};
 
 /// The traffic to and from a peer since the peer was added to the encryption backend.

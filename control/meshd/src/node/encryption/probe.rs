@@ -10,7 +10,7 @@ use std::{
 };
 
 use mesh_dataplane::probe::{ETHERTYPE, decode_encrypted_reply, encrypted_request};
-use mesh_esp::Route;
+use mesh_esp::{Route, view::View};
 use mesh_linux::{BpfPath, PacketSocket};
 use mesh_paths::{
     distance::Distances,
@@ -26,7 +26,7 @@ use tokio::{
     time::{sleep, timeout},
 };
 
-use super::{Opened, View, paths::KeyInfo, proof::Prover};
+use super::{backend::Opened, paths::KeyInfo, proof::Prover};
 use crate::{
     gossip::{Accusations, update},
     node::{clock, probe::VERDICT_TIMEOUT},

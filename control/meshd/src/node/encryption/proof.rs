@@ -10,7 +10,7 @@ use mesh_paths::proof::{Proofs, Verdict};
 use mesh_types::NodeNumber;
 use tokio::{sync::watch, task::JoinSet, time::sleep};
 
-use super::Opened;
+use super::backend::Opened;
 use crate::node::clock;
 
 pub(super) struct Prover {

@@ -5,6 +5,7 @@
 use std::{net::SocketAddr, path::PathBuf, time::SystemTime};
 
 use mesh_control::{
+    admission,
     command::{Command, InitCluster, NewNode, NodeReport, Proposal, TaskChange},
     model::{
         Availability, NodeDescription, NodeSpec, NodeState, NodeStatus, SecretSpec, UpdateState,
@@ -24,7 +25,7 @@ use super::*;
 use crate::{
     fixtures::Cluster,
     identity::Identity,
-    node::manager::tests::NoPeers,
+    node::{call_back, manager::tests::NoPeers},
     rpc::{CallError, Route, RpcClient, RpcServer, client, fixtures::all_routes, messages::Place},
     tls::{ClientTls, Expect, ServerTls},
 };
@@ -606,4 +607,16 @@ fn program() -> ServiceSpec {
         rollback: UpdatePolicy::default(),
         raw: None,
     }
+}
+
+#[tokio::test]
+async fn the_join_check_names_a_member_that_has_the_address() {
+    let any = SocketAddr::from(([127, 0, 0, 1], 0));
+    let key = pki::public_key(&pki::generate_key().unwrap()).unwrap();
+    let name_of = |node| (node == NodeId::from_bits(2)).then(|| "w1".to_owned());
+    let tls = ServerTls::new(&Cluster::new(1).node(2, Role::Worker)).unwrap();
+    let handler = Handler::new(watch::channel(Arc::default()).1, "/none".into());
+    let member = RpcServer::bind(any, tls, Arc::new(handler)).await.unwrap();
+    let answer = call_back::call(member.address(), &key, name_of).await;
+    assert_eq!(answer, admission::Answer::Node("w1".into()));
 }

@@ -13,7 +13,10 @@ use mesh_types::{NodeNumber, error_chain};
 use super::Member;
 use crate::{
     identity::Identity,
-    node::{Machine, attachments, dataplane::Facts, encryption, hooks, persist},
+    node::{
+        attachments, dataplane::Facts, encryption, hooks, machine::Machine,
+        manager_parts::remove_store, persist,
+    },
     options::Options,
     rpc::Route,
     tls::Expect,
@@ -133,12 +136,6 @@ pub(in crate::node) async fn sweep(machine: &Machine) -> Result<()> {
     engine.sweep(settings.map_or_else(Facts::unknown, |it| Facts::new(node, &it))).await?;
     encryption::sweep(options).await?;
     forget(options)
-}
-
-/// Removes a manager's raft directory, but not its identity.
-pub(in crate::node) fn remove_store(options: &Options) -> Result<()> {
-    let dir = options.raft_dir();
-    remove_tree(&dir).with_context(|| format!("removing {}", dir.display()))
 }
 
 /// Removes a member's persisted state. Each task's own files are not removed here, but by the

@@ -10,14 +10,12 @@ use mesh_raft::Raft;
 use mesh_types::{NodeNumber, Revision, record::RecordSet};
 use tokio::sync::watch;
 
-use super::{
-    Tasks, answers, delayed, encryption_facts, limits, merged, remove_store, start_gossip,
-    start_raft,
-};
+use super::{Tasks, answers, delayed, encryption_facts, limits, merged, start_gossip};
 use crate::{
     gossip::{GOSSIP_PORT, GossipHandle},
     identity::Identity,
     node::{
+        data_paths::DataPaths,
         dataplane, distance,
         encryption::{Encryptor, bpf},
         engine::{
@@ -26,13 +24,12 @@ use crate::{
         },
         handler::Handler,
         manager::Manager,
+        manager_parts::{ManagerParts, remove_store, start_manager, start_raft},
         neighbours::Finder,
         path_mtu::{self, MtuDiscovery},
         persist::Settings,
         probe,
         records::{AllRecords, History},
-        role::{self, ManagerParts},
-        session::DataPaths,
     },
     options::Options,
     rpc::{RpcClient, RpcServer},
@@ -87,7 +84,7 @@ impl Control {
                     Some(raft) => raft,
                     None => start_raft(options, identity, advertised, &client, true).await?,
                 };
-                Some(role::start_manager(&handler, &client, Manager::new(raft), server))
+                Some(start_manager(&handler, &client, Manager::new(raft), server))
             }
         };
         Ok(Self { client, handler, server, gossip, parts })

@@ -12,7 +12,7 @@ use mesh_server::{
 };
 use mesh_types::{Cause, TaskId};
 
-use super::{ContainerError, Standalone};
+use super::{Standalone, error::ContainerError};
 use crate::node::exec;
 
 impl Standalone {

@@ -10,7 +10,7 @@ use mesh_local::{Container, Exit, Phase, Refusal, Spec, Stop, networks::NetworkE
 use mesh_types::TaskId;
 use tokio::time::timeout;
 
-use super::{ContainerError, Edit, Slot, Standalone, on_disk};
+use super::{Edit, Slot, Standalone, error::ContainerError, on_disk};
 use crate::node::clock::wall_ms;
 
 /// How long a killed container may take to exit and to be detached from its networks.

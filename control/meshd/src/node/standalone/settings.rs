@@ -9,7 +9,7 @@ use mesh_local::{
 };
 use mesh_types::{TaskId, task::TaskState};
 
-use super::{ContainerError, Edit, Slot, Standalone};
+use super::{Edit, Slot, Standalone, error::ContainerError};
 
 impl Standalone {
     pub(super) async fn rename_container(

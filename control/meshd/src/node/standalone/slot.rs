@@ -5,7 +5,7 @@ use std::sync::Arc;
 use mesh_local::{Container, Phase, Refusal};
 use tokio::sync::{Mutex, MutexGuard, watch};
 
-use super::ContainerError;
+use super::error::ContainerError;
 
 /// A container's state in memory. Readers get the last published version, and never wait for a
 /// change in progress.

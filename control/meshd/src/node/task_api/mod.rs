@@ -1,10 +1,9 @@
 //! The read-only API socket of tasks with the label `mesh.api=read`.
 //!
 //! A task's shim relays each connection to this listener, and first sends the task's id. The node
-//! [`forward`]s each request to a manager, which decides whether to [`answer`] it. A manager's own
+//! [`forward`]s each request to a manager, which decides whether to answer it. A manager's own
 //! tasks take the same path.
 
-pub(super) mod answer;
 mod forward;
 
 use std::{
@@ -12,7 +11,7 @@ use std::{
     fs,
     os::unix::net::SocketAddr,
     path::{Path, PathBuf},
-    sync::{Arc, OnceLock, Weak},
+    sync::Arc,
     time::Duration,
 };
 
@@ -30,12 +29,8 @@ use tokio::{
 };
 
 use self::forward::Forwarder;
-use super::Node;
+use super::state::Node;
 use crate::service;
-
-/// Holds the `Api` with which a manager answers requests from tasks' read-only sockets. The
-/// reference is weak because the node holds this slot and the `Api` holds the node.
-pub(super) type ApiSlot = Arc<OnceLock<Weak<Api>>>;
 
 /// The listener behind the read-only sockets of this node's tasks.
 #[derive(Debug)]

@@ -5,17 +5,17 @@ use std::net::IpAddr;
 use mesh_control::warnings::Kind;
 use mesh_types::record::{NodeRecord, RecordSet};
 
-use super::Finding;
-use crate::node::{address::is_local, member::Member};
+use super::{finding::Finding, sources::Sources};
+use crate::node::advertise::is_local;
 
 /// Checks whether another node's IP address is also configured on this machine. Returns the warning
 /// and the address.
 ///
 /// Probes to such a node never leave this machine, so it cannot answer them. It is therefore enough
 /// to check the peers that do not answer.
-pub(super) fn poll(member: &Member, records: &RecordSet) -> Option<(Finding, IpAddr)> {
-    let silent = &*member.probes.withdrawn.borrow() | &*member.encryptor.silent().borrow();
-    let own = records.nodes.get(&member.identity().number)?;
+pub(super) fn poll(sources: &Sources<'_>, records: &RecordSet) -> Option<(Finding, IpAddr)> {
+    let silent = &*sources.probes.withdrawn.borrow() | &*sources.encryptor.silent().borrow();
+    let own = records.nodes.get(&sources.identity().number)?;
     let mut peers = silent.iter().filter_map(|it| records.nodes.get(it));
     let (peer, address) = peers.find_map(|peer| Some((peer, shared(own, peer, is_local)?)))?;
     let text = format!(

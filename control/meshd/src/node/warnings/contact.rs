@@ -1,22 +1,15 @@
 //! Warnings about this node's contact with the managers: ports, sessions, clocks, certificates.
 
 use std::{
-    collections::BTreeMap,
-    io::ErrorKind,
-    net::SocketAddr,
-    sync::{Mutex, MutexGuard, PoisonError},
-    time::{Duration, Instant},
+    collections::BTreeMap, io::ErrorKind, net::SocketAddr, sync::PoisonError, time::Duration,
 };
 
 use mesh_control::warnings::Kind;
 use mesh_types::record::RecordSet;
 use tokio::{net::TcpStream, task::JoinSet, time::timeout};
 
-use super::Finding;
-use crate::{
-    node::{clock, member::Member, redirect::MANAGER_SILENCE_MAX},
-    rpc::RpcClient,
-};
+use super::{finding::Finding, sources::Sources};
+use crate::{node::redirect::MANAGER_SILENCE_MAX, rpc::RpcClient};
 
 /// The timeout for connecting to a manager. It allows for the loss of the first packet.
 const CONNECT_TIMEOUT: Duration = Duration::from_millis(1500);
@@ -26,71 +19,9 @@ const TRY_EVERY: u64 = 4;
 /// About how many test connections a manager should get per poll (one second) from all nodes
 /// together. In a large cluster, each node tests less often to stay within this number.
 const ATTEMPTS_PER_POLL: u64 = 10;
-/// The largest tolerated difference between clocks.
-const SKEW_MS: u64 = 2000;
 /// How long a comparison with a manager's clock stays valid. The node calls its current manager
 /// every second, which refreshes the comparison.
 const SKEW_TTL: Duration = Duration::from_secs(3);
-
-/// The results of this node's calls to managers.
-#[derive(Debug, Default)]
-pub(in crate::node) struct Contact(Mutex<ContactState>);
-
-#[derive(Debug, Default)]
-struct ContactState {
-    session: Option<String>,
-    renewal: Option<String>,
-    /// How many milliseconds this node's clock is ahead of each manager's, and when that was
-    /// measured. Only differences above `SKEW_MS` are listed.
-    skews: BTreeMap<SocketAddr, (i64, Instant)>,
-}
-
-impl Contact {
-    fn lock(&self) -> MutexGuard<'_, ContactState> {
-        self.0.lock().unwrap_or_else(PoisonError::into_inner)
-    }
-
-    /// Records why the last session failed, or `None` if there is a session.
-    pub(in crate::node) fn session(&self, failure: Option<String>) {
-        self.lock().session = failure;
-    }
-
-    /// Records why the certificate was not renewed, or `None` if no renewal is outstanding.
-    pub(in crate::node) fn renewal(&self, failure: Option<String>) {
-        self.lock().renewal = failure;
-    }
-
-    /// Compares clocks with a manager that was called at `sent_ms`. `manager_ms` is the time in its
-    /// response, which older releases do not send.
-    pub(in crate::node) fn compare(
-        &self,
-        manager: SocketAddr,
-        sent_ms: u64,
-        manager_ms: Option<u64>,
-    ) {
-        let mut state = self.lock();
-        match manager_ms.and_then(|manager_ms| skew(sent_ms, manager_ms, clock::wall_ms())) {
-            Some(ahead) => state.skews.insert(manager, (ahead, Instant::now())),
-            None => state.skews.remove(&manager),
-        };
-    }
-}
-
-/// Returns how many milliseconds this node's clock is ahead of a manager's (negative if behind), or
-/// `None` if the difference is within `SKEW_MS`.
-///
-/// The manager may have read its clock at any time between the request and the response. This
-/// assumes the time that gives the smallest difference, so a slow response is never mistaken for a
-/// wrong clock.
-fn skew(sent_ms: u64, manager_ms: u64, answered_ms: u64) -> Option<i64> {
-    let (ahead, behind) =
-        (sent_ms.saturating_sub(manager_ms), manager_ms.saturating_sub(answered_ms));
-    match (ahead > SKEW_MS, behind > SKEW_MS) {
-        (true, false) => i64::try_from(ahead).ok(),
-        (false, true) => i64::try_from(behind).ok().map(|behind| -behind),
-        _ => None,
-    }
-}
 
 /// Checks that this node can connect to every manager. The node's session does not show that, since
 /// it uses only one manager.
@@ -102,18 +33,23 @@ pub(super) struct Managers {
 }
 
 impl Managers {
-    pub(super) fn poll(&mut self, member: &Member, records: &RecordSet, poll: u64) -> Vec<Finding> {
+    pub(super) fn poll(
+        &mut self,
+        sources: &Sources<'_>,
+        records: &RecordSet,
+        poll: u64,
+    ) -> Vec<Finding> {
         let last_update =
-            *member.manager_tracker.last_update.lock().unwrap_or_else(PoisonError::into_inner);
+            *sources.manager_tracker.last_update.lock().unwrap_or_else(PoisonError::into_inner);
         let session = last_update
             .filter(|(_, at)| at.elapsed() < MANAGER_SILENCE_MAX)
             .map(|(address, _)| address);
-        let mut others = member.settings.borrow().managers.clone();
-        let own = member.identity().node;
+        let mut others = sources.settings.borrow().managers.clone();
+        let own = sources.identity().node;
         others.retain(|manager| manager.node != own);
         // Behind NAT, test a manager's private address if that is where this node reaches it.
         let ports = others.iter().filter(|it| Some(it.address) != session).filter_map(|it| {
-            let ip = member.client.first_address(it.address, it.node)?;
+            let ip = sources.client.first_address(it.address, it.node)?;
             Some((it.address, SocketAddr::new(ip, it.address.port())))
         });
         let spare: BTreeMap<_, _> = ports.collect();
@@ -123,7 +59,7 @@ impl Managers {
             Some((id, record.map_or_else(|| id.to_string(), |record| record.name.clone())))
         };
         let every = TRY_EVERY.max(records.nodes.len() as u64 / ATTEMPTS_PER_POLL);
-        self.try_ports(&member.client, &spare, poll.is_multiple_of(every));
+        self.try_ports(sources.client, &spare, poll.is_multiple_of(every));
 
         let mut found = Vec::new();
         for (address, error) in &self.failing {
@@ -139,7 +75,7 @@ impl Managers {
             let text = format!("manager {name} cannot be reached at {address}: {why}");
             found.push(Finding::new(Kind::ManagerUnreachable, 3, error, &text).with_peer(id));
         }
-        let mut state = member.handler.contact.lock();
+        let mut state = sources.contact.lock();
         if session.is_none() {
             let why = state.session.as_deref().unwrap_or("no manager with a quorum answers");
             let text = format!(
@@ -166,7 +102,8 @@ impl Managers {
             );
             found.push(Finding::new(Kind::Clock, 2, direction, &text).with_peer(id));
         }
-        let stopped = member.manager().and_then(|it| it.raft.leadership().borrow().stopped.clone());
+        let stopped =
+            (sources.manager)().and_then(|it| it.raft.leadership().borrow().stopped.clone());
         found.extend(stopped.map(|why| {
             let text = format!("its store has stopped: {why}; it starts again once that is fixed");
             Finding::new(Kind::Store, 3, "", &text)
@@ -204,19 +141,5 @@ impl Managers {
                 }
             });
         }
-    }
-}
-
-#[cfg(test)]
-mod tests {
-    use super::skew;
-
-    #[test]
-    fn a_slow_response_is_not_clock_skew() {
-        assert_eq!(skew(100_000, 100_001, 109_000), None);
-        assert_eq!(skew(100_000, 108_999, 109_000), None);
-        assert_eq!(skew(100_000, 70_000, 100_010), Some(30_000));
-        assert_eq!(skew(100_000, 130_010, 100_010), Some(-30_000));
-        assert_eq!(skew(100_000, 98_500, 100_010), None);
     }
 }

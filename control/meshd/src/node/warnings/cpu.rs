@@ -6,8 +6,8 @@ use std::collections::BTreeMap;
 use mesh_control::warnings::{Kind, throttling::Throttling};
 use mesh_types::{TaskId, task::TaskState, usage::UsageRequest};
 
-use super::Finding;
-use crate::node::{clock, containers::usage_of, member::Member};
+use super::{finding::Finding, sources::Sources};
+use crate::node::{clock, containers::usage_of};
 
 /// The node polls for warnings regularly, but reads the tasks' CPU usage only once in this many
 /// polls.
@@ -22,15 +22,15 @@ pub(super) struct CpuLimits {
 }
 
 impl CpuLimits {
-    pub(super) async fn poll(&mut self, member: &Member, poll: u64) -> Vec<Finding> {
+    pub(super) async fn poll(&mut self, sources: &Sources<'_>, poll: u64) -> Vec<Finding> {
         if poll.is_multiple_of(READ_EVERY) {
-            self.read(member).await;
+            self.read(sources).await;
         }
         self.found.clone()
     }
 
-    async fn read(&mut self, member: &Member) {
-        let view = member.agent.snapshot();
+    async fn read(&mut self, sources: &Sources<'_>) {
+        let view = sources.agent.snapshot();
         let mut limited = BTreeMap::new();
         for (_, task) in view.cluster_tasks() {
             let nano_cpus = task.assignment.spec.resources.limits.amount.nano_cpus;
@@ -44,7 +44,7 @@ impl CpuLimits {
             return;
         }
         let request = UsageRequest { tasks: limited.keys().copied().collect() };
-        let used = usage_of(&member.agent, request).await;
+        let used = usage_of(sources.agent, request).await;
         for (id, (task, nano_cpus)) in limited {
             let Some(usage) = used.tasks.get(&id) else { continue };
             if self.tasks.entry(id).or_default().record(clock::monotonic(), usage) {

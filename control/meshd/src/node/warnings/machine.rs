@@ -24,12 +24,8 @@ use mesh_types::record::{RecordSet, Scope};
 use nix::sys::statvfs::statvfs;
 use tokio::sync::watch;
 
-use super::Finding;
-use crate::{
-    identity::Identity,
-    node::{encryption::bpf::Refusal, member::Member},
-    pki,
-};
+use super::{finding::Finding, sources::Sources};
+use crate::{identity::Identity, node::encryption::bpf::Refusal, pki};
 
 /// The usage of disks and kernel tables is read only once in this many calls of `Machine::poll`.
 const READ_EVERY: u64 = 3;
@@ -58,40 +54,40 @@ pub(super) struct Machine {
 impl Machine {
     pub(super) async fn poll(
         &mut self,
-        member: &Member,
+        sources: &Sources<'_>,
         records: &RecordSet,
         poll: u64,
     ) -> Vec<Finding> {
         if poll.is_multiple_of(READ_EVERY) {
-            let options = &member.options;
+            let options = sources.options;
             let dirs = [options.state_dir.clone(), options.raft_dir(), options.volumes_dir()];
             let read = move || disks(&dirs).into_iter().chain(conntrack()).collect();
             self.read = tokio::task::spawn_blocking(read).await.unwrap_or_default();
         }
-        self.check_routes(member, records);
+        self.check_routes(sources, records);
         let mut found: Vec<Finding> = self.read.iter().chain(&self.overlapping).cloned().collect();
-        found.extend(self.certificates(member));
-        let (flows, max) = *member.dataplane.flows().borrow();
+        found.extend(self.certificates(sources));
+        let (flows, max) = *sources.dataplane.flows().borrow();
         let limit = "`conntrack_entries` in meshd.toml, and reboot the node";
         found.extend(table("flow table", flows, max, limit));
-        for (at, why) in member.dataplane.policy_failures.borrow().iter().enumerate() {
+        for (at, why) in sources.dataplane.policy_failures.borrow().iter().enumerate() {
             found.push(Finding::new(Kind::TableFull, 2, format!("policy {at}"), why));
         }
-        found.extend(member.dataplane.failure().map(|why| {
+        found.extend(sources.dataplane.failure().map(|why| {
             let text = format!(
                 "the kernel rejects a change, so packets may be misrouted: {why}; meshd retries, \
                  and its log has all failures"
             );
             Finding::new(Kind::Kernel, 4, "", &text)
         }));
-        found.extend(member.encryptor.bpf_refusal().as_ref().map(bpf_refused));
+        found.extend(sources.encryptor.bpf_refusal().as_ref().map(bpf_refused));
         found
     }
 
     /// Finds host routes that overlap a network's subnet. A subnet is chosen to avoid the existing
     /// routes, but a route that is added later can still overlap it.
-    fn check_routes(&mut self, member: &Member, records: &RecordSet) {
-        let routes = self.routes.get_or_insert_with(|| member.dataplane.host_routes());
+    fn check_routes(&mut self, sources: &Sources<'_>, records: &RecordSet) {
+        let routes = self.routes.get_or_insert_with(|| sources.dataplane.host_routes());
         let own = records.scopes.iter().filter_map(|scope| match scope {
             Scope::Network(id) => records.networks.get(id),
             Scope::Cluster => None,
@@ -103,7 +99,7 @@ impl Machine {
         if networks == self.networks && !routes.has_changed().unwrap_or_default() {
             return;
         }
-        let servers = member.description.borrow().dns_servers.clone();
+        let servers = sources.description.borrow().dns_servers.clone();
         let routes = routes.borrow_and_update();
         let find_overlap = |(name, subnet, ingress): &(String, IpNetwork, bool)| {
             let overlap =
@@ -119,8 +115,8 @@ impl Machine {
         self.networks = networks;
     }
 
-    fn certificates(&mut self, member: &Member) -> Vec<Finding> {
-        let identity = member.identity();
+    fn certificates(&mut self, sources: &Sources<'_>) -> Vec<Finding> {
+        let identity = sources.identity();
         self.expiries.take_if(|(known, ..)| !Arc::ptr_eq(known, &identity));
         let (_, own, root) = self.expiries.get_or_insert_with(|| {
             let end = |pem: &str| {
@@ -144,7 +140,7 @@ impl Machine {
         });
         // The root certificate belongs to the whole cluster, so only managers warn about its
         // expiry.
-        let root = root.filter(|end| *end < now + ROOT_NOTICE && member.manager().is_some());
+        let root = root.filter(|end| *end < now + ROOT_NOTICE && (sources.manager)().is_some());
         let root = root.map(|end| {
             let text = format!(
                 "the root certificate expires at {}, and nodes then reject each other; `meshctl \

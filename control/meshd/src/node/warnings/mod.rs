@@ -8,15 +8,13 @@
 mod conflict;
 mod contact;
 mod cpu;
+mod finding;
 mod machine;
 mod paths;
+mod sources;
 mod tasks;
 
-use std::{
-    collections::BTreeMap,
-    sync::{Arc, Weak},
-    time::Duration,
-};
+use std::{collections::BTreeMap, sync::Arc, time::Duration};
 
 use mesh_control::{
     events::Action,
@@ -27,44 +25,19 @@ use mesh_server::events::LocalEvents;
 use mesh_types::{NodeId, ServiceId};
 use tokio::sync::watch;
 
-pub(super) use self::contact::Contact;
-use super::{clock, member::Member};
+use self::finding::Finding;
+pub(super) use self::sources::Sources;
+use super::clock;
 use crate::gossip::update;
 
 /// The poll interval. Durations are counted in polls instead of by the clock, so that time in which
 /// the daemon was suspended does not count.
-const POLL_INTERVAL: Duration = Duration::from_secs(1);
+pub(super) const POLL_INTERVAL: Duration = Duration::from_secs(1);
 /// The number of polls between updates of a warning's text. Updates are kept rare because each one
 /// is written to the raft log.
 const STABLE_POLLS: u64 = 30;
 /// The interval, in polls, at which unchanged warnings about peers are sent to the managers again.
 const REPEAT_EVERY: u64 = 4;
-
-/// A problem that one poll found.
-#[derive(Debug, Clone)]
-struct Finding {
-    warning: NodeWarning,
-    /// Distinguishes the finding from others with the same kind, service and peer.
-    detail: String,
-    /// The number of consecutive polls that must find the problem before it becomes a warning.
-    polls: u64,
-}
-
-impl Finding {
-    fn new(kind: Kind, polls: u64, detail: impl ToString, text: &str) -> Self {
-        Self { warning: NodeWarning::new(kind, text), detail: detail.to_string(), polls }
-    }
-
-    fn with_service(mut self, service: Option<(ServiceId, String)>) -> Self {
-        self.warning.service = service;
-        self
-    }
-
-    fn with_peer(mut self, peer: NodeId) -> Self {
-        self.warning.peer = Some(peer);
-        self
-    }
-}
 
 type Key = (String, Option<ServiceId>, Option<NodeId>, String);
 
@@ -115,28 +88,33 @@ pub(super) struct WarningSinks {
     pub(super) events: Arc<LocalEvents>,
 }
 
-/// Polls for problems until the `Member` is dropped.
-pub(super) async fn run(member: Weak<Member>, sinks: WarningSinks) {
-    let mut active = ActiveFindings::default();
-    let mut managers = contact::Managers::default();
-    let mut machine = machine::Machine::default();
-    let mut tasks = tasks::Tasks::default();
-    let mut cpu_limits = cpu::CpuLimits::default();
-    for poll in 1_u64.. {
-        tokio::time::sleep(POLL_INTERVAL).await;
-        let Some(member) = member.upgrade() else { return };
-        let records = member.records();
+/// The checks, with what they remember between polls.
+#[derive(Default)]
+pub(super) struct Checks {
+    active: ActiveFindings,
+    managers: contact::Managers,
+    machine: machine::Machine,
+    tasks: tasks::Tasks,
+    cpu_limits: cpu::CpuLimits,
+}
+
+impl Checks {
+    /// Polls for problems once. `poll` counts the polls, from 1.
+    pub(super) async fn poll(&mut self, sources: &Sources<'_>, sinks: &WarningSinks, poll: u64) {
+        let Self { active, managers, machine, tasks, cpu_limits } = self;
+        let records = Arc::clone(&sources.records.borrow());
+        let is_removed = sources.settings.borrow().removed;
         let (mut found, mut shared) = (Vec::new(), None);
         // Skip the checks on a node that was removed or is locked by autolock. Its state already
         // tells the operator what is wrong.
-        if !(member.is_removed() || member.identity().is_locked()) {
-            found.extend(managers.poll(&member, &records, poll));
-            found.extend(paths::silent(&member, &records));
-            found.extend(paths::lossy(&member, &records));
-            found.extend(machine.poll(&member, &records, poll).await);
-            found.extend(tasks.poll(&member, &records, poll).await);
-            found.extend(cpu_limits.poll(&member, poll).await);
-            if let Some((finding, address)) = conflict::poll(&member, &records) {
+        if !(is_removed || sources.identity().is_locked()) {
+            found.extend(managers.poll(sources, &records, poll));
+            found.extend(paths::silent(sources, &records));
+            found.extend(paths::lossy(sources, &records));
+            found.extend(machine.poll(sources, &records, poll).await);
+            found.extend(tasks.poll(sources, &records, poll).await);
+            found.extend(cpu_limits.poll(sources, poll).await);
+            if let Some((finding, address)) = conflict::poll(sources, &records) {
                 // This machine has the same address as another node. That explains why peers do not
                 // answer, so report only the conflict and drop the warnings about individual peers.
                 found.retain(|it| it.warning.peer.is_none());
@@ -148,7 +126,7 @@ pub(super) async fn run(member: Weak<Member>, sinks: WarningSinks) {
             .description
             .send_if_modified(|it| std::mem::replace(&mut it.conflict, shared) != shared);
         for (action, warning) in active.record(found) {
-            sinks.publish(&member, action, warning);
+            sinks.publish(sources, action, warning);
         }
         let warnings = active.warnings();
         sinks.description.send_if_modified(|it| report(&mut it.warnings, &warnings, poll));
@@ -174,13 +152,13 @@ fn is_reported(warning: &NodeWarning) -> bool {
 }
 
 impl WarningSinks {
-    fn publish(&self, member: &Member, action: Action, warning: NodeWarning) {
+    fn publish(&self, sources: &Sources<'_>, action: Action, warning: NodeWarning) {
         let (kind, reason) = (&warning.kind, &warning.text);
         match action {
             Action::Remove => tracing::info!(kind, reason, "a warning has ended"),
             Action::Create | Action::Update => tracing::warn!(kind, reason, "a warning"),
         }
-        let identity = member.identity();
+        let identity = sources.identity();
         // A warning that is reported to the managers becomes a cluster event. A manager's event
         // stream includes cluster events, so a local event would show the warning twice there.
         if identity.role == Role::Manager && is_reported(&warning) {

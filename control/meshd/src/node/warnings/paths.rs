@@ -7,8 +7,8 @@ use mesh_types::{
     record::{NodeRecord, RecordSet},
 };
 
-use super::Finding;
-use crate::node::{encryption::Obstacle, member::Member};
+use super::{finding::Finding, sources::Sources};
+use crate::node::encryption::Obstacle;
 
 /// How many checks, one per second, must find a peer unreachable before this node warns about it.
 /// If no node can reach the peer, this delay lets the leader report that first, which is more
@@ -19,15 +19,15 @@ const POLLS: u64 = 5;
 const PEERS_MAX: usize = 8;
 
 /// Finds the paths that do not answer.
-pub(super) fn silent(member: &Member, records: &RecordSet) -> Vec<Finding> {
-    let encrypted = &*member.encryptor.silent().borrow() - &*member.encryptor.reached().borrow();
-    let clear = &*member.probes.withdrawn.borrow() - &*member.probes.reached.borrow();
+pub(super) fn silent(sources: &Sources<'_>, records: &RecordSet) -> Vec<Finding> {
+    let encrypted = &*sources.encryptor.silent().borrow() - &*sources.encryptor.reached().borrow();
+    let clear = &*sources.probes.withdrawn.borrow() - &*sources.probes.reached.borrow();
     if encrypted.is_empty() && clear.is_empty() {
         return Vec::new();
     }
-    let (alive, vxlan) = (member.alive(), member.settings.borrow().data_path_port);
-    let own = records.nodes.get(&member.identity().number);
-    let obstacles = member.encryptor.obstacles();
+    let (alive, vxlan) = ((sources.alive)(), sources.settings.borrow().data_path_port);
+    let own = records.nodes.get(&sources.identity().number);
+    let obstacles = sources.encryptor.obstacles();
     let silent = |peer: &NodeRecord| {
         if let Some(obstacle) =
             obstacles.get(&peer.number).filter(|_| encrypted.contains(&peer.number))
@@ -39,7 +39,7 @@ pub(super) fn silent(member: &Member, records: &RecordSet) -> Vec<Finding> {
                 Obstacle::NoRelay => Kind::NoRelay,
                 Obstacle::PeerMustSendFirst => Kind::PathSilent,
             };
-            let text = obstacle.explain(peer, member.encryptor.port());
+            let text = obstacle.explain(peer, sources.encryptor.port());
             return Some(Finding::new(kind, POLLS, "", &text).with_peer(peer.id));
         }
         let encrypted = encrypted.contains(&peer.number);
@@ -70,14 +70,14 @@ pub(super) fn silent(member: &Member, records: &RecordSet) -> Vec<Finding> {
 /// The text omits the loss rate, because each change of a warning's text costs a write to the raft
 /// log. Without the rate, all nodes also use the same text for a peer, so their warnings can be
 /// shown as one line.
-pub(super) fn lossy(member: &Member, records: &RecordSet) -> Vec<Finding> {
-    let (encrypted, clear) = (member.encryptor.lossy(), member.probes.lossy.borrow().clone());
+pub(super) fn lossy(sources: &Sources<'_>, records: &RecordSet) -> Vec<Finding> {
+    let (encrypted, clear) = (sources.encryptor.lossy(), sources.probes.lossy.borrow().clone());
     let finding = |number: &NodeNumber| {
         let peer = records.nodes.get(number)?;
         let (port, figures) = if encrypted.contains(number) {
             (peer.esp_port, ". `meshctl network stats` shows the loss")
         } else if shares_clear(records, *number) {
-            (member.settings.borrow().data_path_port, "")
+            (sources.settings.borrow().data_path_port, "")
         } else {
             return None;
         };

@@ -15,8 +15,8 @@ use mesh_types::{
     usage::UsageRequest,
 };
 
-use super::Finding;
-use crate::node::{containers::usage_of, member::Member};
+use super::{finding::Finding, sources::Sources};
+use crate::node::containers::usage_of;
 
 /// The minimum number of polls before a task without findings is inspected again.
 const REVISIT_AFTER: u64 = 5;
@@ -47,11 +47,11 @@ fn service(task: &TaskView) -> (ServiceId, String) {
 impl Tasks {
     pub(super) async fn poll(
         &mut self,
-        member: &Member,
+        sources: &Sources<'_>,
         records: &RecordSet,
         poll: u64,
     ) -> Vec<Finding> {
-        let view = member.agent.snapshot();
+        let view = sources.agent.snapshot();
         let watched = |task: &Arc<TaskView>| {
             let it = &task.assignment;
             (task.status.state, it.desired) == (TaskState::Running, TaskState::Running)
@@ -73,20 +73,20 @@ impl Tasks {
         healthy.truncate(VISITS.0);
         others.truncate(VISITS.1);
         for (_, task) in [healthy, others].concat() {
-            self.visited.insert(task.assignment.id, (poll, visit(member, records, task).await));
+            self.visited.insert(task.assignment.id, (poll, visit(sources, records, task).await));
         }
-        let mut found = self.names(member, &view, poll);
+        let mut found = self.names(sources, &view, poll);
         found.extend(self.visited.values().flat_map(|(_, found)| found.iter().cloned()));
         found
     }
 
-    fn names(&mut self, member: &Member, view: &AgentView, poll: u64) -> Vec<Finding> {
-        let status = member.resolver.status();
+    fn names(&mut self, sources: &Sources<'_>, view: &AgentView, poll: u64) -> Vec<Finding> {
+        let status = sources.resolver.status();
         let status = status.borrow();
         let Some(status) = status.as_ref() else {
             let text = format!(
                 "its resolver process is not running, so its tasks cannot resolve names; see {}",
-                member.options.state_dir.join("dns/log").display()
+                sources.options.state_dir.join("dns/log").display()
             );
             return vec![Finding::new(Kind::DnsResolver, 5, "", &text)];
         };
@@ -99,7 +99,7 @@ impl Tasks {
             Some(error) => Some(format!("cannot write their addresses to the kernel ({error})")),
             None => (!status.learns_names).then(|| "is still from release 1 or 2".to_owned()),
         };
-        if let Some(cause) = cause.filter(|_| member.resolver.has_name_rules()) {
+        if let Some(cause) = cause.filter(|_| sources.resolver.has_name_rules()) {
             let text = format!(
                 "DNS names in mesh.allow-to do not match, because its resolver process {cause}; \
                  restart meshd"
@@ -134,7 +134,7 @@ impl Tasks {
                 let text = format!(
                     "a task asks for more than {} names a second, and further queries are dropped; \
                      cache names in the program, or raise `dns_rate_limit` in meshd.toml",
-                    member.options.dns_rate_limit
+                    sources.options.dns_rate_limit
                 );
                 Finding::new(Kind::DnsRate, 1, "", &text).with_service(Some(service))
             }));
@@ -144,7 +144,7 @@ impl Tasks {
 }
 
 /// Inspects a task. A task that ends meanwhile has no findings.
-async fn visit(member: &Member, records: &RecordSet, task: &TaskView) -> Vec<Finding> {
+async fn visit(sources: &Sources<'_>, records: &RecordSet, task: &TaskView) -> Vec<Finding> {
     let (it, mut found) = (&task.assignment, Vec::new());
     if let Some(netns) = task.netns.clone().filter(|_| !it.ports.is_empty())
         && let Ok(Some(sockets)) = tokio::task::spawn_blocking(move || sockets(&netns)).await
@@ -172,7 +172,7 @@ async fn visit(member: &Member, records: &RecordSet, task: &TaskView) -> Vec<Fin
     }
     let max = it.spec.resources.limits.pids;
     if max > 0 {
-        let used = usage_of(&member.agent, UsageRequest { tasks: vec![it.id] }).await;
+        let used = usage_of(sources.agent, UsageRequest { tasks: vec![it.id] }).await;
         if used.tasks.get(&it.id).is_some_and(|usage| usage.tasks >= max) {
             let text = format!(
                 "a task has reached its limit of {max} processes and threads; raise \

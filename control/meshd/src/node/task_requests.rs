@@ -2,7 +2,7 @@
 //! store no longer shows that the calling node runs this task.
 
 use std::{
-    sync::{Arc, Weak},
+    sync::{Arc, OnceLock, Weak},
     time::Duration,
 };
 
@@ -18,15 +18,13 @@ use tokio::{
 };
 use tokio_stream::wrappers::ReceiverStream;
 
-use crate::{
-    node::{
-        handler::{catch_up, denied},
-        manager::Manager,
-    },
-    rpc::{
-        RpcError, RpcErrorKind,
-        task_api::{TaskApiOutput, TaskApiRequest},
-    },
+use super::{
+    calls::denied,
+    manager::{Manager, catch_up},
+};
+use crate::rpc::{
+    RpcError, RpcErrorKind,
+    task_api::{TaskApiOutput, TaskApiRequest},
 };
 
 /// How often an open response checks that its task may still read the API.
@@ -36,6 +34,10 @@ const CHECK_EVERY: Duration = Duration::from_millis(500);
 const QUORUM_GRACE: Duration = Duration::from_secs(3);
 /// The maximum number of body bytes in one message.
 const CHUNK: usize = 64 << 10;
+
+/// Holds the `Api` with which a manager answers requests from tasks' read-only sockets. The
+/// reference is weak because the node holds this slot and the `Api` holds the node.
+pub(super) type ApiSlot = Arc<OnceLock<Weak<Api>>>;
 
 /// Whether `node` runs this task, and the task may use the read-only API. Access ends as soon as
 /// the managers want the task stopped, because a node could withhold the report that it has
@@ -51,7 +53,7 @@ fn may_read(store: &Store, node: NodeId, task: TaskId) -> bool {
 
 /// Fails unless `node` may read the API on behalf of this task. The manager first catches up with
 /// the leader, so a refusal is final.
-pub(in crate::node) async fn authorize(
+pub(super) async fn authorize(
     manager: &Manager,
     node: NodeId,
     task: TaskId,
@@ -67,7 +69,7 @@ pub(in crate::node) async fn authorize(
 }
 
 /// Answers a request that has passed [`authorize`].
-pub(in crate::node) fn start(
+pub(super) fn start(
     api: Api,
     manager: &Arc<Manager>,
     node: NodeId,
