@@ -49,7 +49,7 @@ use tokio::{
 };
 
 use self::pinned_map::PinnedMap;
-use crate::node::records::pass_over;
+use crate::node::network::records::pass_over;
 
 /// The first delay before a dead resolver is restarted; it doubles up to [`PAUSE_MAX`].
 const PAUSE_MIN: Duration = Duration::from_millis(10);

@@ -35,15 +35,19 @@ use mesh_types::{NodeId, NodeNumber, TaskId, error_chain, task::TaskState};
 use mesh_volume::Volumes;
 
 use super::{
-    bootstrap,
-    containers::NodeContainers,
-    error::{MembershipError, failed},
-    exec,
-    manager::Manager,
-    member::{Member, leave},
-    peer::{CALL_TIMEOUT, Peer},
-    recovery, roots,
+    base::error::{MembershipError, failed},
+    manager::{
+        Manager,
+        peer::{CALL_TIMEOUT, Peer},
+        roots,
+    },
+    membership::{
+        bootstrap,
+        member::{Member, leave},
+        recovery,
+    },
     state::{Node, State},
+    workloads::{containers::NodeContainers, exec},
 };
 use crate::{
     backup::Backup,
@@ -269,9 +273,10 @@ impl NodeApi for Node {
                 }
                 let settings = member.settings.borrow();
                 let own = (settings.address.ip(), settings.nat);
-                engine
-                    .advice
-                    .extend(super::advertise::private_address_advice(own, &settings.managers));
+                engine.advice.extend(super::network::advertise::private_address_advice(
+                    own,
+                    &settings.managers,
+                ));
                 let identity = member.identity();
                 SwarmState::Active(Membership {
                     node: identity.node,

@@ -6,8 +6,8 @@ use mesh_server::node_api::InitRequest;
 use mesh_types::NodeId;
 
 use super::{
-    error::MembershipError,
-    recovery::{self, QUORUM_TIMEOUT},
+    base::error::MembershipError,
+    membership::recovery::{self, QUORUM_TIMEOUT},
     resume,
     state::{Node, State},
 };

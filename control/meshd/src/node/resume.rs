@@ -10,10 +10,8 @@ use std::{
 use anyhow::Result;
 
 use super::{
-    address,
-    machine::Machine,
-    member::Member,
-    persist,
+    base::persist,
+    membership::{address, machine::Machine, member::Member},
     state::{Node, State},
 };
 use mesh_types::error_chain;

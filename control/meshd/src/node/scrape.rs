@@ -13,9 +13,9 @@ use mesh_server::{node_api::EngineFacts, usage};
 use mesh_types::{path::PathRoute, task::TaskState};
 
 use super::{
-    clock,
+    base::clock,
     manager::Manager,
-    member::Member,
+    membership::member::Member,
     state::{Node, State},
 };
 use crate::{

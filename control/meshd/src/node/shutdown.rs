@@ -8,7 +8,7 @@ use tokio::time::timeout;
 
 use super::{
     manager::Manager,
-    member::Member,
+    membership::member::Member,
     state::{Node, State},
 };
 

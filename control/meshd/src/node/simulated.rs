@@ -29,10 +29,12 @@ use tokio::{
 };
 
 use super::{
-    dataplane::{self, Facts, Inputs},
-    encryption::follow_records,
-    persist::PersistedRecords,
-    records::{AllRecords, LocalRecords, Versions, batch_changes},
+    base::persist::PersistedRecords,
+    network::{
+        dataplane::{self, Facts, Inputs},
+        encryption::follow_records,
+        records::{AllRecords, LocalRecords, Versions, batch_changes},
+    },
 };
 use crate::{dns_process::Resolver, options::Options};
 

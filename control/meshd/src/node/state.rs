@@ -12,7 +12,12 @@ use mesh_types::error_chain;
 use mesh_volume::Volumes;
 use tokio::sync::OnceCell;
 
-use super::{address, clock, facts, images::NodeImages, machine::Machine, member::Member, resume};
+use super::{
+    base::clock,
+    membership::{address, facts, machine::Machine, member::Member},
+    resume,
+    workloads::images::NodeImages,
+};
 use crate::{identity::Identity, options::Options};
 
 /// This node.

@@ -1,4 +1,4 @@
-//! `swarm unlock`: gives a locked manager the key of its [`autolock`](super::autolock).
+//! `swarm unlock`: gives a locked manager its [unlock key](super::membership::autolock).
 
 use std::time::Duration;
 
@@ -6,7 +6,7 @@ use anyhow::{Context, Result};
 use mesh_control::model::UnlockKey;
 
 use super::{
-    error::{MembershipError, failed},
+    base::error::{MembershipError, failed},
     resume,
     state::{Node, State},
 };

@@ -9,10 +9,10 @@ use mesh_types::{NodeId, error_chain};
 
 use crate::{
     node::{
-        logs,
-        peer::{CALL_TIMEOUT, Peer, StatsRequest, unless_old},
+        diagnosis::trace,
+        manager::peer::{CALL_TIMEOUT, Peer, StatsRequest, unless_old},
         state::Node,
-        trace,
+        workloads::logs,
     },
     rpc::{
         CallError,

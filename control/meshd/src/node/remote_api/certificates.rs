@@ -8,7 +8,7 @@ use rustls::ServerConfig;
 use rustls_pki_types::ServerName;
 
 use crate::{
-    node::{signer::signing_root, state::Node},
+    node::{manager::signer::signing_root, state::Node},
     pki::Root,
     tls::remote_api::{self, SERVER_LIFE},
 };

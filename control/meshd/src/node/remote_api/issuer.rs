@@ -11,7 +11,7 @@ use mesh_server::{ApiError, users::Issuer};
 
 use super::certificates::{NO_EXTERNAL_CA, own_root};
 use crate::{
-    node::{clock, state::Node},
+    node::{base::clock, state::Node},
     pki::{self, PkiError},
 };
 

@@ -28,7 +28,7 @@ use tokio_rustls::{TlsAcceptor, server::TlsStream};
 
 pub(super) use self::certificates::NO_EXTERNAL_CA;
 use self::{certificates::ServerConfigs, handshakes::PendingHandshakes, session::Login};
-use super::{clock, state::Node};
+use super::{base::clock, state::Node};
 use crate::pki;
 
 /// How long a connection may take to authenticate.

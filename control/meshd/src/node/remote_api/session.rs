@@ -20,7 +20,7 @@ use tokio::{
 };
 
 use super::Stream;
-use crate::node::{clock, state::Node};
+use crate::node::{base::clock, state::Node};
 
 /// How often a session checks that the user's certificate has not expired and that this manager has
 /// a quorum. A change of the store is seen at once.

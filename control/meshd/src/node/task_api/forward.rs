@@ -25,7 +25,7 @@ use tokio::{
 };
 
 use crate::{
-    node::{calls::candidates, state::Node},
+    node::{base::calls::candidates, state::Node},
     rpc::{
         CallError, Route, RpcClient, RpcErrorKind,
         frames::FrameReader,

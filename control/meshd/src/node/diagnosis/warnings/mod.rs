@@ -1,0 +1,212 @@
+//! Detects problems on this node by polling once a second. Most checks only read state that the
+//! node already has.
+//!
+//! Every change of a warning costs an entry in the raft log. To keep changes rare, a problem must
+//! last for several polls before it becomes a warning, and the numbers in a warning's text are
+//! refreshed only now and then.
+
+mod conflict;
+mod contact;
+mod cpu;
+mod finding;
+mod machine;
+mod paths;
+mod sources;
+mod tasks;
+
+use std::{collections::BTreeMap, sync::Arc, time::Duration};
+
+use mesh_control::{
+    events::Action,
+    model::{NodeDescription, Role},
+    warnings::{Kind, NodeWarning, Own},
+};
+use mesh_server::events::LocalEvents;
+use mesh_types::{NodeId, ServiceId};
+use tokio::sync::watch;
+
+use self::finding::Finding;
+pub(crate) use self::sources::Sources;
+use crate::{gossip::update, node::base::clock};
+
+/// The poll interval. Durations are counted in polls instead of by the clock, so that time in which
+/// the daemon was suspended does not count.
+pub(crate) const POLL_INTERVAL: Duration = Duration::from_secs(1);
+/// The number of polls between updates of a warning's text. Updates are kept rare because each one
+/// is written to the raft log.
+const STABLE_POLLS: u64 = 30;
+/// The interval, in polls, at which unchanged warnings about peers are sent to the managers again.
+const REPEAT_EVERY: u64 = 4;
+
+type Key = (String, Option<ServiceId>, Option<NodeId>, String);
+
+/// The problems that the latest poll found. Each entry counts the consecutive polls that found the
+/// problem. Once the problem has lasted long enough, the entry also holds the published warning.
+#[derive(Debug, Default)]
+struct ActiveFindings(BTreeMap<Key, (u64, Option<NodeWarning>)>);
+
+impl ActiveFindings {
+    /// Records the problems that one poll has found. Returns the warnings that this poll raised or
+    /// cleared.
+    fn record(&mut self, found: Vec<Finding>) -> Vec<(Action, NodeWarning)> {
+        let (mut before, mut changes) = (std::mem::take(&mut self.0), Vec::new());
+        for Finding { warning, detail, polls } in found {
+            let service = warning.service.as_ref().map(|(id, _)| *id);
+            let key = (warning.kind.clone(), service, warning.peer, detail);
+            self.0.entry(key).or_insert_with_key(|key| {
+                let (seen, mut published) = before.remove(key).unwrap_or_default();
+                let seen = seen + 1;
+                if seen == polls {
+                    changes.push((Action::Create, warning.clone()));
+                }
+                if seen >= polls && (seen - polls).is_multiple_of(STABLE_POLLS) {
+                    published = Some(warning);
+                }
+                (seen, published)
+            });
+        }
+        changes.extend(
+            before.into_values().filter_map(|(_, published)| Some((Action::Remove, published?))),
+        );
+        changes
+    }
+
+    fn warnings(&self) -> Vec<NodeWarning> {
+        self.0.values().filter_map(|(_, published)| published.clone()).collect()
+    }
+}
+
+/// The destinations of warnings.
+pub(crate) struct WarningSinks {
+    /// The node's name.
+    pub(crate) name: String,
+    /// Publishes the warnings to this node's API.
+    pub(crate) own: watch::Sender<Vec<NodeWarning>>,
+    /// Sends the warnings to the managers, as part of the node's description.
+    pub(crate) description: watch::Sender<NodeDescription>,
+    pub(crate) events: Arc<LocalEvents>,
+}
+
+/// The checks, with what they remember between polls.
+#[derive(Default)]
+pub(crate) struct Checks {
+    active: ActiveFindings,
+    managers: contact::Managers,
+    machine: machine::Machine,
+    tasks: tasks::Tasks,
+    cpu_limits: cpu::CpuLimits,
+}
+
+impl Checks {
+    /// Polls for problems once. `poll` counts the polls, from 1.
+    pub(crate) async fn poll(&mut self, sources: &Sources<'_>, sinks: &WarningSinks, poll: u64) {
+        let Self { active, managers, machine, tasks, cpu_limits } = self;
+        let records = Arc::clone(&sources.records.borrow());
+        let is_removed = sources.settings.borrow().removed;
+        let (mut found, mut shared) = (Vec::new(), None);
+        // Skip the checks on a node that was removed or is locked by autolock. Its state already
+        // tells the operator what is wrong.
+        if !(is_removed || sources.identity().is_locked()) {
+            found.extend(managers.poll(sources, &records, poll));
+            found.extend(paths::silent(sources, &records));
+            found.extend(paths::lossy(sources, &records));
+            found.extend(machine.poll(sources, &records, poll).await);
+            found.extend(tasks.poll(sources, &records, poll).await);
+            found.extend(cpu_limits.poll(sources, poll).await);
+            if let Some((finding, address)) = conflict::poll(sources, &records) {
+                // This machine has the same address as another node. That explains why peers do not
+                // answer, so report only the conflict and drop the warnings about individual peers.
+                found.retain(|it| it.warning.peer.is_none());
+                found.push(finding);
+                shared = Some(address);
+            }
+        }
+        sinks
+            .description
+            .send_if_modified(|it| std::mem::replace(&mut it.conflict, shared) != shared);
+        for (action, warning) in active.record(found) {
+            sinks.publish(sources, action, warning);
+        }
+        let warnings = active.warnings();
+        sinks.description.send_if_modified(|it| report(&mut it.warnings, &warnings, poll));
+        update(&sinks.own, warnings);
+    }
+}
+
+/// Updates `reported`, and returns whether to send it to the managers.
+///
+/// The managers drop warnings about a peer that is down, so warnings about peers are resent
+/// periodically, in case the peer is back. This is cheap, since the managers write only changes.
+fn report(reported: &mut Vec<NodeWarning>, warnings: &[NodeWarning], poll: u64) -> bool {
+    let now = warnings.iter().filter(|it| is_reported(it)).take(NodeWarning::MAX);
+    let before = std::mem::replace(reported, now.cloned().collect());
+    let is_due = poll.is_multiple_of(REPEAT_EVERY) && reported.iter().any(|it| it.peer.is_some());
+    is_due || before != *reported
+}
+
+/// Whether a warning is sent to the managers. The only exception is the warning that this node has
+/// no session with a manager: by the time it could be delivered, it would no longer be true.
+fn is_reported(warning: &NodeWarning) -> bool {
+    warning.kind != Kind::NoSession.name()
+}
+
+impl WarningSinks {
+    fn publish(&self, sources: &Sources<'_>, action: Action, warning: NodeWarning) {
+        let (kind, reason) = (&warning.kind, &warning.text);
+        match action {
+            Action::Remove => tracing::info!(kind, reason, "a warning has ended"),
+            Action::Create | Action::Update => tracing::warn!(kind, reason, "a warning"),
+        }
+        let identity = sources.identity();
+        // A warning that is reported to the managers becomes a cluster event. A manager's event
+        // stream includes cluster events, so a local event would show the warning twice there.
+        if identity.role == Role::Manager && is_reported(&warning) {
+            return;
+        }
+        let own = Own { node: identity.node, name: &self.name, warnings: &[warning], advice: &[] };
+        for warning in own.to_warnings() {
+            let event = warning.event(action, clock::wall_ms());
+            self.events.record(event.kind.name(), action.name(), event.id, event.attributes);
+        }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn only_a_warning_about_a_peer_is_repeated() {
+        let sent = |finding: Finding| -> Vec<u64> {
+            let (mut reported, warnings) = (Vec::new(), [finding.warning]);
+            (1..=9).filter(|poll| report(&mut reported, &warnings, *poll)).collect()
+        };
+        let clock = Finding::new(Kind::Clock, 1, "", "ahead");
+        assert_eq!(sent(clock.clone()), [1]);
+        assert_eq!(sent(clock.with_peer(NodeId::from_bits(2))), [1, 4, 8]);
+    }
+
+    #[test]
+    fn a_finding_must_persist_and_then_keeps_its_text() {
+        let mut active = ActiveFindings::default();
+        let mut poll = |text: Option<&str>| {
+            let found = text.map(|text| Finding::new(Kind::Disk, 2, "/", text));
+            // Pass each finding twice, as when two tasks produce the same one. It must count only
+            // once.
+            let changes = active.record(found.iter().chain(&found).cloned().collect());
+            let published: Vec<_> = active.warnings().into_iter().map(|it| it.text).collect();
+            (changes.first().map(|(action, _)| *action), published.join("|"))
+        };
+        let nothing = (None, String::new());
+        assert_eq!(
+            [poll(Some("a")), poll(None), poll(Some("b"))],
+            [(); 3].map(|()| nothing.clone())
+        );
+        assert_eq!(poll(Some("c")), (Some(Action::Create), "c".to_owned()));
+        for _ in 1..STABLE_POLLS {
+            assert_eq!(poll(Some("d")), (None, "c".to_owned()));
+        }
+        assert_eq!(poll(Some("e")), (None, "e".to_owned()));
+        assert_eq!(poll(None), (Some(Action::Remove), String::new()));
+    }
+}

@@ -1,0 +1,738 @@
+//! A manager's duties beyond those of any node: it runs the leader's loops while it leads, and
+//! serves the revision stream.
+//!
+//! - [`admit`] answers a join, [`call_back`] verifies the new node's addresses, and
+//!   [`address_change`] keeps them current in the store.
+//! - [`redirect`] notifies the other nodes of a recovery.
+//! - [`autoscale`] measures the load of services for the leader.
+//! - [`peer`] queries other nodes for the API.
+
+pub(super) mod address_change;
+pub(super) mod admit;
+pub(super) mod autoscale;
+pub(super) mod call_back;
+pub(super) mod peer;
+pub(super) mod redirect;
+pub(super) mod roots;
+pub(super) mod secret_driver;
+pub(super) mod signer;
+pub(super) mod task_requests;
+
+use std::{
+    collections::{BTreeMap, BTreeSet},
+    sync::{
+        Arc, Mutex, MutexGuard, PoisonError,
+        atomic::{AtomicBool, Ordering},
+    },
+    time::Duration,
+};
+
+use mesh_control::{
+    clones::CloneDetector,
+    command::{Command, NodeReport, Outcome, Proposal, Rejection},
+    events::{EventLog, Number},
+    leader::{LeaderMemory, decide},
+    level::Level,
+    liveness::Liveness,
+    model::{Node, NodeDescription, NodeState, NodeStatus, Role},
+    store::Store,
+    stream::{NodeTasks, RecordLog},
+    timing::HEARTBEAT,
+    warnings::Board,
+};
+use mesh_metrics::list;
+use mesh_paths::distance::Distance;
+use mesh_raft::{ProposeError, Raft};
+use mesh_server::events::Feed;
+use mesh_types::{
+    NodeId, NodeNumber, Revision, TaskId,
+    record::{Delta, Scope},
+    task::{TaskSet, TaskState, TaskStatus},
+};
+use tokio::{
+    sync::{Notify, watch},
+    time::Instant,
+};
+
+use super::base::{calls::unavailable, clock};
+use crate::rpc::{RpcError, messages::ManagerAddress};
+
+/// The interval at which the leader checks which nodes are alive.
+const TICK: Duration = Duration::from_millis(500);
+/// How long the leader waits after a node acknowledges a revision. Other nodes' acknowledgements
+/// tend to follow closely, and are then handled together.
+const BATCH_DELAY: Duration = Duration::from_millis(5);
+/// The number of events that are kept for later queries.
+const EVENTS_MAX: usize = 2048;
+/// How long changes are batched before events are derived from them.
+const EVENTS_BATCH_DELAY: Duration = Duration::from_millis(20);
+/// How often the cluster's warnings are polled to derive events. A warning that comes and goes
+/// between two polls produces no event.
+const WARNINGS_EVERY: Duration = Duration::from_secs(2);
+
+/// The control plane state of a manager node: its raft store, and what it tracks in memory about
+/// other nodes.
+pub(crate) struct Manager {
+    /// The replicated store.
+    pub(crate) raft: Raft,
+    liveness: Mutex<Liveness>,
+    copies: Mutex<CloneDetector>,
+    log: Mutex<RecordLog>,
+    acked: Mutex<BTreeMap<NodeId, Revision>>,
+    /// The feature level that each manager has reported since this manager became the leader.
+    levels: Mutex<BTreeMap<NodeNumber, Level>>,
+    /// Signals a new acknowledgement or report. A leader then runs its control loops, and a
+    /// follower forwards the information to the leader.
+    wakeup: Notify,
+    events: Feed,
+    /// The sender of the event feed, until the task that publishes events takes it.
+    feed_tx: Mutex<Option<watch::Sender<Number>>>,
+    closed: AtomicBool,
+    /// The nodes that have reported a higher revision than this store's. See
+    /// [`Manager::is_behind`].
+    ahead: Mutex<BTreeSet<NodeId>>,
+}
+
+impl std::fmt::Debug for Manager {
+    fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
+        f.debug_struct("Manager").finish_non_exhaustive()
+    }
+}
+
+/// The changes to send on a node's session, taken from one consistent read of the store.
+#[derive(Debug)]
+pub(crate) struct View {
+    /// The changes since the node's revision.
+    pub(crate) delta: Delta,
+    /// The changes to the node's tasks. `None` if there are none, or if this manager's store is
+    /// behind the node's revision.
+    pub(crate) tasks: Option<TaskSet>,
+}
+
+fn lock<T>(mutex: &Mutex<T>) -> MutexGuard<'_, T> {
+    mutex.lock().unwrap_or_else(PoisonError::into_inner)
+}
+
+impl Manager {
+    /// Wraps a started raft.
+    #[must_use]
+    pub(crate) fn new(raft: Raft) -> Arc<Self> {
+        let (feed_tx, next) = watch::channel(0);
+        let events = Feed { log: Arc::new(Mutex::new(EventLog::with_capacity(EVENTS_MAX))), next };
+        Arc::new(Self {
+            raft,
+            events,
+            feed_tx: Mutex::new(Some(feed_tx)),
+            liveness: Mutex::default(),
+            copies: Mutex::default(),
+            log: Mutex::default(),
+            acked: Mutex::default(),
+            levels: Mutex::default(),
+            wakeup: Notify::new(),
+            closed: AtomicBool::new(false),
+            ahead: Mutex::default(),
+        })
+    }
+
+    /// Marks this node as no longer a manager, which ends the sessions that it serves.
+    pub(crate) fn close(&self) {
+        self.closed.store(true, Ordering::Relaxed);
+    }
+
+    /// Whether this node has stopped being a manager. See [`Manager::close`].
+    pub(crate) fn is_closed(&self) -> bool {
+        self.closed.load(Ordering::Relaxed)
+    }
+
+    /// Whether this manager's store is an outdated copy: `node` has at some time reported a higher
+    /// revision than the store had.
+    ///
+    /// A true result is remembered. New writes eventually raise the store's revision past the
+    /// node's, but the store still lacks changes that the node has seen.
+    pub(crate) fn is_behind(&self, node: NodeId, revision: Revision) -> bool {
+        if revision > self.raft.read(|store| store.revision) {
+            lock(&self.ahead).insert(node);
+        }
+        lock(&self.ahead).contains(&node)
+    }
+
+    /// Proposes a command, timestamped with this node's clock. If another manager is the leader,
+    /// the proposal is forwarded to it.
+    ///
+    /// # Errors
+    /// As [`Raft::propose`].
+    pub(crate) async fn propose(&self, command: Command) -> Result<Outcome, ProposeError> {
+        let proposal = Proposal { now_ms: clock::wall_ms(), command };
+        self.raft.propose(proposal).await.map(|applied| applied.outcome)
+    }
+
+    /// Filters another node's report down to the items about nodes of this cluster. Other items
+    /// would be kept in memory to no purpose.
+    pub(crate) fn retain_known_nodes<T>(
+        &self,
+        mut items: Vec<T>,
+        node_of: impl Fn(&T) -> NodeId,
+    ) -> Vec<T> {
+        self.raft.read(|store| items.retain(|item| store.nodes.contains_key(&node_of(item))));
+        items
+    }
+
+    /// Records a heartbeat of these nodes, received directly or through another manager.
+    pub(crate) fn record_heartbeats(&self, nodes: &[NodeId]) {
+        let now = clock::monotonic();
+        let mut liveness = lock(&self.liveness);
+        for node in nodes {
+            liveness.record_heartbeat(*node, now);
+        }
+        drop(liveness);
+    }
+
+    /// Records the network latency that delays each node's heartbeats. A node that is in `nodes`
+    /// but not in `distances_ms` gets a latency of zero.
+    pub(crate) fn set_distances(&self, nodes: &[NodeId], distances_ms: &[(NodeId, u32)]) {
+        let reported: BTreeMap<_, _> = distances_ms.iter().copied().collect();
+        let mut liveness = lock(&self.liveness);
+        for node in nodes {
+            let ms = reported.get(node).copied().unwrap_or_default();
+            liveness.set_distance(*node, Duration::from_millis(ms.into()));
+        }
+    }
+
+    /// Records which daemon process sent a report for `node`, to detect two daemons that use one
+    /// identity, as on a cloned machine. Returns the node's description if its `copied` flag is out
+    /// of date and must be stored again.
+    pub(crate) fn reported_by(&self, node: NodeId, daemon: u64) -> Option<NodeDescription> {
+        let now = clock::monotonic();
+        self.raft.read(|store| {
+            let mut copies = lock(&self.copies);
+            copies.reported(node, daemon, now);
+            copies.prune(store.nodes.len(), |id| store.nodes.contains_key(id));
+            let stored = &store.nodes.get(&node)?.description;
+            (stored.copied != copies.is_copied(node, now)).then(|| stored.clone())
+        })
+    }
+
+    /// Stores a node's description if it has changed. Fields that not all managers understand yet
+    /// (see `Store::level`) are dropped.
+    pub(crate) async fn update_description(
+        &self,
+        node: NodeId,
+        mut description: NodeDescription,
+    ) -> Result<(), ProposeError> {
+        description.copied = lock(&self.copies).is_copied(node, clock::monotonic());
+        let mut description = description.at(self.raft.read(|store| store.level));
+        // Drop warnings about a peer that is known to be down. Every node reports such a warning,
+        // and each would cost two raft writes: one to store it and one to clear it. Nodes resend
+        // their warnings, so a warning that still applies is stored once the peer is back.
+        self.raft.read(|store| {
+            let is_down = |peer: NodeId| store.nodes.get(&peer).is_none_or(Node::is_down);
+            description.warnings.retain(|warning| !warning.peer.is_some_and(is_down));
+            if let Some(stored) = store.nodes.get(&node) {
+                description.preserve_reachability(&stored.description);
+            }
+        });
+        let known = self
+            .raft
+            .read(|store| store.nodes.get(&node).is_some_and(|n| n.description == description));
+        if known {
+            return Ok(());
+        }
+        description.check().map_err(|why| ProposeError::Rejected(Rejection::Invalid(why)))?;
+        let report = NodeReport { id: node, status: None, description: Some(description) };
+        self.propose(Command::ReportNodes(vec![report])).await.map(drop)
+    }
+
+    /// Records the revision that a node's kernel has applied. This is kept in memory, never stored.
+    pub(crate) fn record_ack(&self, node: NodeId, revision: Revision) {
+        if lock(&self.acked).insert(node, revision) != Some(revision) {
+            self.wakeup.notify_one();
+        }
+    }
+
+    /// Records the feature level that a manager's release supports.
+    pub(crate) fn record_level(&self, manager: NodeNumber, level: Level) {
+        if lock(&self.levels).insert(manager, level) == Some(level) {
+            return;
+        }
+        if level < Level::OWN && self.raft.leadership().borrow().me_leader {
+            tracing::info!(
+                number = %manager,
+                "this manager runs an older version of meshd: newer features are used once all \
+                 managers are upgraded"
+            );
+        }
+        self.wakeup.notify_one();
+    }
+
+    /// Records that the data paths of these nodes have just answered probes.
+    pub(crate) fn record_reached(&self, nodes: &[NodeId]) {
+        let now = clock::monotonic();
+        let mut liveness = lock(&self.liveness);
+        for node in nodes {
+            liveness.reached(*node, now);
+        }
+    }
+
+    /// Records the failed data-path probes of node `reporter`. The nodes in `peers` do not answer
+    /// it. The nodes in `encrypted_only` answer only its encrypted probes.
+    pub(crate) fn record_missed(
+        &self,
+        reporter: NodeId,
+        peers: Vec<NodeId>,
+        encrypted_only: Vec<NodeId>,
+    ) {
+        let (peers, encrypted_only) =
+            (peers.into_iter().collect(), encrypted_only.into_iter().collect());
+        if lock(&self.liveness).misses(reporter, peers, encrypted_only) {
+            self.wakeup.notify_one();
+        }
+    }
+
+    /// Records the `peers` that answer the unencrypted probes of node `reporter`, but not its
+    /// encrypted probes.
+    pub(crate) fn record_clear_only(&self, reporter: NodeId, peers: Vec<NodeId>) {
+        lock(&self.liveness).reaches_clear_only(reporter, peers.into_iter().collect());
+    }
+
+    /// Builds this follower's report to the leader. It says which nodes have recently sent
+    /// heartbeats or answered probes, and which revisions they have applied.
+    ///
+    /// `distance` is the network's round-trip time from this manager to the leader.
+    fn follower_report(&self, distance: Duration) -> FollowerReport {
+        let (now, window) = (clock::monotonic(), HEARTBEAT * 2);
+        let liveness = lock(&self.liveness);
+        let reporters = liveness.recent(now, window);
+        let reached = liveness.recently_reached(now, window);
+        let (missed, encrypted_only) = liveness.missed(now, window);
+        let clear_only = liveness.clear_only(&reporters);
+        let distances =
+            reporters.iter().map(|it| (*it, liveness.distance(it) + distance)).collect();
+        drop(liveness);
+        let acked = lock(&self.acked);
+        let acks = reporters.iter().filter_map(|node| Some((*node, *acked.get(node)?))).collect();
+        FollowerReport { reporters, reached, missed, encrypted_only, clear_only, acks, distances }
+    }
+
+    /// Stores the task statuses that a node reports.
+    pub(crate) async fn tasks_reported(
+        &self,
+        node: NodeId,
+        statuses: Vec<(TaskId, TaskStatus)>,
+    ) -> Result<(), ProposeError> {
+        // The creation times of the tasks that are reported as running for the first time.
+        let created_times: Vec<u64> = self.raft.read(|store| {
+            let running = statuses.iter().filter(|(_, status)| status.state == TaskState::Running);
+            let tasks = running.filter_map(|(id, _)| store.tasks.get(id));
+            tasks.filter(|task| task.running.is_none()).map(|task| task.meta.created_ms).collect()
+        });
+        self.propose(Command::ReportTasks { node, statuses }).await?;
+        let now = clock::wall_ms();
+        for created in created_times {
+            let delay = Duration::from_millis(now.saturating_sub(created));
+            list::SWARM_SCHEDULING.observe(&[], delay);
+        }
+        Ok(())
+    }
+
+    /// Handles a node's announcement that it is leaving. The node is marked as down at once, so
+    /// that its tasks are replaced.
+    ///
+    /// A node that never had a session is removed instead, because it is rolling back a failed
+    /// join.
+    pub(crate) async fn record_leave(&self, node: NodeId) -> Result<(), ProposeError> {
+        if self.raft.read(|store| store.nodes.get(&node).is_some_and(|it| it.description.joining)) {
+            return self.propose(Command::RemoveNode { id: node, force: true }).await.map(drop);
+        }
+        let report = NodeReport { id: node, status: Some(NodeStatus::left()), description: None };
+        self.propose(Command::ReportNodes(vec![report])).await.map(drop)
+    }
+
+    /// Returns the changes to records and tasks that bring a node up to date, or `None` if the node
+    /// is not in this cluster. `sent` tracks which tasks the node has already been sent.
+    ///
+    /// If this manager's store is behind the node's revision `from`, the result has no changes. An
+    /// outdated task list would make the node stop its newer tasks.
+    pub(crate) fn view(
+        &self,
+        node: NodeId,
+        from: Revision,
+        held: &BTreeSet<Scope>,
+        sent: &mut NodeTasks,
+    ) -> Option<View> {
+        self.raft.read(|store| {
+            if store.revision < from {
+                let delta = Delta { to: from, scopes: held.clone(), ..Delta::default() };
+                return Some(View { delta, tasks: None });
+            }
+            store.nodes.get(&node)?;
+            let mut log = lock(&self.log);
+            log.update(store);
+            let tasks = sent.update(store);
+            let delta = log.delta(from, held, &sent.scopes(store));
+            Some(View { delta, tasks })
+        })
+    }
+
+    /// Lists the managers that nodes can call, the leader first.
+    pub(crate) fn managers(&self) -> Vec<Node> {
+        let leader = self.raft.leadership().borrow().leader.map(|(number, _)| number);
+        let mut managers: Vec<Node> = self.raft.read(|store| {
+            store.nodes.values().filter(|n| n.spec.role == Role::Manager).cloned().collect()
+        });
+        managers.sort_by_key(|node| Some(node.voter()) != leader);
+        managers
+    }
+
+    /// Runs the manager's background loops until aborted.
+    pub(crate) async fn run(self: Arc<Self>, forward: impl ReportForwarder) {
+        tokio::join!(
+            self.pulse_liveness(),
+            self.lead_or_follow(forward),
+            self.run_voters(),
+            self.run_events()
+        );
+    }
+
+    /// Returns the feed of the cluster's events.
+    pub(crate) fn events(&self) -> Feed {
+        self.events.clone()
+    }
+
+    /// Derives cluster events from the store's changes and warnings. All event subscriptions end
+    /// when this future ends.
+    async fn run_events(&self) {
+        let Some(feed_tx) = lock(&self.feed_tx).take() else { return };
+        tokio::select! {
+            () = self.publish_changes(&feed_tx) => {}
+            () = self.publish_warnings(&feed_tx) => {}
+        }
+    }
+
+    async fn publish_warnings(&self, feed_tx: &watch::Sender<Number>) {
+        let (mut revisions, mut board) = (self.raft.watch(), Board::default());
+        loop {
+            tokio::time::sleep(WARNINGS_EVERY).await;
+            revisions.borrow_and_update();
+            let events = self.raft.read(|store| board.poll(store, clock::wall_ms()));
+            let next = lock(&self.events.log).append(events);
+            feed_tx.send_if_modified(|known| std::mem::replace(known, next) != next);
+            if board.is_empty() && revisions.changed().await.is_err() {
+                return;
+            }
+        }
+    }
+
+    async fn publish_changes(&self, feed_tx: &watch::Sender<Number>) {
+        let mut revisions = self.raft.watch();
+        loop {
+            revisions.borrow_and_update();
+            let poll = |store: &Store| lock(&self.events.log).poll(store, clock::wall_ms());
+            let next = self.raft.read(poll);
+            feed_tx.send_if_modified(|known| std::mem::replace(known, next) != next);
+            if revisions.changed().await.is_err() {
+                return;
+            }
+            tokio::time::sleep(EVENTS_BATCH_DELAY).await;
+        }
+    }
+
+    /// Calls [`Liveness::pulse`] regularly, even while the leader's loops wait for the store.
+    /// `Liveness` takes a gap between calls to mean that this machine was paused, and restarts
+    /// every node's heartbeat timeout.
+    async fn pulse_liveness(&self) {
+        let mut ticks = tokio::time::interval(TICK);
+        loop {
+            ticks.tick().await;
+            lock(&self.liveness).pulse(clock::monotonic());
+        }
+    }
+
+    /// Runs the leader's loops while this node leads, and otherwise forwards reports to the leader.
+    async fn lead_or_follow(&self, forward: impl ReportForwarder) {
+        let mut revisions = self.raft.watch();
+        let mut leadership = self.raft.leadership();
+        let mut memory = LeaderMemory::default();
+        let mut led_term = None;
+        let mut led_by = None;
+        let mut wake = Instant::now();
+        let mut to_leader = Distance::default();
+        loop {
+            // Both channels close when raft stops, for example on a full disk. Match only `Ok`, or
+            // this loop would spin from then on.
+            tokio::select! {
+                Ok(()) = revisions.changed() => {}
+                Ok(()) = leadership.changed() => {}
+                () = self.wakeup.notified() => tokio::time::sleep(BATCH_DELAY).await,
+                () = tokio::time::sleep_until(wake) => {}
+            }
+            wake = Instant::now() + TICK;
+            let leading = leadership.borrow_and_update().clone();
+            if std::mem::replace(&mut led_by, leading.leader) != leading.leader {
+                list::RAFT_LEADER_CHANGES.count(&[]);
+            }
+            if !leading.me_leader {
+                if let Some((number, address)) = leading.leader {
+                    let report = self.follower_report(to_leader.get().unwrap_or_default());
+                    let (began, mut successor) = (Instant::now(), leadership.clone());
+                    tokio::select! {
+                        () = forward.forward(number, address, report) => {
+                            to_leader.record(began.elapsed());
+                        }
+                        // Abandon the call when the leadership changes, so that a dead leader does
+                        // not delay the report to the new one.
+                        Ok(()) = successor.changed() => {}
+                    }
+                }
+                continue;
+            }
+            // Reset the leader's state only once per term, not after each brief loss of the quorum.
+            // On a busy machine such losses recur, and each reset would restart the timeouts that
+            // detect dead nodes.
+            if led_term != Some(leading.term) {
+                led_term = Some(leading.term);
+                memory = LeaderMemory::default();
+                self.raft.read(|store| lock(&self.liveness).lead(store, clock::monotonic()));
+                *lock(&self.levels) = BTreeMap::from([(self.raft.number(), Level::OWN)]);
+                tracing::info!(term = leading.term, "leading");
+            }
+            let members = leading.voters.keys().chain(&leading.learners);
+            let levels = lock(&self.levels).clone();
+            let level = |member| levels.get(member).copied().unwrap_or_default();
+            memory.members = members.map(|member| (*member, level(member))).collect();
+            // Mark the current revision as seen, so that any later change runs the leader's loops
+            // again.
+            revisions.borrow_and_update();
+            let began = std::time::Instant::now();
+            if let Some(at) = self.round(leading.term, &mut memory).await {
+                wake = wake.min(at);
+            }
+            list::RECONCILER_SECONDS.observe_since(&["leader"], began);
+            list::RECONCILER_ROUNDS.count(&["leader", "done"]);
+        }
+    }
+
+    /// Keeps raft's voters in line with the managers in the store, while this node leads. This runs
+    /// apart from the leader's other loops, because a call to an unreachable manager is slow to
+    /// fail and must not delay them.
+    async fn run_voters(&self) {
+        let mut revisions = self.raft.watch();
+        let mut leadership = self.raft.leadership();
+        loop {
+            tokio::select! {
+                Ok(()) = revisions.changed() => {}
+                Ok(()) = leadership.changed() => {}
+                () = tokio::time::sleep(TICK) => {}
+            }
+            revisions.borrow_and_update();
+            let leading = leadership.borrow_and_update().clone();
+            if leading.me_leader {
+                let voters = leading.voters.keys().copied().collect();
+                self.align_voters(&voters, &leading.learners).await;
+            }
+        }
+    }
+
+    /// Runs each of the leader's control loops once. Returns the time by which they must run again,
+    /// if any.
+    async fn round(&self, term: u64, memory: &mut LeaderMemory) -> Option<Instant> {
+        let reports = self.raft.read(|store| {
+            let (now, now_ms) = (clock::monotonic(), clock::wall_ms());
+            let mut liveness = lock(&self.liveness);
+            // Always count the leader's own node as reachable. After a restart, it may lead before
+            // the rest of its daemon sends heartbeats. It would then declare itself lost and
+            // replace its own tasks, which have been running all along.
+            let own = store.nodes.values().find(|node| node.voter() == self.raft.number());
+            own.into_iter().for_each(|node| liveness.reached(node.id, now));
+            liveness.verdicts(store, now, now_ms)
+        });
+        if !reports.is_empty() {
+            for report in &reports {
+                let status = report.status.clone().unwrap_or_default();
+                let NodeStatus { state, message, lost, .. } = status;
+                let state = state.name();
+                tracing::info!(node = %report.id, state, lost, reason = message, "node state");
+            }
+            self.propose_logged(term, Command::ReportNodes(reports)).await;
+        }
+        let now_ms = clock::wall_ms();
+        memory.acked.clone_from(&lock(&self.acked));
+        (memory.silent, memory.listening) = self.raft.read(|store| {
+            let (now, liveness) = (clock::monotonic(), lock(&self.liveness));
+            (liveness.silent(store, now), liveness.listening(now))
+        });
+        let decision =
+            self.raft.read(|store: &Store| decide(store, memory, now_ms, &mut rand::random));
+        for command in decision.commands {
+            self.propose_logged(term, command).await;
+        }
+        decision
+            .wake_at_ms
+            .map(|at| Instant::now() + Duration::from_millis(at.saturating_sub(now_ms)))
+    }
+
+    /// Proposes as the leader of `term`, so that a decision of this term cannot apply in a later
+    /// one.
+    pub(super) async fn propose_logged(&self, term: u64, command: Command) {
+        let proposal = Proposal { now_ms: clock::wall_ms(), command };
+        let proposed = self.raft.propose_leading(term, proposal).await;
+        list::LEADER_COMMANDS.count(&[if proposed.is_ok() { "done" } else { "failed" }]);
+        if let Err(error) = proposed {
+            // No retry is needed: the leader's loops run again, and decide afresh from the store.
+            tracing::warn!(%error, "a leader's proposal failed");
+        }
+    }
+
+    /// Adds or removes at most one raft voter. Repeated calls make every live manager a voter, and
+    /// remove all nodes that are not managers.
+    async fn align_voters(&self, voters: &BTreeSet<NodeNumber>, learners: &BTreeSet<NodeNumber>) {
+        let recent: BTreeSet<NodeId> =
+            lock(&self.liveness).recent(clock::monotonic(), HEARTBEAT * 2).into_iter().collect();
+        let (add, wanted) = self.raft.read(|store| {
+            let managers = || store.nodes.values().filter(|n| n.spec.role == Role::Manager);
+            // A recent heartbeat is not enough: a node that has just left still has one, but the
+            // store already marks it as down.
+            let alive = |n: &&Node| {
+                let supports_level = n.description.level >= store.level;
+                n.status.state == NodeState::Ready && recent.contains(&n.id) && supports_level
+            };
+            let add = managers()
+                .filter(|n| !voters.contains(&n.voter()))
+                .find(alive)
+                .map(|n| (n.voter(), n.address));
+            let wanted: BTreeSet<NodeNumber> = managers().map(Node::voter).collect();
+            (add, wanted)
+        });
+        // If this manager has been demoted too, remove the other demoted managers first. It then
+        // hands over the leadership, and the next leader removes it from the voters.
+        let me = self.raft.number();
+        let others = voters.union(learners).filter(|number| !wanted.contains(number));
+        let remove = others.copied().max_by_key(|number| *number != me);
+        if let Some((number, address)) = add {
+            tracing::info!(%number, %address, "adding a voter");
+            if let Err(error) = self.raft.add_voter(number, address).await {
+                tracing::warn!(%number, %error, "could not add a voter");
+            }
+        } else if remove == Some(me) {
+            if let Err(error) = self.raft.hand_over(&wanted).await {
+                tracing::warn!(%error, "this manager is demoted, and could not hand over yet");
+            }
+        } else if let Some(number) = remove {
+            tracing::info!(%number, "removing a voter");
+            if let Err(error) = self.raft.remove_voter(number).await {
+                tracing::warn!(%number, %error, "could not remove a voter");
+            }
+        }
+    }
+}
+
+/// What a follower has learned about nodes, to be forwarded to the leader.
+#[derive(Debug, Default)]
+pub(crate) struct FollowerReport {
+    /// The nodes whose daemons sent a heartbeat.
+    pub(crate) reporters: Vec<NodeId>,
+    /// The nodes whose data paths answered.
+    pub(crate) reached: Vec<NodeId>,
+    /// For each node, the peers that do not answer its data-path probes. Nodes without such peers
+    /// are omitted.
+    pub(crate) missed: Vec<(NodeId, Vec<NodeId>)>,
+    /// For each node, the peers that answer its encrypted probes but not its unencrypted ones.
+    pub(crate) encrypted_only: Vec<(NodeId, Vec<NodeId>)>,
+    /// For each node, those of its peers in `missed` that still answer its unencrypted probes.
+    pub(crate) clear_only: Vec<(NodeId, Vec<NodeId>)>,
+    /// The revision that each node's kernel has applied.
+    pub(crate) acks: Vec<(NodeId, Revision)>,
+    /// For each node, the network latency on the path that its heartbeats take to the leader.
+    pub(crate) distances: Vec<(NodeId, Duration)>,
+}
+
+/// How a follower forwards its reports to the leader.
+pub(crate) trait ReportForwarder: Send + Sync + 'static {
+    /// Sends a report to the leader.
+    fn forward(
+        &self,
+        leader: NodeNumber,
+        address: std::net::SocketAddr,
+        follower_report: FollowerReport,
+    ) -> impl Future<Output = ()> + Send;
+}
+
+/// How long a call waits for this manager to catch up with the leader.
+const CATCH_UP_TIMEOUT: Duration = Duration::from_secs(3);
+
+/// Waits until this manager has applied every write that was committed before the call.
+pub(super) async fn catch_up(manager: &Manager) -> Result<(), RpcError> {
+    let barrier = tokio::time::timeout(CATCH_UP_TIMEOUT, manager.raft.read_barrier()).await;
+    let timed_out = |_| unavailable("this manager cannot reach a majority of the managers");
+    barrier.map_err(timed_out)?.map(drop).map_err(unavailable)
+}
+
+/// Returns the addresses of one manager.
+pub(super) fn address(node: &Node) -> ManagerAddress {
+    let private = node.description.nat.map(|nat| nat.address);
+    ManagerAddress { node: node.id, number: node.voter(), address: node.address, private }
+}
+
+/// Lists the managers' addresses, to be sent to nodes. The list is sorted, so that it stays the
+/// same when the leader changes.
+pub(super) fn addresses(manager: &Manager) -> Vec<ManagerAddress> {
+    let mut managers: Vec<ManagerAddress> = manager.managers().iter().map(address).collect();
+    managers.sort_unstable();
+    managers
+}
+
+#[cfg(test)]
+pub(super) mod tests {
+    use std::net::{Ipv4Addr, SocketAddr};
+
+    use async_trait::async_trait;
+    use bytes::Bytes;
+    use mesh_raft::{RaftConfig, RpcKind, Transport, TransportError};
+
+    use super::*;
+
+    /// A transport that reaches no other manager.
+    pub(in crate::node) struct NoPeers;
+
+    #[async_trait]
+    impl Transport for NoPeers {
+        async fn call(
+            &self,
+            _: NodeNumber,
+            _: SocketAddr,
+            _: RpcKind,
+            _: Bytes,
+            _: Duration,
+        ) -> Result<Bytes, TransportError> {
+            Err(TransportError::Unreachable("nobody is there".to_owned()))
+        }
+    }
+
+    impl ReportForwarder for NoPeers {
+        async fn forward(&self, _: NodeNumber, _: SocketAddr, _: FollowerReport) {}
+    }
+
+    /// Returns this thread's CPU time. The first field of `schedstat` holds it in nanoseconds.
+    fn cpu_time() -> Duration {
+        let text = std::fs::read_to_string("/proc/thread-self/schedstat").unwrap();
+        Duration::from_nanos(text.split(' ').next().unwrap().parse().unwrap())
+    }
+
+    /// Raft can stop, for example on a full disk. The manager's loops must not busy-loop then,
+    /// because the rest of the node still needs the CPU.
+    #[tokio::test]
+    async fn a_manager_whose_raft_stopped_does_not_spin() {
+        let dir = std::env::temp_dir().join(format!("meshd-manager-{}", std::process::id()));
+        let address = (Ipv4Addr::LOCALHOST, 2377).into();
+        let config = RaftConfig::new(dir.clone(), NodeNumber::MIN, address, [1; 32]);
+        let raft = Raft::start(config, Arc::new(NoPeers)).await.unwrap();
+        let manager = Manager::new(raft.clone());
+        raft.shutdown().await;
+        let began = cpu_time();
+        let window = Duration::from_millis(500);
+        let result = tokio::time::timeout(window, Arc::clone(&manager).run(NoPeers)).await;
+        let busy = cpu_time() - began;
+        std::fs::remove_dir_all(&dir).unwrap();
+        assert!(result.is_err(), "the manager's loops ended");
+        assert!(busy < window / 5, "it was busy for {busy:?} of {window:?}");
+    }
+}

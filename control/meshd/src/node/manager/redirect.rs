@@ -1,0 +1,172 @@
+//! Redirects nodes to the managers of a recovered cluster.
+//!
+//! Normally a node calls the managers that it knows. After a recovery, that can miss the recovered
+//! cluster: its manager may have a new address, or former managers may come back and form a quorum
+//! among themselves. So the managers of a recovered cluster keep calling the nodes that send them
+//! no heartbeat. A node accepts such a call only if its own records name the caller as a manager.
+
+use std::{
+    collections::BTreeSet,
+    net::SocketAddr,
+    sync::{Arc, Mutex, PoisonError},
+    time::{Duration, Instant},
+};
+
+use futures::{StreamExt as _, stream};
+use mesh_control::{
+    model::{Node, Role},
+    store::{Marks, Store},
+    timing::HEARTBEAT,
+};
+use mesh_types::{NodeId, Revision, nat::Nat, record::RecordSet};
+use tokio::sync::watch;
+
+use super::Manager;
+use crate::{
+    gossip::GOSSIP_PORT,
+    node::{
+        base::{clock, persist::Settings},
+        manager,
+    },
+    rpc::{
+        CallError, Route, RpcClient,
+        directory::{BehindNat, Directory},
+        messages::{RecoveryRequest, RecoveryResponse},
+    },
+    tls::Expect,
+};
+
+/// How long a node may take to answer. Also used as the pause before the nodes are called again.
+const CALL_TIMEOUT: Duration = Duration::from_secs(2);
+/// The maximum number of concurrent calls.
+const CALLS_MAX: usize = 128;
+/// How long a node's `Ready` state is not trusted after a cluster recovery. During this time the
+/// state may still date from before the recovery, rather than from a new heartbeat.
+const FRESH_MS: u64 = 5000;
+/// A manager that was silent for this long does not count as working.
+pub(crate) const MANAGER_SILENCE_MAX: Duration = HEARTBEAT.saturating_mul(2);
+
+/// What this node must tell a manager that is recovering the cluster. That manager asks for the
+/// highest revision and ids that the node has seen, and then points the node's session at the new
+/// managers.
+pub(crate) struct ManagerTracker {
+    pub(crate) received: watch::Receiver<Revision>,
+    pub(crate) records: watch::Receiver<Arc<RecordSet>>,
+    pub(crate) settings: watch::Receiver<Arc<Settings>>,
+    /// The source and time of the last update from a manager with a quorum.
+    pub(crate) last_update: Mutex<Option<(SocketAddr, Instant)>>,
+    /// The latest announcement of a cluster recovery. The session switches to the managers that it
+    /// lists.
+    pub(crate) redirect: watch::Sender<RecoveryRequest>,
+}
+
+impl ManagerTracker {
+    /// Records an update from a manager with a quorum. `None` means that the node has no such
+    /// manager.
+    pub(crate) fn managed_by(&self, manager: Option<SocketAddr>) {
+        let now = manager.map(|manager| (manager, Instant::now()));
+        *self.last_update.lock().unwrap_or_else(PoisonError::into_inner) = now;
+    }
+
+    /// The highest revision, endpoint id, node number and VNI that this node has seen. A recovered
+    /// cluster continues above them.
+    pub(crate) fn seen(&self) -> Marks {
+        let revision = *self.received.borrow();
+        let node = self.settings.borrow().managers.iter().map(|manager| manager.number).max();
+        Marks::of(&self.records.borrow()).merge(Marks { revision, node, ..Marks::default() })
+    }
+
+    pub(crate) fn answer(&self, request: RecoveryRequest) -> RecoveryResponse {
+        let seen = self.seen();
+        let is_newer = request.revision > seen.revision
+            && request.revision >= self.redirect.borrow().revision
+            && !request.managers.is_empty()
+            && request.managers != self.settings.borrow().managers;
+        if is_newer {
+            self.redirect.send_replace(request);
+        }
+        let last_update = *self.last_update.lock().unwrap_or_else(PoisonError::into_inner);
+        let managed_by =
+            last_update.filter(|(_, at)| at.elapsed() < MANAGER_SILENCE_MAX).map(|(by, _)| by);
+        RecoveryResponse { seen, managed_by }
+    }
+}
+
+/// Returns a node's id, and the address at which it answers calls.
+pub(crate) fn target(node: &Node) -> (NodeId, SocketAddr) {
+    (node.id, SocketAddr::new(node.address.ip(), GOSSIP_PORT))
+}
+
+/// Builds the directory that tells node `own` how to reach the other nodes. It is built from the
+/// store, because `own` may have no records yet.
+///
+/// It is not yet known which nodes behind NAT are reachable at their private address. So each
+/// plausible private address is tried before the public one.
+pub(crate) fn directory(store: &Store, own: NodeId) -> Directory {
+    let behind_nat = |node: &Node| {
+        let Nat { address: private, outbound_only, .. } = node.description.nat?;
+        Some(BehindNat { public: node.address.ip(), private, outbound_only, neighbour: false })
+    };
+    let own_nat = store.nodes.get(&own).and_then(behind_nat);
+    let nodes = store.nodes.values().filter_map(|node| {
+        let peer_nat = behind_nat(node)?;
+        let neighbour = own_nat.is_some_and(|own_nat| own_nat.may_reach(&peer_nat));
+        Some((node.id, BehindNat { neighbour, ..peer_nat }))
+    });
+    let managers = store.nodes.values().filter(|node| node.spec.role == Role::Manager);
+    let mut managers: Vec<_> = managers.map(manager::address).collect();
+    managers.sort_by_key(|manager| manager.node != own);
+    Directory { own: Some(own), nodes: nodes.collect(), managers }
+}
+
+/// Makes one call to each of these nodes.
+pub(crate) async fn call_all(
+    client: &RpcClient,
+    nodes: Vec<(NodeId, SocketAddr)>,
+    request: &RecoveryRequest,
+) -> Vec<(NodeId, Result<RecoveryResponse, CallError>)> {
+    let call = |(node, address)| async move {
+        let answer =
+            client.call(address, Expect::Node(node), Route::Recovery, request, CALL_TIMEOUT).await;
+        // Close the connection, or one would stay open to every node.
+        client.forget(address);
+        (node, answer)
+    };
+    stream::iter(nodes).map(call).buffer_unordered(CALLS_MAX).collect().await
+}
+
+/// Keeps sending the current list of managers to the nodes that may have missed the cluster's last
+/// recovery. Every manager does this, since such a node knows only some of the managers.
+///
+/// If the cluster was never recovered, this returns at once. A later recovery is still announced,
+/// because it starts a new [`Manager`], which calls this again.
+pub(crate) async fn announce(manager: &Manager, client: &RpcClient) {
+    let mut refused = BTreeSet::new();
+    loop {
+        match manager.raft.read(|store| Some(store.cluster.as_ref()?.recovered)) {
+            // This manager has not received the store yet, so check again later.
+            None => {}
+            Some(None) => return,
+            Some(Some(recovered)) => {
+                let fresh = clock::wall_ms().abs_diff(recovered.at_ms) < FRESH_MS;
+                let missed = |node: &&Node| {
+                    let may_have_missed = fresh || node.is_down();
+                    may_have_missed && !node.status.has_left()
+                };
+                let nodes = manager
+                    .raft
+                    .read(|store| store.nodes.values().filter(missed).map(target).collect());
+                let managers = manager::addresses(manager);
+                let request = RecoveryRequest { revision: recovered.revision, managers };
+                for (node, answer) in call_all(client, nodes, &request).await {
+                    if let Err(CallError::Refused(error)) = answer
+                        && refused.insert(node)
+                    {
+                        tracing::warn!(%node, %error, "a node refuses the recovery");
+                    }
+                }
+            }
+        }
+        tokio::time::sleep(CALL_TIMEOUT).await;
+    }
+}

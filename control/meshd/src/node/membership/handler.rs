@@ -1,0 +1,750 @@
+//! Answers the RPCs of other nodes.
+
+use std::{
+    collections::{BTreeMap, BTreeSet},
+    net::IpAddr,
+    path::PathBuf,
+    sync::{Arc, PoisonError, RwLock, Weak},
+    time::{Duration, Instant},
+};
+
+use async_trait::async_trait;
+use bytes::Bytes;
+use futures::{StreamExt, stream::BoxStream};
+use mesh_agent::AgentHandle;
+use mesh_control::{
+    level::Level,
+    model::{ClusterSpec, Node, Role},
+    store::Store,
+    stream::NodeTasks,
+    timing::HEARTBEAT,
+};
+use mesh_esp::keys;
+use mesh_raft::RpcKind;
+use mesh_types::{
+    Encryption, NodeId, NodeNumber, Revision, TaskId,
+    audit::{AuditPage, AuditRequest},
+    record::{NodeRecord, RecordSet, Scope},
+    task::{TaskSet, TaskStatus},
+    trace::{TraceRequest, TraceResponse},
+    traffic_report::{ConnectionBatch, ConnectionsRequest, TrafficReport, TrafficRequest},
+};
+use mesh_volume::Volumes;
+use tokio::{sync::watch, time::timeout};
+use tokio_stream::wrappers::ReceiverStream;
+
+use crate::{
+    dns_process::Resolver,
+    gossip::{Answers, Unanswered},
+    identity::Identity,
+    node::{
+        base::{
+            calls::{denied, proposal_error, unavailable},
+            clock,
+            contact::Contact,
+        },
+        diagnosis::{doctor, trace::Tracer, traffic},
+        manager::{
+            Manager, address_change, addresses,
+            admit::Admission,
+            catch_up,
+            redirect::ManagerTracker,
+            secret_driver::Drivers,
+            signer::sign,
+            task_requests::{self, ApiSlot},
+        },
+        network::{dataplane, encryption::Encryptor, neighbours::Finder, path_mtu::MtuDiscovery},
+        workloads::{
+            attachments, containers, exec, logs,
+            secrets::{self, SecretLookup},
+        },
+    },
+    pki::{self, Subject},
+    rpc::{
+        Joiner, Refusals, RpcError, RpcErrorKind, RpcHandler, Standing,
+        frames::{FrameReader, FrameWriter},
+        messages::{
+            AttachmentsRequest, AttachmentsResponse, ClusterKeys, CounterValue, DoctorRequest,
+            DoctorResponse, ExecInput, ExecOutput, ExecRequest, JoinRequest, JoinResponse,
+            LinkRequest, LinkResponse, LoadsRequest, LoadsResponse, LogsOutput, LogsRequest,
+            ManagerAddress, NeighbourRequest, NeighbourResponse, NodeUpdate, PathsRequest,
+            PathsResponse, RecoveryRequest, RecoveryResponse, RenewRequest, RenewResponse,
+            ReportRequest, ReportResponse, SecretRequest, SecretResponse, ServiceNames,
+            SessionRequest, StatsResponse, UsageRequest, UsageResponse, VolumeRequest,
+            VolumeResponse,
+        },
+        task_api::{TaskApiOutput, TaskApiRequest},
+    },
+};
+
+/// Store changes that follow each other within this time are sent to a node as one session update.
+const BATCH_GAP: Duration = Duration::from_millis(1);
+/// The longest that a session update is delayed to batch further store changes.
+const BATCH_DELAY: Duration = Duration::from_millis(5);
+/// The maximum length of each text in a task's status, in bytes.
+const TEXT_MAX: usize = 4096;
+const OLD_COPY: &str = "the node knows a later state of the cluster than the manager. If the \
+    manager's state directory was restored from a copy, run `swarm init --force-new-cluster` there";
+const STARTING: &str = "the node is still starting";
+
+/// The components of a fully started cluster member that RPC handlers use.
+pub(super) struct Parts {
+    pub(super) agent: AgentHandle,
+    pub(super) volumes: Volumes,
+    pub(super) audit: mesh_server::audit::Trail,
+    pub(super) dataplane: dataplane::Handle,
+    pub(super) mtu_discovery: MtuDiscovery,
+    pub(super) resolver: Arc<Resolver>,
+    pub(super) doctor: doctor::Sources,
+    pub(super) flows: traffic::Sources,
+    pub(super) manager_tracker: Arc<ManagerTracker>,
+    /// This node's identity, which it presents to external CAs.
+    pub(super) identity: watch::Receiver<Arc<Identity>>,
+}
+
+/// The components that answer RPCs, each set once its stage of the member's startup is done.
+///
+/// The node listens before they all exist, because startup itself needs calls from peers. A caller
+/// whose component is not ready is told to retry.
+#[derive(Default)]
+pub(super) struct Stages {
+    /// `Answers` serves gossip's anti-entropy calls. `Finder` serves peers that test whether they
+    /// can reach this node at its private address.
+    pub(super) control: Option<(Answers, Arc<Finder>)>,
+    /// Answers key exchanges. It is set before `parts`, because the data plane's startup waits for
+    /// the keys.
+    pub(super) encryptor: Option<Arc<Encryptor>>,
+    pub(super) parts: Option<Arc<Parts>>,
+    /// Answers the requests that tasks send to their read-only API sockets.
+    pub(super) api: Option<ApiSlot>,
+}
+
+/// Answers the RPCs of other nodes.
+pub(crate) struct Handler {
+    /// Set only on managers. It changes when the node is promoted or demoted.
+    manager: RwLock<Option<Arc<Manager>>>,
+    stages: RwLock<Stages>,
+    /// The cluster's records from the revision stream. They tell the handler which callers are
+    /// members, and which are managers.
+    pub(crate) records: watch::Receiver<Arc<RecordSet>>,
+    /// Fetches secrets from external stores.
+    drivers: Arc<Drivers>,
+    /// The results of this node's own calls to managers.
+    pub(super) contact: Arc<Contact>,
+    /// The network's round-trip time, without load, to the farthest other manager.
+    pub(super) managers_distance: watch::Sender<Duration>,
+    /// Traces a packet for a manager.
+    pub(super) tracer: Arc<Tracer>,
+    /// Records the connections between workloads.
+    pub(super) traffic: Arc<traffic::Monitor>,
+    /// Admits new nodes.
+    admission: Admission,
+    /// Counts the refused connections and calls.
+    refusals: Refusals,
+}
+
+impl Handler {
+    pub(super) fn new(records: watch::Receiver<Arc<RecordSet>>, secret_drivers: PathBuf) -> Self {
+        Self {
+            manager: RwLock::default(),
+            stages: RwLock::default(),
+            records,
+            drivers: Drivers::new(secret_drivers),
+            contact: Arc::default(),
+            managers_distance: watch::Sender::default(),
+            tracer: Arc::default(),
+            traffic: Arc::default(),
+            admission: Admission::default(),
+            refusals: Refusals::default(),
+        }
+    }
+
+    /// Lets the handler serve more RPCs as the node starts up. Each startup stage calls this, and
+    /// `add` stores the components that the stage has created.
+    pub(super) fn advance(&self, add: impl FnOnce(&mut Stages)) {
+        add(&mut self.stages.write().unwrap_or_else(PoisonError::into_inner));
+    }
+
+    fn stage<T: Clone>(&self, pick: fn(&Stages) -> &Option<T>) -> Result<T, RpcError> {
+        let stages = self.stages.read().unwrap_or_else(PoisonError::into_inner);
+        pick(&stages).clone().ok_or_else(|| unavailable(STARTING))
+    }
+
+    /// Returns the agent, the data plane and the other components that RPC handlers use. Fails
+    /// while the node is still starting.
+    fn parts(&self) -> Result<Arc<Parts>, RpcError> {
+        self.stage(|stages| &stages.parts)
+    }
+
+    /// Looks up a caller's node number in the cluster's records, so that a caller cannot claim
+    /// another node's number.
+    fn number_of(&self, caller: NodeId) -> Option<NodeNumber> {
+        self.records.borrow().nodes.values().find(|node| node.id == caller).map(|it| it.number)
+    }
+
+    /// Sets the `Manager` that serves manager RPCs from now on, or `None` if this node is not a
+    /// manager.
+    pub(crate) fn set_manager(&self, manager: Option<Arc<Manager>>) {
+        *self.manager.write().unwrap_or_else(PoisonError::into_inner) = manager;
+    }
+
+    fn caller(&self) -> Option<Arc<Identity>> {
+        self.parts().ok().map(|parts| Arc::clone(&parts.identity.borrow()))
+    }
+
+    fn manager(&self) -> Result<Arc<Manager>, RpcError> {
+        let manager = self.manager.read().unwrap_or_else(PoisonError::into_inner).clone();
+        manager.ok_or_else(|| unavailable("this node is not a manager, or is still starting"))
+    }
+
+    /// Refuses a caller unless this node's records list it as a node that satisfies `is_allowed`.
+    fn require_record(
+        &self,
+        caller: NodeId,
+        kind: &str,
+        is_allowed: impl Fn(&NodeRecord) -> bool,
+    ) -> Result<(), RpcError> {
+        let records = self.records.borrow();
+        if records.nodes.values().any(|node| node.id == caller && is_allowed(node)) {
+            return Ok(());
+        }
+        if records.nodes.is_empty() {
+            // No manager has sent any records yet.
+            return Err(unavailable(STARTING));
+        }
+        Err(denied(format!("node {caller} is not a {kind} that this node knows")))
+    }
+
+    /// Refuses a caller that may not take part in raft. The store decides, so a demoted or removed
+    /// node is refused.
+    ///
+    /// Only the leader also refuses a caller that is missing from its store. Other managers must
+    /// accept such a caller, because it may be their leader: a new manager's store is empty until
+    /// the leader contacts it, and a lagging store may not list the leader yet.
+    fn check_raft_peer(&self, caller: NodeId) -> Result<(), RpcError> {
+        let manager = self.manager()?;
+        let is_leader = manager.raft.leadership().borrow().me_leader;
+        let (is_allowed, number) = manager.raft.read(|store| {
+            let known = store.cluster.is_none() || store.nodes.contains_key(&caller);
+            let is_allowed = store.may_be_manager(caller) && (known || !is_leader);
+            (is_allowed, store.nodes.get(&caller).map(Node::voter))
+        });
+        // A manager that is being demoted may still make raft calls until the other managers no
+        // longer need its vote.
+        if is_allowed || number.is_some_and(|number| manager.raft.takes_part(number)) {
+            return Ok(());
+        }
+        Err(denied(format!("node {caller} is not a manager of this cluster")))
+    }
+
+    /// Returns this node's counters, its applied revision, and the published ports that are already
+    /// bound by other processes on this host.
+    pub(crate) async fn node_report(&self) -> Result<StatsResponse, RpcError> {
+        let dataplane = &self.parts()?.dataplane;
+        // The reported ports must be at least as new as the reported revision, so read the revision
+        // first. The data plane driver writes in the opposite order: `held_ports` first, then the
+        // applied revision.
+        let applied = Some(*dataplane.applied().borrow());
+        let held_ports = dataplane.held_ports().borrow().clone();
+        Ok(StatsResponse { counters: self.counters().await?, applied, held_ports })
+    }
+
+    /// Collects this node's counters for the data plane, gossip, refused calls and joins, the
+    /// resolver and encryption.
+    pub(crate) async fn counters(&self) -> Result<Vec<CounterValue>, RpcError> {
+        let parts = self.parts()?;
+        let mut counters = parts.dataplane.counters().await.map_err(unavailable)?;
+        let gossip = self.stage(|stages| &stages.control)?.0.counters().into_iter();
+        counters.extend(gossip.map(|(name, value)| CounterValue {
+            name: name.to_owned(),
+            value,
+            is_drop: false,
+        }));
+        let (refused, admission) = (self.refusals.counters(), self.admission.counters());
+        counters.extend(refused.into_iter().chain(admission).map(|(name, value)| CounterValue {
+            name: name.to_owned(),
+            value,
+            is_drop: false,
+        }));
+        counters.extend(parts.resolver.counters().map(|(name, value, is_drop)| CounterValue {
+            name: name.to_owned(),
+            value,
+            is_drop,
+        }));
+        let encryptor = self.stage(|stages| &stages.encryptor)?;
+        for (name, value) in encryptor.drops().await {
+            // The BPF programs and the packet process share some drop reasons, so add up counters
+            // of the same name.
+            match counters.iter_mut().find(|counter| counter.name == name) {
+                Some(counter) => counter.value = counter.value.wrapping_add(value),
+                None => counters.push(CounterValue { name: name.into(), value, is_drop: true }),
+            }
+        }
+        Ok(counters)
+    }
+
+    /// Runs the checks of `meshctl doctor` on this node.
+    pub(super) async fn run_doctor(
+        &self,
+        request: DoctorRequest,
+    ) -> Result<DoctorResponse, RpcError> {
+        doctor::answer(&self.parts()?.doctor, request).await
+    }
+
+    /// Reports the state of the encrypted paths from this node to its peers.
+    pub(crate) async fn encrypted_paths(
+        &self,
+        request: PathsRequest,
+    ) -> Result<PathsResponse, RpcError> {
+        Ok(self.parts()?.doctor.encrypted_paths(request).await)
+    }
+
+    /// Returns this node's `Manager`, after checking that `node` is in the cluster. A `NotFound`
+    /// error means that `node` was removed, so it should not retry.
+    async fn manager_knowing(&self, node: NodeId) -> Result<Arc<Manager>, RpcError> {
+        let manager = self.manager()?;
+        let known = || manager.raft.read(|store| store.nodes.contains_key(&node));
+        if known() {
+            return Ok(manager);
+        }
+        // Fail at once if this manager is still joining and its store is empty. A joining manager
+        // first tries to open its session with itself, and must quickly move on to another manager.
+        // It receives the store only after it has reported there and become `Ready`.
+        if manager.raft.read(|store| store.cluster.is_none()) {
+            return Err(unavailable(STARTING));
+        }
+        // This manager's store may be too far behind to list a new node, so catch up and check
+        // again.
+        manager.raft.read_barrier().await.map_err(unavailable)?;
+        if known() {
+            return Ok(manager);
+        }
+        let why = format!("node {node} is not in the cluster any more");
+        Err(RpcError::new(RpcErrorKind::NotFound, why))
+    }
+}
+
+/// Keeps one status for each of the node's own tasks, and truncates its texts. This bounds the size
+/// of the report, which every manager must store.
+fn sanitize_statuses(
+    store: &Store,
+    node: NodeId,
+    mut statuses: Vec<(TaskId, TaskStatus)>,
+) -> Vec<(TaskId, TaskStatus)> {
+    let mut seen = BTreeSet::new();
+    statuses.retain(|(task, _)| {
+        store.tasks.get(task).is_some_and(|task| task.node == Some(node)) && seen.insert(*task)
+    });
+    for (_, status) in &mut statuses {
+        // Current nodes clean their status texts themselves. The manager must do it too, because
+        // nodes of older releases copy raw container output into them.
+        status.clean();
+        for text in [&mut status.message, &mut status.err] {
+            text.truncate(text.floor_char_boundary(TEXT_MAX));
+        }
+    }
+    statuses
+}
+
+#[async_trait]
+impl RpcHandler for Handler {
+    async fn vouch(&self, from: Subject, standing: Standing) -> Result<(), RpcError> {
+        match standing {
+            Standing::None => Ok(()),
+            Standing::Stored => self.manager_knowing(from.node).await.map(drop),
+            Standing::Voice => self.check_raft_peer(from.node),
+            Standing::RecordedNode => self.require_record(from.node, "node", |_| true),
+            Standing::RecordedManager => {
+                self.require_record(from.node, "manager", |node| node.manager)
+            }
+        }
+    }
+
+    fn knows(&self, ip: IpAddr) -> bool {
+        let ip = ip.to_canonical();
+        self.records.borrow().nodes.values().any(|node| node.address == ip || node.vtep == ip)
+    }
+
+    fn refusals(&self) -> &Refusals {
+        &self.refusals
+    }
+
+    async fn join(&self, from: Joiner, request: JoinRequest) -> Result<JoinResponse, RpcError> {
+        self.admission.admit(&*self.manager()?, &from, request, self.caller().as_deref()).await
+    }
+
+    async fn raft(&self, _: Subject, kind: RpcKind, body: Bytes) -> Result<Bytes, RpcError> {
+        self.manager()?.raft.serve(kind, body).await.map_err(unavailable)
+    }
+
+    async fn session(
+        &self,
+        from: Subject,
+        request: SessionRequest,
+    ) -> Result<BoxStream<'static, NodeUpdate>, RpcError> {
+        let manager = self.manager()?;
+        // Catch up with the leader before opening the session. A lagging manager would send stale
+        // tasks, and a partitioned manager would not know if it or the calling node had been
+        // removed.
+        catch_up(&manager).await?;
+        self.manager_knowing(from.node).await?;
+        // This manager has just caught up with the leader, so no node should know a later revision.
+        // If one does, the managers were restored from an old copy of their state.
+        if manager.is_behind(from.node, request.revision) {
+            tracing::warn!(node = %from.node, reason = OLD_COPY, "refused a node's session");
+            return Err(RpcError::new(RpcErrorKind::Invalid, OLD_COPY));
+        }
+        let level = request.description.level;
+        let moved = address_change::follow(&manager, self.caller(), from.node, &request).await;
+        moved.map_err(|error| proposal_error(&error))?;
+        let described = manager.update_description(from.node, request.description).await;
+        described.map_err(|error| proposal_error(&error))?;
+        // Count the node as alive only after every step that could refuse its session. A node
+        // without a session cannot receive tasks.
+        manager.record_heartbeats(&[from.node]);
+        let (updates, stream) = tokio::sync::mpsc::channel(4);
+        tokio::spawn(async move {
+            let mut feed = Feed {
+                node: from.node,
+                revision: request.revision,
+                held: request.scopes,
+                tasks: NodeTasks::new(from.node),
+                level,
+                managers: Vec::new(),
+                keys: None,
+                names_revision: None,
+            };
+            let mut revisions = manager.raft.watch();
+            loop {
+                revisions.borrow_and_update();
+                let Some(update) = feed.next_update(&manager) else { return };
+                if updates.send(update).await.is_err() {
+                    return;
+                }
+                if let Ok(Ok(())) = timeout(HEARTBEAT, revisions.changed()).await {
+                    let started = Instant::now();
+                    while started.elapsed() < BATCH_DELAY
+                        && let Ok(Ok(())) = timeout(BATCH_GAP, revisions.changed()).await
+                    {
+                    }
+                }
+            }
+        });
+        Ok(ReceiverStream::new(stream).boxed())
+    }
+
+    async fn report(
+        &self,
+        from: Subject,
+        request: ReportRequest,
+    ) -> Result<ReportResponse, RpcError> {
+        let manager = self.manager_knowing(from.node).await?;
+        manager.record_heartbeats(&[from.node]);
+        // The caller may have been demoted since its certificate was issued, so check its role in
+        // the store too.
+        let voter = manager.raft.read(|store| {
+            let node = store.nodes.get(&from.node)?;
+            (node.spec.role == Role::Manager).then(|| node.voter())
+        });
+        if let Some(voter) = voter.filter(|_| from.role == Role::Manager) {
+            manager.record_level(voter, request.level);
+            let reporters = manager.retain_known_nodes(request.heard, |node| *node);
+            manager.record_heartbeats(&reporters);
+            manager.set_distances(&reporters, &request.distances_ms);
+            let mut missed: BTreeMap<_, _> = request.missed_by.into_iter().collect();
+            let mut encrypted_only: BTreeMap<_, _> = request.sealed_only_by.into_iter().collect();
+            let mut clear_only: BTreeMap<_, _> = request.clear_only_by.into_iter().collect();
+            for node in reporters {
+                let take = |by_node: &mut BTreeMap<_, _>| by_node.remove(&node).unwrap_or_default();
+                manager.record_clear_only(node, take(&mut clear_only));
+                manager.record_missed(node, take(&mut missed), take(&mut encrypted_only));
+            }
+            for (node, revision) in manager.retain_known_nodes(request.acks, |(node, _)| *node) {
+                manager.record_ack(node, revision);
+            }
+        }
+        manager.record_reached(&manager.retain_known_nodes(request.reached, |node| *node));
+        if let Some(missed) = request.missed {
+            manager.set_distances(&[from.node], &request.distances_ms);
+            let known = |nodes| manager.retain_known_nodes(nodes, |node| *node);
+            manager.record_clear_only(from.node, known(request.clear_only));
+            manager.record_missed(from.node, known(missed), known(request.sealed_only));
+        }
+        // A raft follower also uses this call to forward other nodes' reports, and then sets
+        // `acked` to the placeholder `Revision::MIN`. The placeholder must not overwrite the
+        // revision that the follower itself has acknowledged.
+        if request.acked > Revision::MIN {
+            manager.record_ack(from.node, request.acked);
+        }
+        let outdated = request.daemon.and_then(|daemon| manager.reported_by(from.node, daemon));
+        if let Some(description) = request.description.or(outdated) {
+            let described = manager.update_description(from.node, description).await;
+            described.map_err(|error| proposal_error(&error))?;
+        }
+        let statuses =
+            manager.raft.read(|store| sanitize_statuses(store, from.node, request.statuses));
+        if !statuses.is_empty() {
+            let reported = manager.tasks_reported(from.node, statuses).await;
+            reported.map_err(|error| proposal_error(&error))?;
+        }
+        let answer = |store: &Store| ReportResponse {
+            revision: store.revision,
+            level: store.level,
+            now_ms: Some(clock::wall_ms()),
+        };
+        Ok(manager.raft.read(answer))
+    }
+
+    async fn exec(
+        &self,
+        _: Subject,
+        request: ExecRequest,
+        input: FrameReader<ExecInput>,
+        output: FrameWriter<ExecOutput>,
+    ) {
+        match self.parts() {
+            Ok(parts) => exec::serve(&parts.agent, request, input, output).await,
+            Err(_) => {
+                let _ = output.send(&ExecOutput::Failed(STARTING.to_owned())).await;
+            }
+        }
+    }
+
+    async fn renew(&self, from: Subject, request: RenewRequest) -> Result<RenewResponse, RpcError> {
+        let invalid = |error| RpcError::new(RpcErrorKind::Invalid, error);
+        let key = pki::PublicKey::from_der(&request.public_key).map_err(invalid)?;
+        let manager = self.manager_knowing(from.node).await?;
+        catch_up(&manager).await?;
+        let (node, cluster) = manager
+            .raft
+            .read(|store| Some((store.nodes.get(&from.node)?.clone(), store.cluster.clone()?)))
+            .ok_or_else(|| unavailable("the node or its cluster is gone"))?;
+        // Each promotion gives a node a new raft voter number. If the request has an old number,
+        // the node was demoted and promoted again without noticing, so issue a worker's certificate
+        // to complete the demotion first. A node deletes its raft store when it becomes a worker,
+        // so refuse any worker's certificate until raft has removed the old voter.
+        let role = match request.voter {
+            Some(voter) if voter != node.voter() => Role::Worker,
+            _ => node.spec.role,
+        };
+        if role == Role::Worker && request.voter.is_some_and(|voter| !manager.raft.is_out(voter)) {
+            return Err(unavailable("the node's vote is still being removed"));
+        }
+        let (applicant, caller) = ((&key, request.csr.as_deref()), self.caller());
+        let cert_pem = sign(&cluster, (from.node, role), applicant, caller.as_deref()).await?;
+        tracing::info!(node = %from.node, role = role.name(), "signed a node's new key");
+        let unlock_key = cluster.unlock_key.filter(|_| role == Role::Manager);
+        Ok(RenewResponse { role, voter: node.voter(), cert_pem, unlock_key })
+    }
+
+    async fn logs(&self, _: Subject, request: LogsRequest, output: FrameWriter<LogsOutput>) {
+        let served = match self.parts() {
+            Ok(parts) => logs::serve(&parts.agent, &request, &output).await,
+            Err(_) => Err(STARTING.to_owned()),
+        };
+        if let Err(why) = served {
+            let _ = output.send(&LogsOutput::Failed(why)).await;
+        }
+    }
+
+    async fn anti_entropy(&self, from: Subject, body: Bytes) -> Result<Bytes, RpcError> {
+        let (gossip, _) = self.stage(|stages| &stages.control)?;
+        gossip.answer(from.node, body).await.map_err(|error| match error {
+            Unanswered::Busy(why) => unavailable(why),
+            Unanswered::Refused(_) => RpcError::new(RpcErrorKind::Invalid, error),
+        })
+    }
+
+    async fn keys(&self, from: Subject, request: keys::Request) -> Result<keys::Answer, RpcError> {
+        let encryptor = self.stage(|stages| &stages.encryptor).ok();
+        let handle = encryptor.as_ref().and_then(|encryptor| encryptor.keys());
+        let handle =
+            handle.ok_or_else(|| unavailable("this node has not started encryption yet"))?;
+        let number = self.number_of(from.node).ok_or_else(|| unavailable(STARTING))?;
+        handle.answer(number, request).await.map_err(unavailable)
+    }
+
+    fn recovery(&self, request: RecoveryRequest) -> Result<RecoveryResponse, RpcError> {
+        Ok(self.parts()?.manager_tracker.answer(request))
+    }
+
+    async fn stats(&self, _: Subject) -> Result<StatsResponse, RpcError> {
+        self.node_report().await
+    }
+
+    async fn paths(&self, _: Subject, request: PathsRequest) -> Result<PathsResponse, RpcError> {
+        self.encrypted_paths(request).await
+    }
+
+    async fn loads(&self, _: Subject, request: LoadsRequest) -> Result<LoadsResponse, RpcError> {
+        let dataplane = &self.parts()?.dataplane;
+        dataplane.loads(request.service).await.map_err(unavailable)
+    }
+
+    async fn audit(&self, request: AuditRequest) -> Result<AuditPage, RpcError> {
+        self.parts()?.audit.read(request).await.map_err(unavailable)
+    }
+
+    async fn traffic(&self, request: TrafficRequest) -> Result<TrafficReport, RpcError> {
+        let report = self.traffic.report(&self.parts()?.flows, request).await;
+        report.map_err(|error| unavailable(mesh_types::error_chain(&error)))
+    }
+
+    async fn connections(
+        &self,
+        request: ConnectionsRequest,
+    ) -> Result<BoxStream<'static, ConnectionBatch>, RpcError> {
+        let batches = self.traffic.follow(&self.parts()?.flows, request).await;
+        let batches = batches.map_err(|error| unavailable(mesh_types::error_chain(&error)))?;
+        Ok(ReceiverStream::new(batches).boxed())
+    }
+
+    async fn volume(&self, request: VolumeRequest) -> Result<VolumeResponse, RpcError> {
+        let volumes = self.parts()?.volumes.clone();
+        let exists = tokio::task::spawn_blocking(move || volumes.get(&request.name).is_ok());
+        Ok(VolumeResponse { exists: exists.await.map_err(unavailable)? })
+    }
+
+    async fn doctor(&self, _: Subject, request: DoctorRequest) -> Result<DoctorResponse, RpcError> {
+        self.run_doctor(request).await
+    }
+
+    async fn link(&self, from: Subject, request: LinkRequest) -> Result<LinkResponse, RpcError> {
+        Ok(self.parts()?.mtu_discovery.link(self.number_of(from.node), request).await)
+    }
+
+    async fn neighbour(
+        &self,
+        from: Subject,
+        remote: IpAddr,
+        request: NeighbourRequest,
+    ) -> Result<NeighbourResponse, RpcError> {
+        let (_, finder) = self.stage(|stages| &stages.control)?;
+        Ok(finder.answer(from.node, remote, request).await)
+    }
+
+    async fn trace(&self, request: TraceRequest) -> Result<TraceResponse, RpcError> {
+        let dataplane = &self.parts()?.dataplane;
+        let done = self.tracer.serve(dataplane, request).await;
+        done.map_err(|error| unavailable(mesh_types::error_chain(&error)))
+    }
+
+    async fn usage(&self, _: Subject, request: UsageRequest) -> Result<UsageResponse, RpcError> {
+        let agent = &self.parts()?.agent;
+        Ok(containers::usage_of(agent, request).await)
+    }
+
+    async fn payloads(
+        &self,
+        from: Subject,
+        request: SecretRequest,
+    ) -> Result<SecretResponse, RpcError> {
+        let manager = self.manager()?;
+        let is_leader = manager.raft.leadership().borrow().me_leader;
+        match manager.raft.read(|store| secrets::part(store, from.node, request))? {
+            SecretLookup::Stored(response) => Ok(response),
+            SecretLookup::External(_) if !is_leader => {
+                Err(unavailable("only a leader runs secret drivers"))
+            }
+            SecretLookup::External(question) => Ok(self.drivers.ask(question).await),
+        }
+    }
+
+    async fn task_api(
+        &self,
+        from: Subject,
+        request: TaskApiRequest,
+    ) -> Result<BoxStream<'static, TaskApiOutput>, RpcError> {
+        let manager = self.manager()?;
+        task_requests::authorize(&manager, from.node, request.task).await?;
+        let api = self.stage(|stages| &stages.api)?.get().and_then(Weak::upgrade);
+        let api = api.ok_or_else(|| unavailable(STARTING))?;
+        task_requests::start(Arc::unwrap_or_clone(api), &manager, from.node, request)
+    }
+
+    async fn attachments(
+        &self,
+        from: Subject,
+        request: AttachmentsRequest,
+    ) -> Result<AttachmentsResponse, RpcError> {
+        attachments::managers::answer(&*self.manager()?, from.node, request).await
+    }
+
+    async fn leave(&self, from: Subject) -> Result<(), RpcError> {
+        let manager = self.manager_knowing(from.node).await?;
+        manager.record_leave(from.node).await.map_err(|error| proposal_error(&error))
+    }
+}
+
+/// The state of one session: what the node has been sent so far.
+struct Feed {
+    node: NodeId,
+    revision: Revision,
+    held: BTreeSet<Scope>,
+    tasks: NodeTasks,
+    /// The feature level of the node's release, as reported when it opened this session. The level
+    /// in the store may date from before an upgrade or downgrade.
+    level: Level,
+    managers: Vec<ManagerAddress>,
+    keys: Option<(ClusterKeys, SharedSpec)>,
+    /// The store revision up to which the session's node has been told the cluster's service names.
+    names_revision: Option<Revision>,
+}
+
+/// The parts of the cluster's spec that all nodes apply.
+#[derive(Clone, Copy, PartialEq, Eq)]
+struct SharedSpec {
+    data_path_port: u16,
+    encryption: Encryption,
+}
+
+impl SharedSpec {
+    fn from_spec(spec: &ClusterSpec) -> Self {
+        Self { data_path_port: spec.data_path_port, encryption: spec.encryption }
+    }
+}
+
+impl Feed {
+    /// Builds the session's next update, with everything that its node has not been sent yet.
+    /// Returns `None` if that node has left the cluster, or if the local node is no longer a
+    /// manager.
+    fn next_update(&mut self, manager: &Manager) -> Option<NodeUpdate> {
+        if manager.is_closed() {
+            return None;
+        }
+        let view = manager.view(self.node, self.revision, &self.held, &mut self.tasks)?;
+        self.revision = view.delta.to;
+        self.held.clone_from(&view.delta.scopes);
+        let undecided = !manager.raft.leadership().borrow().has_quorum;
+        let delta = self.level.fit_delta(view.delta);
+        let mut update = NodeUpdate { delta, undecided, ..NodeUpdate::default() };
+        if let Some(changes) = view.tasks {
+            // Release 1 does not understand incremental updates of its tasks.
+            let set = if self.level > Level::FIRST { changes } else { self.tasks.full_set() };
+            let TaskSet { assigned, ended, gone } = set;
+            (update.assignments, update.ended, update.gone) = (Some(assigned), ended, gone);
+        }
+        update.services =
+            manager.raft.read(|store| ServiceNames::since(store, &mut self.names_revision));
+        let managers = addresses(manager);
+        if self.managers != managers {
+            update.managers = Some(managers.clone());
+            self.managers = managers;
+        }
+        let keys = manager.raft.read(|store| {
+            let cluster = store.cluster.as_ref()?;
+            Some((ClusterKeys::of(cluster), SharedSpec::from_spec(&cluster.spec)))
+        });
+        if self.keys != keys {
+            let (cluster_keys, spec) = keys.clone().unzip();
+            update.keys = cluster_keys;
+            update.data_path_port = spec.map(|spec: SharedSpec| spec.data_path_port);
+            update.encryption = spec.map(|spec| spec.encryption);
+            self.keys = keys;
+        }
+        Some(update)
+    }
+}
+
+#[cfg(test)]
+pub(crate) mod tests;

@@ -1,0 +1,226 @@
+//! The stages in which a cluster member's components start: first RPC, gossip and raft, then the
+//! data plane. A new component belongs in one of these stages.
+
+use std::{collections::BTreeSet, net::SocketAddr, sync::Arc, time::Duration};
+
+use anyhow::Result;
+use mesh_control::model::Role;
+use mesh_paths::distance::Distances;
+use mesh_raft::Raft;
+use mesh_types::{NodeNumber, Revision, record::RecordSet};
+use tokio::sync::watch;
+
+use super::{Tasks, answers, delayed, encryption_facts, limits, merged, start_gossip};
+use crate::{
+    gossip::{GOSSIP_PORT, GossipHandle},
+    identity::Identity,
+    node::{
+        base::persist::Settings,
+        manager::Manager,
+        membership::{
+            handler::Handler,
+            manager_parts::{ManagerParts, remove_store, start_manager, start_raft},
+        },
+        network::{
+            data_paths::DataPaths,
+            dataplane, distance,
+            encryption::{Encryptor, bpf},
+            neighbours::Finder,
+            path_mtu::{self, MtuDiscovery},
+            probe,
+            records::{AllRecords, History},
+        },
+        workloads::engine::{
+            Engine,
+            network::{Cluster, Running},
+        },
+    },
+    options::Options,
+    rpc::{RpcClient, RpcServer},
+    tls::ServerTls,
+};
+
+/// The first startup stage: the components that talk to other daemons.
+pub(super) struct Control {
+    pub(super) client: RpcClient,
+    pub(super) handler: Arc<Handler>,
+    pub(super) server: RpcServer,
+    pub(super) gossip: GossipHandle,
+    pub(super) parts: Option<ManagerParts>,
+}
+
+impl Control {
+    pub(super) async fn start(
+        options: &Options,
+        identity: &Identity,
+        settings: &Settings,
+        raft: Option<Raft>,
+        client: RpcClient,
+        records: watch::Receiver<Arc<RecordSet>>,
+        finder: Arc<Finder>,
+    ) -> Result<Self> {
+        let handler = Arc::new(Handler::new(records, options.secret_drivers_dir.clone()));
+        let tls = ServerTls::new(identity)?;
+        let advertised = settings.address;
+        let listen = |port| {
+            RpcServer::bind(settings.listening(port), tls.clone(), Arc::clone(&handler) as _)
+        };
+        let server = listen(GOSSIP_PORT).await?;
+        let managers_server = match identity.role {
+            Role::Manager if identity.is_locked() => None,
+            Role::Manager => Some(listen(advertised.port()).await?),
+            Role::Worker => {
+                // A crash during a demotion may have left a store behind.
+                remove_store(options)?;
+                None
+            }
+        };
+        // Start gossip now, so that a port conflict is found before the kernel is changed.
+        let gossip = start_gossip(identity, settings, client.clone())?;
+        // Pass an empty set of round-trip times, so that gossip assumes a long round trip to each
+        // peer until it is measured.
+        gossip.set_distances(Distances::new());
+        handler.advance(|stages| stages.control = Some((gossip.answers(), finder)));
+        let parts = match managers_server {
+            None => None,
+            Some(server) => {
+                let raft = match raft {
+                    Some(raft) => raft,
+                    None => start_raft(options, identity, advertised, &client, true).await?,
+                };
+                Some(start_manager(&handler, &client, Manager::new(raft), server))
+            }
+        };
+        Ok(Self { client, handler, server, gossip, parts })
+    }
+}
+
+/// The second startup stage: the components that carry tasks' packets.
+pub(super) struct Network {
+    pub(super) probes: probe::Handle,
+    pub(super) encryptor: Arc<Encryptor>,
+    pub(super) running: Running,
+    pub(super) mtu_discovery: MtuDiscovery,
+    pub(super) distances: watch::Receiver<Distances>,
+}
+
+impl Network {
+    pub(super) async fn start(
+        options: &Options,
+        engine: &Engine,
+        node: NodeNumber,
+        Control { client, handler, gossip, .. }: &Control,
+        (records, history): (&watch::Receiver<Arc<RecordSet>>, History),
+        settings_rx: &watch::Receiver<Arc<Settings>>,
+        tasks: &mut Tasks,
+    ) -> Result<Self> {
+        let settings = Arc::clone(&settings_rx.borrow());
+        let facts = dataplane::Facts::new(node, &settings);
+        let probes = probe::start(
+            facts.node,
+            limits(options),
+            (facts.vtep, facts.vxlan_port),
+            records.clone(),
+            gossip.accusations(),
+        )?;
+        engine.network.hold().await;
+        // Load the data plane before starting encryption, because the packet process needs the BPF
+        // maps before it gets any keys.
+        let loaded = dataplane::load(options, Some(facts)).await?;
+        let bpf = bpf::Local::new(options, facts.vtep, &loaded.engine);
+        let encryptor = Encryptor::start(
+            options,
+            (encryption_facts(options, facts, &settings), bpf),
+            records.clone(),
+            settings_rx.clone(),
+            client.clone(),
+            (limits(options), gossip.accusations()),
+            probes.reached.clone(),
+        )
+        .await;
+        let encryptor = Arc::new(encryptor);
+        handler.advance(|stages| stages.encryptor = Some(Arc::clone(&encryptor)));
+        let distances =
+            merged(probes.distances.clone(), encryptor.distances(), tasks, distance::combined);
+        let managers = handler.managers_distance.clone();
+        tasks.spawn(distance::publish(
+            distances.clone(),
+            records.clone(),
+            client.clone(),
+            managers,
+        ));
+        tokio::join!(probes.wait_for_verdicts(), encryptor.wait_for_verdicts());
+        let withdrawn = probes.withdrawn.clone();
+        let with_local = |cluster| {
+            AllRecords::new(node, (cluster, history.clone()), engine.network.local.subscribe())
+        };
+        let all = with_local(records.clone());
+        let applied_from = match options.fault_apply_late {
+            0 => all.clone(),
+            delay_ms => {
+                with_local(delayed(records.clone(), Duration::from_millis(delay_ms), tasks))
+            }
+        };
+        let inputs = dataplane::Inputs {
+            records: applied_from,
+            withdrawn,
+            encryptor: encryptor.for_engine(),
+        };
+        let advertised = settings.local_address();
+        let cluster = Cluster { facts, encryptor: Arc::clone(&encryptor), advertised };
+        let running = engine.network.start_member(loaded, inputs, all, cluster).await?;
+        let dataplane = &running.dataplane;
+        let inputs = path_mtu::Inputs {
+            own: node,
+            tunnel: SocketAddr::new(facts.vtep, facts.vxlan_port),
+            records: records.clone(),
+            reached: probes.reached.clone(),
+            distances: probes.distances.clone(),
+            mtu: dataplane.underlay(),
+            traffic: dataplane.traffic.clone(),
+            encryptor: Arc::clone(&encryptor),
+            limits: dataplane.clear_path_mtu.clone(),
+        };
+        let (mtu_discovery, discovery_task) = MtuDiscovery::new(inputs, client.clone());
+        tasks.spawn(discovery_task);
+        Ok(Self { probes, encryptor, running, mtu_discovery, distances })
+    }
+
+    /// Returns a watch of the peers that do not answer data path probes. This node reports that set
+    /// to all other nodes.
+    ///
+    /// For most peers the unencrypted probes decide. A peer that accepts no connections
+    /// (outbound-only) gets only encrypted traffic, so for it the encrypted probes decide.
+    pub(super) fn silent(
+        &self,
+        records: watch::Receiver<Arc<RecordSet>>,
+        tasks: &mut Tasks,
+    ) -> watch::Receiver<BTreeSet<NodeNumber>> {
+        merged(
+            self.probes.silent.clone(),
+            self.encryptor.reported(),
+            tasks,
+            move |clear, encrypted| {
+                let records = records.borrow();
+                let encrypted =
+                    encrypted.iter().filter(|it| probe::is_outbound_only(&records, **it));
+                encrypted.chain(clear).copied().collect()
+            },
+        )
+    }
+
+    /// Watches what the node reports to managers: its applied revision, and the peers it reaches.
+    pub(super) fn reports(
+        &self,
+        tasks: &mut Tasks,
+    ) -> (watch::Receiver<Revision>, watch::Receiver<DataPaths>) {
+        let Self { probes, encryptor, running: Running { dataplane, .. }, .. } = self;
+        // A revision counts as applied once both the data plane and the encryption backend have it.
+        // A peer counts as reached over either the clear or the encrypted path.
+        let applied = merged(dataplane.applied(), encryptor.installed(), tasks, |a, b| *a.min(b));
+        let clear = merged(probes.withdrawn.clone(), probes.reached.clone(), tasks, answers);
+        let encrypted = merged(encryptor.silent(), encryptor.reached(), tasks, answers);
+        let paths = merged(clear, encrypted, tasks, DataPaths::combine);
+        (applied, paths)
+    }
+}

@@ -1,0 +1,254 @@
+//! Drives [`mesh_paths::probe`]: probes the peers' data paths and publishes the results.
+
+use std::{
+    collections::{BTreeMap, BTreeSet},
+    net::{IpAddr, SocketAddr},
+    sync::Arc,
+    time::Duration,
+};
+
+use anyhow::{Context, Result};
+use mesh_dataplane::probe::{decode_reply, encode_request};
+use mesh_metrics::list;
+use mesh_paths::{
+    distance::Distances,
+    probe::{Limits, Probes},
+};
+use mesh_types::{
+    NodeNumber, error_chain,
+    record::{NodeRecord, RecordSet},
+};
+use tokio::{
+    net::UdpSocket,
+    sync::watch,
+    task::AbortHandle,
+    time::{sleep, timeout},
+};
+
+use crate::{
+    gossip::{Accusations, update},
+    node::base::clock,
+};
+
+/// If no peer answers for this long, the socket is reopened at another port, in case something on
+/// the path no longer delivers packets to the old port.
+const SOCKET_TIMEOUT: Duration = Duration::from_secs(3);
+/// The longest time that a starting daemon waits to learn which peers answer probes. Meanwhile it
+/// leaves the kernel as the previous daemon configured it. Detecting a dead peer normally takes
+/// under a second; the rest is a margin for busy machines.
+pub(super) const VERDICT_TIMEOUT: Duration = Duration::from_secs(4);
+
+/// A handle to the running probes, which stop when it is dropped.
+#[derive(Debug)]
+pub(crate) struct Handle {
+    /// Peers that have failed their probes, so that the load balancers send no new flows to their
+    /// endpoints.
+    pub(crate) withdrawn: watch::Receiver<BTreeSet<NodeNumber>>,
+    /// Peers that answered recently.
+    pub(crate) reached: watch::Receiver<BTreeSet<NodeNumber>>,
+    /// Peers that this node monitors and that do not answer its probes. Gossip reports them to the
+    /// other nodes.
+    pub(crate) silent: watch::Receiver<BTreeSet<NodeNumber>>,
+    /// The network latency to each peer that has answered: the part of its round-trip time that is
+    /// due to the path rather than to load.
+    pub(crate) distances: watch::Receiver<Distances>,
+    /// Peers whose paths keep losing packets.
+    pub(crate) lossy: watch::Receiver<BTreeSet<NodeNumber>>,
+    has_verdicts: watch::Receiver<bool>,
+    task: AbortHandle,
+}
+
+impl Handle {
+    /// Waits until each peer has answered a probe or been found unreachable, or until a timeout.
+    /// Without this wait, a starting daemon would briefly put a dead peer back into the load
+    /// balancers.
+    pub(crate) async fn wait_for_verdicts(&self) {
+        let mut has_verdicts = self.has_verdicts.clone();
+        let _ = timeout(VERDICT_TIMEOUT, has_verdicts.wait_for(|has_verdicts| *has_verdicts)).await;
+    }
+}
+
+impl Drop for Handle {
+    fn drop(&mut self) {
+        self.task.abort();
+    }
+}
+
+/// Starts probing the peers in `records` from this node's tunnel endpoint. `accusations` names the
+/// peers that other nodes report as silent, so that this node probes them too.
+pub(crate) fn start(
+    own: NodeNumber,
+    limits: Limits,
+    (vtep, port): (IpAddr, u16),
+    records: watch::Receiver<Arc<RecordSet>>,
+    accusations: watch::Receiver<Accusations>,
+) -> Result<Handle> {
+    let socket = open(vtep)?;
+    let (withdrawn_tx, withdrawn) = watch::channel(BTreeSet::new());
+    let (reached_tx, reached) = watch::channel(BTreeSet::new());
+    let (silent_tx, silent) = watch::channel(BTreeSet::new());
+    let (distances_tx, distances) = watch::channel(Distances::new());
+    let (lossy_tx, lossy) = watch::channel(BTreeSet::new());
+    let (has_verdicts_tx, has_verdicts) = watch::channel(false);
+    let probes = Probes::new(own, limits);
+    let driver = Driver {
+        own,
+        vtep,
+        port,
+        socket,
+        answered: clock::monotonic(),
+        records,
+        accusations,
+        probes,
+        withdrawn_tx,
+        reached_tx,
+        silent_tx,
+        distances_tx,
+        lossy_tx,
+        has_verdicts_tx,
+    };
+    let task = tokio::spawn(driver.run()).abort_handle();
+    Ok(Handle { withdrawn, reached, silent, distances, lossy, has_verdicts, task })
+}
+
+/// Returns the nodes that take part in unencrypted probing, including this node (`own`).
+///
+/// An outbound-only node, which accepts no connections, has no unencrypted tunnels and is left out.
+/// If this node is outbound-only, the result is empty.
+pub(crate) fn clear_nodes(
+    own: NodeNumber,
+    records: &RecordSet,
+) -> impl Iterator<Item = &NodeRecord> {
+    let has_none = is_outbound_only(records, own);
+    records.nodes.values().filter(move |node| !has_none && !is_outbound_only(records, node.number))
+}
+
+/// Whether `node` is behind a NAT that admits no inbound connections. It counts as outbound-only
+/// even if the local node can reach it at its private address.
+pub(crate) fn is_outbound_only(records: &RecordSet, node: NodeNumber) -> bool {
+    records.nodes.get(&node).is_some_and(NodeRecord::is_outbound_only)
+        || records.neighbours.get(&node).is_some_and(|nat| nat.outbound_only)
+}
+
+/// Opens a socket at an ephemeral port.
+fn open(vtep: IpAddr) -> Result<UdpSocket> {
+    let failed = || format!("opening a UDP socket at {vtep} for data-path probes");
+    let socket = std::net::UdpSocket::bind((vtep, 0)).with_context(failed)?;
+    socket.set_nonblocking(true).with_context(failed)?;
+    UdpSocket::from_std(socket).with_context(failed)
+}
+
+struct Driver {
+    own: NodeNumber,
+    vtep: IpAddr,
+    port: u16,
+    socket: UdpSocket,
+    /// When any peer last answered on this socket, or else when the socket was opened.
+    answered: Duration,
+    records: watch::Receiver<Arc<RecordSet>>,
+    accusations: watch::Receiver<Accusations>,
+    probes: Probes,
+    withdrawn_tx: watch::Sender<BTreeSet<NodeNumber>>,
+    reached_tx: watch::Sender<BTreeSet<NodeNumber>>,
+    silent_tx: watch::Sender<BTreeSet<NodeNumber>>,
+    distances_tx: watch::Sender<Distances>,
+    lossy_tx: watch::Sender<BTreeSet<NodeNumber>>,
+    has_verdicts_tx: watch::Sender<bool>,
+}
+
+impl Driver {
+    async fn run(mut self) {
+        let mut buffer = [0; 256];
+        self.records.mark_changed();
+        loop {
+            let due = self.probes.wake().saturating_sub(clock::monotonic());
+            tokio::select! {
+                // Handle received replies before overdue timers.
+                biased;
+                received = self.socket.recv_from(&mut buffer) => {
+                    // Ignore a receive error. It is an ICMP error for an earlier probe, whose
+                    // missing reply already counts as a loss.
+                    let Ok((length, from)) = received else { continue };
+                    let reply = decode_reply(&buffer[..length]);
+                    if let Some((peer, nonce)) = reply.filter(|_| from.port() == self.port) {
+                        list::PROBES.count(&["in"]);
+                        self.answered = clock::monotonic();
+                        self.probes.answered(self.answered, peer, from.ip(), nonce);
+                        // Most replies come from peers that are already known to be healthy, and
+                        // leave nothing new to publish.
+                        if !self.is_healthy(peer) {
+                            self.publish();
+                        }
+                    }
+                }
+                changed = self.records.changed() => {
+                    if changed.is_err() {
+                        return;
+                    }
+                    let records = Arc::clone(&self.records.borrow_and_update());
+                    let nodes: BTreeMap<_, _> =
+                        clear_nodes(self.own, &records).map(|n| (n.number, n.vtep)).collect();
+                    self.probes.set_nodes(&nodes);
+                    self.apply_accusations();
+                }
+                // Ignore a closed channel. It closes when gossip stops, which means that the node
+                // is leaving the cluster.
+                Ok(()) = self.accusations.changed() => self.apply_accusations(),
+                () = sleep(due) => self.tick(),
+            }
+        }
+    }
+
+    /// Applies the other nodes' reports of silent peers.
+    fn apply_accusations(&mut self) {
+        self.probes.set_accused(&self.accusations.borrow_and_update());
+        self.publish();
+    }
+
+    /// Whether the last published results already show the peer as healthy: it answered recently,
+    /// is not reported as silent, and is not withdrawn from load balancing.
+    fn is_healthy(&self, peer: NodeNumber) -> bool {
+        let within = |set: &watch::Sender<BTreeSet<NodeNumber>>| set.borrow().contains(&peer);
+        within(&self.reached_tx) && !within(&self.withdrawn_tx) && !within(&self.silent_tx)
+    }
+
+    fn reopen(&mut self) {
+        self.answered = clock::monotonic();
+        match open(self.vtep) {
+            Ok(socket) => self.socket = socket,
+            // Keep the old socket. If the peers stay silent for another `SOCKET_TIMEOUT`, reopening
+            // is tried again.
+            Err(error) => {
+                tracing::warn!(error = %error_chain(&error), "cannot reopen the probe socket")
+            }
+        }
+    }
+
+    fn tick(&mut self) {
+        let now = clock::monotonic();
+        let probes = self.probes.tick(now, &mut rand::random);
+        if !probes.is_empty() && now.saturating_sub(self.answered) >= SOCKET_TIMEOUT {
+            self.reopen();
+        }
+        for (number, vtep, nonce) in probes {
+            list::PROBES.count(&["out"]);
+            let datagram = encode_request(self.own, number, nonce);
+            // Ignore send errors: a full queue or a missing route counts as a lost probe.
+            let _ = self.socket.try_send_to(&datagram, SocketAddr::new(vtep, self.port));
+        }
+        self.publish();
+    }
+
+    fn publish(&self) {
+        let withdrawn = self.probes.withdrawn();
+        let numbers: Vec<String> = withdrawn.iter().map(ToString::to_string).collect();
+        if update(&self.withdrawn_tx, withdrawn) {
+            tracing::info!(numbers = numbers.join(" "), "peers whose data path is silent");
+        }
+        update(&self.reached_tx, self.probes.reached(clock::monotonic()));
+        update(&self.silent_tx, self.probes.silent());
+        update(&self.distances_tx, self.probes.distances());
+        update(&self.lossy_tx, self.probes.lossy());
+        update(&self.has_verdicts_tx, self.probes.is_settled());
+    }
+}

@@ -1,0 +1,151 @@
+//! The client and the server side of [`Route::Attachments`], between a node and its managers.
+
+use std::{
+    net::SocketAddr,
+    sync::{Arc, Mutex, PoisonError},
+    time::Duration,
+};
+
+use mesh_control::{
+    command::{Command, Rejection},
+    model::Attachment,
+    store::Store,
+    warnings::listed,
+};
+use mesh_raft::ProposeError;
+use mesh_types::{NodeId, TaskId};
+use tokio::sync::watch;
+
+use crate::{
+    node::{
+        base::{
+            calls::{candidates, proposal_error},
+            persist::Settings,
+        },
+        manager::{Manager, catch_up},
+    },
+    rpc::{
+        CallError, Route, RpcClient, RpcError, RpcErrorKind,
+        messages::{AttachmentsRequest, AttachmentsResponse},
+    },
+    tls::Expect,
+};
+
+/// How long to wait for one manager before trying the next.
+const CALL_TIMEOUT: Duration = Duration::from_secs(5);
+
+/// Answers a request on a manager. `node` comes from the caller's certificate, so no node can act
+/// for another.
+pub(in crate::node) async fn answer(
+    manager: &Manager,
+    node: NodeId,
+    request: AttachmentsRequest,
+) -> Result<AttachmentsResponse, RpcError> {
+    let (id, command) = match request {
+        AttachmentsRequest::Set { id, spec } => (id, Command::Attach { node, id, spec }),
+        AttachmentsRequest::End { id } => (id, Command::Detach { node, id }),
+        AttachmentsRequest::List => {
+            catch_up(manager).await?;
+            return Ok(Ok(manager
+                .raft
+                .read(|store| store.attachments.on(node).cloned().collect())));
+        }
+        AttachmentsRequest::Ready { network, service } => {
+            catch_up(manager).await?;
+            return Ok(manager.raft.read(|store| {
+                let any = Command::Detach { node, id: TaskId::from_bits(0) };
+                any.fit(store.level)?;
+                store.takes_attachments(&network, service.as_deref()).map(|()| Vec::new())
+            }));
+        }
+        AttachmentsRequest::MayBind => {
+            catch_up(manager).await?;
+            let checked = manager.raft.read(Store::takes_bound_attachments);
+            return Ok(checked.map(|()| Vec::new()));
+        }
+    };
+    match manager.propose(command).await {
+        Ok(_) => Ok(Ok(manager.raft.read(|store| {
+            let own = store.attachments.get(&id).filter(|attachment| attachment.node == node);
+            own.cloned().into_iter().collect()
+        }))),
+        Err(ProposeError::Rejected(rejection)) => Ok(Err(rejection)),
+        Err(error) => Err(proposal_error(&error)),
+    }
+}
+
+/// Why a request to the managers failed.
+#[derive(Debug, thiserror::Error)]
+pub(super) enum ManagerError {
+    /// The store rejected the request, and nothing changed.
+    #[error(transparent)]
+    Rejected(Rejection),
+    /// The managers no longer know this node, or are too old to know this call.
+    #[error("{0}: this node was removed from the cluster, or its managers need an upgrade")]
+    Unknown(String),
+    /// No manager gave a result. The request may still have been applied.
+    #[error("no manager is available ({0}): try again, or see `meshctl status`")]
+    Unavailable(String),
+}
+
+/// The client for attachment requests to the managers.
+pub(in crate::node) struct Managers {
+    pub(super) node: NodeId,
+    client: RpcClient,
+    settings: watch::Receiver<Arc<Settings>>,
+    /// The manager that answered last. It is tried first, since a dead manager costs a timeout.
+    last: Mutex<Option<SocketAddr>>,
+}
+
+impl Managers {
+    pub(in crate::node) fn new(
+        node: NodeId,
+        client: RpcClient,
+        settings: watch::Receiver<Arc<Settings>>,
+    ) -> Self {
+        Self { node, client, settings, last: Mutex::default() }
+    }
+
+    /// Tries each manager until one gives a result. Repeating a request is safe, because all
+    /// requests are idempotent.
+    pub(super) async fn ask(
+        &self,
+        request: &AttachmentsRequest,
+    ) -> Result<Vec<Attachment>, ManagerError> {
+        let last = || self.last.lock().unwrap_or_else(PoisonError::into_inner);
+        let (mut managers, first) =
+            (candidates(&self.settings.borrow().managers, self.node), *last());
+        managers.sort_by_key(|manager| Some(*manager) != first);
+        let mut why = "this node knows no manager".to_owned();
+        let mut old = Vec::new();
+        for manager in managers {
+            let response: Result<AttachmentsResponse, _> = (self.client)
+                .call(manager, Expect::Manager, Route::Attachments, request, CALL_TIMEOUT)
+                .await;
+            match response {
+                Ok(answer) => {
+                    *last() = Some(manager);
+                    return answer.map_err(ManagerError::Rejected);
+                }
+                Err(CallError::Refused(refusal)) if refusal.kind == RpcErrorKind::NotFound => {
+                    return Err(ManagerError::Unknown(refusal.message));
+                }
+                Err(CallError::Refused(refusal))
+                    if refusal.kind == RpcErrorKind::Invalid
+                        && *request == AttachmentsRequest::MayBind =>
+                {
+                    old.push(manager.ip().to_string());
+                }
+                Err(error) => why = error.to_string(),
+            }
+        }
+        if old.is_empty() {
+            return Err(ManagerError::Unavailable(why));
+        }
+        Err(ManagerError::Rejected(Rejection::Precondition(format!(
+            "publishing on one address (hostIP) needs this version on all nodes: upgrade meshd, \
+             first on the managers at {}",
+            listed(&old)
+        ))))
+    }
+}

@@ -1,0 +1,280 @@
+//! The IO side of [`mesh_local::networks`]: stores the local networks, gives their records to the
+//! engine, asks the managers for overlay leases, and records the events.
+
+mod api;
+
+use std::{
+    fs, io,
+    net::{SocketAddr, TcpListener, UdpSocket},
+    path::PathBuf,
+    sync::{Arc, Mutex, MutexGuard, PoisonError},
+    time::SystemTime,
+};
+
+use ipnetwork::IpNetwork;
+use mesh_executor::contract::write_atomic;
+use mesh_local::networks::{
+    self as local, Holder, Join, Leased, Network, NetworkError, NetworkRequest, Spec, Surroundings,
+};
+use mesh_server::{events::LocalEvents, networks as server};
+use mesh_types::{NetworkId, NodeId, Protocol, TaskId, record::RecordSet};
+
+use super::overlays;
+use crate::{
+    node::{
+        base::persist::read_all,
+        network::host_networks,
+        workloads::{
+            attachments::{Attached, state_file},
+            engine::Engine,
+        },
+    },
+    options::Options,
+};
+
+/// The subdirectory of the state directory, with one file for each network that a user created.
+const DIR: &str = "networks";
+
+/// The local networks, and the leases of standalone containers on all networks.
+pub(crate) struct Networks {
+    state: Mutex<local::Networks>,
+    /// Held while a network is created or removed. It is a separate lock, so that leasing addresses
+    /// does not wait for those disk writes.
+    writing: Mutex<()>,
+    state_dir: PathBuf,
+    pub(super) engine: Arc<Engine>,
+    events: Arc<LocalEvents>,
+}
+
+impl Networks {
+    /// Reads the local networks, and gives their records to the node's engine. `held` lists the
+    /// leases that the containers already have.
+    pub(super) fn open(
+        options: &Options,
+        engine: Arc<Engine>,
+        events: Arc<LocalEvents>,
+        held: Vec<(TaskId, Leased)>,
+    ) -> Arc<Self> {
+        let state_dir = options.state_dir.clone();
+        let stored = read_all::<Network>(&state_dir.join(DIR)).into_iter().map(|(_, it)| it);
+        let pools = options.local_addr_pools.clone().unwrap_or_default();
+        let state =
+            local::Networks::restore(pools, stored, held, rand::random(), &Host::observe(&engine));
+        engine.set_local_records(state.records());
+        let (state, writing) = (Mutex::new(state), Mutex::default());
+        Arc::new(Self { state, writing, state_dir, engine, events })
+    }
+
+    pub(super) fn state(&self) -> MutexGuard<'_, local::Networks> {
+        self.state.lock().unwrap_or_else(PoisonError::into_inner)
+    }
+
+    fn attached(&self) -> Option<Arc<Attached>> {
+        self.engine.attached().borrow().clone()
+    }
+
+    /// Whether the node has leased overlay addresses for a container or a CNI attachment during its
+    /// current membership.
+    pub(super) fn may_have_attachments(&self) -> bool {
+        self.state_dir.join(state_file::DIR).exists()
+    }
+
+    /// See [`local::Networks::check`].
+    pub(super) fn check(&self, wanted: &mut NetworkRequest) -> Result<(), NetworkError> {
+        self.state().check(wanted, &self.engine.cluster_records())
+    }
+
+    /// Leases the addresses and ports that a container wants, and frees those that it no longer
+    /// wants. An error changes nothing. The caller must not run this concurrently with another
+    /// lease or release for the same container.
+    pub(super) async fn lease(
+        &self,
+        holder: Holder<'_>,
+        wanted: &NetworkRequest,
+    ) -> Result<Leased, NetworkError> {
+        let (task, attached) = (holder.task, self.attached());
+        let needs_cluster = wanted.joins.iter().any(Join::is_overlay);
+        if needs_cluster && attached.is_none() && self.may_have_attachments() {
+            return Err(not_resumed());
+        }
+        let mut plan = self.state().plan(holder, wanted, &Host::observe(&self.engine))?;
+        if let Some(spec) = overlays::spec(task, &plan) {
+            let leases = match attached {
+                Some(attached) => attached.lease_container(task, spec).await,
+                None => Err(not_resumed()),
+            };
+            plan.leased.leases.extend(leases.inspect_err(|_| self.state().abandon(task))?);
+        }
+        let before = {
+            let mut state = self.state();
+            let before = state.commit(task, plan.leased.clone());
+            self.engine.set_local_records(state.records());
+            before
+        };
+        self.follow_change(task, &before, &plan.leased).await;
+        Ok(plan.leased)
+    }
+
+    /// Frees all addresses and ports of a container.
+    pub(super) async fn release(&self, task: TaskId) {
+        let (before, generation) = {
+            let mut state = self.state();
+            (state.release(task), self.engine.set_local_records(state.records()))
+        };
+        self.follow_change(task, &before, &Leased::default()).await;
+        // Wait until the data plane has released the ports, since a program on the host may try to
+        // bind them as soon as the container has stopped.
+        if !before.ports.is_empty()
+            && let Err(error) = self.engine.wait_applied(generation).await
+        {
+            tracing::warn!(%task, %error, "a stopped container's ports are not free yet");
+        }
+    }
+
+    async fn follow_change(&self, task: TaskId, before: &Leased, after: &Leased) {
+        for (action, has, lacks) in [("disconnect", before, after), ("connect", after, before)] {
+            for join in &has.joins {
+                if let Some(id) = join.id.filter(|id| !lacks.is_on(*id)) {
+                    self.record_event(action, id, &join.network, Some(task));
+                }
+            }
+        }
+        if before.joins.iter().any(Join::is_overlay) {
+            self.release_overlays(task).await;
+        }
+    }
+
+    /// Returns a container's overlay leases to the managers, unless the container still uses an
+    /// overlay network.
+    pub(super) async fn release_overlays(&self, task: TaskId) {
+        if let Some(attached) = self.attached() {
+            attached.release_container(task, || self.state().uses_overlays(task)).await;
+        }
+    }
+
+    fn record_event(&self, action: &str, id: NetworkId, name: &str, container: Option<TaskId>) {
+        let common = [("name", name.to_owned()), ("type", server::driver(id).to_owned())];
+        let all = common.into_iter().chain(container.map(|it| ("container", it.container_id())));
+        let attributes = all.map(|(key, value)| (key.to_owned(), value)).collect();
+        self.events.record("network", action, local::display_id(id), attributes);
+    }
+
+    /// Changes the networks' files on a blocking thread, so that a client that hangs up cannot
+    /// interrupt the change.
+    async fn write<T: Send + 'static>(
+        self: &Arc<Self>,
+        change: impl FnOnce(&Self) -> Result<T, NetworkError> + Send + 'static,
+    ) -> Result<T, NetworkError> {
+        let this = Arc::clone(self);
+        let written = tokio::task::spawn_blocking(move || {
+            let _writing = this.writing.lock().unwrap_or_else(PoisonError::into_inner);
+            change(&this)
+        });
+        written.await.map_err(|error| NetworkError::Failed(error.to_string()))?
+    }
+
+    fn create(&self, spec: Spec) -> Result<NetworkId, NetworkError> {
+        let now_ms = SystemTime::UNIX_EPOCH.elapsed().unwrap_or_default().as_millis() as u64;
+        let network =
+            self.state().prepare(spec, rand::random(), now_ms, &Host::observe(&self.engine))?;
+        let (id, name) = (network.id, network.name().to_owned());
+        if let Err(error) = self.save(&network) {
+            for path in [self.file(id).with_added_extension("new"), self.file(id)] {
+                let _ = fs::remove_file(path);
+            }
+            return Err(self.write_error(&name, &error));
+        }
+        self.state().insert(network);
+        self.record_event("create", id, &name, None);
+        Ok(id)
+    }
+
+    fn remove(&self, id: NetworkId) -> Result<(), NetworkError> {
+        let network = self.state().remove(id)?;
+        if let Err(error) = fs::remove_file(self.file(id))
+            && error.kind() != io::ErrorKind::NotFound
+        {
+            let error = self.write_error(network.name(), &error);
+            self.state().insert(network);
+            return Err(error);
+        }
+        self.record_event("destroy", id, network.name(), None);
+        let synced = fs::File::open(self.state_dir.join(DIR)).and_then(|dir| dir.sync_all());
+        synced.map_err(|error| self.write_error(network.name(), &error))
+    }
+
+    fn save(&self, network: &Network) -> io::Result<()> {
+        match fs::create_dir(self.state_dir.join(DIR)) {
+            Ok(()) => fs::File::open(&self.state_dir)?.sync_all()?,
+            Err(error) if error.kind() == io::ErrorKind::AlreadyExists => {}
+            Err(error) => return Err(error),
+        }
+        write_atomic(&self.file(network.id), &serde_json::to_vec(network)?)
+    }
+
+    fn file(&self, id: NetworkId) -> PathBuf {
+        self.state_dir.join(DIR).join(format!("{id}.json"))
+    }
+
+    fn write_error(&self, name: &str, error: &io::Error) -> NetworkError {
+        let dir = self.state_dir.join(DIR);
+        NetworkError::Failed(format!("cannot write network {name} in {}: {error}", dir.display()))
+    }
+}
+
+fn not_resumed() -> NetworkError {
+    NetworkError::Unavailable(
+        "the container is on an overlay, and this node has not resumed its membership: see \
+         `meshctl status`"
+            .into(),
+    )
+}
+
+/// The current state of the host and the cluster, against which local subnets and ports are
+/// checked.
+struct Host<'a> {
+    engine: &'a Engine,
+    cluster: Arc<RecordSet>,
+    node: Option<NodeId>,
+}
+
+impl<'a> Host<'a> {
+    fn observe(engine: &'a Engine) -> Self {
+        let node = engine.attached().borrow().as_ref().map(|attached| attached.node());
+        Self { engine, cluster: engine.cluster_records(), node }
+    }
+}
+
+impl Surroundings for Host<'_> {
+    fn cluster(&self) -> &RecordSet {
+        &self.cluster
+    }
+
+    fn node(&self) -> Option<NodeId> {
+        self.node
+    }
+
+    fn routes(&self) -> Vec<IpNetwork> {
+        let routes = self.engine.host_routes();
+        // Local subnets must not contain a DNS server or another node either. The host may reach
+        // these through its default route, so checking the specific routes is not enough.
+        let nodes = self.cluster.nodes.values().flat_map(|node| [node.address, node.vtep]);
+        let peers = host_networks::dns_servers().into_iter().chain(nodes).map(IpNetwork::from);
+        let own = routes.main.into_iter().chain(routes.extra).chain(self.engine.gateway_range());
+        own.chain(peers).collect()
+    }
+
+    fn is_bound(&self, protocol: Protocol, at: SocketAddr) -> bool {
+        // A port is tested by trying to bind it. Skip that for `::`, because a dual-stack bind also
+        // fails if only IPv4 uses the port. The data plane detects conflicts on `::` later.
+        if at.is_ipv6() && at.ip().is_unspecified() {
+            return false;
+        }
+        let error = match protocol {
+            Protocol::Tcp => TcpListener::bind(at).err(),
+            Protocol::Udp => UdpSocket::bind(at).err(),
+            Protocol::Sctp => None,
+        };
+        error.is_some_and(|error| error.kind() == io::ErrorKind::AddrInUse)
+    }
+}
