@@ -21,7 +21,7 @@ use mesh_control::{
 };
 use mesh_types::{NodeId, TokenId};
 
-use super::{Manager, addresses, call_back, signer::sign};
+use super::{Manager, addresses, join_check, signer::sign};
 use crate::{
     identity::Identity,
     node::{
@@ -275,7 +275,7 @@ async fn place(
     }
     let name_of = |id| manager.raft.read(|store| Some(store.nodes.get(&id)?.name().to_owned()));
     let call = |port| async move {
-        (port, call_back::call(SocketAddr::new(address, port), &from.public_key, name_of).await)
+        (port, join_check::call(SocketAddr::new(address, port), &from.public_key, name_of).await)
     };
     let mut answers = join_all(claim.ports().into_iter().map(call)).await;
     let failed = answers.iter().position(|(_, answer)| !matches!(answer, Answer::Joiner(_)));

@@ -1,7 +1,7 @@
 //! A manager's duties beyond those of any node: it runs the leader's loops while it leads, and
 //! serves the revision stream.
 //!
-//! - [`admit`] answers a join, [`call_back`] verifies the new node's addresses, and
+//! - [`admit`] answers a join, [`join_check`] verifies the new node's addresses, and
 //!   [`address_change`] keeps them current in the store.
 //! - [`redirect`] notifies the other nodes of a recovery.
 //! - [`autoscale`] measures the load of services for the leader.
@@ -10,7 +10,7 @@
 pub(super) mod address_change;
 pub(super) mod admit;
 pub(super) mod autoscale;
-pub(super) mod call_back;
+pub(super) mod join_check;
 pub(super) mod peer;
 pub(super) mod redirect;
 pub(super) mod roots;

@@ -36,7 +36,7 @@ use crate::{
             persist::{self, Settings},
         },
         manager::{
-            call_back::{self, Listeners},
+            join_check::{self, Listeners},
             roots,
         },
         network::{
@@ -55,7 +55,7 @@ use crate::{
 };
 
 /// How long one manager may take to admit this node.
-const JOIN_TIMEOUT: Duration = Duration::from_secs(10).saturating_add(call_back::LONGEST);
+const JOIN_TIMEOUT: Duration = Duration::from_secs(10).saturating_add(join_check::LONGEST);
 /// How long a new node may take to reach the managers at the addresses that they advertise.
 const SESSION_TIMEOUT: Duration = Duration::from_secs(15);
 /// If a join fails after this node was admitted, the node asks the manager to remove it again. This

@@ -25,7 +25,7 @@ use super::*;
 use crate::{
     fixtures::Cluster,
     identity::Identity,
-    node::manager::{call_back, tests::NoPeers},
+    node::manager::{join_check, tests::NoPeers},
     rpc::{CallError, Route, RpcClient, RpcServer, client, fixtures::all_routes, messages::Place},
     tls::{ClientTls, Expect, ServerTls},
 };
@@ -617,6 +617,6 @@ async fn the_join_check_names_a_member_that_has_the_address() {
     let tls = ServerTls::new(&Cluster::new(1).node(2, Role::Worker)).unwrap();
     let handler = Handler::new(watch::channel(Arc::default()).1, "/none".into());
     let member = RpcServer::bind(any, tls, Arc::new(handler)).await.unwrap();
-    let answer = call_back::call(member.address(), &key, name_of).await;
+    let answer = join_check::call(member.address(), &key, name_of).await;
     assert_eq!(answer, admission::Answer::Node("w1".into()));
 }

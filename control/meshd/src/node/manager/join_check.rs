@@ -1,5 +1,5 @@
-//! Both ends of the *call back*: a manager connects to a joining node to check that it is reachable
-//! at its address. [`mesh_control::admission`] interprets the result.
+//! Both ends of the join's check: a manager connects to a joining node to check that it is
+//! reachable at its address. [`mesh_control::admission`] interprets the result.
 //!
 //! The joining node listens on the ports that it will have as a member. It proves in a TLS
 //! handshake that it has the key of its join request. It then sends the local address at which the
