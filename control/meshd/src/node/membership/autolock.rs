@@ -28,7 +28,7 @@ const RETRY: Duration = Duration::from_secs(5);
 impl Member {
     /// Starts the components that could not run while the keys were locked, such as the RPC server
     /// and raft.
-    pub(super) async fn start_unlocked(&self, identity: Identity) -> Result<()> {
+    pub(crate) async fn start_unlocked(&self, identity: Identity) -> Result<()> {
         let _role = self.leaving.lock().await;
         let settings = Arc::clone(&self.settings.borrow());
         let (address, handler) = (settings.address, Arc::clone(&self.handler));
@@ -46,7 +46,7 @@ impl Member {
     }
 
     /// Waits until this manager has a quorum, or until `limit` has elapsed.
-    pub(super) async fn await_quorum(&self, limit: Duration) {
+    pub(crate) async fn await_quorum(&self, limit: Duration) {
         if let Some(mut leadership) = self.manager().map(|manager| manager.raft.leadership()) {
             let _ = timeout(limit, leadership.wait_for(|now| now.has_quorum)).await;
         }
@@ -54,7 +54,7 @@ impl Member {
 
     /// Rewrites this manager's private keys on disk, encrypted with the cluster's current unlock
     /// key. If autolock is off, they are written unencrypted.
-    pub(super) async fn follow_unlock_key(&self) -> Result<()> {
+    pub(crate) async fn follow_unlock_key(&self) -> Result<()> {
         let Some(manager) = self.manager() else { return Ok(()) };
         let change = || {
             let key = manager.raft.read(|store| Some(store.cluster.as_ref()?.unlock_key));

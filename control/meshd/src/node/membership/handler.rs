@@ -134,9 +134,9 @@ pub(crate) struct Handler {
     /// The network's round-trip time, without load, to the farthest other manager.
     pub(super) managers_distance: watch::Sender<Duration>,
     /// Traces a packet for a manager.
-    pub(super) tracer: Arc<Tracer>,
+    pub(crate) tracer: Arc<Tracer>,
     /// Records the connections between workloads.
-    pub(super) traffic: Arc<traffic::Monitor>,
+    pub(crate) traffic: Arc<traffic::Monitor>,
     /// Admits new nodes.
     admission: Admission,
     /// Counts the refused connections and calls.
@@ -284,7 +284,7 @@ impl Handler {
     }
 
     /// Runs the checks of `meshctl doctor` on this node.
-    pub(super) async fn run_doctor(
+    pub(crate) async fn run_doctor(
         &self,
         request: DoctorRequest,
     ) -> Result<DoctorResponse, RpcError> {
