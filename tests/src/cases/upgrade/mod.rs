@@ -2,20 +2,20 @@
 //! must either work or be refused with an error that says why. The lab has three managers and a
 //! worker, and each case forms its own cluster.
 //!
-//! For each new feature, add a row to the table in [`features`].
+//! For each new feature, add a row to the table in [`beside_0_2`].
 
 mod addresses;
 mod backup;
+mod beside_0_2;
 mod cli;
 mod connections;
 mod daemons;
-mod features;
 mod first_release;
 mod gateway_range;
-mod last_release;
 mod old_worker;
 mod ports;
 mod snapshot;
+mod under_load;
 mod workload;
 
 use self::{
@@ -23,8 +23,8 @@ use self::{
     backup::a_backup_of_the_last_release_is_restored,
     first_release::from_the_first_release,
     gateway_range::an_old_worker_keeps_its_gateway_range,
-    last_release::{all_at_once, node_by_node_under_load},
     old_worker::new_features_beside_an_old_worker,
+    under_load::{all_at_once, node_by_node_under_load},
 };
 use super::group;
 

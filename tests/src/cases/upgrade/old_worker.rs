@@ -8,9 +8,9 @@ use mesh_lab::registry;
 
 use super::{
     MANAGERS, WORKER,
+    beside_0_2::{FEATURES, Feature},
     cli::Cli,
     daemons,
-    features::{FEATURES, Feature},
     ports::{self, Listeners, Port},
 };
 use crate::{

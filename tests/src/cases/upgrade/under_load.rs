@@ -5,10 +5,10 @@ use mesh_lab::DaemonSignal;
 
 use super::{
     MANAGERS, RATE, WORKER,
+    beside_0_2::NEED_NEW_MANAGERS,
     cli::Cli,
     connections::Connections,
     daemons,
-    features::NEED_NEW_MANAGERS,
     ports::{self, Listeners},
     workload::{PORTS, WEB_PORT, Workload, task_ids},
 };
