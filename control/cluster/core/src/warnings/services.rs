@@ -89,7 +89,7 @@ pub fn of_service(store: &Store, service: &Service, now_ms: u64) -> Vec<Warning>
     found.extend(policy::unknown_peers(store, service).map(|text| (Kind::PolicyPeer, text.into())));
     if !service.spec.task.container.templates && template::has_any(&service.spec.task) {
         let text = format!(
-            "its tasks get `{{{{…}}}}` as it is written, as in release 1; `meshctl service \
+            "its tasks get `{{{{…}}}}` as it is written, as in release 0.1; `meshctl service \
              update --force {name}` fills it in"
         );
         found.push((Kind::Templates, text.into()));

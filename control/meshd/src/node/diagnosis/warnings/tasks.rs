@@ -97,7 +97,7 @@ impl Tasks {
         let mut found = Vec::new();
         let cause = match &status.learning_failure {
             Some(error) => Some(format!("cannot write their addresses to the kernel ({error})")),
-            None => (!status.learns_names).then(|| "is still from release 1 or 2".to_owned()),
+            None => (!status.learns_names).then(|| "is still from release 0.1 or 0.2".to_owned()),
         };
         if let Some(cause) = cause.filter(|_| sources.resolver.has_name_rules()) {
             let text = format!(
