@@ -244,6 +244,13 @@ fn main() -> ExitCode {
             ..DEFAULT
         },
         Plan {
+            name: "long-mixed-upgrade",
+            topology: Topology { workers: 1, ..FIVE },
+            cluster: false,
+            groups: &[cases::upgrade::mixed::GROUP],
+            ..DEFAULT
+        },
+        Plan {
             name: "long-guides",
             topology: Topology { managers: 2, workers: 1, ..FIVE },
             cluster: false,

@@ -7,4 +7,4 @@ pub mod remote;
 pub mod roles;
 pub mod socket;
 pub mod tokens;
-mod user;
+pub(super) mod user;

@@ -10,16 +10,16 @@ use crate::cluster::{Cluster, CommandResult, run};
 pub(super) const CONTEXT: &str = "lab";
 
 /// A user of the remote API. Dropping this value removes the user from the cluster.
-pub(super) struct User<'a> {
+pub(crate) struct User<'a> {
     c: &'a Cluster,
     name: String,
     /// The user's own directory.
-    pub(super) home: String,
+    pub(crate) home: String,
 }
 
 impl<'a> User<'a> {
     /// Prepares the directory of a user that the cluster does not know yet.
-    pub(super) fn unknown(c: &'a Cluster, name: &str) -> Result<Self> {
+    pub(crate) fn unknown(c: &'a Cluster, name: &str) -> Result<Self> {
         let home = c.lab.places().state.join(format!("user-{name}"));
         fs::create_dir_all(&home)?;
         Ok(Self { c, name: name.to_owned(), home: home.display().to_string() })
@@ -38,7 +38,7 @@ impl<'a> User<'a> {
 
     /// Builds a command that runs on the `client` machine with this user's Docker configuration.
     /// `line` is split at whitespace.
-    pub(super) fn command(&self, program: &str, line: &str) -> Command {
+    pub(crate) fn command(&self, program: &str, line: &str) -> Command {
         let own = self.c.lab.meshctl().to_str().filter(|_| program == "meshctl");
         let mut command = self.c.lab.exec("client", &[own.unwrap_or(program)]);
         command.args(line.split_whitespace()).env("DOCKER_CONFIG", &self.home);
@@ -46,7 +46,7 @@ impl<'a> User<'a> {
         command
     }
 
-    pub(super) fn run(
+    pub(crate) fn run(
         &self,
         program: &str,
         line: &str,

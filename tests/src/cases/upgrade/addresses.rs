@@ -1,6 +1,6 @@
 //! Tests that an upgrade exposes published ports at no new address. The node has an address that
-//! comes from a `local` route and is on no interface. The previous release did not serve published
-//! ports there, so they must stay closed after the upgrade.
+//! comes from a `local` route and is on no interface. Release 0.2 did not serve published ports
+//! there, so they must stay closed after the upgrade.
 
 use anyhow::{Result, ensure};
 
@@ -13,11 +13,11 @@ use crate::{
 const ADDRESS: &str = "198.18.0.1";
 
 pub(super) fn an_upgrade_opens_no_address(c: &Cluster) -> Result<()> {
-    released::program(Release::LAST, "meshd")?;
+    released::program(Release::V0_2, "meshd")?;
     let nodes = c.lab.nodes();
     nodes.iter().try_for_each(|node| daemons::wipe(c, &node.name))?;
     nodes.iter().try_for_each(|node| c.lab.start(&node.name))?;
-    daemons::install(c, "m1", Release::LAST)?;
+    daemons::install(c, "m1", Release::V0_2)?;
     let own = c.lab.member("m1")?.address.to_string();
     c.meshctl("m1", &format!("swarm init --advertise-addr {own}"))?.ok()?;
     c.on("m1", &["ip", "route", "add", "local", ADDRESS, "dev", "eth0"])?.ok()?;
@@ -34,7 +34,7 @@ fn upgrade_and_open(c: &Cluster, own: &str) -> Result<()> {
         Ok(status.lines().any(|line| line.contains(ADDRESS) && line.contains("`publish_on`")))
     };
     c.service("--name web --publish 8080:80", WHOAMI)?;
-    daemons::upgrade(c, "m1")?;
+    daemons::upgrade(c, "m1", Release::V0_2)?;
     eventually("status to name the address", SOON, || {
         ensure!(is_named()?, "the address is not named");
         Ok(())

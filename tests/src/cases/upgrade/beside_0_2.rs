@@ -1,14 +1,5 @@
-//! The features that the last release lacks, each tried while a worker of that release (the "old
-//! worker") is in the cluster.
-//!
-//! A feature must work, or be refused with a message that names the feature or the old worker. It
-//! must never be accepted and then ignored. Where the old worker only keeps its former behaviour, a
-//! warning must name that worker.
-//!
-//! **Add a row to `FEATURES` for each new feature.** The managers run this build, and have raised
-//! `Store::level` to match. The network `app` and the image `busybox` exist, and `ingress` has 32
-//! addresses. The service `standing` runs on the worker and must keep running. Other services are
-//! removed after each row. A row must undo any other change itself.
+//! The features that came with 0.3, each tried while a worker of 0.2 (the "old worker") is in the
+//! cluster. [`super::features`] says what a row may assume, and takes the rows of new features.
 
 use std::{io::Read as _, net::TcpStream};
 
@@ -20,37 +11,18 @@ use super::{
     RATE, WORKER,
     cli::Cli,
     daemons,
+    features::{Feature, HTTPD, start},
     ports::{self, Port},
 };
 use crate::{
-    cases::{
-        bpf_path,
-        doctor::{check_rows, doctor},
-        shutdown::shut_down,
-    },
-    cluster::{Cluster, SOON, Task, WHOAMI, eventually},
+    cases::{bpf_path, shutdown::shut_down},
+    cluster::{Cluster, SOON, WHOAMI, eventually},
     load::Load,
     released::Release,
 };
 
-/// A row of `FEATURES`: a feature to try while a worker still runs the last release.
-pub(super) struct Feature {
-    pub(super) name: &'static str,
-    /// Uses the feature, and checks the result or the refusal.
-    pub(super) check: fn(&Cluster) -> Result<()>,
-    /// The ports that `check` tries to publish, each with the nodes on which it must answer
-    /// afterwards.
-    pub(super) ports: &'static [Port],
-}
-
 pub(super) const FEATURES: &[Feature] = &[
     Feature { name: "store level 3", check: an_old_node_cannot_become_a_manager, ports: &[] },
-    Feature {
-        name: "a container from new managers",
-        check: a_container_runs_on_the_old_worker,
-        ports: &[Port::Everywhere(8100), Port::Only(WORKER, 8101)],
-    },
-    Feature { name: "doctor", check: the_doctor_includes_the_old_worker, ports: &[] },
     Feature {
         name: "--drain-timeout",
         check: the_old_worker_applies_the_drain_timeout,
@@ -109,12 +81,12 @@ pub(super) const FEATURES: &[Feature] = &[
 ];
 
 /// Flags of `service create`, with sample values, that need upgraded managers. While any manager
-/// runs the last release, each must be refused with an error that names it.
+/// runs 0.2, each must be refused with an error that names it.
 pub(super) const NEED_NEW_MANAGERS: &[(&str, &str)] =
     &[("--host", "me:host-gateway"), ("--drain-timeout", "1m"), ("--autoscale", "max=2,cpu=70%")];
 
 /// The autoscaler scales a service down only if no measurement is missing. So a scale-down proves
-/// that it gets measurements from a worker of the last release.
+/// that it gets measurements from a worker of 0.2.
 fn the_old_workers_load_is_measured(c: &Cluster) -> Result<()> {
     let placement = format!("--network app --constraint node.hostname=={WORKER}");
     let scale = "--replicas 2 --autoscale max=2,cpu=70%,rate=10,calm=5s";
@@ -153,24 +125,8 @@ fn users_need_only_new_managers(c: &Cluster) -> Result<()> {
     meshctl("m1", "user rm ann")?.ok().map(drop)
 }
 
-/// Creates a service of busybox containers on a node, and does not wait for it.
-fn create(c: &Cluster, node: &str, options: &str, script: &str) -> Result<()> {
-    let line = format!(
-        "service create --detach --init --constraint node.hostname=={node} {options} busybox sh -c"
-    );
-    Cli::current(c).run("m1", &line, &[script], "")?.ok().map(drop)
-}
-
-/// Like [`create`], but waits for the service's only task.
-fn start(c: &Cluster, node: &str, name: &str, options: &str, script: &str) -> Result<Task> {
-    create(c, node, &format!("--name {name} {options}"), script)?;
-    Ok(c.wait_running(name, 1)?.remove(0))
-}
-
-const HTTPD: &str = "exec busybox httpd -f -h /etc";
-
-/// A worker of the last release measures neither CPU throttling nor packet loss, so both must be
-/// shown as unknown and not as zero.
+/// A worker of 0.2 measures neither CPU throttling nor packet loss, so both must be shown as
+/// unknown and not as zero.
 fn the_old_workers_figures_are_unknown(c: &Cluster) -> Result<()> {
     start(c, WORKER, "limited", "--limit-cpu 0.5", HTTPD)?;
     let task =
@@ -182,9 +138,8 @@ fn the_old_workers_figures_are_unknown(c: &Cluster) -> Result<()> {
     Ok(())
 }
 
-/// Tasks with settings that the last release lacks must wait for a newer node. For example, a
-/// worker of that release would omit the `host-gateway` entry, and would try to pull an image by
-/// its id.
+/// Tasks with settings that 0.2 lacks must wait for a newer node. For example, a worker of that
+/// release would omit the `host-gateway` entry, and would try to pull an image by its id.
 fn new_specs_avoid_the_old_worker(c: &Cluster) -> Result<()> {
     let placement = format!("--constraint node.hostname=={WORKER} --no-resolve-image");
     for (name, rest) in [
@@ -205,8 +160,8 @@ fn new_specs_avoid_the_old_worker(c: &Cluster) -> Result<()> {
     Ok(())
 }
 
-/// Creates an overlay whose subnet overlaps the nodes' LAN. A worker of the last release would
-/// route its tasks' replies to LAN clients into that overlay, so a warning must name the worker.
+/// Creates an overlay whose subnet overlaps the nodes' LAN. A worker of 0.2 would route its tasks'
+/// replies to LAN clients into that overlay, so a warning must name the worker.
 fn an_overlap_names_the_old_worker(c: &Cluster) -> Result<()> {
     let result = c.meshctl("m1", "network create -d overlay --subnet 192.0.2.128/25 lan")?;
     let expected = format!("on node {WORKER} meshd is from an earlier release");
@@ -215,8 +170,8 @@ fn an_overlap_names_the_old_worker(c: &Cluster) -> Result<()> {
     Ok(())
 }
 
-/// Upgraded nodes encrypt in BPF among themselves, but not with a worker of the last release.
-/// Rotating the keys must not change that, and must fail no request.
+/// Upgraded nodes encrypt in BPF among themselves, but not with a worker of 0.2. Rotating the keys
+/// must not change that, and must fail no request.
 fn keys_rotate_under_load_beside_the_old_worker(c: &Cluster) -> Result<()> {
     c.service("--name each --mode global --publish 8106:80", WHOAMI)?;
     ports::answer(c, &[Port::Everywhere(8106)])?;
@@ -234,8 +189,8 @@ fn keys_rotate_under_load_beside_the_old_worker(c: &Cluster) -> Result<()> {
     load.stop()?.none_failed()
 }
 
-/// A worker of the last release would not find a node behind NAT at its private address. So such a
-/// node's join must be refused until the worker is upgraded.
+/// A worker of 0.2 would not find a node behind NAT at its private address. So such a node's join
+/// must be refused until the worker is upgraded.
 fn nat_waits_for_the_old_worker(c: &Cluster) -> Result<()> {
     let added = c.lab.add_shaped_node(Role::Worker, &Shape::Nat(None), Vec::new());
     let listed = c.meshctl("m1", "node ls --format {{.Hostname}}")?.ok()?;
@@ -246,8 +201,8 @@ fn nat_waits_for_the_old_worker(c: &Cluster) -> Result<()> {
     Ok(())
 }
 
-/// A worker of the last release would give a task no IPv6 address, so tasks on an IPv6 network must
-/// not be scheduled there.
+/// A worker of 0.2 would give a task no IPv6 address, so tasks on an IPv6 network must not be
+/// scheduled there.
 fn ipv6_tasks_avoid_the_old_worker(c: &Cluster) -> Result<()> {
     c.network_via("meshctl", "--ipv6 six")?;
     let placement = format!("node.hostname=={WORKER}");
@@ -256,7 +211,7 @@ fn ipv6_tasks_avoid_the_old_worker(c: &Cluster) -> Result<()> {
         &["sleep", "1d"],
     )?;
     // The service has as many tasks as there are nodes, so one would normally go to the worker of
-    // the last release.
+    // 0.2.
     c.service("--name six --network six --replicas 4", WHOAMI)?;
     let tasks = c.wait_running("six", 4)?;
     ensure!(tasks.iter().all(|task| task.node != WORKER), "{tasks:?}");
@@ -270,16 +225,16 @@ fn ipv6_tasks_avoid_the_old_worker(c: &Cluster) -> Result<()> {
     eventually("the network's removal", SOON, || c.meshctl("m1", "network rm six")?.ok()).map(drop)
 }
 
-/// `--publish-ipv6` must be refused while a worker runs the last release. The port check that
-/// follows each row of `FEATURES` then confirms that no port answers on IPv6.
+/// `--publish-ipv6` must be refused while a worker runs 0.2. The port check that follows each row
+/// of `FEATURES` then confirms that no port answers on IPv6.
 fn published_ipv6_waits_for_the_old_worker(c: &Cluster) -> Result<()> {
     c.meshctl("m1", "swarm update --publish-ipv6")?.refused(&[WORKER])
 }
 
 const CREATE: &str = "service create --detach --container-label mesh.runtime=process";
 
-/// Publishing a port on one address must be refused, because a worker of the last release would
-/// answer at all its addresses.
+/// Publishing a port on one address must be refused, because a worker of 0.2 would answer at all
+/// its addresses.
 fn bindings_wait_for_the_old_worker(c: &Cluster) -> Result<()> {
     c.meshctl("m1", &format!("{CREATE} -p 127.0.0.1:8107:80 host {WHOAMI}"))?.refused(&[WORKER])?;
     let label = "mesh.publish-on=127.0.0.1";
@@ -289,8 +244,8 @@ fn bindings_wait_for_the_old_worker(c: &Cluster) -> Result<()> {
         .refused(&[WORKER])
 }
 
-/// Network policy must be refused, because a worker of the last release would not enforce it for
-/// its tasks or its published ports.
+/// Network policy must be refused, because a worker of 0.2 would not enforce it for its tasks or
+/// its published ports.
 fn rules_wait_for_the_old_worker(c: &Cluster) -> Result<()> {
     let words = ["network policy", WORKER];
     c.meshctl("m1", &format!("{CREATE} --allow-to none host sleep 1d"))?.refused(&words)?;
@@ -299,16 +254,16 @@ fn rules_wait_for_the_old_worker(c: &Cluster) -> Result<()> {
     c.docker("m1", "network create -d overlay --label mesh.policy=deny closed")?.refused(&words)
 }
 
-/// Publishing an SCTP port must be refused, because a worker of the last release could not parse
-/// the service's record.
+/// Publishing an SCTP port must be refused, because a worker of 0.2 could not parse the service's
+/// record.
 fn sctp_waits_for_the_old_worker(c: &Cluster) -> Result<()> {
     let create = format!("{CREATE} -p 8108:8108/sctp host sleep 1d");
     c.meshctl("m1", &create)?.refused(&["sctp", WORKER])?;
     c.docker("m1", &create)?.refused(&["sctp", WORKER])
 }
 
-/// A worker of the last release ignores `--lb-prefer` and `--lb-affinity`, but still serves the
-/// port. So each flag must be accepted with a warning that names the worker.
+/// A worker of 0.2 ignores `--lb-prefer` and `--lb-affinity`, but still serves the port. So each
+/// flag must be accepted with a warning that names the worker.
 fn the_old_worker_is_named_as_ignoring_lb_options(c: &Cluster) -> Result<()> {
     let create = format!("{CREATE} --name near -p 8109:80 --lb-prefer node host {WHOAMI}");
     let warns = |line: &str| {
@@ -323,8 +278,8 @@ fn the_old_worker_is_named_as_ignoring_lb_options(c: &Cluster) -> Result<()> {
     warns("service update --detach --lb-affinity client-ip near")
 }
 
-/// A worker of the last release counts no flows, and `flows` must warn about that. An upgraded node
-/// must still count the connections that come from the worker.
+/// A worker of 0.2 counts no flows, and `flows` must warn about that. An upgraded node must still
+/// count the connections that come from the worker.
 fn the_old_worker_is_named_as_uncounted(c: &Cluster) -> Result<()> {
     c.service("--name called --network app --constraint node.hostname==m1", WHOAMI)?;
     let placement = format!("--constraint node.hostname=={WORKER}");
@@ -341,35 +296,6 @@ fn the_old_worker_is_named_as_uncounted(c: &Cluster) -> Result<()> {
 
 fn an_old_node_cannot_become_a_manager(c: &Cluster) -> Result<()> {
     c.meshctl("m1", &format!("node promote {WORKER}"))?.refused(&[WORKER, "too old"])
-}
-
-/// A service that uses no new feature must still run on a worker of the last release, even if this
-/// build adds fields to its spec.
-fn a_container_runs_on_the_old_worker(c: &Cluster) -> Result<()> {
-    let cli = Cli::current(c);
-    cli.run("m1", "secret create word -", &[], "sesame")?.ok()?;
-    let ports = "--publish 8100:80 --publish mode=host,published=8101,target=80";
-    let options = format!("--network app --secret word --mount src=plain,dst=/data {ports}");
-    let task = start(c, WORKER, "plain", &options, &format!("echo started; {HTTPD}"))?;
-    let secret = cli.sh(&task.id, "cat /run/secrets/word")?;
-    ensure!(secret == "sesame", "the secret is {secret:?}");
-    eventually("its output", SOON, || {
-        let logs = cli.ok("m1", "service logs --raw plain")?;
-        ensure!(logs == "started", "it is {logs:?}");
-        Ok(())
-    })?;
-    // The new `meshctl` also works against the old daemon.
-    let volumes = cli.ok(WORKER, "volume ls -q")?;
-    ensure!(volumes == "plain", "the worker has the volumes {volumes:?}");
-    Ok(())
-}
-
-fn the_doctor_includes_the_old_worker(c: &Cluster) -> Result<()> {
-    eventually("the doctor to find no fault", SOON, || {
-        let (rows, status) = doctor(c, "m1", "")?;
-        ensure!(status == 0, "{rows:#?}");
-        check_rows(&rows, &[("node ok  -> w1", ""), ("path ok w1", "")])
-    })
 }
 
 /// Two tasks with an open connection are stopped: first `slow`, with the default drain timeout of
@@ -390,9 +316,9 @@ fn the_old_worker_applies_the_drain_timeout(c: &Cluster) -> Result<()> {
         };
         connections.push(eventually("a connection", SOON, || c.lab.inside("client", connect))?);
     }
-    // The last release's `meshctl` does not know the drain timeout, but sends the whole spec back
-    // when it scales a service. The timeout must survive that.
-    Cli::released(c, Release::LAST)?.ok("m1", "service scale --detach slow=0 quick=0")?;
+    // Release 0.2's `meshctl` does not know the drain timeout, but sends the whole spec back when
+    // it scales a service. The timeout must survive that.
+    Cli::released(c, Release::V0_2)?.ok("m1", "service scale --detach slow=0 quick=0")?;
     let runs = |name| Ok::<_, anyhow::Error>(c.tasks(name)?.iter().any(|it| it.state == "running"));
     eventually("the task without a drain to end", SOON, || {
         ensure!(!runs("quick")?, "it runs");
@@ -402,9 +328,8 @@ fn the_old_worker_applies_the_drain_timeout(c: &Cluster) -> Result<()> {
     Ok(())
 }
 
-/// A worker of the last release reports task errors only as text, so the managers must classify
-/// that text. One mount error has `health` in its path, and must not be mistaken for a failed
-/// health check.
+/// A worker of 0.2 reports task errors only as text, so the managers must classify that text. One
+/// mount error has `health` in its path, and must not be mistaken for a failed health check.
 fn the_old_workers_errors_get_causes(c: &Cluster) -> Result<()> {
     let failures = [
         ("mount", "--mount type=bind,src=/nosuch/healthdata,dst=/data busybox true"),
@@ -439,8 +364,8 @@ fn the_old_workers_errors_get_causes(c: &Cluster) -> Result<()> {
 }
 
 /// Two stacks each have a service with the alias `db`. On an upgraded node, `db` must resolve only
-/// within the caller's stack, and tasks' host names must resolve too. A worker of the last release
-/// does neither, and `status` must report that.
+/// within the caller's stack, and tasks' host names must resolve too. A worker of 0.2 does neither,
+/// and `status` must report that.
 fn new_nodes_resolve_new_names(c: &Cluster) -> Result<()> {
     let start = |name: &str, node: &str, options: &str| {
         let (stack, _) = name.split_once('_').context("the name has no stack")?;
@@ -481,16 +406,16 @@ fn new_nodes_resolve_new_names(c: &Cluster) -> Result<()> {
     Ok(())
 }
 
-/// `stack deploy` asks which nodes have a volume. A worker of the last release cannot answer, so
-/// the API must list it as `Unknown`, which makes `stack deploy` warn.
+/// `stack deploy` asks which nodes have a volume. A worker of 0.2 cannot answer, so the API must
+/// list it as `Unknown`, which makes `stack deploy` warn.
 fn the_old_workers_volumes_are_unknown(c: &Cluster) -> Result<()> {
     let nodes = c.api("GET", "/mesh/volume/nosuch/nodes")?;
     ensure!(nodes == json!({"Found": [], "Unknown": [WORKER]}), "{nodes}");
     Ok(())
 }
 
-/// A task without a network has only its gateway interface. This release names it `eth0`, and adds
-/// `gw0` as an alternative name. The last release does not support that alternative name, so on its
+/// A task without a network has only its gateway interface. This build names it `eth0`, and adds
+/// `gw0` as an alternative name. Release 0.2 does not support that alternative name, so on its
 /// worker the interface must still be named `gw0`.
 fn the_old_worker_keeps_gw0(c: &Cluster) -> Result<()> {
     for (node, name) in [(WORKER, "gw0"), ("m1", "eth0")] {
@@ -501,9 +426,9 @@ fn the_old_worker_keeps_gw0(c: &Cluster) -> Result<()> {
     Ok(())
 }
 
-/// Publishes 33 services, although the first subnet of `ingress` has only 32 addresses. The last
-/// release needed a VIP in that subnet for each published service. A worker of that release must
-/// still serve the port of the 33rd.
+/// Publishes 33 services, although the first subnet of `ingress` has only 32 addresses. Release 0.2
+/// needed a VIP in that subnet for each published service. A worker of that release must still
+/// serve the port of the 33rd.
 fn a_service_beyond_the_first_subnet_is_served(c: &Cluster) -> Result<()> {
     for port in 8200..8232 {
         let idle = json!({
@@ -538,6 +463,6 @@ fn tasks_move_to_the_old_worker_at_a_shutdown(c: &Cluster) -> Result<()> {
     c.lab.start(NODE)?;
     // Restart the daemon with the flags that the remaining tests in `FEATURES` need. `lab.start`
     // has just started it without them.
-    daemons::upgrade(c, NODE)?;
+    daemons::upgrade(c, NODE, Release::V0_2)?;
     moved
 }

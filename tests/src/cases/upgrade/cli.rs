@@ -1,6 +1,6 @@
 //! Runs either an earlier release's `meshctl` or this build's, optionally with input on stdin.
 
-use std::path::PathBuf;
+use std::path::{Path, PathBuf};
 
 use anyhow::Result;
 
@@ -22,6 +22,10 @@ impl<'a> Cli<'a> {
 
     pub(super) fn current(c: &'a Cluster) -> Self {
         Self { c, program: c.lab.meshctl().to_owned() }
+    }
+
+    pub(super) fn program(&self) -> &Path {
+        &self.program
     }
 
     /// Runs `meshctl` against `node`. `line` is split at whitespace, and the arguments in `rest`

@@ -1,5 +1,5 @@
-//! Connections that stay open while an upgrade migrates their flow entries to BPF maps with a new
-//! layout.
+//! Connections that stay open during an upgrade, which may migrate their flow entries to BPF maps
+//! with a new layout, and paths that stay closed meanwhile.
 
 use std::{
     io::{Read, Write},
@@ -10,28 +10,34 @@ use std::{
 };
 
 use anyhow::{Context, Result, anyhow, ensure};
+use mesh_lab::Lab;
 
 use super::{
     WORKER,
     workload::{PAGE, WEB_PORT, Workload},
 };
-use crate::cluster::{Cluster, SOON, eventually};
+use crate::{
+    cluster::{Cluster, SOON, eventually},
+    dialer::Dialer,
+};
 
 /// The pause between the requests on a busy connection.
 const PAUSE: Duration = Duration::from_millis(20);
+/// How long an attempt on a closed path waits for an answer.
+const DROP_TIMEOUT: Duration = Duration::from_millis(300);
 /// The time allowed for migrating the BPF maps. The daemon needs several reconciliation passes, and
 /// has to load the BPF programs again.
 const MIGRATION_TIMEOUT: Duration = Duration::from_secs(60);
 
-/// The BPF maps whose layout has changed: they have version 2 in the last release, and version 3 in
-/// this build.
+/// The BPF maps whose layout has changed: they have version 2 in release 0.2, and version 3 in 0.3
+/// and in this build.
 const MOVED: &str = "FLOWS FLOWS_NEW ADDRESSES ENDPOINTS PORTS SERVICES LOADS EXPIRED";
 
 /// Open connections, each with a description of its path.
 type Streams = Vec<(String, TcpStream)>;
 
-/// Connections that stay open during an upgrade, through each node's published port and through a
-/// VIP. Each route has both idle connections and busy ones.
+/// Connections that stay open during an upgrade, through each node's published port, through a VIP,
+/// and on the caller's own paths. Each route has both idle connections and busy ones.
 pub(super) struct Connections {
     idle: Streams,
     busy: JoinHandle<Result<()>>,
@@ -44,8 +50,9 @@ pub(super) struct Connections {
 }
 
 impl Connections {
-    pub(super) fn open(c: &Cluster, workload: &Workload<'_>) -> Result<Self> {
-        let (idle, mut busy) = (connect(c, workload)?, connect(c, workload)?);
+    /// Opens the connections. Each of `paths` must lead to a server that answers with [`PAGE`].
+    pub(super) fn open(c: &Cluster, workload: &Workload<'_>, paths: &[Dialer]) -> Result<Self> {
+        let (idle, mut busy) = (connect(c, workload, paths)?, connect(c, workload, paths)?);
         let (running, stop) = mpsc::channel();
         let busy = thread::spawn(move || {
             while stop.recv_timeout(PAUSE) == Err(RecvTimeoutError::Timeout) {
@@ -80,7 +87,7 @@ impl Connections {
     }
 }
 
-fn connect(c: &Cluster, workload: &Workload<'_>) -> Result<Streams> {
+fn connect(c: &Cluster, workload: &Workload<'_>, paths: &[Dialer]) -> Result<Streams> {
     let through = |node: mesh_lab::Member| {
         let stream = TcpStream::connect_timeout(&(node.address, WEB_PORT).into(), SOON)?;
         Ok((node.name, stream))
@@ -92,9 +99,58 @@ fn connect(c: &Cluster, workload: &Workload<'_>) -> Result<Streams> {
     for _ in c.lab.nodes() {
         streams.push(("the VIP".to_owned(), workload.connect_to_vip()?));
     }
+    for path in paths {
+        streams.push((format!("{path:?}"), dial(path)?));
+    }
     streams.iter().try_for_each(|(_, stream)| stream.set_read_timeout(Some(SOON)))?;
     are_served(&mut streams)?;
     Ok(streams)
+}
+
+fn dial(path: &Dialer) -> Result<TcpStream> {
+    let stream = Lab::inside_netns(&path.from, || Ok(TcpStream::connect_timeout(&path.to, SOON)?))?;
+    stream.set_read_timeout(Some(SOON))?;
+    Ok(stream)
+}
+
+/// Waits until a new connection on each path is answered with [`PAGE`].
+pub(super) fn are_open(paths: &[Dialer]) -> Result<()> {
+    paths.iter().try_for_each(|path| {
+        eventually(&format!("an answer on {path:?}"), SOON, || request(&mut dial(path)?))
+    })
+}
+
+/// Keeps trying to connect on paths that must stay closed, so that even a short gap is noticed.
+pub(super) struct ClosedPaths(Vec<(mpsc::Sender<()>, JoinHandle<Result<()>>)>);
+
+impl ClosedPaths {
+    pub(super) fn watch(paths: &[Dialer]) -> Self {
+        let watch = |path: Dialer| {
+            let (running, stop) = mpsc::channel();
+            let attempts = move || {
+                let path = &path;
+                Lab::inside_netns(&path.from, move || {
+                    loop {
+                        let is_last = stop.recv_timeout(PAUSE) != Err(RecvTimeoutError::Timeout);
+                        let attempt = TcpStream::connect_timeout(&path.to, DROP_TIMEOUT);
+                        ensure!(attempt.is_err(), "{path:?} was open");
+                        if is_last {
+                            return Ok(());
+                        }
+                    }
+                })
+            };
+            (running, thread::spawn(attempts))
+        };
+        Self(paths.iter().cloned().map(watch).collect())
+    }
+
+    /// Tries each path a last time, and fails if any attempt has connected.
+    pub(super) fn stayed_closed(self) -> Result<()> {
+        // Dropping the senders ends all threads at once.
+        let threads = Vec::from_iter(self.0.into_iter().map(|(_running, thread)| thread));
+        threads.into_iter().try_for_each(|it| it.join().map_err(|_| anyhow!("a probe panicked"))?)
+    }
 }
 
 fn are_served(streams: &mut Streams) -> Result<()> {

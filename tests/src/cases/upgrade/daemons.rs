@@ -15,6 +15,9 @@ use crate::{
     released::{self, Release},
 };
 
+/// The `Store::level` of this build.
+const OWN_LEVEL: u8 = 3;
+
 /// Wipes all nodes, installs `release` on them, and forms a new cluster.
 pub(super) fn form_cluster(c: &Cluster, release: Release) -> Result<()> {
     // Look for the release's binaries first, so that a missing one skips the case before it changes
@@ -42,14 +45,15 @@ pub(super) fn wipe(c: &Cluster, node: &str) -> Result<()> {
 pub(super) fn install(c: &Cluster, node: &str, release: Release) -> Result<()> {
     let meshd = released::program(release, "meshd")?;
     match release {
-        Release::FIRST => c.lab.replace_daemon(node, &meshd, &[]),
-        _ => replace(c, node, &meshd),
+        Release::V0_1 => c.lab.replace_daemon(node, &meshd, &[]),
+        _ => replace(c, node, &meshd, release),
     }
 }
 
-/// Restarts a node's daemon with this build's `meshd`, and does not wait for the cluster.
-pub(super) fn install_current(c: &Cluster, node: &str) -> Result<()> {
-    replace(c, node, &current(c))
+/// Restarts a node's daemon with this build's `meshd`, and does not wait for the cluster. The node
+/// keeps the settings that it had under the release `from`.
+pub(super) fn install_current(c: &Cluster, node: &str, from: Release) -> Result<()> {
+    replace(c, node, &current(c), from)
 }
 
 fn current(c: &Cluster) -> PathBuf {
@@ -57,18 +61,20 @@ fn current(c: &Cluster) -> PathBuf {
 }
 
 /// Restarts a node's daemon with the binary `meshd`, and with flags for the registry, the address
-/// pool and a label. Do not use it for the first release, which rejects these flags.
-fn replace(c: &Cluster, node: &str, meshd: &Path) -> Result<()> {
+/// pool and a label. Do not use it for the first release, which rejects these flags. If the release
+/// `from` has a remote API, that is turned on too.
+fn replace(c: &Cluster, node: &str, meshd: &Path, from: Release) -> Result<()> {
     let registry = registry::meshd_args();
     // Use small subnets, so that a case can quickly use up the ingress network's addresses.
     let pool = ["--default-addr-pool=10.99.0.0/16", "--default-addr-pool-mask-length=27"];
     let args = registry.iter().map(String::as_str).chain(pool).chain(["--engine-labels=disk=ssd"]);
-    c.lab.replace_daemon(node, meshd, &args.collect::<Vec<_>>())
+    let api = (from.level >= Release::V0_3.level).then_some("--api-addr=0.0.0.0:2376");
+    c.lab.replace_daemon(node, meshd, &args.chain(api).collect::<Vec<_>>())
 }
 
 /// Upgrades a node of a cluster without autolock, and waits until it takes part again.
-pub(super) fn upgrade(c: &Cluster, node: &str) -> Result<()> {
-    install_current(c, node)?;
+pub(super) fn upgrade(c: &Cluster, node: &str, from: Release) -> Result<()> {
+    install_current(c, node, from)?;
     wait_active(c, node)
 }
 
@@ -108,10 +114,10 @@ pub(super) fn upgrade_worker(c: &Cluster, from: Release) -> Result<()> {
         })
     };
     runs(&released::program(from, "meshd")?)?;
-    upgrade(c, WORKER)?;
+    upgrade(c, WORKER, from)?;
     let successor = eventually("a resolver of this build", SOON, || runs(&current(c)))?;
     answers()?;
-    upgrade(c, WORKER)?;
+    upgrade(c, WORKER, from)?;
     answers()?;
     ensure!(resolver(c)? == successor, "a restart of the same build replaced the resolver");
     Ok(())
@@ -155,31 +161,49 @@ pub(super) fn store_level(c: &Cluster) -> Result<u8> {
     }
 }
 
-/// Waits until the leader has raised `Store::level` beyond what the last release understands.
-pub(super) fn wait_level_raised(c: &Cluster) -> Result<()> {
-    eventually("the store's level to rise", SOON, || {
+/// Waits until `Store::level` is that of this build.
+pub(super) fn wait_own_level(c: &Cluster) -> Result<()> {
+    eventually(&format!("the store's level to be {OWN_LEVEL}"), SOON, || {
         let level = store_level(c)?;
-        ensure!(level > Release::LAST.level, "the level is {level}");
+        ensure!(level == OWN_LEVEL, "the level is {level}");
         Ok(())
     })
 }
 
 /// A manager of an earlier release would drop unknown fields, so it must stay out of a cluster
-/// whose `Store::level` is too high for it. Installing this build again brings it back.
-pub(super) fn a_downgraded_manager_stays_out(c: &Cluster, release: Release) -> Result<()> {
+/// whose `Store::level` is too high for it. Installing this build again brings it back. If the
+/// release has this build's level, its manager must take part as before.
+pub(super) fn downgrade_a_manager(c: &Cluster, from: Release) -> Result<()> {
     const NODE: &str = "m3";
     // Wait until this manager's own store has the raised `Store::level`. Otherwise the earlier
     // release would find a level that it understands and start normally. It would stop only when
     // the new level reached it.
-    wait_level_raised(c)?;
+    wait_own_level(c)?;
     c.lab.call(NODE, "GET", "/nodes", None)?;
-    install(c, NODE, release)?;
-    wait_state(c, NODE, "error")?;
-    install_current(c, NODE)?;
+    install(c, NODE, from)?;
+    if from.level < OWN_LEVEL {
+        wait_state(c, NODE, "error")?;
+    } else {
+        wait_active(c, NODE)?;
+    }
+    install_current(c, NODE, from)?;
     wait_active(c, NODE)?;
     eventually("the manager to vote again", SOON, || {
         let status = &c.api("GET", &format!("/nodes/{NODE}"))?["ManagerStatus"];
         ensure!(status["Reachability"] == "reachable", "{status}");
         Ok(())
     })
+}
+
+#[cfg(test)]
+mod tests {
+    use super::OWN_LEVEL;
+
+    #[test]
+    fn the_level_is_that_of_the_store() {
+        // Read the source, so that the lab tests need not link the store.
+        let source = include_str!("../../../../control/cluster/core/src/level.rs");
+        let own = format!("const OWN: Self = Self({OWN_LEVEL});");
+        assert!(source.contains(&own), "set OWN_LEVEL to Level::OWN");
+    }
 }

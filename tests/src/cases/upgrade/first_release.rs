@@ -35,8 +35,8 @@ const FIELDS: &Fields = &[
 ];
 
 pub(super) fn from_the_first_release(c: &Cluster) -> Result<()> {
-    daemons::form_cluster(c, Release::FIRST)?;
-    let old = Cli::released(c, Release::FIRST)?;
+    daemons::form_cluster(c, Release::V0_1)?;
+    let old = Cli::released(c, Release::V0_1)?;
     old.ok("m1", &format!("node update --label-add zone=a {WORKER}"))?;
     old.ok("m1", "network create --driver overlay --label tier=front app")?;
     let web = "--name web --mode global --label a=b --network app --publish 8080:80";
@@ -50,16 +50,16 @@ pub(super) fn from_the_first_release(c: &Cluster) -> Result<()> {
     let before = Snapshot::take(c, FIELDS, |_, _| true)?;
     let load = Load::start(c, 8080, RATE)?;
 
-    daemons::upgrade(c, "m2")?;
-    daemons::upgrade(c, "m3")?;
+    daemons::upgrade(c, "m2", Release::V0_1)?;
+    daemons::upgrade(c, "m3", Release::V0_1)?;
     c.meshctl("m2", &format!("{create} {NEW} -- sleep infinity"))?
         .refused(&["`engine.labels`", "upgrade meshd on all managers"])?;
     diagnostics_name_the_old_nodes(c)?;
-    daemons::upgrade(c, "m1")?;
+    daemons::upgrade(c, "m1", Release::V0_1)?;
     cni::beside_an_old_node(c)?;
     let task = tasks.iter().find(|task| task.node == WORKER).context("no task on the worker")?;
     let lookups = Prober::start(&netns(c, task)?, Probe::Lookup("web".into()))?;
-    daemons::upgrade_worker(c, Release::FIRST)?;
+    daemons::upgrade_worker(c, Release::V0_1)?;
     println!("    {} lookups", lookups.stop()?);
     new_constraint_works(c)?;
 
@@ -69,7 +69,7 @@ pub(super) fn from_the_first_release(c: &Cluster) -> Result<()> {
     before.is_preserved(c)?;
     old.ok("m1", "service ps web")?;
     old_behaviour_stays_and_is_named(c)?;
-    daemons::a_downgraded_manager_stays_out(c, Release::FIRST)
+    daemons::downgrade_a_manager(c, Release::V0_1)
 }
 
 /// m1 and w1 still run the first release. `service lb`, `doctor` and `trace` must say that these

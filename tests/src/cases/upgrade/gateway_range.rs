@@ -1,6 +1,6 @@
-//! A worker that runs the previous release joins a cluster that this build has created. That
-//! release does not know the cluster's setting for the address range of tasks' gateway interfaces
-//! (`gw0`). So the worker must keep using its built-in range, even after it is upgraded.
+//! A worker that runs release 0.2 joins a cluster that this build has created. That release does
+//! not know the cluster's setting for the address range of tasks' gateway interfaces (`gw0`). So
+//! the worker must keep using its built-in range, even after it is upgraded.
 
 use anyhow::{Result, ensure};
 
@@ -16,12 +16,12 @@ const TAILSCALE: &str = "table ip vpn { chain ts-input { type filter hook input 
                          ip saddr 100.64.0.0/10 iifname != \"tailscale0\" drop; }; }";
 
 pub(super) fn an_old_worker_keeps_its_gateway_range(c: &Cluster) -> Result<()> {
-    released::program(Release::LAST, "meshd")?;
+    released::program(Release::V0_2, "meshd")?;
     let nodes = c.lab.nodes();
     nodes.iter().try_for_each(|node| daemons::wipe(c, &node.name))?;
     nodes.iter().try_for_each(|node| c.lab.start(&node.name))?;
-    daemons::install_current(c, "m1")?;
-    daemons::install(c, WORKER, Release::LAST)?;
+    daemons::install_current(c, "m1", Release::V0_2)?;
+    daemons::install(c, WORKER, Release::V0_2)?;
     let on_both = |rules: &str| {
         ["m1", WORKER].iter().try_for_each(|node| c.on(node, &["nft", rules])?.ok().map(drop))
     };
@@ -58,7 +58,7 @@ fn join_and_upgrade(c: &Cluster) -> Result<()> {
     check_outbound("new.1", "10.59.0.1")?;
     check_outbound("old.1", "100.127.0.1")?;
 
-    daemons::upgrade(c, WORKER)?;
+    daemons::upgrade(c, WORKER, Release::V0_2)?;
     start("upgraded", WORKER)?;
     check_outbound("old.1", "100.127.0.1")?;
     check_outbound("upgraded.1", "100.127.0.1")?;

@@ -1,8 +1,9 @@
 //! Upgrades clusters of earlier releases. No object or setting may be lost, and each new feature
 //! must either work or be refused with an error that says why. The lab has three managers and a
-//! worker, and each case forms its own cluster.
+//! worker, and each case forms its own cluster. The standard run starts from the last release, and
+//! the long plans from the older ones.
 //!
-//! For each new feature, add a row to the table in [`beside_0_2`].
+//! For each new feature, add a row to the table in [`features`].
 
 mod addresses;
 mod backup;
@@ -10,31 +11,73 @@ mod beside_0_2;
 mod cli;
 mod connections;
 mod daemons;
+mod features;
 mod first_release;
 mod gateway_range;
 mod old_worker;
 mod ports;
 mod snapshot;
 mod under_load;
+mod users;
 mod workload;
+mod workload_0_3;
 
-use self::{
-    addresses::an_upgrade_opens_no_address,
-    backup::a_backup_of_the_last_release_is_restored,
-    first_release::from_the_first_release,
-    gateway_range::an_old_worker_keeps_its_gateway_range,
-    old_worker::new_features_beside_an_old_worker,
-    under_load::{all_at_once, node_by_node_under_load},
-};
+use anyhow::Result;
+
 use super::group;
+use crate::{cluster::Cluster, released::Release};
 
 group!("upgrade": node_by_node_under_load, a_backup_of_the_last_release_is_restored,
-    new_features_beside_an_old_worker, an_old_worker_keeps_its_gateway_range,
-    an_upgrade_opens_no_address, from_the_first_release;
-    long: all_at_once);
+    new_features_beside_an_old_worker;
+    long: all_at_once, node_by_node_from_0_2, all_at_once_from_0_2, a_backup_of_0_2_is_restored);
+
+/// Slow cases in which nodes of 0.1 or 0.2 stay beside upgraded ones. They have a plan of their
+/// own, which keeps each plan short.
+pub mod mixed {
+    use super::{
+        addresses::an_upgrade_opens_no_address, first_release::from_the_first_release,
+        gateway_range::an_old_worker_keeps_its_gateway_range, group,
+        new_features_beside_a_worker_of_0_2,
+    };
+
+    group!("upgrade": new_features_beside_a_worker_of_0_2, an_old_worker_keeps_its_gateway_range,
+        an_upgrade_opens_no_address, from_the_first_release);
+}
 
 const MANAGERS: [&str; 3] = ["m1", "m2", "m3"];
 const WORKER: &str = "w1";
 /// How many connections per second the load generator opens during an upgrade. The rate is low
 /// because other labs run on the machine at the same time.
 const RATE: u32 = 100;
+
+fn node_by_node_under_load(c: &Cluster) -> Result<()> {
+    under_load::node_by_node(c, Release::LAST)
+}
+
+fn node_by_node_from_0_2(c: &Cluster) -> Result<()> {
+    under_load::node_by_node(c, Release::V0_2)
+}
+
+fn all_at_once(c: &Cluster) -> Result<()> {
+    under_load::all_at_once(c, Release::LAST)
+}
+
+fn all_at_once_from_0_2(c: &Cluster) -> Result<()> {
+    under_load::all_at_once(c, Release::V0_2)
+}
+
+fn a_backup_of_the_last_release_is_restored(c: &Cluster) -> Result<()> {
+    backup::is_restored(c, Release::LAST)
+}
+
+fn a_backup_of_0_2_is_restored(c: &Cluster) -> Result<()> {
+    backup::is_restored(c, Release::V0_2)
+}
+
+fn new_features_beside_an_old_worker(c: &Cluster) -> Result<()> {
+    old_worker::try_features(c, Release::LAST)
+}
+
+fn new_features_beside_a_worker_of_0_2(c: &Cluster) -> Result<()> {
+    old_worker::try_features(c, Release::V0_2)
+}

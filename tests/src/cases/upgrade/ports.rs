@@ -12,6 +12,7 @@ use anyhow::{Result, ensure};
 use crate::{
     cases::ipv6::link_addresses,
     cluster::{Cluster, SOON, eventually},
+    released::Release,
 };
 
 /// A short timeout is enough, because a closed port refuses at once. Only a port whose service has
@@ -46,8 +47,8 @@ impl Port {
 }
 
 /// Waits until each port answers the lab's client on exactly the nodes that its [`Port`] names.
-/// Both interfaces of each node are tried. No port may answer on IPv6, since an upgrade must not
-/// expose a port on a global address.
+/// Both interfaces of each node are tried. No port may answer on IPv6, since an upgrade from 0.2
+/// must not expose a port on a global address.
 pub(super) fn answer(c: &Cluster, ports: &[Port]) -> Result<()> {
     answer_on(c, ports, false)
 }
@@ -55,6 +56,11 @@ pub(super) fn answer(c: &Cluster, ports: &[Port]) -> Result<()> {
 /// Like [`answer`], but the ports must answer on IPv6 wherever they do on IPv4.
 pub(super) fn answer_on_ipv6_too(c: &Cluster, ports: &[Port]) -> Result<()> {
     answer_on(c, ports, true)
+}
+
+/// Checks the ports of a cluster that `release` created. Since 0.3 they answer on IPv6 too.
+pub(super) fn answer_as_under(c: &Cluster, release: Release, ports: &[Port]) -> Result<()> {
+    answer_on(c, ports, release.level >= Release::V0_3.level)
 }
 
 fn answer_on(c: &Cluster, ports: &[Port], ipv6: bool) -> Result<()> {

@@ -7,13 +7,15 @@ use serde_json::{Value, json};
 
 use crate::cluster::{Cluster, SOON, eventually, list};
 
-/// For each API path that lists objects, the fields that an upgrade must not change, as JSON
-/// pointers.
+/// For each API path that lists objects or shows one, the fields that an upgrade must not change,
+/// as JSON pointers.
 pub(super) type Fields = [(&'static str, &'static [&'static str])];
 
 /// A copy of the cluster's objects, keyed by API path, such as `/services/ID`.
 #[derive(Debug)]
 pub(super) struct Snapshot {
+    /// The node whose API is asked.
+    node: &'static str,
     fields: &'static Fields,
     objects: BTreeMap<String, Value>,
 }
@@ -26,13 +28,22 @@ impl Snapshot {
         fields: &'static Fields,
         include: impl Fn(&str, &Value) -> bool,
     ) -> Result<Self> {
+        // Skip m1's local networks, which 0.1 and 0.2 do not have.
+        Self::take_on(c, "m1", fields, |path, it| it["Scope"] != "local" && include(path, it))
+    }
+
+    /// Like [`Self::take`], but asks `node`, and includes its local networks.
+    pub(super) fn take_on(
+        c: &Cluster,
+        node: &'static str,
+        fields: &'static Fields,
+        include: impl Fn(&str, &Value) -> bool,
+    ) -> Result<Self> {
         let mut objects = BTreeMap::new();
         for (path, pointers) in fields {
-            let answer = c.api("GET", path)?;
+            let answer = c.lab.call(node, "GET", path, None)?;
             let all = if answer.is_array() { list(&answer) } else { std::slice::from_ref(&answer) };
-            // Skip node-local networks, which earlier releases do not have.
-            let all = all.iter().filter(|object| object["Scope"] != "local");
-            for object in all.filter(|object| include(path, object)) {
+            for object in all.iter().filter(|object| include(path, object)) {
                 let id = object["ID"].as_str().or(object["Id"].as_str()).unwrap_or_default();
                 let selected = pointers
                     .iter()
@@ -40,7 +51,7 @@ impl Snapshot {
                 objects.insert(format!("{path}/{id}"), selected.collect());
             }
         }
-        Ok(Self { fields, objects })
+        Ok(Self { node, fields, objects })
     }
 
     /// Checks that every recorded value is still shown. Objects and fields may have been added.
@@ -48,7 +59,7 @@ impl Snapshot {
         // Retry, because a restarted node is not listed as ready until it has reconnected to a
         // manager. Data that was really lost never comes back, so it still fails the check.
         eventually("the cluster to show what it showed before", SOON, || {
-            let now = Self::take(c, self.fields, |_, _| true)?;
+            let now = Self::take_on(c, self.node, self.fields, |_, _| true)?;
             let mut found = Vec::new();
             for (path, before) in &self.objects {
                 match now.objects.get(path) {

@@ -1,4 +1,4 @@
-# The stack that the last release deploys before it is upgraded.
+# The stack that an earlier release deploys before it is upgraded.
 version: "3.8"
 services:
   web:

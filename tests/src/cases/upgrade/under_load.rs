@@ -1,16 +1,16 @@
-//! A cluster of the last release is upgraded under load: node by node, and all nodes at once.
+//! A cluster of 0.2 or later is upgraded under load: node by node, and all nodes at once.
 
-use anyhow::{Result, ensure};
+use anyhow::{Context as _, Result, ensure};
 use mesh_lab::DaemonSignal;
 
 use super::{
     MANAGERS, RATE, WORKER,
-    beside_0_2::NEED_NEW_MANAGERS,
     cli::Cli,
-    connections::Connections,
-    daemons,
+    connections::{ClosedPaths, Connections},
+    daemons, features,
     ports::{self, Listeners},
     workload::{PORTS, WEB_PORT, Workload, task_ids},
+    workload_0_3::Additions,
 };
 use crate::{
     cluster::{Cluster, SOON, eventually},
@@ -18,7 +18,7 @@ use crate::{
     released::Release,
 };
 
-/// Commands of the last release's `meshctl` that print the same before and after the upgrade.
+/// Commands of the old `meshctl` that print the same before and after the upgrade.
 const SAME_OUTPUT: &[(&str, &str)] = &[
     ("m1", "node ls --format {{.ID}},{{.Hostname}},{{.Status}},{{.Availability}},{{.TLSStatus}}"),
     ("m1", "network ls --filter scope=swarm"),
@@ -36,8 +36,8 @@ const SAME_OUTPUT: &[(&str, &str)] = &[
     (WORKER, "image ls --format {{.Repository}},{{.Digest}},{{.ID}}"),
 ];
 
-/// Commands of the last release's `meshctl` whose output varies, and which must still succeed after
-/// the upgrade.
+/// Commands of the old `meshctl` whose output varies, and which must still succeed after the
+/// upgrade.
 const STILL_WORK: &[&str] = &[
     "version",
     "info",
@@ -57,75 +57,98 @@ const STILL_WORK: &[&str] = &[
 
 /// Upgrades the nodes one by one under load, following docs/install.md. Autolock is on, so each
 /// manager must be unlocked after its restart.
-pub(super) fn node_by_node_under_load(c: &Cluster) -> Result<()> {
-    daemons::form_cluster(c, Release::LAST)?;
-    let mut workload = Workload::create(c, 4)?;
+pub(super) fn node_by_node(c: &Cluster, from: Release) -> Result<()> {
+    daemons::form_cluster(c, from)?;
+    let mut workload = Workload::create(c, from, 4)?;
+    let additions = Additions::create(c, from)?;
     let key = daemons::enable_autolock(c, &workload.old)?;
     let upgrade_manager = |node| {
-        daemons::install_current(c, node)?;
+        daemons::install_current(c, node, from)?;
         daemons::unlock(c, &workload.old, node, &key)?;
         daemons::wait_active(c, node)
     };
     let (before, listeners) = (workload.snapshot(|_, _| true)?, Listeners::list(c)?);
     let printed = outputs(&workload.old)?;
-    let connections = Connections::open(c, &workload)?;
+    let (connections, closed) = watch(c, &workload, additions.as_ref())?;
     let (load, lookups) = (Load::start(c, WEB_PORT, RATE)?, workload.lookups()?);
 
+    let additions_work = || additions.iter().try_for_each(Additions::work);
     upgrade_manager("m2")?;
-    daemons::upgrade_worker(c, Release::LAST)?;
+    additions_work().context("with one new manager")?;
+    daemons::upgrade_worker(c, from)?;
     upgrade_manager("m3")?;
+    additions_work().context("with one old manager")?;
     both_versions_write(c, &workload.old)?;
-    for (flag, value) in NEED_NEW_MANAGERS {
+    for (flag, value) in features::refused_flags(from) {
         c.meshctl("m2", &format!("service create --detach {flag} {value} busybox"))?
             .refused(&[flag, "upgrade meshd on all managers"])?;
     }
     let level = daemons::store_level(c)?;
-    ensure!(level == Release::LAST.level, "the level is {level}, though m1 is not upgraded");
+    ensure!(level == from.level, "the level is {level}, though m1 is not upgraded");
     upgrade_manager("m1")?;
-    daemons::wait_level_raised(c)?;
+    daemons::wait_own_level(c)?;
 
     before.is_preserved(c)?;
     connections.survive_the_migration(c)?;
+    additions.iter().try_for_each(Additions::work).context("after the upgrade")?;
+    closed.stayed_closed()?;
     println!("    {} lookups", lookups.stop()?);
     let report = load.stop()?;
     println!("    {report}");
     report.none_failed()?;
-    ports::answer(c, PORTS)?;
+    ports::answer_as_under(c, from, PORTS)?;
     listeners.none_added(c)?;
     the_released_cli_works(&workload.old, &printed)?;
-    running_tasks_get_ipv6(c)?;
+    match additions {
+        Some(additions) => additions.change_and_remove()?,
+        None => running_tasks_get_ipv6(c)?,
+    }
     workload.redeploying_changes_nothing()?;
     workload.check_usable()?;
     workload.old.ok("m1", "stack rm shop").map(drop)
 }
 
-/// Upgrades all nodes at once under load. Then replaces the tasks that the last release started,
+/// Upgrades all nodes at once under load. Then replaces the tasks that the old release started,
 /// while the load continues.
-pub(super) fn all_at_once(c: &Cluster) -> Result<()> {
-    daemons::form_cluster(c, Release::LAST)?;
-    let workload = Workload::create(c, 4)?;
+pub(super) fn all_at_once(c: &Cluster, from: Release) -> Result<()> {
+    daemons::form_cluster(c, from)?;
+    let workload = Workload::create(c, from, 4)?;
+    let additions = Additions::create(c, from)?;
     let before = workload.snapshot(|_, _| true)?;
-    let connections = Connections::open(c, &workload)?;
+    let (connections, closed) = watch(c, &workload, additions.as_ref())?;
     let load = Load::start(c, WEB_PORT, RATE)?;
     let nodes = || MANAGERS.into_iter().chain([WORKER]);
     nodes().try_for_each(|node| c.lab.end_daemon(node, DaemonSignal::Stop))?;
-    nodes().try_for_each(|node| daemons::install_current(c, node))?;
+    nodes().try_for_each(|node| daemons::install_current(c, node, from))?;
     nodes().try_for_each(|node| daemons::wait_active(c, node))?;
-    daemons::wait_level_raised(c)?;
+    daemons::wait_own_level(c)?;
     before.is_preserved(c)?;
     connections.survive_the_migration(c)?;
+    additions.iter().try_for_each(Additions::work).context("after the upgrade")?;
+    closed.stayed_closed()?;
+    additions.map(Additions::change_and_remove).transpose()?;
     let old_tasks = task_ids(c, "shop_web")?;
     workload.old.ok("m1", "service update --detach --force shop_web")?;
     c.wait_replaced("shop_web", 4, &old_tasks, SOON * 2)?;
     workload.serves()?;
-    daemons::a_downgraded_manager_stays_out(c, Release::LAST)?;
+    daemons::downgrade_a_manager(c, from)?;
     let report = load.stop()?;
     println!("    {report}");
     report.none_failed()
 }
 
-/// Running tasks must get IPv6 after the upgrade, although the last release turned IPv6 off on
-/// their interfaces when it attached them.
+/// Opens the connections that must survive the upgrade, and begins to try the closed paths.
+fn watch(
+    c: &Cluster,
+    workload: &Workload<'_>,
+    additions: Option<&Additions<'_>>,
+) -> Result<(Connections, ClosedPaths)> {
+    let (open, closed) = additions.map(|it| (&it.open[..], &it.closed[..])).unwrap_or_default();
+    Ok((Connections::open(c, workload, open)?, ClosedPaths::watch(closed)))
+}
+
+/// Running tasks must get IPv6 after the upgrade, although release 0.2 turned IPv6 off on their
+/// interfaces when it attached them.
 fn running_tasks_get_ipv6(c: &Cluster) -> Result<()> {
     let status = c.meshctl("m1", "status")?.stdout;
     ensure!(status.contains("--publish-ipv6"), "it does not suggest IPv6: {status}");
@@ -137,7 +160,7 @@ fn running_tasks_get_ipv6(c: &Cluster) -> Result<()> {
     Ok(())
 }
 
-/// While m1 runs the last release and m2 runs this build, either version of `meshctl` must be able
+/// While m1 runs the old release and m2 runs this build, either version of `meshctl` must be able
 /// to write through either manager, and the other manager must show the result.
 fn both_versions_write(c: &Cluster, old: &Cli<'_>) -> Result<()> {
     let new = Cli::current(c);

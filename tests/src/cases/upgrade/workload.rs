@@ -1,5 +1,5 @@
-//! The workload that a cluster runs while it is upgraded from the last release. It has one object
-//! of each kind, all created by that release's `meshctl` and CNI plugin.
+//! The workload that a cluster runs while it is upgraded from 0.2 or later. It has one object of
+//! each kind, all created by that release's `meshctl` and CNI plugin.
 
 use std::{
     collections::BTreeSet,
@@ -36,7 +36,7 @@ pub(super) const PORTS: &[Port] =
 const STACK: &str = include_str!("stack.yml");
 const PASSWORD: &str = "hunter2\n";
 /// The nginx configuration of `shop_web`. It keeps connections alive for longer than a case takes.
-const SITE: &str = r#"server {
+pub(super) const SITE: &str = r#"server {
     listen 80; listen [::]:80;
     keepalive_timeout 1h; keepalive_requests 1000000; return 200 "from the config\n";
 }"#;
@@ -53,11 +53,11 @@ const FIELDS: &Fields = &[
     ("/tasks", &["/NodeID", "/Slot", "/Spec", "/DesiredState", "/Status", "/NetworksAttachments"]),
 ];
 
-/// The objects that the last release created, and `guest`, a container that is attached through
+/// The objects that the earlier release created, and `guest`, a container that is attached through
 /// CNI.
 pub(super) struct Workload<'a> {
     c: &'a Cluster,
-    /// The `meshctl` of the last release.
+    /// The `meshctl` of the earlier release.
     pub(super) old: Cli<'a>,
     guest: Container<'a>,
     /// The result of the CNI `ADD` call that attached `guest`.
@@ -67,8 +67,8 @@ pub(super) struct Workload<'a> {
 impl<'a> Workload<'a> {
     /// Creates the stack, the jobs and the other objects, and waits until the tasks run. `active`
     /// is the number of nodes that accept tasks, each of which runs one task of `shop_web`.
-    pub(super) fn create(c: &'a Cluster, active: usize) -> Result<Self> {
-        let old = Cli::released(c, Release::LAST)?;
+    pub(super) fn create(c: &'a Cluster, from: Release, active: usize) -> Result<Self> {
+        let old = Cli::released(c, from)?;
         registry::start(&c.lab)?;
         ["busybox", "nginx"].into_iter().try_for_each(|image| push(c, image))?;
         old.ok("m1", &format!("node update --label-add zone=a {WORKER}"))?;
@@ -84,7 +84,7 @@ impl<'a> Workload<'a> {
         let often = ["--label", "mesh.schedule=*/3 * * * * *", "busybox", "true"];
         old.run("m1", &format!("{job} --name often --secret password"), &often, "")?.ok()?;
         let mut guest = Container::new(c, WORKER, "guest")?;
-        guest.plugin = released::program(Release::LAST, "mesh-cni")?;
+        guest.plugin = released::program(from, "mesh-cni")?;
         let attachment = guest.add(&Value::Null, &[])?;
         old.ok("m1", "wait service --timeout 60s shop_web shop_store once")?;
         c.wait_running("shop_web", active)?;
@@ -128,7 +128,7 @@ impl<'a> Workload<'a> {
         })
     }
 
-    /// Checks that the upgraded cluster can use the objects that the last release created. It
+    /// Checks that the upgraded cluster can use the objects that the earlier release created. It
     /// replaces the tasks of `shop_store`.
     pub(super) fn check_usable(&mut self) -> Result<()> {
         self.serves()?;
@@ -166,8 +166,8 @@ impl<'a> Workload<'a> {
         })
     }
 
-    /// After an upgrade, container runtimes still call the last release's CNI plugin until `meshctl
-    /// cni install` is run again. So both versions of the plugin must work.
+    /// After an upgrade, container runtimes still call the old CNI plugin until `meshctl cni
+    /// install` is run again. So both versions of the plugin must work.
     fn the_attachment_is_checked_and_renewed(&mut self) -> Result<()> {
         let earlier = json!({"prevResult": self.attachment});
         check_success(self.guest.call("CHECK", &earlier, &[])?)

@@ -1,0 +1,109 @@
+//! The features that the last release lacks, each tried while a worker of that release (the "old
+//! worker") is in the cluster.
+//!
+//! A feature must work, or be refused with a message that names the feature or the old worker. It
+//! must never be accepted and then ignored. Where the old worker only keeps its former behaviour, a
+//! warning must name that worker.
+//!
+//! **Add a row to `FEATURES` for each new feature.** The rows also run beside a worker of 0.2,
+//! together with those of [`super::beside_0_2`].
+//!
+//! The managers run this build, and have raised `Store::level` to match. The network `app` and the
+//! image `busybox` exist, and `ingress` has 32 addresses. The service `standing` runs on the worker
+//! and must keep running. Other services are removed after each row. A row must undo any other
+//! change itself.
+
+use anyhow::{Result, ensure};
+
+use super::{WORKER, beside_0_2, cli::Cli, ports::Port};
+use crate::{
+    cases::doctor::{check_rows, doctor},
+    cluster::{Cluster, SOON, Task, eventually},
+    released::Release,
+};
+
+/// A row of `FEATURES`: a feature to try while a worker still runs an earlier release.
+pub(super) struct Feature {
+    pub(super) name: &'static str,
+    /// Uses the feature, and checks the result or the refusal.
+    pub(super) check: fn(&Cluster) -> Result<()>,
+    /// The ports that `check` tries to publish, each with the nodes on which it must answer
+    /// afterwards.
+    pub(super) ports: &'static [Port],
+}
+
+const FEATURES: &[Feature] = &[
+    Feature {
+        name: "a container from new managers",
+        check: a_container_runs_on_the_old_worker,
+        ports: &[Port::Everywhere(8100), Port::Only(WORKER, 8101)],
+    },
+    Feature { name: "doctor", check: the_doctor_includes_the_old_worker, ports: &[] },
+];
+
+/// Flags of `service create`, with sample values, that need upgraded managers. While any manager
+/// runs the last release, each must be refused with an error that names it.
+const NEED_NEW_MANAGERS: &[(&str, &str)] = &[];
+
+/// The features to try beside a worker of `release`.
+pub(super) fn beside(release: Release) -> impl Iterator<Item = &'static Feature> {
+    let older = if release == Release::V0_2 { beside_0_2::FEATURES } else { &[] };
+    FEATURES.iter().chain(older)
+}
+
+/// The flags, with sample values, that are refused while a manager runs `release`.
+pub(super) fn refused_flags(release: Release) -> Vec<(&'static str, &'static str)> {
+    let older = if release == Release::V0_2 { beside_0_2::NEED_NEW_MANAGERS } else { &[] };
+    [NEED_NEW_MANAGERS, older].concat()
+}
+
+/// Creates a service of busybox containers on a node, and does not wait for it.
+fn create(c: &Cluster, node: &str, options: &str, script: &str) -> Result<()> {
+    let line = format!(
+        "service create --detach --init --constraint node.hostname=={node} {options} busybox sh -c"
+    );
+    Cli::current(c).run("m1", &line, &[script], "")?.ok().map(drop)
+}
+
+/// Like [`create`], but waits for the service's only task.
+pub(super) fn start(
+    c: &Cluster,
+    node: &str,
+    name: &str,
+    options: &str,
+    script: &str,
+) -> Result<Task> {
+    create(c, node, &format!("--name {name} {options}"), script)?;
+    Ok(c.wait_running(name, 1)?.remove(0))
+}
+
+pub(super) const HTTPD: &str = "exec busybox httpd -f -h /etc";
+
+/// A service that uses no new feature must still run on a worker of the last release, even if this
+/// build adds fields to its spec.
+fn a_container_runs_on_the_old_worker(c: &Cluster) -> Result<()> {
+    let cli = Cli::current(c);
+    cli.run("m1", "secret create word -", &[], "sesame")?.ok()?;
+    let ports = "--publish 8100:80 --publish mode=host,published=8101,target=80";
+    let options = format!("--network app --secret word --mount src=plain,dst=/data {ports}");
+    let task = start(c, WORKER, "plain", &options, &format!("echo started; {HTTPD}"))?;
+    let secret = cli.sh(&task.id, "cat /run/secrets/word")?;
+    ensure!(secret == "sesame", "the secret is {secret:?}");
+    eventually("its output", SOON, || {
+        let logs = cli.ok("m1", "service logs --raw plain")?;
+        ensure!(logs == "started", "it is {logs:?}");
+        Ok(())
+    })?;
+    // The new `meshctl` also works against the old daemon.
+    let volumes = cli.ok(WORKER, "volume ls -q")?;
+    ensure!(volumes == "plain", "the worker has the volumes {volumes:?}");
+    Ok(())
+}
+
+fn the_doctor_includes_the_old_worker(c: &Cluster) -> Result<()> {
+    eventually("the doctor to find no fault", SOON, || {
+        let (rows, status) = doctor(c, "m1", "")?;
+        ensure!(status == 0, "{rows:#?}");
+        check_rows(&rows, &[("node ok  -> w1", ""), ("path ok w1", "")])
+    })
+}
