@@ -13,8 +13,6 @@ use anyhow::{Context as _, Result, ensure};
 
 const WITH_CNI: &[&str] = &["meshd", "meshctl", "mesh-cni"];
 
-const WITH_CNI: &[&str] = &["meshd", "meshctl", "mesh-cni"];
-
 /// A commit that was released.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct Release {

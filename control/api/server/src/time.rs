@@ -6,7 +6,7 @@ use super::{error::ApiError, request::Filters};
 
 /// The time in ms since the epoch.
 pub(crate) fn now_ms() -> u64 {
-    jiff::Timestamp::now().as_millisecond().unsigned_abs()
+    Timestamp::now().as_millisecond().unsigned_abs()
 }
 
 /// Parses a Unix time like `1795218673` or `1795218673.000000250` into nanoseconds. The digits

@@ -8,7 +8,7 @@ use std::{
 use axum::{
     Extension, Json,
     body::Body as HttpBody,
-    extract::{Path, Request, State},
+    extract::{FromRequest as _, Path, Request, State},
     http::StatusCode,
     response::{IntoResponse, Response},
 };

@@ -8,7 +8,7 @@ use mesh_types::{
     spec::{PortSpec, TaskSpec},
 };
 
-use super::{spec, time};
+use super::{service, spec, time};
 use crate::error::ApiError;
 
 const MODE: &str = "host";

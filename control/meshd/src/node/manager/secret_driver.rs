@@ -21,7 +21,7 @@ use tokio::{
 };
 use zeroize::Zeroizing;
 
-pub(crate) use self::protocol::DriverRequest;
+pub(in crate::node) use self::protocol::DriverRequest;
 use self::protocol::{Answer, Scope};
 use crate::{
     node::base::program::{self, Capture, OUTPUT_MAX, RunError},

@@ -11,7 +11,7 @@ use mesh_agent::AgentHandle;
 use mesh_executor::usage;
 use mesh_types::usage::{UsageRequest, UsageResponse};
 
-pub(crate) use self::api::NodeContainers;
+pub(in crate::node) use self::api::NodeContainers;
 
 /// Returns the resource usage of this node's tasks, for managers. Omits tasks that do not run.
 pub(crate) async fn usage_of(agent: &AgentHandle, request: UsageRequest) -> UsageResponse {
