@@ -20,7 +20,10 @@ use mesh_types::{
     nat::Nat,
     record::{Delta, Record, RecordSet},
 };
-use serde::{Deserialize, Serialize, de::DeserializeOwned};
+use serde::{
+    Deserialize, Serialize,
+    de::{DeserializeOwned, IgnoredAny},
+};
 
 use crate::rpc::messages::ManagerAddress;
 
@@ -187,13 +190,21 @@ pub(crate) fn settle(dir: &Path, voter: NodeNumber) -> Result<()> {
     settle().with_context(|| format!("finishing a recovery with {}", path.display()))
 }
 
+/// Decodes the first value of `bytes`, and leaves the rest in it. Decoding from a reader would be
+/// simpler, but would compile a second decoder for each type of record.
+fn next_value<T: DeserializeOwned>(bytes: &mut &[u8]) -> Result<T, rmp_serde::decode::Error> {
+    let all = *bytes;
+    let IgnoredAny = rmp_serde::from_read(&mut *bytes)?;
+    rmp_serde::from_slice(all)
+}
+
 /// Reads this node's saved copy of the cluster's records. If the file is missing or unreadable,
 /// this returns an empty set, so that a manager sends all records again.
 pub(crate) fn records(dir: &Path) -> RecordSet {
     let path = dir.join(RECORDS);
     let Ok(bytes) = fs::read(&path) else { return RecordSet::default() };
     let mut bytes = bytes.as_slice();
-    let mut records: RecordSet = match rmp_serde::from_read(&mut bytes) {
+    let mut records: RecordSet = match next_value(&mut bytes) {
         Ok(records) => records,
         Err(error) => {
             tracing::warn!(path = %path.display(), %error, "ignoring an unreadable state file");
@@ -202,7 +213,7 @@ pub(crate) fn records(dir: &Path) -> RecordSet {
     };
     // Stop at a delta that does not parse. A crash may have truncated the last delta, and a manager
     // will send it again.
-    while let Ok(delta) = rmp_serde::from_read::<_, Delta>(&mut bytes) {
+    while let Ok(delta) = next_value::<Delta>(&mut bytes) {
         records.apply(delta);
     }
     records
