@@ -40,6 +40,10 @@ const REPORT_EVERY: Duration = Duration::from_secs(10);
 const PARTS: [(&str, &str); 3] =
     [("meshd::agent", "mesh_agent"), ("meshd::api", "mesh_server"), ("meshd::rpc", "mesh_rpc")];
 
+/// The groups of the node's modules. A filter may leave the group out, as those written for 0.3 do:
+/// `meshd::node::session` covers `meshd::node::membership::session`.
+const GROUPS: [&str; 6] = ["base", "network", "manager", "workloads", "diagnosis", "membership"];
+
 /// Starts logging to standard error. `filter` was validated with the other options.
 pub fn start(filter: &str, format: LogFormat) {
     let lines = tracing_subscriber::fmt::layer().with_writer(io::stderr);
@@ -56,12 +60,16 @@ fn build_filter(filter: &str) -> EnvFilter {
     EnvFilter::try_new(all).unwrap_or_else(|_| EnvFilter::new("info"))
 }
 
-/// Makes log filter directives for `meshd` also apply to the crates in [`PARTS`]. A directive that
-/// names such a crate directly takes precedence.
+/// Makes log filter directives for `meshd` also apply to the crates in [`PARTS`] and the modules in
+/// [`GROUPS`]. A directive that names such a crate or group directly takes precedence.
 fn with_parts(filter: &str) -> String {
     let mut directives = Vec::new();
     for directive in filter.split(',').map(str::trim) {
         let (module, level) = directive.split_at(directive.find('=').unwrap_or(directive.len()));
+        if let Some(inner) = module.strip_prefix("meshd::node::") {
+            let in_group = |group| (module.len(), format!("meshd::node::{group}::{inner}{level}"));
+            directives.extend(GROUPS.map(in_group));
+        }
         for (part, target) in PARTS {
             let submodule = module.strip_prefix(part);
             if submodule.is_some() || (module.starts_with("meshd") && part.starts_with(module)) {
@@ -173,6 +181,8 @@ mod tests {
         ] {
             assert_eq!(with_parts(filter), expected);
         }
+        let moved = with_parts("meshd::node::session=debug");
+        assert!(moved.contains("meshd::node::membership::session=debug,"), "{moved}");
     }
 
     #[test]
