@@ -20,6 +20,7 @@ pub(crate) const PUBLISH_IPV6: &str = "`meshctl swarm update --publish-ipv6`";
 
 /// An address family.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
+#[non_exhaustive]
 pub enum Family {
     V4,
     V6,
