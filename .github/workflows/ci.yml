@@ -39,16 +39,20 @@ jobs:
           # The number of commits chooses the slice, and releases are built from history.
           fetch-depth: 0
           persist-credentials: false
-      - name: Trust the clone, which belongs to the runner's user
-        run: git config --global --add safe.directory "$GITHUB_WORKSPACE"
+      - name: Prepare the container
+        id: prepare
+        run: |
+          # The clone belongs to the runner's user, and Docker made the volume for root alone.
+          git config --global --add safe.directory "$GITHUB_WORKSPACE"
+          chmod 1777 /tmp
+          echo "week=$(date +%G-%V)" >> "$GITHUB_OUTPUT"
       - uses: actions/cache@v4
         with:
           path: ${{ env.MESH_CACHE }}
-          # An entry is never overwritten, so each weekly run saves a new one.
-          key: mesh-${{ hashFiles('Cargo.toml', 'Cargo.lock') }}-${{ github.event.schedule && github.run_id }}
-          restore-keys: |
-            mesh-${{ hashFiles('Cargo.toml', 'Cargo.lock') }}-
-            mesh-
+          # An entry is never overwritten. So each week's first run of each kind takes the newest
+          # entry, and saves a new one.
+          key: mesh-${{ hashFiles('Cargo.toml', 'Cargo.lock') }}-${{ steps.prepare.outputs.week }}-${{ github.event_name }}
+          restore-keys: mesh-
       - name: The standard run
         if: github.event_name == 'push' || github.event_name == 'pull_request'
         run: .ci/run
