@@ -14,6 +14,11 @@ use crate::shell::{output, visible};
 
 /// Returns the directory with all programs of a release, after building them if necessary.
 pub(crate) fn provide(release: Release) -> Result<PathBuf> {
+    // Another clone may be building the same release.
+    let lock = xtask::cache::dir().join(format!("{}.lock", release.commit));
+    let _locked = fs::File::create(&lock)
+        .and_then(|file| file.lock().map(|()| file))
+        .with_context(|| format!("lock {}", lock.display()))?;
     for name in release.programs {
         if release.program(name)?.is_none() {
             build(release, &release.dir())

@@ -5,6 +5,7 @@ use std::{
     fs,
     path::{self, Path},
     process::Command,
+    sync::Mutex,
 };
 
 use anyhow::{Context as _, Result};
@@ -20,13 +21,18 @@ const SOURCES: &str = "tests/clients";
 /// The virtual environment of the Python clients and their linters.
 const PYTHON: &str = "target/clients/python";
 
+/// The labs and the lints run side by side, and must not install into the same directories at once.
+static IN_USE: Mutex<()> = Mutex::new(());
+
 /// Installs the clients at the versions of the lock files.
 pub(super) fn set_up() -> Result<()> {
+    let _alone = IN_USE.lock();
     install_python_clients()?;
     visible(&mut bollard(&["build", "--locked", "--quiet"])?)
 }
 
 pub(super) fn lint() -> Result<()> {
+    let _alone = IN_USE.lock();
     // The clients' virtual environment also provides the linters, and the type information that
     // mypy needs.
     install_python_clients()?;

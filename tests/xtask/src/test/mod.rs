@@ -17,7 +17,7 @@ pub(crate) mod slices;
 
 use std::{
     collections::BTreeMap,
-    fs, panic,
+    fs, mem, panic,
     path::{self, PathBuf},
     process::Command,
     sync::{Mutex, PoisonError},
@@ -55,17 +55,11 @@ const FUZZING: fuzz::Plan =
 /// Runs the lints and tests that `scope` selects, and prints a summary.
 pub(crate) fn run(scope: &Scope) -> Result<()> {
     require_root("`cargo xtask test`")?;
+    ensure!(!scope.parts.is_empty(), "--no-vm leaves nothing of what was chosen");
     let (report, timeout) = (Report::new()?, scope.timeout());
-    let run = Run { scope, report: &report, passed: Mutex::default() };
+    let run = Run { scope, report: &report, commit: passes::commit(), passed: Mutex::default() };
     deadline::within(timeout, || report.abort(timeout), || run.all_parts());
-    let passed = run.passed.into_inner().unwrap_or_else(PoisonError::into_inner);
-    // A pass with a release's programs says nothing about this tree, and neither does a part that
-    // had no test of the given name.
-    let passed = passed.into_iter().filter(|(_, passed)| *passed && scope.filter.is_none());
-    let passed: Vec<_> = passed.map(|(part, _)| (part, scope.extent(part))).collect();
-    if let Err(error) = passes::record(&passed) {
-        println!("the passed parts are not recorded: {error:#}");
-    }
+    print!("{}", passes::table());
     report.close()
 }
 
@@ -83,7 +77,9 @@ pub(crate) fn in_vms(filter: Option<&str>) -> Result<()> {
 struct Run<'a> {
     scope: &'a Scope,
     report: &'a Report,
-    /// For each part that has begun, whether all its steps have passed.
+    /// The code under test.
+    commit: String,
+    /// For each part that is not yet [remembered](Self::remember), whether all its steps have passed.
     passed: Mutex<BTreeMap<Part, bool>>,
 }
 
@@ -166,6 +162,7 @@ impl Run<'_> {
                 Ok(())
             });
         }
+        self.remember();
         self.long_parts(&labs);
         Some(())
     }
@@ -174,12 +171,40 @@ impl Run<'_> {
     fn part<T>(&self, part: Part, name: &str, work: impl FnOnce() -> Result<T>) -> Option<T> {
         let result = self.scope.has(part).then(|| self.report.part(name, work))?;
         self.record(part, result.is_some());
+        // These parts run alone and have one step, so a later timeout need not lose their result.
+        if !Part::STANDARD.contains(&part) && part != Part::Systemd {
+            self.remember();
+        }
         result
     }
 
     fn record(&self, part: Part, passed: bool) {
         let mut parts = self.passed.lock().unwrap_or_else(PoisonError::into_inner);
         *parts.entry(part).or_insert(true) &= passed;
+    }
+
+    /// Saves which parts have passed. Call this only when all steps of each have ended.
+    fn remember(&self) {
+        let ended = mem::take(&mut *self.passed.lock().unwrap_or_else(PoisonError::into_inner));
+        let notes = self.report.notes();
+        // A run of named tests may have had none in a part, or may have run a release's programs.
+        if self.scope.filter.is_some() || notes.unstable.len() > UNSTABLE_MAX {
+            return;
+        }
+        for (part, _) in ended.into_iter().filter(|(_, passed)| *passed) {
+            let is_long = |case: &&String| case.starts_with(LONG_PLANS);
+            let skipped = notes.skipped.iter().filter(|case| match part {
+                Part::Labs => !is_long(case),
+                _ => part == Part::LongLabs && is_long(case),
+            });
+            let detail = match skipped.count() {
+                0 => self.commit.clone(),
+                count => format!("{}, {count} skipped", self.commit),
+            };
+            if let Err(error) = passes::record(part, self.scope.extent(part), &detail) {
+                println!("the pass of {part} is not recorded: {error:#}");
+            }
+        }
     }
 
     fn build(&self) -> Result<Labs> {
@@ -321,9 +346,12 @@ impl Run<'_> {
 
     /// Runs a part that boots virtual machines, and records its flaky and skipped tests.
     fn vms(&self, part: Part, name: &str, work: impl FnOnce(&mut Notes) -> Result<()>) {
-        let mut notes = Notes::default();
-        self.part(part, name, || work(&mut notes));
-        self.report.notes().unstable.extend(notes.unstable);
+        self.part(part, name, || {
+            let mut notes = Notes::default();
+            let result = work(&mut notes);
+            self.report.notes().unstable.extend(notes.unstable);
+            result
+        });
     }
 
     /// Runs the parts of `--all` that use the unoptimised build.
