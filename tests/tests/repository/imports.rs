@@ -221,7 +221,8 @@ fn circles(imports: &Imports) -> BTreeSet<Vec<String>> {
 /// Returns the height of a module in `node`, or `None` for a module outside it.
 fn layer(module: &Module) -> Option<usize> {
     let name = match &module[..] {
-        [node] if node == "node" => return Some(GROUPS.len()),
+        // `daemon` starts the `Node`, and so stands as high.
+        [top] if top == "node" || top == "daemon" => return Some(GROUPS.len()),
         [node, name, ..] if node == "node" => name.as_str(),
         _ => return None,
     };

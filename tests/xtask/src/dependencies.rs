@@ -1,5 +1,5 @@
-//! Copies compiled dependencies between a clone and the [cache](xtask::cache), so that a fresh clone
-//! compiles only our own crates.
+//! Copies compiled dependencies between a clone and the [cache](xtask::cache), so that a fresh
+//! clone compiles only our own crates.
 //!
 //! Our own crates are never shared. Cargo judges them by the times of their files, so it could take
 //! another clone's code for this one's. A registry's crates are judged by version and settings.

@@ -79,7 +79,7 @@ struct Run<'a> {
     report: &'a Report,
     /// The code under test.
     commit: String,
-    /// For each part that is not yet [remembered](Self::remember), whether all its steps have passed.
+    /// For each part that is not yet remembered, whether all its steps have passed.
     passed: Mutex<BTreeMap<Part, bool>>,
 }
 
