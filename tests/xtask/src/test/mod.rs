@@ -276,6 +276,8 @@ impl Run<'_> {
         let _ = fs::remove_file(&notes);
         let mut labs = labs.command();
         labs.args(patterns).env(NOTES, &notes).envs(self.report.timeline.environment());
+        // This variable lets `cargo test` skip the labs. Here it would make them pass unseen.
+        labs.env_remove("MESH_TESTS_NO_LABS");
         visible(&mut labs).and(self.report.notes().take(&notes))
     }
 
