@@ -80,6 +80,8 @@ pub(crate) const THOROUGH: &[&str] = &[
 /// The tests of IPv6 and of fragments. They get their own virtual machine, because running them
 /// with [`THOROUGH`] would exceed the [`DEADLINE`].
 pub(crate) const DUAL_STACK: &[&str] = &["dual::", "model::", "verifier::the_cipher"];
+/// The test that holds each path of a packet to its budget of instructions.
+pub(crate) const COSTS: &str = "cost::each_path_keeps_its_budget";
 /// How the names of the lab cases that run in virtual machines begin.
 pub(crate) const IPVS_PLAN: &str = "ipvs/";
 /// The end-to-end IPVS tests whose results depend on the kernel's version. The other IPVS tests are
@@ -102,11 +104,25 @@ fn kernels(dir: &Path) -> Result<[Kernel; 2]> {
     Ok([oldest?, newest?])
 }
 
-/// Runs the [`ESSENTIAL`] tests on the oldest kernel.
+/// Runs the [`ESSENTIAL`] tests on the oldest kernel, and then [`COSTS`].
 pub(crate) fn oldest_kernel(notes: &mut Notes) -> Result<()> {
     let (dir, tests) = (directory()?, executables(KERNEL_TEST)?);
     let [oldest, _] = kernels(&dir)?;
-    summarize([run_in(&dir, &oldest, &tests, ESSENTIAL)], notes)
+    summarize([run_in(&dir, &oldest, &tests, ESSENTIAL), costs(&dir, &oldest, &tests)], notes)
+}
+
+/// Runs [`COSTS`] in a machine whose clock counts instructions. The host's load cannot change its
+/// result, so it gets no second try.
+fn costs(dir: &Path, kernel: &Kernel, programs: &[PathBuf]) -> Result<Vec<String>> {
+    let (series, start) = (kernel.series, Instant::now());
+    println!("vm {series}: counting instructions");
+    let test = programs.first().and_then(|it| it.file_name()).context("no kernel test is built")?;
+    let text = &format!("{} --ignored --nocapture --exact {COSTS}", test.display());
+    let script = lab::Script { name: "costs", kernel, programs, text, timeout: DEADLINE };
+    let status = script.run(dir, |line| println!("  {series}: {line}"))?;
+    println!("vm {series}: {} s", start.elapsed().as_secs());
+    ensure!(status == 0, "{COSTS} failed; see target/vm/costs-{series}.log");
+    Ok(Vec::new())
 }
 
 /// Runs the kernel tests that match `patterns` on both kernels. Without patterns, it runs all that
@@ -154,16 +170,18 @@ pub(crate) fn with_systemd(notes: &mut Notes) -> Result<()> {
 /// any test matched.
 ///
 /// The filter selects among mesh-linux's kernel tests and the end-to-end IPVS cases. Without a
-/// filter, this runs [`ESSENTIAL`], [`THOROUGH`], [`DUAL_STACK`] and the systemd tests.
+/// filter, this runs [`ESSENTIAL`], [`THOROUGH`], [`DUAL_STACK`], [`COSTS`] and the systemd tests.
 pub(crate) fn run(filter: Option<&str>, notes: &mut Notes) -> Result<bool> {
     if filter == Some(systemd::NAME) {
         return with_systemd(notes).map(|()| true);
     }
     let (dir, tests) = (&directory()?, &executables(KERNEL_TEST)?);
-    let all = test_names(tests)?;
+    let mut all = test_names(tests)?;
+    all.retain(|name| name != COSTS);
+    let counts = filter.is_none_or(|filter| COSTS.contains(filter));
     let some_tests = filter.is_none_or(|filter| all.iter().any(|name| name.contains(filter)));
     let labs = filter.map_or(Ok(None), |filter| lab::Cases::chosen(&[filter], None))?;
-    if let (Some(filter), false, None) = (filter, some_tests, &labs) {
+    if let (Some(filter), false, None) = (filter, some_tests || counts, &labs) {
         println!("no test whose name contains {filter:?} runs in other kernels");
         return Ok(false);
     }
@@ -179,6 +197,9 @@ pub(crate) fn run(filter: Option<&str>, notes: &mut Notes) -> Result<bool> {
         if let Some(labs) = &labs {
             guests.push(Box::new(move || labs.run(dir, kernel)));
         }
+    }
+    if counts {
+        guests.push(Box::new(|| costs(dir, &kernels[0], tests)));
     }
     if filter.is_none() {
         guests.push(Box::new(|| systemd::run(dir, &kernels[1])));

@@ -27,7 +27,11 @@ use mesh_esp::{
 use mesh_linux::RawMap;
 use mesh_types::Spi;
 
-use crate::packet::{checksum, noise};
+use crate::{
+    cluster::{Cluster, vtep},
+    host::ping,
+    packet::{checksum, noise},
+};
 
 /// The UDP port of ESP on every node.
 const PORT: u16 = 4500;
@@ -114,7 +118,7 @@ impl Entry {
 const SEQUENCE: usize = offset_of!(Peer, outbound) + offset_of!(Outbound, sequence);
 
 /// A node's SAs for one peer, and the BPF map entries that hold them.
-struct Keys {
+pub(crate) struct Keys {
     peer: Entry,
     inbound: Entry,
     tx: Sa,
@@ -144,6 +148,16 @@ impl Keys {
         keys.set_destination(at);
         keys.set_verified(true);
         keys
+    }
+
+    /// Gives the nodes 1 and 2 their keys for each other.
+    pub(crate) fn exchange(cluster: &Cluster) -> [Self; 2] {
+        // Ping node 2, so that its MAC is in node 1's ARP cache. In a real cluster the nodes'
+        // periodic probes keep it there.
+        ping(&cluster.netns("n1"), &vtep(2).to_string());
+        [(1, 2), (2, 1)].map(|(own, other)| {
+            Self::install(&cluster.pin_dir(own), own, other, SocketAddrV4::new(vtep(other), PORT))
+        })
     }
 
     fn set_destination(&self, at: SocketAddrV4) {

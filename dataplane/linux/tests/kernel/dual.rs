@@ -9,7 +9,7 @@ mod fragments;
 mod host;
 mod ipv6;
 mod networks;
-mod policy;
+pub(crate) mod policy;
 mod sctp;
 mod traffic;
 

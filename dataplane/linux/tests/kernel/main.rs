@@ -12,6 +12,7 @@ mod balance;
 mod bpf_path;
 mod cluster;
 mod coexistence;
+mod cost;
 mod dual;
 mod encrypted;
 mod engine;

@@ -3,7 +3,6 @@
 use std::{
     net::{Ipv4Addr, SocketAddrV4, UdpSocket},
     os::fd::{AsRawFd, OwnedFd},
-    path::Path,
     time::Duration,
 };
 
@@ -43,13 +42,7 @@ impl Pair {
         cluster.add_task("a", 1, 1, false);
         cluster.add_task("b", 2, 2, true);
         cluster.settle();
-        let keys = [(1, 2), (2, 1)].map(|(own, other)| {
-            let pins = Path::new("/sys/fs/bpf").join(cluster.netns(&format!("n{own}")));
-            Keys::install(&pins, own, other, SocketAddrV4::new(vtep(other), PORT))
-        });
-        // Ping node 2, so that its MAC is in node 1's ARP cache. In a real cluster the nodes'
-        // periodic probes keep it there.
-        ping(&cluster.netns("n1"), &vtep(2).to_string());
+        let keys = Keys::exchange(&cluster);
         Self { keys, _server: Server::start("b", &cluster.netns("b"), 80), cluster }
     }
 

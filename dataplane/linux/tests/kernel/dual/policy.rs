@@ -62,7 +62,7 @@ const PUBLISHED_OFFSET: u16 = 8000;
 const HOST_OFFSET: u16 = 10;
 
 /// Stands for a missing policy label, which allows all connections in that direction.
-const OPEN: &str = "";
+pub(crate) const OPEN: &str = "";
 /// A service, its `mesh.allow-from` and its `mesh.allow-to`.
 type Labels<'a> = (&'a str, &'a str, &'a str);
 /// Labels that deny all inbound and outbound connections of every service.
@@ -79,7 +79,7 @@ fn identity(service: &str) -> Identity {
 
 /// Builds the policy record that a manager would send for these labels. Any `stack=` rule resolves
 /// to `api` and `db`.
-fn record((service, from, to): Labels, mode: Mode) -> PolicyRecord {
+pub(crate) fn record((service, from, to): Labels, mode: Mode) -> PolicyRecord {
     let resolve = |rule: Rule| {
         let workloads = match &rule.peer {
             RulePeer::Service(name) => [identity(name)].into(),
