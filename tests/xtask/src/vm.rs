@@ -76,10 +76,15 @@ pub(crate) const THOROUGH: &[&str] = &[
     "traced_programs_report",
     "xfrm::",
     "ipvs::it_balances_heals_and_is_removed",
+    "dual::",
+    "model::",
+    "verifier::the_cipher",
 ];
-/// The tests of IPv6 and of fragments. They get their own virtual machine, because running them
-/// with [`THOROUGH`] would exceed the [`DEADLINE`].
-pub(crate) const DUAL_STACK: &[&str] = &["dual::", "model::", "verifier::the_cipher"];
+/// The most kernel tests in one boot. Without KVM a test takes 40 s on average, so this keeps a
+/// boot well within the [`DEADLINE`].
+const TESTS_PER_BOOT: usize = 14;
+/// How many slices share the tests of [`other_kernels`].
+pub(crate) const SHARES: usize = 8;
 /// The test that holds each path of a packet to its budget of instructions.
 pub(crate) const COSTS: &str = "cost::each_path_keeps_its_budget";
 /// How the names of the lab cases that run in virtual machines begin.
@@ -88,8 +93,8 @@ pub(crate) const IPVS_PLAN: &str = "ipvs/";
 /// skipped on the oldest kernel, where each test takes twice as long as on the newest.
 pub(crate) const IPVS_ESSENTIAL: &[&str] =
     &["ipvs/ipvs/", "ipvs/balance/algorithms", "ipvs/balance/flows", "ipvs/balance/a_roll_out"];
-/// The time limit for one virtual machine. Without KVM, a guest boots in 10 s and finishes its
-/// kernel tests within ten minutes.
+/// The time limit for one virtual machine. Without KVM, a guest boots in 15 s and finishes its
+/// kernel tests in about ten minutes.
 const DEADLINE: Duration = Duration::from_secs(1200);
 
 /// Downloads any missing kernels in advance, so that virtual machines that later start in parallel
@@ -108,33 +113,36 @@ fn kernels(dir: &Path) -> Result<[Kernel; 2]> {
 pub(crate) fn oldest_kernel(notes: &mut Notes) -> Result<()> {
     let (dir, tests) = (directory()?, executables(KERNEL_TEST)?);
     let [oldest, _] = kernels(&dir)?;
-    summarize([run_in(&dir, &oldest, &tests, ESSENTIAL), costs(&dir, &oldest, &tests)], notes)
+    let essential = run_each(&dir, &oldest, &tests, &matching(&tests, ESSENTIAL)?);
+    summarize([essential, costs(&dir, &oldest, &tests)], notes)
 }
 
-/// Runs [`COSTS`] in a machine whose clock counts instructions. The host's load cannot change its
-/// result, so it gets no second try.
+/// Runs [`COSTS`] in a machine whose clock counts instructions. A failure gets a second boot,
+/// because the kernel's random hash seeds move a count by up to one per cent.
 fn costs(dir: &Path, kernel: &Kernel, programs: &[PathBuf]) -> Result<Vec<String>> {
     let (series, start) = (kernel.series, Instant::now());
     println!("vm {series}: counting instructions");
     let test = programs.first().and_then(|it| it.file_name()).context("no kernel test is built")?;
     let text = &format!("{} --ignored --nocapture --exact {COSTS}", test.display());
     let script = lab::Script { name: "costs", kernel, programs, text, timeout: DEADLINE };
-    let status = script.run(dir, |line| println!("  {series}: {line}"))?;
+    let passes =
+        || script.run(dir, |line| println!("  {series}: {line}")).map(|status| status == 0);
+    let is_stable = passes()?;
+    ensure!(is_stable || passes()?, "{COSTS} failed; see target/vm/costs-{series}.log");
     println!("vm {series}: {} s", start.elapsed().as_secs());
-    ensure!(status == 0, "{COSTS} failed; see target/vm/costs-{series}.log");
-    Ok(Vec::new())
+    Ok(Vec::from_iter((!is_stable).then(|| format!("{series}: {COSTS}"))))
 }
 
-/// Runs the kernel tests that match `patterns` on both kernels. Without patterns, it runs all that
-/// [`oldest_kernel`] leaves out: [`THOROUGH`], [`DUAL_STACK`], and [`ESSENTIAL`] on the newer one.
-pub(crate) fn other_kernels(patterns: &[&str], notes: &mut Notes) -> Result<()> {
+/// Runs the kernel tests that [`oldest_kernel`] leaves out: [`THOROUGH`] on both kernels, and
+/// [`ESSENTIAL`] on the newer one. `share` limits them to one of the [`SHARES`].
+pub(crate) fn other_kernels(share: Option<usize>, notes: &mut Notes) -> Result<()> {
     let (dir, tests) = (directory()?, executables(KERNEL_TEST)?);
     let [oldest, newest] = kernels(&dir)?;
-    let usual = [ESSENTIAL, THOROUGH].concat();
-    let [on_oldest, on_newest] = match patterns {
-        [] => [vec![THOROUGH, DUAL_STACK], vec![&usual, DUAL_STACK]],
-        _ => [vec![patterns], vec![patterns]],
-    };
+    let all = matching(&tests, &[ESSENTIAL, THOROUGH].concat())?.into_iter();
+    let (first, step) = share.map_or((0, 1), |share| (share, SHARES));
+    let on_newest: Vec<_> = all.skip(first).step_by(step).collect();
+    let mut on_oldest = on_newest.clone();
+    on_oldest.retain(|name| !ESSENTIAL.iter().any(|pattern| name.contains(pattern)));
     let guests: Vec<Boot<'_>> = vec![
         Box::new(|| run_each(&dir, &oldest, &tests, &on_oldest)),
         Box::new(|| run_each(&dir, &newest, &tests, &on_newest)),
@@ -170,29 +178,29 @@ pub(crate) fn with_systemd(notes: &mut Notes) -> Result<()> {
 /// any test matched.
 ///
 /// The filter selects among mesh-linux's kernel tests and the end-to-end IPVS cases. Without a
-/// filter, this runs [`ESSENTIAL`], [`THOROUGH`], [`DUAL_STACK`], [`COSTS`] and the systemd tests.
+/// filter, this runs [`ESSENTIAL`], [`THOROUGH`], [`COSTS`] and the systemd tests.
 pub(crate) fn run(filter: Option<&str>, notes: &mut Notes) -> Result<bool> {
     if filter == Some(systemd::NAME) {
         return with_systemd(notes).map(|()| true);
     }
     let (dir, tests) = (&directory()?, &executables(KERNEL_TEST)?);
-    let mut all = test_names(tests)?;
-    all.retain(|name| name != COSTS);
     let counts = filter.is_none_or(|filter| COSTS.contains(filter));
-    let some_tests = filter.is_none_or(|filter| all.iter().any(|name| name.contains(filter)));
+    let mut names = test_names(tests)?;
+    match filter {
+        Some(filter) => names.retain(|name| name.contains(filter)),
+        None => names = matching(tests, &[ESSENTIAL, THOROUGH].concat())?,
+    }
+    let (some_tests, names) = (!names.is_empty(), &names);
     let labs = filter.map_or(Ok(None), |filter| lab::Cases::chosen(&[filter], None))?;
     if let (Some(filter), false, None) = (filter, some_tests || counts, &labs) {
         println!("no test whose name contains {filter:?} runs in other kernels");
         return Ok(false);
     }
-    let names = filter.map_or_else(|| [ESSENTIAL, THOROUGH].concat(), |filter| vec![filter]);
-    let lists = [&names[..], DUAL_STACK];
-    let lists = if filter.is_some() { &lists[..1] } else { &lists[..] };
     let kernels = kernels(dir)?;
     let mut guests: Vec<Boot<'_>> = Vec::new();
     for kernel in &kernels {
         if some_tests {
-            guests.push(Box::new(move || run_each(dir, kernel, tests, lists)));
+            guests.push(Box::new(move || run_each(dir, kernel, tests, names)));
         }
         if let Some(labs) = &labs {
             guests.push(Box::new(move || labs.run(dir, kernel)));
@@ -243,32 +251,31 @@ fn summarize(
     Ok(())
 }
 
-/// Boots one virtual machine per list of test names, in sequence. It stops at the first failure,
-/// because the next machine would overwrite the log.
+/// Runs the named tests, in as many boots as they need. It stops at the first failure, because the
+/// next boot would overwrite the log.
 fn run_each(
     dir: &Path,
     kernel: &Kernel,
     tests: &[PathBuf],
-    lists: &[&[&str]],
+    names: &[String],
 ) -> Result<Vec<String>> {
-    let mut unstable = Vec::new();
-    for names in lists {
-        unstable.extend(run_in(dir, kernel, tests, names)?);
+    let (boots, mut unstable) = (names.len().div_ceil(TESTS_PER_BOOT), Vec::new());
+    for boot in 0..boots {
+        println!("vm {}: booting {}, {} of {boots}", kernel.series, kernel.release, boot + 1);
+        // Neighbouring tests take similar times, so each boot gets some of every module.
+        let names: Vec<_> = names.iter().skip(boot).step_by(boots).cloned().collect();
+        unstable.extend(run_in(dir, kernel, tests, &names)?);
     }
     Ok(unstable)
 }
 
-/// Boots `kernel` in a virtual machine, and runs the tests whose name contains one of `names`.
-fn run_in(dir: &Path, kernel: &Kernel, tests: &[PathBuf], names: &[&str]) -> Result<Vec<String>> {
-    let Kernel { series, release, .. } = kernel;
-    patterns::each_matches(names, &test_names(tests)?, "kernel test")?;
-    println!("vm {series}: booting {release}");
-    let start = Instant::now();
-    let words = format!("'{}'", names.join("' '"));
+/// Boots `kernel` in a virtual machine, and runs the named tests.
+fn run_in(dir: &Path, kernel: &Kernel, tests: &[PathBuf], names: &[String]) -> Result<Vec<String>> {
+    let (series, start) = (kernel.series, Instant::now());
     let guest = Guest { dir, kernel, name: series, programs: tests.len() };
     let result = guest.run(|failed| {
         let arguments = match failed {
-            [] => format!("--test-threads=2 {words}"),
+            [] => format!("--test-threads=2 --exact {}", names.join(" ")),
             _ => format!("--test-threads=1 --exact {}", failed.join(" ")),
         };
         initramfs(dir, kernel, tests, &arguments)
@@ -279,9 +286,23 @@ fn run_in(dir: &Path, kernel: &Kernel, tests: &[PathBuf], names: &[&str]) -> Res
     Ok(unstable)
 }
 
+/// The names of the tests that contain one of `patterns`. Fails if a pattern matches none.
+fn matching(tests: &[PathBuf], patterns: &[&str]) -> Result<Vec<String>> {
+    let mut names = test_names(tests)?;
+    patterns::each_matches(patterns, &names, "kernel test")?;
+    names.retain(|name| patterns.iter().any(|pattern| name.contains(pattern)));
+    Ok(names)
+}
+
+/// The names of the tests, without those that run only on request.
 fn test_names(tests: &[PathBuf]) -> Result<Vec<String>> {
-    let names = tests.iter().map(|test| patterns::listed(&mut Command::new(test)));
-    Ok(names.collect::<Result<Vec<_>>>()?.concat())
+    let mut names = Vec::new();
+    for test in tests {
+        let ignored = patterns::listed(Command::new(test).arg("--ignored"))?;
+        let all = patterns::listed(&mut Command::new(test))?;
+        names.extend(all.into_iter().filter(|name| !ignored.contains(name)));
+    }
+    Ok(names)
 }
 
 fn text(program: &str, args: &[&str]) -> Result<String> {

@@ -364,7 +364,7 @@ impl Run<'_> {
             plans => self.labs(labs, plans),
         });
         self.vms(Part::Kernels, "other kernels", |notes| match filter {
-            None => vm::other_kernels(scope.patterns(Part::Kernels), notes),
+            None => vm::other_kernels(scope.share(Part::Kernels), notes),
             filter => vm::run(filter, notes).map(drop),
         });
         self.vms(Part::Ipvs, "IPVS clusters", |notes| {

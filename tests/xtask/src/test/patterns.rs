@@ -47,7 +47,7 @@ pub(super) fn check(programs: &[Program], cases: &[String]) -> Result<()> {
     };
     let sliced = |part| SLICES.iter().filter(move |it| it.part == part).flat_map(|it| it.patterns);
 
-    let kernel = [vm::ESSENTIAL, vm::THOROUGH, vm::DUAL_STACK, vm::arm64::KERNEL_TESTS].concat();
+    let kernel = [vm::ESSENTIAL, vm::THOROUGH, vm::arm64::KERNEL_TESTS].concat();
     let kernel = kernel.into_iter().chain([vm::COSTS, fuzz::PROGRAMS_TEST]);
     each_matches(kernel, &tests_of(&|it| it.is_test(vm::KERNEL_TEST))?, "kernel test")?;
     each_matches(vm::arm64::SKIPPED, &tests_of(&vm::arm64::runs)?, "unit test")?;

@@ -178,9 +178,15 @@ impl Scope {
         self.slice.filter(|slice| slice.part == part).map_or(&[], |slice| slice.patterns)
     }
 
+    /// The share to which a slice limits `part`.
+    pub(super) fn share(&self, part: Part) -> Option<usize> {
+        self.slice.filter(|slice| slice.part == part)?.share
+    }
+
     pub(super) fn extent(&self, part: Part) -> Extent {
         let has_all_tests = self.packages == Packages::All && self.labs.is_empty();
-        if has_all_tests && self.patterns(part).is_empty() { Extent::Whole } else { Extent::Some }
+        let is_sliced = !self.patterns(part).is_empty() || self.share(part).is_some();
+        if has_all_tests && !is_sliced { Extent::Whole } else { Extent::Some }
     }
 
     /// Whether this run includes the dashboard's checks for `part`: its lints for `Lints`, or its

@@ -18,10 +18,16 @@ pub(crate) struct Slice {
     pub(super) part: Part,
     /// Selects the part's tests whose name contains one of these. Without any, the whole part runs.
     pub(super) patterns: &'static [&'static str],
+    /// Selects one of the [`vm::SHARES`] of the kernel tests, counted from 0.
+    pub(super) share: Option<usize>,
 }
 
 const fn slice(part: Part, patterns: &'static [&'static str]) -> Slice {
-    Slice { part, patterns }
+    Slice { part, patterns, share: None }
+}
+
+const fn kernels(share: usize) -> Slice {
+    Slice { part: Part::Kernels, patterns: &[], share: Some(share) }
 }
 
 const fn labs(plans: &'static [&'static str]) -> Slice {
@@ -31,24 +37,30 @@ const fn labs(plans: &'static [&'static str]) -> Slice {
 /// The slices in their order. Each long plan is in one, and each part of `--all` has one.
 pub(super) const SLICES: &[Slice] = &[
     labs(&["long-fallback/", "long-ipv6-only/", "long-ipv6-only-clear/", "long-ipv4-only/"]),
-    slice(Part::Kernels, vm::THOROUGH),
+    kernels(0),
     labs(&["long-manual/", "long-guides/"]),
     slice(Part::Fuzz, &[]),
+    kernels(1),
     labs(&["long-routed/", "long-vpn/", "long-nat/", "long-underlay/"]),
     slice(Part::Packages, &[]),
+    kernels(2),
     labs(&["long-upgrade/", "long-mixed-upgrade/"]),
     slice(Part::Ipvs, &["ipvs/ipvs/"]),
     labs(&["long-trust/", "long-five/"]),
     slice(Part::Systemd, &[]),
+    kernels(3),
     labs(&["long-team/", "long-clients/", "long-readdress/", "long-wireguard/"]),
     slice(Part::Arm64, vm::arm64::KERNEL_TESTS),
     labs(&["long-few/", "long-ebpf/", "long-order/"]),
     slice(Part::Deny, &[]),
+    kernels(4),
     labs(&["long-homes/", "long-distance/", "long-slow/"]),
-    slice(Part::Kernels, vm::DUAL_STACK),
+    kernels(5),
     labs(&["long-room/"]),
     slice(Part::Semver, &[]),
+    kernels(6),
     slice(Part::Demo, &[]),
+    kernels(7),
 ];
 
 impl Slice {
@@ -78,6 +90,7 @@ fn number(commits: usize) -> usize {
 impl fmt::Display for Slice {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         write!(f, "{}", self.part)?;
+        self.share.iter().try_for_each(|share| write!(f, " {} of {}", share + 1, vm::SHARES))?;
         let (shown, more) = self.patterns.split_at(self.patterns.len().min(4));
         shown.iter().try_for_each(|pattern| write!(f, " {pattern}"))?;
         if more.is_empty() { Ok(()) } else { write!(f, " and {} more", more.len()) }
@@ -99,5 +112,6 @@ mod tests {
         let parts = round.map(|commits| Slice::numbered(number(commits)).unwrap().part);
         let parts: BTreeSet<_> = parts.chain(Part::STANDARD).collect();
         assert_eq!(Vec::from_iter(parts), Part::value_variants());
+        assert!(SLICES.iter().filter_map(|slice| slice.share).eq(0..vm::SHARES));
     }
 }
