@@ -305,6 +305,13 @@ pub const fn is_closed(state: u16) -> bool {
     state & CLOSED == CLOSED
 }
 
+/// Whether the flow is closed or reset, so that a new flow may take its ports.
+#[inline(always)]
+#[must_use]
+pub const fn has_ended(state: u16) -> bool {
+    is_closed(state) || state & FLOW_STATE_RESET != 0
+}
+
 /// Whether an entry's state shows that the backend has replied.
 ///
 /// The client-to-backend entry lags behind: it learns of a reply only when the client sends again.

@@ -357,7 +357,7 @@ fn renew(at: *mut FlowValue, Flow { base: value, started_ns, .. }: &Flow) -> boo
 
 /// Creates both entries of a new flow, and returns the client's port after translation. `fill`
 /// writes the backend and translation. Set `distinct` if different flows can have the same tuple
-/// after translation: the client's port is then remapped on a collision.
+/// after translation: the client's port is then remapped on a collision. Otherwise `fill` sets it.
 #[inline(always)]
 pub fn create<const KIND: u8>(
     key: &FlowKey,
@@ -388,7 +388,9 @@ pub fn create<const KIND: u8>(
     if own.base.state & FLOW_STATE_ALONE == 0 {
         let mut attempt = 0;
         loop {
-            own.base.client_port_be = flow::client_port(key.sport_be, hash, attempt);
+            if distinct {
+                own.base.client_port_be = flow::client_port(key.sport_be, hash, attempt);
+            }
             flow::write_partner_value_of(KIND, key, &own.base, &mut value.base);
             if flow::write_partner_of(KIND, key, &own.base, partner)
                 && (!distinct || is_free(partner, &value.base, own.base.last_ns, attempt))
@@ -413,6 +415,16 @@ pub fn create<const KIND: u8>(
         balance::began(&own.base.endpoint, no_load);
     }
     Ok(own.base.client_port_be)
+}
+
+/// Removes both entries of a flow. Unlike [`Entry::forget`], this calls no function, and so needs
+/// little stack. `value` may be the entry itself.
+#[inline(always)]
+pub fn remove(key: &FlowKey, value: &FlowValue, reply: &FlowKey) {
+    retire(key, value);
+    established::remove(reply);
+    lru::remove(key);
+    lru::remove(reply);
 }
 
 /// Records a flow that the host opened.
@@ -464,7 +476,7 @@ fn copy(from: &FlowValue, to: &mut FlowValue) {
 
 /// How many source ports a new flow tries if they collide with other flows. After that its packet
 /// is dropped, and the client will retry.
-const PORT_ATTEMPTS: u32 = 4;
+pub const PORT_ATTEMPTS: u32 = 4;
 
 /// Scratch space in which a BPF program builds flow table entries before it inserts them.
 #[repr(C)]

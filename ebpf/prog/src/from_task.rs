@@ -21,7 +21,7 @@ use crate::{
     neighbours,
     packet::{L3, Verdict, carries, header, ifindex, pull, read, to_peer, vlan},
     refuse::oversize,
-    translate, vip,
+    source_ports, translate, vip,
 };
 
 #[inline(always)]
@@ -87,7 +87,7 @@ pub fn run<A: Family>(ctx: &TcContext, Work { ip, way, datagram, .. }: &mut Work
         dst = Mac(neighbours::readdress(ctx, port, ip));
     } else if port.flags & PORT_GATEWAY != 0 {
         return gateway::from_gateway(ctx, config, port, ip, way);
-    } else if dst == Mac::GATEWAY {
+    } else if dst == Mac::GATEWAY || source_ports::is_moved(ctx, ip, port.vni)? {
         return vip::from_client(ctx, config, port, ip, way);
     }
     if dst.kind() != mac::ENDPOINT {

@@ -18,8 +18,9 @@ use crate::{
     fib, flows,
     ip::{Family, Ip},
     local,
-    maps::count,
-    packet::{PASS, Verdict, read},
+    maps::{count, get},
+    packet::{PASS, Verdict, ifindex, read},
+    policy::connections::POLICY_NETNS,
     published,
 };
 
@@ -165,6 +166,24 @@ pub fn socket<A: Family>(skb: *mut __sk_buff, key: &FlowKey) -> u32 {
     let FlowKey { sport_be, dport_be, protocol, .. } = *key;
     let (src, dst) = (A::narrow(key.src), A::narrow(key.dst));
     socket_in(skb, &Tuple { src, dst, sport_be, dport_be, protocol }, CURRENT_NETNS)
+}
+
+/// Returns 1 if the task that sent the packet has an open TCP connection that would receive this
+/// flow. A socket in TIME-WAIT does not count, because its peer has closed.
+#[inline(never)]
+pub fn task_is_connected<A: Family>(skb: *mut __sk_buff, key: &FlowKey) -> u32 {
+    const TIME_WAIT: u32 = 1 << 6;
+    let Some(netns) = task_netns(ifindex(&TcContext::new(skb))) else { return 0 };
+    let FlowKey { sport_be, dport_be, .. } = *key;
+    let (src, dst, protocol) = (A::narrow(key.src), A::narrow(key.dst), PROTOCOL_TCP);
+    let state = socket_in(skb, &Tuple { src, dst, sport_be, dport_be, protocol }, netns);
+    (CONNECTED & !TIME_WAIT).wrapping_shr(state) & 1
+}
+
+/// The id of the namespace behind a task's veth.
+#[inline(always)]
+pub fn task_netns(link: u32) -> Option<u64> {
+    u64::try_from(*get!(POLICY_NETNS, &link)?).ok()
 }
 
 /// Like [`socket`], in the network namespace with this id.

@@ -75,8 +75,22 @@ pub struct Ip<A> {
     pub check: Check,
     /// The original destination of a connection from this host or its tasks to a published port.
     pub called: A,
+    /// Where the flow to a VIP leads. Valid while that flow is created or followed.
+    pub target: Target<A>,
     /// Storage for the key of the current flow look-up.
     slot: MaybeUninit<FlowKey>,
+}
+
+/// The translation of a flow to a VIP.
+#[repr(C)]
+pub struct Target<A> {
+    /// The backend's endpoint id.
+    pub endpoint: u64,
+    pub addr: A,
+    /// The source port that the backend sees.
+    pub client_port_be: u16,
+    /// The flow's first state.
+    pub state: u16,
 }
 
 /// The bits of [`Ip::shape`].
@@ -111,6 +125,13 @@ impl<A: Family> Ip<A> {
     #[inline(always)]
     pub fn reversed_key(&mut self, kind: u8, vni: u32) -> &mut FlowKey {
         self.slot.write(flow::key_any(kind, vni, &icmp::reversed(&self.tuple)))
+    }
+
+    /// The key that [`Self::key`] or [`Self::reversed_key`] returned last.
+    #[inline(always)]
+    pub fn last_key(&self) -> &FlowKey {
+        // SAFETY: the slot is in a map, whose memory is initialised, and a key holds only integers.
+        unsafe { self.slot.assume_init_ref() }
     }
 
     /// Swaps the parsed source and destination, for a packet that is being turned into a reply.

@@ -47,6 +47,7 @@ mod route;
 mod routed;
 mod scope;
 mod scratch;
+mod source_ports;
 mod split;
 mod task_lo;
 mod to_task;

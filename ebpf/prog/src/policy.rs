@@ -4,7 +4,7 @@
 //! connection was opened. So replies pass, and removing a rule ends the connections that it
 //! allowed.
 
-mod connections;
+pub mod connections;
 pub mod deny;
 mod rules;
 

@@ -4,8 +4,8 @@
 use aya_ebpf::programs::TcContext;
 use mesh_ebpf_abi::{
     ADDR_GATEWAY, ADDR_VIP, AddrKey, Config, Counter, EP_ENCRYPTED, EP_WITHDRAWN, Endpoint,
-    FLOW_STATE_COUNTED, FLOW_STATE_HAIRPIN, FLOW_VIP, FLOW_VIP_REPLY, FlowKey, FlowValue, Port,
-    SERVICE_IDLE, VIP_CLIENTS_CAPACITY,
+    FLOW_STATE_COUNTED, FLOW_STATE_HAIRPIN, FLOW_VIP, FLOW_VIP_REPLY, FlowKey, Port, SERVICE_IDLE,
+    VIP_CLIENTS_CAPACITY,
 };
 use mesh_ebpf_core::{
     flow, guard, icmp,
@@ -25,10 +25,12 @@ use crate::{
     packet::{L3, Verdict, header, ifindex, to_link, to_peer, zero},
     quote,
     refuse::{self, Refusal, oversize},
+    source_ports,
     translate::{self, End},
 };
 
-/// Handles a packet to the gateway's MAC, which must be for a VIP or be a ping of the gateway.
+/// Handles a packet to the gateway's MAC, which must be for a VIP or be a ping of the gateway. It
+/// also handles the direct connections that have [another source port](crate::source_ports).
 #[inline(always)]
 pub fn from_client<A: Family>(
     ctx: &TcContext,
@@ -47,7 +49,7 @@ pub fn from_client<A: Family>(
     if let Some(entry) = flows::find(key, now) {
         let value = entry.value();
         let (id, hairpin) = (value.endpoint, value.state & FLOW_STATE_HAIRPIN != 0);
-        let reply = flow::is_hairpin_reply(value.state);
+        let (reply, client_port_be) = (flow::is_hairpin_reply(value.state), value.client_port_be);
         match get!(ENDPOINTS, &id) {
             // The backend is gone, so balance the packet again. The new backend will accept a
             // datagram, or reset a TCP connection.
@@ -58,6 +60,7 @@ pub fn from_client<A: Family>(
                 } else if endpoint.flags & EP_WITHDRAWN != 0 && entry.is_half_open(key) {
                     entry.forget(key);
                 } else {
+                    ip.target.client_port_be = client_port_be;
                     return forward(ctx, config, port, ip, way, id, endpoint, hairpin);
                 }
             }
@@ -65,9 +68,8 @@ pub fn from_client<A: Family>(
     }
     let error = Counter::DropNoBackend;
     let mut chosen =
-        Choice { endpoint: zero(), hairpin: false, empty: false, idle: false, unused: true, error };
-    let mut client = Client { endpoint: port.endpoint, ifindex: ifindex(ctx), hash, now };
-    balance::<A>(ctx, key, &mut client, &mut chosen);
+        Choice { endpoint: zero(), empty: false, idle: false, unused: [true; 2], error };
+    balance::<A>(ctx, key, &mut chosen, hash);
     if chosen.endpoint == 0 {
         interface::refused_at_vip(ctx, ip, port);
         if chosen.empty && is_midstream(flags) {
@@ -81,44 +83,36 @@ pub fn from_client<A: Family>(
         return to_link(ifindex(ctx));
     }
     let endpoint = get!(ENDPOINTS, &chosen.endpoint).ok_or(Counter::DropNoBackend)?;
-    forward(ctx, config, port, ip, way, chosen.endpoint, endpoint, chosen.hairpin)
-}
-
-#[repr(C)]
-struct Client {
-    endpoint: u64,
-    ifindex: u32,
-    hash: u32,
-    now: u64,
+    let (id, hairpin) = (chosen.endpoint, chosen.endpoint == port.endpoint);
+    (ip.target.endpoint, ip.target.addr) = (id, A::of_endpoint(endpoint));
+    ip.target.state = FLOW_STATE_COUNTED | u16::from(hairpin) * FLOW_STATE_HAIRPIN;
+    if source_ports::open(ctx, ip) == 0 {
+        return Err(Counter::DropFlowTable);
+    }
+    forward(ctx, config, port, ip, way, id, endpoint, hairpin)
 }
 
 #[repr(C)]
 struct Choice {
     /// The backend's endpoint id, or 0 if there is none.
     endpoint: u64,
-    hairpin: bool,
     /// The service has no backend now, or has been removed.
     empty: bool,
     /// The service is scaled to zero, so no backend is expected.
     idle: bool,
     /// Explicit padding: Linux 6.1 rejects uninitialised bytes in a global function's argument.
-    unused: bool,
+    unused: [bool; 2],
     error: Counter,
 }
 
 global! {
-    /// Chooses the backend of a new flow, and creates the flow's entries.
-    fn balance(ctx, key: &mut FlowKey, client: &mut Client, choice: &mut Choice)
+    /// Chooses the backend of a new flow.
+    fn balance(ctx, key: &mut FlowKey, choice: &mut Choice; hash: u32)
     = try_balance as vip_balance4, vip_balance6
 }
 
 #[inline(always)]
-fn try_balance<A: Family>(
-    _: &TcContext,
-    key: &FlowKey,
-    client: &Client,
-    choice: &mut Choice,
-) -> u32 {
+fn try_balance<A: Family>(_: &TcContext, key: &FlowKey, choice: &mut Choice, hash: u32) -> u32 {
     let key = &global::copy(key);
     let found = get!(ADDRESSES, &AddrKey { vni: key.vni, addr: A::narrow(key.dst).wide() });
     let Some(found) = found.filter(|found| found.kind == ADDR_VIP) else {
@@ -127,35 +121,12 @@ fn try_balance<A: Family>(
         choice.error = Counter::DropNoEndpoint;
         return 0;
     };
-    let Some(id) = pick::<A>(found.service, client.hash, key) else {
+    let Some(id) = pick::<A>(found.service, hash, key) else {
         choice.empty = is_empty(found.service);
         choice.idle = get!(SERVICES, &found.service).is_some_and(|s| s.flags & SERVICE_IDLE != 0);
         return 0;
     };
-    let Some(endpoint) = get!(ENDPOINTS, &id) else { return 0 };
-    let hairpin = id == client.endpoint;
-    let created = flows::create::<FLOW_VIP>(key, false, client.hash, |value| {
-        *value = FlowValue {
-            addr: A::of_endpoint(endpoint).wide(),
-            endpoint: id,
-            node: 0,
-            last_ns: client.now,
-            port_be: key.dport_be,
-            client_port_be: key.sport_be,
-            state: FLOW_STATE_COUNTED | if hairpin { FLOW_STATE_HAIRPIN } else { 0 },
-            pad: 0,
-        };
-    });
-    if let Err(error) = created {
-        choice.error = error;
-        return 0;
-    }
-    if let Some(seen) = VIP_CLIENTS.get_ptr_mut(client.ifindex % VIP_CLIENTS_CAPACITY) {
-        // SAFETY: the entry lives as long as the map, and all writers store the same value.
-        unsafe { *seen = 1 };
-    }
     choice.endpoint = id;
-    choice.hairpin = hairpin;
     1
 }
 
@@ -191,6 +162,7 @@ fn forward<A: Family>(
         interface::received(ctx, ip, endpoint, peer::TASK, port.identity)?;
         return to_peer(ctx, config, ifindex(ctx));
     }
+    translate::port(ctx, ip, End::Source, ip.target.client_port_be)?;
     let client = Mac::new(mac::ENDPOINT, port.endpoint);
     translate::ethernet(ctx, backend, client)?;
     if endpoint.ifindex != 0 {
@@ -227,9 +199,10 @@ pub fn to_client<A: Family>(
         entry.forget(key);
         return Ok(());
     }
-    let vip = A::narrow(entry.value().addr);
+    let (vip, client_port_be) = (A::narrow(entry.value().addr), entry.value().client_port_be);
     entry.advance(key, true, flags, now);
     translate::end(ctx, ip, End::Source, vip, sport)?;
+    translate::port(ctx, ip, End::Destination, client_port_be)?;
     gateway_source(ctx)
 }
 

@@ -165,7 +165,8 @@ const WAVES: &[Wave] = &[
     in_place(&["nft add rule ip mesh forward iifname '\"mv*\"' oifname '\"mv*\"' drop"]),
     in_place(&["nft add chain ip mesh more"]),
     // Maps: delete, corrupt and add entries.
-    in_place(&["invent IPVS", "invent FIXED_MACS", "invent POLICY_NETNS", "invent SHARED_PORTS"]),
+    in_place(&["invent IPVS", "invent FIXED_MACS", "invent SHARED_PORTS", "erase POLICY_NETNS"]),
+    in_place(&["clobber POLICY_NETNS", "invent POLICY_NETNS"]),
     in_place(&["bpftool map update pinned $ANY/maps/MAGLEV key $(slot) value 9 9 0 0 0 0 0 0"]),
     recreates(&[
         "erase ADDRESSES",
@@ -338,10 +339,10 @@ n ip -o -6 addr show scope global | grep -oE '[a-z]+[0-9]* +inet6 [^ ]+'
 ip -6 route show proto 109; n ip -6 route show | grep -v ^fe80
 # Ignore the rule that mesh adds for each bridge of the host.
 { nft -s list table ip mesh; nft -s list table ip6 mesh; } | grep -v bridge0
-for m in NODES VTEPS LOCAL_ADDRS LOCAL_RANGES IPVS FIXED_MACS POLICY_NETNS SHARED_PORTS; do
+for m in NODES VTEPS LOCAL_ADDRS LOCAL_RANGES IPVS FIXED_MACS SHARED_PORTS; do
     echo $m; dump $m
 done
-for m in PORTS ENDPOINTS CONFIG ADDRESSES SERVICES PUBLISHED BINDINGS; do
+for m in PORTS ENDPOINTS CONFIG ADDRESSES SERVICES PUBLISHED BINDINGS POLICY_NETNS; do
     if [ "$REMADE" ]; then echo $m $(dump $m | wc -l); else echo $m; dump $m; fi
 done
 [ "$REMADE" ] || bpftool -j map lookup pinned $ANY/maps/MAGLEV key $(slot)
@@ -507,7 +508,7 @@ fn every_object_heals(c: &Cluster) -> Result<()> {
             "ESP_PEERS" | "ESP_INBOUND" => 0,
             // Require only the fault that adds a bogus entry. These maps are empty on this node, so
             // there is no entry to delete or corrupt.
-            "IPVS" | "FIXED_MACS" | "POLICY_NETNS" | "SHARED_PORTS" => 1,
+            "IPVS" | "FIXED_MACS" | "SHARED_PORTS" => 1,
             // These maps are unused here, because no service has network policy rules. The tests of
             // `mesh_dataplane::policy` cover damaged rule sets.
             "POLICIES" | "POLICY_RULES" | "POLICY_RESOLVED" => 0,

@@ -35,7 +35,8 @@ impl Builder<'_> {
             if let Some(Value::Port(entry)) = self.objects.get_mut(&Key::Port(link)) {
                 (entry.identity, entry.filtered) = (identity, filtered);
             }
-            if filtered {
+            // The programs also look at a task's sockets before a flow to a VIP takes a port.
+            if filtered || !(spec.leads_to_host() || spec.is_local()) {
                 self.put(Key::PolicyNetns(link), Value::NetnsBehind(link));
             }
             if filtered && spec.leads_to_host() {

@@ -124,6 +124,7 @@ create NODES[2]
 create VTEPS[192.0.2.1]
 create VTEPS[192.0.2.2]
 create LOCAL_ADDRS[192.0.2.1]
+create POLICY_NETNS[mv0000000001]
 create CONFIG
 create ENDPOINTS[1]
 create ENDPOINTS[2]
@@ -177,6 +178,7 @@ delete PORTS[mv0000000001]
 delete PORTS[mv0000000002]
 delete ENDPOINTS[1]
 delete ENDPOINTS[2]
+delete POLICY_NETNS[mv0000000001]
 delete rule from 10.255.0.2 to 10.0.0.0/16 in netns:[100]
 delete rule from 10.255.0.2 to 10.255.0.0/16 in netns:[100]
 delete link mv0000000001
@@ -187,6 +189,7 @@ delete program task_lo in netns:[100]
 ";
 const VANISHED: &str = "\
 delete PORTS[1001]
+delete POLICY_NETNS[1001]
 create link mv0000000001
 create sysctl net/ipv4/conf/mv0000000001/rp_filter
 create sysctl net/ipv6/conf/mv0000000001/disable_ipv6
@@ -195,6 +198,7 @@ create sysctl net/ipv4/conf/eth1/rp_filter in netns:[100]
 create sysctl net/ipv6/conf/eth1/accept_ra in netns:[100]
 create sysctl net/ipv6/conf/eth1/disable_ipv6 in netns:[100]
 create address 10.0.0.1/16 of endpoint 1
+create POLICY_NETNS[mv0000000001]
 change ENDPOINTS[1]
 create PORTS[mv0000000001]
 change program from_task on mv0000000001

@@ -34,18 +34,14 @@ fn flags_are_set_last_and_cleared_first() {
         "change PORTS[mv0000000001]",
         "change PORTS[mv0000000002]",
     ];
-    let needs = [
-        "create program to_task on mv0000000002",
-        "create POLICY_NETNS[mv0000000001]",
-        "create POLICY_NETNS[mv0000000002]",
-    ];
+    let needs = ["create program to_task on mv0000000002", "create POLICY_NETNS[mv0000000002]"];
     let mut model = Model::default();
     model.bring_to(&small().desired());
     assert_eq!(steps(&filtered().desired(), &model), [&needs[..], &flags[..]].concat());
     model.bring_to(&filtered().desired());
     let back = steps(&small().desired(), &model);
     assert_eq!(back[..4], flags);
-    assert_eq!(back.len(), 7);
+    assert_eq!(back.len(), 6);
 }
 
 #[test]

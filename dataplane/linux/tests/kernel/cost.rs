@@ -27,18 +27,18 @@ use crate::{
 /// The instructions of a small packet, a request and a new connection, as multiples of plain
 /// routing's. A commit that raises a budget must say what users get for it.
 const BUDGETS: [(&str, [f64; 3]); 12] = [
-    ("clear, task", [1.043, 0.991, 0.998]),
-    ("clear, VIP", [1.088, 1.028, 1.072]),
-    ("clear, published port", [1.177, 1.106, 1.154]),
-    ("clear with rules, task", [1.157, 1.099, 1.091]),
-    ("clear with rules, VIP", [1.202, 1.121, 1.153]),
-    ("clear with rules, published port", [1.206, 1.129, 1.175]),
-    ("encrypted, task", [2.951, 2.983, 2.293]),
-    ("encrypted, VIP", [2.997, 3.005, 2.358]),
-    ("encrypted, published port", [2.708, 2.745, 2.255]),
-    ("encrypted with rules, task", [3.063, 3.074, 2.372]),
-    ("encrypted with rules, VIP", [3.108, 3.096, 2.437]),
-    ("encrypted with rules, published port", [2.735, 2.767, 2.272]),
+    ("clear, task", [1.043, 0.991, 1.000]),
+    ("clear, VIP", [1.087, 1.027, 1.077]),
+    ("clear, published port", [1.175, 1.114, 1.161]),
+    ("clear with rules, task", [1.203, 1.103, 1.098]),
+    ("clear with rules, VIP", [1.201, 1.121, 1.159]),
+    ("clear with rules, published port", [1.204, 1.128, 1.173]),
+    ("encrypted, task", [2.997, 2.983, 2.303]),
+    ("encrypted, VIP", [3.006, 3.000, 2.359]),
+    ("encrypted, published port", [2.715, 2.741, 2.253]),
+    ("encrypted with rules, task", [3.113, 3.070, 2.385]),
+    ("encrypted with rules, VIP", [3.117, 3.091, 2.442]),
+    ("encrypted with rules, published port", [2.747, 2.763, 2.271]),
 ];
 /// A path fails if it costs more than this multiple of its budget.
 const ABOVE_MAX: f64 = 1.02;

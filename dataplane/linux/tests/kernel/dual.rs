@@ -1,7 +1,7 @@
 //! Tests clusters that have IPv6, and datagrams that need fragments, with real sockets.
 //!
-//! Each scenario is a test of its own over an unencrypted IPv4 underlay. Every other kind of tunnel
-//! has one test that runs all scenarios, because building a cluster takes longer than running them.
+//! Each kind of tunnel has one test that runs all scenarios, because building a cluster takes
+//! longer than running them.
 
 mod affinity;
 mod bindings;
@@ -11,6 +11,7 @@ mod ipv6;
 mod networks;
 pub(crate) mod policy;
 mod sctp;
+mod source_ports;
 mod traffic;
 
 use std::{io::ErrorKind, net::IpAddr};
@@ -69,24 +70,17 @@ impl Fixture {
 type Scenario = (&'static str, fn(&mut Cluster));
 
 macro_rules! scenarios {
-    ($($module:ident::$name:ident,)*) => {
-        const SCENARIOS: &[Scenario] = &[$((stringify!($name), $module::$name)),*];
-        $(
-            #[test]
-            fn $name() {
-                const ALONE: Scenario = (stringify!($name), $module::$name);
-                run(ALONE.0, Encryption::None, &[ALONE]);
-            }
-        )*
-    };
+    ($($module:ident::$name:ident,)*) => { &[$((stringify!($name), $module::$name)),*] };
 }
 
-scenarios! {
+const SCENARIOS: &[Scenario] = scenarios! {
     ipv6::between_tasks,
     ipv6::through_a_vip,
     ipv6::published_to_the_outside,
     ipv6::published_to_the_inside,
     ipv6::masqueraded,
+    source_ports::connections_share_source_ports,
+    source_ports::datagrams_share_a_socket,
     fragments::too_big_for_the_tunnel,
     fragments::large_between_tasks,
     fragments::large_through_a_vip,
@@ -95,29 +89,34 @@ scenarios! {
     fragments::large_of_the_host,
     ipv6::routed,
     traffic::each_connection_is_counted_once,
+};
+
+#[test]
+fn all_over_ipv4() {
+    run("all-v4", Encryption::None);
 }
 
 #[test]
 fn all_over_ipv6() {
-    run("all-v6", Encryption::NoneV6, SCENARIOS);
+    run("all-v6", Encryption::NoneV6);
 }
 
 #[test]
 fn all_encrypted_by_a_process() {
-    run("all-tap", Encryption::Tap, SCENARIOS);
+    run("all-tap", Encryption::Tap);
 }
 
 /// Uses real XFRM if the kernel supports it, and otherwise a route that simulates it.
 #[test]
 fn all_encrypted_by_the_kernel() {
-    run("all-xfrm", if can_encrypt() { Encryption::Kernel } else { Encryption::Device }, SCENARIOS);
+    run("all-xfrm", if can_encrypt() { Encryption::Kernel } else { Encryption::Device });
 }
 
 /// Runs the scenarios three times, with fewer offloads each time.
-fn run(name: &str, encryption: Encryption, scenarios: &[Scenario]) {
+fn run(name: &str, encryption: Encryption) {
     let mut fixture = Fixture::over(name, Overlay::DualStack, encryption, Uplink::Ethernet);
     let run_all = |cluster: &mut Cluster, offloads: &str| {
-        for (name, scenario) in scenarios {
+        for (name, scenario) in SCENARIOS {
             println!("{name}, with {offloads}");
             scenario(cluster);
         }

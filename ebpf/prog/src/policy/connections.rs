@@ -26,7 +26,6 @@ use crate::{
     flows, host,
     interface::peer,
     ip::{Family, Ip},
-    maps::get,
     packet::{settle, zero},
 };
 
@@ -37,7 +36,7 @@ static POLICY_STREAMS: Table = Table::with_max_entries(STREAMS_CAPACITY, 0);
 #[map]
 static POLICY_DGRAMS: Table = Table::with_max_entries(DATAGRAMS_CAPACITY, 0);
 #[map]
-static POLICY_NETNS: HashMap<u32, i32> =
+pub static POLICY_NETNS: HashMap<u32, i32> =
     HashMap::with_max_entries(POLICIES_CAPACITY, BPF_F_NO_PREALLOC);
 
 /// The ways of finding out whether a connection is inbound or outbound. With `PACKET`, `SOCKET` and
@@ -113,8 +112,7 @@ fn read_sockets<A: Family>(skb: *mut __sk_buff, ip: &mut Ip<A>) {
 /// matches.
 #[inline(never)]
 fn socket<A: Family>(skb: *mut __sk_buff, ip: &Ip<A>, port_be: u32) -> u32 {
-    let Some(&netns) = get!(POLICY_NETNS, &{ ip.check.link }) else { return 0 };
-    let Ok(netns) = u64::try_from(netns) else { return 0 };
+    let Some(netns) = host::task_netns(ip.check.link) else { return 0 };
     let arriving = icmp::reversed(&ip.observed);
     let arriving = Tuple { sport_be: port_be as u16, protocol: PROTOCOL_TCP, ..arriving };
     host::socket_in(skb, &arriving, netns)

@@ -6,7 +6,7 @@
 use std::{
     io::{Read as _, Write as _},
     net::{Ipv4Addr, SocketAddrV4, TcpListener, TcpStream, UdpSocket},
-    time::Instant,
+    time::{Duration, Instant},
 };
 
 use crate::host::{inside, timeout};
@@ -76,8 +76,8 @@ fn request((client, server): &mut (TcpStream, TcpStream)) {
     client.read_exact(&mut buffer).unwrap();
 }
 
-/// Returns the instructions of one call of `work`, from the median batch. The median leaves out the
-/// first batch, which fills caches, and those that the kernel's housekeeping interrupts.
+/// Returns the mean instructions of one call of `work`. The two slowest and the two fastest batches
+/// are left out: the first fills caches, and the kernel's housekeeping interrupts others.
 fn count(mut work: impl FnMut()) -> f64 {
     let mut batches = [(); BATCHES].map(|()| {
         let start = Instant::now();
@@ -85,5 +85,6 @@ fn count(mut work: impl FnMut()) -> f64 {
         start.elapsed()
     });
     batches.sort();
-    batches[BATCHES / 2].as_nanos() as f64 / f64::from(BATCH)
+    let middle = &batches[2..BATCHES - 2];
+    middle.iter().sum::<Duration>().as_nanos() as f64 / f64::from(BATCH) / middle.len() as f64
 }
