@@ -8,7 +8,7 @@ use std::{
 };
 
 use anyhow::Context as _;
-use mesh_executor::{Executor, FoundState};
+use mesh_executor::{Executor, FoundState, persist};
 use mesh_metrics::list;
 use mesh_types::{TaskId, record::NO_SERVICE, task::TaskSet};
 use tokio::{
@@ -298,19 +298,19 @@ impl Driver {
         }
     }
 
-    /// Runs blocking IO on the state file. A failure is only logged, because running tasks matter
-    /// more than recovery after a later restart.
+    /// Runs blocking IO on the state file. A failure stops no task. It schedules a sync, which
+    /// writes what is missing.
     async fn with_state_file<T: Send + 'static>(
-        &self,
+        &mut self,
         work: impl FnOnce(&mut StateFile) -> std::io::Result<T> + Send + 'static,
     ) -> Option<T> {
         let state_file = Arc::clone(&self.state_file);
         let work = move || work(&mut state_file.lock().unwrap_or_else(PoisonError::into_inner));
         let result = tokio::task::spawn_blocking(work).await.map_err(std::io::Error::other);
-        let log_error = |error: &std::io::Error| {
-            let path = self.runner.config.file();
-            tracing::error!(path = %path.display(), %error, "cannot persist the assignments");
-        };
-        result.flatten().inspect_err(log_error).ok()
+        let value = persist::note(&self.runner.config.file(), result.flatten());
+        if value.is_none() {
+            self.sync_at.get_or_insert_with(|| tokio::time::Instant::now() + persist::RETRY);
+        }
+        value
     }
 }

@@ -107,11 +107,12 @@ impl StateFile {
         self.persist(Vec::new()).map(drop)
     }
 
-    /// Makes the written changes survive a power cut.
+    /// Writes the changes that an earlier failure left out, and makes all survive a power cut.
     ///
     /// # Errors
     /// As [`Self::persist`].
     pub(super) fn sync(&mut self) -> io::Result<()> {
+        self.persist(Vec::new())?;
         let synced = self.journal.sync();
         self.failed |= synced.is_err();
         synced

@@ -12,6 +12,7 @@
 //! | `docker.sock` | shim | leads to the node's API, for a container that mounts it |
 //! | `pid` | shim, at start | the process id of the task's init on the host |
 //! | `exit.json` | shim, by rename | [`Exit`]; once it is there, the task has ended |
+//! | `exit.json.new` | shim | nothing yet; it reserves disk space for `exit.json` |
 //! | `interrupted` | shim, `meshd shutdown` | nothing; the task was stopped for a machine's shutdown |
 //! | `log.json`, `log.json.1` | shim | output: lines of `{"log","stream","time"}`, newest file first |
 //! | `shim.log` | shim | the shim's own errors |
@@ -32,8 +33,8 @@
 
 use std::{
     collections::{BTreeMap, BTreeSet},
-    fs::{self, File, OpenOptions},
-    io::{self, Write},
+    fs::{self, OpenOptions},
+    io,
     os::{
         fd::{AsRawFd, OwnedFd},
         unix::fs::OpenOptionsExt,
@@ -52,7 +53,11 @@ use mesh_types::{
 };
 use serde::{Deserialize, Serialize};
 
-pub use crate::{grants::Grants, log_server::Writer};
+pub use crate::{
+    grants::Grants,
+    log_server::Writer,
+    persist::{write_atomic, write_unsynced},
+};
 
 /// The version that this code writes and understands.
 pub const VERSION: u32 = 1;
@@ -210,34 +215,6 @@ impl TaskDir {
             Err(error) => Err(error),
         }
     }
-}
-
-/// Replaces a file so that a reader finds the old or the new content, never a part. This holds
-/// after a power cut too, because the file is synced before the rename and the directory after it.
-///
-/// # Errors
-/// File system errors.
-pub fn write_atomic(path: &Path, bytes: &[u8]) -> io::Result<()> {
-    replace(path, bytes, File::sync_all)?;
-    path.parent().map_or(Ok(()), |parent| File::open(parent)?.sync_all())
-}
-
-/// As [`write_atomic`], but without syncing, so that starting a task does not wait for the disk.
-/// Use it for files that matter only while tasks run, since a power cut ends those anyway.
-///
-/// # Errors
-/// File system errors.
-pub fn write_unsynced(path: &Path, bytes: &[u8]) -> io::Result<()> {
-    replace(path, bytes, |_| Ok(()))
-}
-
-fn replace(path: &Path, bytes: &[u8], sync: impl Fn(&File) -> io::Result<()>) -> io::Result<()> {
-    let mut temporary = path.as_os_str().to_owned();
-    temporary.push(".new");
-    let mut file = File::create(&temporary)?;
-    file.write_all(bytes)?;
-    sync(&file)?;
-    fs::rename(&temporary, path)
 }
 
 /// What a shim runs.
@@ -636,17 +613,5 @@ mod tests {
         assert_eq!((spec.twins.len(), &spec.container), (0, &None));
         let twins = r#""twins":[],"log"#;
         assert_eq!(serde_json::to_string(&spec).unwrap(), text.replace(r#""log"#, twins));
-    }
-
-    #[test]
-    fn an_atomic_write_leaves_no_temporary_file() {
-        let dir = std::env::temp_dir().join(format!("mesh-contract-{}", std::process::id()));
-        fs::create_dir_all(&dir).unwrap();
-        let path = dir.join("exit.json");
-        write_atomic(&path, b"1").unwrap();
-        write_atomic(&path, b"22").unwrap();
-        assert_eq!(fs::read(&path).unwrap(), b"22");
-        assert_eq!(fs::read_dir(&dir).unwrap().count(), 1);
-        fs::remove_dir_all(&dir).unwrap();
     }
 }

@@ -7,7 +7,7 @@ use std::{
     path::PathBuf,
 };
 
-use crate::contract::write_atomic;
+use crate::persist::write_atomic;
 
 /// The journal is compacted into a new snapshot only after at least this many bytes of changes have
 /// been appended.

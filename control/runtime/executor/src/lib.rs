@@ -35,6 +35,7 @@ pub mod journal;
 pub mod legacy;
 mod mounts;
 mod oci;
+pub mod persist;
 mod process;
 mod program;
 mod reclaim;

@@ -4,7 +4,8 @@
 use std::{collections::BTreeMap, fs, io, path::PathBuf};
 
 use crate::{
-    contract::{ContainerMountSource, ShimSpec, TaskDir, write_atomic, write_unsynced},
+    contract::{ContainerMountSource, ShimSpec, TaskDir},
+    persist::{write_atomic, write_unsynced},
     remove_tree,
 };
 

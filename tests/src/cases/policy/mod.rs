@@ -6,6 +6,7 @@ mod labels;
 mod names;
 mod peers;
 pub mod ports;
+mod restarts;
 
 use std::{io::ErrorKind, net::TcpStream, thread, time::Duration};
 
@@ -17,6 +18,7 @@ use self::{
     labels::{mistakes_are_refused_or_flagged, rules_do_not_cut_the_cluster},
     names::a_name_is_allowed_without_the_daemon,
     peers::{a_first_packet_is_filtered, a_network_closes_its_members, rules_follow_services},
+    restarts::a_failed_write_opens_nothing,
 };
 use super::{
     group,
@@ -28,7 +30,7 @@ use crate::{
 };
 
 group!("policy": mistakes_are_refused_or_flagged, rules_do_not_cut_the_cluster,
-    a_name_is_allowed_without_the_daemon;
+    a_name_is_allowed_without_the_daemon, a_failed_write_opens_nothing;
     tunnel: suggested_rules_are_audited_and_enforced, rules_follow_services,
     a_first_packet_is_filtered, a_network_closes_its_members);
 

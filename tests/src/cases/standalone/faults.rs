@@ -14,7 +14,7 @@ use crate::{
 cases!("faults": containers_outlive_the_daemon, a_reboot_follows_the_restart_policies,
     removal_leaves_nothing, the_daemon_may_die_at_any_step, a_full_disk_is_refused_and_recovers,
     a_damaged_store_loses_no_files, a_removal_waits_for_a_copy, new_name_servers_are_used,
-    restarts_may_overlap);
+    restarts_may_overlap, a_full_disk_forgets_no_stop_and_no_exit);
 
 const STATES: &str = "docker ps -a --format '{{.Names}}:{{.State}}' | sort";
 /// A script that creates, starts, restarts and removes a container with a network, a published port
@@ -118,18 +118,52 @@ fn the_daemon_may_die_at_any_step(n: &Node<'_>) -> Result<()> {
     n.ok(LIFECYCLE).map(drop)
 }
 
-fn a_full_disk_is_refused_and_recovers(n: &Node<'_>) -> Result<()> {
+/// Gives the node a small, empty disk. Returns a function that fills it.
+fn small_disk<'a>(n: &'a Node<'_>) -> Result<impl Fn() -> Result<()> + 'a> {
     let (lab, state) = (&n.c.lab, n.c.lab.places().state_dir(NODE));
-    let on_node = |script| n.c.on(NODE, &["sh", "-c", script, &state.to_string_lossy()]);
+    let on_node = move |script| n.c.on(NODE, &["sh", "-c", script, &state.to_string_lossy()]);
     n.reinstall()?;
     lab.end_daemon(NODE, DaemonSignal::Stop)?;
-    // Mount a small tmpfs to fill. It exists only in the node's mount namespace, so the host does
-    // not see it.
+    // The tmpfs exists only in the node's mount namespace, so the host does not see it.
     on_node(r#"mount -t tmpfs -o size=96m,mode=700 small "$0""#)?.ok()?;
     lab.start(NODE)?;
+    Ok(move || on_node(r#"head -c 96M /dev/zero >>"$0/filler""#)?.refused(&["no space"]).map(drop))
+}
+
+/// The label makes each version of a record longer than a page, so that none fits into the rest of
+/// the file's last page.
+fn a_full_disk_forgets_no_stop_and_no_exit(n: &Node<'_>) -> Result<()> {
+    let (lab, fill) = (&n.c.lab, small_disk(n)?);
+    let label = "--label long=$(head -c 5000 /dev/zero | tr '\\0' x)";
+    n.ok(&format!("docker run -d --name stopped --restart unless-stopped {label} $SERVER"))?;
+    let script = "trap \"exit 0\" USR1; touch /dev/shm/ready; while :; do sleep 0.05; done";
+    n.ok(&format!("docker run -d --name done --restart on-failure busybox sh -c '{script}'"))?;
+    eventually("the trap to be set", SOON, || n.ok("docker exec done test -e /dev/shm/ready"))?;
+    let pid = n.inspect("done", "State.Pid")?;
+    fill()?;
+    n.ok("docker kill stopped; docker wait stopped")?;
+    fill()?;
+    lab.end_daemon(NODE, DaemonSignal::Kill)?;
+    n.c.on(NODE, &["kill", "-USR1", &pid])?.ok()?;
+    eventually("the container to end", SOON, || {
+        n.c.on(NODE, &["test", "!", "-e", &format!("/proc/{pid}")])?.ok()
+    })?;
+    let filler = lab.places().state_dir(NODE).join("filler");
+    n.c.on(NODE, &["rm", &filler.to_string_lossy()])?.ok()?;
+    lab.start(NODE)?;
+    n.soon_prints(STATES, "done:exited stopped:exited")?;
+    n.prints(
+        "docker inspect -f '{{.State.ExitCode}} {{.RestartCount}}' done stopped",
+        "0 0 137 0",
+    )?;
+    n.reinstall()
+}
+
+fn a_full_disk_is_refused_and_recovers(n: &Node<'_>) -> Result<()> {
+    let (lab, fill) = (&n.c.lab, small_disk(n)?);
     n.serve("box", "")?;
     n.ok("docker run --name large busybox sh -c 'head -c 4000000 /dev/zero >/large'")?;
-    on_node(r#"head -c 96M /dev/zero >"$0/filler""#)?.refused(&["no space"])?;
+    fill()?;
     all([
         n.refuses("docker run --name new busybox true", &["space"]),
         n.refuses("seq 99999 >file; docker cp file box:/", &["space"]),

@@ -14,7 +14,7 @@ use mesh_control::{
     level::Level,
     model::{GatewayRange, GossipKeys},
 };
-use mesh_executor::{contract::write_atomic, journal::Journal};
+use mesh_executor::{journal::Journal, persist::write_atomic};
 use mesh_types::{
     Encryption, NodeNumber, Revision,
     nat::Nat,
@@ -141,9 +141,9 @@ impl Settings {
     }
 }
 
-const SETTINGS: &str = "member.json";
+pub(crate) const SETTINGS: &str = "member.json";
 const STAGED: &str = "member.staged.json";
-const RECORDS: &str = "records.msgpack";
+pub(crate) const RECORDS: &str = "records.msgpack";
 pub(crate) const NEIGHBOURS: &str = "neighbours.json";
 /// The file with the names of the workloads that appear in the flow history.
 pub(crate) const FLOW_NAMES: &str = "flow-names.json";
@@ -219,14 +219,27 @@ pub(crate) fn records(dir: &Path) -> RecordSet {
     records
 }
 
+/// Whether a delta adds or changes rules of network policy.
+pub(crate) fn sets_rules(delta: &Delta) -> bool {
+    delta.upserts.iter().any(|record| matches!(record, Record::Policy(_)))
+}
+
 /// Persists the records as a snapshot followed by deltas.
+///
+/// If new rules cannot be written, the file is deleted, which needs no free space. A restarted
+/// daemon would trust it, and put the earlier rules back. Without records, it leaves the kernel
+/// alone until a manager sends them.
 #[derive(Debug)]
-pub(crate) struct PersistedRecords(Journal);
+pub(crate) struct PersistedRecords {
+    journal: Journal,
+    path: PathBuf,
+}
 
 impl PersistedRecords {
     /// Uses the records file in `dir`.
     pub(crate) fn new(dir: &Path) -> Self {
-        Self(Journal::new(dir.join(RECORDS)))
+        let path = dir.join(RECORDS);
+        Self { journal: Journal::new(path.clone()), path }
     }
 
     /// Persists a delta. `records` returns all records with the delta applied, and is called only
@@ -236,18 +249,31 @@ impl PersistedRecords {
         delta: &Delta,
         records: impl FnOnce() -> Arc<RecordSet>,
     ) -> Result<()> {
-        let all = || rmp_serde::to_vec_named(&*records()).map_err(io::Error::other);
-        let mut result = self.0.persist(&rmp_serde::to_vec_named(delta)?, all);
+        let change = rmp_serde::to_vec_named(delta)?;
+        let mut result = self.journal.persist(&change, || snapshot(&records()));
         // Most deltas need no fsync, since a manager resends what a power cut loses. There are two
         // exceptions. A reset is synced because it replaces the old records. Network policy rules
         // are synced because a node that lost them would run its tasks unprotected until it reaches
         // a manager.
-        let sets_rules = delta.upserts.iter().any(|record| matches!(record, Record::Policy(_)));
-        if sets_rules || !delta.reset.is_empty() {
-            result = result.and_then(|()| self.0.sync());
+        if sets_rules(delta) || !delta.reset.is_empty() {
+            result = result.and_then(|()| self.journal.sync());
+        }
+        if result.is_err() && sets_rules(delta) && fs::remove_file(&self.path).is_ok() {
+            // A power cut must not bring the file back.
+            let _ = self.path.parent().map(|dir| fs::File::open(dir)?.sync_all());
         }
         result.context("writing the records")
     }
+
+    /// Replaces the file with a snapshot of `records`.
+    pub(crate) fn rewrite(&mut self, records: &RecordSet) -> Result<()> {
+        self.journal = Journal::new(self.path.clone());
+        self.journal.persist(&[], || snapshot(records)).context("writing the records")
+    }
+}
+
+fn snapshot(records: &RecordSet) -> io::Result<Vec<u8>> {
+    rmp_serde::to_vec_named(records).map_err(io::Error::other)
 }
 
 /// Deletes the settings and the records.

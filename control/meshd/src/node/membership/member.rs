@@ -27,6 +27,7 @@ use super::{
     handler::{Handler, Parts},
     machine::Machine,
     manager_parts::ManagerParts,
+    persister::Persister,
     role,
     session::Session,
 };
@@ -295,13 +296,16 @@ impl Member {
         let session = Session {
             node: identity.borrow().node,
             identity: identity.subscribe(),
-            options: options.clone(),
             client: client.clone(),
             received,
             manager_tracker: Arc::clone(&manager_tracker),
             contact: Arc::clone(&handler.contact),
             resolver: Arc::clone(&resolver),
-            persisted: persist::PersistedRecords::new(&options.state_dir),
+            persister: Arc::new(Persister::new(
+                options.state_dir.clone(),
+                Arc::clone(&records),
+                settings_watched.clone(),
+            )),
             records,
             settings: settings_tx,
             agent: agent.clone(),

@@ -2,7 +2,8 @@
 //!
 //! - [`bootstrap`] creates or joins a cluster. [`member`] starts and stops a member's parts, and
 //!   [`address`] handles a changed address.
-//! - [`session`] receives records and assignments, and [`handler`] answers other nodes.
+//! - [`session`] receives records and assignments, and [`persister`] writes the records to disk.
+//!   [`handler`] answers other nodes.
 //! - [`role`] promotes and demotes this node, and [`renewal`] renews its certificate.
 //! - [`autolock`] encrypts a manager's keys. [`recovery`] handles a lost quorum or restores a
 //!   backup.
@@ -15,6 +16,7 @@ mod handler;
 pub(super) mod machine;
 mod manager_parts;
 pub(super) mod member;
+mod persister;
 pub(super) mod recovery;
 mod renewal;
 mod role;

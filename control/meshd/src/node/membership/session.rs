@@ -25,6 +25,7 @@ use mesh_types::{
 };
 use tokio::{sync::watch, time::Instant};
 
+use super::persister::Persister;
 use crate::{
     dns_process::Resolver,
     identity::Identity,
@@ -33,7 +34,6 @@ use crate::{
         manager::redirect::ManagerTracker,
         network::{data_paths::DataPaths, records::Records},
     },
-    options::Options,
     rpc::{
         CallError, Route, RpcClient, RpcErrorKind,
         messages::{ClusterKeys, NodeUpdate, Place, ReportRequest, ReportResponse, SessionRequest},
@@ -69,14 +69,12 @@ pub(crate) struct Session {
     pub(crate) node: NodeId,
     /// The node's identity, whose certificate may be renewed.
     pub(crate) identity: watch::Receiver<Arc<Identity>>,
-    /// Provides the state directory.
-    pub(crate) options: Options,
     /// Calls managers.
     pub(crate) client: RpcClient,
     /// This node's copy of the cluster's records. Only the session applies deltas to it.
     pub(super) records: Arc<Records>,
-    /// Persists the records.
-    pub(crate) persisted: persist::PersistedRecords,
+    /// Persists the records and the settings.
+    pub(super) persister: Arc<Persister>,
     /// The latest revision received from the managers. `records` includes all changes up to it.
     /// Only the session writes this value.
     pub(crate) received: watch::Sender<Revision>,
@@ -101,9 +99,15 @@ pub(crate) struct Session {
 }
 
 impl Session {
-    /// Maintains a session with a manager until aborted, and switches managers after a cluster
-    /// recovery.
+    /// Maintains a session with a manager until aborted. Failed writes are retried in the same
+    /// task, so that no retry runs between a delta's write and its use.
     pub(crate) async fn run(mut self) {
+        let persister = Arc::clone(&self.persister);
+        tokio::join!(persister.retry(), self.follow_recoveries());
+    }
+
+    /// Follows the managers, and switches to the new ones after a cluster recovery.
+    async fn follow_recoveries(&mut self) {
         let mut redirects = self.manager_tracker.redirect.subscribe();
         if self.is_removed() {
             self.end_as_removed();
@@ -315,8 +319,7 @@ impl Session {
             changed
         });
         if changed {
-            let settings = Arc::clone(&self.settings.borrow());
-            persist_blocking(|| persist::save_settings(&self.options.state_dir, &settings));
+            self.persister.save_settings();
         }
     }
 
@@ -327,8 +330,7 @@ impl Session {
         let content =
             !(delta.upserts.is_empty() && delta.removals.is_empty() && delta.reset.is_empty());
         if content || self.records.current().scopes != delta.scopes {
-            self.records.apply(delta.clone());
-            persist_blocking(|| self.persisted.append(&delta, || self.records.as_sent()));
+            self.persister.apply(delta);
         }
         // Publish the revision last, so that a reader who sees it also sees its records.
         self.received
@@ -375,16 +377,6 @@ fn is_root_mismatch(error: &str) -> bool {
         Error::InvalidCertificate(CertificateError::BadSignature),
     ];
     known.iter().any(|known| error.contains(&known.to_string()))
-}
-
-/// Runs `save`, which writes to disk, and logs any error.
-///
-/// `block_in_place` first moves tokio's other tasks off this thread. The runtime has few worker
-/// threads, and raft's heartbeats must not wait for the disk.
-fn persist_blocking(save: impl FnOnce() -> Result<()>) {
-    if let Err(error) = tokio::task::block_in_place(save) {
-        tracing::error!(error = %error_chain(&error), "cannot persist state for a restart");
-    }
 }
 
 /// Converts the round-trip time to a node into milliseconds, for a report to the manager. Returns

@@ -12,7 +12,7 @@ use std::{
     time::Duration,
 };
 
-use mesh_executor::contract::write_atomic;
+use mesh_executor::persist::write_atomic;
 use mesh_types::{NodeId, NodeNumber};
 use tokio::{
     sync::{Notify, watch},

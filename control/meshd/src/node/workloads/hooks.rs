@@ -17,7 +17,7 @@ use std::{
 
 use anyhow::{Context, Result, anyhow};
 use futures::future::join_all;
-use mesh_executor::contract::write_atomic;
+use mesh_executor::persist::write_atomic;
 use mesh_types::{TaskId, error_chain, task::InterfaceSpec};
 use tokio::sync::Semaphore;
 

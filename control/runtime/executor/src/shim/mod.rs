@@ -48,9 +48,10 @@ use crate::{
     cgroup::Cgroup,
     contract::{
         ContainerMount, ContainerMountSource, Exit, Request, Response, ShimSpec, ShimStatus,
-        TaskDir, VERSION, write_atomic, write_unsynced,
+        TaskDir, VERSION,
     },
     oci::{self, Confinement},
+    persist::{reserve_replacement, write_atomic, write_unsynced},
     process::Stdio,
     secret_files::SecretFiles,
     start_pipe::NotStarted,
@@ -58,6 +59,8 @@ use crate::{
     terminal::{self, Terminal},
 };
 
+/// The disk space that is reserved for the exit record: one block.
+const EXIT_RECORD_BYTES: u64 = 4096;
 /// Connections beyond this number are refused. It is a safety bound, not a tuning knob.
 const CONNECTIONS_MAX: usize = 64;
 /// The most connections for `exec` and attach. The rest are reserved for requests such as a stop.
@@ -279,6 +282,9 @@ impl Shim {
     /// Does the part of the task's setup that needs no network. This mostly waits for the kernel,
     /// so it runs while the daemon attaches the network, to save time.
     fn prepare(&mut self) {
+        // The task may end while the disk is full. Without its exit record it would count as lost,
+        // and be restarted although it succeeded.
+        reserve_replacement(&self.dir.exit(), EXIT_RECORD_BYTES);
         let joined = if self.spec.log.is_none() { self.cgroup.join_as_shim() } else { Ok(()) };
         let joined = joined.map_err(|error| format!("cannot join the task's cgroup: {error}"));
         // Create the container now only if it has no bind mounts. Their host paths must be resolved

@@ -13,7 +13,7 @@ use std::{
 use anyhow::{Context, Result};
 use mesh_agent::AgentHandle;
 use mesh_dataplane::traffic::{History, Names, Pairs, RETENTION, SAMPLE_INTERVAL};
-use mesh_executor::contract::write_atomic;
+use mesh_executor::persist::write_atomic;
 use mesh_linux::{Traffic, monotonic_ns};
 use mesh_metrics::list;
 use mesh_types::{

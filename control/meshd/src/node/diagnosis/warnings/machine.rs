@@ -19,6 +19,7 @@ use mesh_control::{
         overlaps::{self, Overlap},
     },
 };
+use mesh_executor::persist;
 use mesh_linux::HostRoutes;
 use mesh_types::record::{RecordSet, Scope};
 use nix::sys::statvfs::statvfs;
@@ -66,6 +67,14 @@ impl Machine {
         }
         self.check_routes(sources, records);
         let mut found: Vec<Finding> = self.read.iter().chain(&self.overlapping).cloned().collect();
+        found.extend(persist::failing().map(|(path, error)| {
+            let text = format!(
+                "meshd cannot persist {}: {error}; free some space or repair the disk, and do not \
+                 restart meshd until this warning has ended",
+                path.display()
+            );
+            Finding::new(Kind::Disk, 2, "write", &text)
+        }));
         found.extend(self.certificates(sources));
         let (flows, max) = *sources.dataplane.flows().borrow();
         let limit = "`conntrack_entries` in meshd.toml, and reboot the node";

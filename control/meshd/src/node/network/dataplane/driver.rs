@@ -10,7 +10,7 @@ use std::{
 
 use anyhow::{Context, Result, anyhow};
 use mesh_dataplane::{Answers, PublishedPort};
-use mesh_executor::contract::{write_atomic, write_unsynced};
+use mesh_executor::persist::{write_atomic, write_unsynced};
 use mesh_linux::{Balancer, Engine, HostRoutes, Lease, PublishOn, Report, monotonic_ns};
 use mesh_metrics::list;
 use mesh_types::{NodeNumber, Revision, TaskId, net::Mtu, task::InterfaceSpec};
@@ -162,6 +162,7 @@ pub(crate) async fn start(
                 failure,
                 policy_failures,
                 failed_rounds: 0,
+                write_failed: false,
             };
             driver.engine.set_balancer(balancer);
             driver.engine.restore(driver.leases.values().cloned().collect());
@@ -250,6 +251,8 @@ struct Driver {
     policy_failures: watch::Sender<Vec<String>>,
     /// The number of consecutive reconciliation rounds that did not converge.
     failed_rounds: u32,
+    /// Whether a state file could not be written. The next tick writes it again.
+    write_failed: bool,
 }
 
 impl Driver {
@@ -332,6 +335,7 @@ impl Driver {
                         self.observe_host();
                     }
                     self.collect();
+                    self.retry_writes();
                     if !std::mem::replace(&mut trimmed, true) {
                         mesh_executor::trim_heap();
                     }
@@ -497,10 +501,10 @@ impl Driver {
         Ok(())
     }
 
-    fn persist_leases(&self) {
+    fn persist_leases(&mut self) {
         // No fsync is needed, because a power cut also destroys the interfaces that the file
         // describes.
-        persist(&self.leases_file, &self.leases, write_unsynced);
+        self.write_failed |= !persist(&self.leases_file, &self.leases, write_unsynced);
     }
 
     /// Lists the published ports that a host program or a standalone container had bound first,
@@ -554,6 +558,17 @@ impl Driver {
         let ports = PersistedPorts::new(self.publish_on.clone(), self.inherited_all, ports);
         if persist(&self.ports_file, &ports, write_atomic) {
             self.ports = ports;
+        } else {
+            self.write_failed = true;
+        }
+    }
+
+    fn retry_writes(&mut self) {
+        if std::mem::take(&mut self.write_failed) {
+            self.persist_leases();
+            if !self.records.lack_cluster() {
+                self.persist_ports();
+            }
         }
     }
 

@@ -4,8 +4,8 @@
 use std::{io, path::Path};
 
 use mesh_dataplane::PublishedPort;
+use mesh_executor::persist::note;
 use mesh_linux::PublishOn;
-use mesh_types::error_chain;
 use serde::{Deserialize, Serialize, de::DeserializeOwned};
 
 /// The file that lists the plugged-in tasks and their interfaces.
@@ -101,10 +101,7 @@ pub(super) fn persist(
     let result = serde_json::to_vec(value)
         .map_err(anyhow::Error::from)
         .and_then(|bytes| Ok(write(path, &bytes)?));
-    if let Err(error) = &result {
-        tracing::error!(path = %path.display(), error = %error_chain(error), "cannot persist state");
-    }
-    result.is_ok()
+    note(path, result).is_some()
 }
 
 #[cfg(test)]

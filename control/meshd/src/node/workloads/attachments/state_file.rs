@@ -6,7 +6,7 @@ use std::{fs, io, path::PathBuf};
 use mesh_api::{Attach, Attached, AttachmentKey};
 use mesh_control::model::{Attachment, AttachmentSpec};
 use mesh_dataplane::NetnsId;
-use mesh_executor::contract::write_unsynced;
+use mesh_executor::persist::write_unsynced;
 use mesh_types::{
     TaskId,
     record::NO_SERVICE,

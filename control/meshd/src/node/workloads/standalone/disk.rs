@@ -12,20 +12,23 @@ use std::{
     path::{Path, PathBuf},
 };
 
-use mesh_executor::contract::{write_atomic, write_unsynced};
+use mesh_executor::persist::{reserve, temporary, write_atomic, write_unsynced};
 use mesh_local::Container;
 use mesh_types::TaskId;
 
 const EXTENSION: &str = "jsonl";
 /// Once a file has about this many versions, it is rewritten with only the latest.
 const VERSIONS_MAX: u64 = 16;
+/// A running container has disk space for this many more versions, so that its stop, its exit and
+/// its removal can be recorded on a full disk.
+const VERSIONS_RESERVED: u64 = 4;
 
 /// The directory of the records. It is created with the first container.
 #[derive(Debug, Clone)]
 pub(super) struct Disk(pub(super) PathBuf);
 
 impl Disk {
-    fn path(&self, id: TaskId) -> PathBuf {
+    pub(super) fn path(&self, id: TaskId) -> PathBuf {
         self.0.join(format!("{id}.{EXTENSION}"))
     }
 
@@ -85,14 +88,24 @@ impl Disk {
         // the new JSON must not become part of that line.
         let mut line = vec![b'\n'];
         serde_json::to_writer(&mut line, container)?;
-        let mut file = OpenOptions::new().append(true).open(self.path(container.id))?;
-        let length = file.metadata()?.len();
-        if length >= VERSIONS_MAX * line.len() as u64 {
-            return self.replace(container);
+        let open = || {
+            let file = OpenOptions::new().append(true).open(self.path(container.id))?;
+            file.metadata().map(|metadata| (file, metadata.len()))
+        };
+        let line_length = line.len() as u64;
+        // If the file cannot be replaced, append to it after all, in the reserved space.
+        let is_replaced =
+            open()?.1 >= VERSIONS_MAX * line_length && self.replace(container).is_ok();
+        let (mut file, length) = open()?;
+        if !is_replaced {
+            let written = file.write_all(&line);
+            let synced = written.and_then(|()| if sync { file.sync_data() } else { Ok(()) });
+            synced.inspect_err(|_| drop(file.set_len(length)))?;
         }
-        let written = file.write_all(&line);
-        let synced = written.and_then(|()| if sync { file.sync_data() } else { Ok(()) });
-        synced.inspect_err(|_| drop(file.set_len(length)))
+        if container.state.phase.is_active() && !container.spec.auto_remove {
+            reserve(&file, length, (1 + VERSIONS_RESERVED) * line_length);
+        }
+        Ok(())
     }
 
     pub(super) fn remove(&self, id: TaskId) -> io::Result<()> {
@@ -102,13 +115,8 @@ impl Disk {
     fn replace(&self, container: &Container) -> io::Result<()> {
         let (path, line) = (self.path(container.id), serde_json::to_vec(container)?);
         let write = if container.spec.auto_remove { write_unsynced } else { write_atomic };
-        write(&path, &line).inspect_err(|_| drop(fs::remove_file(temporary(&path))))
+        write(&path, &line)
     }
-}
-
-/// The temporary file that [`write_atomic`] writes and then renames to `path`.
-fn temporary(path: &Path) -> PathBuf {
-    path.with_added_extension("new")
 }
 
 /// Reads a container's latest version. An unreadable file yields a container marked as damaged, so

@@ -96,7 +96,7 @@ impl Standalone {
             } else {
                 edit.draft.fail_run(error.to_string(), wall_ms());
             }
-            self.save_or_warn(edit).await;
+            self.save_or_retry(edit).await;
         }
         self.publish(edit);
         result
@@ -128,7 +128,7 @@ impl Standalone {
         if !edit.draft.stop(stop) {
             return Ok(false);
         }
-        self.save_or_warn(&edit).await;
+        self.save_or_retry(&edit).await;
         self.publish(&edit);
         if edit.draft.state.phase == Phase::Running {
             let configured = || parse_signal(edit.draft.spec.task.stop_signal.as_deref()?).ok();
@@ -160,7 +160,7 @@ impl Standalone {
         let mut edit = slot.edit_settled().await?;
         edit.draft.signal(signal).map_err(|refusal| edit.refuse(refusal))?;
         self.executor().signal(edit.draft.id, signal).await?;
-        self.save_or_warn(&edit).await;
+        self.save_or_retry(&edit).await;
         self.publish(&edit);
         self.emit(&edit.draft, "kill", [("signal", signal.to_string())]);
         Ok(())
@@ -191,7 +191,7 @@ impl Standalone {
                     if !volumes {
                         self.executor().keep_volumes(edit.draft.id).await?;
                     }
-                    self.save_or_warn(&edit).await;
+                    self.save_or_retry(&edit).await;
                     self.publish(&edit);
                     break;
                 }

@@ -29,7 +29,7 @@ use std::{
 
 use anyhow::Context as _;
 use mesh_agent::AgentHandle;
-use mesh_executor::{Executor, FoundState};
+use mesh_executor::{Executor, FoundState, persist};
 use mesh_local::{
     Container, Found, Names, Phase,
     networks::{Holder, Leased, NetworkError},
@@ -155,23 +155,39 @@ impl Standalone {
     }
 
     /// Writes an edited container to disk. Use this if the change must be abandoned when the write
-    /// fails, and `save_or_warn` otherwise.
+    /// fails, and `save_or_retry` otherwise.
     async fn save(&self, edit: &Edit<'_>) -> Result<(), ContainerError> {
-        let before = edit.slot.get();
-        if edit.draft == *before {
+        let (before, is_unsaved) = (edit.slot.get(), edit.slot.is_unsaved.load(Ordering::Relaxed));
+        if edit.draft == *before && !is_unsaved {
             return Ok(());
         }
-        let (draft, sync) = (edit.draft.clone(), edit.draft.needs_sync(&before));
-        on_disk(&self.disk, move |disk| disk.append(&draft, sync))
-            .await
-            .map_err(ContainerError::Disk)
+        let (draft, sync) = (edit.draft.clone(), is_unsaved || edit.draft.needs_sync(&before));
+        let written = on_disk(&self.disk, move |disk| disk.append(&draft, sync)).await;
+        written.map_err(ContainerError::Disk)?;
+        edit.slot.is_unsaved.store(false, Ordering::Relaxed);
+        Ok(())
     }
 
-    /// Writes an edited container to disk, and only logs a failure. Use this for a change that must
-    /// take effect even on a full disk, such as a stop or a removal.
-    async fn save_or_warn(&self, edit: &Edit<'_>) {
-        if let Err(error) = self.save(edit).await {
-            tracing::warn!(task = %edit.draft.id, %error, "the next daemon may miss a change");
+    /// Writes an edited container to disk, and retries a failure in the background. Use this for a
+    /// change that must take effect even on a full disk, such as a stop or a removal.
+    async fn save_or_retry(&self, edit: &Edit<'_>) {
+        let id = edit.draft.id;
+        if persist::note(&self.disk.path(id), self.save(edit).await).is_none()
+            && !edit.slot.is_unsaved.swap(true, Ordering::Relaxed)
+            && let Some(standalone) = self.me.upgrade()
+        {
+            tokio::spawn(standalone.retry_save(id));
+        }
+    }
+
+    /// Writes a container's latest version until that succeeds, or the container is removed.
+    async fn retry_save(self: Arc<Self>, id: TaskId) {
+        while let Ok(slot) = self.slot(id) {
+            let result = self.save(&slot.edit().await).await;
+            if persist::note(&self.disk.path(id), result).is_some() {
+                return;
+            }
+            tokio::time::sleep(persist::RETRY).await;
         }
     }
 

@@ -12,7 +12,7 @@ use std::{
 };
 
 use ipnetwork::IpNetwork;
-use mesh_executor::contract::write_atomic;
+use mesh_executor::persist::write_atomic;
 use mesh_local::networks::{
     self as local, Holder, Join, Leased, Network, NetworkError, NetworkRequest, Spec, Surroundings,
 };
@@ -179,9 +179,7 @@ impl Networks {
             self.state().prepare(spec, rand::random(), now_ms, &Host::observe(&self.engine))?;
         let (id, name) = (network.id, network.name().to_owned());
         if let Err(error) = self.save(&network) {
-            for path in [self.file(id).with_added_extension("new"), self.file(id)] {
-                let _ = fs::remove_file(path);
-            }
+            let _ = fs::remove_file(self.file(id));
             return Err(self.write_error(&name, &error));
         }
         self.state().insert(network);

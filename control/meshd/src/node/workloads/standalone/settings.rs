@@ -81,7 +81,7 @@ impl Standalone {
             edit.draft.leased.clone()
         });
         edit.draft = Container { leased, ..Container::clone(&before) };
-        self.save_or_warn(edit).await;
+        self.save_or_retry(edit).await;
         self.publish(edit);
         Err(error)
     }

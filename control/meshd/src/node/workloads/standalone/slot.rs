@@ -1,6 +1,6 @@
 //! One container in memory: its latest version, and the lock that puts its changes in order.
 
-use std::sync::Arc;
+use std::sync::{Arc, atomic::AtomicBool};
 
 use mesh_local::{Container, Phase, Refusal};
 use tokio::sync::{Mutex, MutexGuard, watch};
@@ -13,6 +13,8 @@ pub(super) struct Slot {
     pub(super) latest: watch::Sender<Arc<Container>>,
     /// Set once the container is completely removed and its name is free.
     pub(super) removed: watch::Sender<bool>,
+    /// Whether a change has taken effect that could not be written to disk.
+    pub(super) is_unsaved: AtomicBool,
     changing: Mutex<()>,
 }
 
@@ -27,7 +29,12 @@ pub(super) struct Edit<'a> {
 impl Slot {
     pub(super) fn new(container: Container) -> Self {
         let latest = watch::Sender::new(Arc::new(container));
-        Self { latest, removed: watch::Sender::new(false), changing: Mutex::new(()) }
+        Self {
+            latest,
+            removed: watch::Sender::new(false),
+            is_unsaved: false.into(),
+            changing: Mutex::new(()),
+        }
     }
 
     pub(super) fn get(&self) -> Arc<Container> {

@@ -62,7 +62,7 @@ impl Standalone {
         // Save the container's state before releasing its addresses and ports, so that no two
         // containers on disk claim the same ones. Release them before clients can see the new
         // state, so that a client that sees the exit finds the ports free.
-        self.save_or_warn(&edit).await;
+        self.save_or_retry(&edit).await;
         let container = &edit.draft;
         if !container.state.phase.is_active() {
             self.networks.release(container.id).await;

@@ -1,0 +1,125 @@
+//! Replaces files whole, sets space aside for those that must be written on a full disk, and keeps
+//! the list of files whose writes are failing.
+
+use std::{
+    collections::BTreeMap,
+    fmt::Display,
+    fs::{self, File, OpenOptions},
+    io::{self, Write as _},
+    path::{Path, PathBuf},
+    sync::{Mutex, MutexGuard, PoisonError},
+    time::{Duration, Instant},
+};
+
+use rustix::fs::{FallocateFlags, fallocate};
+
+/// The delay before a failed write is tried again.
+pub const RETRY: Duration = Duration::from_secs(1);
+/// A failure that no retry has repeated for this long is over, because its writer has ended.
+const FAILURE_EXPIRY: Duration = Duration::from_secs(10);
+
+/// The files whose last write failed, each with the error and its time.
+static FAILING: Mutex<BTreeMap<PathBuf, (String, Instant)>> = Mutex::new(BTreeMap::new());
+
+/// Replaces a file so that a reader finds the old or the new content, never a part. This holds
+/// after a power cut too, because the file is synced before the rename and the directory after it.
+///
+/// # Errors
+/// File system errors.
+pub fn write_atomic(path: &Path, bytes: &[u8]) -> io::Result<()> {
+    replace(path, bytes, File::sync_all)?;
+    path.parent().map_or(Ok(()), |parent| File::open(parent)?.sync_all())
+}
+
+/// As [`write_atomic`], but without syncing, so that starting a task does not wait for the disk.
+/// Use it for files that matter only while tasks run, since a power cut ends those anyway.
+///
+/// # Errors
+/// File system errors.
+pub fn write_unsynced(path: &Path, bytes: &[u8]) -> io::Result<()> {
+    replace(path, bytes, |_| Ok(()))
+}
+
+/// The file that is written first, and then renamed to `path`.
+#[must_use]
+pub fn temporary(path: &Path) -> PathBuf {
+    path.with_added_extension("new")
+}
+
+/// Opens the temporary file without truncating it, which would free its reserved space.
+fn open_temporary(path: &Path) -> io::Result<File> {
+    OpenOptions::new().write(true).create(true).truncate(false).open(temporary(path))
+}
+
+fn replace(path: &Path, bytes: &[u8], sync: impl Fn(&File) -> io::Result<()>) -> io::Result<()> {
+    let mut file = open_temporary(path)?;
+    let mut write = || {
+        file.write_all(bytes)?;
+        file.set_len(bytes.len() as u64)?;
+        sync(&file)?;
+        fs::rename(temporary(path), path)
+    };
+    write().inspect_err(|_| drop(fs::remove_file(temporary(path))))
+}
+
+/// Sets space aside for the next time that `path` is replaced with up to `bytes` bytes.
+pub(crate) fn reserve_replacement(path: &Path, bytes: u64) {
+    if let Ok(file) = open_temporary(path) {
+        reserve(&file, 0, bytes);
+    }
+}
+
+/// Sets space aside for `bytes` more bytes at `offset`, without changing the file's length. A
+/// failure is ignored: some file systems cannot do this, and the later write reports a full disk.
+pub fn reserve(file: &File, offset: u64, bytes: u64) {
+    let _ = fallocate(file, FallocateFlags::KEEP_SIZE, offset, bytes);
+}
+
+/// Notes the result of writing a file, and returns its value. After a failure, the caller must try
+/// again every [`RETRY`]. Only the first failure and the recovery are logged.
+pub fn note<T>(path: &Path, result: Result<T, impl Display>) -> Option<T> {
+    match result {
+        Ok(value) => {
+            if failures().remove(path).is_some() {
+                tracing::info!(path = %path.display(), "state is persisted again");
+            }
+            Some(value)
+        }
+        Err(error) => {
+            let error = format!("{error:#}");
+            if failures().insert(path.to_owned(), (error.clone(), Instant::now())).is_none() {
+                tracing::error!(path = %path.display(), error, "cannot persist state: retrying");
+            }
+            None
+        }
+    }
+}
+
+/// One of the files that this process cannot write at present, with the error.
+#[must_use]
+pub fn failing() -> Option<(PathBuf, String)> {
+    let mut failures = failures();
+    failures.retain(|_, (_, at)| at.elapsed() < FAILURE_EXPIRY);
+    failures.first_key_value().map(|(path, (error, _))| (path.clone(), error.clone()))
+}
+
+fn failures() -> MutexGuard<'static, BTreeMap<PathBuf, (String, Instant)>> {
+    FAILING.lock().unwrap_or_else(PoisonError::into_inner)
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn a_write_leaves_only_its_own_bytes() {
+        let dir = tempfile::tempdir().unwrap();
+        let path = dir.path().join("exit.json");
+        write_atomic(&path, b"1").unwrap();
+        fs::write(temporary(&path), "a longer write that a crash cut short").unwrap();
+        reserve_replacement(&path, 4096);
+        write_atomic(&path, b"22").unwrap();
+        assert_eq!(fs::read(&path).unwrap(), b"22");
+        assert_eq!(fs::read_dir(&dir).unwrap().count(), 1);
+    }
+}
