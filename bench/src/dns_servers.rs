@@ -230,6 +230,7 @@ fn snapshot(testbed: &Testbed, names: usize) -> Result<Snapshot> {
             idle: false,
             balancing: Default::default(),
             stack: None,
+            private_aliases: None,
         }
     };
     let endpoint = |number: usize| {

@@ -50,6 +50,7 @@ pub(crate) fn service(
         idle: false,
         balancing: Default::default(),
         stack: None,
+        private_aliases: None,
     }
 }
 

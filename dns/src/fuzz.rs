@@ -52,6 +52,7 @@ pub fn snapshot() -> Snapshot {
         idle: false,
         balancing: Default::default(),
         stack: None,
+        private_aliases: None,
     };
     let endpoint = |net: u128, id: u64, service: u128, name: &str| EndpointRecord {
         id: EndpointId::new(id).expect("an id"),

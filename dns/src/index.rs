@@ -31,8 +31,9 @@
 //! 3. all services, aliases, tasks and attachments;
 //! 4. all host names.
 //!
-//! Each step has one table per network. Within a table, a service's name takes precedence over an
-//! alias, and an alias that several services share resolves to all their addresses.
+//! Each step has one table per network. Within a table, an alias that several services share
+//! resolves to all their addresses. In step 3, a service's name on any of the networks takes
+//! precedence over another service's alias.
 //!
 //! The first match decides what a name stands for. If its network lacks an address family, that
 //! family comes from the first other network of the task on which the name stands for the same
@@ -55,7 +56,7 @@ use mesh_types::{
 
 use self::build::Builder;
 use crate::{
-    names::{NameIndex, Names, Records, TableIndex},
+    names::{NameIndex, Names, Origin, Records, TableIndex},
     reverse::ReverseName,
     snapshot::Snapshot,
     wire::{Key, labels, text},
@@ -389,15 +390,32 @@ impl Index {
         if let Some(own) = in_stack(key) {
             return Some(own);
         }
-        for &zone in zones {
+        for (at, &zone) in zones.iter().enumerate() {
             let Some(name) = self.find(zone, key) else { continue };
+            // An alias must not hide a service on a later network, since any stack can choose it.
+            if self.names.is_from(name, Origin::Alias)
+                && let Some(service) = self.find_service(&zones[at + 1..], key)
+            {
+                return Some(service);
+            }
             // Several stacks may define the same wildcard alias on one network. If such an alias
             // matched, prefer its definition in the querying task's own stack.
             let matched = self.names.key(name);
             let own = if matched.starts_with(b"\x01*") { in_stack(matched) } else { None };
             return own.or(Some(Match::Name(zone, name)));
         }
-        zones.iter().find_map(|&zone| Some(Match::Name(zone, self.find_host(zone, key)?)))
+        // A wildcard alias that is private is only in the tables of its stacks.
+        let mut own = client.own.iter().filter(|table| zones.contains(&table.zone));
+        own.find_map(|it| Some(Match::Name(it.zone, self.find_wildcard(*it, key)?))).or_else(|| {
+            zones.iter().find_map(|&zone| Some(Match::Name(zone, self.find_host(zone, key)?)))
+        })
+    }
+
+    fn find_service(&self, zones: &[ZoneIndex], key: &[u8]) -> Option<Match> {
+        zones.iter().find_map(|&zone| {
+            let name = self.names.find(zone, key)?;
+            self.names.is_from(name, Origin::Service).then_some(Match::Name(zone, name))
+        })
     }
 
     fn find_host(&self, zone: ZoneIndex, key: &[u8]) -> Option<NameIndex> {
@@ -415,14 +433,17 @@ impl Index {
 
     /// Finds a name on a network, or else the closest wildcard that matches it (RFC 4592).
     fn find(&self, zone: ZoneIndex, key: &[u8]) -> Option<NameIndex> {
-        let own = self.names.find(zone, key);
-        if own.is_some() || !self.zones.get(zone as usize)?.has_wildcards {
-            return own;
+        self.names.find(zone, key).or_else(|| self.find_wildcard(Table { zone, number: zone }, key))
+    }
+
+    fn find_wildcard(&self, table: Table, key: &[u8]) -> Option<NameIndex> {
+        if !self.zones.get(table.zone as usize)?.has_wildcards {
+            return None;
         }
         labels(key).skip(1).find_map(|(at, _)| {
             let parents = labels(&key[at..]).map(|(_, label)| label);
             let wildcard = Key::from_labels(std::iter::once(&b"*"[..]).chain(parents))?;
-            self.names.find(zone, wildcard.as_bytes())
+            self.names.find(table.number, wildcard.as_bytes())
         })
     }
 

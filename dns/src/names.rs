@@ -63,12 +63,24 @@ pub(crate) struct Set {
 /// The number of a name, unique over all tables.
 pub(crate) type NameIndex = u32;
 
+/// What a name was given to.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub(crate) enum Origin {
+    /// A service, as its own name, which no other service can have.
+    Service,
+    /// A service, as an alias, which any service may choose.
+    Alias,
+    /// A task or a container.
+    Task,
+}
+
 #[derive(Debug, Clone, Copy)]
 struct Entry {
     offset: u32,
     table: TableIndex,
     set: u32,
     len: u8,
+    origin: Origin,
 }
 
 /// All name tables of one index.
@@ -140,7 +152,13 @@ impl Names {
 
     /// Adds a name that resolves to the address set `set`. Returns `None` if the table already has
     /// the name.
-    pub(crate) fn add(&mut self, table: TableIndex, key: &[u8], set: u32) -> Option<NameIndex> {
+    pub(crate) fn add(
+        &mut self,
+        table: TableIndex,
+        key: &[u8],
+        set: u32,
+        origin: Origin,
+    ) -> Option<NameIndex> {
         if self.find(table, key).is_some() {
             return None;
         }
@@ -148,7 +166,7 @@ impl Names {
         let offset = u32::try_from(self.keys.len()).ok()?;
         let len = u8::try_from(key.len()).ok()?;
         self.keys.extend_from_slice(key);
-        self.entries.push(Entry { offset, table, set, len });
+        self.entries.push(Entry { offset, table, set, len, origin });
         let Self { hasher, hashed, entries, keys, .. } = self;
         hashed.insert_unique(hasher.hash_one((table, key)), number, |index| {
             let (table, key) = name(entries, keys, *index);
@@ -161,6 +179,10 @@ impl Names {
         let hash = self.hasher.hash_one((table, key));
         let same = |index: &NameIndex| name(&self.entries, &self.keys, *index) == (table, key);
         self.hashed.find(hash, same).copied()
+    }
+
+    pub(crate) fn is_from(&self, name: NameIndex, origin: Origin) -> bool {
+        self.entries.get(name as usize).is_some_and(|entry| entry.origin == origin)
     }
 
     /// The addresses of a name.

@@ -157,6 +157,7 @@ fn main() -> ExitCode {
                 cases::team::autoscale::GROUP,
                 cases::team::remote::GROUP,
                 cases::team::roles::GROUP,
+                cases::team::neighbours::GROUP,
                 cases::team::socket::GROUP,
                 cases::team::audit::GROUP,
                 cases::team::tokens::GROUP,

@@ -353,6 +353,7 @@ fn service(number: u32) -> ServiceRecord {
         idle: false,
         balancing: Default::default(),
         stack: None,
+        private_aliases: None,
     }
 }
 

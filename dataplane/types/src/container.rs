@@ -55,6 +55,10 @@ pub struct Container {
     /// deployer role, and the API never shows it.
     #[serde(skip_serializing_if = "BTreeSet::is_empty")]
     pub plain_volumes: BTreeSet<String>,
+    /// Directories of the node in which a deployer can put symbolic links. The source of a bind
+    /// mount below one must stay inside it. The managers set this field only in assignments.
+    #[serde(skip_serializing_if = "BTreeSet::is_empty")]
+    pub deployer_dirs: BTreeSet<String>,
     /// The secrets and configs that the container receives.
     pub payloads: Vec<SecretRef>,
     /// The health check.

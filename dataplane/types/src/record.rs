@@ -253,9 +253,39 @@ pub struct ServiceRecord {
     /// in the asking task's stack wins.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub stack: Option<String>,
+    /// The `aliases` that not every task on the network may resolve. Nodes of 0.3 and earlier
+    /// ignore this.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub private_aliases: Option<Box<PrivateAliases>>,
+}
+
+/// Aliases that resolve only within some stacks, because elsewhere they would hide outside names.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+#[non_exhaustive]
+pub struct PrivateAliases {
+    /// The aliases, as the service's spec writes them.
+    pub aliases: BTreeSet<String>,
+    /// The stacks whose tasks resolve them.
+    pub stacks: BTreeSet<String>,
+}
+
+impl PrivateAliases {
+    /// Limits `aliases` to `stacks`.
+    #[must_use]
+    pub fn new(aliases: BTreeSet<String>, stacks: BTreeSet<String>) -> Self {
+        Self { aliases, stacks }
+    }
 }
 
 impl ServiceRecord {
+    /// Whether the tasks of a stack, or those of none, may resolve one of the service's aliases.
+    #[must_use]
+    pub fn shows_alias(&self, alias: &str, stack: Option<&str>) -> bool {
+        self.private_aliases.as_ref().is_none_or(|private| {
+            !private.aliases.contains(alias) || stack.is_some_and(|it| private.stacks.contains(it))
+        })
+    }
+
     /// The service's VIPs on this network: none, one, or one of each family.
     pub fn vips(&self) -> impl Iterator<Item = IpAddr> + use<> {
         self.vip.into_iter().chain(self.vip6.map(IpAddr::V6))

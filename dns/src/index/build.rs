@@ -14,7 +14,7 @@ use mesh_types::{
 
 use super::{SrvEntry, Table, Zone, ZoneIndex};
 use crate::{
-    names::{NameIndex, Names, TableIndex},
+    names::{NameIndex, Names, Origin, TableIndex},
     snapshot::{Snapshot, TaskView},
     wire::{Key, labels},
 };
@@ -49,6 +49,8 @@ pub(super) struct Builder<'a> {
     /// The full names of all services, in lower case.
     service_names: HashSet<String>,
     stack_services: HashMap<(ZoneIndex, &'a str), Vec<&'a ServiceRecord>>,
+    /// The services of other stacks that have private aliases for a stack.
+    lenders: HashMap<(ZoneIndex, &'a str), Vec<&'a ServiceRecord>>,
     stack_tables: HashMap<(ZoneIndex, &'a str), StackTables>,
 }
 
@@ -75,6 +77,7 @@ impl<'a> Builder<'a> {
                 .map(|it| it.name.to_ascii_lowercase())
                 .collect(),
             stack_services: HashMap::new(),
+            lenders: HashMap::new(),
             stack_tables: HashMap::new(),
         };
         builder.add_networks(snapshot);
@@ -143,9 +146,13 @@ impl<'a> Builder<'a> {
             if let Some(stack) = service.stack.as_deref() {
                 self.stack_services.entry((zone, stack)).or_default().push(service);
             }
+            let stacks = service.private_aliases.iter().flat_map(|private| &private.stacks);
+            for stack in stacks.filter(|stack| service.stack.as_ref() != Some(stack)) {
+                self.lenders.entry((zone, stack)).or_default().push(service);
+            }
         }
         for (&zone, services) in &services {
-            self.add_services(Table { zone, number: zone }, services);
+            self.add_services(Table { zone, number: zone }, services, None);
         }
         self.add_endpoints(&snapshot.endpoints);
         for (&zone, services) in &services {
@@ -166,7 +173,7 @@ impl<'a> Builder<'a> {
         let services = self.stack_services.remove(&(zone, stack)).unwrap_or_default();
         let table = (!services.is_empty()).then(|| self.new_table(zone));
         if let Some(table) = table {
-            self.add_services(table, &services);
+            self.add_services(table, &services, Some(stack));
             self.add_srv_entries(table.number, &services);
         }
         let hosts = services.iter().filter_map(|it| self.hosts.get(&(it.network, it.id)));
@@ -189,12 +196,25 @@ impl<'a> Builder<'a> {
     }
 
     /// Adds these services' names and aliases to a table. All names are added first, so that an
-    /// alias cannot hide another service's name.
-    fn add_services(&mut self, table: Table, services: &[&ServiceRecord]) {
+    /// alias cannot hide another service's name. `stack` is the stack whose tasks search the table,
+    /// or `None` if all tasks do.
+    fn add_services(
+        &mut self,
+        table: Table,
+        services: &[&'a ServiceRecord],
+        stack: Option<&'a str>,
+    ) {
         let mut aliases: BTreeMap<String, Vec<&ServiceRecord>> = BTreeMap::new();
         for service in services {
             self.add_service(table, service);
-            for alias in &service.aliases {
+            for alias in service.aliases.iter().filter(|it| service.shows_alias(it, stack)) {
+                aliases.entry(alias.to_ascii_lowercase()).or_default().push(service);
+            }
+        }
+        for service in
+            stack.and_then(|it| self.lenders.remove(&(table.zone, it))).unwrap_or_default()
+        {
+            for alias in service.aliases.iter().filter(|it| !service.shows_alias(it, None)) {
                 aliases.entry(alias.to_ascii_lowercase()).or_default().push(service);
             }
         }
@@ -207,12 +227,13 @@ impl<'a> Builder<'a> {
         let tasks = tasks_of(service, &self.backends);
         let owner = [service.id.bits()];
         let Some(set) = self.names.add_set(owner, tasks.iter().copied()) else { return };
-        self.name(table.number, &format!("tasks.{}", service.name), set);
+        self.name_from(Origin::Service, table.number, &format!("tasks.{}", service.name), set);
         let set = match service.mode {
             EndpointMode::Vip => self.names.add_set(owner, service.vips()),
             EndpointMode::Dnsrr => Some(set),
         };
-        if let Some(name) = set.and_then(|set| self.name(table.number, &service.name, set)) {
+        let add = |set| self.name_from(Origin::Service, table.number, &service.name, set);
+        if let Some(name) = set.and_then(add) {
             self.add_pointers(table.zone, service.vips(), name);
         }
     }
@@ -230,7 +251,7 @@ impl<'a> Builder<'a> {
         for (name, addresses) in all {
             let owners = services.iter().map(|service| service.id.bits());
             if let Some(set) = self.names.add_set(owners, addresses) {
-                self.name(table.number, &name, set);
+                self.name_from(Origin::Alias, table.number, &name, set);
             }
         }
         if let Some(zone) = self.zones.get_mut(table.zone as usize) {
@@ -363,8 +384,18 @@ impl<'a> Builder<'a> {
     }
 
     fn name(&mut self, table: TableIndex, name: &str, set: u32) -> Option<NameIndex> {
+        self.name_from(Origin::Task, table, name, set)
+    }
+
+    fn name_from(
+        &mut self,
+        origin: Origin,
+        table: TableIndex,
+        name: &str,
+        set: u32,
+    ) -> Option<NameIndex> {
         // An invalid DNS name is skipped, because no query can contain it.
-        self.names.add(table, Key::from_text(name)?.as_bytes(), set)
+        self.names.add(table, Key::from_text(name)?.as_bytes(), set, origin)
     }
 
     /// Makes a name the answer to reverse lookups of these addresses.

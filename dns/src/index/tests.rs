@@ -2,7 +2,7 @@
 //! container's host name, or an external name.
 
 use mesh_types::{
-    record::{EndpointRecord, EndpointState, ServiceRecord},
+    record::{EndpointRecord, EndpointState, PrivateAliases, ServiceRecord},
     spec::PortSpec,
 };
 
@@ -81,6 +81,37 @@ fn the_own_stack_wins_on_a_later_network_and_over_a_plain_service() {
     all.services.push(ServiceRecord { stack: Some("c".to_owned()), ..own });
     check(&all, &[("db", "10.0.1.24"), ("web", "10.0.1.24"), ("db.back.end", "10.0.1.24")]);
     check(&all, &[("db.front", "10.0.0.21 10.0.0.22"), ("web.front", "10.0.0.2")]);
+}
+
+#[test]
+fn an_alias_never_shadows_a_service_on_a_later_network() {
+    let mut all = two_stacks(Some("blog"));
+    all.services.push(service(1, 24, "shop_thief", &["vault"], Some("10.0.0.24")));
+    all.services.push(service(2, 25, "vault", &[], Some("10.0.1.25")));
+    all.endpoints.push(endpoint(1, 24, 24, "shop_thief.1", "10.0.0.34"));
+    all.endpoints.push(endpoint(2, 25, 25, "vault.1", "10.0.1.35"));
+    check(&all, &[("vault", "10.0.1.25"), ("tasks.vault", "10.0.1.35")]);
+    check(&all, &[("vault.front", "10.0.0.24")]);
+}
+
+#[test]
+fn a_private_alias_resolves_only_in_its_stacks() {
+    let aliases = ["www.example.test", "*.pages.test"];
+    for (stack, expected) in [
+        (Some("shop"), "10.0.0.24"),
+        (Some("depot"), "10.0.0.24"),
+        (Some("proxy"), "forwarded"),
+        (None, "forwarded"),
+    ] {
+        let mut all = two_stacks(stack);
+        let [private, stacks] = [aliases, ["shop", "depot"]].map(|it| it.map(str::to_owned).into());
+        all.services.push(ServiceRecord {
+            stack: Some("shop".to_owned()),
+            private_aliases: Some(Box::new(PrivateAliases::new(private, stacks))),
+            ..service(1, 24, "shop_web", &aliases, Some("10.0.0.24"))
+        });
+        check(&all, &[("www.example.test", expected), ("x.pages.test", expected)]);
+    }
 }
 
 #[test]

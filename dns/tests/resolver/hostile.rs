@@ -159,6 +159,7 @@ fn snapshot(names: &[String]) -> Snapshot {
         idle: false,
         balancing: Default::default(),
         stack: None,
+        private_aliases: None,
     };
     let endpoint = |n: u8| EndpointRecord {
         id: EndpointId::new(n.into()).unwrap(),

@@ -190,6 +190,7 @@ pub(crate) fn snapshot(replicas: u8, tasks: Vec<TaskView>) -> Snapshot {
             idle: false,
             balancing: Default::default(),
             stack: None,
+            private_aliases: None,
         }],
         endpoints: (1..=replicas)
             .map(|n| EndpointRecord {

@@ -7,6 +7,7 @@
 
 mod fields;
 pub mod stacks;
+pub(crate) mod tasks;
 pub mod volumes;
 
 use std::collections::BTreeSet;
@@ -142,6 +143,11 @@ pub fn check_exec(store: &Store, user: &User, task: &Task) -> Result<(), Denial>
 pub fn may_use(user: &User, secret: &Secret) -> bool {
     stacks::is_own(user, &secret.spec.labels)
         || user.rights.allow(&secret_grant(secret.kind).of(&secret.spec.name))
+}
+
+/// Whether an alias would be answered in place of a name outside the cluster.
+pub(crate) fn hides_outside_names(alias: &str) -> bool {
+    alias.contains(['.', '*'])
 }
 
 fn secret_grant(kind: SecretKind) -> GrantKind {

@@ -14,11 +14,12 @@
 //!
 //! The modules form layers, and each imports only from those before it: [`mod@places`] and
 //! [`placement`], [`succession`], [`capacity`], [`work_queue`], [`memory`], [`round`], [`restart`],
-//! then all the others.
+//! [`host_ports`], then all the others.
 
 mod capacity;
 mod explain;
 mod global;
+mod host_ports;
 mod job;
 mod memory;
 mod placement;

@@ -67,9 +67,8 @@ impl Level {
     /// The feature level of releases from before levels were introduced. It is assumed for a node
     /// that reports no level.
     pub const FIRST: Self = Self(1);
-    /// The feature level of this build. The release at commit b079404 has level 1, and the one at
-    /// 3d94782 has level 2.
-    pub const OWN: Self = Self(3);
+    /// The feature level of this build. Releases 0.1, 0.2 and 0.3 have the levels 1, 2 and 3.
+    pub const OWN: Self = Self(4);
 
     #[must_use]
     pub const fn get(self) -> u8 {
@@ -80,6 +79,11 @@ impl Level {
     /// [`mesh_types::Cause`] needs a new level, because older managers would store it as `Other`.
     pub(crate) fn has_causes(self) -> bool {
         self >= Self(3)
+    }
+
+    /// Whether the store records the limits of deployers' services.
+    pub(crate) fn limits_deployers(self) -> bool {
+        self >= Self(4)
     }
 
     /// Whether the label `mesh.autoscale` takes effect.

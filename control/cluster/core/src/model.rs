@@ -444,6 +444,14 @@ pub struct Service {
     /// removes no tasks.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub autoscaling: Option<Autoscaling>,
+    /// The aliases that could hide an outside name, and that the stack's deployers have no grant
+    /// for.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub private_aliases: Option<Box<mesh_types::record::PrivateAliases>>,
+    /// The revision at which a deployer lost the service. Tasks of the specs up to then get only a
+    /// limited time to stop, whatever their grace period is.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub abandoned: Option<Revision>,
 }
 
 impl Service {

@@ -11,6 +11,7 @@ mod aux_addresses;
 mod bindings;
 mod changes;
 mod cluster;
+mod deployers;
 mod every_node;
 mod families;
 mod growth;
@@ -171,7 +172,7 @@ impl Store {
             return self.init(at, init);
         }
         if let Command::RaiseLevel(level) = &proposal.command {
-            self.level = self.level.max(*level);
+            self.raise_level(*level);
             return Ok(Outcome::Done);
         }
         if self.cluster.is_none() {
@@ -229,7 +230,11 @@ impl Store {
             }
             Command::RemovePayload { id } => self.remove_secret(*id),
             Command::ChangeUser { id, change } => {
-                self.change_user(at, *id, change).inspect(|_| self.prune_retired_roots(at))
+                let before = self.users.get(id).cloned();
+                let outcome = self.change_user(at, *id, change)?;
+                self.prune_retired_roots(at);
+                self.follow_user(before.as_ref());
+                Ok(outcome)
             }
             Command::Attach { node, id, spec } => self.attach(at, *node, *id, spec),
             Command::Detach { node, id } => {

@@ -26,6 +26,7 @@ use mesh_types::{
 use self::hostnames::HostnameInputs;
 pub(crate) use self::hostnames::hostname;
 use crate::{
+    access,
     level::Level,
     model::{Attachment, Network, Node, Role, Service, Stop, Task},
     policy::PolicyIndex,
@@ -366,6 +367,7 @@ fn service_records(store: &Store, service: &Service) -> Vec<Record> {
             idle: service.spec.mode == ServiceMode::Replicated { replicas: 0 },
             balancing: Balancing::in_effect(&service.spec.labels),
             stack: service.spec.stack().map(str::to_owned),
+            private_aliases: service.private_aliases.clone().filter(|_| !aliases.is_empty()),
         })
     };
     let mut records: Vec<Record> = service
@@ -598,7 +600,7 @@ fn assignment(store: &Store, task: &Task) -> Option<TaskAssignment> {
     let node = assigned_node(task)?;
     let understood = store.nodes.get(&node).is_some_and(|node| node.understands(&task.spec));
     let spec = || TaskSpec { host_ports: task.host_ports.clone(), ..task.spec.clone() };
-    Some(TaskAssignment {
+    let assignment = TaskAssignment {
         id: task.id,
         name: task.name(),
         service: task.service,
@@ -618,7 +620,8 @@ fn assignment(store: &Store, task: &Task) -> Option<TaskAssignment> {
         ports: target_ports(store, task),
         generic: task.generic.clone(),
         standalone: None,
-    })
+    };
+    Some(access::tasks::limit(store, task, assignment))
 }
 
 /// How long a task's open connections may take to end before it receives its stop signal.

@@ -4,6 +4,7 @@
 //! other warnings are derived from the store. Warnings are stored nowhere else, so each disappears
 //! with its cause. Everything that displays warnings takes the text from this module.
 
+mod abandoned;
 mod board;
 pub mod conflicts;
 pub mod discovery;
@@ -90,6 +91,7 @@ kinds! {
     TasksMissing "tasks_missing" "A problem keeps some of a service's tasks from running.";
     TasksFailing "tasks_failing" "Tasks run, but have failed lately or report an error.";
     TasksWaiting "tasks_waiting" "Tasks wait for a node whose daemon is silent.";
+    TasksStopping "tasks_stopping" "Tasks of a removed deployer or service are slow to stop.";
     Update "update" "An update is paused, or was rolled back.";
     Autoscale "autoscale" "Autoscaling lacks measurements, or its label is ignored.";
     Rebalance "rebalance" "A task could not be moved to another node.";
@@ -209,6 +211,7 @@ pub fn all(store: &Store, own: Option<Own<'_>>, now_ms: u64) -> Vec<Warning> {
     let mut services: Vec<_> = store.services.values().collect();
     services.sort_by_key(|service| &service.spec.name);
     let mut all = of_nodes(store, own);
+    all.extend(abandoned::all(store));
     all.extend(services.into_iter().flat_map(|service| of_service(store, service, now_ms)));
     all
 }

@@ -350,6 +350,10 @@ impl Core {
             if let Some(container) = assignment.take_if(|_| source == Source::Local) {
                 task.assign_run(container);
             } else if let Some(mut assignment) = assignment {
+                // The managers may shorten the grace period of a stop that has begun.
+                let grace = |assignment: &TaskAssignment| assignment.spec.grace_period();
+                task.stop_sent &=
+                    task.assignment.as_ref().is_none_or(|old| grace(old) <= grace(&assignment));
                 // Keep the old service labels. Once a service is removed, its tasks' assignments
                 // carry no labels, but the templates in their mounts may still need them.
                 if let Some(old) = task.assignment.take()

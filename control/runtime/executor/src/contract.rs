@@ -427,6 +427,9 @@ pub enum ContainerMountSource {
         /// Submounts stay writable even if the mount itself is read-only.
         #[serde(default)]
         writable_below: bool,
+        /// Directories above `path` that a symbolic link must not lead out of.
+        #[serde(default, skip_serializing_if = "Vec::is_empty")]
+        within: Vec<PathBuf>,
     },
     /// A volume of the node.
     Volume {

@@ -3,14 +3,16 @@
 
 use std::{
     collections::{BTreeMap, BTreeSet},
+    ffi::OsStr,
     fs, io,
+    os::unix::ffi::OsStrExt as _,
     path::{Component, Path, PathBuf},
     sync::{Arc, Mutex, PoisonError},
     time::{Duration, Instant},
 };
 
 use mesh_types::{
-    container::{DOCKER_SOCKETS, Mount, MountSource},
+    container::{Container, DOCKER_SOCKETS, Mount, MountSource},
     task::TaskAssignment,
 };
 use mesh_volume::{NewVolume, Volumes};
@@ -54,7 +56,7 @@ pub(crate) async fn prepare(
         return Ok(Vec::new());
     }
     let user = task.id.to_string();
-    let plain = task.spec.container.plain_volumes.clone();
+    let container = task.spec.container.clone();
     // Let the blocking thread detect cancellation. If this future is dropped, so is `caller`. The
     // thread sees that through `weak_caller`, and stops acquiring volumes for the task.
     let caller = Arc::new(());
@@ -62,7 +64,7 @@ pub(crate) async fn prepare(
     let work = move || {
         let prepared = requested.iter().map(|mount| match weak_caller.strong_count() {
             0 => Err("timed out while preparing the mounts".to_owned()),
-            _ => prepare_mount(mount, &image, volumes.as_ref(), docker.as_ref(), &user, &plain),
+            _ => prepare_mount(mount, &image, volumes.as_ref(), docker.as_ref(), &user, &container),
         });
         prepared.collect::<Result<Vec<_>, _>>()
     };
@@ -96,6 +98,7 @@ pub(crate) fn add_api_socket(mounts: &mut Vec<ContainerMount>, dir: &TaskDir) {
         propagation: String::new(),
         non_recursive: false,
         writable_below: false,
+        within: Vec::new(),
     };
     mounts.retain(|mount| mount.target != target);
     mounts.push(ContainerMount { target, read_only: true, source });
@@ -189,13 +192,26 @@ fn normalize(path: &str) -> PathBuf {
     normalized
 }
 
+/// The directory above `path` that `pattern` names. In a component of the pattern, a template and
+/// all that follows it match any text.
+fn ancestor_like(path: &Path, pattern: &str) -> Option<PathBuf> {
+    let (pattern, mut above) = (normalize(pattern), path.parent()?.iter());
+    let matching = |wanted: &OsStr| {
+        let (name, text) = (above.next()?, wanted.to_str()?);
+        let is_like =
+            |(fixed, _): (&str, &str)| name.as_bytes().starts_with(fixed.trim_end().as_bytes());
+        text.split_once("{{").map_or(name == wanted, is_like).then_some(name)
+    };
+    pattern.iter().map(matching).collect()
+}
+
 fn prepare_mount(
     mount: &Mount,
     image: &Image,
     volumes: Option<&Volumes>,
     docker: Option<&(DockerPaths, TaskDir)>,
     user: &str,
-    plain: &BTreeSet<String>,
+    container: &Container,
 ) -> Result<ContainerMount, String> {
     let target = normalize(&mount.target);
     // The API refuses these targets too, but it cannot see what a template expands to.
@@ -211,6 +227,8 @@ fn prepare_mount(
                     path.display()
                 ));
             }
+            let dirs = container.deployer_dirs.iter();
+            let within = dirs.filter_map(|dir| ancestor_like(&normalized, dir)).collect();
             let replacement =
                 docker.map(|(paths, task)| paths.source(&normalized, task)).transpose()?;
             let path = match replacement.flatten() {
@@ -222,16 +240,17 @@ fn prepare_mount(
                 propagation: propagation.clone().unwrap_or_default(),
                 non_recursive: *non_recursive,
                 writable_below: *writable_below,
+                within,
             }
         }
         MountSource::Volume { no_copy, subpath, .. } => {
             let volumes = volumes.ok_or("this node has no volume store")?;
             let volume =
                 volumes.take(new_volume(&mount.source), user).map_err(|error| error.to_string())?;
-            // Mount options can expose any path of the node. So the volumes in `plain`, which a
+            // Mount options can expose any path of the node. So the `plain_volumes`, which a
             // user with the deployer role requested, must have none. `take` has marked the volume
             // as in use, so nobody can replace it after this check.
-            if !volume.options.is_empty() && plain.contains(&volume.name) {
+            if !volume.options.is_empty() && container.plain_volumes.contains(&volume.name) {
                 return Err(format!(
                     "volume {} has mount options on this node, so a deployer needs a grant for it: \
                      ask an admin, and then run `service update --force`. \
@@ -336,6 +355,19 @@ mod tests {
                 ("/data/deep/er", false)
             ]
         );
+    }
+
+    #[test]
+    fn a_deployers_directory_bounds_only_the_paths_below_it() {
+        for (pattern, path, expected) in [
+            ("/srv/shop/", "/srv/shop/a/conf", Some("/srv/shop")),
+            ("/srv/shop", "/srv/shop", None),
+            ("/srv/shop", "/srv/shopping/conf", None),
+            ("/srv/shop-{{.Node.Hostname}}", "/srv/shop-w1/conf", Some("/srv/shop-w1")),
+            ("/srv/shop-{{.Node.Hostname}}", "/srv/data/conf", None),
+        ] {
+            assert_eq!(ancestor_like(Path::new(path), pattern), expected.map(PathBuf::from));
+        }
     }
 
     #[test]

@@ -82,6 +82,7 @@ fn records(services: &[(u128, &[PortKey])]) -> RecordSet {
             idle: false,
             balancing: Default::default(),
             stack: None,
+            private_aliases: None,
         }));
     }
     set

@@ -92,6 +92,7 @@ impl World {
                     idle: self.idle.contains(service),
                     balancing: self.balancing.clone(),
                     stack: None,
+                    private_aliases: None,
                 }));
             }
         }

@@ -803,6 +803,7 @@ fn records(modes: &[Mode]) -> RecordSet {
             idle: true,
             balancing: Default::default(),
             stack: None,
+            private_aliases: None,
         }));
     }
     set

@@ -221,6 +221,7 @@ impl Node {
             idle: false,
             balancing: Default::default(),
             stack: None,
+            private_aliases: None,
         }));
         for (id, on) in [(1, 1), (3, 1), (9, 2)] {
             set.insert(Record::Endpoint(EndpointRecord {

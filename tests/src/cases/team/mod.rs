@@ -2,6 +2,7 @@
 
 pub mod audit;
 pub mod autoscale;
+pub mod neighbours;
 pub mod rebalance;
 pub mod remote;
 pub mod roles;

@@ -16,7 +16,7 @@ use crate::{
 };
 
 /// The `Store::level` of this build.
-const OWN_LEVEL: u8 = 3;
+const OWN_LEVEL: u8 = 4;
 
 /// Wipes all nodes, installs `release` on them, and forms a new cluster.
 pub(super) fn form_cluster(c: &Cluster, release: Release) -> Result<()> {

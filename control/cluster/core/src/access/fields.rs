@@ -19,11 +19,11 @@ use mesh_types::{
 };
 
 use super::{
-    Claim, Denial, may_use, secret_grant,
+    Claim, Denial, hides_outside_names, may_use, secret_grant,
     stacks::{self, STACK_LABEL, has_prefix, is_own},
 };
 use crate::{
-    model::{Grant, GrantKind, SecretSpec, User},
+    model::{Grant, GrantKind, SecretSpec, Service, User},
     policy::named_peers,
     store::Store,
 };
@@ -118,6 +118,7 @@ impl<'a> Review<'a> {
         let mut review = Self::begin(store, user, "service", name, labels)?;
         if before.is_none() {
             review.name(name);
+            review.admins_aliases(name);
         }
         review.trusted_labels(labels, before.map(|before| &before.labels));
         // Service labels can request access to the host. Check that request even if the task spec
@@ -256,6 +257,18 @@ impl<'a> Review<'a> {
         }
     }
 
+    /// Requires a grant for a service name that an admin's service has as an alias, because the
+    /// name would win. Other deployers' aliases do not count, or they could block any name.
+    fn admins_aliases(&mut self, name: &str) {
+        let has_alias = |service: &&Service| {
+            let mut aliases = service.spec.networks.iter().flat_map(|it| &it.aliases);
+            aliases.any(|alias| alias.eq_ignore_ascii_case(name))
+        };
+        if self.store.services.values().filter(has_alias).any(|it| !self.store.is_deployers(it)) {
+            self.need(GrantKind::Name, name);
+        }
+    }
+
     fn labels(&mut self, labels: &Labels) {
         for (key, value) in labels {
             let is_unlisted = key.starts_with("mesh.") && !FREE_LABELS.contains(&key.as_str());
@@ -305,7 +318,7 @@ impl<'a> Review<'a> {
         if is_foreign || others.any(|it| it.spec.networks.iter().any(|to| to.network == *network)) {
             // The network is shared with other users. An alias with a dot or a wildcard needs a
             // grant, because it would shadow an external DNS name for their services.
-            for alias in aliases.iter().filter(|alias| alias.contains(['.', '*'])) {
+            for alias in aliases.iter().filter(|alias| hides_outside_names(alias)) {
                 self.need(GrantKind::Name, alias);
             }
         }
@@ -374,8 +387,9 @@ impl<'a> Review<'a> {
             swap_bytes: _,
             swappiness: _,
             mounts,
-            // No client can set this field. The module `access::volumes` computes it.
+            // No client can set these fields. `access::volumes` and `access::tasks` compute them.
             plain_volumes: _,
+            deployer_dirs: _,
             payloads: secret_refs,
             health: _,
             privileges,

@@ -70,6 +70,7 @@ pub(super) fn errors(container: &Container, runtime: Runtime, limits: &Limits) -
         swappiness,
         mounts,
         plain_volumes: _,
+        deployer_dirs: _,
         payloads: secret_refs,
         health: _,
         privileges,

@@ -10,10 +10,13 @@ use mesh_types::{
     task::TaskState,
 };
 
-use super::placement::{Needs, assigned_node, is_replica_on, reaches_max_per_node};
+use super::{
+    host_ports,
+    placement::{Needs, assigned_node, is_replica_on, reaches_max_per_node},
+};
 use crate::{
     model::{Availability, Node, NodeState, Service, Task},
-    store::{Claim, Claims, Store},
+    store::{Claims, Store},
 };
 
 /// How well a node suits a service.
@@ -152,8 +155,8 @@ fn ports_in_use(
 ) -> Vec<String> {
     // A port in use is not always a conflict, because a pending task may take over the ports of the
     // task that it replaces. So first ask the store whether the pending task would get its ports.
-    let is_available = waiting
-        .map(|task| store.choose_host_ports(&Claim::of(task), node.id, &Claims::new()).is_some());
+    let is_available =
+        waiting.map(|task| host_ports::choose(store, task, node.id, &Claims::new()).is_some());
     if is_available == Some(true) {
         return Vec::new();
     }
@@ -164,7 +167,10 @@ fn ports_in_use(
     });
     let held: Vec<String> = held.collect();
     if held.is_empty() && is_available == Some(false) {
-        return vec!["a host port is in use".to_owned()];
+        return vec![match waiting.and_then(|task| host_ports::kept_for(store, task, node.id)) {
+            Some(other) => format!("a host port is kept for the next task of {}", other.spec.name),
+            None => "a host port is in use".to_owned(),
+        }];
     }
     held
 }

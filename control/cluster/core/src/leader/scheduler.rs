@@ -15,6 +15,7 @@ use mesh_types::{
 
 use super::{
     capacity::{FreeCapacity, MEMORY},
+    host_ports,
     placement::{Needs, assigned_node, is_replica_on, reaches_max_per_node},
     places::Places,
     restart::{is_held, ran},
@@ -23,7 +24,7 @@ use super::{
 use crate::{
     command::TaskChange,
     model::{Availability, Node, NodeState, Task},
-    store::{Claim, Claims},
+    store::Claims,
 };
 
 /// A node is ranked last once this many tasks with the same spec have failed on it within
@@ -176,7 +177,7 @@ fn spread(round: &mut Round<'_>, service: ServiceId, tasks: &[&Task], usage: &mu
     type TaskClass = (Revision, Option<NodeId>, Option<NodeId>, Option<TaskId>);
     let mut refused: BTreeMap<TaskClass, Failure> = BTreeMap::new();
     for task in tasks {
-        let ports = |node| store.choose_host_ports(&Claim::of(task), node, &usage.ports);
+        let ports = |node| host_ports::choose(store, task, node, &usage.ports);
         let (needs, required) = (Needs::from(*task), store.required_node(task));
         let fits = |(_, replicas, _, id): &Rank| {
             required.is_none_or(|chosen| chosen == *id)
@@ -285,7 +286,7 @@ fn refusal(
             _ if is_at_max() => {
                 Ok((5, "max replicas per node reached".to_owned(), Cause::MaxReplicas))
             }
-            _ if round.store.choose_host_ports(&Claim::of(task), node.id, ports).is_none() => {
+            _ if host_ports::choose(round.store, task, node.id, ports).is_none() => {
                 Ok((6, "host-mode port already in use".to_owned(), Cause::HostPortInUse))
             }
             (NodeState::Ready, Availability::Active) => Err(5),

@@ -1,7 +1,7 @@
 //! The data that is kept about a removed service, so that network policy still applies to its
 //! remaining tasks.
 
-use mesh_types::{ServiceId, spec::Labels};
+use mesh_types::{Revision, ServiceId, spec::Labels};
 use serde::{Deserialize, Serialize};
 
 /// A removed service that still has tasks or attachments. They keep the service's policy rules, and
@@ -16,4 +16,7 @@ pub struct RemovedService {
     pub labels: Labels,
     /// See [`super::Service::has_policy`].
     pub has_policy: bool,
+    /// See [`super::Service::abandoned`]. The removal of a deployer's service sets it too.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub abandoned: Option<Revision>,
 }

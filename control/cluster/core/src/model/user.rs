@@ -34,6 +34,12 @@ impl User {
         self.rights.stacks.contains(stack) || (self.may_claim() && self.owns.contains_key(stack))
     }
 
+    /// The stacks that the user [deploys](Self::deploys).
+    pub(crate) fn stacks(&self) -> BTreeSet<String> {
+        let all = self.rights.stacks.iter().chain(self.owns.keys());
+        all.filter(|stack| self.deploys(stack)).cloned().collect()
+    }
+
     /// Whether the user may become the owner of a new stack.
     #[must_use]
     pub fn may_claim(&self) -> bool {

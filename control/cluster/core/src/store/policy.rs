@@ -118,12 +118,13 @@ impl Store {
     /// Keeps a [`RemovedService`] if tasks or attachments outlive the service, so that its network
     /// policy still applies to them.
     pub(super) fn retain_removed_service(&mut self, service: Service) {
+        let abandoned = self.abandoned_at_removal(&service);
         let Service { id, spec, has_policy, .. } = service;
         if self.level.has_policy() && self.has_members(id) {
             let stack = spec.stack().map(str::to_owned);
             let ServiceSpec { name, labels, .. } = spec;
             self.removed_services
-                .insert(id, RemovedService { id, name, stack, labels, has_policy });
+                .insert(id, RemovedService { id, name, stack, labels, has_policy, abandoned });
         }
     }
 

@@ -146,7 +146,7 @@ impl Store {
         // copy of the store was made.
         self.join_tokens.clear();
         // The only remaining manager runs this build, so the cluster can use all of its features.
-        self.level = Level::OWN;
+        self.raise_level(Level::OWN);
         for other in self.nodes.keys().copied().collect::<Vec<_>>() {
             let Some(node) = self.nodes.get_mut(&other) else { continue };
             at.touch(&mut node.meta);

@@ -71,6 +71,8 @@ impl Store {
             previous_has_policy: false,
             opened_by_rollback: Vec::new(),
             autoscaling: None,
+            private_aliases: self.private_aliases(spec, None),
+            abandoned: None,
         };
         service.adopt_autoscaling(self.level, spec.mode);
         self.services.insert(id, service);
@@ -122,7 +124,7 @@ impl Store {
             || old.ports.is_empty() != ports.is_empty();
         let run = old.job.map(|run| run.after_update((&old.spec, spec), outdated, at.now_ms));
         let new_run = run.zip(old.job).is_some_and(|(new, old)| new.iteration != old.iteration);
-        let held = old.vips.clone();
+        let (held, private_aliases) = (old.vips.clone(), self.private_aliases(spec, Some(old)));
         self.move_vips(at, id, &held, &vips);
         self.copy_bindings_to_tasks(at, id, &spec.task.host_ports);
         if let Some(mut service) = self.services.remove(&id) {
@@ -133,6 +135,7 @@ impl Store {
             service.previous_has_policy =
                 std::mem::replace(&mut service.has_policy, in_effect.policy);
             service.opened_by_rollback.clear();
+            service.private_aliases = private_aliases;
             service.vips = vips;
             service.ports = ports;
             service.job = run;
@@ -166,6 +169,9 @@ impl Store {
             && let Some(run) = service.job.filter(|_| service.meta.version == version)
         {
             service.job = Some(run.next(at.now_ms));
+            if service.abandoned >= Some(service.spec_version) {
+                service.abandoned = Some(at.revision);
+            }
             service.spec_version = at.revision;
             at.touch(&mut service.meta);
         }
@@ -247,6 +253,8 @@ impl Store {
         self.replace_spec(at, id, &previous, in_effect)?;
         if let Some(service) = self.services.get_mut(&id) {
             service.begin(at, UpdateState::RollbackStarted, message.to_owned());
+            // The restored spec may be the deployer's.
+            service.abandoned = service.abandoned.map(|_| at.revision);
         }
         Ok(())
     }

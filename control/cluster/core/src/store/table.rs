@@ -78,7 +78,7 @@ impl<R: Row> Table<R> {
     }
 
     /// The rows that have this port.
-    pub(super) fn with_port(&self, port: PortKey) -> impl Iterator<Item = &R> {
+    pub(crate) fn with_port(&self, port: PortKey) -> impl Iterator<Item = &R> {
         let entries = self.ports.range((port, None)..).take_while(move |(other, _)| *other == port);
         entries.filter_map(|(_, id)| self.rows.get(id.as_ref()?))
     }

@@ -6,7 +6,7 @@
 //! lead to a file of the host.
 
 use std::{
-    fs::File,
+    fs::{self, File},
     io,
     os::fd::{AsFd, AsRawFd, OwnedFd},
     path::{Path, PathBuf},
@@ -267,7 +267,7 @@ fn open_mount(mount: &ContainerMount) -> Result<PendingMount, String> {
             flags.set(MsFlags::MS_RDONLY, flags.contains(MsFlags::MS_RDONLY) || mount.read_only);
             return Ok(PendingMount { target, source: Source::Tmpfs { flags, data } });
         }
-        ContainerMountSource::Bind { path, propagation, non_recursive, writable_below } => {
+        ContainerMountSource::Bind { path, propagation, non_recursive, writable_below, within } => {
             let propagation = match propagation.trim_start_matches('r') {
                 "shared" => libc::MS_SHARED,
                 "slave" => libc::MS_SLAVE,
@@ -280,6 +280,7 @@ fn open_mount(mount: &ContainerMount) -> Result<PendingMount, String> {
                 ),
                 _ => format!("cannot open {}: {error}", path.display()),
             })?;
+            within.iter().try_for_each(|dir| check_within(&source, path, dir))?;
             (source, !non_recursive, attributes(attr_set, propagation), *writable_below)
         }
         ContainerMountSource::Volume { name, path, subpath } => {
@@ -302,6 +303,21 @@ fn open_mount(mount: &ContainerMount) -> Result<PendingMount, String> {
 
 fn open(path: &Path) -> io::Result<OwnedFd> {
     Ok(rustix::fs::open(path, OFlags::PATH | OFlags::CLOEXEC, Mode::empty())?)
+}
+
+/// Checks that the opened source of a bind mount lies in `dir`. The kernel names the place of the
+/// descriptor that will be mounted, so a link that is replaced meanwhile changes nothing.
+fn check_within(source: &OwnedFd, path: &Path, dir: &Path) -> Result<(), String> {
+    let place = |fd: &OwnedFd| fs::read_link(format!("/proc/thread-self/fd/{}", fd.as_raw_fd()));
+    let is_within = open(dir).and_then(|dir| Ok(place(source)?.starts_with(place(&dir)?)));
+    let (path, dir) = (path.display(), dir.display());
+    match is_within.map_err(|error| format!("cannot resolve {path}: {error}"))? {
+        true => Ok(()),
+        false => Err(format!(
+            "bind source {path} leads out of {dir}, in which a deployer can write: remove the \
+             symbolic link, or mount its target. See /usr/share/doc/mesh/docs/roles.md#grants"
+        )),
+    }
 }
 
 /// Opens a subpath of a volume. Symbolic links that a container left there must not lead out of the

@@ -42,6 +42,7 @@ pub(crate) fn stored_mounts(dir: &TaskDir, container: &ContainerSpec) -> Vec<Con
             propagation: String::new(),
             non_recursive: false,
             writable_below: false,
+            within: Vec::new(),
         },
     });
     let mut mounts: Vec<_> = etc_files.chain(container.mounts.iter().cloned()).collect();

@@ -20,12 +20,13 @@ use thiserror::Error;
 use crate::{
     leader::{
         capacity::{FreeCapacity, NodeLoads},
+        host_ports,
         placement::{accepts, assigned_node, reaches_max_per_node},
         places::{occupant, places},
         restart::predecessor,
     },
     model::{Move, Moves, Service, Task},
-    store::{Claim, Claims, Store},
+    store::{Claims, Store},
 };
 
 /// The maximum number of moves in one service's plan. The plan must fit into one raft log entry.
@@ -263,7 +264,7 @@ impl<'a> Usage<'a> {
         let Some(&(slot, task)) = next.filter(|_| layout.moves.len() < MOVES_MAX) else {
             return false;
         };
-        let ports = |to| self.store.choose_host_ports(&Claim::of(task), to, &self.ports);
+        let ports = |to| host_ports::choose(self.store, task, to, &self.ports);
         let best = (layout.groups.keys().copied())
             .filter(|to| helps(layout.gain(from, *to), self.load(*to)))
             .filter(|to| self.capacity.lacks(*to, task).is_empty())

@@ -248,6 +248,7 @@ mod tests {
                 idle: false,
                 balancing: Default::default(),
                 stack: None,
+                private_aliases: None,
             }));
             let mut sockets = Sockets::default();
             sockets.listening.insert((Protocol::Tcp, 80));

@@ -192,6 +192,7 @@ mod tests {
             idle: false,
             balancing: Default::default(),
             stack: None,
+            private_aliases: None,
         })
     }
 

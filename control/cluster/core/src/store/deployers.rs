@@ -1,0 +1,137 @@
+//! Records on a service the limits that it has because a deployer controls it.
+//!
+//! A check at deployment cannot see who will join a network later, nor outlast the user. These
+//! limits are stored with the service, and nodes get them with its records and tasks.
+
+use std::collections::BTreeSet;
+
+use mesh_types::{
+    Revision, ServiceId,
+    record::PrivateAliases,
+    spec::{NetworkAttachment, ServiceSpec},
+};
+
+use super::Store;
+use crate::{
+    access::{hides_outside_names, stacks::is_own},
+    level::Level,
+    model::{GrantKind, Service, User, UserRole},
+};
+
+impl Store {
+    /// The users who may change a service with this spec.
+    pub(crate) fn deployers<'a>(&'a self, spec: &'a ServiceSpec) -> impl Iterator<Item = &'a User> {
+        self.users.values().filter(|user| is_own(user, &spec.labels))
+    }
+
+    /// The [`Service::private_aliases`] of a new spec. An alias that `old` already had in public
+    /// stays public.
+    pub(super) fn private_aliases(
+        &self,
+        spec: &ServiceSpec,
+        old: Option<&Service>,
+    ) -> Option<Box<PrivateAliases>> {
+        let before = old.and_then(|old| old.private_aliases.as_deref());
+        let has_deployer = self.deployers(spec).next().is_some();
+        let is_private = |joined: &NetworkAttachment, alias: &String| {
+            let had =
+                |it: &NetworkAttachment| it.network == joined.network && it.aliases.contains(alias);
+            before.is_some_and(|before| before.aliases.contains(alias))
+                || has_deployer && !old.is_some_and(|old| old.spec.networks.iter().any(had))
+        };
+        self.keep_private(spec, before, is_private)
+    }
+
+    /// Collects the aliases that `is_private` selects, if they could hide an outside name and no
+    /// grant allows that.
+    fn keep_private(
+        &self,
+        spec: &ServiceSpec,
+        before: Option<&PrivateAliases>,
+        is_private: impl Fn(&NetworkAttachment, &String) -> bool,
+    ) -> Option<Box<PrivateAliases>> {
+        let is_granted = |alias: &str| {
+            self.deployers(spec).any(|user| user.rights.allow(&GrantKind::Name.of(alias)))
+        };
+        let all = spec.networks.iter().flat_map(|it| it.aliases.iter().map(move |name| (it, name)));
+        let aliases: BTreeSet<String> = all
+            .filter(|(joined, alias)| hides_outside_names(alias) && is_private(joined, alias))
+            .filter(|(_, alias)| !is_granted(alias))
+            .map(|(_, alias)| alias.clone())
+            .collect();
+        if aliases.is_empty() || !self.level.limits_deployers() {
+            return None;
+        }
+        // Only a stack that every deployer of this one controls anyway has nothing to lose.
+        let stacks = self.deployers(spec).map(User::stacks).reduce(|all, own| &all & &own);
+        let stacks = stacks.or_else(|| Some(before?.stacks.clone()))?;
+        Some(Box::new(PrivateAliases::new(aliases, stacks)))
+    }
+
+    /// Raises the store's level. The aliases that deployers set under an earlier release become
+    /// private on networks that nobody else uses yet. On other networks, somebody may rely on them.
+    pub(super) fn raise_level(&mut self, level: Level) {
+        let had_limits = self.level.limits_deployers();
+        self.level = self.level.max(level);
+        if had_limits {
+            return;
+        }
+        let limited = self.services.values().filter_map(|service| {
+            let is_unshared = |joined: &NetworkAttachment, _: &String| {
+                let mut others = self.services.values().map(|other| &other.spec);
+                self.attached_to(joined.network).next().is_none()
+                    && !others.any(|other| {
+                        self.deployers(&service.spec).any(|user| !is_own(user, &other.labels))
+                            && other.networks.iter().any(|it| it.network == joined.network)
+                    })
+            };
+            Some((service.id, self.keep_private(&service.spec, None, is_unshared)?))
+        });
+        for (id, private) in Vec::from_iter(limited) {
+            if let Some(service) = self.services.get_mut(&id) {
+                service.private_aliases = Some(private);
+            }
+        }
+    }
+
+    /// Updates the services' limits after a user has changed. `before` is the user's earlier state.
+    pub(super) fn follow_user(&mut self, before: Option<&User>) {
+        if !self.level.limits_deployers() {
+            return;
+        }
+        let has_lost = |spec: &ServiceSpec| {
+            before.is_some_and(|before| {
+                let keeps =
+                    |now: &User| now.rights.role == UserRole::Admin || is_own(now, &spec.labels);
+                is_own(before, &spec.labels) && !self.users.get(&before.id).is_some_and(keeps)
+            })
+        };
+        let changed: Vec<(ServiceId, Option<Revision>, _)> = (self.services.values())
+            .filter_map(|it| {
+                let abandoned = has_lost(&it.spec).then_some(self.revision).or(it.abandoned);
+                let private = self.private_aliases(&it.spec, Some(it));
+                (abandoned != it.abandoned || private != it.private_aliases)
+                    .then_some((it.id, abandoned, private))
+            })
+            .collect();
+        for (id, abandoned, private) in changed {
+            if let Some(service) = self.services.get_mut(&id) {
+                (service.abandoned, service.private_aliases) = (abandoned, private);
+            }
+        }
+    }
+
+    /// The [`Service::abandoned`] of a service that is being removed.
+    pub(super) fn abandoned_at_removal(&self, service: &Service) -> Option<Revision> {
+        (self.is_deployers(service) && self.level.limits_deployers()).then_some(self.revision)
+    }
+
+    /// Whether a deployer controls the service, or did so until it was removed.
+    pub(crate) fn is_deployers(&self, service: &Service) -> bool {
+        service.abandoned.is_some() || self.deployers(&service.spec).next().is_some()
+    }
+}
+
+#[cfg(test)]
+#[path = "deployers_tests.rs"]
+mod tests;
