@@ -27,7 +27,7 @@ use mesh_types::{
 pub(crate) use self::connect::{connect, disconnect};
 use self::patterns::Patterns;
 use super::{
-    access::Access,
+    access::{Access, redact},
     convert::{self, local_network, network::PREDEFINED},
     error::ApiError,
     find,
@@ -129,6 +129,7 @@ fn matches(filters: &Filters, network: &api::Network, is_used: impl Fn() -> bool
 /// `GET /networks/{id}`.
 pub(super) async fn inspect(
     State(node_api): State<Shared>,
+    access: Access,
     Path(id): Path<String>,
     params: Params,
 ) -> Result<Json<api::Network>, ApiError> {
@@ -144,7 +145,7 @@ pub(super) async fn inspect(
     let found = node_local_view(&node_api).into_iter().find(|it| Some(&it.id) == found.as_ref());
     let is_on_node = found.is_some();
     if let Some(found) = found.filter(|found| scope.is_empty() || found.scope == scope) {
-        return Ok(Json(found));
+        return Ok(Json(redact::node_network(&access, found)));
     }
     let Some(local_node) = manager(&node_api) else { return Err(missing()) };
     if !["", "swarm"].contains(&scope) {

@@ -9,7 +9,7 @@ use crate::{
 };
 
 group!("roles": a_deployer_runs_a_stack_that_a_viewer_only_sees,
-    an_admins_volume_with_options_needs_a_grant);
+    an_admins_volume_with_options_needs_a_grant, a_viewer_sees_no_mirror_and_no_container);
 
 const STACK: &str = "
 services:
@@ -90,4 +90,22 @@ fn an_admins_volume_with_options_needs_a_grant(c: &Cluster) -> Result<()> {
     c.wait_running("depot_app", 1)?;
     user.docker("service rm depot_app")?.ok()?;
     eventually("the volume's removal", SOON, || c.docker("w1", "volume rm depot_1")?.ok().map(drop))
+}
+
+fn a_viewer_sees_no_mirror_and_no_container(c: &Cluster) -> Result<()> {
+    push(c, "busybox")?;
+    let viewer = User::create(c, "vera", "--role viewer")?;
+    let only_an_admin_sees = |line: &str, words: &str| {
+        eventually(&format!("`{line}` to show {words} to an admin alone"), SOON, || {
+            let (all, seen) = (c.docker("m1", line)?.ok()?, viewer.docker(line)?.ok()?);
+            ensure!(all.contains(words) && !seen.contains(words), "{all}\n{seen}");
+            Ok(())
+        })
+    };
+    c.docker("m1", "service create --detach --no-resolve-image --name lost missing")?.ok()?;
+    only_an_admin_sees("service ps --no-trunc lost", &mesh_lab::topology::CLIENT.to_string())?;
+    c.docker("m1", "run --detach --name hidden busybox sleep 1d")?.ok()?;
+    let checked = only_an_admin_sees("network inspect bridge", "hidden");
+    c.docker("m1", "rm --force hidden")?.ok()?;
+    checked
 }

@@ -211,7 +211,7 @@ pub(crate) fn task(access: &Access, store: &Store, task: &Task) -> api::Task {
 }
 
 /// Whether every role may read errors with this cause. Other errors can quote a command, a volume's
-/// options or a program's output.
+/// options, a program's output, or the address of a registry mirror or a proxy.
 fn has_public_text(cause: Cause) -> bool {
     matches!(
         cause,
@@ -222,9 +222,6 @@ fn has_public_text(cause: Cause) -> bool {
             | Cause::MaxReplicas
             | Cause::Constraints
             | Cause::NoNode
-            | Cause::Pulling
-            | Cause::ImageNotFound
-            | Cause::ImageDenied
             | Cause::OutOfMemory
             | Cause::Lost
     )
@@ -273,6 +270,14 @@ pub(crate) fn event(full: &Event) -> Option<Event> {
         EVENT_ATTRIBUTES.contains(&stem) || (has_text && key == "text")
     });
     Some(redacted)
+}
+
+/// Redacts a node's own view of a network. Non-admins do not see the node's containers.
+pub(crate) fn node_network(access: &Access, mut full: api::Network) -> api::Network {
+    if !access.is_admin() {
+        full.containers.clear();
+    }
+    full
 }
 
 /// Redacts the cluster for the caller. Non-admins get no join tokens and no external CAs.
