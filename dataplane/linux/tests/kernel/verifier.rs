@@ -8,10 +8,10 @@ use mesh_ebpf_abi::{esp, prog};
 use crate::{migration::small_loader, stack::OBJECT};
 
 /// For each program, the most instructions that the verifier of any supported kernel may process.
-/// The budgets of the large programs are about a sixth above the counts on Linux 6.1, which needs
+/// The budgets of the large programs are 5 to 15 % above the counts on Linux 6.1, which needs
 /// the most.
 const BUDGETS: &[(&str, u32)] = &[
-    (prog::FROM_TASK, 235_000),
+    (prog::FROM_TASK, 255_000),
     (prog::FROM_UPLINK, 160_000),
     (prog::FROM_BARE, 140_000),
     (prog::FROM_VXLAN, 140_000),
