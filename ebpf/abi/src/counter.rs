@@ -171,6 +171,8 @@ counters! {
     DropPolicyInbound = 65, "policy_inbound";
     /// The client's outbound network policy rules forbid the connection.
     DropPolicyOutbound = 66, "policy_outbound";
+    /// A packet was due to be answered with an ICMP error, but its sender has had too many.
+    DropErrorRate = 67, "icmp_rate";
 }
 
 impl Counter {

@@ -85,6 +85,17 @@ pub struct Load {
     pub total: u64,
 }
 
+impl Load {
+    /// The number of established flows, given the endpoint's count in [`map::EXPIRED`]. Two CPUs
+    /// that close flows at once can take `open` below zero, which counts as none.
+    #[inline(always)]
+    #[must_use]
+    pub const fn established(open: u64, expired: u64) -> u64 {
+        let count = open.wrapping_sub(expired);
+        if count.cast_signed() < 0 { 0 } else { count }
+    }
+}
+
 /// The capacity of [`map::AFFINITY`].
 pub const AFFINITY_CAPACITY: u32 = 1 << 15;
 /// The capacity of [`map::VIP_CLIENTS`].

@@ -78,7 +78,7 @@ fn least_loaded(service: &Service, start: u32) -> u32 {
         let id = balance::endpoint(slot);
         let open = get!(LOADS, &id).map_or(0, |load| load.open);
         let expired = get!(EXPIRED, &id).copied().unwrap_or(0);
-        let pressure = balance::pressure(open.saturating_sub(expired), slot);
+        let pressure = balance::pressure(Load::established(open, expired), slot);
         if pressure < least {
             (best, least) = (at, pressure);
         }

@@ -107,7 +107,7 @@ global! {
 
 #[inline(always)]
 fn try_from_backend<A: Family>(ctx: &TcContext, node: &mut u64) -> u32 {
-    let Some(quoted) = quote::read::<A>(ctx, L3) else { return 0 };
+    let Some(quoted) = quote::read_own::<A>(ctx) else { return 0 };
     let key = flow::key_any(FLOW_MESH_REPLY, 0, &icmp::reversed(&quoted));
     let Some(entry) = flows::find(&key, flows::now()) else { return 0 };
     let value = entry.value();

@@ -117,11 +117,13 @@ fn read_connection<A: Family>(skb: *mut aya_ebpf::bindings::__sk_buff, ip: &mut 
     ip.observed = Tuple { ..ip.tuple };
     settle(ip);
     // An ICMP error belongs to the quoted connection only if it goes to the quoted packet's sender.
-    // Otherwise forged errors could carry data past the rules.
+    // On an overlay, which has no routers, it must also come from that packet's receiver. Otherwise
+    // forged errors could carry data past the rules, or end others' connections.
     if ip.is(shape::TRANSPORT)
         && ip.is_error()
         && let Some(quoted) = quote::read_any::<A>(&TcContext::new(skb), L3)
         && quoted.src == ip.tuple.dst
+        && (ip.check.bits & EXTERNAL != 0 || quote::comes_from(&TcContext::new(skb), quoted.dst))
     {
         (ip.observed, ip.check.relation) = (icmp::reversed(&quoted), relation::ERROR);
     }

@@ -12,7 +12,7 @@ use mesh_ebpf_core::{
 
 use crate::{
     ip::{Family, shape},
-    packet::pull,
+    packet::{L3, pull},
     translate::End,
 };
 
@@ -21,6 +21,20 @@ use crate::{
 #[inline(always)]
 pub fn read<A: Family>(ctx: &TcContext, offset: usize) -> Option<Tuple<A>> {
     quoted::<A>(ctx, offset).filter(|tuple| has_ports(tuple.protocol))
+}
+
+/// Like [`read`], for an error that a task sent. Tasks forward nothing, so it counts only if it
+/// comes from the receiver of the quoted packet. Translating another would let its sender pose as
+/// the service.
+#[inline(always)]
+pub fn read_own<A: Family>(ctx: &TcContext) -> Option<Tuple<A>> {
+    read::<A>(ctx, L3).filter(|quoted| comes_from(ctx, quoted.dst))
+}
+
+/// Whether this is the packet's source address now, after any translation.
+#[inline(always)]
+pub fn comes_from<A: Family>(ctx: &TcContext, address: A) -> bool {
+    A::head(ctx, L3).is_some_and(|head| head.tuple.src == address)
 }
 
 /// Like [`read`], for any protocol. The ports are 0 if the protocol has none.

@@ -1,14 +1,14 @@
 //! Turning a packet into the ICMP error or the TCP reset that answers it.
 
-use aya_ebpf::{bindings::BPF_F_PSEUDO_HDR, programs::TcContext};
+use aya_ebpf::{bindings::BPF_F_PSEUDO_HDR, macros::map, maps::Array, programs::TcContext};
 use mesh_ebpf_abi::{CONFIG_ENCRYPTED_DEVICE, Config, Counter};
 use mesh_ebpf_core::{
-    guard, icmp6, reset,
+    error_rate, guard, icmp6, reset,
     wire::{PROTOCOL_TCP, TCP_ACK, TCP_RST, TcpHeader},
 };
 
 use crate::{
-    encap,
+    encap, flows,
     global::global,
     ip::{Family, Ip, shape},
     maps::count,
@@ -27,6 +27,14 @@ pub enum Refusal {
     /// No route leads to the destination.
     NoRoute = 2,
 }
+
+/// The results of [`write_error`], besides 0 for a failure.
+const WRITTEN: u32 = 1;
+const LIMITED: u32 = 2;
+
+/// The state of the rate limit of ICMP errors: see [`error_rate`].
+#[map]
+static ERRORS_DUE: Array<u64> = Array::with_max_entries(error_rate::SLOTS, 0);
 
 /// Checks a packet against a tunnel's MTU. A packet that is too big is dropped or answered with an
 /// ICMP error. Returns `None` if the caller should send the packet, because it fits or because the
@@ -82,8 +90,10 @@ pub fn error<A: Family>(
     refusal: Refusal,
     mtu: u32,
 ) -> Result<(), Counter> {
-    if write_error::<A>(ctx, refusal as u32, mtu) == 0 {
-        return Err(Counter::DropHelper);
+    match write_error::<A>(ctx, refusal as u32, mtu) {
+        WRITTEN => {}
+        LIMITED => return Err(Counter::DropErrorRate),
+        _ => return Err(Counter::DropHelper),
     }
     ip.reverse();
     (ip.tuple.protocol, ip.tcp_flags, ip.shape) = (A::ICMP, 0, 0);
@@ -101,6 +111,15 @@ fn try_write_error<A: Family>(ctx: &TcContext, refusal: u32, mtu: u32) -> u32 {
         1 => Refusal::Closed,
         _ => Refusal::NoRoute,
     };
+    let sender = A::head(ctx, L3).map_or(0, |head| head.tuple.src.digest());
+    if let Some(due) = ERRORS_DUE.get_ptr_mut(error_rate::slot(sender, refusal == Refusal::TooBig))
+    {
+        // SAFETY: the entry lives as long as the map, and any value is valid. A race between CPUs
+        // lets one more error pass.
+        if !error_rate::take(unsafe { &mut *due }, flows::now()) {
+            return LIMITED;
+        }
+    }
     u32::from(A::write_error(ctx, refusal, mtu as u16).and_then(|()| turn_ethernet(ctx)).is_some())
 }
 

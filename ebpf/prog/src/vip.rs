@@ -22,7 +22,7 @@ use crate::{
     interface::{self, peer},
     ip::{Family, Ip},
     maps::{ADDRESSES, ENDPOINTS, SERVICES, VIP_CLIENTS, count, get},
-    packet::{L3, Verdict, header, ifindex, to_link, to_peer, zero},
+    packet::{Verdict, header, ifindex, to_link, to_peer, zero},
     quote,
     refuse::{self, Refusal, oversize},
     source_ports,
@@ -221,7 +221,7 @@ global! {
 
 #[inline(always)]
 fn try_error_to_client<A: Family>(ctx: &TcContext, vni: u32) -> u32 {
-    let Some(quoted) = quote::read::<A>(ctx, L3) else { return 0 };
+    let Some(quoted) = quote::read_own::<A>(ctx) else { return 0 };
     let key = flow::key_any(FLOW_VIP_REPLY, vni, &icmp::reversed(&quoted));
     let Some(entry) = flows::find(&key, flows::now()) else { return 0 };
     if A::translate_error(ctx, &quote::Change::of(End::Source, entry.value())).is_none() {

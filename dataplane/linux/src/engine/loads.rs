@@ -67,7 +67,7 @@ impl Bpf {
     fn load_of(&self, endpoint: u64) -> (u64, u64) {
         let load = self.loads.get(&endpoint.to_ne_bytes()).ok().flatten();
         let load = load.as_deref().and_then(codec::load).unwrap_or_default();
-        (load.open.saturating_sub(self.expired_of(endpoint)), load.total)
+        (mesh_ebpf_abi::Load::established(load.open, self.expired_of(endpoint)), load.total)
     }
 
     fn expired_of(&self, endpoint: u64) -> u64 {

@@ -16,6 +16,10 @@ fn cause_and_remedy(counter: Counter) -> Option<(&'static str, &'static str)> {
     Some(match counter {
         Counter::DropPolicyInbound => ("no rule in the server's mesh.allow-from allows it", RULES),
         Counter::DropPolicyOutbound => ("no rule in the client's mesh.allow-to allows it", RULES),
+        Counter::DropErrorRate => (
+            "it was refused, and the sender has had too many ICMP errors to get another",
+            "stop the flood of refused packets, and trace again to see why they are refused",
+        ),
         Counter::DropNoBackend => (
             "the service has no ready task",
             "check its tasks and their health checks: `meshctl service ps SERVICE`",

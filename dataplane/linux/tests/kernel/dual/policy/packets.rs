@@ -33,6 +33,7 @@ fn unusual_packets_follow_the_rules() {
         ping_needs_a_rule_without_ports,
         errors_about_no_connection_are_dropped,
         errors_about_denied_connections_are_dropped,
+        a_third_task_sends_no_error_about_a_connection,
         an_outside_client_cannot_pose_as_the_node,
         closed_ports_refuse_allowed_clients,
         a_router_can_report_a_smaller_mtu,
@@ -195,6 +196,21 @@ fn errors_about_denied_connections_are_dropped(site: &mut Site) {
         send(site, path, &[error_about_reply(&denied).bytes(), sentinel.bytes()]);
         assert_receives(path, &server, "sentinel");
         assert_eq!(errors(), before, "{path}");
+    }
+}
+
+/// `d` calls `web`, and accepts no connections. `c` knows the tuple, and quotes it in an error.
+fn a_third_task_sends_no_error_about_a_connection(site: &mut Site) {
+    site.enforce(&[("db", "none", OPEN)]);
+    let server = udp_server(&site.cluster, "a");
+    for forged in &paths(&[("c", Task("d"))]) {
+        let called = Path { from: "d", target: Task("a"), ..*forged };
+        let request = packet(site, &called, SPARE, Transport::Udp, b"request");
+        send(site, &called, &[request.bytes()]);
+        assert_receives(&called, &server, "request");
+        let reply = Packet::new(request.to, request.from, Transport::Udp, Vec::new());
+        let from = (forged.family.task(C), 0).into();
+        assert_dropped(site, forged, &Packet { from, ..error_about_reply(&reply) });
     }
 }
 
