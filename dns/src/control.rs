@@ -31,6 +31,9 @@ pub enum Request {
     Journal,
     /// Delete the state file and exit.
     Shutdown,
+    /// Send the status, even if it has not changed. Send this only to a resolver that
+    /// [supports](Status::takes_pings) it.
+    Ping,
 }
 
 /// The state that the resolver reports to meshd.
@@ -54,6 +57,8 @@ pub struct Status {
     pub takes_sockets: bool,
     /// Whether the resolver supports [`Request::Journal`].
     pub takes_journal: bool,
+    /// Whether the resolver supports [`Request::Ping`].
+    pub takes_pings: bool,
     /// Whether the resolver [records](crate::learn) the addresses of the DNS names in network
     /// policy rules. Resolvers of releases 1 and 2 do not.
     pub learns_names: bool,

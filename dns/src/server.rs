@@ -240,6 +240,7 @@ impl Resolver {
                     pid: std::process::id(),
                     takes_sockets: true,
                     takes_journal: true,
+                    takes_pings: true,
                     learns_names,
                     ..Status::default()
                 },
@@ -309,6 +310,7 @@ impl Resolver {
                 // Ignore these requests if they arrive without the descriptors that they are meant
                 // to pass.
                 Step::Incoming(Incoming::Plain(Request::Sockets(_) | Request::Journal)) => {}
+                Step::Incoming(Incoming::Plain(Request::Ping)) => self.reported.send_modify(|_| {}),
                 Step::Incoming(Incoming::Plain(Request::Shutdown)) => {
                     while self.saving.join_next().await.is_some() {}
                     let _ = fs::remove_file(&self.state_file);

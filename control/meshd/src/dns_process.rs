@@ -1,7 +1,7 @@
 //! Supervises the DNS resolver process, which outlives meshd on purpose.
 //!
-//! meshd starts the resolver or reconnects to a running one, and restarts it if it dies. It sends
-//! the resolver *snapshots*: complete lists of the names and tasks to serve.
+//! meshd starts the resolver or reconnects to a running one, and restarts it if it dies or hangs.
+//! It sends the resolver *snapshots*: complete lists of the names and tasks to serve.
 //!
 //! meshd holds duplicates of the resolver's sockets, so they stay bound if the resolver dies.
 //! Queries then wait in the sockets until meshd hands them to the next resolver. A restarted meshd
@@ -12,6 +12,7 @@
 //! all the sockets and has a snapshot for the new resolver.
 
 mod pinned_map;
+mod watchdog;
 
 use std::{
     collections::{BTreeMap, BTreeSet},
@@ -48,7 +49,10 @@ use tokio::{
     time::{Instant, sleep, timeout},
 };
 
-use self::pinned_map::PinnedMap;
+use self::{
+    pinned_map::PinnedMap,
+    watchdog::{SILENCE, Watchdog},
+};
 use crate::node::network::records::pass_over;
 
 /// The first delay before a dead resolver is restarted; it doubles up to [`PAUSE_MAX`].
@@ -289,23 +293,32 @@ enum Ended {
     Lost(io::Error),
     /// The resolver was from another build, and was terminated.
     Outdated,
+    /// The resolver did not answer, and was killed.
+    Hung,
     Stopped,
 }
 
 impl Supervisor {
     async fn run(mut self) {
-        let mut pause = PAUSE_MIN;
+        let (mut pause, mut silence) = (PAUSE_MIN, SILENCE.0);
         // The earliest time to start another resolver. The delay grows if resolvers keep dying soon
         // after they start.
         let mut spawn_at = Instant::now();
         loop {
             if let Ok(stream) = UnixStream::connect(&self.paths.socket).await {
                 let since = Instant::now();
-                let ended = self.serve_connection(stream).await;
+                let ended = self.serve_connection(stream, silence).await;
                 self.publish.send_replace(None);
                 match ended {
                     Ended::Stopped => return self.reap().await,
                     Ended::Outdated => continue,
+                    Ended::Hung => {
+                        list::DNS_LOST.count(&[]);
+                        tracing::error!("the resolver process does not answer: replacing it");
+                        let is_repeated = since.elapsed() < Duration::from_secs(SILENCE.1.into());
+                        silence =
+                            if is_repeated { (silence * 2).min(SILENCE.1) } else { SILENCE.0 };
+                    }
                     Ended::Lost(error) => {
                         list::DNS_LOST.count(&[]);
                         tracing::warn!(%error, "lost the resolver process");
@@ -385,13 +398,14 @@ impl Supervisor {
         if self.child.is_some() || !self.paths.exe.exists() {
             return None;
         }
-        let pid = stream.peer_cred().ok()?.pid()?;
+        let pid = peer_of(stream)?;
         let file = |path: &str| fs::metadata(path).ok().map(|file| (file.dev(), file.ino()));
         let differs = file(&format!("/proc/{pid}/exe"))? != file("/proc/self/exe")?;
-        differs.then_some(Pid::from_raw(pid))
+        differs.then_some(pid)
     }
 
-    async fn serve_connection(&mut self, stream: UnixStream) -> Ended {
+    async fn serve_connection(&mut self, stream: UnixStream, silence: u32) -> Ended {
+        let (peer, watchdog) = (peer_of(&stream), Watchdog::default());
         let (outdated, mut terminated) = (self.outdated(&stream), false);
         let (mut reader, mut writer) = stream.into_split();
         let (pushed, stopping, held) = (&mut self.pushed, &mut self.stopping, &self.held);
@@ -412,7 +426,18 @@ impl Supervisor {
             if takes_sockets && let Err(error) = hand_over(&mut writer, held).await {
                 return Ended::Lost(error);
             }
+            pushed.mark_changed();
             loop {
+                tokio::select! {
+                    Ok(()) = pushed.changed() => {}
+                    () = watchdog.ping_due() => {
+                        match write_frame(&mut writer, &Request::Ping).await {
+                            Ok(()) => continue,
+                            Err(error) => return Ended::Lost(error),
+                        }
+                    }
+                    Ok(()) = async { stopping.wait_for(|stop| *stop).await.map(drop) } => break,
+                }
                 let snapshot = pushed.borrow_and_update().clone();
                 lock(held).retain(snapshot.as_deref());
                 if let Some(snapshot) = snapshot {
@@ -422,13 +447,6 @@ impl Supervisor {
                     if let Err(error) = async { writer.write_all(&frame?).await }.await {
                         return Ended::Lost(error);
                     }
-                }
-                tokio::select! {
-                    Ok(()) = pushed.changed() => {}
-                    Ok(()) = async { stopping.wait_for(|stop| *stop).await.map(drop) } => break,
-                    // The handle was dropped, and this task is about to be aborted. Send nothing
-                    // more, because the resolver must outlive this meshd.
-                    else => std::future::pending::<()>().await,
                 }
             }
             if let Err(error) = write_frame(&mut writer, &Request::Shutdown).await {
@@ -449,6 +467,8 @@ impl Supervisor {
                     Ok(None) => return Ended::Lost(io::ErrorKind::UnexpectedEof.into()),
                     Err(error) => return Ended::Lost(error),
                 };
+                watchdog.received(status.takes_pings);
+                let has_sockets = !status.sockets.is_empty();
                 match Sockets::pair(std::mem::take(&mut status.sockets), fds) {
                     Ok(sockets) => {
                         let sockets = sockets.into_iter().map(|(task, s)| (task, Arc::new(s)));
@@ -468,7 +488,10 @@ impl Supervisor {
                         );
                     }
                 }
-                publish.send_replace(Some(status));
+                // The answer to a ping is no news, and must not wake the data plane.
+                if has_sockets || publish.borrow().as_ref() != Some(&status) {
+                    publish.send_replace(Some(status));
+                }
             }
         };
         let replace = async {
@@ -490,6 +513,11 @@ impl Supervisor {
             ended = send => ended,
             ended = listen => ended,
             ended = replace => ended,
+            // The connection is still open, so the pid is still the resolver's.
+            () = watchdog.hung(silence) => match peer.map(|pid| kill(pid, Signal::SIGKILL)) {
+                Some(Ok(())) => Ended::Hung,
+                Some(Err(_)) | None => Ended::Lost(io::ErrorKind::TimedOut.into()),
+            },
         };
         if *self.stopping.borrow() {
             Ended::Stopped
@@ -499,6 +527,11 @@ impl Supervisor {
             ended
         }
     }
+}
+
+/// The process at the other end of a connection, unless it is in another PID namespace.
+fn peer_of(stream: &UnixStream) -> Option<Pid> {
+    stream.peer_cred().ok()?.pid().filter(|pid| *pid > 0).map(Pid::from_raw)
 }
 
 fn lock(held: &Mutex<HeldSockets>) -> std::sync::MutexGuard<'_, HeldSockets> {
@@ -632,10 +665,15 @@ mod tests {
         let second = pid(&resolver, |pid| pid != first).await;
         resolver.wait_ready(task, LIMIT).await.unwrap();
 
+        // So is one that hangs.
+        kill(Pid::from_raw(second.cast_signed()), Signal::SIGSTOP).unwrap();
+        let third = pid(&resolver, |pid| pid != second).await;
+        resolver.wait_ready(task, LIMIT).await.unwrap();
+
         // A restarted meshd reconnects to the running resolver.
         drop(resolver);
         let resolver = Resolver::start(&exe, &dir.join("dns")).unwrap();
-        assert_eq!(pid(&resolver, |_| true).await, second);
+        assert_eq!(pid(&resolver, |_| true).await, third);
         resolver.wait_ready(task, LIMIT).await.unwrap();
 
         resolver.shutdown().await;

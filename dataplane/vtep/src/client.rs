@@ -1,5 +1,5 @@
 //! meshd's client for the packet process. It finds or starts the process, configures it, and
-//! restarts it if it dies.
+//! restarts it if it dies or hangs.
 //!
 //! Either meshd or the packet process may die while the other keeps running. Both hold every file
 //! descriptor, so the TAP, the sockets, the keys and the counters survive in either case.
@@ -44,6 +44,8 @@ use crate::{
 const LOG_MAX: u64 = 1 << 20;
 /// How often the control socket of a newly started process is polled.
 const POLL_INTERVAL: Duration = Duration::from_millis(1);
+/// How often the process must show that it does not hang.
+const PING_INTERVAL: Duration = Duration::from_secs(2);
 /// The longest pause between attempts to start the process.
 const BACKOFF_MAX: Duration = Duration::from_secs(1);
 /// If the packet process exits within this time of its start, meshd waits this long before
@@ -169,7 +171,10 @@ impl Vtep {
             // Hold only a weak reference while waiting, so that dropping the `Vtep` frees its
             // resources.
             while let Some(process) = supervised.upgrade().and_then(|inner| inner.process()) {
-                wait(&process);
+                while !wait(&process, PING_INTERVAL) {
+                    let Some(inner) = supervised.upgrade() else { return };
+                    inner.ping();
+                }
                 if !supervised.upgrade().is_some_and(|inner| inner.replace()) {
                     return;
                 }
@@ -622,6 +627,15 @@ impl Inner {
 
     fn process(&self) -> Option<OwnedFd> {
         self.link().running.as_ref().and_then(|running| running.process().ok())
+    }
+
+    /// Calls the process, which kills it if it does not answer.
+    fn ping(&self) {
+        if let Some(Err(error)) =
+            self.link().running.as_ref().map(|it| it.execute(&Request::Ping, &[]))
+        {
+            tracing::warn!(%error, "the packet process failed its check");
+        }
     }
 
     /// Replaces a process that has exited. Returns `false` if supervision should stop.

@@ -63,6 +63,8 @@ pub(crate) enum Request {
     /// Makes the packet process switch to another pair of BPF encryption maps, whose descriptors
     /// are attached.
     UseMaps,
+    /// Asks only for [`Reply::Done`].
+    Ping,
 }
 
 /// A message from the packet process to meshd.

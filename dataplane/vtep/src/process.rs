@@ -197,6 +197,10 @@ impl Process {
                     send(connection, &Reply::Done, &fds)?;
                     continue;
                 }
+                Request::Ping => {
+                    send(connection, &Reply::Done, &[])?;
+                    continue;
+                }
                 Request::Adopt(_) if work.is_some() => {
                     Err(io::Error::other("the packet process is already configured"))
                 }

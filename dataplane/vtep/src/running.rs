@@ -131,9 +131,9 @@ impl Running {
     }
 }
 
-/// Waits until the process with this pidfd has exited.
-pub(crate) fn wait(process: &OwnedFd) {
-    while matches!(has_exited(process, PollTimeout::NONE), Ok(false)) {}
+/// Waits at most `limit` for the process with this pidfd to exit. Returns false if it still runs.
+pub(crate) fn wait(process: &OwnedFd, limit: Duration) -> bool {
+    has_exited(process, PollTimeout::try_from(limit).unwrap_or(PollTimeout::MAX)).unwrap_or(true)
 }
 
 fn has_exited(process: &OwnedFd, timeout: PollTimeout) -> io::Result<bool> {

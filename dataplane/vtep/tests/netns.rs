@@ -213,6 +213,9 @@ fn a_hung_process_is_replaced() {
     testbed.install(2, Suite::Aes256Gcm);
     assert_ne!(testbed.pid(1), before);
     testbed.ping(0, &["-c", "3", "-i", "0.01", "-W", "2"]);
+    // It is also replaced if nothing is installed.
+    testbed.signal(1, "-STOP");
+    testbed.ping(0, &["-c", "1", "-W", "20"]);
 }
 
 fn an_upgrade_takes_over() {
