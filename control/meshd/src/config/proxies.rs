@@ -20,7 +20,7 @@ pub(super) fn masked(key: &str, value: &str) -> String {
 /// Docker, the upper-case name takes precedence, and an empty variable is ignored.
 ///
 /// These variables are often set for all services of a host. So an invalid value does not stop the
-/// daemon, and only fails the image pulls that need the proxy.
+/// daemon, and only fails the image pulls that need the proxy. A SOCKS proxy is ignored.
 pub(super) fn inherit(options: &mut Options, settings: &mut [Setting]) {
     let mut inherited = |key: &str| {
         let set = |name: String| Some((env::var(&name).ok().filter(|it| !it.is_empty())?, name));
@@ -31,10 +31,10 @@ pub(super) fn inherit(options: &mut Options, settings: &mut [Setting]) {
         Some(value)
     };
     if let Some(url) = inherited("http_proxy") {
-        options.http_proxy = Some(url.as_str().into());
+        options.http_proxy = Some(ProxyUrl::inherited(&url));
     }
     if let Some(url) = inherited("https_proxy") {
-        options.https_proxy = Some(url.as_str().into());
+        options.https_proxy = Some(ProxyUrl::inherited(&url));
     }
     if let Some(hosts) = inherited("no_proxy") {
         options.no_proxy = Some(hosts);

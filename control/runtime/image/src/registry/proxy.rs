@@ -28,7 +28,11 @@ pub struct Proxies {
 /// password. Call [`Self::check`] to validate the URL. Neither `Display` nor `Debug` shows the user
 /// name or the password.
 #[derive(Debug, Clone, Default)]
-pub struct ProxyUrl(Option<Result<Proxy, &'static str>>);
+pub struct ProxyUrl {
+    parsed: Option<Result<Proxy, &'static str>>,
+    /// Whether requests go directly, because this is a SOCKS proxy that was not set for meshd.
+    is_ignored: bool,
+}
 
 /// A usable proxy.
 #[derive(Debug, Clone)]
@@ -49,8 +53,9 @@ impl Proxies {
             true => ("HTTPS_PROXY", &self.https),
             false => ("HTTP_PROXY", &self.http),
         };
-        match url.0.as_ref().filter(|_| !self.is_direct(target)) {
+        match url.parsed.as_ref().filter(|_| !self.is_direct(target)) {
             None => Ok(None),
+            Some(_) if url.is_ignored => Ok(None),
             Some(Ok(proxy)) => Ok(Some(proxy)),
             Some(Err(reason)) => {
                 Err(format!("the proxy in meshd's {name} cannot be used: {reason}"))
@@ -108,12 +113,26 @@ pub(super) fn port(uri: &Uri) -> u16 {
 }
 
 impl ProxyUrl {
+    /// The proxy of a variable such as `HTTPS_PROXY`, which is often set for all programs of a
+    /// host. A SOCKS proxy is ignored there, as it was before meshd knew of proxies.
+    #[must_use]
+    pub fn inherited(text: &str) -> Self {
+        let scheme = text.trim().split_once("://").map(|(scheme, _)| scheme.to_ascii_lowercase());
+        Self { is_ignored: scheme.is_some_and(|it| it.starts_with("socks")), ..Self::from(text) }
+    }
+
+    /// Whether requests go directly although a proxy is named: see [`Self::inherited`].
+    #[must_use]
+    pub fn is_ignored(&self) -> bool {
+        self.is_ignored
+    }
+
     /// Checks that the URL can be used.
     ///
     /// # Errors
     /// The reason, which quotes no part of the URL.
     pub fn check(&self) -> Result<(), &'static str> {
-        match self.0 {
+        match self.parsed {
             Some(Err(reason)) => Err(reason),
             _ => Ok(()),
         }
@@ -122,13 +141,14 @@ impl ProxyUrl {
 
 impl From<&str> for ProxyUrl {
     fn from(text: &str) -> Self {
-        Self(Some(text.trim()).filter(|text| !text.is_empty()).map(Proxy::parse))
+        let parsed = Some(text.trim()).filter(|text| !text.is_empty()).map(Proxy::parse);
+        Self { parsed, is_ignored: false }
     }
 }
 
 impl fmt::Display for ProxyUrl {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        match &self.0 {
+        match &self.parsed {
             None => Ok(()),
             Some(Ok(proxy)) => write!(f, "{proxy}"),
             // Any part of an invalid URL may be a password, so none is shown.
@@ -200,6 +220,18 @@ mod tests {
     use proptest::prelude::*;
 
     use super::*;
+
+    #[test]
+    fn only_an_inherited_socks_proxy_is_ignored() {
+        let route = |https: ProxyUrl| {
+            let proxies = Proxies { https, ..Proxies::default() };
+            proxies.for_target(&Uri::from_static("https://r.test")).map(|it| it.is_some()).ok()
+        };
+        assert_eq!(route(ProxyUrl::inherited("SOCKS5h://p.test")), Some(false));
+        assert_eq!(route(ProxyUrl::inherited("socks.test:3128")), Some(true));
+        assert_eq!(route(ProxyUrl::inherited("ftp://p.test")), None);
+        assert_eq!(route("socks5://p.test".into()), None);
+    }
 
     fn proxy_of(no_proxy: &str, target: &str) -> Option<String> {
         let (http, https) = ("plain:80".into(), "https://tls".into());
