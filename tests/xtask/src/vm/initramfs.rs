@@ -26,6 +26,7 @@ const MODULES: &[&str] = &[
     "nft_ct",
     "nft_fib_inet",
     "nft_nat",
+    "nft_reject_inet",
     "nft_compat",
     "tun",
     "macvlan",
