@@ -204,6 +204,9 @@ pub struct Options {
         value_name = "PORT"
     )]
     pub esp_port: u16,
+    /// The most that this node relays for one node behind NAT, in Mbit/s; 0: no limit.
+    #[arg(long, env = "MESH_RELAY_RATE_LIMIT", default_value_t = 0, value_name = "MBITS")]
+    pub relay_rate_limit: u32,
     /// How to encrypt overlay traffic: in mesh's packet process (user), with the kernel's IPsec
     /// (kernel), or in the packet process if it can run and otherwise in the kernel (auto). Nodes
     /// with different backends interoperate.

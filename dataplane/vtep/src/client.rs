@@ -211,6 +211,11 @@ impl Vtep {
         self.0.queues
     }
 
+    /// Limits what this node relays for each peer to this many Mbit/s. 0 lifts the limit.
+    pub fn limit_relaying(&self, megabits: u32) {
+        self.0.state.relay_limit().store(megabits.into(), Ordering::Relaxed);
+    }
+
     /// Installs new tables (peers, keys and endpoints) in the packet process. When this returns,
     /// none of its threads uses earlier tables.
     ///

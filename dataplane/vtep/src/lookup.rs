@@ -21,6 +21,7 @@ use mesh_types::{NodeNumber, Spi};
 
 use crate::{
     bpf::{self, Maps},
+    relay::Allowance,
     state::{PeerCounters, State, WindowLocation},
 };
 
@@ -183,6 +184,8 @@ pub(crate) struct PeerEntry {
     pub(crate) tx: Vec<TxEntry>,
     /// The peer's index in the BPF map.
     in_map: Option<u32>,
+    /// What this node may still relay for the peer.
+    pub(crate) allowance: Allowance,
 }
 
 /// The peers, SAs and endpoints of one `Tables` value, indexed for the packet threads.
@@ -269,7 +272,8 @@ impl Lookup {
             new.nodes.insert(peer.node.get(), index);
             let echoes = peer.made.peer.is_none_or(|it| it.backend == BackendKind::User);
             let in_map = maps.and_then(|maps| maps.find_peer(peer.node));
-            new.peers.push(PeerEntry { node: peer.node, route, echoes, address, tx, in_map });
+            let (node, allowance) = (peer.node, Allowance::default());
+            new.peers.push(PeerEntry { node, route, echoes, address, tx, in_map, allowance });
             for sa in peer.rx.iter().chain(&peer.bpf_rx) {
                 let slot = Slot::of(sa.spi);
                 let in_map = if state.rx_location(slot, sa.id) == Some(WindowLocation::Map) {

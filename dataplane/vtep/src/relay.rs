@@ -2,7 +2,10 @@
 //! packet's relay header (the envelope), and forwards the ESP packet behind it without decrypting
 //! it.
 
-use std::sync::atomic::Ordering;
+use std::{
+    sync::{Mutex, PoisonError, atomic::Ordering},
+    time::{Duration, Instant},
+};
 
 use mesh_esp::envelope;
 
@@ -12,6 +15,31 @@ use crate::{
     rx::Run,
     state::{Drop, State},
 };
+
+/// For how long a peer may send at any rate, after a pause.
+const BURST: Duration = Duration::from_millis(100);
+/// Packets up to this size have twice the [`BURST`]. So bulk at the limit crowds out neither
+/// acknowledgements nor the echoes with which peers test a relay.
+const SMALL: usize = 256;
+
+/// A token bucket, as the time at which it will be full again.
+#[derive(Debug, Default)]
+pub(crate) struct Allowance(Mutex<Option<Instant>>);
+
+impl Allowance {
+    /// Whether a packet fits a limit of this many Mbit/s. 0 is no limit.
+    fn take(&self, bytes: usize, megabits: u64) -> bool {
+        let Some(cost_ns) = (bytes as u64 * 8000).checked_div(megabits) else { return true };
+        let (mut due, now) =
+            (self.0.lock().unwrap_or_else(PoisonError::into_inner), Instant::now());
+        let start = due.map_or(now, |due| due.max(now));
+        let fits = start - now < if bytes <= SMALL { BURST * 2 } else { BURST };
+        if fits {
+            *due = Some(start + Duration::from_nanos(cost_ns));
+        }
+        fits
+    }
+}
 
 /// Forwards a batch of datagrams for which this node is the relay between two peers. Stops at the
 /// first datagram whose relay header does not name the SA `sa`, and returns how many bytes were
@@ -26,6 +54,8 @@ pub(crate) fn run(
     run: &mut Run,
 ) -> usize {
     let mut guard = sa.lock_window(state);
+    let (sender, megabits) =
+        (lookup.peers.get(sa.peer), state.relay_limit().load(Ordering::Relaxed));
     let (mut handled, mut packets, mut bytes) = (0, 0, 0);
     for datagram in datagrams.chunks(segment.max(1)) {
         let Some(header) = envelope::parse(datagram).filter(|header| header.spi == sa.spi) else {
@@ -46,6 +76,9 @@ pub(crate) fn run(
             let to = lookup.node(header.destination.get());
             let to = to.filter(|to| lookup.relays_between(sa.peer, *to));
             let to = to.ok_or(Drop::NotRelayed)?;
+            if sender.is_some_and(|it| !it.allowance.take(packet.len(), megabits)) {
+                return Err(Drop::RelayRate);
+            }
             let limit = if header.oversized {
                 state.peer(header.destination).datagram_max()
             } else {
@@ -58,7 +91,7 @@ pub(crate) fn run(
             Err(drop) => run.dropped(state, drop),
         }
     }
-    if let Some(peer) = lookup.peers.get(sa.peer).filter(|_| packets > 0) {
+    if let Some(peer) = sender.filter(|_| packets > 0) {
         let counters = state.peer(peer.node);
         counters.forwarded_packets.fetch_add(packets, Ordering::Relaxed);
         counters.forwarded_bytes.fetch_add(bytes, Ordering::Relaxed);

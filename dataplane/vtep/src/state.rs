@@ -86,11 +86,13 @@ pub enum Drop {
     /// The packet's relay header is authentic, but this node does not relay to the destination that
     /// it names.
     NotRelayed,
+    /// The packet's sender has exceeded the rate at which this node relays for it.
+    RelayRate,
 }
 
 impl Drop {
     /// All reasons, in the order of their declaration.
-    pub const ALL: [Self; 17] = [
+    pub const ALL: [Self; 18] = [
         Self::Malformed,
         Self::NoPeer,
         Self::NoKeys,
@@ -108,6 +110,7 @@ impl Drop {
         Self::NoAddress,
         Self::NoRelay,
         Self::NotRelayed,
+        Self::RelayRate,
     ];
 
     /// Returns the drop reason under which to count a packet whose send failed with `error`.
@@ -136,6 +139,7 @@ impl Drop {
             Self::NoAddress => "esp_no_address",
             Self::NoRelay => "esp_no_relay",
             Self::NotRelayed => "esp_not_relayed",
+            Self::RelayRate => "esp_relay_rate",
         }
     }
 }
@@ -291,7 +295,10 @@ fn checksum(announced: SocketAddr, here: SocketAddr) -> u64 {
 #[repr(C)]
 struct Memory {
     layout: AtomicU64,
-    drops: [AtomicU64; 63],
+    drops: [AtomicU64; 62],
+    /// The most that this node relays for one peer, in Mbit/s, or 0 for no limit. Only meshd writes
+    /// it. Earlier releases left this word unused.
+    relay_limit: AtomicU64,
     peers: [PeerCounters; PEERS],
     tx: [TxSlot; Slot::COUNT],
     /// The inbound SAs' replay windows. They need an `UnsafeCell` because they are changed through
@@ -371,6 +378,10 @@ impl State {
         if let Some(counter) = self.memory().drops.get(drop as usize) {
             counter.fetch_add(packets, Ordering::Relaxed);
         }
+    }
+
+    pub(crate) fn relay_limit(&self) -> &AtomicU64 {
+        &self.memory().relay_limit
     }
 
     /// Returns how many packets were dropped for this reason.

@@ -26,6 +26,7 @@ use mesh_types::net::Mtu;
 const CASES: &[(&str, fn())] = &[
     ("two_homes_talk_through_a_relay", two_homes_talk_through_a_relay),
     ("oversized_packets_pass_a_relay", oversized_packets_pass_a_relay),
+    ("a_relay_holds_its_rate_limit", a_relay_holds_its_rate_limit),
     ("another_relay_takes_over", another_relay_takes_over),
     ("no_number_is_used_twice", no_number_is_used_twice),
     ("a_home_returns_at_a_new_address", a_home_returns_at_a_new_address),
@@ -269,4 +270,24 @@ fn only_valid_envelopes_are_forwarded() {
     let stats = homes.stats(relay, ACTOR);
     assert_eq!((stats.forwarded_packets, stats.forwarded_bytes), (1, packet(1).len() as u64));
     assert_eq!(homes.stats(B, ACTOR).rx_packets, 1);
+}
+
+fn a_relay_holds_its_rate_limit() {
+    let homes = Homes::new();
+    until("a ping through a relay", || homes.ping(A, B, 56));
+    RELAYS.iter().for_each(|relay| homes.vtep(*relay).limit_relaying(1));
+    let socket = homes.inside(A, || UdpSocket::bind("0.0.0.0:0")).unwrap();
+    let dropped = || RELAYS.iter().map(|it| homes.dropped(*it, "esp_relay_rate")).sum::<u64>();
+    let began = Instant::now();
+    until("a relay to drop a megabyte", || {
+        (0..50).for_each(|_| drop(socket.send_to(&[0; 1000], format!("10.77.0.{B}:9"))));
+        dropped() > 1000
+    });
+    // A megabit a second is 125 bytes a millisecond. The bursts add 200 ms.
+    let allowed = 125 * (began.elapsed().as_millis() + 300);
+    for relay in RELAYS {
+        let forwarded = homes.stats(relay, A).forwarded_bytes;
+        assert!(u128::from(forwarded) < allowed, "{forwarded} bytes of {allowed}");
+    }
+    until("a ping after the flood", || homes.ping(A, B, 56));
 }

@@ -348,6 +348,7 @@ fn user(options: &Options, facts: Facts, mtu: Mtu, bpf: &bpf::Local) -> Result<K
         )
     });
     let vtep = opened?;
+    vtep.limit_relaying(options.relay_rate_limit);
     // Give the packet process the BPF encryption maps. If this daemon was restarted with BPF
     // encryption turned off, it has no such maps, and the process keeps the ones from the previous
     // daemon. The process still needs the replay windows in them, because peers keep sending on
