@@ -8,10 +8,12 @@ use std::{
     net::{IpAddr, Shutdown, SocketAddr, TcpStream, UdpSocket},
     os::fd::AsRawFd,
     path::PathBuf,
+    sync::mpsc::{self, RecvTimeoutError},
+    thread::{self, JoinHandle},
     time::Duration,
 };
 
-use anyhow::{Context, Result, bail, ensure};
+use anyhow::{Context, Result, anyhow, bail, ensure};
 use mesh_lab::{Lab, host::netns_path};
 use nix::{
     errno::Errno,
@@ -153,11 +155,19 @@ pub(crate) struct Connection {
 impl Connection {
     /// Checks that the connection still carries data in both directions.
     pub(crate) fn echo(&self) -> Result<()> {
-        let (mut stream, mut echo) = (&self.stream, [0; MARKER.len()]);
-        let echoed =
-            stream.write_all(MARKER.as_bytes()).and_then(|()| stream.read_exact(&mut echo));
-        echoed.with_context(|| format!("{self:?} is lost"))?;
-        ensure!(echo == MARKER.as_bytes(), "{self:?} echoed {echo:?}");
+        self.send(MARKER.as_bytes()).and_then(|()| self.receives(MARKER.as_bytes(), TIMEOUT))
+    }
+
+    pub(crate) fn send(&self, bytes: &[u8]) -> Result<()> {
+        (&self.stream).write_all(bytes).with_context(|| format!("{self:?} is lost"))
+    }
+
+    /// Checks that exactly these bytes arrive next.
+    pub(crate) fn receives(&self, bytes: &[u8], timeout: Duration) -> Result<()> {
+        let mut echo = vec![0; bytes.len()];
+        self.stream.set_read_timeout(Some(timeout))?;
+        (&self.stream).read_exact(&mut echo).with_context(|| format!("{self:?} is lost"))?;
+        ensure!(echo == bytes, "{self:?} echoed other bytes");
         Ok(())
     }
 
@@ -180,5 +190,43 @@ impl Connection {
         let ended = (&self.stream).read_to_end(&mut Vec::new());
         ended.with_context(|| format!("{self:?} does not close"))?;
         Ok(self.task)
+    }
+}
+
+/// The pause between attempts on a closed path, and how long each waits for an answer.
+const PROBE_PAUSE: Duration = Duration::from_millis(20);
+const DROP_TIMEOUT: Duration = Duration::from_millis(300);
+
+/// Keeps trying to connect on paths that must stay closed, so that even a short gap is noticed.
+pub(crate) struct ClosedPaths(Vec<(mpsc::Sender<()>, JoinHandle<Result<()>>)>);
+
+impl ClosedPaths {
+    pub(crate) fn watch(paths: &[Dialer]) -> Self {
+        let watch = |path: Dialer| {
+            let (running, stop) = mpsc::channel();
+            let attempts = move || {
+                let path = &path;
+                Lab::inside_netns(&path.from, move || {
+                    loop {
+                        let is_last =
+                            stop.recv_timeout(PROBE_PAUSE) != Err(RecvTimeoutError::Timeout);
+                        let attempt = TcpStream::connect_timeout(&path.to, DROP_TIMEOUT);
+                        ensure!(attempt.is_err(), "{path:?} was open");
+                        if is_last {
+                            return Ok(());
+                        }
+                    }
+                })
+            };
+            (running, thread::spawn(attempts))
+        };
+        Self(paths.iter().cloned().map(watch).collect())
+    }
+
+    /// Tries each path a last time, and fails if any attempt has connected.
+    pub(crate) fn stayed_closed(self) -> Result<()> {
+        // Dropping the senders ends all threads at once.
+        let threads = Vec::from_iter(self.0.into_iter().map(|(_running, thread)| thread));
+        threads.into_iter().try_for_each(|it| it.join().map_err(|_| anyhow!("a probe panicked"))?)
     }
 }

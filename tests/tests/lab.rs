@@ -194,6 +194,7 @@ fn main() -> ExitCode {
                 cases::cni::GROUP,
                 cases::cni_runtimes::GROUP,
                 cases::hooks::GROUP,
+                cases::hangs::GROUP,
             ],
             ..DEFAULT
         },
@@ -267,6 +268,7 @@ fn main() -> ExitCode {
             groups: &[
                 cases::lab::GROUP,
                 cases::join::GROUP,
+                cases::clocks::GROUP,
                 cases::capacity::GROUP,
                 cases::docker_coexistence::GROUP,
             ],

@@ -93,6 +93,7 @@ fn identity(number: u64, dir: &Path) -> Result<Identity> {
         ca_pem: read("ca")?,
         cert_pem: read("cert")?,
         key_pem: read("key")?.into(),
+        spare_pem: Default::default(),
         data_key: [number as u8; 32],
         lock: Lock::Off,
     })

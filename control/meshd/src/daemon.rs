@@ -3,6 +3,7 @@
 use std::{fs, sync::Arc};
 
 use anyhow::{Context, Result};
+use mesh_image::ProxyUrl;
 use mesh_server::{Limits, metrics};
 use tokio::signal::unix::{SignalKind, signal};
 
@@ -26,6 +27,12 @@ pub fn run(options: Options, version: &str) -> Result<()> {
         nix::unistd::geteuid().is_root(),
         "meshd creates namespaces, links and BPF programs: run it as root"
     );
+    if options.http_proxy.iter().chain(&options.https_proxy).any(ProxyUrl::is_ignored) {
+        tracing::warn!(
+            "meshd cannot use the SOCKS proxy in its environment, and pulls images directly: set \
+             `https_proxy` to an HTTP proxy, or to \"\" to end this warning"
+        );
+    }
     // A core dump would contain the tasks' secrets and the cluster's keys.
     nix::sys::prctl::set_dumpable(false).context("disabling core dumps")?;
     // Fix the umask, so that the modes of containers' files do not depend on how meshd was started.

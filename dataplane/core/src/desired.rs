@@ -174,6 +174,9 @@ pub const NO_TUNNEL: u16 = 0;
 pub struct Options {
     /// VXLAN's UDP port, or [`NO_TUNNEL`].
     pub vxlan_port: u16,
+    /// The VXLAN port of the cluster that a machine with [`NO_TUNNEL`] is still a member of. Its
+    /// peers accept its frames, and their addresses are unknown, so no task may send to that port.
+    pub awaited_vxlan_port: Option<u16>,
     /// ESP's UDP port, which is off limits to tasks.
     pub esp_port: u16,
     /// Whether the kernel's VXLAN device encapsulates and decapsulates packets, instead of the BPF
@@ -370,7 +373,7 @@ impl<'a> Builder<'a> {
                 vxlan,
                 sealed: encrypted_link,
                 uplink_mtu: underlay.mtu.get(),
-                vxlan_port: options.vxlan_port,
+                vxlan_port: options.awaited_vxlan_port.unwrap_or(options.vxlan_port),
                 esp_port: options.esp_port,
                 uplink_mac: underlay.mac,
                 via_device: options.via_device,
@@ -378,7 +381,7 @@ impl<'a> Builder<'a> {
                 gateway_ranges: [0, 1].map(|at| ranges.get(at).copied().map(canonical)),
                 own: own_address(underlay).or_else(|| stand_in_address(underlay, self.input.node)),
                 uplink_closed: underlay.uplink_closed,
-                behind_nat: self.peers.is_behind_nat(),
+                behind_nat: self.peers.is_behind_nat() || options.awaited_vxlan_port.is_some(),
                 shared_addresses: self.peers.share_addresses(),
                 routed: self.has_routed && underlay.ipv6.is_some(),
             })),

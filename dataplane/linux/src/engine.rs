@@ -152,6 +152,8 @@ pub struct Engine {
     path_mtu: BTreeMap<NodeNumber, Mtu>,
     /// The index of the veth that leads to IPVS's namespace. `None` until IPVS is ready to balance.
     ipvs_link: Option<u32>,
+    /// See [`Options::awaited_vxlan_port`].
+    awaited_vxlan_port: Option<u16>,
     /// The services' backend tables for the eBPF balancer.
     tables: mesh_dataplane::Tables,
     policy: Installer,
@@ -298,6 +300,7 @@ impl Engine {
             keys_erased: false,
             path_mtu: BTreeMap::new(),
             ipvs_link: None,
+            awaited_vxlan_port: None,
             tables,
             policy: Installer::default(),
             clear_path_mtu: BTreeMap::new(),
@@ -557,6 +560,7 @@ impl Engine {
             ipvs_link: self.ipvs_link,
             options: Options {
                 vxlan_port: self.config.vxlan_port,
+                awaited_vxlan_port: self.awaited_vxlan_port,
                 esp_port: self.config.esp_port,
                 // During an upgrade, the BPF programs of releases 1 and 2 read the same `CONFIG`
                 // map until they are replaced. They would write IPv4 outer headers even on an IPv6

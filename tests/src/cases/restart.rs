@@ -248,7 +248,11 @@ fn an_exit_without_a_daemon_is_reported(c: &Cluster) -> Result<()> {
 
 /// Returns the process id of the node's resolver, found by the control socket in its arguments.
 pub(super) fn resolver(c: &Cluster) -> Result<String> {
-    let socket = c.lab.places().state_dir(NODE).join("dns/control.sock");
+    resolver_of(c, NODE)
+}
+
+pub(super) fn resolver_of(c: &Cluster, node: &str) -> Result<String> {
+    let socket = c.lab.places().state_dir(node).join("dns/control.sock");
     let socket = socket.display().to_string();
     for entry in fs::read_dir("/proc")? {
         let entry = entry?;

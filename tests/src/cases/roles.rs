@@ -1,14 +1,16 @@
 //! Nodes are promoted and demoted while their tasks keep running.
 
-use std::time::Duration;
+use std::{fs, process::Command, time::Duration};
 
 use anyhow::{Context, Result, ensure};
+use mesh_lab::DaemonSignal;
 
 use super::group;
-use crate::cluster::{Cluster, SOON, eventually, list};
+use crate::cluster::{Cluster, SOON, eventually, list, run};
 
 group!("roles": a_worker_becomes_a_manager_and_back, the_leader_demotes_itself,
-    changes_that_would_lose_quorum_are_refused, roles_outlast_a_restart, certificates_follow_roles);
+    changes_that_would_lose_quorum_are_refused, roles_outlast_a_restart, certificates_follow_roles,
+    a_manager_whose_log_went_back_joins_again);
 
 /// Starts a task on every node. These tasks must survive the case.
 fn tasks(c: &Cluster) -> Result<Vec<(String, String)>> {
@@ -55,6 +57,39 @@ pub(super) fn wait_role(c: &Cluster, via: &str, node: &str, manager: bool) -> Re
             Ok(())
         },
     )
+}
+
+/// Afterwards the manager must be part of a quorum, so the case ends without the third manager.
+fn a_manager_whose_log_went_back_joins_again(c: &Cluster) -> Result<()> {
+    let (before, leader) = (tasks(c)?, c.leader("m1")?);
+    let followers = Vec::from_iter(["m1", "m2", "m3"].into_iter().filter(|it| *it != leader));
+    let (restored, third) = (followers[0], followers[1]);
+    let store = c.lab.places().state_dir(restored).join("raft");
+    let snapshot = c.lab.places().state.join("raft-snapshot");
+    let while_stopped = |work: &dyn Fn() -> Result<()>| {
+        c.lab.end_daemon(restored, DaemonSignal::Kill)?;
+        work().and(c.lab.start(restored))
+    };
+    while_stopped(&|| {
+        let mut copy = Command::new("cp");
+        copy.arg("-aT").args([&store, &snapshot]);
+        run(copy, b"")?.ok().map(drop)
+    })?;
+    wait_role(c, &leader, restored, true)?;
+    c.network("later")?;
+    let has_caught_up = || c.meshctl(restored, "network inspect later")?.ok();
+    eventually("the follower to store the write", SOON, has_caught_up)?;
+    while_stopped(
+        &|| Ok(fs::remove_dir_all(&store).and_then(|()| fs::rename(&snapshot, &store))?),
+    )?;
+    eventually("the follower to catch up", SOON * 2, has_caught_up)?;
+    wait_role(c, &leader, restored, true)?;
+    c.lab.end_daemon(third, DaemonSignal::Kill)?;
+    let written = c.meshctl(restored, "network rm later");
+    c.lab.start(third)?;
+    written?.ok()?;
+    wait_role(c, &leader, third, true)?;
+    check_untouched(c, restored, &before)
 }
 
 fn a_worker_becomes_a_manager_and_back(c: &Cluster) -> Result<()> {
@@ -109,7 +144,7 @@ fn changes_that_would_lose_quorum_are_refused(c: &Cluster) -> Result<()> {
     let mut others = ["m1", "m2", "m3"].into_iter().filter(|name| *name != leader);
     let (up, down) =
         (others.next().context("no other manager")?, others.next().context("no third")?);
-    c.lab.end_daemon(down, mesh_lab::DaemonSignal::Kill)?;
+    c.lab.end_daemon(down, DaemonSignal::Kill)?;
     let refused = (|| {
         // One of the three managers is dead, so removing or demoting a live one would lose the
         // quorum. The request must be refused at once, even before missed heartbeats reveal the
@@ -154,16 +189,16 @@ fn roles_outlast_a_restart(c: &Cluster) -> Result<()> {
     let before = tasks(c)?;
     c.meshctl("m1", "node promote w2")?.ok()?;
     wait_role(c, "m1", "w2", true)?;
-    c.lab.end_daemon("w2", mesh_lab::DaemonSignal::Kill)?;
+    c.lab.end_daemon("w2", DaemonSignal::Kill)?;
     c.lab.start("w2")?;
     wait_role(c, "m1", "w2", true)?;
     // A node demoted while its daemon is down learns of the demotion when it restarts.
-    c.lab.end_daemon("w2", mesh_lab::DaemonSignal::Kill)?;
+    c.lab.end_daemon("w2", DaemonSignal::Kill)?;
     let demoted = c.meshctl("m1", "node demote w2")?.ok();
     c.lab.start("w2")?;
     demoted?;
     wait_role(c, "m1", "w2", false)?;
-    c.lab.end_daemon("w2", mesh_lab::DaemonSignal::Kill)?;
+    c.lab.end_daemon("w2", DaemonSignal::Kill)?;
     c.lab.start("w2")?;
     wait_role(c, "m1", "w2", false)?;
     c.wait_node("m1", "w2", "Ready")?;

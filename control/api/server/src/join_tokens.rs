@@ -77,7 +77,7 @@ fn validate(request: &api::JoinTokenCreate) -> Result<TemporaryToken, ApiError> 
         return Err(invalid("--uses must be at least 1, or be omitted for any number"));
     }
     let expires_ms = (Timestamp::now() + ttl).as_millisecond().unsigned_abs();
-    Ok(TemporaryToken { role, expires_ms, uses_left: request.uses })
+    Ok(TemporaryToken::new(role, expires_ms, request.uses))
 }
 
 fn to_api(id: TokenId, token: &TemporaryToken) -> api::TemporaryToken {

@@ -209,6 +209,8 @@ fn table() -> Vec<Row> {
         row(DELETE, "/mesh/users/{id}", Admin, (Manager, 0), users::remove),
         row(POST, "/mesh/users/{id}/update", Admin, (Manager, JSON), users::update),
         row(POST, "/mesh/users/{id}/issue", Admin, (Manager, JSON), users::issue),
+        row(GET, "/mesh/users/{id}/confinement", Admin, (Manager, 0), users::confinement),
+        row(POST, "/mesh/users/{id}/confinement", Admin, (Manager, JSON), users::confine),
         row(GET, "/mesh/self", Viewer, (Manager, 0), users::inspect_self),
         row(POST, "/mesh/self/renew", Viewer, (Manager, JSON), users::renew),
         // Backup requires `Nothing` rather than `Manager`, so that it also works without a quorum.

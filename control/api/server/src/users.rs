@@ -10,6 +10,7 @@ use axum::{
 };
 use mesh_api as api;
 use mesh_control::{
+    access::confinement::obstacle,
     command::{Command, UserChange},
     model::{Cluster, Rights, User, UserCertificate},
 };
@@ -92,6 +93,28 @@ pub(super) async fn issue(
     let revoke_others = params.flag("revoke");
     change(&node_api, user.id, UserChange::AddCertificate { certificate, revoke_others }).await?;
     Ok(answer)
+}
+
+/// `GET /mesh/users/{id}/confinement`.
+pub(super) async fn confinement(
+    State(node_api): State<Shared>,
+    Path(id): Path<String>,
+) -> Result<Json<api::Confinement>, ApiError> {
+    Ok(Json(convert::confinement::to_api(&find(&node_api, &id)?.confinement)))
+}
+
+/// `POST /mesh/users/{id}/confinement` replaces it.
+pub(super) async fn confine(
+    State(node_api): State<Shared>,
+    Path(id): Path<String>,
+    body: Body,
+) -> Result<(), ApiError> {
+    let confinement = Box::new(convert::confinement::from_api(&body.parse()?)?);
+    let user = find(&node_api, &id)?;
+    if let Some(why) = read(&node_api, |store| obstacle(store, &user, &confinement))? {
+        return Err(ApiError::conflict(why));
+    }
+    change(&node_api, user.id, UserChange::Confine(confinement)).await
 }
 
 /// `DELETE /mesh/users/{id}`.

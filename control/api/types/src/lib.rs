@@ -118,7 +118,7 @@ pub use task::{
 };
 pub use trace::{Trace, TraceHop, TraceProgress, TraceResult, Unwatched};
 pub use user::{
-    CertificateRenewal, CertificateRequest, IssuedCertificate, REMOTE_API_PORT, User,
+    CertificateRenewal, CertificateRequest, Confinement, IssuedCertificate, REMOTE_API_PORT, User,
     UserCertificate, UserCreate, UserSpec,
 };
 pub use volume::{

@@ -40,6 +40,26 @@ pub struct UserSpec {
     pub grants: BTreeSet<String>,
 }
 
+/// The bounds of all stacks of a deployer: `/mesh/users/{id}/confinement`. A limit of 0 is none.
+#[derive(Debug, Clone, PartialEq, Eq, Default, Serialize, Deserialize)]
+#[serde(rename_all = "PascalCase", default, deny_unknown_fields)]
+#[non_exhaustive]
+pub struct Confinement {
+    /// The most tasks that run at once.
+    pub tasks: u64,
+    /// The most that the tasks' CPU limits add up to, in billionths of a CPU.
+    #[serde(rename = "NanoCPUs")]
+    pub nano_cpus: u64,
+    /// The most that the tasks' memory limits add up to.
+    pub memory_bytes: u64,
+    /// The placement constraints that every task gets.
+    pub constraints: Vec<String>,
+    /// The widest rules of `mesh.allow-from`. Empty if any are allowed, and none is needed.
+    pub allow_from: String,
+    /// The same for `mesh.allow-to`.
+    pub allow_to: String,
+}
+
 /// A certificate that identifies a user.
 #[derive(Debug, Clone, PartialEq, Eq, Default, Serialize, Deserialize)]
 #[serde(rename_all = "PascalCase", default)]

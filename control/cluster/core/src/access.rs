@@ -5,6 +5,7 @@
 //! `fields` decides which fields of a spec any deployer may set, and which need a [`Grant`] from an
 //! admin.
 
+pub mod confinement;
 mod fields;
 pub mod stacks;
 pub(crate) mod tasks;
@@ -42,6 +43,8 @@ pub enum Denial {
     NoStack(String),
     #[error("{object} needs an admin's grant: `meshctl user update USER{}`", flags(.grants))]
     NotGranted { object: String, grants: BTreeSet<Grant> },
+    #[error("service {} is beyond its stack's confinement: {why}", quoted(.service))]
+    Confined { service: String, why: String },
     /// The command is about an object or a version that this store does not have.
     #[error("the object was changed in the meantime: try again")]
     Stale,
@@ -79,7 +82,10 @@ pub struct Claim {
 /// Why the user may not propose the command.
 pub fn check(store: &Store, user: &User, command: &Command) -> Result<Option<Claim>, Denial> {
     match command {
-        Command::CreateService { spec, .. } => Review::service(store, user, spec, None),
+        Command::CreateService { spec, .. } => {
+            let claim = Review::service(store, user, spec, None)?;
+            confinement::check(store, user, spec, None).map(|()| claim)
+        }
         Command::UpdateService { id, version, spec } => {
             check_update(store, user, own_service_at(store, user, *id, *version)?, spec)
         }
@@ -185,6 +191,7 @@ fn check_update(
     service: &Service,
     spec: &ServiceSpec,
 ) -> Result<Option<Claim>, Denial> {
+    confinement::check(store, user, spec, Some(&service.spec))?;
     if only_scales(&service.spec, spec) {
         return Ok(None);
     }
@@ -192,7 +199,7 @@ fn check_update(
 }
 
 /// Whether an update does no more than scale or restart the service.
-fn only_scales(before: &ServiceSpec, spec: &ServiceSpec) -> bool {
+pub(crate) fn only_scales(before: &ServiceSpec, spec: &ServiceSpec) -> bool {
     let mut scaled = ServiceSpec { mode: spec.mode, raw: spec.raw.clone(), ..before.clone() };
     scaled.task.force_update = spec.task.force_update;
     scaled.labels.remove(AUTOSCALE_LABEL);

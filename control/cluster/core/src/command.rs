@@ -133,6 +133,11 @@ pub enum Command {
     RedeemJoinToken { id: TokenId, node: Box<NewNode> },
     /// Removes an expiring join token.
     RevokeJoinToken { id: TokenId },
+    /// Marks the join tokens that have expired, so that no clock that is behind revives them.
+    ExpireJoinTokens,
+    /// Gives a new voter number to the manager that has this one, because it lost part of its log.
+    /// Does nothing if no manager has the number.
+    RenumberVoter { voter: NodeNumber },
     /// Starts a rotation of the root certificate, replacing any rotation in progress.
     RotateCa {
         /// How many rotations have been requested, including this one.
@@ -227,6 +232,8 @@ pub enum UserChange {
     /// Makes the user, who has the deployer role, the owner of a stack and of new volumes. The
     /// stack's name must not be taken, unless this user already owns the stack.
     Claim { stack: String, volumes: BTreeSet<String> },
+    /// Replaces a deployer's confinement. It binds the services that exist too.
+    Confine(Box<crate::model::Confinement>),
     /// Removes the user. Its stacks keep running.
     Remove,
 }
@@ -372,6 +379,9 @@ pub enum TaskChange {
         /// The service's version when the leader decided to start the run. It keeps a repeated
         /// command from starting a second run.
         version: Revision,
+        /// When the run was due, if that is long ago. See [`crate::model::JobRun::skipped_ms`].
+        #[serde(default, skip_serializing_if = "Option::is_none")]
+        overdue_since_ms: Option<u64>,
     },
     /// Records that the move of one task to another node is over, and removes it from the pending
     /// moves of a [`Command::Rebalance`].

@@ -105,6 +105,13 @@ impl SecretSpec {
 
 impl Service {
     #[doc(hidden)]
+    #[deprecated(note = "use `due_ms`")]
+    #[must_use]
+    pub fn next_run_ms(&self, store: &Store) -> Option<u64> {
+        self.due_ms(store, u64::MAX)
+    }
+
+    #[doc(hidden)]
     #[deprecated(note = "use `active_rollout`")]
     #[must_use]
     pub fn rolls(&self) -> Option<(UpdateState, &UpdatePolicy)> {

@@ -24,6 +24,7 @@ mod job;
 mod memory;
 mod placement;
 mod places;
+mod quota;
 mod reaper;
 mod rebalance;
 mod replicated;
@@ -116,9 +117,10 @@ pub fn decide(
     commands.extend(plans);
     commands.extend(store.failed_joins(now_ms).map(|id| Command::RemoveNode { id, force: true }));
     commands.extend(level::next(store, &memory.members).map(Command::RaiseLevel));
-    let wake_at_ms =
-        memory.work_queue.wake_at_ms().into_iter().chain(keys_wake_ms).chain(plans_wake_ms).min();
-    Decision { commands, wake_at_ms }
+    let mut tokens_wake_ms = store.next_token_expiry_ms();
+    commands.extend(tokens_wake_ms.take_if(|it| *it <= now_ms).map(|_| Command::ExpireJoinTokens));
+    let wakes = [memory.work_queue.wake_at_ms(), keys_wake_ms, plans_wake_ms, tokens_wake_ms];
+    Decision { commands, wake_at_ms: wakes.into_iter().flatten().min() }
 }
 
 /// Retries the allocation for tasks that have no addresses yet. A retry is skipped if it would fail

@@ -50,7 +50,7 @@ use mesh_types::{
 use serde::{Deserialize, Serialize};
 
 use crate::{
-    command::{Command, Rejection, TaskChange},
+    command::{Command, Rejection, TaskChange, UserChange},
     model::{
         AttachmentSpec, ClusterSpec, InertSettings, Node, NodeDescription, NodeSpec, NodeState,
         NodeStatus, Role,
@@ -83,6 +83,22 @@ impl Level {
 
     /// Whether the store records the limits of deployers' services.
     pub(crate) fn limits_deployers(self) -> bool {
+        self >= Self(4)
+    }
+
+    /// Whether attachments keep their names and stay backends while only their daemon is silent.
+    pub(crate) fn serves_without_daemon(self) -> bool {
+        self >= Self(4)
+    }
+
+    /// Whether the leader may propose [`Command::RenumberVoter`].
+    #[must_use]
+    pub fn renumbers_voters(self) -> bool {
+        self >= Self(4)
+    }
+
+    /// Whether the store keeps what jobs and join tokens need to survive a wrong clock.
+    pub(crate) fn distrusts_clocks(self) -> bool {
         self >= Self(4)
     }
 
@@ -277,10 +293,15 @@ impl Command {
             | Self::RevokeJoinToken { .. } => {
                 Some(Requirement(Level(3), "a join token that expires"))
             }
+            Self::ExpireJoinTokens => Some(Requirement(Level(4), "marking expired join tokens")),
+            Self::RenumberVoter { .. } => Some(Requirement(Level(4), "replacing a manager's vote")),
             Self::SetUnlockKey(_) => Some(Requirement(Level(2), "--autolock")),
             Self::MoveNode { .. } => Some(Requirement(Level(2), "another address of a node")),
             Self::CreatePayload { kind, .. } => Some(Requirement(Level(2), kind.name())),
             Self::Attach { spec, .. } => attachment(spec),
+            Self::ChangeUser { change: UserChange::Confine(_), .. } => {
+                Some(Requirement(Level(4), "confining a deployer"))
+            }
             Self::ChangeUser { .. } => Some(Requirement(Level(3), "a user")),
             Self::Detach { .. } => Some(Requirement(Level(2), "an attachment")),
             Self::AddNode(new) => {

@@ -80,6 +80,8 @@ pub struct Liveness {
     /// such outage.
     outage_since: Option<Duration>,
     last_pulse: Option<Duration>,
+    /// When a heartbeat of any node last arrived.
+    last_received: Option<Duration>,
     /// When the nodes' timeouts last restarted, because this manager became the leader or resumed
     /// after a stall. Heartbeats missed before then do not count.
     reset_at: Option<Duration>,
@@ -111,8 +113,18 @@ impl Liveness {
     /// Records a heartbeat that this or another manager received.
     pub fn record_heartbeat(&mut self, node: NodeId, now: Duration) {
         self.pulse(now);
+        self.last_received = Some(now);
         let at = self.last_heartbeat.entry(node).or_default();
         *at = (*at).max(now);
+    }
+
+    /// Restarts all timeouts if no node sends heartbeats, not even the leader's own. The fault is
+    /// then the leader's: it is still starting, or its clock makes it reject every certificate.
+    /// Probe results arrive with heartbeats, so it knows nothing of the data paths either.
+    pub fn wait_for_heartbeats(&mut self, store: &Store, now: Duration) {
+        if self.last_received.is_none_or(|at| now.saturating_sub(at) > SILENT_AFTER) {
+            self.lead(store, now);
+        }
     }
 
     /// Records a node's distance from this manager: the round-trip time of its heartbeats, in

@@ -100,6 +100,26 @@ fn a_node_whose_daemon_alone_is_silent_is_not_lost() {
     assert_eq!(changes, [both(NodeState::Disconnected), both(NodeState::Down)]);
 }
 
+#[test]
+fn a_leader_that_receives_nothing_judges_nobody() {
+    let (mut liveness, mut store) = (Liveness::default(), store());
+    let worker = OTHERS[0];
+    apply(&mut store, Command::AddNode(new_node(worker, Role::Worker).into()));
+    watch(&mut liveness, &mut store, &[NODE, worker], 0..2);
+    let mut restarted = Liveness::default();
+    let mut run = |live: &[NodeId], seconds: std::ops::Range<u64>| -> Vec<State> {
+        let second = |second| {
+            restarted.wait_for_heartbeats(&store, at(second));
+            watch(&mut restarted, &mut store, live, second..second + 1)
+        };
+        seconds.flat_map(second).collect()
+    };
+    assert_eq!(run(&[], 2..60), []);
+    let both = |state| (worker, state, Silent::Both);
+    assert_eq!(run(&[NODE], 60..70), [both(NodeState::Disconnected)]);
+    assert_eq!(run(&[NODE], 70..80), [both(NodeState::Down)]);
+}
+
 /// A node crashes. Before its heartbeat times out, a delayed report claims that it answered a
 /// probe. Its status must still say that both the daemon and the data path are silent.
 #[test]

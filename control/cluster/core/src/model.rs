@@ -20,6 +20,7 @@ use serde::{Deserialize, Serialize};
 
 mod attachment;
 mod autoscaling;
+mod confinement;
 mod constraints;
 mod gateway_range;
 mod grant;
@@ -36,6 +37,7 @@ mod user;
 
 pub use attachment::{Attachment, AttachmentSpec, Interface};
 pub use autoscaling::{Autoscaling, Scaled, ScalingStep};
+pub use confinement::{Amount, Confinement, Confinements};
 pub use gateway_range::GatewayRange;
 pub use grant::{Grant, GrantKind};
 pub use job::JobRun;
@@ -452,6 +454,14 @@ pub struct Service {
     /// limited time to stop, whatever their grace period is.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub abandoned: Option<Revision>,
+    /// The labels that the rules of other deployers' stacks do not select, because the service got
+    /// them after those rules. Each entry is a stack and a label's key.
+    #[serde(default, skip_serializing_if = "BTreeSet::is_empty")]
+    pub unselected: BTreeSet<(String, String)>,
+    /// The confinements of the stack's deployers. They outlast the last deployer, until an update
+    /// does more than scale or restart the service.
+    #[serde(default, skip_serializing_if = "BTreeMap::is_empty")]
+    pub confinements: Confinements,
 }
 
 impl Service {

@@ -4,6 +4,7 @@
 //! overlay network, unless all its interfaces are backends of services. This module identifies a
 //! workload by its [`ObjectId`].
 
+pub(crate) mod confinement;
 mod index;
 pub(crate) mod labels;
 mod selector;
@@ -22,7 +23,8 @@ pub(crate) use self::index::PolicyIndex;
 pub use self::labels::label_warnings;
 use self::{index::Relation, selector::Selector};
 use crate::{
-    model::{Attachment, Network, Service},
+    access::stacks::is_own,
+    model::{Attachment, Confinement, Confinements, Network, RemovedService, Service, User},
     store::{ObjectId, Store},
 };
 
@@ -39,10 +41,7 @@ pub fn records(store: &Store) -> Vec<PolicyRecord> {
 #[must_use]
 pub fn record_of(store: &Store, identity: Identity) -> Option<PolicyRecord> {
     let workload = find(store, identity)?;
-    let mut selected_by = Relation::default();
-    for other in workloads(store) {
-        selected_by.set(other, Selector::all_of(store, other));
-    }
+    let selected_by = selected_by(store);
     let is_closed = !denying_networks(store, workload).is_empty();
     derive(store, workload, is_closed, |selector| selected_by.identities(&selector))
 }
@@ -90,7 +89,9 @@ pub(crate) fn enforced_on(
     let is_closed = networks.iter().any(|it| store.denies(it.network));
     Direction::BOTH
         .into_iter()
-        .filter(|it| is_closed || service.label(it.label()).is_some())
+        .filter(|it| {
+            is_closed || service.label(it.label()).is_some() || service.bounds(*it).next().is_some()
+        })
         .collect()
 }
 
@@ -147,13 +148,24 @@ pub(crate) fn ineffective_peers(
     BTreeSet::from_iter(peers.map(|peer| peer.to_string())).into_iter().collect()
 }
 
-/// All peers that network policy rules name. Only the rules of services whose labels pass `filter`
-/// count.
-pub(crate) fn named_peers(store: &Store, filter: impl Fn(&Labels) -> bool) -> Vec<RulePeer> {
-    let ids = store.services.keys().chain(store.removed_services.keys());
-    let services = ids.filter_map(|id| ServiceView::get(store, *id)).filter(|it| filter(it.labels));
-    let rules = services.flat_map(|it| Direction::BOTH.map(|direction| it.rules(direction)));
-    rules.flatten().flatten().map(|rule| rule.peer).collect()
+/// All peers that rules outside a user's control name. Each comes with the service that has the
+/// rule, or with `None` for the bounds that an admin has set for another deployer.
+pub(crate) fn foreign_peers(store: &Store, user: &User) -> Vec<(Option<ServiceId>, RulePeer)> {
+    let mut peers = Vec::new();
+    let mut confinements = Vec::from_iter(store.users.values().map(|it| (&it.id, &it.confinement)));
+    for &id in store.services.keys().chain(store.removed_services.keys()) {
+        let service = ServiceView::get(store, id).filter(|it| !is_own(user, it.labels));
+        let rules = Direction::BOTH.into_iter().filter_map(|direction| service?.rules(direction));
+        peers.extend(rules.flatten().map(|rule| (Some(id), rule.peer)));
+        let outlasting = service.into_iter().flat_map(|it| it.confinements);
+        confinements.extend(outlasting.filter(|(id, _)| !store.users.contains_key(id)));
+    }
+    for (_, confinement) in confinements.into_iter().filter(|(id, _)| **id != user.id) {
+        let parsed = |direction| parse_rules(confinement.rules(direction)?, direction).ok();
+        let rules = Direction::BOTH.into_iter().filter_map(parsed).flatten();
+        peers.extend(rules.map(|rule| (None, rule.peer)));
+    }
+    peers
 }
 
 /// The fields of a service that network policy reads. They can also come from a removed service
@@ -164,6 +176,8 @@ struct ServiceView<'a> {
     stack: Option<&'a str>,
     labels: &'a Labels,
     has_policy: bool,
+    unselected: &'a BTreeSet<(String, String)>,
+    confinements: &'a Confinements,
 }
 
 impl<'a> ServiceView<'a> {
@@ -175,11 +189,14 @@ impl<'a> ServiceView<'a> {
                 stack: spec.stack(),
                 labels: &spec.labels,
                 has_policy,
+                unselected: &service.unselected,
+                confinements: &service.confinements,
             });
         }
         let removed = store.removed_services.get(&id)?;
         let (stack, has_policy) = (removed.stack.as_deref(), removed.has_policy);
-        Some(Self { name: &removed.name, stack, labels: &removed.labels, has_policy })
+        let RemovedService { name, labels, unselected, confinements, .. } = removed;
+        Some(Self { name, stack, labels, has_policy, unselected, confinements })
     }
 
     fn label(self, name: &str) -> Option<&'a String> {
@@ -193,8 +210,19 @@ impl<'a> ServiceView<'a> {
     }
 
     fn mode(self) -> Mode {
-        self.label(POLICY).and_then(|mode| mode.parse().ok()).unwrap_or_default()
+        let label = self.label(POLICY).filter(|_| !confines(self.confinements));
+        label.and_then(|mode| mode.parse().ok()).unwrap_or_default()
     }
+
+    /// The texts of the widest rules that admins allow the service in one direction.
+    fn bounds(self, direction: Direction) -> impl Iterator<Item = &'a str> {
+        self.confinements.values().filter_map(move |it| it.rules(direction))
+    }
+}
+
+/// Whether one of these confinements bounds network policy.
+pub(crate) fn confines(confinements: &Confinements) -> bool {
+    confinements.values().any(Confinement::has_policy)
 }
 
 fn workloads(store: &Store) -> impl Iterator<Item = ObjectId> {
@@ -254,6 +282,33 @@ fn closed_by(store: &Store, object: ObjectId) -> Vec<(ObjectId, NetworkId)> {
     joined.into_iter().flatten().filter(|(_, network)| store.denies(*network)).collect()
 }
 
+/// Finds the workloads that the rules of a service in `stack` select.
+fn resolve(
+    rules: Vec<Rule>,
+    stack: Option<&str>,
+    mut select: impl FnMut(Selector) -> BTreeSet<Identity>,
+) -> Vec<ResolvedRule> {
+    let resolve = |rule: Rule| {
+        let selectors = Selector::of_peer(&rule.peer, stack).into_iter();
+        let found = selectors.map(&mut select).find(|found| !found.is_empty());
+        let mut workloads = found.unwrap_or_default();
+        if let (RulePeer::Label(key, _), Some(stack)) = (&rule.peer, stack) {
+            workloads = &workloads - &select(Selector::Unselected(stack.to_owned(), key.clone()));
+        }
+        ResolvedRule { rule, workloads }
+    };
+    rules.into_iter().map(resolve).collect()
+}
+
+/// Relates every workload to the selectors that match it.
+fn selected_by(store: &Store) -> Relation<Selector> {
+    let mut selected_by = Relation::default();
+    for workload in workloads(store) {
+        selected_by.set(workload, Selector::all_of(store, workload));
+    }
+    selected_by
+}
+
 /// Builds a workload's policy record. `is_closed` says whether the workload is on a network with
 /// `mesh.policy=deny`. `select` finds the workloads that a selector matches.
 fn derive(
@@ -267,14 +322,14 @@ fn derive(
         ObjectId::Attachment(id) => (store.attachments.get(&id)?.spec.name.as_str(), None),
         _ => return None,
     };
-    let mut resolve = |rule: Rule| {
-        let selectors = Selector::of_peer(&rule.peer, service.and_then(|it| it.stack));
-        let found = selectors.into_iter().map(&mut select).find(|found| !found.is_empty());
-        ResolvedRule { rule, workloads: found.unwrap_or_default() }
-    };
+    let stack = service.and_then(|it| it.stack);
     let [inbound, outbound] = Direction::BOTH.map(|direction| {
-        let rules = service.and_then(|it| it.rules(direction)).or(is_closed.then(Vec::new))?;
-        Some(Vec::from_iter(rules.into_iter().map(&mut resolve)))
+        let own = service.and_then(|it| it.rules(direction)).or(is_closed.then(Vec::new));
+        let own = own.map(|rules| resolve(rules, stack, &mut select));
+        service.iter().flat_map(|it| it.bounds(direction)).fold(own, |own, text| {
+            let bounds = resolve(confinement::bounds(text, direction, stack), stack, &mut select);
+            Some(own.map(|own| confinement::intersect(&own, &bounds)).unwrap_or(bounds))
+        })
     });
     let (workload, mode) =
         (identity_of(workload)?, service.map(ServiceView::mode).unwrap_or_default());

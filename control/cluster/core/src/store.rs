@@ -217,6 +217,8 @@ impl Store {
                 self.join_tokens.remove(id);
                 Ok(Outcome::Done)
             }
+            Command::ExpireJoinTokens => Ok(self.expire_join_tokens(at)),
+            Command::RenumberVoter { voter } => self.renumber_voter(at, *voter),
             Command::SetUnlockKey(key) => Ok(self.set_unlock_key(at, *key)),
             Command::RotateCa { forced, rotation } => self.rotate_ca(at, *forced, rotation),
             Command::FinishCaRotation { id } => Ok(self.finish_ca_rotation(at, id)),

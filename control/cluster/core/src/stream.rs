@@ -102,7 +102,9 @@ impl RecordLog {
         if self.is_initialized && store.revision <= self.revision {
             return;
         }
-        let changes = store.changes(self.revision).filter(|_| self.is_initialized);
+        // A higher level may change the records of objects that did not change.
+        let is_incremental = self.is_initialized && self.level == store.level;
+        let changes = store.changes(self.revision).filter(|_| is_incremental);
         if !self.is_initialized {
             self.is_initialized = true;
             self.floor = store.revision;
@@ -430,6 +432,10 @@ fn endpoint_records(store: &Store, task: &Task) -> Vec<Record> {
 fn attachment_records(store: &Store, attachment: &Attachment) -> Vec<Record> {
     let Attachment { id, node, spec, leases, services } = attachment;
     let Some(node) = store.nodes.get(node) else { return Vec::new() };
+    // All managers must derive the same records, and older ones take a silent daemon for a lost
+    // node.
+    let is_unreachable =
+        if store.level.serves_without_daemon() { !node.serves() } else { node.is_down() };
     let record = |(index, lease): (usize, &EndpointLease)| {
         // The last lease is for the gateway interface `gw0`, which has no entry in `interfaces`.
         let interface = spec.interfaces.get(index);
@@ -444,9 +450,9 @@ fn attachment_records(store: &Store, attachment: &Attachment) -> Vec<Record> {
             task_name: spec.name.clone(),
             service: interface.and_then(|it| services.get(&it.ifname)).map_or(NO_SERVICE, |id| *id),
             state: match interface.is_some_and(|it| it.starting) {
-                // An attached container is not replaced when its node is down, as a task would be.
+                // An attached container is not replaced when its node is lost, as a task would be.
                 // Mark it as draining, so that DNS and VIPs still exclude it.
-                _ if node.is_down() => EndpointState::Draining,
+                _ if is_unreachable => EndpointState::Draining,
                 true => EndpointState::Starting,
                 false => EndpointState::Ready,
             },

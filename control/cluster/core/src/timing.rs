@@ -9,6 +9,21 @@ pub const HEARTBEAT: Duration = Duration::from_secs(1);
 /// A snapshot is taken after this many entries, unless configured otherwise.
 pub const SNAPSHOT_ENTRIES: u64 = 5_000;
 
+/// A stored time that is further ahead than this shows a wrong clock, then or now. A smaller
+/// difference is taken for the skew between two managers.
+const SKEW_MAX_MS: u64 = 5 * 60 * 1000;
+
+/// Whether `time_ms` is later than `now_ms` by more than the managers' clocks may differ.
+pub(crate) fn is_far_after(time_ms: u64, now_ms: u64) -> bool {
+    time_ms > now_ms.saturating_add(SKEW_MAX_MS)
+}
+
+/// When a wait that began at the stored time `since_ms` ends. If a clock that was ahead stored that
+/// time, the wait is over. Do not use this for a wait that keeps two writers apart.
+pub(crate) fn wait_end_ms(since_ms: u64, wait_ms: u64, now_ms: u64) -> u64 {
+    if is_far_after(since_ms, now_ms) { 0 } else { since_ms.saturating_add(wait_ms) }
+}
+
 /// Raft's timeouts on a LAN. All managers of a cluster should use the same values. Raft stretches
 /// them when the managers are far apart.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]

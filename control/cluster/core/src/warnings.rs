@@ -22,7 +22,7 @@ pub mod throttling;
 
 use std::collections::{BTreeMap, BTreeSet};
 
-use mesh_types::{Cause, NodeId, ServiceId, plain_text::plain_line};
+use mesh_types::{Cause, NodeId, NodeNumber, ServiceId, plain_text::plain_line};
 use serde::{Deserialize, Serialize};
 
 use self::private_only::PrivateOnly;
@@ -64,7 +64,7 @@ kinds! {
     NoRelay "no_relay" "No relay connects two outbound-only nodes.";
     ManagerUnreachable "manager_unreachable" "A node cannot connect to a manager.";
     NoSession "no_session" "A node has no session with a manager.";
-    Store "store" "A manager's store has stopped.";
+    Store "store" "A manager's store has stopped, or does not follow the leader's.";
     Host "host" "The machine's firewall, links or programs interfere with mesh.";
     Kernel "kernel" "The kernel rejects the node's network configuration.";
     Seal "seal" "A node cannot encrypt.";
@@ -98,6 +98,8 @@ kinds! {
     Discovery "discovery" "Traefik bypasses a VIP, or the label mesh.api is ignored.";
     Job "job" "Tasks of a job failed, or cannot run.";
     Templates "templates" "A service of an earlier release does not fill in its templates.";
+    Shim "shim" "The process that supervises a task does not answer.";
+    Damaged "damaged" "A node cannot read one of its state files.";
 }
 
 /// A problem that a node detects itself.
@@ -214,6 +216,13 @@ pub fn all(store: &Store, own: Option<Own<'_>>, now_ms: u64) -> Vec<Warning> {
     all.extend(abandoned::all(store));
     all.extend(services.into_iter().flat_map(|service| of_service(store, service, now_ms)));
     all
+}
+
+/// The managers that `leader` has reported as not following its log.
+pub fn stalled_managers(store: &Store, leader: NodeNumber) -> impl Iterator<Item = &Node> {
+    let leader = store.nodes.values().find(move |node| node.number == leader);
+    let warnings = leader.into_iter().flat_map(|node| &node.description.warnings);
+    warnings.filter(|it| it.kind == Kind::Store.name()).filter_map(|it| store.nodes.get(&it.peer?))
 }
 
 /// The warnings about nodes and networks.

@@ -37,6 +37,7 @@ impl Cluster {
             node: subject.node,
             number: NodeNumber::new(n).unwrap(),
             voter: NodeNumber::new(n).unwrap(),
+            spare_pem: Default::default(),
             cluster: self.id,
             role,
             ca_pem: self.root.cert_pem.clone(),

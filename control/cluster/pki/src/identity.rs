@@ -1,5 +1,5 @@
 //! The node's identity on disk: `identity/` in the state directory, with `key.pem`, `cert.pem`,
-//! `ca.pem` and `node.json`.
+//! `ca.pem`, `node.json` and, after a renewal, `spare.pem`.
 //!
 //! The files change atomically: a new directory is written and then renamed into place. A crash
 //! leaves the old or the new identity, never a key without its certificate. With autolock, the
@@ -69,6 +69,9 @@ pub struct Identity {
     pub cert_pem: String,
     /// The node's private key, PEM (PKCS #8).
     pub key_pem: Zeroizing<String>,
+    /// The certificate that the last renewal replaced, followed by its key, PEM. It may be empty.
+    /// See [`Identity::valid_at`].
+    pub spare_pem: Zeroizing<String>,
     /// Encrypts the raft log and other data at rest. This key never leaves the node.
     pub data_key: [u8; 32],
     /// Whether `key_pem` and `data_key` are encrypted on disk, and whether they are available in
@@ -103,6 +106,7 @@ struct NodeFile {
 
 const KEY: &str = "key.pem";
 const ENCRYPTED_KEYS: &str = "keys.sealed";
+const SPARE: &str = "spare.pem";
 const CERT: &str = "cert.pem";
 const CA: &str = "ca.pem";
 const NODE: &str = "node.json";
@@ -186,6 +190,7 @@ impl Identity {
             ca_pem: read(CA)?.to_string(),
             cert_pem: read(CERT)?.to_string(),
             key_pem,
+            spare_pem: read(SPARE).unwrap_or_default(),
             data_key,
             lock,
         };
@@ -198,7 +203,7 @@ impl Identity {
 
     /// Checks that the certificate matches the node's id, role and cluster. Also checks that it
     /// matches the private key, unless autolock still has that key encrypted.
-    fn check(&self) -> Result<(), String> {
+    pub(crate) fn check(&self) -> Result<(), String> {
         let text = |e: PkiError| e.to_string();
         let cert = pki::parse_pem(&self.cert_pem).map_err(text)?;
         pki::parse_pems(&self.ca_pem).map_err(text)?;
@@ -241,6 +246,9 @@ impl Identity {
         match &encrypted {
             Some(encrypted) => write(&new.join(ENCRYPTED_KEYS), encrypted)?,
             None => write(&new.join(KEY), &self.key_pem)?,
+        }
+        if encrypted.is_none() && !self.spare_pem.is_empty() {
+            write(&new.join(SPARE), &self.spare_pem)?;
         }
         write(&new.join(CERT), &self.cert_pem)?;
         write(&new.join(CA), &self.ca_pem)?;
@@ -331,6 +339,7 @@ mod tests {
             node,
             number: NodeNumber::new(3).unwrap(),
             voter: NodeNumber::new(7).unwrap(),
+            spare_pem: Zeroizing::default(),
             cluster,
             role: Role::Manager,
             ca_pem: root.cert_pem,

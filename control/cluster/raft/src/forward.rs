@@ -19,7 +19,7 @@ use tokio::time::{Instant, timeout};
 use crate::{
     config::Timed,
     handle::{Core, Inner},
-    leadership::stop_reason,
+    leadership::{describe, stop_reason},
     network::{RpcKind, call},
     types::{Answer, Member, Types, Write},
 };
@@ -237,7 +237,7 @@ impl Inner {
                 Some(answer) => Verdict::Done(answer),
                 None => stopped("a write was answered as raft's own entry"),
             },
-            Ok(Err(RaftError::Fatal(fatal))) => stopped(fatal),
+            Ok(Err(RaftError::Fatal(fatal))) => stopped(describe(&fatal)),
             Ok(Err(RaftError::APIError(_))) | Err(_) => Verdict::Again,
         }
     }
@@ -246,7 +246,7 @@ impl Inner {
     pub(crate) async fn read_index_as_leader(&self, time_limit: Duration) -> Verdict<u64> {
         match timeout(time_limit, self.core.get_read_linearizer(ReadPolicy::ReadIndex)).await {
             Ok(Ok(linearizer)) => Verdict::Done(linearizer.read_log_id().log_id().index),
-            Ok(Err(RaftError::Fatal(fatal))) => stopped(fatal),
+            Ok(Err(RaftError::Fatal(fatal))) => stopped(describe(&fatal)),
             Ok(Err(RaftError::APIError(
                 LinearizableReadError::ForwardToLeader(_)
                 | LinearizableReadError::QuorumNotEnough(_),
@@ -346,7 +346,7 @@ async fn change(
 
 fn classify_error<T>(error: RaftError<Types, ClientWriteError<Types>>) -> Verdict<T> {
     match error {
-        RaftError::Fatal(fatal) => stopped(fatal),
+        RaftError::Fatal(fatal) => stopped(describe(&fatal)),
         RaftError::APIError(ClientWriteError::ChangeMembershipError(
             ChangeMembershipError::EmptyMembership(_),
         )) => Verdict::Refused(Refusal::Last),

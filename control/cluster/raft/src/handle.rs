@@ -27,10 +27,12 @@ use crate::{
     forward::{
         Applied, ForwardError, ProposeError, ReadError, Refusal, Verdict, VoterChange, VoterError,
     },
-    leadership::{LastContact, Leadership, Progress, current_leadership, stop_reason},
+    leadership::{LastContact, Leadership, Progress, current_leadership, describe, stop_reason},
     log::LogStore,
     network::{Envelope, Network, RpcKind, SnapshotRequest, Transport, call},
-    recovery, size,
+    recovery,
+    reverted::Followers,
+    size,
     state_machine::{Machine, Shared},
     types::{CodecError, Member, Snapshot, Types, Vote, Write, WriteId, decode, encode},
 };
@@ -91,6 +93,7 @@ pub(crate) struct Inner {
     pub(crate) changing: Mutex<()>,
     clock: Clock,
     shared: Arc<Shared>,
+    followers: Arc<Followers>,
     last_contact: Arc<LastContact>,
     leadership: watch::Receiver<Leadership>,
     watcher: JoinHandle<()>,
@@ -171,7 +174,13 @@ impl Raft {
         })??;
         let number = config.number.get();
         let clock = Clock::new();
-        let network = Network { number, transport: Arc::clone(&transport), clock: clock.clone() };
+        let followers = Arc::<Followers>::default();
+        let network = Network {
+            number,
+            transport: Arc::clone(&transport),
+            clock: clock.clone(),
+            followers: Arc::clone(&followers),
+        };
         let shared = machine.shared();
         let log = LogStore { disk: Arc::clone(&disk) };
         let core = clock
@@ -193,6 +202,7 @@ impl Raft {
         let watcher = Watcher {
             core: core.clone(),
             shared: Arc::clone(&shared),
+            followers: Arc::clone(&followers),
             last_contact: Arc::clone(&last_contact),
             clock: clock.clone(),
             disk,
@@ -214,6 +224,7 @@ impl Raft {
             changing: Mutex::new(()),
             clock,
             shared,
+            followers,
             last_contact,
             leadership,
             watcher,
@@ -485,6 +496,18 @@ impl Raft {
         Progress::from_metrics(&self.0.core.metrics().borrow_watched())
     }
 
+    /// On the leader, the voters that have lost entries which they had acknowledged. The leader
+    /// no longer calls them. Each must be removed, and may return only under a new number.
+    #[must_use]
+    pub fn reverted(&self) -> BTreeSet<NodeNumber> {
+        let metrics = self.0.core.metrics();
+        let metrics = metrics.borrow_watched();
+        let voters: BTreeSet<u64> = metrics.membership_config.voter_ids().collect();
+        let reverted = &self.0.followers.reverted(metrics.vote) & &voters;
+        let lasting = reverted.into_iter().filter(|_| voters.len() > 2);
+        lasting.filter_map(|id| NodeNumber::new(id).ok()).collect()
+    }
+
     /// Adds a voter, or does nothing if the node is already one. The node first catches up as a
     /// learner, so it must be running and serving calls. This can be called on any manager.
     ///
@@ -619,8 +642,11 @@ impl std::fmt::Display for Refusal {
     }
 }
 
-fn stopped(error: impl ToString) -> ServeError {
-    ServeError::Stopped(error.to_string())
+fn stopped(error: impl Into<RaftError<Types>>) -> ServeError {
+    match error.into() {
+        RaftError::Fatal(fatal) => ServeError::Stopped(describe(&fatal)),
+        RaftError::APIError(never) => match never {},
+    }
 }
 
 fn fresh_id() -> Result<WriteId, ProposeError> {
@@ -653,6 +679,7 @@ async fn run_extra_heartbeats(core: Core, clock: Clock, interval: Duration) {
 struct Watcher {
     core: Core,
     shared: Arc<Shared>,
+    followers: Arc<Followers>,
     last_contact: Arc<LastContact>,
     clock: Clock,
     disk: Arc<Disk>,
@@ -678,6 +705,7 @@ impl Watcher {
             {
                 tracing::warn!(%error, "cannot trigger a snapshot");
             }
+            self.followers.resend_unless_removable(&self.core).await;
             // The quorum is also lost when peers stop answering. That changes no metric, so check
             // on a timer.
             let tick = tokio::time::sleep(self.time_limit / 4);

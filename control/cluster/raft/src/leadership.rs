@@ -8,11 +8,12 @@ use std::{
 };
 
 use mesh_types::NodeNumber;
-use openraft::{RaftMetrics, ServerState, errors::Fatal};
+use openraft::{RaftMetrics, ServerState, StorageError, errors::Fatal};
+use serde::Deserialize;
 
 use crate::{
     clock::Instant,
-    types::{LogId, Types},
+    types::{LogId, Types, decode, encode},
 };
 
 /// This node's view of the leadership.
@@ -42,13 +43,36 @@ pub struct Leadership {
 
 /// Describes why raft stopped. After a panic, the metrics may hold no error.
 pub(crate) fn stop_reason(metrics: &RaftMetrics<Types>) -> String {
-    match &metrics.running_state {
-        Err(Fatal::StorageError(error)) => error.to_string(),
-        Err(Fatal::Stopped) => "it was shut down".to_owned(),
-        Err(Fatal::Panicked) | Ok(()) => {
-            "raft itself failed, which is a bug in meshd: see its log".to_owned()
+    describe(metrics.running_state.as_ref().err().unwrap_or(&Fatal::Panicked))
+}
+
+/// Describes a failure of raft for the operator.
+pub(crate) fn describe(failure: &Fatal<Types>) -> String {
+    match failure {
+        Fatal::StorageError(error) => {
+            io_message(error).unwrap_or_else(|| "its disk failed: see the log of meshd".to_owned())
         }
+        Fatal::Stopped => "it was shut down".to_owned(),
+        Fatal::Panicked => "raft itself failed, which is a bug in meshd: see its log".to_owned(),
     }
+}
+
+/// The message of the IO error in a storage error. openraft's own text adds Rust's names of types
+/// and log ids, and only its serialised form has the message alone.
+fn io_message(error: &StorageError<Types>) -> Option<String> {
+    #[derive(Deserialize)]
+    struct Storage {
+        source: Boxed,
+    }
+    #[derive(Deserialize)]
+    struct Boxed {
+        inner: Message,
+    }
+    #[derive(Deserialize)]
+    struct Message {
+        msg: String,
+    }
+    Some(decode::<Storage>(&encode(error).ok()?).ok()?.source.inner.msg)
 }
 
 /// How far the log has been written, applied and replicated, as log indexes.
@@ -135,5 +159,19 @@ pub(crate) fn current_leadership(
         has_quorum,
         reachable,
         stopped,
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use openraft::{ErrorSubject, ErrorVerb};
+
+    use super::*;
+
+    #[test]
+    fn a_failed_disk_is_described_by_its_error_alone() {
+        let full = std::io::Error::other("/raft/log/3: No space left on device");
+        let error = StorageError::from_io_error(ErrorSubject::Logs, ErrorVerb::Write, full);
+        assert_eq!(describe(&error.into()), "/raft/log/3: No space left on device");
     }
 }

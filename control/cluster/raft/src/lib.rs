@@ -25,6 +25,7 @@ mod leadership;
 mod log;
 mod network;
 mod recovery;
+mod reverted;
 mod segment;
 mod size;
 mod state_machine;

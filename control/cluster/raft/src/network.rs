@@ -20,6 +20,7 @@ use thiserror::Error;
 use crate::{
     clock::Clock,
     disk::bytes_field,
+    reverted::Followers,
     types::{CodecError, Member, Snapshot, SnapshotMeta, Types, Vote, decode, encode},
 };
 
@@ -182,6 +183,7 @@ pub(crate) struct Network {
     pub(crate) number: u64,
     pub(crate) transport: Arc<dyn Transport>,
     pub(crate) clock: Clock,
+    pub(crate) followers: Arc<Followers>,
 }
 
 /// openraft's client for one peer.
@@ -248,7 +250,28 @@ impl RaftNetworkV2<Types> for Peer {
         } else {
             option.hard_ttl().max(Duration::from_secs(2))
         };
-        self.call(RpcKind::Append, &request, timeout).await
+        let (followers, id) = (&self.network.followers, self.target);
+        let reverted = || {
+            let error = TransportError::Unreachable("its log went back".to_owned());
+            RPCError::Unreachable(Unreachable::new(&error))
+        };
+        let Some(append) = followers.sending(id, &request) else {
+            // A bare heartbeat keeps the follower from standing for election with its old log.
+            let (prev_log_id, entries, leader_commit) = (None, Vec::new(), None);
+            let bare = AppendEntriesRequest { prev_log_id, entries, leader_commit, ..request };
+            let _: AppendEntriesResponse<Types> =
+                self.call(RpcKind::Append, &bare, timeout).await?;
+            return Err(reverted());
+        };
+        let response = self.call(RpcKind::Append, &request, timeout).await?;
+        match response {
+            AppendEntriesResponse::Success => followers.stored(id, &append),
+            AppendEntriesResponse::Conflict if followers.conflicted(id, &append) => {
+                return Err(reverted());
+            }
+            _ => {}
+        }
+        Ok(response)
     }
 
     async fn vote(

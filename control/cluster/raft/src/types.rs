@@ -47,6 +47,8 @@ impl fmt::Display for Write {
             Command::AddNode(_) | Command::RedeemJoinToken { .. } => "add-node",
             Command::CreateJoinToken { .. } => "create-join-token",
             Command::RevokeJoinToken { .. } => "revoke-join-token",
+            Command::ExpireJoinTokens => "expire-join-tokens",
+            Command::RenumberVoter { .. } => "renumber-voter",
             Command::UpdateNode { .. } => "update-node",
             Command::MoveNode { .. } => "move-node",
             Command::ReportNodes(_) => "report-nodes",

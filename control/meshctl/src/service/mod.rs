@@ -21,7 +21,7 @@ pub(crate) mod progress;
 pub(crate) mod ps;
 mod publish;
 mod rebalance;
-mod resources;
+pub(crate) mod resources;
 mod restart;
 pub(crate) mod rules;
 mod secret;

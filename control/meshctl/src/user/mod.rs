@@ -2,6 +2,7 @@
 
 mod bundle;
 mod certificate;
+mod confine;
 mod issue;
 
 use std::collections::BTreeSet;
@@ -13,12 +14,13 @@ use mesh_api::{ErrorCause, User, UserCreate, UserSpec};
 use serde_json::Value;
 
 pub(crate) use self::certificate::renew_if_due;
-use self::issue::BundleArgs;
+use self::{confine::ConfineArgs, issue::BundleArgs};
 use crate::{
     client::{Client, cause_of, escape},
     inspect::inspect_all,
     output::{
-        Format, InspectFormat, ListArgs, Table, fields, for_each, natural_key, objects, print_line,
+        Format, InspectFormat, ListArgs, Table, fields, for_each, natural_key, note, objects,
+        print_line,
     },
 };
 
@@ -55,6 +57,8 @@ pub(crate) enum Command {
     },
     /// Change a user's permissions, and close the user's open connections
     Update(UpdateArgs),
+    /// Show or change what a deployer's stacks may use, where they run, and whom they talk to
+    Confine(ConfineArgs),
     /// Issue another bundle for a user: for a second machine, or to replace a lost or expired one
     Issue {
         /// Revoke all other certificates of the user
@@ -112,7 +116,7 @@ const FILTERS: &[&str] = &["name", "role"];
 
 pub(crate) async fn run(client: &Client, command: Command) -> Result<()> {
     let result = dispatch(client, command).await;
-    ensure!(!is_too_old(&result), "this daemon is too old for users: upgrade meshd");
+    ensure!(!is_too_old(&result), "this daemon is too old for this user command: upgrade meshd");
     result
 }
 
@@ -125,13 +129,21 @@ async fn dispatch(client: &Client, command: Command) -> Result<()> {
     match command {
         Command::Create { role, stack, allow, bundle, name } => {
             let [stacks, grants] = [stack, allow].map(BTreeSet::from_iter);
+            let is_deployer = role == "deployer";
             let spec = UserSpec { role, stacks, grants };
             let create = async |certificate| {
                 client
                     .post(USERS, Some(&UserCreate { name: name.clone(), spec, certificate }))
                     .await
             };
-            bundle.write(client, &name, create).await
+            bundle.write(client, &name, create).await?;
+            if is_deployer {
+                note(
+                    "Its tasks may run on managers, which hold all secrets. To prevent that, run:",
+                );
+                note(format!("    meshctl user confine --constraint-add node.role==worker {name}"));
+            }
+            Ok(())
         }
         Command::Ls(args) => {
             let query = args.query(FILTERS, std::iter::empty())?;
@@ -156,6 +168,9 @@ async fn dispatch(client: &Client, command: Command) -> Result<()> {
             };
             client.modify(USERS, &path(&args.user), "", edit).await?;
             print_line(&args.user)
+        }
+        Command::Confine(args) => {
+            args.run(client, &format!("{}/confinement", path(&args.user))).await
         }
         Command::Issue { revoke, bundle, user } => {
             let path = format!("{}/issue?revoke={revoke}", path(&user));

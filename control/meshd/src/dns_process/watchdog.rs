@@ -34,7 +34,7 @@ impl Watchdog {
         self.is_exempt.store(!takes_pings, Ordering::Relaxed);
     }
 
-    /// Returns when a ping is to be sent. One may have fallen due before an exempt resolver greeted.
+    /// Returns when a ping is to be sent. One can fall due before an exempt resolver greets.
     pub(super) async fn ping_due(&self) {
         self.ping.notified().await;
         if self.is_exempt.load(Ordering::Relaxed) {

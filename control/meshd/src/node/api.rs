@@ -353,6 +353,7 @@ impl NodeApi for Node {
         // This manager is reachable too, once it is a voter.
         let own = leadership.voters.contains_key(&manager.raft.number());
         reachable.extend(own.then(|| member.identity().number));
+        manager.raft.read(|store| without_stalled(store, leader, &mut reachable));
         let voters = leadership.voters.keys().filter_map(node).collect();
         Some(Leadership { voters, quorum: leadership.voters.len() / 2 + 1, leader, reachable })
     }
@@ -363,7 +364,9 @@ impl NodeApi for Node {
         let answered = manager.raft.probe_voters(PROBE_TIMEOUT).await;
         let reachable = manager.raft.read(|store| {
             let nodes = store.nodes.values().filter(|node| answered.contains(&node.voter()));
-            nodes.map(|node| node.number).collect()
+            let mut reachable = nodes.map(|node| node.number).collect();
+            without_stalled(store, known.leader, &mut reachable);
+            reachable
         });
         Some(Leadership { reachable, ..known })
     }
@@ -589,5 +592,12 @@ impl NodeApi for Node {
 
     async fn metrics(&self) -> String {
         self.scrape().await
+    }
+}
+
+/// Removes the managers that answer, but help no write.
+fn without_stalled(store: &Store, leader: NodeNumber, reachable: &mut BTreeSet<NodeNumber>) {
+    for node in mesh_control::warnings::stalled_managers(store, leader) {
+        reachable.remove(&node.number);
     }
 }

@@ -11,7 +11,12 @@ use anyhow::Result;
 
 use super::{
     base::persist,
-    membership::{address, machine::Machine, member::Member},
+    membership::{
+        address::{self, Resume},
+        machine::Machine,
+        member::Member,
+        recovery,
+    },
     state::{Node, State},
 };
 use mesh_types::error_chain;
@@ -22,15 +27,22 @@ const PAUSE: (Duration, Duration) = (Duration::from_secs(1), Duration::from_secs
 /// Tries once to resume the membership. `waited` is the time since the first attempt.
 async fn try_resume(machine: &Machine, waited: Duration) -> Result<Arc<Member>> {
     let dir = &machine.options.state_dir;
-    let identity = machine.load_identity()?;
-    persist::settle(dir, identity.voter)?;
-    let persisted = persist::settings(dir)?;
-    let settings =
-        address::current(&machine.options, identity.role, persisted.clone(), waited).await?;
-    if settings != persisted {
-        persist::save_settings(dir, &settings)?;
+    loop {
+        let identity = machine.load_identity()?;
+        persist::settle(dir, identity.voter)?;
+        let persisted = persist::settings(dir)?;
+        match address::current(&machine.options, identity.role, persisted.clone(), waited).await? {
+            Resume::With(settings) => {
+                if settings != persisted {
+                    persist::save_settings(dir, &settings)?;
+                }
+                return Member::start(machine, identity, settings, None).await;
+            }
+            Resume::Recovering(moved) => {
+                recovery::follow_address(machine, &identity, &moved).await?;
+            }
+        }
     }
-    Member::start(machine, identity, settings, None).await
 }
 
 /// Tries once to resume the membership, and returns the node's new state. A failure does not end
@@ -38,7 +50,14 @@ async fn try_resume(machine: &Machine, waited: Duration) -> Result<Arc<Member>> 
 pub(super) async fn attempt(machine: &Machine, waited: Duration) -> State {
     match try_resume(machine, waited).await {
         Ok(member) => State::Active(member),
-        Err(error) => State::Error(error_chain(&error)),
+        Err(error) => {
+            // A data plane without the local store's records would remove its containers' state.
+            if let Some(engine) = machine.engine.get().filter(|_| machine.standalone.initialized())
+            {
+                engine.network.stall().await;
+            }
+            State::Error(error_chain(&error))
+        }
     }
 }
 

@@ -255,6 +255,11 @@ pub trait Executor: Send + Sync {
         false
     }
 
+    /// Whether the task's shim answers in time. A shim that has ended does not count as hung.
+    async fn answers(&self, _task: TaskId) -> bool {
+        true
+    }
+
     /// Checks a container's resource limits, and applies them if the container runs.
     ///
     /// # Errors

@@ -624,6 +624,11 @@ impl Executor for Runtimes {
         Cgroup::new(self.cgroup(task)).is_frozen()
     }
 
+    async fn answers(&self, task: TaskId) -> bool {
+        let answer = self.call(task, &Request::Status, RESPONSE_TIMEOUT).await;
+        matches!(answer, Ok(_) | Err(ExecutorError::Lost(_)))
+    }
+
     async fn update(&self, task: &TaskAssignment) -> Result<(), ExecutorError> {
         self.update_limits(task).await
     }

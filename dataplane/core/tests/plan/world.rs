@@ -234,6 +234,7 @@ impl World {
             ports: &ports,
             options: &Options {
                 vxlan_port: 4789,
+                awaited_vxlan_port: None,
                 esp_port: 4500,
                 via_device: false,
                 encrypt_in_bpf: true,

@@ -60,6 +60,12 @@ impl Engine {
         }
     }
 
+    /// Keeps containers from sending to the VXLAN port of a cluster that this machine belongs to,
+    /// although it runs [without a cluster](super::EngineConfig::without_cluster) for now.
+    pub fn await_cluster(&mut self, vxlan_port: u16) {
+        self.awaited_vxlan_port = Some(vxlan_port);
+    }
+
     /// The node's addresses at which published ports stay closed after an upgrade, because the
     /// earlier release did not expose them there. The operator opens them with the setting
     /// `publish_on`.

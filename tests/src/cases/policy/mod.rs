@@ -59,12 +59,12 @@ fn are_denied(dialers: &[Dialer]) -> Result<()> {
     })
 }
 
-fn become_denied(dialers: &[Dialer]) -> Result<()> {
+pub(super) fn become_denied(dialers: &[Dialer]) -> Result<()> {
     eventually("the rules to deny", SOON, || are_denied(dialers))
 }
 
 /// Waits until each dialer gets an answer from the echo server.
-fn become_allowed(dialers: &[Dialer]) -> Result<()> {
+pub(super) fn become_allowed(dialers: &[Dialer]) -> Result<()> {
     for dialer in dialers {
         // Retry with a new connection, which is quicker than waiting for TCP to retransmit a
         // dropped SYN.

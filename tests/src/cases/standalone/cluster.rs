@@ -3,13 +3,18 @@
 use std::net::TcpListener;
 
 use anyhow::Result;
+use mesh_lab::DaemonSignal;
 
 use super::{NODE, Node, all, cases};
-use crate::cases::join;
+use crate::{
+    cases::join,
+    cluster::{SOON, eventually},
+};
 
 cases!("cluster": containers_survive_join_and_leave, a_container_runs_on_an_overlay,
     an_overlay_is_connected_and_disconnected, a_leave_takes_only_the_overlay,
-    the_first_owner_keeps_a_port);
+    the_first_owner_keeps_a_port, a_name_outlasts_the_daemon, containers_need_no_membership,
+    a_cluster_of_one_follows_its_address);
 
 /// Makes the node a worker of a new cluster with the attachable overlay `app`.
 fn form(n: &Node<'_>) -> Result<()> {
@@ -90,6 +95,84 @@ fn the_first_owner_keeps_a_port(n: &Node<'_>) -> Result<()> {
     n.answers("client", &format!("{}:8080", n.c.lab.node("m1")?.address), "web")?;
     n.ok("docker network connect app box")?;
     all([n.answers("client", &n.port(8080)?, "box"), n.answers(NODE, "127.0.0.1:8080", "box")])?;
+    n.ok("docker restart box; docker restart box")?;
+    n.answers("client", &n.port(8080)?, "box")?;
     n.ok("docker stop box")?;
     n.answers("client", &n.port(8080)?, "web")
+}
+
+fn a_name_outlasts_the_daemon(n: &Node<'_>) -> Result<()> {
+    form(n)?;
+    n.serve("box", "--network app")?;
+    n.ok("docker -H $MANAGER run -d --name caller --network app $SERVER")?;
+    n.c.lab.end_daemon(NODE, DaemonSignal::Stop)?;
+    let fetch = "docker -H $MANAGER exec caller busybox timeout 2 wget -qO- http://box/hostname";
+    // The name of a later container shows that the resolver has the revision of the disconnection.
+    let later = "docker -H $MANAGER run --rm --name later --network app busybox ping -c 1 later";
+    let result = (n.c.wait_disconnected("m1", NODE).and_then(|()| n.ok(later)))
+        .and_then(|_| n.prints(fetch, "box"));
+    n.c.lab.start(NODE)?;
+    n.ok("docker -H $MANAGER rm -f caller")?;
+    result
+}
+
+/// Runs `case` after the node's `eth0` has lost its address, and has got `new` in its place.
+fn with_address(n: &Node<'_>, new: &str, case: impl FnOnce() -> Result<()>) -> Result<()> {
+    let old = n.c.lab.node(NODE)?.address.to_string();
+    let set = |address: &str| {
+        let script = format!(
+            "ip -4 address flush dev eth0 && ip address add {address}/24 dev eth0 && \
+             ip route replace default via 192.0.2.1"
+        );
+        n.c.on(NODE, &["sh", "-c", &script])?.ok()
+    };
+    set(new)?;
+    let result = case();
+    set(&old)?;
+    result
+}
+
+/// The node is the only manager of a worker, so it does not move by itself.
+fn containers_need_no_membership(n: &Node<'_>) -> Result<()> {
+    const STATE: &str = "docker info -f '{{.Swarm.LocalNodeState}}'";
+    join::init(n.c, NODE)?;
+    let (token, manager) = (join::token(n.c, NODE, "worker")?, n.port(2377)?);
+    n.ok(&format!("docker -H $MANAGER swarm join --token {token} {manager}"))?;
+    n.c.wait_node(NODE, "m1", "Ready")?;
+    n.c.lab.end_daemon(NODE, DaemonSignal::Stop)?;
+    with_address(n, "192.0.2.99", || {
+        n.c.lab.start(NODE)?;
+        n.prints(STATE, "error")?;
+        n.serve("box", "-p 8080:80")?;
+        n.answers("client", "192.0.2.99:8080", "box")?;
+        // The worker still accepts this node's tunnel frames, so no container may send any.
+        let ports_seen = "nft 'table ip seen { set ports { type inet_service; flags dynamic; }; \
+            chain out { type filter hook forward priority 0; add @ports { udp dport }; }; }'; \
+            for port in 4789 4791; do \
+            docker run --rm busybox busybox timeout 1 busybox nslookup -port=$port x 192.0.2.11 \
+            >&2 || true; done; \
+            nft list set ip seen ports | grep -o '47[0-9]*'; nft delete table ip seen";
+        n.prints(ports_seen, "4791")?;
+        n.prints("docker info -f '{{.Swarm.Error}}' | grep -oE 'leave|force-new'", "force-new")
+    })?;
+    n.soon_prints(STATE, "active")?;
+    n.answers("client", &n.port(8080)?, "box")
+}
+
+fn a_cluster_of_one_follows_its_address(n: &Node<'_>) -> Result<()> {
+    let follows = |address: &str| {
+        eventually("the cluster to move", SOON * 2, || {
+            n.prints("docker node inspect -f '{{.Status.Addr}}' self", address)
+        })?;
+        n.answers("client", &format!("{address}:8080"), "web")
+    };
+    join::init(n.c, NODE)?;
+    n.ok("docker service create -d --name web --hostname web -p 8080:80 $SERVER")?;
+    n.answers("client", &n.port(8080)?, "web")?;
+    let task = n.ok("docker ps -q")?;
+    with_address(n, "192.0.2.99", || {
+        follows("192.0.2.99")?;
+        n.prints("docker run --rm busybox echo runs; docker ps -q", &format!("runs {task}"))?;
+        n.ok("docker swarm leave --force").map(drop)
+    })
 }

@@ -14,7 +14,8 @@ use crate::{
 cases!("faults": containers_outlive_the_daemon, a_reboot_follows_the_restart_policies,
     removal_leaves_nothing, the_daemon_may_die_at_any_step, a_full_disk_is_refused_and_recovers,
     a_damaged_store_loses_no_files, a_removal_waits_for_a_copy, new_name_servers_are_used,
-    restarts_may_overlap, a_full_disk_forgets_no_stop_and_no_exit);
+    restarts_may_overlap, a_full_disk_forgets_no_stop_and_no_exit,
+    a_damaged_network_is_never_deleted);
 
 const STATES: &str = "docker ps -a --format '{{.Names}}:{{.State}}' | sort";
 /// A script that creates, starts, restarts and removes a container with a network, a published port
@@ -192,6 +193,24 @@ fn a_damaged_store_loses_no_files(n: &Node<'_>) -> Result<()> {
     lab.start(NODE)?;
     n.refuses(&format!("docker start {id}"), &["damaged record"])?;
     n.prints(&format!("docker cp {id}:/kept - | tar t"), "kept")
+}
+
+fn a_damaged_network_is_never_deleted(n: &Node<'_>) -> Result<()> {
+    let (lab, dir) = (&n.c.lab, n.c.lab.places().state_dir(NODE).join("networks"));
+    let restart_after = |change: &str, files: &str| {
+        lab.end_daemon(NODE, DaemonSignal::Kill)?;
+        n.ok(&format!("{change} {}/{files}", dir.display()))?;
+        lab.start(NODE)
+    };
+    n.ok("docker network create own")?;
+    n.serve("one", "--network own")?;
+    restart_after("truncate -s -1", "*.json")?;
+    n.serve("two", "--network own")?;
+    n.reaches("two", "one", "one")?;
+    restart_after("truncate -s -1", "*")?;
+    n.refuses("docker network create other", &[".json is damaged"])?;
+    restart_after("printf } | tee -a", "*.json")?;
+    n.reaches("two", "one", "one")
 }
 
 fn a_removal_waits_for_a_copy(n: &Node<'_>) -> Result<()> {

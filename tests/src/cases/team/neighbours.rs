@@ -7,11 +7,12 @@ use anyhow::{Context as _, Result, ensure};
 use super::user::User;
 use crate::{
     cases::{containers::push, group},
-    cluster::{Cluster, SOON, eventually},
+    cluster::{Cluster, SOON, WHOAMI, eventually},
 };
 
 group!("neighbours": a_waiting_task_takes_no_host_port, aliases_mislead_no_other_stack,
-    a_link_leads_out_of_no_granted_directory, a_removed_task_is_named_while_it_stops);
+    a_link_leads_out_of_no_granted_directory, a_removed_task_is_named_while_it_stops,
+    a_rule_blocks_no_other_release, a_confinement_binds_running_services);
 
 const CREATE: &str = "service create --detach --constraint node.hostname==w1 --restart-delay 1s";
 const IN_SHOP: &str = "--label com.docker.stack.namespace=shop";
@@ -108,4 +109,46 @@ fn a_removed_task_is_named_while_it_stops(c: &Cluster) -> Result<()> {
     });
     c.docker("w1", &format!("kill {name}"))?.ok()?;
     checked
+}
+
+fn a_rule_blocks_no_other_release(c: &Cluster) -> Result<()> {
+    let (shop, blog) = (deployer(c, "")?, User::create(c, "ed", "--role deployer --stack blog")?);
+    let rule = "--label mesh.allow-from=label=com.docker.stack.image";
+    shop.docker(&format!("{CREATE} --name shop_db {IN_SHOP} {rule} --replicas 0 {IDLE}"))?.ok()?;
+    let labels = "--label com.docker.stack.namespace=blog --label com.docker.stack.image=busybox";
+    blog.docker(&format!("{CREATE} --name blog_web {labels} --replicas 0 {IDLE}"))?.ok()?;
+    blog.docker("service update -d --label-add com.docker.stack.image=next blog_web")?
+        .ok()
+        .map(drop)
+}
+
+fn a_confinement_binds_running_services(c: &Cluster) -> Result<()> {
+    let user = deployer(c, "--allow network=shared")?;
+    c.network("shared")?;
+    c.service("--name db --network shared", WHOAMI)?;
+    let web = format!("--name shop_web {IN_SHOP} --network shared --replicas 2 {IDLE}");
+    user.docker(&format!("service create --detach --restart-delay 0s {web}"))?.ok()?;
+    let reaches_db = |expected: bool| {
+        eventually(&format!("a call to pass or fail: {expected}"), SOON, || {
+            let call = c.meshctl("m1", "task exec shop_web.1 busybox timeout 1 wget -qO- db")?;
+            let is_denied = call.status != 0 && !call.stderr.contains("rror");
+            ensure!(if expected { call.status == 0 } else { is_denied }, "{call:?}");
+            Ok(())
+        })
+    };
+    reaches_db(true)?;
+    let confine = |flags: &str| c.meshctl("m1", &format!("user confine {flags} dora"))?.ok();
+    confine("--constraint-add node.role==worker --limit-tasks 3 --allow-to outside:443")?;
+    eventually("the tasks to leave the managers", SOON, || {
+        let tasks = c.wait_running("shop_web", 2)?;
+        ensure!(tasks.iter().all(|task| task.node == "w1"), "{tasks:?}");
+        Ok(())
+    })?;
+    reaches_db(false)?;
+    user.meshctl("user confine --limit-tasks 0 dora")?.refused(&["admin"])?;
+    for flag in ["--replicas 4", "--label-add mesh.policy=audit", "--label-add mesh.allow-to=db"] {
+        user.docker(&format!("service update -d {flag} shop_web"))?.refused(&["confinement"])?;
+    }
+    confine("--allow-to db:80")?;
+    reaches_db(true)
 }

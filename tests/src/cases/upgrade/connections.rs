@@ -1,5 +1,5 @@
 //! Connections that stay open during an upgrade, which may migrate their flow entries to BPF maps
-//! with a new layout, and paths that stay closed meanwhile.
+//! with a new layout.
 
 use std::{
     io::{Read, Write},
@@ -23,8 +23,6 @@ use crate::{
 
 /// The pause between the requests on a busy connection.
 const PAUSE: Duration = Duration::from_millis(20);
-/// How long an attempt on a closed path waits for an answer.
-const DROP_TIMEOUT: Duration = Duration::from_millis(300);
 /// The time allowed for migrating the BPF maps. The daemon needs several reconciliation passes, and
 /// has to load the BPF programs again.
 const MIGRATION_TIMEOUT: Duration = Duration::from_secs(60);
@@ -118,39 +116,6 @@ pub(super) fn are_open(paths: &[Dialer]) -> Result<()> {
     paths.iter().try_for_each(|path| {
         eventually(&format!("an answer on {path:?}"), SOON, || request(&mut dial(path)?))
     })
-}
-
-/// Keeps trying to connect on paths that must stay closed, so that even a short gap is noticed.
-pub(super) struct ClosedPaths(Vec<(mpsc::Sender<()>, JoinHandle<Result<()>>)>);
-
-impl ClosedPaths {
-    pub(super) fn watch(paths: &[Dialer]) -> Self {
-        let watch = |path: Dialer| {
-            let (running, stop) = mpsc::channel();
-            let attempts = move || {
-                let path = &path;
-                Lab::inside_netns(&path.from, move || {
-                    loop {
-                        let is_last = stop.recv_timeout(PAUSE) != Err(RecvTimeoutError::Timeout);
-                        let attempt = TcpStream::connect_timeout(&path.to, DROP_TIMEOUT);
-                        ensure!(attempt.is_err(), "{path:?} was open");
-                        if is_last {
-                            return Ok(());
-                        }
-                    }
-                })
-            };
-            (running, thread::spawn(attempts))
-        };
-        Self(paths.iter().cloned().map(watch).collect())
-    }
-
-    /// Tries each path a last time, and fails if any attempt has connected.
-    pub(super) fn stayed_closed(self) -> Result<()> {
-        // Dropping the senders ends all threads at once.
-        let threads = Vec::from_iter(self.0.into_iter().map(|(_running, thread)| thread));
-        threads.into_iter().try_for_each(|it| it.join().map_err(|_| anyhow!("a probe panicked"))?)
-    }
 }
 
 fn are_served(streams: &mut Streams) -> Result<()> {

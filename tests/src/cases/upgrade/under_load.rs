@@ -6,7 +6,7 @@ use mesh_lab::DaemonSignal;
 use super::{
     MANAGERS, RATE, WORKER,
     cli::Cli,
-    connections::{ClosedPaths, Connections},
+    connections::Connections,
     daemons, features,
     ports::{self, Listeners},
     workload::{PORTS, WEB_PORT, Workload, task_ids},
@@ -14,6 +14,7 @@ use super::{
 };
 use crate::{
     cluster::{Cluster, SOON, eventually},
+    dialer::ClosedPaths,
     load::Load,
     released::Release,
 };

@@ -10,6 +10,7 @@ use std::{
 };
 
 use mesh_api::Verdict;
+use mesh_control::warnings::held_ports::further_step;
 use mesh_control::{
     model::{Node, Service},
     store::Store,
@@ -208,7 +209,7 @@ impl Site<'_> {
             // program, and wrongly pass.
             (Some(program), _) => (
                 Verdict::Failed,
-                format!("{program} had the port first: stop it there, and publish the port again"),
+                format!("{program} had the port first: stop it there{}", further_step(program)),
             ),
             _ if is_nowhere => (
                 Verdict::Failed,

@@ -54,6 +54,7 @@ pub(super) fn action(rule: &Rule, needle: &str) -> String {
     let verb = match (rule.method, rule.path) {
         ("POST", "/auth") => return "registry login".to_owned(),
         ("POST", "/mesh/rebalance") => return "service rebalance".to_owned(),
+        ("POST", "/mesh/users/{id}/confinement") => "confine",
         ("POST", "/images/create") => "pull",
         ("POST", "/images/{*image}") if needle.ends_with("/push") => "push",
         ("POST", "/images/{*image}") => "tag",
@@ -166,6 +167,17 @@ fn fields(action: &str, body: &Body) -> Option<Details> {
         "user update" => {
             pick::<api::UserSpec>(body, &[ROLE, ("stacks", "/Stacks"), ("grants", "/Grants")])
         }
+        "user confine" => pick::<api::Confinement>(
+            body,
+            &[
+                ("tasks", "/Tasks"),
+                ("nano-cpus", "/NanoCPUs"),
+                ("memory-bytes", "/MemoryBytes"),
+                ("constraints", "/Constraints"),
+                ("allow-from", "/AllowFrom"),
+                ("allow-to", "/AllowTo"),
+            ],
+        ),
         "join-token create" => pick::<api::JoinTokenCreate>(body, &[ROLE, ("uses", "/Uses")]),
         "attachment create" => Some(attachment(body.parse::<api::Attach>().ok()?.key)),
         "attachment detach" => body.parse().ok().map(attachment),

@@ -4,6 +4,7 @@
 pub(super) mod bindings;
 pub(crate) mod ca;
 pub(super) mod cluster;
+pub(super) mod confinement;
 pub(super) mod container;
 mod dns;
 pub(super) mod health;

@@ -87,7 +87,7 @@ pub(super) fn job_status(store: &Store, service: &Service) -> Option<api::JobSta
     Some(api::JobStatus {
         job_iteration: api::Version { index: run.iteration },
         last_execution: if run.waits { String::new() } else { time(run.started_ms) },
-        next_execution: service.next_run_ms(store).map(time).unwrap_or_default(),
+        next_execution: service.due_ms(store, now_ms()).map(time).unwrap_or_default(),
         total_tasks: progress.total,
         completed_tasks: progress.completed,
         failed_tasks: progress.failed,

@@ -223,7 +223,7 @@ fn platform(input: api::Platform) -> Platform {
     Platform { architecture, os }
 }
 
-fn constraints(input: &[String]) -> Result<Vec<Constraint>, ApiError> {
+pub(super) fn constraints(input: &[String]) -> Result<Vec<Constraint>, ApiError> {
     let parse = |text: &String| {
         text.parse::<Constraint>()
             .map_err(|err| ApiError::bad_request(format!("invalid Placement: {err}")))

@@ -7,6 +7,7 @@
 use std::collections::BTreeSet;
 
 use mesh_types::{
+    ServiceId,
     container::{API_LABEL, Container, Mount, MountSource, Privileges},
     host_access::{DEVICES_LABEL, HostAccess, PRIVILEGED_LABEL},
     image_id::ImageId,
@@ -24,7 +25,7 @@ use super::{
 };
 use crate::{
     model::{Grant, GrantKind, SecretSpec, Service, User},
-    policy::named_peers,
+    policy::foreign_peers,
     store::Store,
 };
 
@@ -89,7 +90,7 @@ pub(super) struct Review<'a> {
     nested: Vec<&'a str>,
     /// The peers that other users' services allow in their network policy rules. The deployer must
     /// not be able to pose as one of them.
-    trusted: Vec<RulePeer>,
+    trusted: Vec<(Option<ServiceId>, RulePeer)>,
     missing: BTreeSet<Grant>,
     new_volumes: BTreeSet<String>,
 }
@@ -201,10 +202,10 @@ impl<'a> Review<'a> {
     ) -> Result<Self, Denial> {
         let object = format!("{kind} {}", quoted(name));
         let Some(stack) = labels.get(STACK_LABEL) else { return Err(Denial::NoStack(object)) };
-        let trusted = named_peers(store, |labels| !is_own(user, labels));
+        let trusted = foreign_peers(store, user);
         let is_free = || {
             stacks::is_free_for(store, user, stack)
-                && !trusted.iter().any(|peer| names_stack(peer, stack))
+                && !trusted.iter().any(|(_, peer)| names_stack(peer, stack))
         };
         if !user.deploys(stack) && !is_free() {
             return Err(Denial::ForeignStack(stack.clone()));
@@ -278,21 +279,26 @@ impl<'a> Review<'a> {
         }
     }
 
-    /// Checks for labels that a network policy rule of another user selects. Setting one needs a
-    /// grant, because that rule would then allow the deployer's service.
-    ///
-    /// Labels that the service already has are exempt. Otherwise a user could block updates of
-    /// someone else's service by naming one of its labels in a rule.
+    /// Requires a grant for a label that makes an admin's rule select the service. Another
+    /// deployer's rule needs none, because it does not select a later label: see
+    /// [`Service::unselected`].
     fn trusted_labels(&mut self, labels: &Labels, before: Option<&Labels>) {
-        for (key, value) in labels {
-            let selects = |peer: &RulePeer| {
-                matches!(peer, RulePeer::Label(name, wanted)
-                    if name == key && wanted.as_ref().is_none_or(|wanted| wanted == value))
+        let store = self.store;
+        let is_deployers = |id: ServiceId| match store.services.get(&id) {
+            Some(service) => store.is_deployers(service),
+            None => store.removed_services.get(&id).is_some_and(|it| it.abandoned.is_some()),
+        };
+        let newly_selecting = |(id, peer): &(Option<ServiceId>, RulePeer)| {
+            let RulePeer::Label(key, wanted) = peer else { return None };
+            let selects = |labels: &Labels| {
+                labels.get(key).is_some_and(|value| wanted.as_ref().is_none_or(|it| it == value))
             };
-            let is_new = before.is_none_or(|before| before.get(key) != Some(value));
-            if is_new && key != STACK_LABEL && self.trusted.iter().any(selects) {
-                self.need(GrantKind::Label, key);
-            }
+            let is_new = key != STACK_LABEL && selects(labels) && !before.is_some_and(selects);
+            (is_new && !(store.level.limits_deployers() && id.is_some_and(is_deployers)))
+                .then(|| key.clone())
+        };
+        for key in Vec::from_iter(self.trusted.iter().filter_map(newly_selecting)) {
+            self.need(GrantKind::Label, &key);
         }
     }
 

@@ -14,7 +14,8 @@ use crate::{
     store::Store,
 };
 
-/// How long a deployer's task may take to stop, once its service or its deployer is gone.
+/// How long a deployer's task may take to stop, once its service or its deployer is gone, or its
+/// confinement excludes its node.
 pub(crate) const STOP_MAX: Duration = Duration::from_secs(600);
 
 /// Whether the task's stop is limited to [`STOP_MAX`]: see [`crate::model::Service::abandoned`].
@@ -24,9 +25,17 @@ pub(crate) fn is_abandoned(store: &Store, task: &Task) -> bool {
     since.is_some_and(|since| task.spec_version <= since)
 }
 
+fn is_on_excluded_node(store: &Store, task: &Task) -> bool {
+    let service = store.services.get(&task.service).into_iter();
+    let mut confinements = service.flat_map(|it| it.confinements.values());
+    let node = || task.node.and_then(|node| store.nodes.get(&node));
+    confinements.any(|it| node().is_some_and(|node| !node.satisfies(&it.constraints)))
+}
+
 /// Adds the limits to a task's assignment.
 pub(crate) fn limit(store: &Store, task: &Task, mut assignment: TaskAssignment) -> TaskAssignment {
-    if is_abandoned(store, task) && assignment.longest_stop() > STOP_MAX {
+    let is_limited = || is_abandoned(store, task) || is_on_excluded_node(store, task);
+    if assignment.longest_stop() > STOP_MAX && is_limited() {
         assignment.drain = assignment.drain.min(DRAIN_DEFAULT);
         let grace = assignment.spec.grace_period().min(STOP_MAX - DRAIN_DEFAULT);
         assignment.spec.stop_grace_period = Some(grace);

@@ -6,7 +6,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use mesh_types::{
     NodeId,
     resources::ResourceSet,
-    spec::{Constraint, ConstraintKey, ServiceMode, TaskSpec},
+    spec::{ConstraintKey, ServiceMode, TaskSpec},
     task::TaskState,
 };
 
@@ -45,11 +45,12 @@ pub fn why<'a>(store: &'a Store, service: &Service) -> Vec<Fit<'a>> {
     let waiting = store.tasks.of(service.id).find(waits);
     let spec = &service.spec.task;
     let global = matches!(service.spec.mode, ServiceMode::Global | ServiceMode::GlobalJob);
+    let over_quota = super::quota::Quotas::default().refusal(store, service.id, spec);
     let fit = |node: &'a Node| {
         let node_tasks = by_node.get(&node.id).map_or(&[][..], Vec::as_slice);
         let tasks =
             node_tasks.iter().filter(|task| is_replica_on(task, service.id, node.id)).count();
-        let mut lacks = static_reasons(node, spec);
+        let mut lacks = static_reasons(store, node, service.into());
         lacks.extend(Needs::from(service).unreachable_network(store, node).map(|network| {
             format!("it is outbound-only, and network {} is not encrypted", network.spec.name)
         }));
@@ -65,6 +66,7 @@ pub fn why<'a>(store: &'a Store, service: &Service) -> Vec<Fit<'a>> {
             if reaches_max_per_node(spec, || tasks) {
                 lacks.push(format!("--replicas-max-per-node {} is reached", spec.max_per_node));
             }
+            lacks.extend(over_quota.clone());
             lacks.extend(ports_in_use(store, node, node_tasks, spec, waiting));
         }
         Fit { node, tasks, lacks }
@@ -74,8 +76,8 @@ pub fn why<'a>(store: &'a Store, service: &Service) -> Vec<Fit<'a>> {
 
 /// The reasons why a node cannot run a task, whatever other tasks it runs: its state, the task's
 /// constraints and so on.
-fn static_reasons(node: &Node, spec: &TaskSpec) -> Vec<String> {
-    let description = &node.description;
+fn static_reasons(store: &Store, node: &Node, needs: Needs<'_>) -> Vec<String> {
+    let (description, spec) = (&node.description, needs.spec);
     let mut lacks = Vec::new();
     if node.status.state != NodeState::Ready {
         lacks.push(format!("its state is {}", node.status.state.name()));
@@ -83,9 +85,7 @@ fn static_reasons(node: &Node, spec: &TaskSpec) -> Vec<String> {
     if node.spec.availability != Availability::Active {
         lacks.push(format!("its availability is {}", node.spec.availability.name()));
     }
-    let fails = |constraint: &&Constraint| !node.satisfies(std::slice::from_ref(constraint));
-    let failing = spec.constraints.iter().filter(fails);
-    lacks.extend(failing.map(|constraint| {
+    lacks.extend(needs.failing_constraints(store, node).map(|constraint| {
         format!("{constraint} fails: {}", describe_value(node, &constraint.key))
     }));
     if !node.is_one_of(&spec.platforms) {

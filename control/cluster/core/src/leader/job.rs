@@ -17,6 +17,7 @@ use crate::{
     model::{Place, Service, Task},
     schedule,
     store::Store,
+    timing::is_far_after,
 };
 
 /// The state of one slot or node in the job's current run.
@@ -87,7 +88,7 @@ fn tasks_at<'p, 'a>(places: &'p Places<'a>, place: Place) -> &'p [&'a Task] {
 
 /// Starts the next run of a scheduled job, once it is due and the previous run has finished.
 pub(super) fn follow_schedule(round: &mut Round<'_>, service: &Service) {
-    let Some(due_ms) = service.next_run_ms(round.store) else { return };
+    let Some(due_ms) = service.due_ms(round.store, round.now_ms) else { return };
     if round.now_ms < due_ms {
         return round.wake(due_ms);
     }
@@ -98,7 +99,9 @@ pub(super) fn follow_schedule(round: &mut Round<'_>, service: &Service) {
     let stuck =
         |task: &Task| task.status.state < TaskState::Assigned && !task.status.err.is_empty();
     if run.completed + run.failed == run.total || (live().any(stuck) && live().all(stuck)) {
-        round.push(TaskChange::RunJob { service: service.id, version: service.meta.version });
+        let is_late = is_far_after(round.now_ms, due_ms) && round.store.level.distrusts_clocks();
+        let (version, overdue_since_ms) = (service.meta.version, is_late.then_some(due_ms));
+        round.push(TaskChange::RunJob { service: service.id, version, overdue_since_ms });
     }
 }
 

@@ -97,6 +97,50 @@ fn a_schedule_starts_runs_one_at_a_time() {
 }
 
 #[test]
+fn a_wrong_clock_neither_stops_nor_repeats_a_schedule() {
+    const HOUR: u64 = 3_600_000;
+    const NOON: u64 = 480_012 * HOUR;
+    let mut bench = Bench::with_current_nodes(1);
+    let mut spec = job(1, 1);
+    spec.labels.insert(schedule::LABEL.into(), "@hourly".into());
+    bench.now_ms = NOON - 1;
+    let id = bench.create_service(1, spec);
+    for (now_ms, runs, why) in [
+        (NOON, true, "it is due"),
+        (1000, false, "the clock is in 1970"),
+        (NOON - HOUR, false, "the clock is behind"),
+        (NOON + 60_000, false, "this run has been made"),
+        (NOON + 1920 * HOUR, true, "the clock is ahead"),
+        (NOON + 1921 * HOUR, true, "it is still ahead"),
+        (1000, false, "the clock is in 1970 again"),
+        (NOON + HOUR, false, "this run was made early"),
+        (NOON + 2 * HOUR, true, "the schedule continues"),
+        (NOON + 2 * HOUR + 60_000, false, "this run has been made too"),
+        (NOON + 3 * HOUR, true, "it is due again"),
+    ] {
+        bench.now_ms = now_ms;
+        bench.run();
+        assert_eq!(end_all(&mut bench, id, TaskState::Complete).len(), usize::from(runs), "{why}");
+    }
+    assert_eq!(bench.warnings(), "");
+    bench.now_ms = NOON;
+    assert!(bench.warnings().contains("which is in the future"));
+}
+
+#[test]
+fn a_retry_does_not_wait_for_the_time_of_a_clock_that_was_ahead() {
+    let (mut bench, id) = started(1, job(1, 1));
+    let right_ms = bench.now_ms;
+    bench.now_ms += 80 * 24 * 3_600_000;
+    bench.report(bench.live(id)[0].id, TaskState::Failed);
+    bench.run();
+    assert_eq!(bench.running(id), 0, "the restart is delayed");
+    bench.now_ms = right_ms;
+    bench.run();
+    assert_eq!(bench.running(id), 1);
+}
+
+#[test]
 fn a_schedule_waits_for_no_late_node_and_no_unplaced_task() {
     let hourly = |mut spec: ServiceSpec| {
         spec.labels.insert(schedule::LABEL.into(), "@hourly".into());

@@ -3,7 +3,7 @@
 
 use mesh_types::{
     NodeId, ServiceId,
-    spec::{NetworkAttachment, TaskSpec},
+    spec::{Constraint, NetworkAttachment, TaskSpec},
     task::TaskState,
 };
 
@@ -11,6 +11,7 @@ use crate::{
     model::{Availability, Network, Node, NodeState, Service, Task},
     policy::enforced_on,
     store::Store,
+    timing,
 };
 
 /// How long a disconnected daemon has to reconnect before its node's unstarted tasks move to other
@@ -73,11 +74,25 @@ impl<'a> From<&'a Service> for Needs<'a> {
     }
 }
 
-impl Needs<'_> {
+impl<'a> Needs<'a> {
+    /// The constraints that a node does not meet: the task's own, and those of its confinements.
+    pub(super) fn failing_constraints(
+        self,
+        store: &'a Store,
+        node: &'a Node,
+    ) -> impl Iterator<Item = &'a Constraint> {
+        let service = store.services.get(&self.service).into_iter();
+        let confined =
+            service.flat_map(|it| it.confinements.values()).flat_map(|it| &it.constraints);
+        let all = self.spec.constraints.iter().chain(confined);
+        all.filter(|constraint| !node.satisfies(std::slice::from_ref(constraint)))
+    }
+
     /// Whether a node meets these requirements. This checks only properties that rarely change, and
     /// ignores the node's free capacity.
     pub(super) fn are_met_by(self, store: &Store, node: &Node) -> bool {
         node.suits(self.spec)
+            && self.failing_constraints(store, node).next().is_none()
             && self.unreachable_network(store, node).is_none()
             && self.lacks_ipv6(store, node).is_none()
             && !self.lacks_policy(store, node)
@@ -137,7 +152,8 @@ pub(super) fn reaches_max_per_node(task: &TaskSpec, replicas: impl FnOnce() -> u
 
 /// When a disconnected node's unstarted tasks move to other nodes. Returns `None` unless the node's
 /// daemon is disconnected while its data path still works.
-pub(super) fn reconnect_deadline_ms(node: &Node) -> Option<u64> {
+pub(super) fn reconnect_deadline_ms(node: &Node, now_ms: u64) -> Option<u64> {
     let only_daemon_silent = node.status.state == NodeState::Disconnected && node.serves();
-    Some(node.status.since_ms.filter(|_| only_daemon_silent)?.saturating_add(RECONNECT_TIMEOUT_MS))
+    let since_ms = node.status.since_ms.filter(|_| only_daemon_silent)?;
+    Some(timing::wait_end_ms(since_ms, RECONNECT_TIMEOUT_MS, now_ms))
 }

@@ -19,6 +19,7 @@ use crate::{
     command::{Command, TaskChange},
     model::{Move, Place, Rebalance, Service, Task, UpdateState},
     store::{Store, auto_rebalances},
+    timing::is_far_after,
 };
 
 /// The state of one move.
@@ -42,7 +43,7 @@ pub(super) fn start_due(store: &Store, now_ms: u64) -> (Vec<Command>, Option<u64
     let times = idle.filter_map(|(id, it)| Some((store.services.get(id)?, it.due_ms?)));
     let (due, later): (Vec<_>, Vec<_>) = times
         .filter(|(service, _)| !has_unfinished_update(service))
-        .partition(|(_, due_ms)| *due_ms <= now_ms);
+        .partition(|(_, due_ms)| *due_ms <= now_ms || is_far_after(*due_ms, now_ms));
     // The rebalancing was scheduled earlier, when a node became available. The label
     // `mesh.rebalance` may have been removed since then, so check it again.
     let labelled = due.iter().map(|(service, _)| *service).filter(|it| auto_rebalances(&it.spec));
@@ -170,7 +171,7 @@ fn started_progress<'a>(
 /// Whether `period` has elapsed since `since_ms`. If not, schedules a call of `decide` for the end
 /// of the period.
 fn has_passed(round: &mut Round<'_>, since_ms: u64, period: Duration) -> bool {
-    let end_ms = since_ms.saturating_add(u64::try_from(period.as_millis()).unwrap_or(u64::MAX));
+    let end_ms = round.wait_end_ms(since_ms, u64::try_from(period.as_millis()).unwrap_or(u64::MAX));
     if round.now_ms < end_ms {
         round.wake(end_ms);
     }

@@ -11,6 +11,7 @@ use crate::{
     command::TaskChange,
     level::Level,
     model::{Place, Service, Task},
+    timing::is_far_after,
 };
 
 /// The maximum delay of the exponential restart backoff. A longer delay in the restart policy still
@@ -246,7 +247,9 @@ pub(super) fn release(round: &mut Round<'_>, tasks: &[&Task]) {
         {
             continue;
         }
-        let (start_ms, earlier) = (task.start_at_ms.unwrap_or(0), &tasks[..index]);
+        let is_timed = !is_far_after(task.meta.created_ms, round.now_ms);
+        let start_ms = task.start_at_ms.filter(|_| is_timed).unwrap_or(0);
+        let earlier = &tasks[..index];
         let successor = Successor { node: task.node, replaces: task.replaces };
         let due =
             round.now_ms >= start_ms && !successor.must_wait(round.store, earlier, round.now_ms);

@@ -17,6 +17,7 @@ use crate::{
     command::{Command, TaskChange},
     model::{Availability, Node, Place, Service, Task},
     store::{ApplyContext, Store, first_task},
+    timing,
 };
 
 /// The maximum number of changes in one transaction. Log entries have a size limit, and a service
@@ -106,12 +107,17 @@ impl<'a> Round<'a> {
         self.follow_ups.requeued.insert(self.service);
     }
 
+    /// See [`timing::wait_end_ms`].
+    pub(super) fn wait_end_ms(&self, since_ms: u64, wait_ms: u64) -> u64 {
+        timing::wait_end_ms(since_ms, wait_ms, self.now_ms)
+    }
+
     /// Whether all nodes have applied `revision`, or `ACK_TIMEOUT_MS` has passed since `since_ms`.
     ///
     /// If neither is true, this queues the current service for the next call of `decide`, and
     /// requests a wake-up for when the timeout expires.
     pub(super) fn is_applied(&mut self, revision: Revision, since_ms: u64) -> bool {
-        let deadline = since_ms.saturating_add(ACK_TIMEOUT_MS);
+        let deadline = self.wait_end_ms(since_ms, ACK_TIMEOUT_MS);
         let is_applied =
             self.acked.is_none_or(|acked| acked >= revision.get()) || self.now_ms >= deadline;
         if !is_applied {
@@ -229,7 +235,8 @@ impl<'a> Round<'a> {
         let assigned_node = task.node.filter(|_| task.status.state >= TaskState::Assigned);
         let is_absent = |node: &Node| {
             node.is_down()
-                && reconnect_deadline_ms(node).is_none_or(|until_ms| until_ms <= self.now_ms)
+                && reconnect_deadline_ms(node, self.now_ms)
+                    .is_none_or(|until_ms| until_ms <= self.now_ms)
         };
         assigned_node.is_some_and(|node| {
             let is_absent = self.store.nodes.get(&node).is_none_or(is_absent);

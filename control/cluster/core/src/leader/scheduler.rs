@@ -8,9 +8,7 @@
 use std::collections::{BTreeMap, BTreeSet};
 
 use mesh_types::{
-    Cause, Failure, NodeId, Revision, ServiceId, TaskId,
-    spec::{Constraint, Spread},
-    task::TaskState,
+    Cause, Failure, NodeId, Revision, ServiceId, TaskId, spec::Spread, task::TaskState,
 };
 
 use super::{
@@ -18,6 +16,7 @@ use super::{
     host_ports,
     placement::{Needs, assigned_node, is_replica_on, reaches_max_per_node},
     places::Places,
+    quota::Quotas,
     restart::{is_held, ran},
     round::Round,
 };
@@ -47,6 +46,7 @@ pub(super) fn plan(round: &mut Round<'_>, all: &BTreeMap<ServiceId, Places<'_>>)
         load: round.memory.work_queue.loads.load(),
         capacity: round.capacity.clone(),
         ports: Claims::new(),
+        quotas: Quotas::default(),
     };
     let created = std::mem::take(&mut round.created);
     let mut new: BTreeMap<ServiceId, Vec<&Task>> = BTreeMap::new();
@@ -78,6 +78,7 @@ struct NodeUsage {
     load: BTreeMap<NodeId, usize>,
     capacity: FreeCapacity,
     ports: Claims,
+    quotas: Quotas,
 }
 
 /// A node's sort key, where the lowest is the best. The fields are: whether to avoid the node (it
@@ -156,7 +157,7 @@ fn spread(round: &mut Round<'_>, service: ServiceId, tasks: &[&Task], usage: &mu
         }
         let failed = matches!(task.status.state, TaskState::Failed | TaskState::Rejected)
             && Some(task.spec_version) == spec_version
-            && round.now_ms.saturating_sub(task.status.since_ms) < FAILURE_WINDOW_MS;
+            && round.now_ms.abs_diff(task.status.since_ms) < FAILURE_WINDOW_MS;
         if let Some(node) = task.node.filter(|_| failed) {
             *failures.entry(node).or_default() += if ran(task) { 1 } else { FAILURES_MAX };
         }
@@ -177,6 +178,10 @@ fn spread(round: &mut Round<'_>, service: ServiceId, tasks: &[&Task], usage: &mu
     type TaskClass = (Revision, Option<NodeId>, Option<NodeId>, Option<TaskId>);
     let mut refused: BTreeMap<TaskClass, Failure> = BTreeMap::new();
     for task in tasks {
+        if let Some(why) = usage.quotas.refusal(store, service, &task.spec) {
+            explain(round, task, &Failure::new(Cause::Other, why));
+            continue;
+        }
         let ports = |node| host_ports::choose(store, task, node, &usage.ports);
         let (needs, required) = (Needs::from(*task), store.required_node(task));
         let fits = |(_, replicas, _, id): &Rank| {
@@ -194,10 +199,7 @@ fn spread(round: &mut Round<'_>, service: ServiceId, tasks: &[&Task], usage: &mu
             let reason = refused
                 .entry(class)
                 .or_insert_with(|| refusal(round, task, usage, &replica_counts));
-            if reason.text != task.status.err {
-                let (err, cause) = (reason.text.clone(), Some(reason.cause));
-                round.push(TaskChange::Explain { id: task.id, err, cause });
-            }
+            explain(round, task, reason);
             continue;
         };
         let node = rank.3;
@@ -206,9 +208,18 @@ fn spread(round: &mut Round<'_>, service: ServiceId, tasks: &[&Task], usage: &mu
         tree.add_task(&path, rank);
         *replica_counts.entry(node).or_default() += 1;
         *usage.load.entry(node).or_default() += 1;
+        usage.quotas.take(store, task);
         usage.capacity.release(task.id);
         usage.capacity.take(node, &task.spec.resources.reserved);
         round.push(TaskChange::Assign { id: task.id, node });
+    }
+}
+
+/// Writes into a task's status why it waits.
+fn explain(round: &mut Round<'_>, task: &Task, reason: &Failure) {
+    if reason.text != task.status.err {
+        let (err, cause) = (reason.text.clone(), Some(reason.cause));
+        round.push(TaskChange::Explain { id: task.id, err, cause });
     }
 }
 
@@ -240,6 +251,8 @@ fn refusal(
         let clear =
             Needs::from(task).unreachable_network(round.store, node).map(|it| &it.spec.name);
         let no_ipv6 = Needs::from(task).lacks_ipv6(round.store, node);
+        let fails = Needs::from(task).failing_constraints(round.store, node);
+        let fails: BTreeSet<_> = fails.map(ToString::to_string).collect();
         let denied = node.denies(spec).map(|denied| denied.to_string());
         let reason = match (node.status.state, node.spec.availability) {
             (NodeState::Down, _) => Err(0),
@@ -248,14 +261,8 @@ fn refusal(
             (NodeState::Ready, Availability::Drain) => Err(3),
             (NodeState::Ready, Availability::Pause) => Err(4),
             _ if node.description.is_shutting_down() => Err(6),
-            _ if !node.satisfies(&spec.constraints) => {
-                let fails =
-                    |constraint: &&Constraint| !node.satisfies(std::slice::from_ref(constraint));
-                let fails: BTreeSet<_> =
-                    spec.constraints.iter().filter(fails).map(ToString::to_string).collect();
-                fails
-                    .into_iter()
-                    .for_each(|constraint| *failing.entry(constraint).or_default() += 1);
+            _ if !fails.is_empty() => {
+                fails.into_iter().for_each(|it| *failing.entry(it).or_default() += 1);
                 Ok((0, "scheduling constraints not satisfied".to_owned(), Cause::Constraints))
             }
             _ if !node.is_one_of(&spec.platforms) => {

@@ -9,6 +9,7 @@ use std::time::Duration;
 
 use mesh_types::{NodeId, TaskId, spec::UpdateOrder, task::TaskState};
 
+use super::placement::Needs;
 use super::placement::assigned_node;
 use crate::{
     model::{Availability, Node, Task},
@@ -115,7 +116,10 @@ pub fn replacement_deferred(store: &Store, task: &Task) -> bool {
     if !(serves && is_replica && node.is_daemon_silent()) || node.is_presumed_dead() {
         return false;
     }
-    if node.spec.availability == Availability::Drain || !node.suits(&task.spec) {
+    if node.spec.availability == Availability::Drain
+        || !node.suits(&task.spec)
+        || Needs::from(task).failing_constraints(store, node).next().is_some()
+    {
         return is_exclusive(store, task);
     }
     service.active_rollout().is_some_and(|(_, policy)| policy.order == UpdateOrder::StopFirst)

@@ -102,7 +102,7 @@ pub(super) fn plan(
     for (place, tasks) in places {
         let fresh = occupant(tasks).filter(|task| task.spec_version == service.spec_version);
         let Some((_, since_ms)) = fresh.and_then(|task| task.running) else { continue };
-        stable_ms = since_ms.saturating_add(monitor_ms).max(stable_ms);
+        stable_ms = round.wait_end_ms(since_ms, monitor_ms).max(stable_ms);
         steps.push((*place, since_ms));
     }
     // Apply `--update-delay` after a failed task too. Otherwise an update that is set to continue
@@ -112,7 +112,7 @@ pub(super) fn plan(
         Some((failed_place(failure)?, task.running.map_or(task.status.since_ms, |(_, ms)| ms)))
     }));
     for (place, since_ms) in steps {
-        let delay_end_ms = since_ms.saturating_add(delay_ms);
+        let delay_end_ms = round.wait_end_ms(since_ms, delay_ms);
         if delay_ms > 0 && round.now_ms < delay_end_ms && !states.outdated.is_empty() {
             busy.insert(place);
             round.wake(delay_end_ms);

@@ -26,6 +26,8 @@ pub(super) struct WorkQueue {
     seen: Option<(Revision, SharedSettings)>,
     /// The revision that all responsive nodes had applied at the last call of `decide`.
     acked: Option<u64>,
+    /// The time of the last call. If the clock is set back, all wake-up times are computed again.
+    now_ms: u64,
     requeued: BTreeSet<ServiceId>,
     /// The wake-up times of services, in ms since the epoch.
     wakes: BTreeMap<ServiceId, u64>,
@@ -64,11 +66,12 @@ impl WorkQueue {
         let seen = self.seen.replace((store.revision, settings));
         let before = std::mem::replace(&mut self.acked, acked);
         let reconnect_expired = self.reconnect_wake_ms.is_some_and(|until_ms| until_ms <= now_ms);
-        let reconnect_wake_ms =
-            store.nodes.values().filter_map(reconnect_deadline_ms).filter(|at_ms| *at_ms > now_ms);
-        self.reconnect_wake_ms = reconnect_wake_ms.min();
+        let deadlines = store.nodes.values().filter_map(|it| reconnect_deadline_ms(it, now_ms));
+        self.reconnect_wake_ms = deadlines.filter(|at_ms| *at_ms > now_ms).min();
+        let was_set_back = now_ms < std::mem::replace(&mut self.now_ms, now_ms);
         let acked_decreased = acked.is_some_and(|acked| before.is_none_or(|before| acked < before));
         let changes = seen
+            .filter(|_| !was_set_back)
             .filter(|(_, before)| *before == settings && !acked_decreased && !reconnect_expired)
             .and_then(|(revision, _)| store.changes(revision))
             .filter(|changes| !matches!(changes.first(), Some(ObjectId::Node(_))));
@@ -78,6 +81,7 @@ impl WorkQueue {
             *self = Self {
                 seen: self.seen,
                 acked,
+                now_ms,
                 reconnect_wake_ms: self.reconnect_wake_ms,
                 ..Self::default()
             };

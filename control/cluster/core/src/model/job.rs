@@ -7,7 +7,7 @@ use mesh_types::{
 use serde::{Deserialize, Serialize};
 
 use super::{Service, Task};
-use crate::{schedule, store::Store};
+use crate::{schedule, store::Store, timing::is_far_after};
 
 /// The current run of a job. An update of the service, or its schedule, starts the next run.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
@@ -23,6 +23,10 @@ pub struct JobRun {
     /// change of the schedule.
     #[serde(default)]
     pub since_ms: u64,
+    /// The latest period in which the schedule was not followed, because the cluster was down or
+    /// the leader's clock jumped over it.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub skipped_ms: Option<(u64, u64)>,
 }
 
 impl JobRun {
@@ -34,11 +38,24 @@ impl JobRun {
             started_ms: now_ms,
             waits,
             since_ms: now_ms,
+            skipped_ms: None,
         })
     }
 
     pub(crate) fn next(self, now_ms: u64) -> Self {
-        Self { iteration: self.iteration + 1, started_ms: now_ms, waits: false, since_ms: now_ms }
+        let skipped_ms = self.skipped_ms.filter(|(_, end_ms)| *end_ms <= now_ms);
+        let iteration = self.iteration + 1;
+        Self { iteration, started_ms: now_ms, waits: false, since_ms: now_ms, skipped_ms }
+    }
+
+    /// The time after which the schedule's next run lies.
+    ///
+    /// If the last run is in the future, the clock either is behind or was ahead, and the store
+    /// cannot tell which. The job therefore runs only within the period that was skipped. That
+    /// repeats no run, and a clock that was ahead has skipped the present.
+    pub(crate) fn scheduled_since_ms(self, now_ms: u64) -> u64 {
+        let returned = self.skipped_ms.filter(|(_, end_ms)| is_far_after(*end_ms, now_ms));
+        returned.map_or(self.since_ms, |(start_ms, _)| start_ms)
     }
 
     /// The job's run after an update of its service.
@@ -57,10 +74,11 @@ impl JobRun {
         if schedule.is_none() || forced {
             return self.next(now_ms);
         }
-        let since_ms = if schedule == before { self.since_ms } else { now_ms };
+        let (since_ms, skipped_ms) =
+            if schedule == before { (self.since_ms, self.skipped_ms) } else { (now_ms, None) };
         match outdated || old.mode != new.mode {
-            true => Self { waits: true, since_ms, ..self.next(now_ms) },
-            false => Self { since_ms, ..self },
+            true => Self { waits: true, since_ms, skipped_ms, ..self.next(now_ms) },
+            false => Self { since_ms, skipped_ms, ..self },
         }
     }
 }
@@ -68,13 +86,14 @@ impl JobRun {
 impl Service {
     /// When the schedule starts the next run, in ms since the epoch.
     #[must_use]
-    pub fn next_run_ms(&self, store: &Store) -> Option<u64> {
+    pub fn due_ms(&self, store: &Store, now_ms: u64) -> Option<u64> {
         let (run, schedule) = (self.job?, self.spec.labels.get(schedule::LABEL)?);
         // A store restored from a backup does not know which runs took place after the backup. So
         // look for the next run only after the time of the recovery, or those runs would be
         // repeated.
         let recovered = store.cluster.as_ref().and_then(|cluster| cluster.recovered.as_ref());
-        schedule::next(schedule, run.since_ms.max(recovered.map_or(0, |last| last.at_ms))).ok()
+        let since_ms = run.scheduled_since_ms(now_ms);
+        schedule::next(schedule, since_ms.max(recovered.map_or(0, |last| last.at_ms))).ok()
     }
 
     /// Whether a task completed as part of the job's current run.

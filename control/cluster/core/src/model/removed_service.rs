@@ -1,6 +1,8 @@
 //! The data that is kept about a removed service, so that network policy still applies to its
 //! remaining tasks.
 
+use std::collections::BTreeSet;
+
 use mesh_types::{Revision, ServiceId, spec::Labels};
 use serde::{Deserialize, Serialize};
 
@@ -19,4 +21,10 @@ pub struct RemovedService {
     /// See [`super::Service::abandoned`]. The removal of a deployer's service sets it too.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub abandoned: Option<Revision>,
+    /// See [`super::Service::unselected`].
+    #[serde(default, skip_serializing_if = "BTreeSet::is_empty")]
+    pub unselected: BTreeSet<(String, String)>,
+    /// See [`super::Service::confinements`].
+    #[serde(default, skip_serializing_if = "super::Confinements::is_empty")]
+    pub confinements: super::Confinements,
 }

@@ -9,7 +9,7 @@ use std::{
 use mesh_types::{UserId, template::quoted};
 use serde::{Deserialize, Serialize};
 
-use super::{Grant, Meta};
+use super::{Confinement, Grant, Meta};
 use crate::command::Rejection;
 
 /// A person or a program that calls the API with a certificate.
@@ -25,6 +25,9 @@ pub struct User {
     /// The stacks that the user owns by having deployed them first. Each maps to the volumes that
     /// were created for it.
     pub owns: BTreeMap<String, BTreeSet<String>>,
+    /// The bounds of the user's stacks.
+    #[serde(default, skip_serializing_if = "Confinement::is_default")]
+    pub confinement: Confinement,
 }
 
 impl User {

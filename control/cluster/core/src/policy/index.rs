@@ -133,7 +133,8 @@ impl PolicyIndex {
 fn uses_policy(store: &Store, changes: Option<&BTreeSet<ObjectId>>) -> bool {
     let Some(changes) = changes else { return !store.policy_users().is_empty() };
     changes.iter().any(|object| match *object {
-        ObjectId::Service(id) => ServiceView::get(store, id).is_some_and(|it| it.has_policy),
+        ObjectId::Service(id) => ServiceView::get(store, id)
+            .is_some_and(|it| it.has_policy || super::confines(it.confinements)),
         ObjectId::Network(id) => store.denies(id),
         _ => false,
     })

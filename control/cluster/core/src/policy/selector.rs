@@ -21,6 +21,9 @@ pub(super) enum Selector {
     Stack(String),
     Label(String, Option<String>),
     Container(String),
+    /// The services that a stack's rules do not select by a label. The fields are the stack's name
+    /// and the label's key.
+    Unselected(String, String),
 }
 
 impl Selector {
@@ -67,6 +70,8 @@ impl Selector {
             all.insert(Self::Stack(stack.to_owned()));
         }
         all.insert(Self::Service(name));
+        let unselected = service.unselected.iter().cloned();
+        all.extend(unselected.map(|(stack, key)| Self::Unselected(stack, key)));
         for (key, value) in service.labels {
             all.insert(Self::Label(key.clone(), None));
             // Do not index a label value that contains a comma or a newline. Those characters

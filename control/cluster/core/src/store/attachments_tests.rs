@@ -12,7 +12,7 @@ use crate::{
     command::Command,
     fixtures::{Bench, network, node_id, port, service, service_id},
     level::Level,
-    model::NodeState,
+    model::{NodeState, NodeStatus, Silent},
     stream::{NodeTasks, RecordLog},
 };
 
@@ -197,21 +197,26 @@ fn half_of_the_ingress_network_stays_for_services() {
 }
 
 #[test]
-fn attachments_of_a_down_node_drain() {
+fn attachments_drain_when_their_packets_stop_and_not_when_their_daemon_does() {
     let (mut bench, _) = bench();
+    bench.apply(Command::RaiseLevel(Level::OWN)).unwrap();
     attach(&mut bench, 1, vec![on("db")]);
     let (mut log, mut set) = (RecordLog::default(), RecordSet::default());
     let (scopes, mut held) = (NodeTasks::new(node_id(2)).scopes(&bench.store), BTreeSet::new());
-    for (down, state) in [
-        (false, EndpointState::Ready),
-        (true, EndpointState::Draining),
-        (false, EndpointState::Ready),
+    for (state, silent, expected) in [
+        (NodeState::Ready, Silent::Nothing, EndpointState::Ready),
+        (NodeState::Disconnected, Silent::Daemon, EndpointState::Ready),
+        (NodeState::Disconnected, Silent::Both, EndpointState::Draining),
+        (NodeState::Down, Silent::Both, EndpointState::Draining),
+        (NodeState::Disconnected, Silent::DataPath, EndpointState::Draining),
+        (NodeState::Ready, Silent::Nothing, EndpointState::Ready),
     ] {
-        bench.node_status(2, if down { NodeState::Down } else { NodeState::Ready }, down);
+        let lost = state == NodeState::Down;
+        bench.set_node_status(2, NodeStatus { state, lost, silent, ..NodeStatus::default() });
         log.update(&bench.store);
         set.apply(log.delta(set.revision, &held, &scopes));
         held.clone_from(&scopes);
-        assert_eq!(set.endpoints.values().map(|it| it.state).collect::<Vec<_>>(), [state]);
-        assert_eq!(set.nodes.values().filter(|node| node.lost).count(), usize::from(down));
+        assert_eq!(set.endpoints.values().map(|it| it.state).collect::<Vec<_>>(), [expected]);
+        assert_eq!(set.nodes.values().filter(|node| node.lost).count(), usize::from(lost));
     }
 }

@@ -7,21 +7,40 @@ use std::collections::BTreeSet;
 
 use mesh_types::{
     Revision, ServiceId,
+    policy::Direction,
     record::PrivateAliases,
-    spec::{NetworkAttachment, ServiceSpec},
+    spec::{Labels, NetworkAttachment, ServiceSpec},
 };
 
 use super::Store;
 use crate::{
-    access::{hides_outside_names, stacks::is_own},
+    access::{
+        hides_outside_names,
+        stacks::{STACK_LABEL, is_own},
+    },
     level::Level,
-    model::{GrantKind, Service, User, UserRole},
+    model::{Confinements, GrantKind, Service, User, UserRole},
 };
+
+/// Whether a list of rules has `peer`, and not only a longer one that begins with it.
+fn has_peer(rules: &str, peer: &str) -> bool {
+    let ends_peer = |next: char| next.is_whitespace() || matches!(next, ',' | ':');
+    rules.split(peer).skip(1).any(|rest| rest.chars().next().is_none_or(ends_peer))
+}
 
 impl Store {
     /// The users who may change a service with this spec.
     pub(crate) fn deployers<'a>(&'a self, spec: &'a ServiceSpec) -> impl Iterator<Item = &'a User> {
         self.users.values().filter(|user| is_own(user, &spec.labels))
+    }
+
+    /// The [`Service::confinements`] of a spec. If the stack has no deployer, those of `old` stay.
+    pub(super) fn confinements(&self, spec: &ServiceSpec, old: Option<&Service>) -> Confinements {
+        if self.deployers(spec).next().is_none() {
+            return old.map(|old| old.confinements.clone()).unwrap_or_default();
+        }
+        let confined = self.deployers(spec).filter(|user| !user.confinement.is_default());
+        confined.map(|user| (user.id, user.confinement.clone())).collect()
     }
 
     /// The [`Service::private_aliases`] of a new spec. An alias that `old` already had in public
@@ -68,6 +87,61 @@ impl Store {
         Some(Box::new(PrivateAliases::new(aliases, stacks)))
     }
 
+    /// The [`Service::unselected`] of a new spec. A deployer must not pose as a peer that another
+    /// deployer's rule selects by a label. Refusing the label instead would let any deployer block
+    /// the others' releases by naming a common one.
+    ///
+    /// The store must not parse rules, so it searches their text. That ignores the case of a label,
+    /// which errs on the closed side.
+    pub(super) fn unselected(
+        &self,
+        spec: &ServiceSpec,
+        old: Option<&Service>,
+    ) -> BTreeSet<(String, String)> {
+        let deployers: Vec<&User> = self.deployers(spec).collect();
+        let is_limited = |key: &str| {
+            let grant = GrantKind::Label.of(key);
+            spec.labels.contains_key(key) && !deployers.iter().any(|it| it.rights.allow(&grant))
+        };
+        let before = old.iter().flat_map(|old| &old.unselected);
+        let mut unselected: BTreeSet<_> =
+            before.filter(|(_, key)| is_limited(key)).cloned().collect();
+        let mut mentions = Vec::new();
+        for (key, value) in spec.labels.iter().filter(|(key, _)| *key != STACK_LABEL) {
+            // A rule without a value has selected the service all along if only the value changes.
+            let before = old.and_then(|old| old.spec.labels.get(key));
+            if before != Some(value) && is_limited(key) {
+                mentions.push((key.clone(), format!("label={key}={value}")));
+                mentions.extend(before.is_none().then(|| (key.clone(), format!("label={key}"))));
+            }
+        }
+        if mentions.is_empty() || deployers.is_empty() || !self.level.limits_deployers() {
+            return unselected;
+        }
+        for other in self.deployers_with_rules() {
+            if deployers.iter().all(|user| is_own(user, other)) {
+                continue;
+            }
+            let rules = Direction::BOTH.iter().filter_map(|it| other.get(it.label()));
+            for rules in rules.map(|rules| rules.to_ascii_lowercase()) {
+                let keys = mentions
+                    .iter()
+                    .filter(|(_, text)| has_peer(&rules, &text.to_ascii_lowercase()));
+                let stack = other.get(STACK_LABEL).cloned().unwrap_or_default();
+                unselected.extend(keys.map(|(key, _)| (stack.clone(), key.clone())));
+            }
+        }
+        unselected
+    }
+
+    /// The labels of the deployers' services that have rules, including removed services whose
+    /// tasks still run.
+    fn deployers_with_rules(&self) -> impl Iterator<Item = &Labels> {
+        let current = self.services.values().filter(|it| it.has_policy && self.is_deployers(it));
+        let removed = self.removed_services.values().filter(|it| it.abandoned.is_some());
+        current.map(|it| &it.spec.labels).chain(removed.map(|it| &it.labels))
+    }
+
     /// Raises the store's level. The aliases that deployers set under an earlier release become
     /// private on networks that nobody else uses yet. On other networks, somebody may rely on them.
     pub(super) fn raise_level(&mut self, level: Level) {
@@ -106,17 +180,20 @@ impl Store {
                 is_own(before, &spec.labels) && !self.users.get(&before.id).is_some_and(keeps)
             })
         };
-        let changed: Vec<(ServiceId, Option<Revision>, _)> = (self.services.values())
+        let changed: Vec<(ServiceId, _)> = (self.services.values())
             .filter_map(|it| {
                 let abandoned = has_lost(&it.spec).then_some(self.revision).or(it.abandoned);
                 let private = self.private_aliases(&it.spec, Some(it));
-                (abandoned != it.abandoned || private != it.private_aliases)
-                    .then_some((it.id, abandoned, private))
+                let confinements = self.confinements(&it.spec, Some(it));
+                let unselected = self.unselected(&it.spec, Some(it));
+                let is_same = (abandoned, &private, &confinements, &unselected)
+                    == (it.abandoned, &it.private_aliases, &it.confinements, &it.unselected);
+                (!is_same).then_some((it.id, (abandoned, private, confinements, unselected)))
             })
             .collect();
-        for (id, abandoned, private) in changed {
-            if let Some(service) = self.services.get_mut(&id) {
-                (service.abandoned, service.private_aliases) = (abandoned, private);
+        for (id, limits) in changed {
+            if let Some(it) = self.services.get_mut(&id) {
+                (it.abandoned, it.private_aliases, it.confinements, it.unselected) = limits;
             }
         }
     }
@@ -132,6 +209,9 @@ impl Store {
     }
 }
 
+#[cfg(test)]
+#[path = "confinement_tests.rs"]
+mod confinement_tests;
 #[cfg(test)]
 #[path = "deployers_tests.rs"]
 mod tests;

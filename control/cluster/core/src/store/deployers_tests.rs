@@ -5,15 +5,19 @@ use std::time::Duration;
 use mesh_types::{
     NetworkId, UserId,
     container::{Mount, MountSource},
+    policy::ResolvedRule,
+    spec::Runtime,
     task::TaskAssignment,
+    traffic::Identity,
 };
 
 use super::*;
 use crate::{
-    access::{stacks::STACK_LABEL, tasks::STOP_MAX},
+    access::{self, tasks::STOP_MAX},
     command::{Command, UserChange},
-    fixtures::{Bench, network, service},
+    fixtures::{Bench, network, service, service_id},
     model::Rights,
+    policy,
     stream::assignments,
 };
 
@@ -155,7 +159,50 @@ fn a_service_cannot_take_the_name_of_an_admins_alias() {
         id: ServiceId::from_bits(2),
         spec: Box::new(in_stack("shop", &[])),
     };
-    let denial =
-        crate::access::check(&bench.store, &bench.store.users[&DORA], &create).unwrap_err();
+    let denial = access::check(&bench.store, &bench.store.users[&DORA], &create).unwrap_err();
     assert!(denial.to_string().contains("--allow-add name=shop_web"), "{denial}");
+}
+
+#[test]
+fn a_deployers_rule_neither_blocks_nor_admits_anothers_later_label() {
+    const IMAGE: &str = "com.docker.stack.image";
+    let mut bench = Bench::with_current_nodes(1);
+    add_user(&mut bench, &[]);
+    let rights = Box::new(Rights { stacks: ["blog".to_owned()].into(), ..*rights(&[]) });
+    let change = UserChange::Create { name: "ed".into(), rights, certificate: Default::default() };
+    bench.apply(Command::ChangeUser { id: UserId::from_bits(2), change }).unwrap();
+    let labelled = |name: &str, labels: &[(&str, &str)]| {
+        let mut spec = in_stack(name.split('_').next().unwrap(), &[]);
+        (spec.name, spec.task.image) = (name.to_owned(), "app".to_owned());
+        spec.task.runtime = Runtime::Oci;
+        spec.labels.extend(labels.iter().map(|(key, it)| ((*key).to_owned(), (*it).to_owned())));
+        spec
+    };
+    let early = bench.create_service(1, labelled("shop_early", &[(IMAGE, "1")]));
+    let rules = format!("LABEL={IMAGE}, label=tier=front");
+    bench.create_service(2, labelled("blog_db", &[("mesh.allow-from", &rules)]));
+    bench.create_service(3, labelled("blog_web", &[("tier", "front")]));
+    let late = Box::new(labelled("shop_late", &[(IMAGE, "1"), ("tier", "back")]));
+    let (id, version) = (service_id(4), bench.version(early));
+    let release = Box::new(labelled("shop_early", &[(IMAGE, "2")]));
+    for command in [
+        Command::CreateService { id, spec: late },
+        Command::UpdateService { id: early, version, spec: release },
+    ] {
+        assert_eq!(access::check(&bench.store, &bench.store.users[&DORA], &command), Ok(None));
+        bench.apply(command).unwrap();
+    }
+    bench.update_service(id, |it| drop(it.labels.insert("tier".into(), "front".into()))).unwrap();
+    let selected = |bench: &Bench| -> Vec<Vec<u128>> {
+        let rules = policy::records(&bench.store).remove(0).inbound.unwrap();
+        let has = |rule: &ResolvedRule, number| {
+            rule.workloads.contains(&Identity::of_service(service_id(number)))
+        };
+        rules.iter().map(|rule| (1..=4).filter(|it| has(rule, *it)).collect()).collect()
+    };
+    assert_eq!(selected(&bench), [[1], [3]]);
+
+    let (version, rights) = (bench.store.users[&DORA].meta.version, self::rights(&["label=tier"]));
+    change_user(&mut bench, UserChange::SetRights { version, rights });
+    assert_eq!(selected(&bench), [&[1][..], &[3, 4]]);
 }

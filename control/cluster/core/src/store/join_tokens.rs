@@ -32,8 +32,22 @@ impl Store {
         self.join_tokens.retain(|_, it| {
             is_valid(it) || is_below_limit && at.now_ms < it.expires_ms.saturating_add(RETENTION_MS)
         });
-        self.join_tokens.entry(id).or_insert(token);
+        let created_ms = self.level.distrusts_clocks().then_some(at.now_ms);
+        self.join_tokens.entry(id).or_insert(TemporaryToken { created_ms, ..token });
         Ok(Outcome::Done)
+    }
+
+    /// When the leader must next propose [`crate::command::Command::ExpireJoinTokens`].
+    pub(crate) fn next_token_expiry_ms(&self) -> Option<u64> {
+        let unmarked = self.join_tokens.values().filter(|token| !token.has_expired);
+        unmarked.map(|token| token.expires_ms).min().filter(|_| self.level.distrusts_clocks())
+    }
+
+    pub(super) fn expire_join_tokens(&mut self, at: ApplyContext) -> Outcome {
+        for token in self.join_tokens.values_mut() {
+            token.has_expired |= token.expires_ms <= at.now_ms;
+        }
+        Outcome::Done
     }
 
     /// Admits a node and counts one use of its join token. Both happen in one transaction, so that
@@ -66,7 +80,7 @@ mod tests {
 
     fn create(bench: &mut Bench, number: u128, uses_left: Option<u32>) -> TokenId {
         let (id, expires_ms) = (TokenId::from_bits(number), bench.now_ms + 1000);
-        let token = TemporaryToken { role: Role::Worker, expires_ms, uses_left };
+        let token = TemporaryToken::new(Role::Worker, expires_ms, uses_left);
         assert!(Command::CreateJoinToken { id, token }.fit(Level::from(2)).is_err());
         bench.apply(Command::CreateJoinToken { id, token }).unwrap();
         id
@@ -101,6 +115,21 @@ mod tests {
         bench.now_ms += RETENTION_MS;
         let other = create(&mut bench, 2, None);
         assert!(bench.store.join_tokens.keys().eq([&other]));
+    }
+
+    #[test]
+    fn a_wrong_clock_neither_revives_nor_prolongs_a_token() {
+        let mut bench = Bench::with_current_nodes(1);
+        let (id, right_ms) = (create(&mut bench, 1, None), bench.now_ms);
+        assert_eq!(bench.settle(), Some(right_ms + 1000));
+        bench.now_ms += 80 * RETENTION_MS;
+        bench.settle();
+        bench.now_ms = right_ms;
+        assert!(join(&mut bench, id, 2).contains("expired"));
+        bench.now_ms += 80 * RETENTION_MS;
+        let early = create(&mut bench, 2, None);
+        bench.now_ms = right_ms;
+        assert!(join(&mut bench, early, 2).contains("in the future"));
     }
 
     #[test]

@@ -123,6 +123,23 @@ impl Store {
         Ok(Outcome::Done)
     }
 
+    pub(super) fn renumber_voter(
+        &mut self,
+        at: ApplyContext,
+        voter: NodeNumber,
+    ) -> Result<Outcome, Rejection> {
+        let votes = |node: &&Node| node.spec.role == Role::Manager && node.voter() == voter;
+        let Some(id) = self.nodes.values().find(votes).map(|node| node.id) else {
+            return Ok(Outcome::Done);
+        };
+        let number = self.lease_number()?;
+        if let Some(node) = self.nodes.get_mut(&id) {
+            node.voter = Some(number);
+            at.touch(&mut node.meta);
+        }
+        Ok(Outcome::Done)
+    }
+
     pub(super) fn report_nodes(&mut self, at: ApplyContext, reports: &[NodeReport]) -> Outcome {
         let resets_timer_on_leave = self.level >= Level::from(3);
         for report in reports {

@@ -16,7 +16,7 @@ use crate::{
     command::Rejection,
     level::Level,
     model::{Attachment, RemovedService, Service},
-    policy::labels::LABELS,
+    policy::{confines, labels::LABELS},
 };
 
 /// Whether `spec` adds or changes a network policy label, compared with `old`.
@@ -97,8 +97,10 @@ impl Store {
 
     /// The names of the services and networks whose policy labels are in effect.
     pub(crate) fn policy_users(&self) -> BTreeSet<&str> {
-        let services = self.services.values().filter(|service| service.has_policy);
-        let removed = self.removed_services.values().filter(|service| service.has_policy);
+        let services =
+            self.services.values().filter(|it| it.has_policy || confines(&it.confinements));
+        let removed =
+            self.removed_services.values().filter(|it| it.has_policy || confines(&it.confinements));
         let networks = self.networks.values().filter(|network| network.denies);
         (services.map(|service| service.spec.name.as_str()))
             .chain(removed.map(|service| service.name.as_str()))
@@ -119,12 +121,21 @@ impl Store {
     /// policy still applies to them.
     pub(super) fn retain_removed_service(&mut self, service: Service) {
         let abandoned = self.abandoned_at_removal(&service);
-        let Service { id, spec, has_policy, .. } = service;
+        let Service { id, spec, has_policy, unselected, confinements, .. } = service;
         if self.level.has_policy() && self.has_members(id) {
             let stack = spec.stack().map(str::to_owned);
             let ServiceSpec { name, labels, .. } = spec;
-            self.removed_services
-                .insert(id, RemovedService { id, name, stack, labels, has_policy, abandoned });
+            let removed = RemovedService {
+                id,
+                name,
+                stack,
+                labels,
+                has_policy,
+                abandoned,
+                unselected,
+                confinements,
+            };
+            self.removed_services.insert(id, removed);
         }
     }
 

@@ -11,6 +11,7 @@ use mesh_types::{
 
 use super::{ApplyContext, Store, every_node::publishes_sctp, names};
 use crate::{
+    access::only_scales,
     command::{Outcome, Rejection},
     model::{JobRun, Service, UpdateState, UpdateStatus},
     policy::{enforced_on, opened_since},
@@ -73,6 +74,8 @@ impl Store {
             autoscaling: None,
             private_aliases: self.private_aliases(spec, None),
             abandoned: None,
+            unselected: self.unselected(spec, None),
+            confinements: self.confinements(spec, None),
         };
         service.adopt_autoscaling(self.level, spec.mode);
         self.services.insert(id, service);
@@ -98,9 +101,16 @@ impl Store {
         }
         let in_effect = self.in_effect(spec, Some(old));
         let requested = Some(spec.mode).filter(|mode| *mode != old.spec.mode);
+        let ends_confinement = !old.confinements.is_empty()
+            && self.deployers(spec).next().is_none()
+            && !only_scales(&old.spec, spec);
         self.replace_spec(at, id, spec, in_effect)?;
+        let released = self.services.get_mut(&id).filter(|_| ends_confinement).map(|service| {
+            service.confinements.clear();
+            format!("service {} is no longer confined, because it has no deployer", spec.name)
+        });
         let warning = requested.and_then(|mode| self.services.get(&id)?.override_warning(mode));
-        Ok(Outcome::Warnings(Vec::from_iter(warning)))
+        Ok(Outcome::Warnings(warning.into_iter().chain(released).collect()))
     }
 
     /// Replaces a service's spec. Tasks that become out of date are replaced according to the
@@ -125,6 +135,8 @@ impl Store {
         let run = old.job.map(|run| run.after_update((&old.spec, spec), outdated, at.now_ms));
         let new_run = run.zip(old.job).is_some_and(|(new, old)| new.iteration != old.iteration);
         let (held, private_aliases) = (old.vips.clone(), self.private_aliases(spec, Some(old)));
+        let unselected = self.unselected(spec, Some(old));
+        let confinements = self.confinements(spec, Some(old));
         self.move_vips(at, id, &held, &vips);
         self.copy_bindings_to_tasks(at, id, &spec.task.host_ports);
         if let Some(mut service) = self.services.remove(&id) {
@@ -135,7 +147,8 @@ impl Store {
             service.previous_has_policy =
                 std::mem::replace(&mut service.has_policy, in_effect.policy);
             service.opened_by_rollback.clear();
-            service.private_aliases = private_aliases;
+            (service.private_aliases, service.unselected) = (private_aliases, unselected);
+            service.confinements = confinements;
             service.vips = vips;
             service.ports = ports;
             service.job = run;
@@ -164,11 +177,19 @@ impl Store {
     }
 
     /// See [`crate::command::TaskChange::RunJob`].
-    pub(super) fn run_job(&mut self, at: ApplyContext, id: ServiceId, version: Revision) {
+    pub(super) fn run_job(
+        &mut self,
+        at: ApplyContext,
+        id: ServiceId,
+        version: Revision,
+        overdue_since_ms: Option<u64>,
+    ) {
         if let Some(service) = self.services.get_mut(&id)
             && let Some(run) = service.job.filter(|_| service.meta.version == version)
         {
-            service.job = Some(run.next(at.now_ms));
+            let run = run.next(at.now_ms);
+            let skipped_ms = overdue_since_ms.map(|due_ms| (due_ms, at.now_ms)).or(run.skipped_ms);
+            service.job = Some(JobRun { skipped_ms, ..run });
             if service.abandoned >= Some(service.spec_version) {
                 service.abandoned = Some(at.revision);
             }

@@ -43,7 +43,9 @@ impl Store {
             TaskChange::Conclude { id, state, err } => self.conclude(at, *id, *state, err),
             TaskChange::Release { id } => self.release(at, *id),
             TaskChange::Overdue { id } => self.count_overdue(at, *id),
-            TaskChange::RunJob { service, version } => self.run_job(at, *service, *version),
+            TaskChange::RunJob { service, version, overdue_since_ms } => {
+                self.run_job(at, *service, *version, *overdue_since_ms);
+            }
             TaskChange::EndMove { service, task, error } => {
                 self.end_move(*service, *task, error.as_deref());
             }

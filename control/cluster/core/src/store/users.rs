@@ -8,7 +8,7 @@ use super::{ApplyContext, Store};
 use crate::{
     access::stacks,
     command::{Outcome, Rejection, UserChange},
-    model::{Rights, User, UserCertificate, UserRole},
+    model::{Confinement, Rights, User, UserCertificate, UserRole},
 };
 
 const USERS_MAX: usize = 1000;
@@ -46,6 +46,7 @@ impl Store {
                     rights: checked(rights)?,
                     certificates: vec![certificate.clone()],
                     owns: BTreeMap::new(),
+                    confinement: Confinement::default(),
                 }
             }
             UserChange::SetRights { version, rights } => {
@@ -69,6 +70,7 @@ impl Store {
                 with_certificate(user, at, certificate.clone(), false)
             }
             UserChange::Claim { stack, volumes } => self.with_claim(existing?, stack, volumes)?,
+            UserChange::Confine(confinement) => self.confined(existing?, confinement)?,
             UserChange::Remove => {
                 self.users.remove(&existing?.id);
                 return Ok(Outcome::Done);
@@ -85,6 +87,20 @@ impl Store {
             return Err(Rejection::Exists(format!("user {name} already exists")));
         }
         check_count("users", self.users.len() + 1, USERS_MAX)
+    }
+
+    fn confined(&self, user: User, confinement: &Confinement) -> Result<User, Rejection> {
+        if user.rights.role != UserRole::Deployer {
+            return Err(Rejection::Invalid(format!(
+                "user {} has the role {}, and only a deployer can be confined",
+                user.name, user.rights.role
+            )));
+        }
+        check_count("constraints", confinement.constraints.len(), LIST_MAX)?;
+        if confinement.has_policy() && !user.confinement.has_policy() {
+            self.check_nodes_enforce()?;
+        }
+        Ok(User { confinement: confinement.clone(), ..user })
     }
 
     fn with_claim(

@@ -9,6 +9,16 @@ use crate::{model::Service, store::Store};
 /// The name of the program that holds each port, keyed like `22/tcp`.
 pub type Held = BTreeMap<String, String>;
 
+/// What the name of a holder begins with if the holder is a standalone container.
+pub const CONTAINER: &str = "container ";
+
+/// The step that follows once a holder has stopped. A host program keeps its port while it
+/// restarts, but a container's port passes to the service by itself.
+#[must_use]
+pub fn further_step(holder: &str) -> &'static str {
+    if holder.starts_with(CONTAINER) { "" } else { " and publish the port again" }
+}
+
 /// Returns warnings about the service's published ports that other programs occupy. It uses the
 /// port conflicts that the nodes last reported to the store.
 #[must_use]
@@ -48,9 +58,10 @@ pub fn warnings(service: &Service, nodes: &[(&str, bool, &Held)]) -> Vec<String>
         let elsewhere = if answers { "but on other nodes" } else { "nor anywhere else" };
         format!(
             "{program} had port {} first on {}: the service does not answer there, {elsewhere}. To \
-             change that, stop {program} there and publish the port again",
+             change that, stop {program} there{}",
             listed(&ports),
-            listed(&nodes)
+            listed(&nodes),
+            further_step(program)
         )
     };
     groups.into_iter().map(sentence).collect()

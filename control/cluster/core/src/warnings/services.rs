@@ -16,7 +16,9 @@ use crate::{
     check,
     leader::{JobProgress, awaited_node, node_of_unstopped_writer, replacement_deferred},
     model::{Node, NodeState, Place, Service, Task, UpdateState},
+    schedule,
     store::Store,
+    timing::is_far_after,
 };
 
 /// Once a task has run this long, the failures of the tasks that it replaced no longer cause a
@@ -50,6 +52,7 @@ pub fn of_service(store: &Store, service: &Service, now_ms: u64) -> Vec<Warning>
     let mut found = Vec::new();
     let noun = if let Some(run) = JobProgress::of(store, service) {
         found.extend(job(store, service, &places, run, now_ms).map(|text| (Kind::Job, text)));
+        found.extend(late_schedule(store, service, now_ms).map(|text| (Kind::Job, text.into())));
         "job"
     } else {
         found.extend(update(service).map(|text| (Kind::Update, text.into())));
@@ -104,6 +107,18 @@ pub fn of_service(store: &Store, service: &Service, now_ms: u64) -> Vec<Warning>
         Warning { service: Some((service.id, name.clone())), cause, ..warning }
     };
     found.into_iter().map(warning).collect()
+}
+
+/// Warns of a job whose schedule continues from a time that has not come yet.
+fn late_schedule(store: &Store, service: &Service, now_ms: u64) -> Option<String> {
+    let run = service.job.filter(|run| is_far_after(run.scheduled_since_ms(now_ms), now_ms))?;
+    Some(format!(
+        "it does not run before {}, because it last ran or changed at {}, which is in the future; \
+         set this manager's clock, or if that is right, run `meshctl service update --force {}`",
+        schedule::utc(service.due_ms(store, now_ms)?),
+        schedule::utc(run.since_ms),
+        service.spec.name
+    ))
 }
 
 fn autoscaling(store: &Store, service: &Service) -> Option<String> {
@@ -325,7 +340,10 @@ fn waiting<'a>(
 /// Reports errors and recent crashes in the slots (or nodes) that currently have a running task.
 /// Without this, a crash loop would look healthy between crashes.
 fn failing(store: &Store, places: &[History<'_>], now_ms: u64) -> Option<Diagnosis> {
-    let age = |task: &Task| now_ms.saturating_sub(task.status.since_ms);
+    let age = |task: &Task| match is_far_after(task.status.since_ms, now_ms) {
+        true => u64::MAX,
+        false => now_ms.saturating_sub(task.status.since_ms),
+    };
     let (mut troubled, mut failed) = (Vec::new(), Vec::new());
     for tasks in places {
         let Some(at) = tasks.iter().position(|task| runs(store, task)) else { continue };

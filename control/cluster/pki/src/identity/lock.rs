@@ -9,6 +9,7 @@ use mesh_raft::RecordCipher;
 use zeroize::Zeroizing;
 
 use super::Identity;
+use crate::renewal::split_before;
 
 const ASSOCIATED_DATA: &str = "identity";
 
@@ -46,19 +47,21 @@ impl Identity {
         let encrypted = STANDARD.decode(encrypted.trim()).ok()?;
         let plain =
             Zeroizing::new(RecordCipher::new(&key.0).ok()?.open(ASSOCIATED_DATA, &encrypted).ok()?);
-        let (data_key, key_pem) = plain.split_first_chunk()?;
-        let key_pem = Zeroizing::new(str::from_utf8(key_pem).ok()?.to_owned());
-        Some(Self { key_pem, data_key: *data_key, lock: Lock::Unlocked(key), ..self.clone() })
+        let (&data_key, pems) = plain.split_first_chunk()?;
+        let pems = str::from_utf8(pems).ok()?;
+        let (key_pem, spare_pem) = split_before(pems, "-----BEGIN CERTIFICATE");
+        Some(Self { key_pem, spare_pem, data_key, lock: Lock::Unlocked(key), ..self.clone() })
     }
 
-    /// Returns the ciphertext that autolock stores on disk, which holds the data key and the TLS
-    /// key. Returns `None` if autolock is off.
+    /// Returns the ciphertext that autolock stores on disk, which holds the data key, the TLS key
+    /// and the spare certificate. Returns `None` if autolock is off.
     pub(super) fn encrypted_keys(&self) -> io::Result<Option<String>> {
         match &self.lock {
             Lock::Off => Ok(None),
             Lock::Locked(encrypted) => Ok(Some(encrypted.clone())),
             Lock::Unlocked(key) => {
-                let plain = [&self.data_key, self.key_pem.as_bytes()].concat();
+                let plain =
+                    [&self.data_key, self.key_pem.as_bytes(), self.spare_pem.as_bytes()].concat();
                 let encrypted = RecordCipher::new(&key.0)
                     .and_then(|cipher| cipher.seal(ASSOCIATED_DATA, plain));
                 Ok(Some(STANDARD.encode(encrypted.map_err(io::Error::other)?)))

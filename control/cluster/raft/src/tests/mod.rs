@@ -6,5 +6,6 @@ mod histories;
 mod levels;
 pub(crate) mod net;
 mod recovery;
+mod reverted;
 mod suite;
 pub(crate) mod time;

@@ -26,7 +26,11 @@ pub(crate) fn set_ahead(by: Duration) {
 
 /// Returns the milliseconds since the Unix epoch.
 pub(crate) fn wall_ms() -> u64 {
-    let since = SystemTime::now().duration_since(UNIX_EPOCH).unwrap_or_default();
-    let since = since + AHEAD.get().copied().unwrap_or_default();
+    epoch_ms(SystemTime::now() + AHEAD.get().copied().unwrap_or_default())
+}
+
+/// Converts a time to milliseconds since the Unix epoch.
+pub(crate) fn epoch_ms(time: SystemTime) -> u64 {
+    let since = time.duration_since(UNIX_EPOCH).unwrap_or_default();
     u64::try_from(since.as_millis()).unwrap_or(u64::MAX)
 }

@@ -287,20 +287,6 @@ pub(crate) fn remove(dir: &Path) -> io::Result<()> {
     Ok(())
 }
 
-/// Reads and parses the `*.json` files of a directory. Deletes files that do not parse.
-pub(crate) fn read_all<T: DeserializeOwned>(dir: &Path) -> Vec<(PathBuf, T)> {
-    let paths = fs::read_dir(dir).into_iter().flatten().flatten().map(|entry| entry.path());
-    let read = |path: PathBuf| match serde_json::from_slice(&fs::read(&path).ok()?) {
-        Ok(value) => Some((path, value)),
-        Err(error) => {
-            tracing::warn!(path = %path.display(), %error, "cannot read a state file");
-            let _ = fs::remove_file(path);
-            None
-        }
-    };
-    paths.filter(|path| path.extension().is_some_and(|it| it == "json")).filter_map(read).collect()
-}
-
 fn save(dir: &Path, file: &str, bytes: &[u8]) -> Result<()> {
     let path = dir.join(file);
     write_atomic(&path, bytes).with_context(|| format!("writing {}", path.display()))

@@ -5,6 +5,7 @@
 //!   [`address_change`] keeps them current in the store.
 //! - [`redirect`] notifies the other nodes of a recovery.
 //! - [`autoscale`] measures the load of services for the leader.
+//! - [`voters`] keeps raft's voters in line with the managers.
 //! - [`peer`] queries other nodes for the API.
 
 pub(super) mod address_change;
@@ -17,6 +18,7 @@ pub(super) mod roots;
 pub(super) mod secret_driver;
 pub(super) mod signer;
 pub(super) mod task_requests;
+mod voters;
 
 use std::{
     collections::{BTreeMap, BTreeSet},
@@ -34,7 +36,7 @@ use mesh_control::{
     leader::{LeaderMemory, decide},
     level::Level,
     liveness::Liveness,
-    model::{Node, NodeDescription, NodeState, NodeStatus, Role},
+    model::{Node, NodeDescription, NodeStatus, Role},
     store::Store,
     stream::{NodeTasks, RecordLog},
     timing::HEARTBEAT,
@@ -511,27 +513,6 @@ impl Manager {
         }
     }
 
-    /// Keeps raft's voters in line with the managers in the store, while this node leads. This runs
-    /// apart from the leader's other loops, because a call to an unreachable manager is slow to
-    /// fail and must not delay them.
-    async fn run_voters(&self) {
-        let mut revisions = self.raft.watch();
-        let mut leadership = self.raft.leadership();
-        loop {
-            tokio::select! {
-                Ok(()) = revisions.changed() => {}
-                Ok(()) = leadership.changed() => {}
-                () = tokio::time::sleep(TICK) => {}
-            }
-            revisions.borrow_and_update();
-            let leading = leadership.borrow_and_update().clone();
-            if leading.me_leader {
-                let voters = leading.voters.keys().copied().collect();
-                self.align_voters(&voters, &leading.learners).await;
-            }
-        }
-    }
-
     /// Runs each of the leader's control loops once. Returns the time by which they must run again,
     /// if any.
     async fn round(&self, term: u64, memory: &mut LeaderMemory) -> Option<Instant> {
@@ -543,6 +524,7 @@ impl Manager {
             // replace its own tasks, which have been running all along.
             let own = store.nodes.values().find(|node| node.voter() == self.raft.number());
             own.into_iter().for_each(|node| liveness.reached(node.id, now));
+            liveness.wait_for_heartbeats(store, now);
             liveness.verdicts(store, now, now_ms)
         });
         if !reports.is_empty() {
@@ -579,48 +561,6 @@ impl Manager {
         if let Err(error) = proposed {
             // No retry is needed: the leader's loops run again, and decide afresh from the store.
             tracing::warn!(%error, "a leader's proposal failed");
-        }
-    }
-
-    /// Adds or removes at most one raft voter. Repeated calls make every live manager a voter, and
-    /// remove all nodes that are not managers.
-    async fn align_voters(&self, voters: &BTreeSet<NodeNumber>, learners: &BTreeSet<NodeNumber>) {
-        let recent: BTreeSet<NodeId> =
-            lock(&self.liveness).recent(clock::monotonic(), HEARTBEAT * 2).into_iter().collect();
-        let (add, wanted) = self.raft.read(|store| {
-            let managers = || store.nodes.values().filter(|n| n.spec.role == Role::Manager);
-            // A recent heartbeat is not enough: a node that has just left still has one, but the
-            // store already marks it as down.
-            let alive = |n: &&Node| {
-                let supports_level = n.description.level >= store.level;
-                n.status.state == NodeState::Ready && recent.contains(&n.id) && supports_level
-            };
-            let add = managers()
-                .filter(|n| !voters.contains(&n.voter()))
-                .find(alive)
-                .map(|n| (n.voter(), n.address));
-            let wanted: BTreeSet<NodeNumber> = managers().map(Node::voter).collect();
-            (add, wanted)
-        });
-        // If this manager has been demoted too, remove the other demoted managers first. It then
-        // hands over the leadership, and the next leader removes it from the voters.
-        let me = self.raft.number();
-        let others = voters.union(learners).filter(|number| !wanted.contains(number));
-        let remove = others.copied().max_by_key(|number| *number != me);
-        if let Some((number, address)) = add {
-            tracing::info!(%number, %address, "adding a voter");
-            if let Err(error) = self.raft.add_voter(number, address).await {
-                tracing::warn!(%number, %error, "could not add a voter");
-            }
-        } else if remove == Some(me) {
-            if let Err(error) = self.raft.hand_over(&wanted).await {
-                tracing::warn!(%error, "this manager is demoted, and could not hand over yet");
-            }
-        } else if let Some(number) = remove {
-            tracing::info!(%number, "removing a voter");
-            if let Err(error) = self.raft.remove_voter(number).await {
-                tracing::warn!(%number, %error, "could not remove a voter");
-            }
         }
     }
 }

@@ -58,10 +58,11 @@ pub(crate) async fn next(
     external: &mut Vec<ExternalCa>,
     caller: &Identity,
 ) -> Result<Option<CaRotation>, MembershipError> {
+    let now = || super::signer::now(Some(caller)).map_err(failed);
     let new = match root {
         NextRoot::Same => signing_root(cluster),
-        NextRoot::New => first(cluster.id, None, SystemTime::now())?,
-        NextRoot::Own(own) => first(cluster.id, Some(&own), SystemTime::now())?,
+        NextRoot::New => first(cluster.id, None, now()?)?,
+        NextRoot::Own(own) => first(cluster.id, Some(&own), now()?)?,
     };
     let change = change(cluster, new, external, Some(caller)).await;
     change.map_err(|error| MembershipError::Invalid(error_chain(&error)))

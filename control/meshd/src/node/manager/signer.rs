@@ -3,7 +3,10 @@
 use std::time::{Duration, SystemTime};
 
 use anyhow::{Context, Result, anyhow, ensure};
-use mesh_control::model::{Cluster, ExternalCa, Role};
+use mesh_control::{
+    model::{Cluster, ExternalCa, Role},
+    schedule::utc,
+};
 use mesh_types::{ClusterId, NodeId};
 use rand::seq::SliceRandom as _;
 use serde_json::{Value, json};
@@ -11,6 +14,7 @@ use serde_json::{Value, json};
 use crate::{
     cfssl,
     identity::Identity,
+    node::base::clock,
     pki::{self, PublicKey, Root, Subject},
     rpc::{RpcError, RpcErrorKind},
     tls,
@@ -23,13 +27,29 @@ const CROSS_PROFILE: &str = "CA";
 pub(super) struct Signer<'a> {
     pub(crate) root: &'a Root,
     pub(super) external: &'a [ExternalCa],
-    /// The identity to present if an external CA asks for a client certificate.
+    /// This manager's identity. It is presented if an external CA asks for a client certificate.
     pub(crate) caller: Option<&'a Identity>,
 }
 
 /// A node's public key and its signing request in PEM. Nodes of older releases send no signing
 /// request.
 pub(crate) type Applicant<'a> = (&'a PublicKey, Option<&'a str>);
+
+/// Returns the time for a new certificate, unless this machine's clock is known to be behind.
+/// `own` is the identity of the manager that signs, if it has one.
+pub(crate) fn now(own: Option<&Identity>) -> Result<SystemTime> {
+    /// The beginning of 2025. No release is older.
+    const EARLIEST: Duration = Duration::from_secs(1_735_689_600);
+    let now = SystemTime::now();
+    let is_behind = now < SystemTime::UNIX_EPOCH + EARLIEST
+        || own.is_some_and(|own| own.valid_only_from(now).is_some());
+    ensure!(
+        !is_behind,
+        "this node issues no certificate, because its clock is behind, at {}: set the clock",
+        utc(clock::epoch_ms(now))
+    );
+    Ok(now)
+}
 
 /// Returns the root that currently signs: the new one during a rotation.
 pub(crate) fn signing_root(cluster: &Cluster) -> Root {
@@ -73,7 +93,7 @@ impl Signer<'_> {
         lifetime: Duration,
     ) -> Result<String> {
         if self.urls().is_empty() && !self.root.key_pem.is_empty() {
-            return Ok(self.root.sign(subject, key, lifetime, SystemTime::now())?);
+            return Ok(self.root.sign(subject, key, lifetime, now(self.caller)?)?);
         }
         let csr = csr.context("this cluster has an external CA: upgrade the node's meshd")?;
         let node = subject.node.to_string();
@@ -89,7 +109,7 @@ impl Signer<'_> {
     /// Signs the root that is to replace this one.
     pub(super) async fn cross(&self, next: &Root, cluster: ClusterId) -> Result<String> {
         if !self.root.key_pem.is_empty() {
-            return Ok(self.root.cross_sign(next, cluster, SystemTime::now())?);
+            return Ok(self.root.cross_sign(next, cluster, now(self.caller)?)?);
         }
         ensure!(
             !next.key_pem.is_empty(),

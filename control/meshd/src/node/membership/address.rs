@@ -4,8 +4,9 @@
 //! it to the managers. If the interface has no address, the worker waits rather than use another
 //! interface: the operator may have chosen this one because it is private.
 //!
-//! Managers keep their advertised addresses, because all other nodes find them there. Behind NAT
-//! only the private addresses are tracked here, and a manager may change those too.
+//! Managers keep their advertised addresses, because all other nodes find them there. The exception
+//! is the only node of a cluster. Behind NAT only the private addresses are tracked here, and a
+//! manager may change those too.
 
 use std::{
     collections::BTreeSet,
@@ -15,11 +16,13 @@ use std::{
 };
 
 use anyhow::{Result, anyhow, bail};
-use mesh_control::model::Role;
+use mesh_control::{model::Role, warnings::private_only::is_private};
+use mesh_types::record::RecordSet;
 use tokio::{net::TcpStream, time::timeout};
 
 use super::member::Member;
 use crate::{
+    identity::Lock,
     node::{
         base::persist::{self, Settings},
         network::advertise::{self, is_local},
@@ -83,6 +86,20 @@ fn is_irreplaceable(role: Role, settings: &Settings, missing: &BTreeSet<IpAddr>)
     role == Role::Manager && advertised.iter().any(|ip| missing.contains(ip))
 }
 
+/// What a node must do about its addresses before it resumes its membership.
+pub(crate) enum Resume {
+    /// It continues with these settings.
+    With(Settings),
+    /// It is the only node of its cluster, and recovers the cluster at these settings' addresses.
+    Recovering(Settings),
+}
+
+/// Whether a manager may move without asking anybody, since no other node looks for it. With other
+/// nodes, only the operator knows that this machine is not a copy of their manager.
+fn is_alone(settings: &Settings, records: &RecordSet) -> bool {
+    settings.nat.is_none() && settings.managers.len() == 1 && records.nodes.len() == 1
+}
+
 /// Returns the settings, with each address that this machine has lost replaced by one that it has
 /// now. Unless the options name a new advertised address, the source address of connections to the
 /// managers is used.
@@ -94,23 +111,29 @@ pub(crate) async fn current(
     role: Role,
     settings: Settings,
     waited: Duration,
-) -> Result<Settings> {
+) -> Result<Resume> {
     let own = local_addresses();
     let missing = missing_addresses(&settings, &own);
-    let Some(first) = missing.first() else { return Ok(on_links(settings, &own)) };
-    if is_irreplaceable(role, &settings, &missing) {
+    let Some(first) = missing.first() else { return Ok(Resume::With(on_links(settings, &own))) };
+    let must_recover = is_irreplaceable(role, &settings, &missing);
+    if must_recover && !is_alone(&settings, &persist::records(&options.state_dir)) {
+        let remedy = if settings.managers.len() > 1 {
+            "If the other managers work, run `node rm --force` on one of them, then `swarm leave \
+             --force` here, and join again. If they are gone for good, run `swarm init \
+             --force-new-cluster`"
+        } else {
+            "To move the cluster to a new one, run `swarm init --force-new-cluster \
+             --advertise-addr ADDRESS`, which keeps all services and nodes"
+        };
         bail!(
             "no link of this machine has the address {first}. A manager keeps the address that it \
-             joined with, because other nodes find it there. Restore the address, or run `swarm \
-             leave --force` here and `node rm --force` on another manager, and join again. If this \
-             is a restored copy and the other managers are gone, run `swarm init \
-             --force-new-cluster`"
+             joined with, because other nodes find it there: restore the address. {remedy}"
         );
     }
     if waited < GRACE_PERIOD {
         bail!("no link of this machine has the address {first} yet");
     }
-    let from = source_towards_managers(&settings).await;
+    let from = source(&settings, &own, must_recover).await;
     let new = replace_missing(options, &settings, &own, from).ok_or_else(|| {
         let link = settings.links.get(first).map_or("its link", String::as_str);
         anyhow!(
@@ -123,7 +146,7 @@ pub(crate) async fn current(
         address = %new.local_address(),
         "this node has lost the address that it joined with, {first}: continuing with a new address"
     );
-    Ok(new)
+    Ok(if must_recover { Resume::Recovering(new) } else { Resume::With(new) })
 }
 
 /// Returns `settings` with a replacement for each address that this machine has lost. An address
@@ -151,10 +174,7 @@ fn replace_missing(
             !settings.overruled.contains(ip) && !missing_addresses(settings, own).contains(ip)
         })
     };
-    let on_same_link = |missing: IpAddr| -> Vec<IpAddr> {
-        let on_link = own.iter().filter(|(link, _)| settings.links.get(&missing) == Some(link));
-        on_link.map(|(_, ip)| *ip).filter(|ip| ip.is_ipv4() == missing.is_ipv4()).collect()
-    };
+    let on_same_link = |missing: IpAddr| on_same_link(settings, own, missing);
     let only_on_same_link = |missing: IpAddr| match on_same_link(missing)[..] {
         [only] => Some(only),
         _ => None,
@@ -180,6 +200,27 @@ fn replace_missing(
     settings.set_local(new, new_vtep);
     settings.listen = listen;
     same_family.then(|| on_links(settings, own))
+}
+
+/// Returns the address that would replace the advertised one. A node that `is_alone` has no manager
+/// to connect to, and takes the only address of the same interface and family. It never moves from
+/// a private address to a public one, where its ports would be exposed.
+async fn source(settings: &Settings, own: &LinkAddresses, is_alone: bool) -> Option<IpAddr> {
+    if !is_alone {
+        return source_towards_managers(settings).await;
+    }
+    let old = settings.local_address();
+    let new = match on_same_link(settings, own, old)[..] {
+        [only] => Some(only),
+        _ => advertise::default_address().ok(),
+    };
+    new.filter(|new| is_private(*new) || !is_private(old))
+}
+
+/// Returns the addresses of the same family on the interface that had the address `missing`.
+fn on_same_link(settings: &Settings, own: &LinkAddresses, missing: IpAddr) -> Vec<IpAddr> {
+    let on_link = own.iter().filter(|(link, _)| settings.links.get(&missing) == Some(link));
+    on_link.map(|(_, ip)| *ip).filter(|ip| ip.is_ipv4() == missing.is_ipv4()).collect()
 }
 
 /// Returns the source address of a connection to a manager, if any manager accepts one.
@@ -219,13 +260,17 @@ pub(crate) async fn lost(member: Weak<Member>) -> Option<String> {
         }
         let (role, both) =
             (member.identity().role, [settings.local_address(), settings.local_vtep()]);
-        if role == Role::Manager && settings.nat.is_none() || both.into_iter().all(is_local) {
+        if both.into_iter().all(is_local) {
             missing_for = Duration::ZERO;
             continue;
         }
         let own = local_addresses();
         let missing = missing_addresses(&settings, &own);
-        if missing.is_empty() || is_irreplaceable(role, &settings, &missing) {
+        let must_recover = is_irreplaceable(role, &settings, &missing);
+        // With autolock, a restart would lock the node before it could recover.
+        let can_recover =
+            || is_alone(&settings, &member.records()) && member.identity().lock == Lock::Off;
+        if missing.is_empty() || must_recover && !can_recover() {
             missing_for = Duration::ZERO;
             continue;
         }
@@ -233,11 +278,13 @@ pub(crate) async fn lost(member: Weak<Member>) -> Option<String> {
         if missing_for < GRACE_PERIOD {
             continue;
         }
-        let from = source_towards_managers(&settings).await;
+        let from = source(&settings, &own, must_recover).await;
         if let Some(new) = replace_missing(&member.options, &settings, &own, from) {
             // Persist the new address before the restart, or the next start would wait for the old
-            // address to return.
-            if let Err(error) = persist::save_settings(&member.options.state_dir, &new) {
+            // address to return. A recovery must change the store too, and happens at that start.
+            if !must_recover
+                && let Err(error) = persist::save_settings(&member.options.state_dir, &new)
+            {
                 let error = mesh_types::error_chain(&error);
                 tracing::warn!(error, "cannot persist this node's new address");
             }

@@ -5,7 +5,7 @@ use std::{
     collections::BTreeMap,
     net::{IpAddr, SocketAddr},
     sync::Arc,
-    time::{Duration, SystemTime},
+    time::Duration,
 };
 
 use mesh_control::{
@@ -37,7 +37,7 @@ use crate::{
         },
         manager::{
             join_check::{self, Listeners},
-            roots,
+            roots, signer,
         },
         network::{
             advertise::{
@@ -78,7 +78,7 @@ pub(crate) async fn init(
     let engine = machine.start_engine().await.map_err(failed)?;
 
     let address = SocketAddr::new(ip, request.addresses.port);
-    let now = SystemTime::now();
+    let now = signer::now(None).map_err(failed)?;
     let (cluster, node) = (ClusterId::from_bits(rand::random()), NodeId::from_bits(rand::random()));
     let root = roots::first(cluster, request.root.as_ref(), now)?;
     leave::forget(options).map_err(failed)?;
@@ -97,6 +97,7 @@ pub(crate) async fn init(
         ca_pem: root.cert_pem.clone(),
         cert_pem: root.sign(subject, &public, lifetime, now).map_err(failed)?,
         key_pem,
+        spare_pem: Default::default(),
         data_key: identity::fresh_data_key().map_err(failed)?,
         lock: unlock_key.into(),
     };
@@ -220,6 +221,7 @@ pub(crate) async fn join(
         ca_pem: answer.keys.roots.concat(),
         cert_pem: answer.cert_pem,
         key_pem,
+        spare_pem: Default::default(),
         data_key: identity::fresh_data_key().map_err(failed)?,
         lock: answer.unlock_key.into(),
     };

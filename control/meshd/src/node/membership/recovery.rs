@@ -76,6 +76,12 @@ struct Plan<'a> {
 impl<'a> Plan<'a> {
     /// Creates a plan with the node's persisted addresses.
     fn from_settings(old: &'a Identity, settings: &Settings, request: &InitRequest) -> Self {
+        let availability = request.availability_given.then_some(request.availability);
+        Self { availability, autolock: request.autolock, ..Self::keeping(old, settings) }
+    }
+
+    /// Like [`Self::from_settings`], but changes nothing about the node.
+    fn keeping(old: &'a Identity, settings: &Settings) -> Self {
         Self {
             old: Some(old),
             survivor: Survivor {
@@ -87,8 +93,8 @@ impl<'a> Plan<'a> {
             listen: settings.listen,
             publishes_everywhere: settings.publishes_everywhere,
             publishes_at_routes: settings.publishes_at_routes,
-            availability: request.availability_given.then_some(request.availability),
-            autolock: request.autolock,
+            availability: None,
+            autolock: false,
         }
     }
 
@@ -180,6 +186,7 @@ impl<'a> Plan<'a> {
             ca_pem: cluster.roots().concat(),
             cert_pem,
             key_pem,
+            spare_pem: Default::default(),
             data_key: identity::fresh_data_key().map_err(failed)?,
             lock: cluster.unlock_key.into(),
         };
@@ -415,6 +422,25 @@ pub(crate) async fn force_new_from_disk(
     bootstrap::preflight(options)?;
     let store = salvage(options, &old, plan).await?;
     let (identity, _) = plan.prepare_copy(store, Marks::default()).await?.commit(options)?;
+    machine.set_lock(identity.lock);
+    Ok(())
+}
+
+/// Moves a cluster of one node to that node's `new` addresses, while its manager is not running.
+pub(crate) async fn follow_address(
+    machine: &Machine,
+    old: &Identity,
+    new: &Settings,
+) -> anyhow::Result<()> {
+    anyhow::ensure!(!old.is_locked(), "this node's address has changed: run `swarm unlock`");
+    let (options, plan) = (&machine.options, Plan::keeping(old, new));
+    let store = salvage(options, old, plan).await?;
+    anyhow::ensure!(
+        store.nodes.values().all(|node| node.id == old.node || node.status.has_left()),
+        "this manager's address has changed, and other nodes look for it at the old one: restore \
+         that, or run `swarm init --force-new-cluster`, which keeps all services and nodes"
+    );
+    let (identity, _) = plan.prepare(store, Marks::default()).await?.commit(options)?;
     machine.set_lock(identity.lock);
     Ok(())
 }

@@ -76,7 +76,7 @@ impl Member {
             key_pem,
             ..Identity::clone(identity)
         };
-        Ok((new, answer.unlock_key.into()))
+        Ok((new.replacing(identity), answer.unlock_key.into()))
     }
 
     /// Adopts the root certificates that the managers trust. Do this before calling a manager,
@@ -88,6 +88,15 @@ impl Member {
         }
         self.save_identity(Identity { ca_pem, ..Identity::clone(&identity) })?;
         tracing::info!("the roots that this node trusts have changed");
+        Ok(self.identity())
+    }
+
+    /// Switches to the spare certificate, if only that is valid now: see [`Identity::valid_at`].
+    pub(super) fn follow_clock(&self) -> Result<Arc<Identity>> {
+        if let Some(valid) = self.identity().valid_at(SystemTime::now()) {
+            tracing::warn!("a clock is or was wrong: this node switches to its other certificate");
+            self.save_identity(valid)?;
+        }
         Ok(self.identity())
     }
 

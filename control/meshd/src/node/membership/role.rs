@@ -99,7 +99,8 @@ pub(super) async fn run(member: Weak<Member>, mut settings: watch::Receiver<Arc<
         let result = member.reconcile_role().await;
         member.handler.contact.renewal(result.as_ref().err().map(error_chain));
         delay = match result {
-            Ok(()) => CERTIFICATE_CHECK,
+            Ok(true) => RETRY,
+            Ok(false) => CERTIFICATE_CHECK,
             Err(error) => {
                 let error = error_chain(&error);
                 if member.identity().expired(SystemTime::now()) {
@@ -121,13 +122,14 @@ pub(super) async fn run(member: Weak<Member>, mut settings: watch::Receiver<Arc<
 
 impl Member {
     /// Promotes or demotes this node to match the list of managers, and renews its certificate if
-    /// that is due.
-    async fn reconcile_role(&self) -> Result<()> {
+    /// that is due. Returns whether a promotion is still to come, because the node has only just
+    /// given up the store of its earlier voter number.
+    async fn reconcile_role(&self) -> Result<bool> {
         let leaving = self.leaving.lock().await;
         if *leaving || self.identity().is_locked() {
-            return Ok(());
+            return Ok(false);
         }
-        let identity = self.identity();
+        let identity = self.follow_clock()?;
         let managers = self.settings.borrow().managers.clone();
         let listed = managers.iter().find(|manager| manager.node == identity.node);
         let role_matches = match identity.role {
@@ -137,8 +139,9 @@ impl Member {
         let identity = self.adopt_roots(identity)?;
         let stale = self.needs_renewal(&identity);
         if managers.is_empty() || (role_matches && !stale) {
-            return Ok(());
+            return Ok(false);
         }
+        let is_listed = listed.is_some();
         let (new, lock) = self.request_certificate(&identity, managers).await?;
         match (identity.role, new.role) {
             (Role::Worker, Role::Manager) => self.promote(Identity { lock, ..new }).await,
@@ -147,9 +150,10 @@ impl Member {
                 ensure!(stale, "the signing manager does not know of the role change yet");
                 self.save_identity(new)?;
                 tracing::info!(node = %identity.node, "the certificate is renewed");
-                Ok(())
+                self.follow_clock().map(drop)
             }
-        }
+        }?;
+        Ok(is_listed && self.identity().role == Role::Worker)
     }
 
     /// Restarts a manager's store if it has stopped.

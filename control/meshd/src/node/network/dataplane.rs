@@ -11,6 +11,7 @@ mod state_file;
 use std::{
     collections::{BTreeMap, BTreeSet},
     net::IpAddr,
+    os::unix::fs::MetadataExt as _,
     path::{Path, PathBuf},
     time::Duration,
 };
@@ -32,7 +33,11 @@ use super::{
     encryption::ForEngine,
     records::{AllRecords, Generation},
 };
-use crate::{node::base::persist::Settings, options::Options, rpc::messages::CounterValue};
+use crate::{
+    node::base::{damaged, persist::Settings},
+    options::Options,
+    rpc::messages::CounterValue,
+};
 
 /// How long `swarm init` and `swarm join` wait for the first check of this machine for problems,
 /// such as blocking firewall rules.
@@ -301,6 +306,21 @@ impl Handle {
 pub(crate) fn leased(options: &Options) -> Option<Vec<TaskId>> {
     let file = options.state_dir.join(LEASES);
     file.exists().then(|| read_persisted::<BTreeMap<TaskId, Lease>>(&file).into_keys().collect())
+}
+
+/// Whether a namespace that still exists has an interface that the managers leased. If the file
+/// of leases is damaged, there may be one.
+pub(crate) fn serves_cluster(options: &Options) -> bool {
+    let file = options.state_dir.join(LEASES);
+    let leases: BTreeMap<TaskId, Lease> = match damaged::read_json(&file) {
+        Ok(leases) => leases,
+        Err(_) => return file.metadata().is_ok_and(|file| file.len() > 0),
+    };
+    let exists = |lease: &Lease| {
+        let file = std::fs::metadata(&lease.path);
+        file.is_ok_and(|file| (file.dev(), file.ino()) == (lease.netns.dev, lease.netns.ino))
+    };
+    leases.values().any(|lease| driver::need_cluster(&lease.interfaces) && exists(lease))
 }
 
 fn engine_config(options: &Options, facts: Option<Facts>) -> EngineConfig {

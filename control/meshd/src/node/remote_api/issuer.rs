@@ -11,7 +11,7 @@ use mesh_server::{ApiError, users::Issuer};
 
 use super::certificates::{NO_EXTERNAL_CA, own_root};
 use crate::{
-    node::{base::clock, state::Node},
+    node::{base::clock, manager::signer, state::Node},
     pki::{self, PkiError},
 };
 
@@ -34,7 +34,7 @@ impl Issuer for Node {
             )
         })?;
         let root = own_root(cluster).ok_or_else(|| ApiError::bad_request(NO_EXTERNAL_CA))?;
-        root.sign_user((name, cluster.id), &key, lifetime, SystemTime::now())
+        root.sign_user((name, cluster.id), &key, lifetime, self.signing_time()?)
             .map_err(signing_failed)
     }
 
@@ -55,7 +55,8 @@ impl Issuer for Node {
             )));
         };
         let root = own_root(cluster).ok_or_else(|| ApiError::bad_request(NO_EXTERNAL_CA))?;
-        let next = root.renew_user((name, cluster.id), &current, certificates, SystemTime::now());
+        let next =
+            root.renew_user((name, cluster.id), &current, certificates, self.signing_time()?);
         Ok((pki::digest(&current), next.map_err(signing_failed)?))
     }
 
@@ -71,5 +72,12 @@ impl Issuer for Node {
             Err(_) => format!("{host}:{port}"),
         };
         (addr, options.api_addr.is_some())
+    }
+}
+
+impl Node {
+    fn signing_time(&self) -> Result<SystemTime, ApiError> {
+        let now = signer::now(Some(&self.member()?.identity()));
+        now.map_err(|error| ApiError::unavailable(error.to_string()))
     }
 }

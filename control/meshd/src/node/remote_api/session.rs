@@ -174,6 +174,7 @@ mod tests {
             rights: UserRole::Admin.into(),
             certificates: vec![UserCertificate { digest, expires_ms: 100, pem: String::new() }],
             owns: BTreeMap::new(),
+            confinement: mesh_control::model::Confinement::default(),
         };
         store.users.insert(id, ann.clone());
         assert!(Login::find(&store, digest, 100).is_err());

@@ -47,7 +47,7 @@ use self::{
     state_file::{Files, Record},
 };
 use crate::{
-    node::{base::persist::read_all, network::dataplane},
+    node::{base::damaged::read_all, network::dataplane},
     options::Options,
     rpc::messages::AttachmentsRequest,
 };
@@ -108,7 +108,7 @@ impl Attached {
         agent: AgentHandle,
     ) -> Self {
         let files = Files(options.state_dir.join(state_file::DIR));
-        let all = read_all::<Record>(&files.0).into_iter();
+        let all = read_all::<Record>(&files.0, "its container has lost its addresses").into_iter();
         Self {
             all: Mutex::new(
                 all.map(|(_, record)| (record.container().to_owned(), record)).collect(),
@@ -219,7 +219,8 @@ impl Attached {
 
     /// Performs the detaches that clients queued while no daemon was answering.
     async fn run_queued_detaches(&self) {
-        for (path, key) in read_all::<AttachmentKey>(&self.detaches) {
+        for (path, key) in read_all::<AttachmentKey>(&self.detaches, "an interface is not detached")
+        {
             let _guard = self.lock_container(&key.container).await;
             // If the queued file is gone, another caller did this detach while we waited for the
             // lock. Repeating it could remove a new interface of the same name.

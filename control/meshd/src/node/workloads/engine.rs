@@ -135,7 +135,7 @@ impl Engine {
 
     /// The cluster's records, which are empty outside a cluster.
     pub(crate) fn cluster_records(&self) -> Arc<RecordSet> {
-        Arc::clone(&self.network.records().cluster().borrow())
+        self.network.cluster_records()
     }
 
     /// The address range of the gateway interfaces (`gw0`) of the cluster's tasks.

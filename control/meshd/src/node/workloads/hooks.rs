@@ -23,7 +23,7 @@ use tokio::sync::Semaphore;
 
 pub(super) use self::protocol::Attachment;
 use self::protocol::{Interface, Stage};
-use crate::{node::base::persist::read_all, options::Options};
+use crate::{node::base::damaged::read_all, options::Options};
 
 /// A subdirectory of the state directory. It holds one file for each attached task whose hooks have
 /// been called.
@@ -53,7 +53,9 @@ impl Hooks {
     /// Creates a runner for the hook programs in `dir`. `limit` is the timeout of each call.
     fn new(dir: PathBuf, limit: Duration, state_dir: &Path) -> Self {
         let records_dir = state_dir.join(STATE_DIR);
-        let known = read_all::<Attachment>(&records_dir).into_iter();
+        let known =
+            read_all::<Attachment>(&records_dir, "no hook learns when its task is detached")
+                .into_iter();
         let known =
             Mutex::new(known.map(|(_, attachment)| (attachment.task, attachment)).collect());
         Self { dir, limit, records_dir, runs: Semaphore::new(RUNS_MAX), known }

@@ -53,6 +53,7 @@ pub(super) async fn diagnose(sources: &Sources, own: NodeNumber) -> Result<NodeF
     let after = sources.encrypted_paths(PathsRequest { probe: false }).await;
     let measured = mtu_discovery.measure(BTreeSet::new()).await;
     let reached = reached.borrow().clone();
+    let reached_encrypted = sources.encryptor.reached().borrow().clone();
     let arrived = |path: &PathReport| path.rx_packets + path.auth_drops + path.replay_drops;
     let before: BTreeMap<_, _> = before.paths.iter().map(|it| (it.number, arrived(it))).collect();
     let encrypted: BTreeMap<_, _> = after.paths.iter().map(|path| (path.number, path)).collect();
@@ -76,6 +77,8 @@ pub(super) async fn diagnose(sources: &Sources, own: NodeNumber) -> Result<NodeF
             state: match &path.state {
                 PathState::Up => TunnelState::Answered,
                 PathState::NoKeys(why) => TunnelState::NoKeys(why.clone()),
+                // A peer whose link has flapped stays withdrawn for a while after it answers again.
+                PathState::Silent(_) if reached_encrypted.contains(&peer) => TunnelState::Answered,
                 PathState::Silent(_) => {
                     diagnose_silence(tunnel.ip(), to(node.esp_port), &KEEPALIVE)
                 }

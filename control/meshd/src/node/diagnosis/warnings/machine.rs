@@ -8,7 +8,7 @@ use std::{
     collections::BTreeSet,
     path::{Path, PathBuf},
     sync::Arc,
-    time::{Duration, SystemTime, UNIX_EPOCH},
+    time::{Duration, SystemTime},
 };
 
 use ipnetwork::IpNetwork;
@@ -26,7 +26,14 @@ use nix::sys::statvfs::statvfs;
 use tokio::sync::watch;
 
 use super::{finding::Finding, sources::Sources};
-use crate::{identity::Identity, node::network::encryption::bpf::Refusal, pki};
+use crate::{
+    identity::Identity,
+    node::{
+        base::{clock, damaged},
+        network::encryption::bpf::Refusal,
+    },
+    pki,
+};
 
 /// The usage of disks and kernel tables is read only once in this many calls of `Machine::poll`.
 const READ_EVERY: u64 = 3;
@@ -75,6 +82,11 @@ impl Machine {
             );
             Finding::new(Kind::Disk, 2, "write", &text)
         }));
+        found.extend(
+            damaged::all()
+                .into_iter()
+                .map(|(path, text)| Finding::new(Kind::Damaged, 1, path.display(), &text)),
+        );
         found.extend(self.certificates(sources));
         let (flows, max) = *sources.dataplane.flows().borrow();
         let limit = "`conntrack_entries` in meshd.toml, and reboot the node";
@@ -135,10 +147,16 @@ impl Machine {
             let leaf = pki::parse_pem(&identity.cert_pem).and_then(|cert| pki::validity(&cert));
             (Arc::clone(&identity), leaf.ok().map(|(_, end)| end), end(&identity.ca_pem))
         });
-        let at = |end: SystemTime| {
-            utc(end.duration_since(UNIX_EPOCH).unwrap_or_default().as_secs().saturating_mul(1000))
-        };
-        let now = SystemTime::now();
+        let (at, now) = (|time| utc(clock::epoch_ms(time)), SystemTime::now());
+        let early = identity.valid_only_from(now).map(|from| {
+            let text = format!(
+                "its certificate is valid only from {}, so it and other nodes may reject each \
+                 other; set its clock, or if that is right, see \
+                 /usr/share/doc/mesh/docs/troubleshooting.md#wrong-clocks",
+                at(from)
+            );
+            Finding::new(Kind::Certificate, 1, "early", &text)
+        });
         let own = own.filter(|end| *end < now).map(|end| {
             let text = format!(
                 "its certificate expired at {}, so other nodes reject it; if its clock is right, \
@@ -158,7 +176,7 @@ impl Machine {
             );
             Finding::new(Kind::Certificate, 1, "root", &text)
         });
-        own.into_iter().chain(root).collect()
+        [early, own, root].into_iter().flatten().collect()
     }
 }
 

@@ -11,6 +11,8 @@ mod cpu;
 mod finding;
 mod machine;
 mod paths;
+mod replication;
+mod shims;
 mod sources;
 mod tasks;
 
@@ -94,13 +96,14 @@ pub(crate) struct Checks {
     managers: contact::Managers,
     machine: machine::Machine,
     tasks: tasks::Tasks,
+    shims: shims::Shims,
     cpu_limits: cpu::CpuLimits,
 }
 
 impl Checks {
     /// Polls for problems once. `poll` counts the polls, from 1.
     pub(crate) async fn poll(&mut self, sources: &Sources<'_>, sinks: &WarningSinks, poll: u64) {
-        let Self { active, managers, machine, tasks, cpu_limits } = self;
+        let Self { active, managers, machine, tasks, shims, cpu_limits } = self;
         let records = Arc::clone(&sources.records.borrow());
         let is_removed = sources.settings.borrow().removed;
         let (mut found, mut shared) = (Vec::new(), None);
@@ -108,10 +111,12 @@ impl Checks {
         // tells the operator what is wrong.
         if !(is_removed || sources.identity().is_locked()) {
             found.extend(managers.poll(sources, &records, poll));
+            found.extend(replication::poll(sources));
             found.extend(paths::silent(sources, &records));
             found.extend(paths::lossy(sources, &records));
             found.extend(machine.poll(sources, &records, poll).await);
             found.extend(tasks.poll(sources, &records, poll).await);
+            found.extend(shims.poll(sources));
             found.extend(cpu_limits.poll(sources, poll).await);
             if let Some((finding, address)) = conflict::poll(sources, &records) {
                 // This machine has the same address as another node. That explains why peers do not

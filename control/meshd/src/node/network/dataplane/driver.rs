@@ -9,6 +9,7 @@ use std::{
 };
 
 use anyhow::{Context, Result, anyhow};
+use mesh_control::warnings::held_ports::CONTAINER;
 use mesh_dataplane::{Answers, PublishedPort};
 use mesh_executor::persist::{write_atomic, write_unsynced};
 use mesh_linux::{Balancer, Engine, HostRoutes, Lease, PublishOn, Report, monotonic_ns};
@@ -69,6 +70,15 @@ pub(crate) struct Loaded {
     publish_on: PublishOn,
     inherited_all: bool,
     balancer: Balancer,
+    awaits_cluster: bool,
+}
+
+impl Loaded {
+    /// Prepares a data plane without a cluster for a node that is still a member of one.
+    pub(crate) fn await_cluster(&mut self, vxlan_port: u16) {
+        self.engine.await_cluster(vxlan_port);
+        self.awaits_cluster = true;
+    }
 }
 
 /// Loads the data plane's BPF programs and maps. `facts` is `None` outside a cluster.
@@ -89,7 +99,7 @@ pub(crate) async fn load(options: &Options, facts: Option<Facts>) -> Result<Load
         options::Balancer::Ipvs if facts.is_some() => Balancer::Ipvs,
         options::Balancer::Ipvs | options::Balancer::Ebpf => Balancer::Ebpf,
     };
-    Ok(Loaded { engine, ports, publish_on, inherited_all, balancer })
+    Ok(Loaded { engine, ports, publish_on, inherited_all, balancer, awaits_cluster: false })
 }
 
 /// Starts the thread that runs the data plane's reconciliation rounds.
@@ -98,7 +108,7 @@ pub(crate) async fn load(options: &Options, facts: Option<Facts>) -> Result<Load
 /// The engine's thread cannot be started.
 pub(crate) async fn start(
     options: &Options,
-    Loaded { engine, ports, publish_on, inherited_all, balancer }: Loaded,
+    Loaded { engine, ports, publish_on, inherited_all, balancer, awaits_cluster }: Loaded,
     Inputs { records, withdrawn, encryptor }: Inputs,
     resolver: ResolverStatus,
 ) -> Result<Handle> {
@@ -163,6 +173,7 @@ pub(crate) async fn start(
                 policy_failures,
                 failed_rounds: 0,
                 write_failed: false,
+                awaits_cluster,
             };
             driver.engine.set_balancer(balancer);
             driver.engine.restore(driver.leases.values().cloned().collect());
@@ -253,6 +264,9 @@ struct Driver {
     failed_rounds: u32,
     /// Whether a state file could not be written. The next tick writes it again.
     write_failed: bool,
+    /// Whether the node will resume a membership. The file of ports must then keep the owners of
+    /// the services' ports, which this driver does not know.
+    awaits_cluster: bool,
 }
 
 impl Driver {
@@ -518,7 +532,7 @@ impl Driver {
         // reported for a port's holder.
         let containers = self.engine.ports_held_by_containers().iter();
         let containers = containers.map(|((protocol, port), name)| {
-            (format!("{port}/{protocol}"), format!("container {name:.64}"))
+            (format!("{port}/{protocol}"), format!("{CONTAINER}{name:.64}"))
         });
         containers.chain(held.map(entry)).collect()
     }
@@ -549,9 +563,9 @@ impl Driver {
 
     /// Writes to disk which service or host program has each published port, if that has changed.
     fn persist_ports(&mut self) {
-        if self.engine.ports().eq(&self.ports.ports)
-            && self.ports.has_settings(&self.publish_on, self.inherited_all)
-        {
+        let is_saved = self.engine.ports().eq(&self.ports.ports)
+            && self.ports.has_settings(&self.publish_on, self.inherited_all);
+        if is_saved || self.awaits_cluster {
             return;
         }
         let ports = self.engine.ports().cloned().collect();
@@ -715,6 +729,6 @@ impl Driver {
 }
 
 /// Whether any of these interfaces is leased by the managers.
-fn need_cluster(interfaces: &[InterfaceSpec]) -> bool {
+pub(super) fn need_cluster(interfaces: &[InterfaceSpec]) -> bool {
     interfaces.iter().any(|interface| !interface.endpoint.is_local())
 }

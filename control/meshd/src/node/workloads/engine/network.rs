@@ -16,8 +16,9 @@ use std::{
 
 use anyhow::{Context, Result};
 use futures::future::join_all;
+use mesh_control::model::ClusterSpec;
 use mesh_executor::remove_tree;
-use mesh_types::{TaskId, error_chain};
+use mesh_types::{TaskId, error_chain, record::RecordSet};
 use tokio::{
     sync::{RwLock, RwLockReadGuard, watch},
     time::{sleep, timeout},
@@ -26,11 +27,14 @@ use tokio::{
 use super::names::Names;
 use crate::{
     dns_process::Resolver,
-    node::network::{
-        dataplane::{self, Facts, Inputs, Loaded},
-        encryption::Encryptor,
-        host_networks,
-        records::{AllRecords, LocalRecords, batch_changes},
+    node::{
+        base::persist,
+        network::{
+            dataplane::{self, Facts, Inputs, Loaded},
+            encryption::Encryptor,
+            host_networks,
+            records::{AllRecords, LocalRecords, batch_changes},
+        },
     },
     options::Options,
 };
@@ -38,8 +42,8 @@ use crate::{
 /// How long plugging in a task waits for the node to finish joining a cluster or resuming its
 /// membership.
 const HELD_TIMEOUT: Duration = Duration::from_secs(30);
-const HELD: &str = "this node's networks wait until it has resumed its membership in the cluster: \
-    `meshctl info` shows the reason, and `meshctl swarm leave --force` forgets the cluster";
+const HELD: &str = "this node's networks wait until it has resumed its membership in the cluster, \
+    because the cluster's tasks still use them: `meshctl info` shows the reason, and what to do";
 /// How long changes to the cluster's list of service names are batched. The resolver uses the list
 /// only to explain why a service on another network does not resolve, so a delay is harmless.
 const NAMES_BATCH_DELAY: Duration = Duration::from_secs(1);
@@ -60,6 +64,15 @@ pub(in crate::node) struct Network {
     /// The tasks that ended while no data plane driver was running. The next driver removes their
     /// interfaces.
     unplugged: Mutex<BTreeSet<TaskId>>,
+    /// Set from [`Self::stall`] until the node resumes its membership or leaves.
+    awaited: watch::Sender<Option<Awaited>>,
+}
+
+/// What containers must respect of a cluster while the node cannot resume its membership.
+struct Awaited {
+    vxlan_port: u16,
+    /// The persisted records, which have the cluster's ports and subnets.
+    records: Arc<RecordSet>,
 }
 
 /// The handle to the resolver. It is set when the data plane first starts, and cleared when the
@@ -72,7 +85,8 @@ enum State {
     /// kernel may still hold the cluster's networks, and a driver without the cluster's records
     /// would remove them.
     Held,
-    /// The node is in no cluster, and has not needed a data plane yet.
+    /// The node is in no cluster, or [awaits](Network::stall) one, and has not needed a data plane
+    /// yet.
     Idle,
     Running(Arc<Running>),
 }
@@ -115,6 +129,7 @@ impl Network {
             state: watch::Sender::new(State::Held),
             changing: RwLock::default(),
             unplugged: Mutex::default(),
+            awaited: watch::Sender::new(None),
         })
     }
 
@@ -129,6 +144,12 @@ impl Network {
     /// The local store's records, and the cluster's while the node is a member.
     pub(in crate::node) fn records(&self) -> AllRecords {
         self.current().map_or_else(|| self.local_records(), |running| running.records.clone())
+    }
+
+    /// The cluster's records, which are empty outside a cluster.
+    pub(in crate::node) fn cluster_records(&self) -> Arc<RecordSet> {
+        let awaited = self.awaited.borrow().as_ref().map(|it| Arc::clone(&it.records));
+        awaited.unwrap_or_else(|| Arc::clone(&self.records().cluster().borrow()))
     }
 
     fn local_records(&self) -> AllRecords {
@@ -167,8 +188,8 @@ impl Network {
         let state = self.state.borrow().clone();
         match state {
             State::Running(running) => return running.dataplane.detach(task).await,
-            State::Held => drop(self.unplugged().insert(task)),
-            State::Idle => {}
+            State::Idle if self.awaited.borrow().is_none() => {}
+            State::Held | State::Idle => drop(self.unplugged().insert(task)),
         }
         Ok(())
     }
@@ -189,6 +210,22 @@ impl Network {
                 error = error_chain(&error),
                 "cannot start the data plane; the next container start will retry"
             );
+        }
+    }
+
+    /// Lets containers use local networks although the membership has failed to resume. That is
+    /// not possible while a namespace has an interface on one of the cluster's networks: the data
+    /// plane would remove the interface.
+    pub(in crate::node) async fn stall(&self) {
+        let _changing = self.changing.write().await;
+        let is_held = matches!(*self.state.borrow(), State::Held);
+        if is_held && !dataplane::serves_cluster(&self.options) {
+            let dir = &self.options.state_dir;
+            let default = |_| ClusterSpec::default().data_path_port;
+            let vxlan_port = persist::settings(dir).map_or_else(default, |it| it.data_path_port);
+            let records = Arc::new(persist::records(dir));
+            self.awaited.send_replace(Some(Awaited { vxlan_port, records }));
+            self.state.send_replace(State::Idle);
         }
     }
 
@@ -218,6 +255,7 @@ impl Network {
     pub(super) async fn serve(&self, running: Running) {
         let _changing = self.changing.write().await;
         self.publish(running).await;
+        self.awaited.send_replace(None);
     }
 
     /// Removes the kernel state of the cluster that `facts` describe. Standalone containers keep
@@ -231,7 +269,8 @@ impl Network {
         let running = self.current();
         // If the standalone data plane is still running, the node's attempt to join failed before
         // the cluster's data plane started. There is nothing to undo.
-        if running.as_ref().is_some_and(|running| running.cluster.is_none()) {
+        let was_awaiting = self.awaited.send_replace(None).is_some();
+        if !was_awaiting && running.as_ref().is_some_and(|running| running.cluster.is_none()) {
             return Ok(());
         }
         self.state.send_replace(State::Idle);
@@ -255,7 +294,8 @@ impl Network {
     pub(in crate::node) async fn remove_if_unused(&self) -> Result<()> {
         // If the lock is taken, a container is being plugged in, so the data plane is in use.
         let Ok(mut resolver) = self.changing.try_write() else { return Ok(()) };
-        let unused = self.current().filter(|it| it.cluster.is_none() && self.names.is_empty());
+        let is_unused = self.names.is_empty() && self.awaited.borrow().is_none();
+        let unused = self.current().filter(|it| it.cluster.is_none() && is_unused);
         let Some(running) = unused else { return Ok(()) };
         self.state.send_replace(State::Held);
         running.dataplane.teardown().await.and(self.end_resolver(&mut resolver).await)
@@ -263,7 +303,10 @@ impl Network {
 
     async fn start_standalone(&self, resolver: &mut ResolverSlot) -> Result<dataplane::Handle> {
         mesh_linux::leave_free_ports(&self.options.pin_dir);
-        let loaded = dataplane::load(&self.options, None).await?;
+        let mut loaded = dataplane::load(&self.options, None).await?;
+        if let Some(awaited) = &*self.awaited.borrow() {
+            loaded.await_cluster(awaited.vxlan_port);
+        }
         let leased = dataplane::leased(&self.options).unwrap_or_default();
         let inputs = Inputs::without_peers(self.local_records());
         let running = self.start(resolver, loaded, inputs).await?;

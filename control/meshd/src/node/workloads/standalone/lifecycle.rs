@@ -3,7 +3,7 @@
 //! No request holds the container's lock while it waits for the container's process. So a kill can
 //! overtake a slow start, or a stop with a long timeout.
 
-use std::time::Duration;
+use std::{sync::atomic::Ordering, time::Duration};
 
 use mesh_executor::{SIGTERM, parse_signal};
 use mesh_local::{Container, Exit, Phase, Refusal, Spec, Stop, networks::NetworkError};
@@ -107,6 +107,7 @@ impl Standalone {
     pub(super) async fn stop_container(&self, slot: &Slot, stop: Stop) -> Result<bool> {
         let has_stopped = self.end_run(slot, stop).await?;
         if has_stopped {
+            self.release_kept(slot).await;
             // Wait for the container's lock, so that `stop` is emitted after the events that report
             // the exit, such as `die`.
             self.emit(&slot.edit().await.draft, "stop", []);
@@ -143,8 +144,15 @@ impl Standalone {
     }
 
     pub(super) async fn restart_container(&self, slot: &Slot, stop: Stop) -> Result<()> {
-        self.stop_container(slot, Stop { restarts: true, ..stop }).await?;
-        self.start_container(slot).await?;
+        slot.restarts.fetch_add(1, Ordering::Relaxed);
+        let restart = async {
+            self.stop_container(slot, Stop { restarts: true, ..stop }).await?;
+            self.start_container(slot).await
+        };
+        let restarted = restart.await;
+        slot.restarts.fetch_sub(1, Ordering::Relaxed);
+        self.release_kept(slot).await;
+        restarted?;
         self.emit(&slot.edit().await.draft, "restart", []);
         Ok(())
     }

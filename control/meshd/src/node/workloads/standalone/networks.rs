@@ -2,27 +2,28 @@
 //! engine, asks the managers for overlay leases, and records the events.
 
 mod api;
+mod files;
 
 use std::{
-    fs, io,
+    collections::BTreeSet,
+    io,
     net::{SocketAddr, TcpListener, UdpSocket},
     path::PathBuf,
     sync::{Arc, Mutex, MutexGuard, PoisonError},
-    time::SystemTime,
 };
 
 use ipnetwork::IpNetwork;
-use mesh_executor::persist::write_atomic;
 use mesh_local::networks::{
-    self as local, Holder, Join, Leased, Network, NetworkError, NetworkRequest, Spec, Surroundings,
+    self as local, Holder, Join, Leased, NetworkError, NetworkRequest, Spec, Surroundings,
 };
 use mesh_server::{events::LocalEvents, networks as server};
 use mesh_types::{NetworkId, NodeId, Protocol, TaskId, record::RecordSet};
 
+use self::files::Files;
 use super::overlays;
 use crate::{
     node::{
-        base::persist::read_all,
+        base::clock::wall_ms,
         network::host_networks,
         workloads::{
             attachments::{Attached, state_file},
@@ -41,6 +42,9 @@ pub(crate) struct Networks {
     /// Held while a network is created or removed. It is a separate lock, so that leasing addresses
     /// does not wait for those disk writes.
     writing: Mutex<()>,
+    files: Files,
+    /// The containers that keep their leases between two runs: see [`Self::keep`].
+    kept: Mutex<BTreeSet<TaskId>>,
     state_dir: PathBuf,
     pub(super) engine: Arc<Engine>,
     events: Arc<LocalEvents>,
@@ -56,13 +60,14 @@ impl Networks {
         held: Vec<(TaskId, Leased)>,
     ) -> Arc<Self> {
         let state_dir = options.state_dir.clone();
-        let stored = read_all::<Network>(&state_dir.join(DIR)).into_iter().map(|(_, it)| it);
+        let files = Files(state_dir.join(DIR));
+        let stored = files.load();
         let pools = options.local_addr_pools.clone().unwrap_or_default();
         let state =
             local::Networks::restore(pools, stored, held, rand::random(), &Host::observe(&engine));
         engine.set_local_records(state.records());
-        let (state, writing) = (Mutex::new(state), Mutex::default());
-        Arc::new(Self { state, writing, state_dir, engine, events })
+        let (state, writing, kept) = (Mutex::new(state), Mutex::default(), Mutex::default());
+        Arc::new(Self { state, writing, files, kept, state_dir, engine, events })
     }
 
     pub(super) fn state(&self) -> MutexGuard<'_, local::Networks> {
@@ -131,16 +136,47 @@ impl Networks {
         }
     }
 
+    /// Keeps the leases of a container that is about to run again, if it has published ports. A
+    /// service that waits for one of them would take it meanwhile. Returns whether they are kept.
+    ///
+    /// The container's names must not resolve during a long wait. On overlays only a release
+    /// removes them, so there the leases are kept only if the wait `is_brief`.
+    pub(super) fn keep(&self, task: TaskId, is_brief: bool) -> bool {
+        let Some(mut held) = self.state().held().get(&task).cloned() else { return false };
+        if held.ports.is_empty() || !is_brief && held.joins.iter().any(Join::is_overlay) {
+            return false;
+        }
+        if self.kept().insert(task) {
+            self.record_changes(task, &held, &Leased::default());
+            held.joins.iter_mut().for_each(|join| join.aliases.clear());
+            let mut state = self.state();
+            state.commit(task, held);
+            self.engine.set_local_records(state.records());
+        }
+        true
+    }
+
+    /// The containers that [`Self::keep`] their leases.
+    pub(super) fn kept(&self) -> MutexGuard<'_, BTreeSet<TaskId>> {
+        self.kept.lock().unwrap_or_else(PoisonError::into_inner)
+    }
+
     async fn follow_change(&self, task: TaskId, before: &Leased, after: &Leased) {
+        let (was_kept, nothing) = (self.kept().remove(&task), Leased::default());
+        self.record_changes(task, if was_kept { &nothing } else { before }, after);
+        if before.joins.iter().any(Join::is_overlay) {
+            self.release_overlays(task).await;
+        }
+    }
+
+    /// Records an event for each network that a container has joined or left.
+    fn record_changes(&self, task: TaskId, before: &Leased, after: &Leased) {
         for (action, has, lacks) in [("disconnect", before, after), ("connect", after, before)] {
             for join in &has.joins {
                 if let Some(id) = join.id.filter(|id| !lacks.is_on(*id)) {
                     self.record_event(action, id, &join.network, Some(task));
                 }
             }
-        }
-        if before.joins.iter().any(Join::is_overlay) {
-            self.release_overlays(task).await;
         }
     }
 
@@ -174,14 +210,14 @@ impl Networks {
     }
 
     fn create(&self, spec: Spec) -> Result<NetworkId, NetworkError> {
-        let now_ms = SystemTime::UNIX_EPOCH.elapsed().unwrap_or_default().as_millis() as u64;
-        let network =
-            self.state().prepare(spec, rand::random(), now_ms, &Host::observe(&self.engine))?;
-        let (id, name) = (network.id, network.name().to_owned());
-        if let Err(error) = self.save(&network) {
-            let _ = fs::remove_file(self.file(id));
-            return Err(self.write_error(&name, &error));
+        // A new network could take the subnet or the number of the one that cannot be read.
+        if let Some(damage) = self.files.damage() {
+            return Err(NetworkError::Failed(format!("no network can be created: {damage}")));
         }
+        let network =
+            self.state().prepare(spec, rand::random(), wall_ms(), &Host::observe(&self.engine))?;
+        let (id, name) = (network.id, network.name().to_owned());
+        self.files.create(&network).map_err(|error| self.write_error(&name, &error))?;
         self.state().insert(network);
         self.record_event("create", id, &name, None);
         Ok(id)
@@ -189,34 +225,18 @@ impl Networks {
 
     fn remove(&self, id: NetworkId) -> Result<(), NetworkError> {
         let network = self.state().remove(id)?;
-        if let Err(error) = fs::remove_file(self.file(id))
-            && error.kind() != io::ErrorKind::NotFound
-        {
+        if let Err(error) = self.files.remove(id) {
             let error = self.write_error(network.name(), &error);
             self.state().insert(network);
             return Err(error);
         }
         self.record_event("destroy", id, network.name(), None);
-        let synced = fs::File::open(self.state_dir.join(DIR)).and_then(|dir| dir.sync_all());
-        synced.map_err(|error| self.write_error(network.name(), &error))
-    }
-
-    fn save(&self, network: &Network) -> io::Result<()> {
-        match fs::create_dir(self.state_dir.join(DIR)) {
-            Ok(()) => fs::File::open(&self.state_dir)?.sync_all()?,
-            Err(error) if error.kind() == io::ErrorKind::AlreadyExists => {}
-            Err(error) => return Err(error),
-        }
-        write_atomic(&self.file(network.id), &serde_json::to_vec(network)?)
-    }
-
-    fn file(&self, id: NetworkId) -> PathBuf {
-        self.state_dir.join(DIR).join(format!("{id}.json"))
+        self.files.sync().map_err(|error| self.write_error(network.name(), &error))
     }
 
     fn write_error(&self, name: &str, error: &io::Error) -> NetworkError {
-        let dir = self.state_dir.join(DIR);
-        NetworkError::Failed(format!("cannot write network {name} in {}: {error}", dir.display()))
+        let dir = self.files.0.display();
+        NetworkError::Failed(format!("cannot write network {name} in {dir}: {error}"))
     }
 }
 

@@ -69,7 +69,13 @@ impl Standalone {
     /// require.
     async fn commit_with_leases(&self, edit: &mut Edit<'_>) -> Result<(), ContainerError> {
         if !edit.draft.state.phase.is_active() {
-            return self.save(edit).await.map(|()| self.publish(edit));
+            self.save(edit).await?;
+            self.publish(edit);
+            // Leases that are kept for a restart would override the new settings.
+            if self.networks.kept().contains(&edit.draft.id) {
+                self.networks.release(edit.draft.id).await;
+            }
+            return Ok(());
         }
         let before = edit.slot.get();
         edit.draft.leased = self.lease(&edit.draft).await?;

@@ -1,6 +1,9 @@
 //! One container in memory: its latest version, and the lock that puts its changes in order.
 
-use std::sync::{Arc, atomic::AtomicBool};
+use std::sync::{
+    Arc,
+    atomic::{AtomicBool, AtomicUsize},
+};
 
 use mesh_local::{Container, Phase, Refusal};
 use tokio::sync::{Mutex, MutexGuard, watch};
@@ -15,6 +18,8 @@ pub(super) struct Slot {
     pub(super) removed: watch::Sender<bool>,
     /// Whether a change has taken effect that could not be written to disk.
     pub(super) is_unsaved: AtomicBool,
+    /// How many restart requests are in progress.
+    pub(super) restarts: AtomicUsize,
     changing: Mutex<()>,
 }
 
@@ -33,6 +38,7 @@ impl Slot {
             latest,
             removed: watch::Sender::new(false),
             is_unsaved: false.into(),
+            restarts: 0.into(),
             changing: Mutex::new(()),
         }
     }

@@ -4,14 +4,14 @@
 //! Each container has one supervisor. The supervisor acts only on the stored state, so it can
 //! continue after a restart of the daemon.
 
-use std::sync::Arc;
+use std::sync::{Arc, atomic::Ordering};
 
 use mesh_agent::{AgentView, HealthStatus, TaskView};
 use mesh_local::{Container, Due, Event, Phase};
 use mesh_types::task::TaskSet;
 use tokio::time::sleep;
 
-use super::{Slot, Standalone, on_disk};
+use super::{Edit, Slot, Standalone, on_disk};
 
 /// A container's health status, with the number of the run (one start of the container) that it
 /// belongs to.
@@ -26,6 +26,7 @@ impl Standalone {
             self.engine.agent().snapshot().get(slot.get().id).and_then(|it| verdict(it));
         loop {
             let container = Arc::clone(&latest.borrow_and_update());
+            self.release_kept(slot).await;
             match container.due() {
                 Some(Due::Report) => tokio::select! {
                     _ = latest.changed() => {}
@@ -64,9 +65,7 @@ impl Standalone {
         // state, so that a client that sees the exit finds the ports free.
         self.save_or_retry(&edit).await;
         let container = &edit.draft;
-        if !container.state.phase.is_active() {
-            self.networks.release(container.id).await;
-        }
+        self.release_if_ended(&edit).await;
         // Publish the new state before the events, since clients inspect a container when they get
         // its event.
         self.publish(&edit);
@@ -82,6 +81,25 @@ impl Standalone {
         }
         if let Some((_, health)) = verdict(task).filter(|verdict| Some(*verdict) != reported) {
             self.emit(container, &format!("health_status: {}", health.name()), []);
+        }
+    }
+
+    /// Frees the addresses and ports of a container that does not run, unless it is about to run
+    /// again and [keeps](super::networks::Networks::keep) them.
+    async fn release_if_ended(&self, edit: &Edit<'_>) {
+        let (id, phase) = (edit.draft.id, edit.draft.state.phase);
+        let is_requested = phase == Phase::Idle && edit.slot.restarts.load(Ordering::Relaxed) > 0;
+        let runs_again = is_requested || phase == Phase::Restarting;
+        if !(phase.is_active() || runs_again && self.networks.keep(id, is_requested)) {
+            self.networks.release(id).await;
+        }
+    }
+
+    /// Frees what a container has kept for a restart that is no longer to come.
+    pub(super) async fn release_kept(&self, slot: &Slot) {
+        let is_kept = self.networks.kept().contains(&slot.get().id);
+        if is_kept {
+            self.release_if_ended(&slot.edit().await).await;
         }
     }
 

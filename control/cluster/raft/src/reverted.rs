@@ -1,0 +1,104 @@
+//! Notices followers whose log went back, as on a machine that was restored from a snapshot.
+//!
+//! Such a follower has forgotten entries that it acknowledged, and perhaps a vote. The leader
+//! ignores its answers, so that it counts towards no quorum, and the daemon gives it a new voter
+//! number.
+
+use std::{
+    collections::{BTreeMap, BTreeSet},
+    sync::{Mutex, MutexGuard, PoisonError},
+};
+
+use openraft::{async_runtime::watch::WatchReceiver as _, raft::AppendEntriesRequest};
+
+use crate::{
+    handle::Core,
+    types::{Types, Vote},
+};
+
+/// What each follower has acknowledged to this node as its leader.
+#[derive(Debug, Default)]
+pub(crate) struct Followers(Mutex<BTreeMap<u64, Follower>>);
+
+#[derive(Debug)]
+struct Follower {
+    /// The leadership in which this holds. Another leader may truncate the follower's log.
+    vote: Vote,
+    /// The index up to which the follower has acknowledged the log.
+    acknowledged: Option<u64>,
+    is_reverted: bool,
+}
+
+/// An append that is about to be sent.
+pub(crate) struct Append {
+    vote: Vote,
+    last: Option<u64>,
+    /// Whether the follower had acknowledged the preceding entry before this append was sent. An
+    /// acknowledgement that arrives later may be of a later append, and proves nothing.
+    must_match: bool,
+}
+
+impl Followers {
+    fn lock(&self) -> MutexGuard<'_, BTreeMap<u64, Follower>> {
+        self.0.lock().unwrap_or_else(PoisonError::into_inner)
+    }
+
+    /// Notes an append to follower `id`. Returns `None` if it must not be sent.
+    pub(crate) fn sending(&self, id: u64, request: &AppendEntriesRequest<Types>) -> Option<Append> {
+        let (vote, mut all) = (request.vote, self.lock());
+        let fresh = || Follower { vote, acknowledged: None, is_reverted: false };
+        let follower = all.entry(id).or_insert_with(fresh);
+        if follower.vote < vote {
+            *follower = fresh();
+        }
+        let previous = request.prev_log_id.map(|it| it.index);
+        let last = request.entries.last().map(|entry| entry.log_id.index).or(previous);
+        let must_match = previous.is_some() && previous <= follower.acknowledged;
+        (!follower.is_reverted).then_some(Append { vote, last, must_match })
+    }
+
+    /// Records that follower `id` has stored an append.
+    pub(crate) fn stored(&self, id: u64, append: &Append) {
+        if let Some(follower) = self.lock().get_mut(&id).filter(|it| it.vote == append.vote) {
+            follower.acknowledged = follower.acknowledged.max(append.last);
+        }
+    }
+
+    /// Records that follower `id` lacks the entry before an append. Returns whether that shows
+    /// that its log went back.
+    pub(crate) fn conflicted(&self, id: u64, append: &Append) -> bool {
+        let mut all = self.lock();
+        let follower = all.get_mut(&id).filter(|it| append.must_match && it.vote == append.vote);
+        let Some(follower) = follower else { return false };
+        if !std::mem::replace(&mut follower.is_reverted, true) {
+            tracing::error!(number = id, "a manager has lost log entries that it had acknowledged");
+        }
+        true
+    }
+
+    /// The followers whose log went back in the leadership of `vote`.
+    pub(crate) fn reverted(&self, vote: Vote) -> BTreeSet<u64> {
+        let all = self.lock();
+        all.iter().filter(|(_, it)| it.is_reverted && it.vote == vote).map(|(id, _)| *id).collect()
+    }
+
+    /// Sends the log again to the followers whose votes cannot be removed. A learner has none. If
+    /// the other voters are no quorum, this leader's log is the best that is left.
+    pub(crate) async fn resend_unless_removable(&self, core: &Core) {
+        let resent: Vec<u64> = {
+            let metrics = core.metrics();
+            let metrics = metrics.borrow_watched();
+            let voters = || metrics.membership_config.voter_ids();
+            let reverted = self.reverted(metrics.vote);
+            let has_quorum =
+                voters().filter(|id| !reverted.contains(id)).count() * 2 > voters().count();
+            let is_removable = |id: &u64| has_quorum && voters().any(|voter| voter == *id);
+            reverted.iter().copied().filter(|id| !is_removable(id)).collect()
+        };
+        for id in resent {
+            // An error means that this node no longer replicates to the follower.
+            let _ = core.trigger().allow_next_revert(&id, true).await;
+            self.lock().remove(&id);
+        }
+    }
+}
