@@ -427,6 +427,15 @@ fn main() -> ExitCode {
             ..DEFAULT
         },
         Plan {
+            name: "long-faults",
+            meshd_args: &["--metrics-addr", "0.0.0.0:9323", "--flow-metrics-pairs", "100"],
+            ipv6: true,
+            alone: true,
+            step_timeout: cases::random_faults::duration() + Duration::from_mins(10),
+            groups: &[cases::random_faults::GROUP],
+            ..DEFAULT
+        },
+        Plan {
             name: "long-few",
             meshd_args: &["--fault-watchers", "2"],
             alone: true,

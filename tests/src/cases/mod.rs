@@ -70,6 +70,7 @@ pub mod paths;
 pub mod policy;
 pub mod ports;
 pub mod raft;
+pub mod random_faults;
 pub mod readdress;
 pub mod resources;
 pub mod restart;

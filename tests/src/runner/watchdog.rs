@@ -13,6 +13,7 @@ use mesh_lab::{LabName, down};
 use xtask::deadline;
 
 /// The timeout for a whole plan (a group of test cases), summed over all the labs that it starts.
+/// A plan whose steps may take longer has their timeout instead.
 const PLAN_TIMEOUT: Duration = Duration::from_secs(25 * 60);
 /// How long a timed-out test case or lab start may take to return after the watchdog has removed
 /// its lab. If it is still blocked then, the whole test process exits.
@@ -38,7 +39,7 @@ pub(super) struct Watchdog {
 
 impl Watchdog {
     pub(super) fn start(step_timeout: Duration) -> Self {
-        Self { plan_ends: Instant::now() + PLAN_TIMEOUT, step_timeout }
+        Self { plan_ends: Instant::now() + PLAN_TIMEOUT.max(step_timeout), step_timeout }
     }
 
     /// Fails once the plan has used up its time.

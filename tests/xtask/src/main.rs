@@ -85,7 +85,7 @@ enum Command {
         /// The script
         script: PathBuf,
     },
-    /// Run the upgrade tests, and the simulations with many more seeds than `test` has time for
+    /// Run the upgrade tests, hours of random faults, and the simulations with many more seeds
     ///
     /// The gossip and store simulations run all seeds, with one process per core. The raft
     /// simulation runs in real time, so it gets only a tenth of the seeds. A failing seed is
@@ -98,7 +98,10 @@ enum Command {
         /// The first seed
         #[arg(long, default_value_t = 1)]
         first: u64,
-        /// Run only one suite: gossip, store, raft or upgrade
+        /// For how long the random faults run, from the first seed
+        #[arg(long, default_value_t = 120, value_parser = clap::value_parser!(u64).range(1..=240))]
+        minutes: u64,
+        /// Run only one suite: gossip, store, scale, raft, upgrade or faults
         name: Option<String>,
     },
     /// Fuzz every parser and the BPF programs with malformed input
@@ -207,16 +210,14 @@ fn main() -> Result<()> {
         }
         Command::Bench { name, arguments } if name == "ipvs" => vm::bench::run(&arguments),
         Command::Bench { name, arguments } => bench::run(&name, &arguments),
-        Command::Nightly { seeds, first, name } => {
+        Command::Nightly { seeds, first, minutes, name } => {
             let name = name.as_deref();
-            if name != Some("upgrade") {
+            let labs = [("upgrade", Scope::upgrades()), ("faults", Scope::faults(first, minutes))];
+            if labs.iter().all(|(suite, _)| name != Some(suite)) {
                 nightly::run(&(first..first.saturating_add(seeds)), name)?;
             }
-            if name.is_none_or(|name| name == "upgrade") {
-                test::run(&Scope::upgrades())
-            } else {
-                Ok(())
-            }
+            let mut labs = labs.iter().filter(|(suite, _)| name.is_none_or(|name| name == *suite));
+            labs.try_for_each(|(_, scope)| test::run(scope))
         }
         Command::Fuzz { target, seconds, jobs, save } => {
             let each = Duration::from_secs(seconds);

@@ -91,7 +91,11 @@ pub(crate) fn run(seeds: &Range<u64>, only: Option<&str>) -> Result<()> {
     let suites: Vec<_> =
         SUITES.iter().filter(|suite| only.is_none_or(|only| only == suite.name)).collect();
     let names: Vec<_> = SUITES.iter().map(|suite| suite.name).collect();
-    ensure!(!suites.is_empty(), "no such simulation: there are upgrade, {}", names.join(", "));
+    ensure!(
+        !suites.is_empty(),
+        "no such simulation: there are upgrade, faults, {}",
+        names.join(", ")
+    );
     let mut failures = 0;
     for suite in suites {
         failures += suite.run(seeds)?;

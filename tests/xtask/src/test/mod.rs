@@ -277,7 +277,7 @@ impl Run<'_> {
         let mut labs = labs.command();
         labs.args(patterns).env(NOTES, &notes).envs(self.report.timeline.environment());
         // This variable lets `cargo test` skip the labs. Here it would make them pass unseen.
-        labs.env_remove("MESH_TESTS_NO_LABS");
+        labs.env_remove("MESH_TESTS_NO_LABS").envs(self.scope.lab_variables.clone());
         visible(&mut labs).and(self.report.notes().take(&notes))
     }
 

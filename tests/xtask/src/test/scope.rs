@@ -101,6 +101,8 @@ pub(crate) struct Scope {
     /// Whether releases to upgrade from are built if they are missing. Otherwise their cases are
     /// skipped.
     pub(super) builds_releases: bool,
+    /// Further environment variables of the lab test.
+    pub(super) lab_variables: Vec<(&'static str, String)>,
 }
 
 impl Scope {
@@ -114,6 +116,7 @@ impl Scope {
             slice: None,
             against: None,
             builds_releases: parts.contains(&Part::LongLabs),
+            lab_variables: Vec::new(),
         }
     }
 
@@ -150,6 +153,14 @@ impl Scope {
     pub(crate) fn upgrades() -> Self {
         let labs = ["upgrade/".to_owned()].into();
         Self { labs, builds_releases: true, ..Self::of(&[Part::Labs]) }
+    }
+
+    /// Random faults for this long. After a failure the lab stays up, and there is no second try.
+    pub(crate) fn faults(seed: u64, minutes: u64) -> Self {
+        let variables =
+            [("MESH_TESTS_SEED", seed), ("MESH_TESTS_MINUTES", minutes), ("MESH_TESTS_KEEP", 1)];
+        let lab_variables = variables.map(|(name, value)| (name, value.to_string())).into();
+        Self { labs: ["long-faults/".to_owned()].into(), lab_variables, ..Self::upgrades() }
     }
 
     /// Removes the parts that boot a virtual machine.

@@ -56,7 +56,7 @@ pub(super) const SLICES: &[Slice] = &[
     kernels(4),
     labs(&["long-homes/", "long-distance/", "long-slow/"]),
     kernels(5),
-    labs(&["long-room/"]),
+    labs(&["long-room/", "long-faults/"]),
     slice(Part::Semver, &[]),
     kernels(6),
     slice(Part::Demo, &[]),
