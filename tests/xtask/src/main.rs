@@ -156,7 +156,7 @@ struct Selection {
     /// Run only these parts
     #[arg(long, value_name = "PART", value_delimiter = ',')]
     only: Vec<scope::Part>,
-    /// Run only this slice of --all, instead of the standard run with the slice whose turn it is
+    /// Run only this slice of --all, instead of the standard run; 0 lists the slices
     #[arg(long, value_name = "NUMBER")]
     slice: Option<usize>,
     /// Run only the tests that the changes since a commit can affect

@@ -45,7 +45,8 @@ pub fn why<'a>(store: &'a Store, service: &Service) -> Vec<Fit<'a>> {
     let waiting = store.tasks.of(service.id).find(waits);
     let spec = &service.spec.task;
     let global = matches!(service.spec.mode, ServiceMode::Global | ServiceMode::GlobalJob);
-    let over_quota = super::quota::Quotas::default().refusal(store, service.id, spec);
+    let place = (service.id, waiting.and_then(Task::place));
+    let over_quota = super::quota::Quotas::default().refusal(store, place, spec);
     let fit = |node: &'a Node| {
         let node_tasks = by_node.get(&node.id).map_or(&[][..], Vec::as_slice);
         let tasks =

@@ -178,7 +178,7 @@ fn spread(round: &mut Round<'_>, service: ServiceId, tasks: &[&Task], usage: &mu
     type TaskClass = (Revision, Option<NodeId>, Option<NodeId>, Option<TaskId>);
     let mut refused: BTreeMap<TaskClass, Failure> = BTreeMap::new();
     for task in tasks {
-        if let Some(why) = usage.quotas.refusal(store, service, &task.spec) {
+        if let Some(why) = usage.quotas.refusal(store, (service, task.place()), &task.spec) {
             explain(round, task, &Failure::new(Cause::Other, why));
             continue;
         }

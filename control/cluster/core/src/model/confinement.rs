@@ -71,6 +71,15 @@ impl Amount {
         }
     }
 
+    #[must_use]
+    pub(crate) fn without(self, part: Self) -> Self {
+        Self {
+            tasks: self.tasks.saturating_sub(part.tasks),
+            nano_cpus: self.nano_cpus.saturating_sub(part.nano_cpus),
+            memory_bytes: self.memory_bytes.saturating_sub(part.memory_bytes),
+        }
+    }
+
     /// Names the limit of this quota that a growth from `before` to `after` exceeds. What is above
     /// a lowered limit may stay, and shrink.
     pub(crate) fn exceeded(self, before: Self, after: Self) -> Option<String> {

@@ -211,3 +211,30 @@ fn another_deployer_neither_passes_the_bounds_nor_escapes_them() {
         assert!(denial.to_string().contains(why), "{denial}");
     }
 }
+
+#[test]
+fn a_replacement_keeps_its_share_also_above_a_lowered_quota() {
+    let (mut bench, id) = bench();
+    confine(&mut bench, |it| it.quota.tasks = 3);
+    // A lower id is scheduled first.
+    let greedy = bench.create_service(0, in_shop("greedy", 2));
+    for (tasks, order) in [(3, UpdateOrder::StopFirst), (2, UpdateOrder::StartFirst)] {
+        confine(&mut bench, |it| it.quota.tasks = tasks);
+        let update = |spec: &mut ServiceSpec| {
+            spec.update.order = order;
+            spec.task.force_update += 1;
+        };
+        bench.update_service(id, update).unwrap();
+        for _ in 0..10 {
+            bench.now_ms += 10_000;
+            bench.run();
+        }
+        assert_eq!((bench.running(id), bench.running(greedy)), (3, 0));
+        assert!(bench.live(id).iter().all(|task| !bench.store.services[&id].outdates(task)));
+    }
+    confine(&mut bench, |it| it.quota.tasks = 3);
+    bench.update_service(id, |it| it.mode = ServiceMode::Replicated { replicas: 1 }).unwrap();
+    bench.now_ms += 10_000;
+    bench.run();
+    assert_eq!((bench.running(id), bench.running(greedy)), (1, 2));
+}

@@ -107,7 +107,10 @@ impl Store {
         self.replace_spec(at, id, spec, in_effect)?;
         let released = self.services.get_mut(&id).filter(|_| ends_confinement).map(|service| {
             service.confinements.clear();
-            format!("service {} is no longer confined, because it has no deployer", spec.name)
+            format!(
+                "service {} has no deployer, and is no longer confined, also after a rollback",
+                spec.name
+            )
         });
         let warning = requested.and_then(|mode| self.services.get(&id)?.override_warning(mode));
         Ok(Outcome::Warnings(warning.into_iter().chain(released).collect()))
