@@ -74,6 +74,8 @@ fn build(toolchain: &str, linker: &Path) -> Result<PathBuf> {
         .arg(format!("--manifest-path={SOURCE}/Cargo.toml"))
         .arg("--target-dir")
         .arg(target)
+        // An incremental build gives other code, and the object must be reproducible.
+        .env("CARGO_INCREMENTAL", "0")
         .env("BPF_LINKER", linker)
         .env("CARGO_ENCODED_RUSTFLAGS", flags);
     // Drop the variables that the outer cargo set for its own toolchain.

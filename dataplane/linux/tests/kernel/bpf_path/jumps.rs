@@ -11,7 +11,7 @@ use crate::stack::OBJECT;
 /// read the function's disassembly and make sure that no jump depends on a key or on the message.
 const JUMPS: [(&str, &[u8]); 9] = [
     ("aead_absorb", &[0x25, 0x3d, 0xa5]),
-    ("aead_chacha_block", &[0x55]),
+    ("aead_chacha_block", &[0x15]),
     ("aead_chacha_init", &[]),
     ("aead_compare", &[]),
     ("aead_erase", &[]),
