@@ -2,7 +2,7 @@
 
 use std::net::TcpListener;
 
-use anyhow::Result;
+use anyhow::{Result, ensure};
 use mesh_lab::DaemonSignal;
 
 use super::{NODE, Node, all, cases};
@@ -146,13 +146,18 @@ fn containers_need_no_membership(n: &Node<'_>) -> Result<()> {
         n.serve("box", "-p 8080:80")?;
         n.answers("client", "192.0.2.99:8080", "box")?;
         // The worker still accepts this node's tunnel frames, so no container may send any.
-        let ports_seen = "nft 'table ip seen { set ports { type inet_service; flags dynamic; }; \
-            chain out { type filter hook forward priority 0; add @ports { udp dport }; }; }'; \
-            for port in 4789 4791; do \
-            docker run --rm busybox busybox timeout 1 busybox nslookup -port=$port x 192.0.2.11 \
-            >&2 || true; done; \
-            nft list set ip seen ports | grep -o '47[0-9]*'; nft delete table ip seen";
-        n.prints(ports_seen, "4791")?;
+        let nft = |line: &str| n.c.on(NODE, &["nft", line])?.ok();
+        nft("table ip seen { set ports { type inet_service; flags dynamic; }; \
+             chain out { type filter hook forward priority 0; \
+             ip daddr 192.0.2.11 add @ports { udp dport }; }; }")?;
+        for port in [4789, 4791] {
+            n.sh(&format!(
+                "docker run --rm busybox busybox nslookup -timeout=1 x 192.0.2.11:{port}"
+            ))?;
+        }
+        let seen = nft("list set ip seen ports")?;
+        nft("delete table ip seen")?;
+        ensure!(seen.contains("4791") && !seen.contains("4789"), "{seen}");
         n.prints("docker info -f '{{.Swarm.Error}}' | grep -oE 'leave|force-new'", "force-new")
     })?;
     n.soon_prints(STATE, "active")?;
