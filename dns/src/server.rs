@@ -17,6 +17,7 @@ use std::{
     time::Duration,
 };
 
+use mesh_files::Replacement;
 use mesh_types::TaskId;
 use nix::{
     fcntl::{Flock, FlockArg},
@@ -149,13 +150,12 @@ fn load(path: &Path) -> Option<Snapshot> {
 
 /// Replaces the state file atomically: a reader sees the whole old file or the whole new file.
 fn save(path: &Path, snapshot: &Snapshot) -> io::Result<()> {
-    let new = path.with_extension("new");
-    let file =
-        fs::OpenOptions::new().create(true).truncate(true).write(true).mode(0o600).open(&new)?;
-    let mut file = io::BufWriter::new(file);
-    serde_json::to_writer(&mut file, snapshot)?;
-    file.flush()?;
-    fs::rename(&new, path)
+    let written = Replacement::of(path).mode(0o600).unsynced().write_with(|file| {
+        let mut file = io::BufWriter::new(file);
+        serde_json::to_writer(&mut file, snapshot)?;
+        file.flush()
+    });
+    written.map(drop)
 }
 
 struct Resolver {

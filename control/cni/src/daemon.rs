@@ -4,6 +4,7 @@
 use std::{fs, io, os::unix::fs::DirBuilderExt, path::PathBuf, time::Duration};
 
 use mesh_api::{Attach, Attached, AttachmentKey, ErrorBody, ErrorCause, Status, pending_detaches};
+use mesh_files::Replacement;
 use mesh_http::Client;
 use serde::{Serialize, de::DeserializeOwned};
 
@@ -98,8 +99,8 @@ impl Daemon {
         let AttachmentKey { network, container, interface } = key;
         let name = format!("{network:.64}+{container}+{interface}");
         let temporary = dir.join(format!("{name}.{}", std::process::id()));
-        fs::write(&temporary, serde_json::to_vec(key)?)?;
-        fs::rename(temporary, dir.join(format!("{name}.json")))
+        let (path, bytes) = (dir.join(format!("{name}.json")), serde_json::to_vec(key)?);
+        Replacement::of(&path).via(temporary).unsynced().write(&bytes)
     }
 
     /// Sends a request and decodes the response. `missing` is the CNI error code to report for HTTP

@@ -14,6 +14,7 @@ use std::{
 };
 
 use anyhow::{Context, Result, bail};
+use mesh_files::Replacement;
 use nix::{
     mount::{MntFlags, MsFlags, mount, umount2},
     sys::statfs::{BPF_FS_MAGIC, statfs},
@@ -339,9 +340,8 @@ pub(crate) fn list(dir: &Path) -> Result<Vec<String>> {
 
 /// Writes a file atomically, so that readers never see half of it.
 pub(crate) fn write_atomically(path: &Path, text: &str) -> Result<()> {
-    let temporary = path.with_extension("new");
-    fs::write(&temporary, text).with_context(|| format!("write {}", temporary.display()))?;
-    fs::rename(&temporary, path).with_context(|| format!("replace {}", path.display()))
+    let written = Replacement::of(path).unsynced().write(text.as_bytes());
+    written.with_context(|| format!("write {}", path.display()))
 }
 
 #[cfg(test)]

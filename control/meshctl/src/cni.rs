@@ -12,6 +12,7 @@ use std::{
 use anyhow::{Context, Result, bail, ensure};
 use clap::{Args, Subcommand};
 use mesh_api::{AttachmentKey, DEFAULT_SOCKET};
+use mesh_files::Replacement;
 use serde_json::{Value, json};
 use tokio::io::AsyncWriteExt as _;
 
@@ -121,10 +122,7 @@ fn bundled_plugin() -> Result<Vec<u8>> {
 /// Replaces a file atomically, because a runtime may run or read it at any moment.
 fn replace(file: &Path, bytes: &[u8], mode: u32) -> std::io::Result<()> {
     file.parent().map_or(Ok(()), fs::create_dir_all)?;
-    let temporary = file.with_added_extension("new");
-    fs::write(&temporary, bytes)?;
-    fs::set_permissions(&temporary, fs::Permissions::from_mode(mode))?;
-    fs::rename(temporary, file)
+    Replacement::of(file).mode(mode).write(bytes)
 }
 
 async fn check(CheckArgs { places, format }: &CheckArgs) -> Result<()> {

@@ -2,11 +2,9 @@
 //! `config.json`, or with a credential helper.
 
 use std::{
-    env,
-    fs::{self, OpenOptions},
+    env, fs,
     io::{self, IsTerminal as _, Read as _, Write as _},
-    os::unix::fs::OpenOptionsExt as _,
-    path::{Path, PathBuf},
+    path::PathBuf,
     process::{Command, Stdio},
 };
 
@@ -99,19 +97,9 @@ impl Config {
 
     /// Replaces the file atomically. Only the owner can read the new file.
     fn write(&self) -> Result<()> {
-        let write = || -> io::Result<()> {
-            let dir = self.path.parent().unwrap_or(Path::new("."));
-            fs::create_dir_all(dir)?;
-            let temporary = dir.join(format!("config.json.{}", std::process::id()));
-            let mut file =
-                OpenOptions::new().write(true).create_new(true).mode(0o600).open(&temporary)?;
-            file.write_all(&serde_json::to_vec_pretty(&self.content)?)?;
-            file.sync_all()?;
-            // The file may be a symlink, so replace its target.
-            let target = fs::canonicalize(&self.path).unwrap_or_else(|_| self.path.clone());
-            fs::rename(&temporary, target)
-        };
-        write().with_context(|| format!("cannot write {}", self.path.display()))
+        let created = self.path.parent().map_or(Ok(()), fs::create_dir_all);
+        created.with_context(|| format!("cannot write {}", self.path.display()))?;
+        crate::private_file::replace(&self.path, &serde_json::to_vec_pretty(&self.content)?)
     }
 
     /// Returns the credential helper that is configured for a registry, if any.

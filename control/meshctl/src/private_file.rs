@@ -2,12 +2,13 @@
 
 use std::{
     fs::{self, File},
-    io::{self, Write as _},
+    io,
     os::unix::fs::OpenOptionsExt as _,
     path::Path,
 };
 
 use anyhow::{Context, Result, ensure};
+use mesh_files::Replacement;
 
 /// Creates a file that must not exist yet.
 pub(crate) fn create(file: &Path) -> io::Result<File> {
@@ -25,11 +26,5 @@ fn write_and_rename(file: &Path, bytes: &[u8]) -> Result<()> {
     ensure!(!special, "it is not a regular file (`-` writes to standard output)");
     let dir = file.parent().context("the path has no parent directory")?;
     let temporary = dir.join(format!(".mesh-draft-{:x}", rand::random::<u64>()));
-    let mut out = create(&temporary)?;
-    let written = out.write_all(bytes).and_then(|()| out.sync_all());
-    if let Err(error) = written.and_then(|()| fs::rename(&temporary, &file)) {
-        let _ = fs::remove_file(&temporary);
-        return Err(error.into());
-    }
-    Ok(File::open(dir)?.sync_all()?)
+    Ok(Replacement::of(&file).via(temporary).mode(0o600).write(bytes)?)
 }

@@ -24,8 +24,16 @@ const ARROWS: &[(&str, &[&str])] = &[
     ("mesh-dataplane", &["mesh-types", "mesh-ebpf-abi"]),
     (
         "mesh-linux",
-        &["mesh-types", "mesh-ebpf-abi", "mesh-ebpf-core", "mesh-dataplane", "mesh-esp"],
+        &[
+            "mesh-types",
+            "mesh-files",
+            "mesh-ebpf-abi",
+            "mesh-ebpf-core",
+            "mesh-dataplane",
+            "mesh-esp",
+        ],
     ),
+    ("mesh-files", &[]),
     ("mesh-esp", &["mesh-types"]),
     ("mesh-vtep", &["mesh-types", "mesh-ebpf-abi", "mesh-esp"]),
     ("mesh-paths", &["mesh-types"]),
@@ -33,7 +41,7 @@ const ARROWS: &[(&str, &[&str])] = &[
     // earlier releases keep working.
     ("mesh-gossip", &["mesh-types", "mesh-paths"]),
     ("mesh-control", &["mesh-types"]),
-    ("mesh-raft", &["mesh-control", "mesh-types"]),
+    ("mesh-raft", &["mesh-files", "mesh-control", "mesh-types"]),
     ("mesh-pki", &["mesh-types", "mesh-control", "mesh-raft"]),
     (
         "mesh-rpc",
@@ -41,16 +49,16 @@ const ARROWS: &[(&str, &[&str])] = &[
     ),
     // Replaces a dependency of openraft.
     ("base2histogram", &[]),
-    ("mesh-executor", &["mesh-types", "mesh-volume"]),
-    ("mesh-image", &[]),
+    ("mesh-executor", &["mesh-files", "mesh-types", "mesh-volume"]),
+    ("mesh-image", &["mesh-files"]),
     ("mesh-local", &["mesh-types"]),
-    ("mesh-volume", &["mesh-types"]),
+    ("mesh-volume", &["mesh-files", "mesh-types"]),
     // Replaces a dependency of libcontainer.
     ("rust-criu", &[]),
     ("mesh-api", &["mesh-types"]),
     ("mesh-diagnosis", &["mesh-types", "mesh-control", "mesh-api"]),
     ("mesh-http", &[]),
-    ("mesh-dns", &["mesh-types", "mesh-ebpf-abi"]),
+    ("mesh-dns", &["mesh-files", "mesh-types", "mesh-ebpf-abi"]),
     ("mesh-metrics", &[]),
     // The agent runs a node's tasks and the server serves its API. Neither depends on the other or
     // on the daemon.
@@ -94,9 +102,9 @@ const ARROWS: &[(&str, &[&str])] = &[
             "mesh-server",
         ],
     ),
-    ("meshctl", &["mesh-api", "mesh-types", "mesh-lab"]),
-    ("mesh-cni", &["mesh-api", "mesh-http", "mesh-types"]),
-    ("mesh-lab", &["mesh-types", "mesh-api", "mesh-http", "mesh-linux"]),
+    ("meshctl", &["mesh-files", "mesh-api", "mesh-types", "mesh-lab"]),
+    ("mesh-cni", &["mesh-files", "mesh-api", "mesh-http", "mesh-types"]),
+    ("mesh-lab", &["mesh-files", "mesh-types", "mesh-api", "mesh-http", "mesh-linux"]),
     ("mesh-history", &[]),
     // The demo builds these two, so they must not pull in the tests or the other benchmarks.
     ("mesh-harness", &["mesh-esp", "mesh-lab", "xtask"]),

@@ -12,12 +12,13 @@ use std::{
     fs::{self, File},
     io,
     ops::{Bound, Range, RangeBounds},
-    os::unix::fs::{FileExt as _, OpenOptionsExt as _},
+    os::unix::fs::FileExt as _,
     path::{Path, PathBuf},
     sync::{Arc, Mutex, MutexGuard, PoisonError, mpsc},
     thread::{self, JoinHandle},
 };
 
+use mesh_files::Replacement;
 use openraft::{
     RaftLogReader,
     storage::{IOFlushed, LogState, RaftLogStorage},
@@ -167,23 +168,11 @@ impl Shared {
     /// Creates a segment file and syncs its directory entry.
     fn create(&self, first: u64, bytes: u64) -> Result<Segment, DiskError> {
         let path = self.dir.join(format!("{first:020}.log"));
-        let temp_path = path.with_extension("new");
-        let create_file = || {
-            let file = File::options()
-                .read(true)
-                .write(true)
-                .create(true)
-                .truncate(true)
-                .mode(0o600)
-                .open(&temp_path)?;
+        let created = Replacement::of(&path).mode(0o600).write_with(|file| {
             file.write_all_at(&segment::header(first), 0)?;
-            reserve(&file, bytes)?;
-            file.sync_all()?;
-            fs::rename(&temp_path, &path)?;
-            sync_directory(&self.dir)?;
-            Ok(file)
-        };
-        let file = Arc::new(create_file().map_err(self.io_error(&path))?);
+            reserve(file, bytes)
+        });
+        let file = Arc::new(created.map_err(self.io_error(&path))?);
         Ok(Segment { first, path, file, bytes, records: Vec::new(), end: segment::HEADER as u32 })
     }
 }

@@ -8,7 +8,7 @@
 use std::{
     collections::{BTreeMap, BTreeSet},
     fs::{self, DirBuilder, File},
-    io::{self, Write as _},
+    io,
     os::unix::fs::DirBuilderExt as _,
     path::{Path, PathBuf},
     sync::Arc,
@@ -16,6 +16,7 @@ use std::{
 };
 
 use mesh_control::store::Store;
+use mesh_files::Replacement;
 use mesh_types::NodeNumber;
 use openraft::RaftLogReader as _;
 
@@ -91,13 +92,7 @@ pub fn stage(config: &RaftConfig, store: Store) -> Result<(), DiskError> {
         let ciphertext = RecordCipher::new(&config.data_key)?.seal(SEED, encode(&snapshot)?)?;
         DirBuilder::new().recursive(true).mode(0o700).create(&config.dir)?;
         // All attempts use the same temporary file, so that failed attempts do not pile up.
-        let temp_path = config.dir.join(SEED);
-        let mut file = disk::open_private(&temp_path)?;
-        file.set_len(0)?;
-        file.write_all(&ciphertext)?;
-        file.sync_all()?;
-        fs::rename(&temp_path, &path)?;
-        Ok(File::open(&config.dir)?.sync_all()?)
+        Ok(Replacement::of(&path).via(config.dir.join(SEED)).mode(0o600).write(&ciphertext)?)
     };
     write().map_err(|error| cannot_open(&path, error))
 }

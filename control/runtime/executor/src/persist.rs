@@ -4,13 +4,15 @@
 use std::{
     collections::BTreeMap,
     fmt::Display,
-    fs::{self, File, OpenOptions},
-    io::{self, Write as _},
+    fs::File,
+    io,
     path::{Path, PathBuf},
     sync::{Mutex, MutexGuard, PoisonError},
     time::{Duration, Instant},
 };
 
+use mesh_files::Replacement;
+pub use mesh_files::temporary;
 use rustix::fs::{FallocateFlags, fallocate};
 
 /// The delay before a failed write is tried again.
@@ -27,8 +29,7 @@ static FAILING: Mutex<BTreeMap<PathBuf, (String, Instant)>> = Mutex::new(BTreeMa
 /// # Errors
 /// File system errors.
 pub fn write_atomic(path: &Path, bytes: &[u8]) -> io::Result<()> {
-    replace(path, bytes, File::sync_all)?;
-    path.parent().map_or(Ok(()), |parent| File::open(parent)?.sync_all())
+    Replacement::of(path).write(bytes)
 }
 
 /// As [`write_atomic`], but without syncing, so that starting a task does not wait for the disk.
@@ -37,34 +38,12 @@ pub fn write_atomic(path: &Path, bytes: &[u8]) -> io::Result<()> {
 /// # Errors
 /// File system errors.
 pub fn write_unsynced(path: &Path, bytes: &[u8]) -> io::Result<()> {
-    replace(path, bytes, |_| Ok(()))
-}
-
-/// The file that is written first, and then renamed to `path`.
-#[must_use]
-pub fn temporary(path: &Path) -> PathBuf {
-    path.with_added_extension("new")
-}
-
-/// Opens the temporary file without truncating it, which would free its reserved space.
-fn open_temporary(path: &Path) -> io::Result<File> {
-    OpenOptions::new().write(true).create(true).truncate(false).open(temporary(path))
-}
-
-fn replace(path: &Path, bytes: &[u8], sync: impl Fn(&File) -> io::Result<()>) -> io::Result<()> {
-    let mut file = open_temporary(path)?;
-    let mut write = || {
-        file.write_all(bytes)?;
-        file.set_len(bytes.len() as u64)?;
-        sync(&file)?;
-        fs::rename(temporary(path), path)
-    };
-    write().inspect_err(|_| drop(fs::remove_file(temporary(path))))
+    Replacement::of(path).unsynced().write(bytes)
 }
 
 /// Sets space aside for the next time that `path` is replaced with up to `bytes` bytes.
 pub(crate) fn reserve_replacement(path: &Path, bytes: u64) {
-    if let Ok(file) = open_temporary(path) {
+    if let Ok(file) = File::options().append(true).create(true).open(temporary(path)) {
         reserve(&file, 0, bytes);
     }
 }
@@ -109,6 +88,8 @@ fn failures() -> MutexGuard<'static, BTreeMap<PathBuf, (String, Instant)>> {
 
 #[cfg(test)]
 mod tests {
+    use std::fs;
+
     use super::*;
 
     #[test]

@@ -9,7 +9,7 @@ mod lock;
 use std::{
     collections::{BTreeMap, BTreeSet},
     fs::{self, File},
-    io::{self, Write},
+    io,
     os::unix::fs::{DirBuilderExt, MetadataExt},
     path::{Path, PathBuf},
     sync::{Arc, Condvar, Mutex, MutexGuard, PoisonError},
@@ -18,6 +18,7 @@ use std::{
 };
 
 use jiff::Timestamp;
+use mesh_files::Replacement;
 use mesh_types::{spec::Labels, volume::volume_error};
 use serde::{Deserialize, Serialize};
 
@@ -505,14 +506,8 @@ fn read_record(directory: &Path, name: &str) -> Result<Record, VolumeError> {
 /// Replaces a volume's record atomically: even after a power failure, either the old or the new
 /// record is there.
 fn write_record(volume: &Path, record: &Record) -> Result<(), VolumeError> {
-    let (path, new) = (volume.join("volume.json"), volume.join("volume.json.new"));
-    let write = || {
-        let mut file = File::create(&new)?;
-        file.write_all(&serde_json::to_vec(record)?)?;
-        file.sync_all()?;
-        fs::rename(&new, &path)?;
-        sync(volume)
-    };
+    let path = volume.join("volume.json");
+    let write = || Replacement::of(&path).write(&serde_json::to_vec(record)?);
     write().map_err(io_context("write", &path))
 }
 

@@ -28,6 +28,7 @@ use mesh_dataplane::{
     object::{ENCRYPTED_LINK_NAME, ENCRYPTED_VXLAN_PORT},
 };
 use mesh_esp::{KeyMaterial, SaId, Suite, Tables, keys::LOST};
+use mesh_files::Replacement;
 use mesh_types::{NodeNumber, Spi};
 use serde::{Deserialize, Serialize};
 use zeroize::Zeroize as _;
@@ -345,11 +346,9 @@ impl KernelEncryptor {
             }
         }
         let path = self.config.directory.join(STATE_FILE);
-        let new = path.with_extension("new");
         let written = serde_json::to_vec(&State { tables, sums })
             .map_err(io::Error::other)
-            .and_then(|bytes| fs::write(&new, bytes))
-            .and_then(|()| fs::rename(&new, &path));
+            .and_then(|bytes| Replacement::of(&path).unsynced().write(&bytes));
         written.map_err(|source| KernelError::File { path, source })
     }
 }

@@ -10,13 +10,14 @@
 
 use std::{
     fs::{self, DirBuilder, File, TryLockError},
-    io::{self, Write as _},
+    io,
     os::unix::fs::{DirBuilderExt as _, MetadataExt as _},
     path::{Path, PathBuf},
     sync::atomic::{AtomicU64, Ordering},
     time::{Duration, UNIX_EPOCH},
 };
 
+use mesh_files::Replacement;
 use serde::{Deserialize, Serialize};
 
 use super::{StoreError, state::State};
@@ -94,13 +95,8 @@ impl Files {
     pub(super) fn write_state(&self, state: &State) -> Result<(), StoreError> {
         let (new, path) = (self.tmp("state.json"), self.root.join("state.json"));
         let text = serde_json::to_vec(&Versioned { version: VERSION, state });
-        let written = text.map_err(io::Error::from).and_then(|text| {
-            let mut file = File::create(&new)?;
-            file.write_all(&text)?;
-            file.sync_all()?;
-            fs::rename(&new, &path)?;
-            File::open(&self.root)?.sync_all()
-        });
+        let write = |text: Vec<u8>| Replacement::of(&path).via(new).write(&text);
+        let written = text.map_err(io::Error::from).and_then(write);
         written.map_err(io_context("write", &path))
     }
 
@@ -139,12 +135,7 @@ impl Files {
             return Ok(());
         }
         // Use a unique temporary name, because other pulls may be writing the same blob.
-        let new = self.new_blob();
-        let written = File::create(&new).and_then(|mut file| {
-            file.write_all(content)?;
-            file.sync_all()?;
-            fs::rename(&new, &blob)
-        });
+        let written = Replacement::of(&blob).via(self.new_blob()).write(content);
         written.map_err(io_context("write", &blob))
     }
 
