@@ -197,8 +197,8 @@ impl GossipHandle {
         let socket = UdpSocket::from_std(socket).map_err(with_address)?;
 
         // `bump` lets other members tell a restarted daemon from its predecessor, so it must grow
-        // with each start. The wall clock provides that. If the clock was set back, the members
-        // declare this node dead, and it recovers by raising `bump` above the value that they know.
+        // with each start. The wall clock provides that. If the clock was set back, the first sync
+        // with a member raises `bump` above the value that the members know.
         let millis = SystemTime::now().duration_since(UNIX_EPOCH).unwrap_or_default().as_millis();
         let identity = Member {
             number: config.number,

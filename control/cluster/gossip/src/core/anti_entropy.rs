@@ -119,8 +119,22 @@ impl Gossip {
         FullState { members, hints: self.hints.iter().collect() }
     }
 
+    /// Takes over from an earlier instance of this daemon that has a higher `bump`, because the
+    /// clock has gone back since. The members ignore this instance for as long as it is lower.
+    fn outrank_predecessor(&mut self, full: &FullState) {
+        let own = *self.swim.identity();
+        let is_ahead =
+            |it: &&Member| (it.number, it.id) == (own.number, own.id) && it.bump > own.bump;
+        let predecessor = full.members.iter().map(foca::Member::id).find(is_ahead);
+        if let Some(bump) = predecessor.and_then(|it| it.bump.checked_add(1)) {
+            // This fails only for an unchanged identity.
+            let _ = self.swim.change_identity(Member { bump, ..own }, &mut self.effects);
+        }
+    }
+
     /// Merges another member's whole state into this member's state.
     fn merge_state(&mut self, now: Duration, full: FullState) -> Result<(), Reject> {
+        self.outrank_predecessor(&full);
         let own = *self.swim.identity();
         let known: BTreeMap<NodeNumber, Member> =
             self.swim.iter_members().map(|member| (member.id().number, *member.id())).collect();

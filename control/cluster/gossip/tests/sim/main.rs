@@ -106,6 +106,26 @@ fn a_node_that_was_frozen_blames_nobody() {
 }
 
 #[test]
+fn a_node_whose_clock_went_back_is_a_member_again() {
+    for (seed, pause) in (0..10).zip([0, 10].into_iter().cycle()) {
+        let mut sim = Sim::new(seed, 5);
+        let restart = |sim: &mut Sim, bump| {
+            sim.start(1, bump);
+            sim.with_node(1, |node, now| node.set_members(now, expected(1..=5)));
+            sim.run(5 * SEC);
+        };
+        restart(&mut sim, 7_000_000_000);
+        sim.nodes.remove(&1);
+        sim.run(pause * SEC);
+        restart(&mut sim, 2);
+        let (own, events) = (*sim.nodes[&1].identity(), sim.log.len());
+        sim.run(10 * SEC);
+        assert!(sim.nodes[&2].members().any(|it| it.member == own), "seed {seed}");
+        assert!(sim.has_converged() && sim.log.len() == events, "seed {seed}");
+    }
+}
+
+#[test]
 fn a_partition_heals_without_help() {
     for seed in 0..5 {
         let mut sim = Sim::new(seed, 6);
