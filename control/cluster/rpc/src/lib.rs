@@ -93,6 +93,8 @@ pub enum Route {
     /// A manager queries a node while it recovers the cluster from a lost quorum, or announces that
     /// the recovery is complete.
     Recovery,
+    /// A node that reaches no manager asks another node where its managers are.
+    Managers,
     /// A node behind NAT tries a peer's private address.
     Neighbour,
     /// A manager relays an RPC connection to a node that accepts no inbound connections.
@@ -131,6 +133,7 @@ impl Route {
             Self::TaskApi => "/task-api".into(),
             Self::Attachments => "/attachments".into(),
             Self::Recovery => "/recovery".into(),
+            Self::Managers => "/managers".into(),
             Self::Neighbour => "/neighbour".into(),
             Self::Tunnel(TunnelCall::Listen) => "/tunnel/listen".into(),
             Self::Tunnel(TunnelCall::Open) => "/tunnel/open".into(),
@@ -166,6 +169,7 @@ impl Route {
             "/task-api" => Self::TaskApi,
             "/attachments" => Self::Attachments,
             "/recovery" => Self::Recovery,
+            "/managers" => Self::Managers,
             "/neighbour" => Self::Neighbour,
             "/tunnel/listen" => Self::Tunnel(TunnelCall::Listen),
             "/tunnel/open" => Self::Tunnel(TunnelCall::Open),
@@ -189,7 +193,7 @@ impl Route {
             Self::Traffic | Self::Connections => 4 << 10,
             Self::Trace | Self::Audit => 16 << 10,
             Self::TaskApi => 128 << 10,
-            Self::Neighbour => 1 << 10,
+            Self::Neighbour | Self::Managers => 1 << 10,
             // The body of an RPC tunnel is streamed and never buffered whole, so the size limit is
             // not used.
             Self::Tunnel(_) => 0,

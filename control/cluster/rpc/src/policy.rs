@@ -72,7 +72,7 @@ impl Route {
             | Self::TaskApi
             | Self::Tunnel(_)
             | Self::Attachments => (Caller::Node, Standing::Stored),
-            Self::AntiEntropy | Self::Keys | Self::Link | Self::Neighbour => {
+            Self::AntiEntropy | Self::Keys | Self::Link | Self::Managers | Self::Neighbour => {
                 (Caller::Node, Standing::RecordedNode)
             }
             Self::Doctor

@@ -278,6 +278,7 @@ async fn a_worker_cannot_call_manager_routes() {
                 | Route::Payloads
                 | Route::TaskApi
                 | Route::Attachments
+                | Route::Managers
                 | Route::Neighbour
                 | Route::Tunnel(_)
         );

@@ -520,6 +520,11 @@ impl NodeApi for Node {
     }
 
     async fn join(&self, request: JoinRequest) -> Result<(), ApiError> {
+        if let State::Active(member) = self.state()
+            && bootstrap::follow_recovery(&member, &request).await
+        {
+            return Ok(());
+        }
         self.run_to_completion(|node| async move {
             node.become_member(bootstrap::join(&node.machine, request)).await
         })

@@ -5,7 +5,7 @@
 //! `w3` are behind the same home router. `w4` is behind another router, whose LAN has the same
 //! private subnet.
 
-use std::time::Duration;
+use std::{fs, time::Duration};
 
 use anyhow::{Context, Result, ensure};
 use mesh_lab::{DaemonSignal, Role, Shape};
@@ -23,7 +23,7 @@ group!("homes": a_plain_join_gives_working_networks, a_cloud_node_has_its_public
     both_nodes_of_one_home_serve, one_home_needs_no_hairpin_nat, a_public_node_needs_no_relay,
     a_node_returns_after_its_router_changes_address, a_node_returns_after_its_router_forgets_it,
     one_restart_needs_no_other, neighbours_use_a_relay_only_when_their_lan_fails,
-    a_new_home_learns_the_cluster, another_relay_takes_over);
+    a_new_home_learns_the_cluster, another_relay_takes_over, homes_follow_a_recovery);
 
 /// The longest allowed outage between nodes behind different home routers, after the node that
 /// relays their packets dies.
@@ -67,7 +67,7 @@ fn neighbours_use_a_relay_only_when_their_lan_fails(c: &Cluster) -> Result<()> {
     let (from, to) = (task_on(&tasks, "w2")?, task_on(&tasks, "w3")?);
     is_direct(c, "w2", "w3")?;
     let changes = || -> Result<usize> {
-        let log = |node| std::fs::read_to_string(c.lab.places().log(node));
+        let log = |node| fs::read_to_string(c.lab.places().log(node));
         Ok((log("w2")? + &log("w3")?).matches("reached at its private address").count())
     };
     let before = changes()?;
@@ -176,4 +176,54 @@ fn another_relay_takes_over(c: &Cluster) -> Result<()> {
     println!("    without {relay}, the homes were apart for {gap:.2?}");
     ensure!(gap < FAILOVER_TIMEOUT, "{answers}");
     c.lab.nodes().iter().try_for_each(|node| c.wait_node("m1", &node.name, "Ready"))
+}
+
+/// The manager is restored on a new machine, and then on its own again. The first time, the homes
+/// hear of it from `w1`. The second time that is down, and one of them is given the address.
+fn homes_follow_a_recovery(c: &Cluster) -> Result<()> {
+    c.service("--name home --mode global --constraint node.role==worker", WHOAMI)?;
+    let ids = || Ok(Vec::from_iter(c.running("home")?.into_iter().map(|it| it.id)));
+    let before = ids()?;
+    let file = c.lab.places().state.join("backup").display().to_string();
+    let restore = |from, to| -> Result<()> {
+        c.meshctl(from, &format!("swarm backup {file}"))?.ok()?;
+        c.lab.crash(from)?;
+        fs::remove_dir_all(c.lab.places().state_dir(from))?;
+        c.lab.start(from)?;
+        let (public, own) = (c.lab.node(to)?.address, c.lab.local_address(to)?);
+        let addresses = format!("--advertise-addr {public} --listen-addr {own}");
+        c.meshctl(to, &format!("swarm restore {addresses} {file}"))?.ok().map(drop)
+    };
+    // Only a node with a session learns of a new task.
+    let follows = |manager, node: &str| {
+        let name = format!("{node}-via-{manager}");
+        let options = format!("--name {name} --constraint node.hostname=={node} --runtime process");
+        c.meshctl(manager, &format!("service create --detach {options} -- sleep 1d"))?.ok()?;
+        eventually(&format!("{node} to follow {manager}"), SOON, || {
+            let tasks = c.docker(node, "ps")?.ok()?;
+            ensure!(tasks.contains(&name), "{tasks}");
+            Ok(())
+        })
+    };
+    let spare = c.lab.add_shaped_node(Role::Worker, &Shape::Flat, Vec::new())?.name;
+    c.meshctl(&spare, "swarm leave")?.ok()?;
+    c.meshctl("m1", &format!("node rm --force {spare}"))?.ok()?;
+    restore("m1", &spare)?;
+    ["w2", "w4"].into_iter().try_for_each(|node| follows(&spare, node))?;
+
+    c.lab.end_daemon("w1", DaemonSignal::Kill)?;
+    restore(&spare, "m1")?;
+    let token = c.meshctl("m1", "swarm join-token --quiet worker")?.ok()?;
+    let join = format!("swarm join --token {token} {}", c.lab.node("m1")?.address);
+    c.docker("w4", &join)?.ok()?;
+    follows("m1", "w4")?;
+    c.docker("w4", &join)?.refused(&["already part of a swarm"])?;
+    c.lab.start("w1")?;
+    follows("m1", "w2")?;
+    eventually("the first tasks to run on", SOON, || {
+        let now: Result<_> = ids();
+        ensure!(now? == before, "{:?}", c.tasks("home"));
+        Ok(())
+    })?;
+    c.lab.remove_node(&spare)
 }

@@ -135,6 +135,7 @@ async fn member_call(
             respond(&handler.attachments(from, request).await?)
         }
         Route::Recovery => respond(&handler.recovery(decode(&read(body, route).await?)?)?),
+        Route::Managers => respond(&handler.managers()?),
         Route::Stats => respond(&handler.stats(from).await?),
         Route::Paths => {
             let request = decode(&read(body, route).await?)?;

@@ -180,6 +180,11 @@ pub trait RpcHandler: Send + Sync + 'static {
         Err(RpcError::new(RpcErrorKind::Unavailable, "this node follows no managers"))
     }
 
+    /// Tells a peer this node's managers, and the last revision that it has received from them.
+    fn managers(&self) -> Result<RecoveryRequest, RpcError> {
+        Err(RpcError::new(RpcErrorKind::Unavailable, "this node follows no managers"))
+    }
+
     /// Answers a peer that tests whether the two nodes reach each other at their private addresses.
     /// `remote` is the source address of the call.
     async fn neighbour(

@@ -4,6 +4,7 @@
 //! cluster: its manager may have a new address, or former managers may come back and form a quorum
 //! among themselves. So the managers of a recovered cluster keep calling the nodes that send them
 //! no heartbeat. A node accepts such a call only if its own records name the caller as a manager.
+//! An outbound-only node cannot be called, so it [searches](ManagerTracker::search) by itself.
 
 use std::{
     collections::BTreeSet,
@@ -19,6 +20,7 @@ use mesh_control::{
     timing::HEARTBEAT,
 };
 use mesh_types::{NodeId, Revision, nat::Nat, record::RecordSet};
+use rand::seq::IteratorRandom as _;
 use tokio::sync::watch;
 
 use super::Manager;
@@ -40,6 +42,8 @@ use crate::{
 const CALL_TIMEOUT: Duration = Duration::from_secs(2);
 /// The maximum number of concurrent calls.
 const CALLS_MAX: usize = 128;
+/// The most addresses at which one attempt looks for the managers.
+const ADDRESSES_MAX: usize = 16;
 /// How long a node's `Ready` state is not trusted after a cluster recovery. During this time the
 /// state may still date from before the recovery, rather than from a new heartbeat.
 const FRESH_MS: u64 = 5000;
@@ -76,20 +80,84 @@ impl ManagerTracker {
         Marks::of(&self.records.borrow()).merge(Marks { revision, node, ..Marks::default() })
     }
 
-    pub(crate) fn answer(&self, request: RecoveryRequest) -> RecoveryResponse {
-        let seen = self.seen();
-        let is_newer = request.revision > seen.revision
+    /// This node's managers, for a peer that has lost its own.
+    pub(crate) fn managers(&self) -> RecoveryRequest {
+        let managers = self.settings.borrow().managers.clone();
+        RecoveryRequest { revision: *self.received.borrow(), managers }
+    }
+
+    /// The manager with which this node has its session, if that manager has a quorum.
+    pub(crate) fn manager(&self) -> Option<SocketAddr> {
+        let last_update = *self.last_update.lock().unwrap_or_else(PoisonError::into_inner);
+        last_update.filter(|(_, at)| at.elapsed() < MANAGER_SILENCE_MAX).map(|(by, _)| by)
+    }
+
+    /// While this node is outbound-only and has no manager, keeps asking random peers for theirs.
+    pub(crate) async fn search(self: Arc<Self>, client: RpcClient) {
+        let is_outbound_only = |nat: Option<Nat>| nat.is_some_and(|nat| nat.outbound_only);
+        while is_outbound_only(self.settings.borrow().nat) {
+            tokio::time::sleep(CALL_TIMEOUT).await;
+            if self.manager().is_some() || self.settings.borrow().removed {
+                continue;
+            }
+            let records = Arc::clone(&self.records.borrow());
+            let peers = records.nodes.values().filter(|it| !is_outbound_only(it.nat) && !it.lost);
+            let Some(peer) = peers.choose(&mut rand::rng()) else { continue };
+            let address = SocketAddr::new(peer.address, GOSSIP_PORT);
+            let Some(hint) = ask(&client, address, peer.id).await else { continue };
+            self.follow(&client, hint.managers.iter().map(|it| it.address)).await;
+        }
+    }
+
+    /// Switches to the managers of a recovered cluster, if one of them is at one of these
+    /// `addresses`, and returns whether it is.
+    ///
+    /// Anybody may have named the addresses. So the answer counts only from a node that this node's
+    /// records list as a manager, just like a call from the managers.
+    pub(crate) async fn follow(
+        &self,
+        client: &RpcClient,
+        addresses: impl IntoIterator<Item = SocketAddr>,
+    ) -> bool {
+        let (known, records) = (self.managers().managers, Arc::clone(&self.records.borrow()));
+        let is_new = |address: &SocketAddr| known.iter().all(|it| it.address != *address);
+        // The directory would lead to a manager behind NAT at its former addresses.
+        let client = client.unconnected();
+        client.set_directory(Directory::default());
+        let addresses = Vec::from_iter(addresses.into_iter().filter(is_new).take(ADDRESSES_MAX));
+        let managers = Vec::from_iter(records.nodes.values().filter(|it| it.manager));
+        for address in addresses {
+            for manager in &managers {
+                if let Some(found) = ask(&client, address, manager.id).await {
+                    return self.switch(found);
+                }
+            }
+        }
+        false
+    }
+
+    /// Points the session at other managers, if they have recovered the cluster since.
+    fn switch(&self, request: RecoveryRequest) -> bool {
+        let is_newer = request.revision > self.seen().revision
             && request.revision >= self.redirect.borrow().revision
             && !request.managers.is_empty()
             && request.managers != self.settings.borrow().managers;
         if is_newer {
             self.redirect.send_replace(request);
         }
-        let last_update = *self.last_update.lock().unwrap_or_else(PoisonError::into_inner);
-        let managed_by =
-            last_update.filter(|(_, at)| at.elapsed() < MANAGER_SILENCE_MAX).map(|(by, _)| by);
-        RecoveryResponse { seen, managed_by }
+        is_newer
     }
+
+    pub(crate) fn answer(&self, request: RecoveryRequest) -> RecoveryResponse {
+        let seen = self.seen();
+        self.switch(request);
+        RecoveryResponse { seen, managed_by: self.manager() }
+    }
+}
+
+/// Asks `node`, which must be the one at `address`, for its managers.
+async fn ask(client: &RpcClient, address: SocketAddr, node: NodeId) -> Option<RecoveryRequest> {
+    client.call(address, Expect::Node(node), Route::Managers, &(), CALL_TIMEOUT).await.ok()
 }
 
 /// Returns a node's id, and the address at which it answers calls.

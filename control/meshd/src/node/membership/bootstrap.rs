@@ -181,6 +181,20 @@ pub(crate) async fn init(
     begin(machine, identity, settings, Some((raft, client))).await
 }
 
+/// `swarm join` on a worker that has lost its managers. If they have recovered its own cluster at
+/// one of the given addresses, the node follows them, and keeps its identity and its tasks.
+pub(crate) async fn follow_recovery(member: &Member, request: &JoinRequest) -> bool {
+    let tracker = &member.manager_tracker;
+    if tracker.manager().is_some() || member.identity().role != Role::Worker {
+        return false;
+    }
+    let mut addresses = Vec::new();
+    for remote in &request.remotes {
+        addresses.extend(tokio::net::lookup_host(with_port(remote)).await.into_iter().flatten());
+    }
+    tracker.follow(&member.client, addresses).await
+}
+
 /// Joins a cluster.
 pub(crate) async fn join(
     machine: &Machine,

@@ -568,6 +568,10 @@ impl RpcHandler for Handler {
         Ok(self.parts()?.manager_tracker.answer(request))
     }
 
+    fn managers(&self) -> Result<RecoveryRequest, RpcError> {
+        Ok(self.parts()?.manager_tracker.managers())
+    }
+
     async fn stats(&self, _: Subject) -> Result<StatsResponse, RpcError> {
         self.node_report().await
     }

@@ -314,6 +314,7 @@ impl Member {
             paths,
         };
         tasks.spawn(session.run());
+        tasks.spawn(Arc::clone(&manager_tracker).search(client.clone()));
         let member = Self {
             identity,
             settings: settings_watched,

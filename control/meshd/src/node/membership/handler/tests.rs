@@ -241,6 +241,7 @@ async fn access_follows_the_certificate_and_the_store() {
             Route::Payloads,
             Route::TaskApi,
             Route::Attachments,
+            Route::Managers,
             Route::Neighbour,
         ];
         if open.contains(&route) || matches!(route, Route::Tunnel(_)) {
