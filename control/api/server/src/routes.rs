@@ -212,6 +212,7 @@ fn table() -> Vec<Row> {
         row(GET, "/mesh/users/{id}/confinement", Admin, (Manager, 0), users::confinement),
         row(POST, "/mesh/users/{id}/confinement", Admin, (Manager, JSON), users::confine),
         row(GET, "/mesh/self", Viewer, (Manager, 0), users::inspect_self),
+        row(GET, "/mesh/self/confinement", Deployer, (Manager, 0), users::own_confinement),
         row(POST, "/mesh/self/renew", Viewer, (Manager, JSON), users::renew),
         // Backup requires `Nothing` rather than `Manager`, so that it also works without a quorum.
         // The body limit of 0 does not apply to restore, whose handler reads the body itself.

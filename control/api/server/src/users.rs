@@ -100,7 +100,17 @@ pub(super) async fn confinement(
     State(node_api): State<Shared>,
     Path(id): Path<String>,
 ) -> Result<Json<api::Confinement>, ApiError> {
-    Ok(Json(convert::confinement::to_api(&find(&node_api, &id)?.confinement)))
+    let user = find(&node_api, &id)?;
+    read(&node_api, |store| Json(convert::confinement::to_api(store, &user)))
+}
+
+/// `GET /mesh/self/confinement`.
+pub(super) async fn own_confinement(
+    State(node_api): State<Shared>,
+    access: Access,
+) -> Result<Json<api::Confinement>, ApiError> {
+    let user = caller(&access)?;
+    read(&node_api, |store| Json(convert::confinement::to_api(store, user)))
 }
 
 /// `POST /mesh/users/{id}/confinement` replaces it.

@@ -118,8 +118,8 @@ pub use task::{
 };
 pub use trace::{Trace, TraceHop, TraceProgress, TraceResult, Unwatched};
 pub use user::{
-    CertificateRenewal, CertificateRequest, Confinement, IssuedCertificate, REMOTE_API_PORT, User,
-    UserCertificate, UserCreate, UserSpec,
+    CertificateRenewal, CertificateRequest, Confinement, ConfinementUsage, IssuedCertificate,
+    REMOTE_API_PORT, User, UserCertificate, UserCreate, UserSpec,
 };
 pub use volume::{
     ClusterVolume, Volume, VolumeCreate, VolumeList, VolumeNodes, VolumeUsage, VolumesPruned,

@@ -58,6 +58,20 @@ pub struct Confinement {
     pub allow_from: String,
     /// The same for `mesh.allow-to`.
     pub allow_to: String,
+    /// What counts against the limits now. Only responses have it, and only with a confinement.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub usage: Option<ConfinementUsage>,
+}
+
+/// A number of tasks, and the sums of their CPU and memory limits.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, Default, Serialize, Deserialize)]
+#[serde(rename_all = "PascalCase", default)]
+#[non_exhaustive]
+pub struct ConfinementUsage {
+    pub tasks: u64,
+    #[serde(rename = "NanoCPUs")]
+    pub nano_cpus: u64,
+    pub memory_bytes: u64,
 }
 
 /// A certificate that identifies a user.

@@ -40,10 +40,12 @@ use std::collections::BTreeMap;
 
 use mesh_types::{ServiceId, spec::ServiceMode, task::TaskState};
 
+pub(crate) use self::placement::excluding;
 pub use self::{
     explain::{Fit, why},
     job::JobProgress,
     memory::LeaderMemory,
+    quota::usage,
     rebalance::{Immovable, plan_moves},
     restart::attempts_spent,
     succession::{awaited_node, replacement_deferred},

@@ -36,8 +36,8 @@ pub(crate) struct ConfineArgs {
     /// Print `json` or a Go template instead of text
     #[arg(long, value_name = "FORMAT")]
     format: Option<ObjectFormat>,
-    /// Name or id
-    pub(super) user: String,
+    /// Name or id; without it, show your own bounds
+    pub(super) user: Option<String>,
 }
 
 impl ConfineArgs {
@@ -46,6 +46,7 @@ impl ConfineArgs {
         let mut confinement: Confinement = client.get(path).await?;
         let changed = self.apply(confinement.clone())?;
         if changed != confinement {
+            ensure!(self.user.is_some(), "name the user whose bounds are to change");
             client.post_unit(path, Some(&changed)).await?;
             confinement = client.get(path).await?;
         }
@@ -63,7 +64,7 @@ impl ConfineArgs {
             |a: &str, b: &str| a.replace(' ', "").eq_ignore_ascii_case(&b.replace(' ', ""));
         for constraint in &self.constraint_rm {
             let has = it.constraints.iter().any(|other| is_same(other, constraint));
-            ensure!(has, "user {} does not have the constraint {constraint}", self.user);
+            ensure!(has, "the user does not have the constraint {constraint}");
         }
         let changed = || self.constraint_rm.iter().chain(&self.constraint_add);
         it.constraints.retain(|constraint| !changed().any(|other| is_same(other, constraint)));
@@ -75,12 +76,16 @@ impl ConfineArgs {
 }
 
 fn lines(it: &Confinement) -> Vec<String> {
-    let limit = |limit: u64, text: String| if limit == 0 { "unlimited".to_owned() } else { text };
+    let used = it.usage.unwrap_or_default();
+    let limit = |limit: u64, used: u64, show: fn(u64) -> String| match limit {
+        0 => "unlimited".to_owned(),
+        _ => format!("{} ({} in use)", show(limit), show(used)),
+    };
     let or = |text: &str, empty: &str| if text.is_empty() { empty } else { text }.to_owned();
     let rows = [
-        ("Tasks:", limit(it.tasks, it.tasks.to_string())),
-        ("CPUs:", limit(it.nano_cpus, (it.nano_cpus as f64 / 1e9).to_string())),
-        ("Memory:", limit(it.memory_bytes, memory_size(it.memory_bytes))),
+        ("Tasks:", limit(it.tasks, used.tasks, |tasks| tasks.to_string())),
+        ("CPUs:", limit(it.nano_cpus, used.nano_cpus, |nanos| (nanos as f64 / 1e9).to_string())),
+        ("Memory:", limit(it.memory_bytes, used.memory_bytes, memory_size)),
         ("Constraints:", or(&it.constraints.join(", "), "none")),
         ("Allow from:", or(&it.allow_from, "not confined")),
         ("Allow to:", or(&it.allow_to, "not confined")),

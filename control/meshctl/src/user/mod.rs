@@ -170,7 +170,8 @@ async fn dispatch(client: &Client, command: Command) -> Result<()> {
             print_line(&args.user)
         }
         Command::Confine(args) => {
-            args.run(client, &format!("{}/confinement", path(&args.user))).await
+            let user = args.user.as_deref().map_or("/mesh/self".to_owned(), path);
+            args.run(client, &format!("{user}/confinement")).await
         }
         Command::Issue { revoke, bundle, user } => {
             let path = format!("{}/issue?revoke={revoke}", path(&user));

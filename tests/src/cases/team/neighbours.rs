@@ -149,6 +149,10 @@ fn a_confinement_binds_running_services(c: &Cluster) -> Result<()> {
     for flag in ["--replicas 4", "--label-add mesh.policy=audit", "--label-add mesh.allow-to=db"] {
         user.docker(&format!("service update -d {flag} shop_web"))?.refused(&["confinement"])?;
     }
+    let own = user.meshctl("user confine")?.ok()?;
+    ensure!(own.contains("3 (2 in use)") && own.contains("node.role"), "{own}");
+    let why = user.meshctl("policy check shop_web db:80")?.stdout;
+    ensure!(why.contains("user confine --allow-to"), "{why}");
     confine("--allow-to db:80")?;
     reaches_db(true)
 }

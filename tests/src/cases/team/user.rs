@@ -27,7 +27,7 @@ impl<'a> User<'a> {
 
     /// Creates a user with these flags of `user create`, and imports its credentials into the stock
     /// CLI as a context.
-    pub(super) fn create(c: &'a Cluster, name: &str, flags: &str) -> Result<Self> {
+    pub(crate) fn create(c: &'a Cluster, name: &str, flags: &str) -> Result<Self> {
         let user = Self::unknown(c, name)?;
         let bundle = format!("{}/bundle", user.home);
         c.meshctl("m1", &format!("user create {name} {flags} --output {bundle}"))?.ok()?;

@@ -10,10 +10,10 @@ use std::{
 };
 
 use mesh_api::Verdict;
-use mesh_control::warnings::held_ports::further_step;
 use mesh_control::{
     model::{Node, Service},
     store::Store,
+    warnings::held_ports::further_step,
 };
 use mesh_types::{
     NodeId, Protocol,

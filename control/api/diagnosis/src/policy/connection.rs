@@ -132,6 +132,9 @@ pub(super) fn most_specific_peer(
 fn why_forbidden(owner: &Workload, direction: Direction) -> String {
     let (name, label) = (&owner.name, direction.label());
     match owner.policy.rules(direction).unwrap_or_default() {
+        _ if owner.confined.contains(&direction) => {
+            format!("{name}'s {label} and the confinement of its deployer do not both allow it")
+        }
         [] if owner.closed_by.is_empty() => format!("{name}'s {label} is `none`"),
         [] => format!(
             "{POLICY}={DENY} on network {} closes {name}, which has no rule in {label}",
@@ -158,6 +161,13 @@ fn fix(owner: &Workload, direction: Direction, missing: Option<Rule>) -> String 
              `label=KEY=VALUE` to {name}'s {label}"
         );
     };
+    let flag = label.replace("mesh.", "--");
+    if owner.confined.contains(&direction) {
+        return format!(
+            "`{missing}` must be within the bounds that an admin sets with `meshctl user confine \
+             {flag}`, and in {name}'s {label} if it has that label"
+        );
+    }
     let mut fix = format!("add `{missing}` to {name}'s {label}");
     fix.extend(owner.stack.as_ref().map(|stack| format!(" in the Compose file of {stack}")));
     let existing = owner.policy.rules(direction).unwrap_or_default();
@@ -165,7 +175,7 @@ fn fix(owner: &Workload, direction: Direction, missing: Option<Rule>) -> String 
         return fix;
     }
     let rules: Vec<_> = existing.iter().map(|it| it.rule.clone()).chain([missing]).collect();
-    let (flag, rules) = (label.replace("mesh.", "--"), format_rules(&rules).replace('\'', r"'\''"));
+    let rules = format_rules(&rules).replace('\'', r"'\''");
     let until = if owner.stack.is_some() { ", or until the next deployment" } else { "" };
     format!("{fix}{until}: meshctl service update {flag} '{rules}' {name}")
 }

@@ -59,6 +59,8 @@ pub struct Workload {
     pub(crate) policy: PolicyRecord,
     /// The names of the workload's networks that have the label `mesh.policy=deny`.
     pub(crate) closed_by: Vec<String>,
+    /// The directions in which a deployer's confinement bounds the workload's rules.
+    pub(crate) confined: Vec<Direction>,
     /// The services for which this attached container is a backend. Each of a container's
     /// interfaces can serve a different service. Empty if the workload is itself a service.
     pub(crate) serves: Vec<Identity>,
@@ -91,7 +93,11 @@ impl Workloads {
     fn add_services(&mut self, store: &Store) {
         for service in store.services.values().filter(|service| !service.removing) {
             let spec = &service.spec;
+            let is_confined = |direction: &Direction| {
+                service.confinements.values().any(|it| it.rules(*direction).is_some())
+            };
             let mut workload = Workload {
+                confined: Direction::BOTH.into_iter().filter(is_confined).collect(),
                 identity: Identity::of_service(service.id),
                 kind: Kind::Service,
                 name: spec.name.clone(),

@@ -1,7 +1,11 @@
 //! Converts a deployer's confinement, and checks its rules, which the store never parses.
 
 use mesh_api as api;
-use mesh_control::model::Confinement;
+use mesh_control::{
+    leader::usage,
+    model::{Confinement, User},
+    store::Store,
+};
 use mesh_types::policy::{Direction, format_rules, parse_rules};
 
 use super::spec::constraints;
@@ -35,12 +39,18 @@ fn rules(text: &str, direction: Direction) -> Result<Option<String>, ApiError> {
     Ok(Some(format_rules(&rules)))
 }
 
-pub(crate) fn to_api(confinement: &Confinement) -> api::Confinement {
+pub(crate) fn to_api(store: &Store, user: &User) -> api::Confinement {
+    let confinement = &user.confinement;
     let (mut view, quota) = (api::Confinement::default(), confinement.quota);
     (view.tasks, view.nano_cpus) = (quota.tasks, quota.nano_cpus);
     view.memory_bytes = quota.memory_bytes;
     view.constraints = confinement.constraints.iter().map(ToString::to_string).collect();
     view.allow_from = confinement.allow_from.clone().unwrap_or_default();
     view.allow_to = confinement.allow_to.clone().unwrap_or_default();
+    if *confinement != Confinement::default() {
+        let (used, shown) = (usage(store, user.id), view.usage.insert(Default::default()));
+        (shown.tasks, shown.nano_cpus) = (used.tasks, used.nano_cpus);
+        shown.memory_bytes = used.memory_bytes;
+    }
     view
 }

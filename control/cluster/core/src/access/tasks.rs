@@ -10,6 +10,7 @@ use mesh_types::{
 };
 
 use crate::{
+    leader::excluding,
     model::{GrantKind, Task},
     store::Store,
 };
@@ -26,10 +27,8 @@ pub(crate) fn is_abandoned(store: &Store, task: &Task) -> bool {
 }
 
 fn is_on_excluded_node(store: &Store, task: &Task) -> bool {
-    let service = store.services.get(&task.service).into_iter();
-    let mut confinements = service.flat_map(|it| it.confinements.values());
-    let node = || task.node.and_then(|node| store.nodes.get(&node));
-    confinements.any(|it| node().is_some_and(|node| !node.satisfies(&it.constraints)))
+    let node = task.node.and_then(|node| store.nodes.get(&node));
+    node.is_some_and(|node| excluding(store, task.service, node).next().is_some())
 }
 
 /// Adds the limits to a task's assignment.

@@ -86,8 +86,8 @@ fn static_reasons(store: &Store, node: &Node, needs: Needs<'_>) -> Vec<String> {
     if node.spec.availability != Availability::Active {
         lacks.push(format!("its availability is {}", node.spec.availability.name()));
     }
-    lacks.extend(needs.failing_constraints(store, node).map(|constraint| {
-        format!("{constraint} fails: {}", describe_value(node, &constraint.key))
+    lacks.extend(needs.failing_constraints(store, node).map(|(constraint, text)| {
+        format!("{text} fails: {}", describe_value(node, &constraint.key))
     }));
     if !node.is_one_of(&spec.platforms) {
         let all = spec.platforms.iter().map(|it| format!("{}/{}", it.os, it.architecture));

@@ -1,6 +1,8 @@
 //! Which node a task is on, and which nodes accept more tasks. The orchestrators, the scheduler and
 //! the accounting of reservations share these rules.
 
+use std::slice;
+
 use mesh_types::{
     NodeId, ServiceId,
     spec::{Constraint, NetworkAttachment, TaskSpec},
@@ -75,24 +77,24 @@ impl<'a> From<&'a Service> for Needs<'a> {
 }
 
 impl<'a> Needs<'a> {
-    /// The constraints that a node does not meet: the task's own, and those of its confinements.
+    /// The constraints that a node does not meet, as a user reads them: the task's own, and those
+    /// of its confinements.
     pub(super) fn failing_constraints(
         self,
         store: &'a Store,
         node: &'a Node,
-    ) -> impl Iterator<Item = &'a Constraint> {
-        let service = store.services.get(&self.service).into_iter();
-        let confined =
-            service.flat_map(|it| it.confinements.values()).flat_map(|it| &it.constraints);
-        let all = self.spec.constraints.iter().chain(confined);
-        all.filter(|constraint| !node.satisfies(std::slice::from_ref(constraint)))
+    ) -> impl Iterator<Item = (&'a Constraint, String)> {
+        let own = self.spec.constraints.iter().filter(|it| !node.satisfies(slice::from_ref(it)));
+        let confined = excluding(store, self.service, node);
+        let confined = confined.map(|it| (it, format!("{it} of the deployer's confinement")));
+        own.map(|it| (it, it.to_string())).chain(confined)
     }
 
     /// Whether a node meets these requirements. This checks only properties that rarely change, and
     /// ignores the node's free capacity.
     pub(super) fn are_met_by(self, store: &Store, node: &Node) -> bool {
         node.suits(self.spec)
-            && self.failing_constraints(store, node).next().is_none()
+            && excluding(store, self.service, node).next().is_none()
             && self.unreachable_network(store, node).is_none()
             && self.lacks_ipv6(store, node).is_none()
             && !self.lacks_policy(store, node)
@@ -129,6 +131,17 @@ impl<'a> Needs<'a> {
         let networks = self.networks.iter().map(|it| it.network);
         store.unreachable_network(node, networks.chain(ingress.map(|network| network.id)))
     }
+}
+
+/// The constraints of a service's confinements that a node does not meet.
+pub(crate) fn excluding<'a>(
+    store: &'a Store,
+    service: ServiceId,
+    node: &'a Node,
+) -> impl Iterator<Item = &'a Constraint> {
+    let confinements = store.services.get(&service).into_iter().flat_map(|it| &it.confinements);
+    let all = confinements.flat_map(|(_, it)| &it.constraints);
+    all.filter(|constraint| !node.satisfies(slice::from_ref(constraint)))
 }
 
 /// Whether a node accepts a new task with these needs.

@@ -63,6 +63,12 @@ impl Quotas {
     }
 }
 
+/// What counts against the limits of a confined deployer now.
+#[must_use]
+pub fn usage(store: &Store, user: UserId) -> Amount {
+    Usage::of(store, user).total
+}
+
 impl Usage {
     fn of(store: &Store, user: UserId) -> Self {
         let current = store.services.values().map(|it| (it.id, &it.confinements));

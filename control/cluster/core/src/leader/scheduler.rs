@@ -252,7 +252,7 @@ fn refusal(
             Needs::from(task).unreachable_network(round.store, node).map(|it| &it.spec.name);
         let no_ipv6 = Needs::from(task).lacks_ipv6(round.store, node);
         let fails = Needs::from(task).failing_constraints(round.store, node);
-        let fails: BTreeSet<_> = fails.map(ToString::to_string).collect();
+        let fails: BTreeSet<_> = fails.map(|(_, text)| text).collect();
         let denied = node.denies(spec).map(|denied| denied.to_string());
         let reason = match (node.status.state, node.spec.availability) {
             (NodeState::Down, _) => Err(0),

@@ -9,8 +9,7 @@ use std::time::Duration;
 
 use mesh_types::{NodeId, TaskId, spec::UpdateOrder, task::TaskState};
 
-use super::placement::Needs;
-use super::placement::assigned_node;
+use super::placement::{assigned_node, excluding};
 use crate::{
     model::{Availability, Node, Task},
     store::Store,
@@ -118,7 +117,7 @@ pub fn replacement_deferred(store: &Store, task: &Task) -> bool {
     }
     if node.spec.availability == Availability::Drain
         || !node.suits(&task.spec)
-        || Needs::from(task).failing_constraints(store, node).next().is_some()
+        || excluding(store, task.service, node).next().is_some()
     {
         return is_exclusive(store, task);
     }
