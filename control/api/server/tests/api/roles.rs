@@ -15,7 +15,10 @@ use mesh_control::{
     model::{NodeDescription, Rights, UserCertificate, UserRole},
 };
 use mesh_server::{Api, Caller, NodeApi, routes::rules};
-use mesh_types::{TaskId, UserId};
+use mesh_types::{
+    Cause, TaskId, UserId,
+    task::{TaskState, TaskStatus},
+};
 use serde_json::{Value, json};
 use tokio::net::TcpListener;
 
@@ -80,6 +83,7 @@ const DEPLOYER: &[&str] = &[
     "POST /mesh/rebalance",
     "GET /mesh/volume/{name}/nodes",
     "POST /mesh/task/{id}/exec",
+    "GET /mesh/self/confinement",
 ];
 
 struct Client {
@@ -239,24 +243,48 @@ async fn lesser_roles_see_no_confidential_value() {
     let own = owner.expect(200, "GET /services/blog_db", &Value::Null).await;
     assert_eq!(own["Spec"].pointer(CONTAINER).unwrap()["Env"][0], "PASSWORD=hunter2");
 
+    let node = format!("/nodes/{}", server.get("/info").await.1["ID"].as_str().unwrap());
     let events = format!("/events?since=1&until={}", jiff::Timestamp::now().as_second() + 1);
+    // Each route gets a request that succeeds, and a word that shows that the answer is not empty.
+    let request = |route| match route {
+        "/events" => (events.as_str(), ""),
+        "/info" => (route, "ControlAvailable"),
+        "/swarm" => (route, "TLSInfo"),
+        "/services" | "/tasks" => (route, "PASSWORD"),
+        "/services/{id}" => ("/services/blog_db?insertDefaults=true", "PreviousSpec"),
+        "/tasks/{id}" => ("/tasks/blog_db.1", "nginx"),
+        "/nodes/{id}" => (node.as_str(), "Availability"),
+        "/networks/{id}" => ("/networks/ingress", "overlay"),
+        "/mesh/service/{id}/why" => ("/mesh/service/blog_db/why", ""),
+        "/mesh/service/{id}/lb" => ("/mesh/service/blog_db/lb", ""),
+        "/mesh/policy/check" => ("/mesh/policy/check?from=blog_db&to=192.0.2.1:80", "blog_db"),
+        _ => (route, ""),
+    };
+    (0..3).for_each(|_| server.fake.tick());
+    let (mut task, mirror) = (None, "mirror.example.test");
+    server.fake.read(&mut |store| task = store.tasks.values().next().cloned()).unwrap();
+    let (task, err) = (task.unwrap(), format!("cannot reach {mirror}"));
+    let cause = Some(Cause::ImageDenied);
+    let status = TaskStatus { state: TaskState::Rejected, err, cause, ..task.status };
+    let report =
+        Command::ReportTasks { node: task.node.unwrap(), statuses: vec![(task.id, status)] };
+    server.fake.propose(report).await.unwrap();
+    assert!(server.get("/tasks").await.1.to_string().contains(mirror));
     for client in [
         Client::user(&server, UserRole::Viewer.into()).await,
         Client::deployer(&server, "shop", &[]).await,
         Client::new(&server, Caller::Task(TaskId::from_bits(1))),
     ] {
-        for (path, visible) in [
-            ("/services", "PASSWORD"),
-            ("/services/blog_db?insertDefaults=true", "PreviousSpec"),
-            ("/tasks", "PASSWORD"),
-            ("/tasks/blog_db.1", "nginx"),
-            ("/swarm", "TLSInfo"),
-            ("/info", "ControlAvailable"),
-            (events.as_str(), ""),
-        ] {
+        let is_task = matches!(client.caller, Caller::Task(_));
+        let routes = VIEWER.iter().filter_map(|route| route.strip_prefix("GET "));
+        // The stream of flows never ends, and a task is no user.
+        let skipped = |it: &&str| *it == "/mesh/flows/follow" || (is_task && *it == "/mesh/self");
+        for (path, visible) in routes.filter(|it| !skipped(it)).map(request) {
             let (status, text) = client.text(&format!("GET {path}"), &Value::Null).await;
-            assert!(status == 200 && text.contains(visible), "{path}: {text}");
-            assert!(!text.contains("hunter2") && !text.contains("SWMTKN"), "{path}: {text}");
+            assert!(status == 200 && text.contains(visible), "{path}: {status} {text}");
+            for hidden in ["hunter2", "SWMTKN", "PRIVATE KEY", mirror] {
+                assert!(!text.contains(hidden), "{path} shows {hidden}: {text}");
+            }
         }
     }
 }
