@@ -90,6 +90,8 @@ counters! {
     NeighbourIgnored = 23, "neighbour_ignored";
     /// Packets that network policy forbids, but that passed because the rules are in audit mode.
     PolicyAudited = 24, "policy_audited";
+    /// Flows that got another source port, because they would have been equal to another flow.
+    FlowPortChanged = 25, "flow_port_changed";
     /// The packet is truncated or has an invalid header.
     DropMalformed = 32, "malformed";
     /// The source MAC does not belong to the sending endpoint.

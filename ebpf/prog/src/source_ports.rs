@@ -22,7 +22,7 @@ use crate::{
     global::{self, global},
     host,
     ip::{Family, Ip},
-    maps::{ENDPOINTS, VIP_CLIENTS, get, load},
+    maps::{ENDPOINTS, VIP_CLIENTS, count, get, load},
     packet::{ifindex, settle, zero},
 };
 
@@ -195,6 +195,9 @@ fn try_choose_port<A: Family>(ctx: &TcContext, ip: &mut Ip<A>, first: u32) -> u3
                 || host::task_is_connected::<A>(ctx.skb.skb, &reply) == 0)
         {
             ip.target.client_port_be = reply.dport_be;
+            if reply.dport_be != ip.last_key().sport_be {
+                count(Counter::FlowPortChanged);
+            }
             return 1;
         }
         // SCTP's ports cannot be translated.

@@ -2,6 +2,8 @@
 
 use std::net::{SocketAddr, UdpSocket};
 
+use mesh_ebpf_abi::Counter;
+
 use super::A;
 use crate::{
     cluster::Cluster,
@@ -36,6 +38,7 @@ pub(super) fn connections_share_source_ports(cluster: &mut Cluster) {
             }
         }
     }
+    assert!((1..=2).all(|node| cluster.counted(node, Counter::FlowPortChanged) > 0));
 }
 
 /// One socket sends to both addresses. Each reply must come from the address that was called, and
