@@ -319,6 +319,7 @@ impl Encryptor {
             usage: &usage,
             measurements: &measurements,
             withdrawn: &self.probes.withdrawn.borrow().clone(),
+            answering: &self.probes.reached.borrow().clone(),
             reached,
             obstacles: &self.obstacles(),
             port: self.port(),

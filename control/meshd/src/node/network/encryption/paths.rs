@@ -89,6 +89,8 @@ pub(super) struct PathFacts<'a> {
     /// The peers whose tasks are left out of load balancing, because they do not answer encrypted
     /// probes or have no keys with this node.
     pub(super) withdrawn: &'a BTreeSet<NodeNumber>,
+    /// The peers that answer encrypted probes.
+    pub(super) answering: &'a BTreeSet<NodeNumber>,
     /// The peers that answer unencrypted probes.
     pub(super) reached: &'a BTreeSet<NodeNumber>,
     /// The likely NAT-related cause for each peer, which is reported if the peer does not answer
@@ -181,7 +183,9 @@ impl PathFacts<'_> {
     }
 
     fn explain_silence(&self, peer: &NodeRecord, error: Option<String>) -> String {
-        let (symptom, end) = if let Some(obstacle) = self.obstacles.get(&peer.number) {
+        let (symptom, end) = if self.answering.contains(&peer.number) {
+            ("answers again after repeated failures, and is used within 16 s".to_owned(), ".")
+        } else if let Some(obstacle) = self.obstacles.get(&peer.number) {
             (obstacle.explain(peer, self.port), ".")
         } else if self.view.routes.outbound_only {
             let port = format!("UDP port {} of {}", peer.esp_port, peer.vtep);
@@ -258,6 +262,7 @@ mod tests {
             usage: &BTreeMap::new(),
             measurements: &measured,
             withdrawn: &nobody,
+            answering: &nobody,
             reached: &peer,
             obstacles: &BTreeMap::new(),
             port: 4500,
@@ -278,6 +283,8 @@ mod tests {
         assert!(why.contains("4501 there and 4500 here") && why.ends_with("refused"), "{why}");
         let report = report_of(PathFacts { withdrawn: &peer, ..facts });
         assert_eq!((report.rtt_us, report.mtu), (None, None), "stale measurements are shown");
+        let state = report_of(PathFacts { withdrawn: &peer, answering: &peer, ..facts }).state;
+        assert!(matches!(state, PathState::Silent(why) if why.starts_with("answers again")));
         let silent = PathFacts { withdrawn: &peer, reached: &nobody, ..facts };
         assert!(
             matches!(report_of(silent).state, PathState::Silent(why) if why.contains("neither"))
