@@ -496,16 +496,12 @@ impl Raft {
         Progress::from_metrics(&self.0.core.metrics().borrow_watched())
     }
 
-    /// On the leader, the voters that have lost entries which they had acknowledged. The leader
-    /// no longer calls them. Each must be removed, and may return only under a new number.
+    /// On the leader, the voters that have lost entries which they had acknowledged. They count
+    /// towards no quorum. Each must be removed, and may return only under a new number.
     #[must_use]
     pub fn reverted(&self) -> BTreeSet<NodeNumber> {
-        let metrics = self.0.core.metrics();
-        let metrics = metrics.borrow_watched();
-        let voters: BTreeSet<u64> = metrics.membership_config.voter_ids().collect();
-        let reverted = &self.0.followers.reverted(metrics.vote) & &voters;
-        let lasting = reverted.into_iter().filter(|_| voters.len() > 2);
-        lasting.filter_map(|id| NodeNumber::new(id).ok()).collect()
+        let (removable, _) = self.0.followers.reverted(&self.0.core);
+        removable.into_iter().filter_map(|id| NodeNumber::new(id).ok()).collect()
     }
 
     /// Adds a voter, or does nothing if the node is already one. The node first catches up as a

@@ -76,26 +76,22 @@ impl Followers {
         true
     }
 
-    /// The followers whose log went back in the leadership of `vote`.
-    pub(crate) fn reverted(&self, vote: Vote) -> BTreeSet<u64> {
-        let all = self.lock();
-        all.iter().filter(|(_, it)| it.is_reverted && it.vote == vote).map(|(id, _)| *id).collect()
+    /// The followers whose log went back in this leadership: first those that can be removed as
+    /// voters, then the rest. A learner has no vote, and a removal needs a quorum of the others.
+    pub(crate) fn reverted(&self, core: &Core) -> (Vec<u64>, Vec<u64>) {
+        let metrics = core.metrics();
+        let (metrics, all) = (metrics.borrow_watched(), self.lock());
+        let reverted = all.iter().filter(|(_, it)| it.is_reverted && it.vote == metrics.vote);
+        let reverted: BTreeSet<u64> = reverted.map(|(id, _)| *id).collect();
+        let voters: BTreeSet<u64> = metrics.membership_config.voter_ids().collect();
+        let has_quorum = voters.difference(&reverted).count() * 2 > voters.len();
+        reverted.into_iter().partition(|id| has_quorum && voters.contains(id))
     }
 
-    /// Sends the log again to the followers whose votes cannot be removed. A learner has none. If
-    /// the other voters are no quorum, this leader's log is the best that is left.
+    /// Sends the log again to the followers that cannot be removed. If the other voters are no
+    /// quorum, this leader's log is the best that is left.
     pub(crate) async fn resend_unless_removable(&self, core: &Core) {
-        let resent: Vec<u64> = {
-            let metrics = core.metrics();
-            let metrics = metrics.borrow_watched();
-            let voters = || metrics.membership_config.voter_ids();
-            let reverted = self.reverted(metrics.vote);
-            let has_quorum =
-                voters().filter(|id| !reverted.contains(id)).count() * 2 > voters().count();
-            let is_removable = |id: &u64| has_quorum && voters().any(|voter| voter == *id);
-            reverted.iter().copied().filter(|id| !is_removable(id)).collect()
-        };
-        for id in resent {
+        for id in self.reverted(core).1 {
             // An error means that this node no longer replicates to the follower.
             let _ = core.trigger().allow_next_revert(&id, true).await;
             self.lock().remove(&id);
