@@ -428,7 +428,15 @@ fn main() -> ExitCode {
         },
         Plan {
             name: "long-faults",
-            meshd_args: &["--metrics-addr", "0.0.0.0:9323", "--flow-metrics-pairs", "100"],
+            meshd_args: &[
+                "--metrics-addr",
+                "0.0.0.0:9323",
+                "--flow-metrics-pairs",
+                "100",
+                "--api-addr",
+                "0.0.0.0:2376",
+            ],
+            registry: true,
             ipv6: true,
             alone: true,
             step_timeout: cases::random_faults::duration() + Duration::from_mins(10),

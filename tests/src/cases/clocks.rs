@@ -1,10 +1,9 @@
 //! Daemons run for a while with a wrong clock, which libfaketime gives them. Each case creates its
 //! own cluster.
 
-use std::{fs, os::unix::fs::PermissionsExt as _};
+use std::{fs, os::unix::fs::PermissionsExt as _, path::PathBuf};
 
 use anyhow::{Result, ensure};
-use std::path::PathBuf;
 
 use super::{
     group,

@@ -1,6 +1,6 @@
 //! Nodes are promoted and demoted while their tasks keep running.
 
-use std::{fs, process::Command, time::Duration};
+use std::{fs, path::PathBuf, process::Command, time::Duration};
 
 use anyhow::{Context, Result, ensure};
 use mesh_lab::DaemonSignal;
@@ -64,24 +64,12 @@ fn a_manager_whose_log_went_back_joins_again(c: &Cluster) -> Result<()> {
     let (before, leader) = (tasks(c)?, c.leader("m1")?);
     let followers = Vec::from_iter(["m1", "m2", "m3"].into_iter().filter(|it| *it != leader));
     let (restored, third) = (followers[0], followers[1]);
-    let store = c.lab.places().state_dir(restored).join("raft");
-    let snapshot = c.lab.places().state.join("raft-snapshot");
-    let while_stopped = |work: &dyn Fn() -> Result<()>| {
-        c.lab.end_daemon(restored, DaemonSignal::Kill)?;
-        work().and(c.lab.start(restored))
-    };
-    while_stopped(&|| {
-        let mut copy = Command::new("cp");
-        copy.arg("-aT").args([&store, &snapshot]);
-        run(copy, b"")?.ok().map(drop)
-    })?;
+    copy_log(c, restored)?;
     wait_role(c, &leader, restored, true)?;
     c.network("later")?;
     let has_caught_up = || c.meshctl(restored, "network inspect later")?.ok();
     eventually("the follower to store the write", SOON, has_caught_up)?;
-    while_stopped(
-        &|| Ok(fs::remove_dir_all(&store).and_then(|()| fs::rename(&snapshot, &store))?),
-    )?;
+    revert_log(c, restored)?;
     eventually("the follower to catch up", SOON * 2, has_caught_up)?;
     wait_role(c, &leader, restored, true)?;
     c.lab.end_daemon(third, DaemonSignal::Kill)?;
@@ -224,4 +212,30 @@ fn certificates_follow_roles(c: &Cluster) -> Result<()> {
     let port = c.on("m1", &["bash", "-c", "exec 3<>/dev/tcp/192.0.2.21/2377"])?;
     ensure!(port.status != 0, "w1 still listens on 2377");
     Ok(())
+}
+
+pub(super) fn while_killed(
+    c: &Cluster,
+    node: &str,
+    work: impl FnOnce() -> Result<()>,
+) -> Result<()> {
+    c.lab.end_daemon(node, DaemonSignal::Kill)?;
+    work().and(c.lab.start(node))
+}
+
+fn log_and_copy(c: &Cluster, node: &str) -> [PathBuf; 2] {
+    ["raft", "raft-copy"].map(|name| c.lab.places().state_dir(node).join(name))
+}
+
+/// Copies a manager's log, as a snapshot of its machine would.
+pub(super) fn copy_log(c: &Cluster, node: &str) -> Result<()> {
+    let mut copy = Command::new("cp");
+    copy.arg("-aT").args(log_and_copy(c, node));
+    while_killed(c, node, || run(copy, b"")?.ok().map(drop))
+}
+
+/// Puts back the log that [`copy_log`] has copied.
+pub(super) fn revert_log(c: &Cluster, node: &str) -> Result<()> {
+    let [log, copy] = log_and_copy(c, node);
+    while_killed(c, node, || Ok(fs::remove_dir_all(&log).and_then(|()| fs::rename(copy, &log))?))
 }

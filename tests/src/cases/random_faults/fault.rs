@@ -1,15 +1,18 @@
 //! The faults, and how each is injected and healed.
 
-use std::{fs, path::PathBuf, process::Command};
+use std::{fs, path::PathBuf};
 
 use anyhow::{Context as _, Result};
 use mesh_history::SeededRng;
 use mesh_lab::{DaemonSignal, Impairment};
 
-use super::STEADY;
+use super::{
+    STEADY,
+    disks::{SMALL, sh},
+};
 use crate::{
-    cases::{clocks, encryption::packet_process, restart::resolver_of},
-    cluster::{Cluster, SOON, eventually, run},
+    cases::{clocks, encryption::packet_process, restart::resolver_of, roles},
+    cluster::{Cluster, SOON, eventually},
     released::{self, Release},
 };
 
@@ -24,6 +27,7 @@ enum Kind {
     /// The resolver and the packet process get this signal.
     SignalHelpers(&'static str),
     UnwritableRecords,
+    FullDisk,
     /// The daemon's clock is off by this much.
     Clock(&'static str),
     RevertLog,
@@ -50,6 +54,7 @@ const ALL: &[(Kind, &[&str])] = &[
     (Kind::SignalHelpers("-KILL"), NODES),
     (Kind::SignalHelpers("-STOP"), NODES),
     (Kind::UnwritableRecords, RESTARTABLE),
+    (Kind::FullDisk, SMALL),
     (Kind::Clock("+80d"), RESTARTABLE),
     (Kind::Clock("-50y"), RESTARTABLE),
     (Kind::RevertLog, &["m2", "m3"]),
@@ -111,14 +116,11 @@ impl Fault {
                 helpers.iter().try_for_each(|pid| signal(c, name, pid))
             }
             Kind::UnwritableRecords => {
-                self.while_killed(c, || Ok(fs::create_dir(self.obstacle(c))?))
+                roles::while_killed(c, node, || Ok(fs::create_dir(self.obstacle(c))?))
             }
             Kind::Clock(offset) => lab.replace_daemon(node, &clocks::wrapper(c, offset)?, &[]),
-            Kind::RevertLog => self.while_killed(c, || {
-                let mut copy = Command::new("cp");
-                copy.arg("-aT").args(self.log_and_copy(c));
-                run(copy, b"")?.ok().map(drop)
-            }),
+            Kind::FullDisk => sh(r#"! cat /dev/zero >"$0/filler""#, &lab.places().state_dir(node)),
+            Kind::RevertLog => roles::copy_log(c, node),
             Kind::OldRelease => {
                 lab.replace_daemon(node, &released::program(Release::LAST, "meshd")?, &[])
             }
@@ -147,10 +149,8 @@ impl Fault {
             Kind::Clock(_) | Kind::OldRelease => {
                 lab.replace_daemon(node, &lab.meshctl().with_file_name("meshd"), &[])
             }
-            Kind::RevertLog => self.while_killed(c, || {
-                let [log, copy] = self.log_and_copy(c);
-                Ok(fs::remove_dir_all(&log).and_then(|()| fs::rename(copy, log))?)
-            }),
+            Kind::FullDisk => Ok(fs::remove_file(lab.places().state_dir(node).join("filler"))?),
+            Kind::RevertLog => roles::revert_log(c, node),
             Kind::LinkDown => lab.set_link(node, true),
             Kind::Loss => lab.clear(node),
             Kind::Partition { .. } => lab.heal(),
@@ -158,18 +158,9 @@ impl Fault {
         }
     }
 
-    fn while_killed(self, c: &Cluster, work: impl FnOnce() -> Result<()>) -> Result<()> {
-        c.lab.end_daemon(self.1, DaemonSignal::Kill)?;
-        work().and(c.lab.start(self.1))
-    }
-
     /// A new daemon cannot replace its records while a directory has this name.
     fn obstacle(self, c: &Cluster) -> PathBuf {
         c.lab.places().state_dir(self.1).join("records.msgpack.new")
-    }
-
-    fn log_and_copy(self, c: &Cluster) -> [PathBuf; 2] {
-        [c.lab.places().state_dir(self.1).join("raft"), c.lab.places().state.join("raft-copy")]
     }
 }
 

@@ -4,7 +4,9 @@
 //! The daemon of [`STEADY`] is never restarted, so that slow leaks show there.
 
 mod baseline;
+mod disks;
 mod fault;
+mod tenants;
 mod workload;
 
 use std::{
@@ -15,7 +17,9 @@ use std::{
 use anyhow::{Context as _, Result, ensure};
 use mesh_history::SeededRng;
 
-use self::{baseline::Baseline, fault::Fault, workload::Workload};
+use self::{
+    baseline::Baseline, disks::SmallDisks, fault::Fault, tenants::Tenants, workload::Workload,
+};
 use super::{
     churn::{check_unique_owners, seeded_rng},
     group,
@@ -37,7 +41,10 @@ pub fn duration() -> Duration {
 
 fn faults_leave_no_trace(c: &Cluster) -> Result<()> {
     let mut rng = seeded_rng()?;
+    let _disks = SmallDisks::mount(c)?;
+    eventually("the cluster to recover", RECOVERY_TIMEOUT, || has_no_warnings(c))?;
     let mut workload = Workload::create(c)?;
+    let tenants = Tenants::create(c)?;
     let (baseline, began) = (Baseline::take(c)?, Instant::now());
     for number in (1..).take_while(|_| began.elapsed() < duration()) {
         let faults = Fault::choose(&mut rng);
@@ -45,6 +52,7 @@ fn faults_leave_no_trace(c: &Cluster) -> Result<()> {
         let mut own_rng = SeededRng::new(rng.below(u64::MAX));
         println!("    round {number} at {:.0?}: {faults:?}", began.elapsed());
         round(c, &mut workload, &faults, &mut own_rng)
+            .and_then(|()| tenants.check())
             .and_then(|()| baseline.is_kept(c))
             .with_context(|| format!("round {number}, {faults:?}"))?;
     }
@@ -75,6 +83,8 @@ fn has_no_warnings(c: &Cluster) -> Result<()> {
     for node in c.lab.nodes() {
         let warnings = c.lab.call(&node.name, "GET", "/mesh/warnings", None)?;
         ensure!(list(&warnings).is_empty(), "{}: {warnings}", node.name);
+        let members = c.counter(&node.name, "gossip_members")?;
+        ensure!(members == 4, "{} gossips with {members} nodes", node.name);
     }
     let nodes = c.meshctl(STEADY, "node ls --format {{.Status}},{{.ManagerStatus}}")?.ok()?;
     let count = |word| nodes.matches(word).count();

@@ -30,11 +30,14 @@ const MANAGERS: [&str; 3] = ["m1", "m2", "m3"];
 /// Each service's name, number of tasks, and further options. `echo` serves the long connections,
 /// `vault` is always closed, and the rule of `gate` changes during the faults.
 const SERVICES: [(&str, usize, &str); 4] = [
-    ("web", 4, "--replicas 4 -p 8080:80 --allow-from outside:80 --update-order start-first"),
+    ("web", 4, WEB),
     ("echo", 5, "--mode global -p 8081:7 --allow-from outside,echo --allow-to echo,gate,vault"),
     ("vault", 2, "--replicas 2 -p 8082:7 --allow-from none"),
     ("gate", 2, "--replicas 2 -p 8083:7 --allow-from none"),
 ];
+/// The load keeps the autoscaler at its maximum.
+const WEB: &str = "--replicas 4 -p 8080:80 --allow-from outside:80 --update-order start-first \
+    --autoscale min=2,max=4,rate=1,calm=10m";
 /// New connections a second.
 const RATE: u32 = 50;
 /// The pause between two writes, and how long each may take.
@@ -59,7 +62,7 @@ impl<'a> Workload<'a> {
     pub(super) fn create(c: &'a Cluster) -> Result<Self> {
         let (connections, sent, acknowledged) = Default::default();
         let workload = Self { c, connections, sent, acknowledged, writes: 0 };
-        c.network("app")?;
+        c.network("--attachable app")?;
         for (name, _, options) in SERVICES {
             c.service(
                 &format!("--name {name} --network app --restart-delay 1s {options}"),
@@ -117,8 +120,12 @@ impl<'a> Workload<'a> {
             let _ = connection.send(&self.sent);
         }
         let rule = if rng.chance(50) { "any" } else { "none" };
-        let updates =
-            ["--force writer", "--force web", &format!("--label-add mesh.allow-from={rule} gate")];
+        let updates = [
+            "--force writer",
+            "--force web",
+            "--force shop_site",
+            &format!("--label-add mesh.allow-from={rule} gate"),
+        ];
         let (c, began) = (self.c, Instant::now());
         thread::scope(|scope| {
             for update in updates {
@@ -144,7 +151,9 @@ impl<'a> Workload<'a> {
 
     /// Checks that exactly the desired tasks run, and that no update is in progress.
     pub(super) fn has_converged(&self) -> Result<()> {
-        for (name, count, _) in SERVICES.into_iter().chain([("writer", 1, "")]) {
+        for (name, count, _) in
+            SERVICES.into_iter().chain([("writer", 1, ""), ("shop_site", 2, "")])
+        {
             let update = &self.c.api("GET", &format!("/services/{name}"))?["UpdateStatus"];
             ensure!(update["State"] != "updating", "{name}: {update}");
             let tasks = self.c.tasks(name)?;
