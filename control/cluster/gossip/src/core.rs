@@ -112,6 +112,7 @@ pub struct Gossip {
     next_sync: Duration,
     /// The preferred peer for the next sync, if it is still active: a member that has just come up.
     sync_with: Option<NodeNumber>,
+    has_outranked: bool,
     left: bool,
     transmits: VecDeque<(SocketAddr, Vec<u8>)>,
     syncs: VecDeque<SyncCall>,
@@ -182,6 +183,7 @@ impl Gossip {
             silent: BTreeSet::new(),
             next_sync: now + timings.sync,
             sync_with: None,
+            has_outranked: false,
             left: false,
             transmits: VecDeque::new(),
             syncs: VecDeque::new(),

@@ -22,6 +22,10 @@ const JOIN_SYNC_PEERS: f64 = 3.0;
 /// first sync in the same way, so that it has time to learn of the other members.
 const JOIN_SYNC_DELAY: Duration = Duration::from_millis(200);
 
+/// How far an instance passes its predecessor. A clone gains one whenever it is declared dead, and
+/// must not catch up soon.
+const LEAD: u64 = 3_600_000;
+
 impl Gossip {
     /// Returns the next sync request. Send it only to its peer, over a stream that authenticates
     /// the peer. A failed call needs no retry, because the next sync picks a peer again.
@@ -121,12 +125,16 @@ impl Gossip {
 
     /// Takes over from an earlier instance of this daemon that has a higher `bump`, because the
     /// clock has gone back since. The members ignore this instance for as long as it is lower.
+    ///
+    /// The other instance may be a clone that still runs, so this happens only once.
     fn outrank_predecessor(&mut self, full: &FullState) {
         let own = *self.swim.identity();
         let is_ahead =
             |it: &&Member| (it.number, it.id) == (own.number, own.id) && it.bump > own.bump;
         let predecessor = full.members.iter().map(foca::Member::id).find(is_ahead);
-        if let Some(bump) = predecessor.and_then(|it| it.bump.checked_add(1)) {
+        if let Some(bump) = predecessor.and_then(|it| it.bump.checked_add(LEAD))
+            && !std::mem::replace(&mut self.has_outranked, true)
+        {
             // This fails only for an unchanged identity.
             let _ = self.swim.change_identity(Member { bump, ..own }, &mut self.effects);
         }
