@@ -73,6 +73,8 @@ pub enum Expect {
     Node(NodeId),
     /// Any manager.
     Manager,
+    /// The manager with this id.
+    ThisManager(NodeId),
     /// Any node of the cluster.
     Member,
 }
@@ -82,6 +84,7 @@ impl fmt::Display for Expect {
         match self {
             Self::Node(node) => write!(f, "node {node}"),
             Self::Manager => f.write_str("a manager"),
+            Self::ThisManager(node) => write!(f, "manager {node}"),
             Self::Member => f.write_str("a member of the cluster"),
         }
     }
@@ -92,6 +95,7 @@ impl Expect {
         let matches = match self {
             Self::Node(node) => subject.node == node,
             Self::Manager => subject.role == Role::Manager,
+            Self::ThisManager(node) => (subject.node, subject.role) == (node, Role::Manager),
             Self::Member => true,
         };
         if matches {

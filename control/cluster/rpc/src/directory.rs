@@ -108,7 +108,7 @@ impl Directory {
 
     fn find(&self, ip: IpAddr, expect: Expect) -> Option<(NodeId, &BehindNat)> {
         let found = match expect {
-            Expect::Node(id) => self.nodes.get_key_value(&id),
+            Expect::Node(id) | Expect::ThisManager(id) => self.nodes.get_key_value(&id),
             // Skip outbound-only nodes. They may share the public address `ip`, but accept no
             // connections at it.
             Expect::Manager | Expect::Member => {

@@ -557,6 +557,7 @@ async fn a_client_connects_only_to_the_expected_identity() {
         (Expect::Node(NodeId::from_bits(1)), true),
         (Expect::Node(NodeId::from_bits(3)), false),
         (Expect::Manager, false),
+        (Expect::ThisManager(NodeId::from_bits(1)), false),
     ] {
         let answer = call_raw(&caller, server.address(), expect, Route::AntiEntropy).await;
         assert_eq!(answer.is_ok(), should_succeed, "{expect}: {answer:?}");

@@ -521,7 +521,7 @@ impl NodeApi for Node {
 
     async fn join(&self, request: JoinRequest) -> Result<(), ApiError> {
         if let State::Active(member) = self.state()
-            && bootstrap::follow_recovery(&member, &request).await
+            && bootstrap::follow_recovery(&member, &request).await?
         {
             return Ok(());
         }

@@ -215,6 +215,8 @@ fn homes_follow_a_recovery(c: &Cluster) -> Result<()> {
     restore(&spare, "m1")?;
     let token = c.meshctl("m1", "swarm join-token --quiet worker")?.ok()?;
     let join = format!("swarm join --token {token} {}", c.lab.node("m1")?.address);
+    let wrong = format!("swarm join --token {token} {}", c.lab.node("w1")?.address);
+    c.docker("w4", &wrong)?.refused(&["none of its managers answers there"])?;
     c.docker("w4", &join)?.ok()?;
     follows("m1", "w4")?;
     c.docker("w4", &join)?.refused(&["already part of a swarm"])?;

@@ -101,16 +101,19 @@ impl ManagerTracker {
                 continue;
             }
             let records = Arc::clone(&self.records.borrow());
-            let peers = records.nodes.values().filter(|it| !is_outbound_only(it.nat) && !it.lost);
+            let peers = records.nodes.values().filter(|it| !is_outbound_only(it.nat));
             let Some(peer) = peers.choose(&mut rand::rng()) else { continue };
             let address = SocketAddr::new(peer.address, GOSSIP_PORT);
-            let Some(hint) = ask(&client, address, peer.id).await else { continue };
-            self.follow(&client, hint.managers.iter().map(|it| it.address)).await;
+            if let Ok(hint) = ask(&client, address, Expect::Node(peer.id)).await {
+                // After a failure, the next round tries again.
+                let _ = self.follow(&client, hint.managers.iter().map(|it| it.address)).await;
+            }
         }
     }
 
     /// Switches to the managers of a recovered cluster, if one of them is at one of these
-    /// `addresses`, and returns whether it is.
+    /// `addresses`, and returns whether it is. Fails if no known manager answers at any new
+    /// address.
     ///
     /// Anybody may have named the addresses. So the answer counts only from a node that this node's
     /// records list as a manager, just like a call from the managers.
@@ -118,7 +121,7 @@ impl ManagerTracker {
         &self,
         client: &RpcClient,
         addresses: impl IntoIterator<Item = SocketAddr>,
-    ) -> bool {
+    ) -> Result<bool, CallError> {
         let (known, records) = (self.managers().managers, Arc::clone(&self.records.borrow()));
         let is_new = |address: &SocketAddr| known.iter().all(|it| it.address != *address);
         // The directory would lead to a manager behind NAT at its former addresses.
@@ -126,14 +129,16 @@ impl ManagerTracker {
         client.set_directory(Directory::default());
         let addresses = Vec::from_iter(addresses.into_iter().filter(is_new).take(ADDRESSES_MAX));
         let managers = Vec::from_iter(records.nodes.values().filter(|it| it.manager));
+        let mut result = Ok(false);
         for address in addresses {
             for manager in &managers {
-                if let Some(found) = ask(&client, address, manager.id).await {
-                    return self.switch(found);
+                match ask(&client, address, Expect::ThisManager(manager.id)).await {
+                    Ok(found) => return Ok(self.switch(found)),
+                    Err(error) => result = Err(error),
                 }
             }
         }
-        false
+        result
     }
 
     /// Points the session at other managers, if they have recovered the cluster since.
@@ -155,9 +160,13 @@ impl ManagerTracker {
     }
 }
 
-/// Asks `node`, which must be the one at `address`, for its managers.
-async fn ask(client: &RpcClient, address: SocketAddr, node: NodeId) -> Option<RecoveryRequest> {
-    client.call(address, Expect::Node(node), Route::Managers, &(), CALL_TIMEOUT).await.ok()
+/// Asks a node for its managers.
+async fn ask(
+    client: &RpcClient,
+    at: SocketAddr,
+    node: Expect,
+) -> Result<RecoveryRequest, CallError> {
+    client.call(at, node, Route::Managers, &(), CALL_TIMEOUT).await
 }
 
 /// Returns a node's id, and the address at which it answers calls.

@@ -183,16 +183,29 @@ pub(crate) async fn init(
 
 /// `swarm join` on a worker that has lost its managers. If they have recovered its own cluster at
 /// one of the given addresses, the node follows them, and keeps its identity and its tasks.
-pub(crate) async fn follow_recovery(member: &Member, request: &JoinRequest) -> bool {
+pub(crate) async fn follow_recovery(
+    member: &Member,
+    request: &JoinRequest,
+) -> Result<bool, mesh_server::ApiError> {
     let tracker = &member.manager_tracker;
-    if tracker.manager().is_some() || member.identity().role != Role::Worker {
-        return false;
+    let is_lost = tracker.manager().is_none() && !member.settings.borrow().removed;
+    if !is_lost
+        || member.identity().role != Role::Worker
+        || request.token.parse::<JoinToken>().is_err()
+    {
+        return Ok(false);
     }
     let mut addresses = Vec::new();
     for remote in &request.remotes {
         addresses.extend(tokio::net::lookup_host(with_port(remote)).await.into_iter().flatten());
     }
-    tracker.follow(&member.client, addresses).await
+    tracker.follow(&member.client, addresses).await.map_err(|error| {
+        mesh_server::ApiError::unavailable(format!(
+            "This node is already part of a swarm, and none of its managers answers there: \
+             {error}. If they have moved, check the address. Use \"docker swarm leave\" only to \
+             join another swarm, because it ends this node's tasks."
+        ))
+    })
 }
 
 /// Joins a cluster.
