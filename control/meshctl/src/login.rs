@@ -97,9 +97,15 @@ impl Config {
 
     /// Replaces the file atomically. Only the owner can read the new file.
     fn write(&self) -> Result<()> {
-        let created = self.path.parent().map_or(Ok(()), fs::create_dir_all);
-        created.with_context(|| format!("cannot write {}", self.path.display()))?;
-        crate::private_file::replace(&self.path, &serde_json::to_vec_pretty(&self.content)?)
+        let write = || -> io::Result<()> {
+            self.path.parent().map_or(Ok(()), fs::create_dir_all)?;
+            // The file may be a symlink, so replace its target.
+            let target = fs::canonicalize(&self.path).unwrap_or_else(|_| self.path.clone());
+            let temporary = target.with_added_extension(std::process::id().to_string());
+            let bytes = serde_json::to_vec_pretty(&self.content)?;
+            mesh_files::Replacement::of(&target).via(temporary).mode(0o600).write(&bytes)
+        };
+        write().with_context(|| format!("cannot write {}", self.path.display()))
     }
 
     /// Returns the credential helper that is configured for a registry, if any.

@@ -38,7 +38,7 @@ impl<'a> Replacement<'a> {
         Self { via: Some(temporary), ..self }
     }
 
-    /// Gives the file exactly these permissions, before it has any content.
+    /// Gives the file these permissions, before it has any content.
     pub fn mode(self, mode: u32) -> Self {
         Self { mode: Some(mode), ..self }
     }
@@ -73,10 +73,13 @@ impl<'a> Replacement<'a> {
             let _ = fs::remove_file(via);
             options.create_new(true);
         }
+        // A file that a crash has left keeps its permissions. One that is new needs no `chmod`,
+        // which some file systems refuse.
+        let chmod = self.mode.filter(|_| self.via.is_none());
         let temporary = self.via.unwrap_or_else(|| temporary(self.path));
         let file = options.mode(self.mode.unwrap_or(0o666)).open(&temporary)?;
         let sync = |file: &File| if self.is_synced { file.sync_all() } else { Ok(()) };
-        (self.mode.map_or(Ok(()), |mode| file.set_permissions(Permissions::from_mode(mode))))
+        (chmod.map_or(Ok(()), |mode| file.set_permissions(Permissions::from_mode(mode))))
             .and_then(|()| fill(&file))
             .and_then(|()| sync(&file))
             .and_then(|()| fs::rename(&temporary, self.path))
