@@ -164,8 +164,8 @@ pub(super) fn report(overview: &Overview) -> Report {
                 return report;
             }
             "none" if swarm.local_node_state == "error" => {
-                "this node keeps trying to resume its membership: fix the cause, or leave the \
-                 cluster with `meshctl swarm leave --force`"
+                "this node keeps trying to resume its membership: fix the cause. `meshctl swarm \
+                 leave --force` gives up, and on a cluster's last manager deletes the cluster"
                     .to_owned()
             }
             "none" => {
@@ -299,7 +299,11 @@ fn quorum_warnings(quorum: &Quorum) -> Vec<String> {
              /usr/share/doc/mesh/docs/managers.md#lost-quorum"
         ));
     } else if leader.is_empty() {
-        messages.push("there is no leader: nothing can be changed until one is elected".to_owned());
+        messages.push(
+            "there is no leader that this manager follows, so nothing can be changed here: \
+             `meshctl status` on another manager shows whether one is elected"
+                .to_owned(),
+        );
     } else if *margin == 0 && *managers > 1 {
         messages.push(format!(
             "no margin: {reachable} of {managers} managers are reachable and {needed} are needed; \

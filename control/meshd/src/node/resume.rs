@@ -54,7 +54,7 @@ pub(super) async fn attempt(machine: &Machine, waited: Duration) -> State {
             // A data plane without the local store's records would remove its containers' state.
             if let Some(engine) = machine.engine.get().filter(|_| machine.standalone.initialized())
             {
-                engine.network.stall().await;
+                engine.network.stall(machine.load_identity().ok().map(|it| it.number)).await;
             }
             State::Error(error_chain(&error))
         }

@@ -14,6 +14,7 @@ use crate::{
 cases!("cluster": containers_survive_join_and_leave, a_container_runs_on_an_overlay,
     an_overlay_is_connected_and_disconnected, a_leave_takes_only_the_overlay,
     the_first_owner_keeps_a_port, a_name_outlasts_the_daemon, containers_need_no_membership,
+    containers_run_beside_stranded_tasks,
     a_cluster_of_one_follows_its_address);
 
 /// Makes the node a worker of a new cluster with the attachable overlay `app`.
@@ -162,6 +163,28 @@ fn containers_need_no_membership(n: &Node<'_>) -> Result<()> {
     })?;
     n.soon_prints(STATE, "active")?;
     n.answers("client", &n.port(8080)?, "box")
+}
+
+/// As above, but the node also runs tasks. They keep their networks, and their names.
+fn containers_run_beside_stranded_tasks(n: &Node<'_>) -> Result<()> {
+    join::init(n.c, NODE)?;
+    let (token, manager) = (join::token(n.c, NODE, "worker")?, n.port(2377)?);
+    n.ok(&format!("docker -H $MANAGER swarm join --token {token} {manager}"))?;
+    n.ok("docker network create -d overlay app")?;
+    let web = "--name web --hostname web --network app --replicas 2 -p 8081:80";
+    n.ok(&format!("docker service create -q {web} --constraint node.role==manager $SERVER"))?;
+    let task = n.ok("docker ps -q | head -1")?;
+    n.c.lab.end_daemon(NODE, DaemonSignal::Stop)?;
+    with_address(n, "192.0.2.99", || {
+        n.c.lab.start(NODE)?;
+        n.serve("box", "-p 8080:80")?;
+        n.answers("client", "192.0.2.99:8080", "box")?;
+        n.reaches(&task, "web", "web")
+    })?;
+    n.soon_prints("docker info -f '{{.Swarm.LocalNodeState}}'", "active")?;
+    n.answers("client", &n.port(8080)?, "box")?;
+    n.answers("client", "192.0.2.11:8081", "web")?;
+    n.reaches(&task, "web", "web")
 }
 
 fn a_cluster_of_one_follows_its_address(n: &Node<'_>) -> Result<()> {

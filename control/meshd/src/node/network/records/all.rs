@@ -98,7 +98,16 @@ impl AllRecords {
 
     /// The records of a node outside any cluster.
     pub(crate) fn standalone(node: NodeNumber, local: watch::Receiver<LocalRecords>) -> Self {
-        let cluster = watch::channel(Arc::default()).1;
+        Self::frozen(node, Arc::default(), local)
+    }
+
+    /// The records of a node that gets no changes from its cluster.
+    pub(crate) fn frozen(
+        node: NodeNumber,
+        cluster: Arc<RecordSet>,
+        local: watch::Receiver<LocalRecords>,
+    ) -> Self {
+        let cluster = watch::channel(cluster).1;
         Self { node, cluster, history: None, local, merged: Arc::default() }
     }
 

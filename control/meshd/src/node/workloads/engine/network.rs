@@ -8,7 +8,7 @@
 use std::{
     collections::BTreeSet,
     mem,
-    net::{IpAddr, SocketAddr},
+    net::{IpAddr, Ipv4Addr, SocketAddr},
     path::PathBuf,
     sync::{Arc, Mutex, MutexGuard, PoisonError},
     time::Duration,
@@ -18,7 +18,7 @@ use anyhow::{Context, Result};
 use futures::future::join_all;
 use mesh_control::model::ClusterSpec;
 use mesh_executor::remove_tree;
-use mesh_types::{TaskId, error_chain, record::RecordSet};
+use mesh_types::{NodeNumber, TaskId, error_chain, record::RecordSet};
 use tokio::{
     sync::{RwLock, RwLockReadGuard, watch},
     time::{sleep, timeout},
@@ -30,6 +30,7 @@ use crate::{
     node::{
         base::persist,
         network::{
+            advertise::{host_addresses, is_own},
             dataplane::{self, Facts, Inputs, Loaded},
             encryption::Encryptor,
             host_networks,
@@ -73,6 +74,9 @@ struct Awaited {
     vxlan_port: u16,
     /// The persisted records, which have the cluster's ports and subnets.
     records: Arc<RecordSet>,
+    /// Set if the cluster's tasks are still on their networks. The data plane then keeps those as
+    /// `records` has them.
+    stranded: Option<Facts>,
 }
 
 /// The handle to the resolver. It is set when the data plane first starts, and cleared when the
@@ -213,20 +217,33 @@ impl Network {
         }
     }
 
-    /// Lets containers use local networks although the membership has failed to resume. That is
-    /// not possible while a namespace has an interface on one of the cluster's networks: the data
-    /// plane would remove the interface.
-    pub(in crate::node) async fn stall(&self) {
+    /// Lets containers use local networks although the membership of node `number` has failed to
+    /// resume.
+    ///
+    /// A data plane without the membership has no tunnels. So while tasks are on the cluster's
+    /// networks, it starts only if the tunnels are dead already, because their address is gone.
+    pub(in crate::node) async fn stall(&self, number: Option<NodeNumber>) {
         let _changing = self.changing.write().await;
-        let is_held = matches!(*self.state.borrow(), State::Held);
-        if is_held && !dataplane::serves_cluster(&self.options) {
-            let dir = &self.options.state_dir;
-            let default = |_| ClusterSpec::default().data_path_port;
-            let vxlan_port = persist::settings(dir).map_or_else(default, |it| it.data_path_port);
-            let records = Arc::new(persist::records(dir));
-            self.awaited.send_replace(Some(Awaited { vxlan_port, records }));
-            self.state.send_replace(State::Idle);
+        if !matches!(*self.state.borrow(), State::Held) {
+            return;
         }
+        let dir = &self.options.state_dir;
+        let (settings, records) = (persist::settings(dir).ok(), Arc::new(persist::records(dir)));
+        let stranded = if dataplane::serves_cluster(&self.options) {
+            let is_gone = |vtep| host_addresses().is_ok_and(|own| !is_own(&own, vtep));
+            let facts = number.zip(settings.as_ref()).map(|(number, it)| Facts::new(number, it));
+            let Some(facts) = facts.filter(|it| is_gone(it.vtep) && !records.nodes.is_empty())
+            else {
+                return;
+            };
+            Some(Facts { vtep: Ipv4Addr::LOCALHOST.into(), ..facts })
+        } else {
+            None
+        };
+        let vxlan_port =
+            settings.map_or(ClusterSpec::default().data_path_port, |it| it.data_path_port);
+        self.awaited.send_replace(Some(Awaited { vxlan_port, records, stranded }));
+        self.state.send_replace(State::Idle);
     }
 
     /// Stops the data plane driver before the node joins a cluster, and leaves the kernel's state
@@ -303,12 +320,19 @@ impl Network {
 
     async fn start_standalone(&self, resolver: &mut ResolverSlot) -> Result<dataplane::Handle> {
         mesh_linux::leave_free_ports(&self.options.pin_dir);
-        let mut loaded = dataplane::load(&self.options, None).await?;
-        if let Some(awaited) = &*self.awaited.borrow() {
+        let stranded = self.awaited.borrow().as_ref().and_then(|it| it.stranded);
+        let mut loaded = dataplane::load(&self.options, stranded).await?;
+        if let Some(awaited) = self.awaited.borrow().as_ref().filter(|_| stranded.is_none()) {
             loaded.await_cluster(awaited.vxlan_port);
         }
-        let leased = dataplane::leased(&self.options).unwrap_or_default();
-        let inputs = Inputs::without_peers(self.local_records());
+        let (leased, records) = match stranded {
+            Some(facts) => (
+                None,
+                AllRecords::frozen(facts.node, self.cluster_records(), self.local.subscribe()),
+            ),
+            None => (dataplane::leased(&self.options), self.local_records()),
+        };
+        let (leased, inputs) = (leased.unwrap_or_default(), Inputs::without_peers(records));
         let running = self.start(resolver, loaded, inputs).await?;
         // The previous driver may have left the interfaces of tasks and CNI attachments that no
         // longer exist. Queue them for removal: once the node has discarded its cluster membership,
