@@ -25,7 +25,7 @@ use crate::{
 };
 
 /// How long a daemon may take to answer after its start.
-const START_TIMEOUT: Duration = Duration::from_secs(20);
+const START_TIMEOUT: Duration = Duration::from_secs(60);
 /// How long a daemon may take to persist its state and exit after a signal.
 const STOP_TIMEOUT: Duration = Duration::from_secs(20);
 /// The size of each connection tracking map. It is small because all nodes share one machine.

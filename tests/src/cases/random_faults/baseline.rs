@@ -7,8 +7,11 @@ use anyhow::{Context as _, Result, ensure};
 use super::{RECOVERY_TIMEOUT, STEADY, fault::daemon, has_no_warnings};
 use crate::cluster::{Cluster, eventually, list};
 
-/// The maps whose entries follow from the workload, wherever its tasks run.
+/// The maps whose entries follow from the workload.
 const MAPS: [&str; 6] = ["ADDRESSES", "ENDPOINTS", "NODES", "PORTS", "POLICIES", "SERVICES"];
+/// How many more entries a map may have, because the tasks are spread differently. A leak of one
+/// entry in each round soon exceeds it.
+const ENTRIES_MARGIN: usize = 4;
 /// How many more descriptors a daemon may have, because it leads or has got others' tasks.
 const DESCRIPTORS_MARGIN: u64 = 60;
 /// The same for memory, in KiB. The histories of events and the raft log fill up to their limits.
@@ -53,7 +56,10 @@ impl Baseline {
                 now.0 > before.0 + DESCRIPTORS_MARGIN || now.1 > before.1 + MEMORY_MARGIN
             };
             ensure!(
-                now.entries.values().zip(self.entries.values()).all(|(now, before)| now <= before)
+                now.entries
+                    .values()
+                    .zip(self.entries.values())
+                    .all(|(now, before)| *now <= before + ENTRIES_MARGIN)
                     && !self.daemons.values().zip(now.daemons.values()).any(has_leaked),
                 "{self:?} became {now:?}"
             );

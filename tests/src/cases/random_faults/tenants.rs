@@ -20,7 +20,7 @@ services:
     healthcheck: {test: [CMD, busybox, wget, -qO-, 127.0.0.1/key], interval: 2s}
     networks: [app]
     secrets: [key]
-    deploy: {replicas: 2, restart_policy: {delay: 1s}}
+    deploy: {replicas: 2, restart_policy: {delay: 1s}, update_config: {failure_action: continue}}
 networks: {app: {external: true}}
 secrets: {key: {file: key}}
 ";

@@ -35,6 +35,8 @@ const SERVICES: [(&str, usize, &str); 4] = [
     ("vault", 2, "--replicas 2 -p 8082:7 --allow-from none"),
     ("gate", 2, "--replicas 2 -p 8083:7 --allow-from none"),
 ];
+/// A task that meets a full disk fails, which would pause its update for good.
+const PERSISTENT: &str = "--restart-delay 1s --update-failure-action continue";
 /// The load keeps the autoscaler at its maximum.
 const WEB: &str = "--replicas 4 -p 8080:80 --allow-from outside:80 --update-order start-first \
     --autoscale min=2,max=4,rate=1,calm=10m";
@@ -64,14 +66,12 @@ impl<'a> Workload<'a> {
         let workload = Self { c, connections, sent, acknowledged, writes: 0 };
         c.network("--attachable app")?;
         for (name, _, options) in SERVICES {
-            c.service(
-                &format!("--name {name} --network app --restart-delay 1s {options}"),
-                WHOAMI,
-            )?;
+            c.service(&format!("--name {name} --network app {PERSISTENT} {options}"), WHOAMI)?;
         }
         let journal = workload.journal();
         let script = format!("while echo $MESH_TASK >> {}; do sleep 0.2; done", journal.display());
-        c.service_args(&["--name", "writer", "--restart-delay", "1s"], &["sh", "-c", &script])?;
+        let options = Vec::from_iter(["--name", "writer"].into_iter().chain(PERSISTENT.split(' ')));
+        c.service_args(&options, &["sh", "-c", &script])?;
         Ok(workload)
     }
 

@@ -269,6 +269,7 @@ async fn lesser_roles_see_no_confidential_value() {
     let report =
         Command::ReportTasks { node: task.node.unwrap(), statuses: vec![(task.id, status)] };
     server.fake.propose(report).await.unwrap();
+    server.fake.tick();
     assert!(server.get("/tasks").await.1.to_string().contains(mirror));
     for client in [
         Client::user(&server, UserRole::Viewer.into()).await,
