@@ -27,6 +27,7 @@ const DEFAULT: Plan = Plan {
     ipv6: false,
     alone: false,
     registry: false,
+    wire: false,
     step_timeout: Duration::from_secs(6 * 60),
     groups: &[],
 };
@@ -75,6 +76,7 @@ fn main() -> ExitCode {
         },
         Plan {
             name: "direct",
+            wire: true,
             meshd_args: &["--metrics-addr", "0.0.0.0:9323", "--flow-metrics-pairs", "100"],
             ipv6: true,
             groups: &[

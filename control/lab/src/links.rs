@@ -17,12 +17,15 @@ use nix::sched::{CloneFlags, setns, unshare};
 use rtnetlink::{
     Handle, LinkBridge, LinkMessageBuilder, LinkUnspec, LinkVeth, RouteMessageBuilder,
     new_connection,
-    packet_route::link::{InfoData, InfoVeth},
+    packet_route::link::{InfoData, InfoVeth, LinkAttribute},
 };
 
-use crate::topology::{
-    Families, Member, PREFIX, PREFIX6, ROUTER, ROUTER_OUTSIDE, ROUTER_OUTSIDE6, ROUTER_SECOND,
-    ROUTER_SECOND6, ROUTER6, Role, Topology, mac_of,
+use crate::{
+    tools,
+    topology::{
+        Families, Member, PREFIX, PREFIX6, ROUTER, ROUTER_OUTSIDE, ROUTER_OUTSIDE6, ROUTER_SECOND,
+        ROUTER_SECOND6, ROUTER6, Role, Topology, mac_of,
+    },
 };
 
 /// The underlay switch, in the router's namespace.
@@ -39,6 +42,8 @@ const SECOND_SWITCH: &str = "second";
 pub(crate) const UPLINK: &str = "eth0";
 /// A node's second interface, which is on a separate switch and subnet.
 const SECOND: &str = "eth1";
+/// The queues of a link in a lab with `--wire`.
+const WIRE_QUEUES: u32 = 4;
 
 /// The name of the switch port that leads to a node's `eth1`.
 fn second_port(node: &str) -> String {
@@ -98,18 +103,22 @@ pub(crate) fn connect(
     member: &Member,
     netns: &File,
     topology: &Topology,
+    wire: bool,
 ) -> Result<()> {
     let (client, families) = (member.role == Role::Client, topology.families);
     // The lab's MTU applies only to the underlay. The client stands for the internet, so it gets
     // the standard 1500.
     let mtu = if client { 1500 } else { topology.mtu };
+    let queues = [LinkAttribute::NumRxQueues(WIRE_QUEUES), LinkAttribute::NumTxQueues(WIRE_QUEUES)];
+    let queues = if wire { &queues[..] } else { &[] };
     inside(router, async |handle| {
-        let far_end = LinkMessageBuilder::<LinkUnspec>::new()
+        let mut far_end = LinkMessageBuilder::<LinkUnspec>::new()
             .name(UPLINK)
             .address(member.mac().to_vec())
             .mtu(mtu)
             .setns_by_fd(netns.as_raw_fd())
             .build();
+        far_end.attributes.extend_from_slice(queues);
         let mut link = LinkVeth::new(&member.name, UPLINK)
             .set_info_data(InfoData::Veth(InfoVeth::Peer(far_end)))
             .mtu(mtu)
@@ -117,9 +126,11 @@ pub(crate) fn connect(
         if !client {
             link = link.controller(index_of(&handle, SWITCH).await?);
         }
+        let mut link = link.build();
+        link.attributes.extend_from_slice(queues);
         handle
             .link()
-            .add(link.build())
+            .add(link)
             .execute()
             .await
             .with_context(|| format!("create the link to {}", member.name))?;
@@ -129,6 +140,12 @@ pub(crate) fn connect(
         }
         Ok(())
     })?;
+    if wire {
+        // Without checksum offload a link cannot segment either. A veth gives only packets from
+        // such a peer to GRO.
+        on_thread_in(router, || tools::ethtool(&member.name, "tx", "off"))?;
+        on_thread_in(netns, || tools::ethtool(UPLINK, "gro", "on"))?;
+    }
     if !client {
         connect_second(router, member, netns, families)?;
     }

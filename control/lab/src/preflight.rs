@@ -7,7 +7,7 @@ use anyhow::{Result, bail};
 use crate::{
     host, links,
     shape::{Layout, Place},
-    site, vpn,
+    site, tools, vpn,
 };
 use mesh_types::error_chain;
 
@@ -40,6 +40,10 @@ pub(crate) fn check(meshd: &Path, layout: &Layout) -> Result<()> {
     if layout.shaped().any(|(_, place)| place == Place::Vpn) {
         let probed = links::probe(|| vpn::tun(vpn::LINK).map(drop));
         missing.extend(probed.err().map(|e| format!("{}; try: modprobe tun", error_chain(&e))));
+    }
+    if layout.wire {
+        let probed = links::probe(|| tools::ethtool("lo", "gro", "on"));
+        missing.extend(probed.err().map(|e| error_chain(&e)));
     }
     // Check the daemons' requirements too. A missing bpffs mount is fine, because `lab up` mounts
     // it.

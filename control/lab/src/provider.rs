@@ -34,7 +34,7 @@ pub(crate) fn connect(
         Place::Flat => {
             let router = machine::open_netns(lab, "router")?;
             let netns = machine::open_netns(lab, &member.name)?;
-            return links::connect(&router, member, &netns, &record.topology);
+            return links::connect(&router, member, &netns, &record.topology, record.layout.wire);
         }
         Place::Routed => provider.route(member),
         Place::Vpn => provider.join_vpn(member),

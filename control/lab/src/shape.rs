@@ -98,6 +98,16 @@ pub struct Shapes {
     /// The shape of the nodes that are not named.
     others: Option<Shape>,
     named: BTreeMap<String, Shape>,
+    wire: bool,
+}
+
+impl Shapes {
+    /// Makes the links behave like wires if `wire` is set: the switch segments packets and finishes
+    /// their checksums, and the nodes receive with GRO on several queues. All nodes must be flat.
+    #[must_use]
+    pub fn with_wire(self, wire: bool) -> Self {
+        Self { wire, ..self }
+    }
 }
 
 impl FromStr for Shapes {
@@ -194,6 +204,9 @@ impl Place {
 pub(crate) struct Layout {
     places: BTreeMap<String, Place>,
     sites: BTreeMap<SiteId, Site>,
+    /// See [`Shapes::with_wire`].
+    #[serde(default)]
+    pub(crate) wire: bool,
 }
 
 impl Layout {
@@ -204,7 +217,7 @@ impl Layout {
         if let Some(unknown) = shapes.named.keys().find(|name| !names.contains(&name.as_str())) {
             bail!("--shape names {unknown:?}, but the lab's nodes are {}", names.join(", "));
         }
-        let mut layout = Self::default();
+        let mut layout = Self { wire: shapes.wire, ..Self::default() };
         for node in &nodes {
             let shape = shapes.named.get(&node.name).or(shapes.others.as_ref());
             layout.add(node, shape.unwrap_or(&Shape::Flat), topology.underlay)?;
@@ -221,6 +234,7 @@ impl Layout {
             _ if underlay == Family::Ipv6 => {
                 bail!("the shape {shape} has no IPv6: use it in a lab whose underlay is IPv4")
             }
+            _ if self.wire => bail!("a lab with --wire has only flat nodes, and no {shape}"),
             Shape::Routed => Place::Routed,
             Shape::Vpn => Place::Vpn,
             Shape::Nat(group) | Shape::Home(group) => {

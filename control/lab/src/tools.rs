@@ -1,4 +1,5 @@
-//! Runs `ip`, `nft` and `tc`, and sets sysctls, in the calling thread's network namespace.
+//! Runs `ip`, `nft`, `tc` and `ethtool`, and sets sysctls, in the calling thread's network
+//! namespace.
 
 use std::{
     fs,
@@ -21,6 +22,11 @@ pub(crate) fn nft(script: &str) -> Result<()> {
 
 pub(crate) fn tc(args: &[&str]) -> Result<()> {
     run_with_input(Command::new("tc").args(args), "")
+}
+
+/// Turns an offload of a link `on` or `off`.
+pub(crate) fn ethtool(link: &str, offload: &str, state: &str) -> Result<()> {
+    run_with_input(Command::new("ethtool").args(["-K", link, offload, state]), "")
 }
 
 /// Sets values below `/proc/sys/net`. A missing sysctl is skipped: it belongs to a feature that the

@@ -175,6 +175,10 @@ struct UpArgs {
     /// network
     #[arg(long, default_value = "flat", value_name = "[NODE=]SHAPE,...")]
     shape: Vec<String>,
+    /// Make the links behave like wires: the switch segments and checksums, and the nodes receive
+    /// with GRO on four queues
+    #[arg(long)]
+    wire: bool,
     /// Start the daemons only, for trying `swarm init` and `swarm join` by hand
     #[arg(long)]
     no_cluster: bool,
@@ -328,12 +332,13 @@ fn up(name: &LabName, args: UpArgs) -> Result<()> {
         families,
         underlay,
         shape,
+        wire,
         no_cluster,
         registry,
         meshd_arg,
     } = args;
     let underlay = underlay.unwrap_or(families.first());
-    let shapes: Shapes = shape.join(",").parse()?;
+    let shapes = shape.join(",").parse::<Shapes>()?.with_wire(wire);
     let from_environment = std::env::var("MESH_LAB_MESHD_ARGS").unwrap_or_default();
     let meshd_args = from_environment.split_whitespace().map(str::to_owned).chain(meshd_arg);
     let options = UpOptions {

@@ -72,6 +72,8 @@ pub struct Plan {
     pub alone: bool,
     /// Whether the lab runs an image registry from which its nodes pull.
     pub registry: bool,
+    /// Whether the lab's links behave like wires, as with `lab up --wire`.
+    pub wire: bool,
     /// The timeout for one case, and for bringing the lab up.
     pub step_timeout: Duration,
     /// The groups of cases to run.

@@ -112,7 +112,7 @@ impl<'a> Job<'a> {
             }
         };
         let comes_up = format!("{}/lab/comes-up", plan.name);
-        let shapes = shapes::of_plan(plan.name)?;
+        let shapes = shapes::of_plan(plan.name)?.with_wire(plan.wire);
         let up = || Lab::up_shaped(&name, options, &shapes, &progress);
         let lab = watchdog.step(&name, &comes_up, up)?;
         raise_cpu_weight(&lab)?;
