@@ -12,6 +12,7 @@ use mesh_esp::{
 };
 
 use crate::{
+    backlog::Backlog,
     lookup::{Lookup, PeerEntry, TxEntry},
     oversized::Oversized,
     shared::Shared,
@@ -38,6 +39,7 @@ pub(crate) struct Outbox<'a> {
     shared: &'a Shared,
     socket: &'a OwnedFd,
     sender: Sender,
+    backlog: Backlog,
     oversized: Oversized,
     /// The thread's queue number, which selects the outbound SA that it uses for each peer.
     queue: usize,
@@ -60,6 +62,7 @@ impl<'a> Outbox<'a> {
             shared,
             socket,
             sender: Sender::new(when_full),
+            backlog: Backlog::new(),
             oversized: Oversized::default(),
             queue,
             packets: vec![0; BUFFER_LEN],
@@ -72,6 +75,11 @@ impl<'a> Outbox<'a> {
     /// Clears the cached peer addresses, because a new `Lookup` may give the peers other indexes.
     pub(crate) fn tables_changed(&mut self) {
         self.addresses.clear();
+    }
+
+    /// Whether the uplink's queue has room for a frame of `len` bytes.
+    pub(crate) fn admits(&mut self, len: usize) -> bool {
+        self.backlog.admits(self.shared.spare_port.in_use().unwrap_or(self.socket), len)
     }
 
     pub(crate) fn is_full(&self) -> bool {
@@ -255,7 +263,7 @@ impl<'a> Outbox<'a> {
     }
 
     fn send_pending(&mut self) {
-        let Self { shared, socket, sender, packets, sends, addresses, .. } = self;
+        let Self { shared, socket, sender, backlog, packets, sends, addresses, .. } = self;
         if sends.is_empty() {
             return;
         }
@@ -263,8 +271,10 @@ impl<'a> Outbox<'a> {
         let unspecified = to_sockaddr(([0, 0, 0, 0], 0).into());
         let to =
             |peer: usize| addresses.get(peer).and_then(|(_, a)| a.as_ref()).unwrap_or(&unspecified);
-        sender.send(socket, packets, sends, to, |send, error| {
-            shared.state.count(Drop::of_send(&error), send.count as u64);
+        backlog.send(socket, sends, |sends| {
+            sender.send(socket, packets, sends, to, |send, error| {
+                shared.state.count(Drop::of_send(&error), send.count as u64);
+            });
         });
         sends.clear();
     }

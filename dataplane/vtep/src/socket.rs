@@ -154,6 +154,14 @@ pub(crate) fn dropped(socket: &OwnedFd) -> u64 {
     info.last().filter(|_| status == 0).map_or(0, |drops| u64::from(*drops))
 }
 
+/// Returns how many bytes of the socket's packets have not left the host yet.
+pub(crate) fn unsent(socket: &OwnedFd) -> usize {
+    let mut bytes: libc::c_int = 0;
+    // SAFETY: the kernel writes one integer, which is borrowed for the call.
+    unsafe { libc::ioctl(socket.as_raw_fd(), libc::TIOCOUTQ, &raw mut bytes) };
+    usize::try_from(bytes).unwrap_or(0)
+}
+
 /// Steers each packet to the socket that the low bits of its SPI name. The SPI is the first word of
 /// the UDP payload, which classic BPF loads in host byte order.
 fn steer(first: &OwnedFd, queues: usize) -> io::Result<()> {

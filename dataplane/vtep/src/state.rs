@@ -88,11 +88,13 @@ pub enum Drop {
     NotRelayed,
     /// The packet's sender has exceeded the rate at which this node relays for it.
     RelayRate,
+    /// The uplink is slower than the tasks, and its queue is long enough.
+    Backlog,
 }
 
 impl Drop {
     /// All reasons, in the order of their declaration.
-    pub const ALL: [Self; 18] = [
+    pub const ALL: [Self; 19] = [
         Self::Malformed,
         Self::NoPeer,
         Self::NoKeys,
@@ -111,6 +113,7 @@ impl Drop {
         Self::NoRelay,
         Self::NotRelayed,
         Self::RelayRate,
+        Self::Backlog,
     ];
 
     /// Returns the drop reason under which to count a packet whose send failed with `error`.
@@ -128,6 +131,7 @@ impl Drop {
             Self::Exhausted => "esp_exhausted",
             Self::TooBig => "esp_too_big",
             Self::NotSent => "esp_not_sent",
+            Self::Backlog => "esp_backlog",
             Self::NotEsp => "esp_not_esp",
             Self::UnknownSpi => "esp_unknown_spi",
             Self::Replay => "esp_replay",

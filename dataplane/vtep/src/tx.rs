@@ -99,7 +99,11 @@ fn add(state: &State, lookup: &Lookup, outbox: &mut Outbox<'_>, read: &[u8]) -> 
             Some(relay.ok_or(Drop::NoRelay)?)
         }
     };
+    // Only probes may not be fragmented, and they pass however long the queue is.
     let limit = if frame::may_fragment(segments.ethernet()) {
+        if !outbox.admits(frame.len()) {
+            return Err(Drop::Backlog);
+        }
         counters.datagram_max()
     } else {
         NO_FRAGMENTS

@@ -27,6 +27,7 @@ const CASES: &[Case] = &[
     ),
     ("a_flow_keeps_its_queue", a_flow_keeps_its_queue),
     ("a_link_without_checksum_offload", a_link_without_checksum_offload),
+    ("a_slow_link_keeps_a_short_queue", a_slow_link_keeps_a_short_queue),
     ("a_killed_process_is_replaced", a_killed_process_is_replaced),
     ("a_hung_process_is_replaced", a_hung_process_is_replaced),
     ("an_upgrade_takes_over", an_upgrade_takes_over),
@@ -298,4 +299,22 @@ fn numbers_end() {
     assert!(drops.iter().all(exhausted) && lost == 200 - encrypted, "{lost} lost: {drops:?}");
     testbed.install(2, Suite::Aes256Gcm);
     testbed.ping(0, &["-c", "20", "-i", "0.01", "-W", "2"]);
+}
+
+/// The link's FIFO could hold seconds of packets. A ping outside the tunnel shows how much it does.
+fn a_slow_link_keeps_a_short_queue() {
+    for (mbits, longest_ms) in [(100, 80.0), (10, 250.0)] {
+        let testbed = Testbed::new(Family::V4);
+        testbed.install(1, Suite::Aes256Gcm);
+        testbed
+            .sh(0, &format!("tc qdisc add dev up0 root tbf rate {mbits}mbit burst 32k limit 30m"));
+        let ping = "ping -q -i 0.05 -w 3 192.0.2.2 | awk -F/ '/^rtt/ { print $5 }'";
+        let (bits, mean_ms) = std::thread::scope(|scope| {
+            let pings = scope.spawn(|| testbed.sh(0, ping));
+            let bits = testbed.iperf(&["-t", "3", "-P", "4", "-C", "cubic"]);
+            (bits, pings.join().unwrap().trim().parse::<f64>().unwrap())
+        });
+        println!("{mbits} Mbit/s: {:.1} Mbit/s pass, and a ping takes {mean_ms} ms", bits / 1e6);
+        assert!(mean_ms < longest_ms && bits > 0.7e6 * f64::from(mbits));
+    }
 }

@@ -291,8 +291,9 @@ impl<R: Readers> Writer<R> {
             }
             Entry::Outbound(at, side) => {
                 let sa = &self.maps.peer_at(at).outbound[side];
-                self.store_secret(&sa.secret, &no_keys);
+                // A program takes a changed SPI to mean that it may have read a wrong key.
                 self.store_half(&sa.spi_be, 0);
+                self.store_secret(&sa.secret, &no_keys);
                 self.store(&sa.sequence, 0);
                 self.store(&sa.id, 0);
             }
