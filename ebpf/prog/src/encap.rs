@@ -248,7 +248,9 @@ pub fn encapsulate(ctx: &TcContext, config: &Config, way: &Way) -> Verdict {
         // exists to carry it.
         return Err(Counter::DropClear);
     }
-    if oversized || way.next_hop == 0 || needs_device(config, way) {
+    let inner_len = (ctx.len() as u16).wrapping_sub(L3 as u16);
+    let flags = BPF_F_ADJ_ROOM_ENCAP_L3_IPV4 as u64 | UDP_TUNNEL;
+    if oversized || way.next_hop == 0 || !make_room(ctx, config, way, ENCAP, flags) {
         write(ctx, 0, way.ethernet())?;
         if device::set_tunnel_key(ctx, way.vni, way.vtep, local, device::flags(oversized)) == 0 {
             return Err(Counter::DropHelper);
@@ -261,11 +263,9 @@ pub fn encapsulate(ctx: &TcContext, config: &Config, way: &Way) -> Verdict {
         vni: way.vni,
         port_be: config.vxlan_port_be,
         hash: way.hash,
-        inner_len: (ctx.len() as u16).wrapping_sub(L3 as u16),
+        inner_len,
         inner_tos: way.tos,
     });
-    let flags = BPF_F_ADJ_ROOM_ENCAP_L3_IPV4 as u64 | UDP_TUNNEL;
-    ctx.adjust_room(ENCAP as i32, BPF_ADJ_ROOM_MAC, flags).map_err(|_| Counter::DropHelper)?;
     write(ctx, ENCAP, way.ethernet())?;
     write(ctx, L3, outer)?;
     write(ctx, L4, udp)?;
@@ -273,9 +273,14 @@ pub fn encapsulate(ctx: &TcContext, config: &Config, way: &Way) -> Verdict {
     to_neighbour(ctx, config, way.next_hop)
 }
 
+/// Makes room for `len` bytes of outer headers. Returns `false` if the VXLAN device must add them.
+/// The kernel refuses a packet that has its encapsulation flags already, as a
+/// [forwarded](crate::forwarders) one may.
 #[inline(always)]
-fn needs_device(config: &Config, way: &Way) -> bool {
-    config.flags & CONFIG_VIA_DEVICE != 0 || way.by_device != 0
+fn make_room(ctx: &TcContext, config: &Config, way: &Way, len: usize, flags: u64) -> bool {
+    config.flags & CONFIG_VIA_DEVICE == 0
+        && way.by_device == 0
+        && ctx.adjust_room(len as i32, BPF_ADJ_ROOM_MAC, flags).is_ok()
 }
 
 /// Sends an encapsulated packet by the uplink.
@@ -316,13 +321,12 @@ fn encapsulate_v6(ctx: &TcContext, config: &Config, way: &Way, oversized: bool) 
         return Ok(SPLIT);
     }
     let (field, vtep, next_hop) = receiver_v6(config, way)?;
-    if next_hop == V6::NONE || needs_device(config, way) {
+    let flags = BPF_F_ADJ_ROOM_ENCAP_L3_IPV6 as u64 | UDP_TUNNEL;
+    if next_hop == V6::NONE || !make_room(ctx, config, way, ENCAP_V6, flags) {
         write(ctx, 0, way.ethernet())?;
         device::send_to(ctx, config, way.vni, field, false)?;
         return to_link(config.vxlan_ifindex);
     }
-    let flags = BPF_F_ADJ_ROOM_ENCAP_L3_IPV6 as u64 | UDP_TUNNEL;
-    ctx.adjust_room(ENCAP_V6 as i32, BPF_ADJ_ROOM_MAC, flags).map_err(|_| Counter::DropHelper)?;
     write_v6(ctx, config, way, vtep, L4_V6)?;
     to_neighbour(ctx, config, next_hop)
 }

@@ -12,7 +12,7 @@ use mesh_ebpf_core::{
 
 use crate::{
     encap::Way,
-    fixed_mac, flood,
+    fixed_mac, flood, forwarders,
     fragments::{self, Origin, role},
     gateway,
     interface::{self, peer},
@@ -71,6 +71,7 @@ pub fn run<A: Family>(ctx: &TcContext, Work { ip, way, datagram, .. }: &mut Work
         return flood::run(ctx, port, ip);
     }
     guard::source_addr_any(port, ip.tuple.src)?;
+    forwarders::note(ctx, port, ip);
     if ip.is_fragment() {
         let origin = Origin { node: 0, mac: Mac::new(mac::ENDPOINT, port.endpoint).0 };
         // Only a datagram's first fragment has the ports, so a fragment that overtakes it cannot be

@@ -21,6 +21,7 @@ mod fib;
 mod fixed_mac;
 mod flood;
 mod flows;
+mod forwarders;
 mod fragments;
 mod from_task;
 mod gateway;
@@ -141,10 +142,14 @@ macro_rules! from_link {
                 }
             },
         );
-        act(match code {
+        let code = match code {
             DECRYPT if esp::is_enabled() => esp::receive::run($ctx.skb.skb, $at),
             code => code,
-        })
+        };
+        if code == packet::REDIRECT {
+            packet::untag(&$ctx);
+        }
+        act(code)
     }};
 }
 

@@ -183,6 +183,16 @@ pub fn vlan(ctx: &TcContext) -> Option<u32> {
     if present != 0 { Some(tci & 0xfff) } else { None }
 }
 
+/// Removes the priority tag of a packet that is ours. It would follow the packet into a tunnel,
+/// whose other end refuses tagged frames.
+#[inline(always)]
+pub fn untag(ctx: &TcContext) {
+    if vlan(ctx).is_some() {
+        // SAFETY: the helper takes only the context. It cannot fail for a tag in the metadata.
+        unsafe { bpf::bpf_skb_vlan_pop(skb(ctx)) };
+    }
+}
+
 /// Whether the packet was sent to this host's MAC.
 #[inline(always)]
 pub fn is_to_host(ctx: &TcContext) -> bool {

@@ -19,7 +19,8 @@ use crate::{
     maps::{ENDPOINTS, VTEPS, config, count, get},
     mesh,
     packet::{
-        L3, PASS, REMAINDER, REPLAY, Verdict, carries, pull, read, segment, to_peer, vlan, zero,
+        L3, PASS, REMAINDER, REPLAY, Verdict, carries, pull, read, segment, to_peer, untag, vlan,
+        zero,
     },
     policy::deny::needs_device,
     translate, vip,
@@ -69,6 +70,8 @@ pub fn from_vxlan<A: Family>(ctx: &TcContext, work: &mut Work<A>) -> Verdict {
     pull(ctx, L3 + A::PARSED);
     work.frame.eth = read(ctx, 0).ok_or(Counter::DropMalformed)?;
     if source != Source::Known {
+        // A copy of a client's packet may still have its priority tag.
+        untag(ctx);
         let dst = Mac::from_words(work.frame.eth.dst);
         return match dst.kind() {
             mac::DETOUR if source == Source::Program => {

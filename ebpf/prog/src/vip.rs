@@ -15,7 +15,7 @@ use mesh_ebpf_core::{
 };
 
 use crate::{
-    balance::{is_empty, pick},
+    balance::{another, is_empty, pick},
     encap::Way,
     flows,
     global::{self, global},
@@ -45,7 +45,9 @@ pub fn from_client<A: Family>(
     }
     let now = flows::now();
     let (flags, hash) = (ip.tcp_flags, ip.tuple.hash());
+    let is_syn = !flow::may_answer(flags);
     let key = ip.key(FLOW_VIP, port.vni);
+    let mut silent = zero();
     if let Some(entry) = flows::find(key, now) {
         let value = entry.value();
         let (id, hairpin) = (value.endpoint, value.state & FLOW_STATE_HAIRPIN != 0);
@@ -57,7 +59,13 @@ pub fn from_client<A: Family>(
             Some(endpoint) => {
                 if !entry.advance(key, reply, flags, now) {
                     // The packet starts a new flow, which is balanced below.
-                } else if endpoint.flags & EP_WITHDRAWN != 0 && entry.is_half_open(key) {
+                } else if (endpoint.flags & EP_WITHDRAWN != 0
+                    || is_syn && A::narrow(value.addr) != A::narrow(key.dst))
+                    && entry.is_half_open(key)
+                {
+                    // The backend has ignored a SYN. It may be gone, which a node without its
+                    // daemon does not learn.
+                    silent = id;
                     entry.forget(key);
                 } else {
                     ip.target.client_port_be = client_port_be;
@@ -68,7 +76,7 @@ pub fn from_client<A: Family>(
     }
     let error = Counter::DropNoBackend;
     let mut chosen =
-        Choice { endpoint: zero(), empty: false, idle: false, unused: [true; 2], error };
+        Choice { endpoint: silent, empty: false, idle: false, unused: [true; 2], error };
     balance::<A>(ctx, key, &mut chosen, hash);
     if chosen.endpoint == 0 {
         interface::refused_at_vip(ctx, ip, port);
@@ -94,7 +102,7 @@ pub fn from_client<A: Family>(
 
 #[repr(C)]
 struct Choice {
-    /// The backend's endpoint id, or 0 if there is none.
+    /// The backend's endpoint id, or 0 if there is none. The caller may name a backend to avoid.
     endpoint: u64,
     /// The service has no backend now, or has been removed.
     empty: bool,
@@ -113,7 +121,7 @@ global! {
 
 #[inline(always)]
 fn try_balance<A: Family>(_: &TcContext, key: &FlowKey, choice: &mut Choice, hash: u32) -> u32 {
-    let key = &global::copy(key);
+    let (key, avoided) = (&global::copy(key), core::mem::replace(&mut choice.endpoint, 0));
     let found = get!(ADDRESSES, &AddrKey { vni: key.vni, addr: A::narrow(key.dst).wide() });
     let Some(found) = found.filter(|found| found.kind == ADDR_VIP) else {
         // The service was removed, or has another VIP now.
@@ -126,7 +134,7 @@ fn try_balance<A: Family>(_: &TcContext, key: &FlowKey, choice: &mut Choice, has
         choice.idle = get!(SERVICES, &found.service).is_some_and(|s| s.flags & SERVICE_IDLE != 0);
         return 0;
     };
-    choice.endpoint = id;
+    choice.endpoint = if id == avoided { another(found.service, id, hash) } else { id };
     1
 }
 

@@ -30,9 +30,7 @@ use crate::{
     encode,
     ip::{Family, Head, shape},
     maps::{ENDPOINTS, config, count, get},
-    packet::{
-        DECRYPT, L3_DEVICE, Outer, PASS, REDIRECT, Verdict, add_ethernet, opaque, segment, vlan,
-    },
+    packet::{DECRYPT, L3_DEVICE, Outer, PASS, REDIRECT, Verdict, add_ethernet, opaque, segment},
     scratch, trace,
 };
 
@@ -155,10 +153,8 @@ fn try_copy(ctx: &TcContext, at: usize, buffer: &mut Buffer) -> Verdict {
     }
     let present = (ctx.len() as usize).wrapping_sub(at);
     let len = esp::received(&buffer.headers.ip, &buffer.headers.udp, present, from);
-    // Leave the packet to the packet process if it is malformed, merged by GRO, or VLAN-tagged.
-    // Decrypting it here would keep the VLAN tag, and the next BPF program, `from_sealed`, refuses
-    // any tag, even one that only sets a priority.
-    let Some(len) = len.filter(|_| segment(ctx) == 0 && vlan(ctx).is_none()) else {
+    // Leave the packet to the packet process if it is malformed, or merged by GRO.
+    let Some(len) = len.filter(|_| segment(ctx) == 0) else {
         hold(sa, BULK_HOLD_NS);
         return Ok(PASS);
     };
@@ -216,11 +212,12 @@ fn is_held(sa: *mut Inbound) -> bool {
 #[inline(never)]
 fn decrypt(buffer: &mut Buffer) -> i32 {
     encode(inbound(buffer).and_then(|sa| {
-        // SAFETY: the packet process erases an SA only after every BPF program that may have found
-        // it has finished.
+        // SAFETY: the entry lives as long as the map, and any bytes are a valid key.
         buffer.begin(unsafe { &(*sa).secret });
         if buffer.cipher.decrypt(AAD_LEN, &mut buffer.text) {
-            return Ok(NEXT);
+            // A program that was preempted for long may have read an erased key, which all know.
+            let is_current = load!((*sa).spi_be) == load!(buffer.headers.spi_be);
+            return if is_current { Ok(NEXT) } else { Err(Counter::DropHelper) };
         }
         let peer = sender(buffer)?;
         add!((*peer).forged, 1);

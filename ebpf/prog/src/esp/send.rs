@@ -246,6 +246,7 @@ fn try_address(ctx: &TcContext, buffer: &mut Buffer) -> Option<()> {
     buffer.frame_len = ctx.len() as usize;
     buffer.cipher.len = esp::text_len(buffer.frame_len);
     let headers = &mut buffer.headers;
+    headers.spi_be = load!((*sa).spi_be);
     (headers.ip, headers.udp) =
         esp::outer(addr::low(&config.vtep), Destination::decode(destination), buffer.cipher.len);
     // These MACs are placeholders. The kernel replaces the Ethernet header, or removes it if the
@@ -367,7 +368,7 @@ fn prepare(skb: *mut __sk_buff, buffer: &mut Buffer) -> u32 {
     1
 }
 
-/// Takes a sequence number and encrypts. Returns 0 if another CPU has taken the SA's last number.
+/// Takes a sequence number and encrypts. Returns 0 if the SA has no number left, or was erased.
 #[inline(never)]
 fn encrypt(buffer: &mut Buffer) -> u32 {
     let Some(peer) = ESP_PEERS.get_ptr_mut(load!(buffer.peer)) else { return 0 };
@@ -380,13 +381,15 @@ fn encrypt(buffer: &mut Buffer) -> u32 {
     }
     let sequence_be = (taken as u32 + 1).to_be();
     let headers = &mut buffer.headers;
-    (headers.spi_be, headers.sequence_be) = (load!((*sa).spi_be), sequence_be);
+    headers.sequence_be = sequence_be;
     headers.iv = [0, sequence_be];
-    // SAFETY: the packet process changes an SA only after every BPF program that may have chosen it
-    // has finished.
+    // SAFETY: the entry lives as long as the map, and any bytes are a valid key.
     buffer.begin(unsafe { &(*sa).secret });
     buffer.cipher.encrypt(AAD_LEN, &mut buffer.text);
-    1
+    // The packet process waits for running programs before it erases an SA, but some kernels do not
+    // let it see a preempted one. It erases the SPI before the key.
+    let spi_be = load!(buffer.headers.spi_be);
+    u32::from(spi_be != 0 && spi_be == load!((*sa).spi_be))
 }
 
 /// Overwrites the packet with the finished ESP packet from `buffer`, and updates the peer's

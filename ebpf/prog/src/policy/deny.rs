@@ -84,13 +84,14 @@ pub fn is_own_reset<A: Family>(ctx: &TcContext, ip: &Ip<A>) -> bool {
 }
 
 /// Whether the kernel's VXLAN device, rather than BPF, must decapsulate this unencrypted packet,
-/// because a policy denies its connection.
+/// because a policy denies its connection, or its receiver [forwards](crate::forwarders).
 ///
 /// Turning a denied packet into a TCP reset shortens it. The kernel refuses that while the packet
 /// has its encapsulation flags, and only the device clears them.
 #[inline(always)]
 pub fn needs_device<A: Family>(endpoint: &Endpoint, ip: &Ip<A>) -> bool {
-    endpoint.flags & EP_FILTERED != 0 && policy_has_detour(tag(endpoint.ifindex, ip)) != 0
+    crate::forwarders::has(endpoint)
+        || endpoint.flags & EP_FILTERED != 0 && policy_has_detour(tag(endpoint.ifindex, ip)) != 0
 }
 
 /// Like [`needs_device`], for a reply from a published port to a client on this node.
