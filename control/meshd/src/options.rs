@@ -5,6 +5,7 @@ use std::{
     collections::BTreeMap,
     convert::Infallible,
     net::{IpAddr, SocketAddr},
+    ops::RangeInclusive,
     path::{Path, PathBuf},
 };
 
@@ -233,15 +234,29 @@ pub struct Options {
     )]
     pub encrypt_in_bpf: bool,
     /// Connection tracking entries for established flows, up to two per flow (1M entries cost about
-    /// 200 MiB).
+    /// 160 MiB); 0: 1048576 from 4 GiB of memory on, and fewer below.
     #[arg(
         long,
         env = "MESH_CONNTRACK_ENTRIES",
-        default_value_t = 1 << 20,
-        value_parser = clap::value_parser!(u32).range(1024..=1 << 24),
+        default_value_t = 0,
+        value_parser = conntrack_entries,
         value_name = "N"
     )]
     pub conntrack_entries: u32,
+    /// Give the BPF maps the sizes for 4 GiB of memory, also on a smaller machine. It applies after
+    /// a reboot.
+    #[arg(
+        long,
+        env = "MESH_FULL_SIZE_MAPS",
+        action = ArgAction::Set,
+        num_args = 0..=1,
+        require_equals = true,
+        default_missing_value = "true",
+        default_value_t = false,
+        value_parser = BoolishValueParser::new(),
+        value_name = "BOOL"
+    )]
+    pub full_size_maps: bool,
     /// The TTL of cluster names, in seconds. A longer one saves look-ups, but clients keep the
     /// address of a removed task for longer.
     #[arg(
@@ -471,6 +486,14 @@ fn devices(text: &str) -> Result<List, String> {
     let Ok(List(devices)) = list(text);
     let allowed = AllowedAccess { privileged: false, devices };
     allowed.check().map(|()| List(allowed.devices))
+}
+
+fn conntrack_entries(text: &str) -> Result<u32, String> {
+    const RANGE: RangeInclusive<u32> = 1024..=1 << 24;
+    match text.parse::<u32>().map_err(|error| error.to_string())? {
+        entries if entries == 0 || RANGE.contains(&entries) => Ok(entries),
+        entries => Err(format!("{entries} is not in {RANGE:?}")),
+    }
 }
 
 fn fixed_port(text: &str) -> Result<SocketAddr, &'static str> {

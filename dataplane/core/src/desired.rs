@@ -84,8 +84,9 @@ pub struct Underlay {
     pub one_way: BTreeSet<u32>,
     /// The next hop towards each known tunnel endpoint. An endpoint without an entry is on-link.
     pub next_hops: BTreeMap<IpAddr, IpAddr>,
-    /// The peers' tunnel endpoints that the host does not reach through the uplink. The value is
-    /// the MTU of the interface that it uses instead.
+    /// The peers' tunnel endpoints that only the kernel can send to: their route uses another
+    /// interface than the uplink, or has more than a next hop of their family. The value is the MTU
+    /// of that other interface, if there is one.
     pub detours: BTreeMap<IpAddr, Mtu>,
     /// The host's interfaces on which we must enable IPv4 forwarding, because replies to tasks may
     /// arrive there. Interfaces where the host has enabled it itself are not listed.

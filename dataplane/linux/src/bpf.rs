@@ -12,6 +12,7 @@ mod object;
 mod pins;
 mod policy_maps;
 mod resolved;
+mod sizes;
 
 use std::{
     collections::BTreeMap,
@@ -24,8 +25,9 @@ use aya::Ebpf;
 use mesh_dataplane::{
     Hook, LinkRef, MapId, Tunnel, desired::LOOPBACK_IFINDEX, object::endpoint_of,
 };
-use mesh_ebpf_abi::{Counter, ENDPOINTS_CAPACITY, Flow, FlowKey, Load, map, policy, prog, traffic};
+use mesh_ebpf_abi::{Counter, Flow, FlowKey, Load, map, policy, prog, traffic};
 
+pub use self::sizes::MapSizes;
 pub use self::{esp_maps::BpfPath, resolved::ResolvedNames};
 use self::{
     esp_maps::EspMaps,
@@ -45,42 +47,6 @@ use crate::{
     trace::{self, Traced},
     traffic::Traffic,
 };
-
-/// The capacity of each map, in entries. Each one limits what the node can hold.
-#[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub struct MapSizes {
-    /// The capacity of `ENDPOINTS`, which holds the endpoints of all networks that have tasks on
-    /// this node. `ADDRESSES` gets the same capacity. `LOADS` and `EXPIRED`, which count each
-    /// backend's flows, get half as much.
-    pub endpoints: u32,
-    /// The capacity of `SERVICES` (services with VIPs or published ports) and of `PUBLISHED` (the
-    /// ports).
-    pub services: u32,
-    /// The total number of slots in all services' Maglev tables. For example, a service with 3 to
-    /// 10 backends takes 1021 slots. If there is no room for those, it gets only one slot per
-    /// backend.
-    pub maglev: u32,
-    /// The capacity of the table of established flows. Each flow takes two entries, and a million
-    /// entries take 200 MiB.
-    pub flows: u32,
-    /// Half-open and closing flows.
-    pub flows_new: u32,
-    /// The capacity of `POLICY_RULES`, which all network policy rules on the node share.
-    pub policy_rules: u32,
-}
-
-impl Default for MapSizes {
-    fn default() -> Self {
-        Self {
-            endpoints: ENDPOINTS_CAPACITY,
-            services: 32_768,
-            maglev: mesh_dataplane::tables::CAPACITY,
-            flows: 1 << 20,
-            flows_new: 1 << 18,
-            policy_rules: policy::RULES_CAPACITY,
-        }
-    }
-}
 
 pub(crate) struct Bpf {
     /// Keeps programs and maps open.
@@ -185,7 +151,13 @@ impl Bpf {
         tcx: bool,
         encrypt: bool,
     ) -> Result<Self, OpenError> {
-        let path = if encrypt { BpfPath::On } else { BpfPath::Off };
+        // Only the first network namespace shows this sysctl.
+        let jit = fs::read_to_string("/proc/sys/net/core/bpf_jit_enable");
+        let path = match (encrypt, jit.is_ok_and(|it| it.trim() == "0")) {
+            (true, true) => BpfPath::Refused("the sysctl net.core.bpf_jit_enable is 0".to_owned()),
+            (true, false) => BpfPath::On,
+            (false, _) => BpfPath::Off,
+        };
         let mut bpf = with_fallback(path, |path| Self::load_with(pin_dir, sizes, tcx, path))?;
         bpf.release_unused_keys()?;
         Ok(bpf)
@@ -207,8 +179,11 @@ impl Bpf {
         for path in directories.chain([links.clone()]) {
             fs::create_dir_all(&path).map_err(io("create", &path))?;
         }
+        Source::set_aside(pin_dir, sizes.flows)
+            .map_err(io("resize the flow tables in", pin_dir))?;
         let source = Source::find(pin_dir);
-        let flows = source.as_ref().map_or(sizes.flows, |old| old.capacity.max(sizes.flows));
+        let upgraded = source.as_ref().filter(|old| !old.is_resized);
+        let flows = upgraded.map_or(sizes.flows, |old| old.capacity.max(sizes.flows));
         let sizes = MapSizes { flows, ..*sizes };
         let mut variant = Variant::standard(pin_dir, sizes, &path);
         variant.migration.clone_from(&source);

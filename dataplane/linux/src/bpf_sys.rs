@@ -151,10 +151,11 @@ pub(crate) fn create_array(value: usize, entries: u32) -> io::Result<OwnedFd> {
     unsafe { attr.call_fd(BPF_MAP_CREATE) }
 }
 
-/// Attaches a program to an interface in the calling thread's namespace, and returns the tcx link.
-/// Needs Linux 6.6.
+/// Attaches a program to an interface in the calling thread's namespace, ahead of the others there,
+/// and returns the tcx link. Needs Linux 6.6.
 pub(crate) fn attach_tcx(program: BorrowedFd, ifindex: u32, attach: u32) -> io::Result<OwnedFd> {
-    let attr = Attr::new().fd(0, program).u32(4, ifindex).u32(8, attach);
+    const BPF_F_BEFORE: u32 = 1 << 3;
+    let attr = Attr::new().fd(0, program).u32(4, ifindex).u32(8, attach).u32(12, BPF_F_BEFORE);
     // SAFETY: the attribute contains no pointers.
     unsafe { attr.call_fd(BPF_LINK_CREATE) }
 }
@@ -165,7 +166,8 @@ pub(crate) fn attach_cgroup(
     cgroup: BorrowedFd,
     attach: u32,
 ) -> io::Result<OwnedFd> {
-    attach_tcx(program, cgroup.as_raw_fd() as u32, attach)
+    // SAFETY: the attribute contains no pointers.
+    unsafe { Attr::new().fd(0, program).fd(4, cgroup).u32(8, attach).call_fd(BPF_LINK_CREATE) }
 }
 
 /// Returns the cookie by which BPF programs identify the calling thread's network namespace.
@@ -288,6 +290,19 @@ pub(crate) fn detach_tcx(ifindex: u32, attach: u32, program: u32, link: u32) -> 
 fn program_by_id(program: u32) -> io::Result<OwnedFd> {
     // SAFETY: the attribute contains no pointers.
     unsafe { Attr::new().u32(0, program).call_fd(BPF_PROG_GET_FD_BY_ID) }
+}
+
+/// Returns a program's name, which may be empty.
+pub(crate) fn name_of(program: u32) -> io::Result<String> {
+    let (program, mut info) = (program_by_id(program)?, [0u8; 80]);
+    let attr = Attr::new()
+        .fd(0, program.as_fd())
+        .u32(4, info.len() as u32)
+        .u64(8, info.as_mut_ptr() as u64);
+    // SAFETY: `info` has the stated length and outlives the call. Its pointers are null.
+    unsafe { attr.call(BPF_OBJ_GET_INFO_BY_FD)? };
+    // `struct bpf_prog_info` has the name at 64.
+    Ok(info[64..].iter().take_while(|byte| **byte != 0).map(|byte| char::from(*byte)).collect())
 }
 
 /// Lists the ids of the maps that a program uses.

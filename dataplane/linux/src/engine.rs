@@ -5,6 +5,7 @@ mod attach;
 mod audit;
 mod balancer;
 mod bpf_path;
+mod bypassed;
 mod flows;
 mod loads;
 mod nat6;

@@ -51,6 +51,9 @@ pub(crate) fn read(
     let (mut next_hops, mut detours) = (BTreeMap::new(), BTreeMap::new());
     for (peer, route) in routes_to(socket, vtep, vteps) {
         next_hops.insert(peer, route.gateway.unwrap_or(peer));
+        if !route.is_plain {
+            detours.insert(peer, Mtu::MAX);
+        }
         let other = route.oif.filter(|index| *index != uplink.index);
         if let Some(link) = other.and_then(|index| links.iter().find(|link| link.index == index)) {
             detours.insert(peer, Mtu::new(link.mtu).unwrap_or(Mtu::MAX));

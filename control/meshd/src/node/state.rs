@@ -121,5 +121,6 @@ impl Node {
 /// tasks' environment variables.
 fn private_dir(path: &std::path::Path) -> std::io::Result<()> {
     std::fs::create_dir_all(path)?;
+    super::network::map_sizes::note_first_start(path)?;
     std::fs::set_permissions(path, std::fs::Permissions::from_mode(0o700))
 }

@@ -1,5 +1,5 @@
-//! Moves flows from an earlier version's flow tables to the current ones, without interrupting
-//! traffic.
+//! Moves flows from flow tables of an earlier version or another size to the current ones, without
+//! interrupting traffic.
 //!
 //! Hooks get their new BPF programs one at a time, and a flow's two directions pass different
 //! hooks. So copying the tables once, before or after that swap, would lose the flows that begin in
@@ -42,6 +42,10 @@ const STEPS: u32 = 32;
 /// the node's data plane waits meanwhile.
 const STEP_MAX: u32 = 32_768;
 
+/// The version under which flow tables of another size are pinned. No release has flow tables
+/// there.
+const RESIZED: u32 = 1;
+
 /// The pin paths that a migration uses: the two old flow tables, and the `target` flag. That flag
 /// tells the BPF programs whether new flows go into the old tables or the new ones.
 #[derive(Debug, Clone)]
@@ -51,9 +55,31 @@ pub(crate) struct Source {
     target: PathBuf,
     /// The capacity of the old table of established flows.
     pub(super) capacity: u32,
+    /// Whether the old tables differ only in their size.
+    pub(super) is_resized: bool,
 }
 
 impl Source {
+    /// Makes the current flow tables the source of a migration, if their capacity is not `flows`.
+    /// A migration that has begun must end first.
+    pub(super) fn set_aside(pin_dir: &Path, flows: u32) -> io::Result<()> {
+        let Ok(table) = RawMap::open(&pins::path(pin_dir, map::FLOWS)) else { return Ok(()) };
+        let (key, value, capacity) = bpf_sys::map_info(table.as_fd())?;
+        let is_ours = (key, value) == (size_of::<FlowKey>(), size_of::<Flow>());
+        if !is_ours || capacity == flows.max(1) || Self::find(pin_dir).is_some() {
+            return Ok(());
+        }
+        // The pin of `FLOWS` moves last, because the next daemon continues from what that shows.
+        for name in [map::FLOWS_NEW, map::FLOWS] {
+            let (from, to) = (pins::path(pin_dir, name), pins::path_at(pin_dir, name, RESIZED));
+            if from.exists() {
+                bpf_sys::prepare_pin_path(&to)?;
+                std::fs::rename(from, to)?;
+            }
+        }
+        Ok(())
+    }
+
     /// Finds the flow tables of an earlier version.
     pub(super) fn find(pin_dir: &Path) -> Option<Self> {
         let (version, table) = pins::earlier(pin_dir, map::FLOWS).next()?;
@@ -64,6 +90,7 @@ impl Source {
             flows_new: pins::path_at(pin_dir, map::FLOWS_NEW, version),
             target: pins::path_at(pin_dir, TARGET, map::version(map::FLOWS)),
             capacity,
+            is_resized: version == RESIZED,
         })
     }
 

@@ -11,7 +11,7 @@ use aya::{
     programs::{CgroupSockAddr, ProgramError, SchedClassifier},
 };
 use mesh_ebpf_abi::{
-    NETNS, esp, map, policy, prog,
+    NETNS, esp, prog,
     trace::{EVENTS, TRACING},
 };
 use mesh_types::with_sources;
@@ -143,18 +143,7 @@ impl Variant {
         if let Some(source) = &self.migration {
             source.configure(&mut loader, sizes);
         }
-        for (name, size) in [
-            (map::ADDRESSES, sizes.endpoints),
-            (map::ENDPOINTS, sizes.endpoints),
-            (map::LOADS, sizes.endpoints / 2),
-            (map::EXPIRED, sizes.endpoints / 2),
-            (map::SERVICES, sizes.services),
-            (map::PUBLISHED, sizes.services),
-            (map::MAGLEV, sizes.maglev),
-            (map::FLOWS, sizes.flows),
-            (map::FLOWS_NEW, sizes.flows_new),
-            (policy::RULES, sizes.policy_rules),
-        ] {
+        for (name, size) in sizes.capacities() {
             loader.map_max_entries(name, size.max(1));
         }
         loader.load(OBJECT).map_err(|error| OpenError::Load(with_sources(&error)))

@@ -35,6 +35,23 @@ const NEEDED: [u16; 6] = [
     libc::RTA_TABLE,
 ];
 
+/// The other attributes that do not change how a packet is sent.
+const HARMLESS: [u16; 11] = [
+    libc::RTA_SRC,
+    libc::RTA_IIF,
+    libc::RTA_PREFSRC,
+    libc::RTA_FLOW,
+    libc::RTA_CACHEINFO,
+    libc::RTA_MARK,
+    libc::RTA_PREF,
+    libc::RTA_EXPIRES,
+    libc::RTA_PAD,
+    libc::RTA_UID,
+    RTA_NH_ID,
+];
+/// Names the next hop's object, whose content the other attributes repeat.
+const RTA_NH_ID: u16 = 30;
+
 /// A route's MTU and advertised MSS. 0 means that the route does not set the value.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Default)]
 pub(crate) struct Metrics {
@@ -79,6 +96,9 @@ pub(crate) struct Route {
     /// Whether this is a cached entry rather than a configured route. The kernel creates one when
     /// it learns a path MTU, for example.
     is_cached: bool,
+    /// Whether `oif` and `gateway` say all about how to send. They do not if the next hop is of the
+    /// other family, the route adds a header, or it has any attribute that we do not know.
+    pub(crate) is_plain: bool,
 }
 
 impl Route {
@@ -173,6 +193,8 @@ fn parse_route(body: &[u8]) -> Option<Route> {
         metrics: Metrics::default(),
         v4: family == AddressFamily::Inet,
         is_cached: header.flags.contains(RouteFlags::Cloned),
+        is_plain: attributes_after(&header, body)
+            .all(|it| NEEDED.contains(&it.kind()) || HARMLESS.contains(&it.kind())),
     };
     let context = (family, header.kind, RouteLwEnCapType::None);
     let needed = attributes_after(&header, body).filter(|found| NEEDED.contains(&found.kind()));

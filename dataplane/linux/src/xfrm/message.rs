@@ -370,6 +370,16 @@ impl Policy {
         Request::new(XFRM_MSG_GETPOLICY, 0, &[])
     }
 
+    /// Whether a policy of any kind demands IPsec for the host's own packets. Those of a socket, an
+    /// XFRM interface or a mark apply only to what is sent through that.
+    pub(crate) fn demands_ipsec(body: &[u8]) -> bool {
+        const XFRMA_MARK: u16 = 21;
+        const XFRMA_IF_ID: u16 = 31;
+        let Some((info, rest)) = body.split_at_checked(POLICY) else { return false };
+        let has = |wanted| attrs(rest).any(|(kind, _)| kind == wanted);
+        info[POLICY_DIRECTION] <= 1 && has(XFRMA_TMPL) && !has(XFRMA_IF_ID) && !has(XFRMA_MARK)
+    }
+
     /// Parses a policy for UDP to one port. Returns `None` for any other policy.
     pub(crate) fn parse(body: &[u8]) -> Option<Self> {
         let (info, rest) = body.split_at_checked(POLICY)?;

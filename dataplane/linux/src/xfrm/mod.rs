@@ -443,6 +443,14 @@ fn observe(socket: &mut Socket) -> Result<Observed, NetlinkError> {
     Ok(observed)
 }
 
+/// Whether this thread's namespace has an IPsec policy that is not ours.
+pub(crate) fn has_foreign_policy() -> bool {
+    let replies =
+        Socket::open(libc::NETLINK_XFRM).ok().and_then(|mut it| it.dump(&Policy::dump()).ok());
+    let is_ours = |body| Policy::parse(body).is_some_and(|it| plan::is_our_policy(&it));
+    replies.iter().flatten().any(|it| Policy::demands_ipsec(&it.body) && !is_ours(&it.body))
+}
+
 fn apply(socket: &mut Socket, op: &Op) -> Result<(), NetlinkError> {
     let (request, may_be_gone) = match op {
         Op::SetPolicy(policy) => (policy.set(), false),

@@ -40,7 +40,7 @@ pub(crate) fn is_our_sa(sa: &Sa) -> bool {
     sa.reqid & 0xff << 24 == REQID
 }
 
-fn is_our_policy(policy: &Policy) -> bool {
+pub(crate) fn is_our_policy(policy: &Policy) -> bool {
     policy.selector.port == PORT && [PEER_PRIORITY, FALLBACK_PRIORITY].contains(&policy.priority)
 }
 

@@ -403,6 +403,12 @@ impl Cluster {
         result.unwrap_or_else(|cause| panic::resume_unwind(cause));
     }
 
+    /// Restarts a node with another capacity for established flows.
+    pub(crate) fn resize(&mut self, number: u64, flows: u32) {
+        self.members[number as usize - 1].config.maps.flows = flows;
+        self.restart(number);
+    }
+
     /// Restarts a node with another `publish_on`, and reconciles it.
     pub(crate) fn publish_on(&mut self, number: u64, publish_on: PublishOn) {
         let member = self.members.iter_mut().find(|member| member.number == number).unwrap();

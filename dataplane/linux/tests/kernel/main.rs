@@ -25,6 +25,7 @@ mod migration;
 mod model;
 mod nat;
 mod net;
+mod nics;
 mod node;
 mod packet;
 mod places;

@@ -267,6 +267,37 @@ fn flows_survive_a_migration_and_restarts_during_it() {
 }
 
 #[test]
+fn a_changed_capacity_applies_at_a_restart() {
+    let mut cluster = Cluster::new("resize", &[Mode::default(); 2]);
+    let backends = [("a", 1, 1), ("b", 2, 2)];
+    for (name, on, id) in backends {
+        cluster.add_task(name, on, id, true);
+    }
+    cluster.add_task("caller", 1, 4, false);
+    cluster.label(&[("mesh.lb", "round-robin")]);
+    cluster.settle();
+    let _servers = backends.map(|(name, ..)| Server::start(name, &cluster.netns(name), 80));
+    let calls = [(cluster.netns("caller"), VIP, 80), (cluster.netns("client"), vtep(1), 8080)];
+    let mut flows = OpenFlows::default();
+    for capacity in [16_384, 2048] {
+        flows.check_and_add(&calls);
+        cluster.resize(1, capacity);
+        for rounds in 0.. {
+            flows.check_and_add(&calls);
+            if !cluster.engine(1).is_migrating() {
+                break;
+            }
+            assert!(rounds < 20, "the migration does not end");
+            cluster.round(1);
+        }
+        let table = aya::maps::MapInfo::from_pin(cluster.pin(1, map::FLOWS)).unwrap();
+        assert_eq!(table.max_entries(), capacity);
+    }
+    assert!(!cluster.pin_dir(1).join("v1").exists());
+    flows.tcp.into_iter().for_each(|connection| connection.exchange(100).unwrap());
+}
+
+#[test]
 fn other_maps_are_carried_over_and_later_versions_are_removed() {
     Node::new("carry").inside(async |net| {
         let mut engine = net.engine();

@@ -7,3 +7,10 @@ pub(super) mod damaged;
 pub(super) mod error;
 pub(super) mod persist;
 pub(super) mod program;
+
+/// Reads `MemTotal` of proc(5), which is in KiB, and returns bytes.
+pub(super) fn memory_bytes() -> Option<u64> {
+    let text = std::fs::read_to_string("/proc/meminfo").ok()?;
+    let value = text.lines().find_map(|line| line.strip_prefix("MemTotal:"))?;
+    Some(value.trim().trim_end_matches("kB").trim().parse::<u64>().ok()? * 1024)
+}

@@ -26,7 +26,7 @@ pub(crate) fn read(options: &Options, version: &str) -> EngineFacts {
         operating_system: os_release("PRETTY_NAME").unwrap_or_else(|| "Linux".to_owned()),
         os_version: os_release("VERSION_ID").unwrap_or_default(),
         cpus: std::thread::available_parallelism().map_or(1, usize::from),
-        memory_bytes: memory_bytes().unwrap_or_default(),
+        memory_bytes: crate::node::base::memory_bytes().unwrap_or_default(),
         state_dir: options.state_dir.display().to_string(),
         advice: Vec::new(),
         ipvs_netns: None,
@@ -87,11 +87,4 @@ fn os_release(name: &str) -> Option<String> {
     let text = fs::read_to_string("/etc/os-release").ok()?;
     let value = text.lines().find_map(|line| line.strip_prefix(name)?.strip_prefix('='))?;
     Some(value.trim_matches('"').to_owned())
-}
-
-/// Reads `MemTotal` of proc(5), which is in KiB, and returns bytes.
-fn memory_bytes() -> Option<u64> {
-    let text = fs::read_to_string("/proc/meminfo").ok()?;
-    let value = text.lines().find_map(|line| line.strip_prefix("MemTotal:"))?;
-    Some(value.trim().trim_end_matches("kB").trim().parse::<u64>().ok()? * 1024)
 }

@@ -18,7 +18,7 @@ use std::{
 
 use anyhow::{Context, Result, anyhow};
 use mesh_control::model::GatewayRange;
-use mesh_linux::{Engine, EngineConfig, HostRoutes, Lease, MapSizes, PublishOn, Report};
+use mesh_linux::{Engine, EngineConfig, HostRoutes, Lease, PublishOn, Report};
 use mesh_types::{
     NodeNumber, Revision, ServiceId, TaskId, load::LoadsResponse, net::Mtu, task::InterfaceSpec,
 };
@@ -346,7 +346,7 @@ fn engine_config(options: &Options, facts: Option<Facts>) -> EngineConfig {
         encrypt_in_bpf: super::encryption::bpf::is_wanted(options, facts.vtep),
         force_clsact: false,
         gateway_range: facts.gateway_range.subnet(),
-        maps: MapSizes { flows: options.conntrack_entries, ..MapSizes::default() },
+        maps: super::map_sizes::of(options),
     }
 }
 
@@ -383,5 +383,6 @@ fn finish_teardown(report: Report, state_files: &[PathBuf]) -> Result<()> {
 
 fn open_engine(config: EngineConfig) -> Result<Engine> {
     bpffs(&config)?;
+    super::limits::raise("/proc".as_ref());
     Engine::open(config).context("opening the data plane")
 }

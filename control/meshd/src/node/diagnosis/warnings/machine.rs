@@ -30,7 +30,7 @@ use crate::{
     identity::Identity,
     node::{
         base::{clock, damaged},
-        network::encryption::bpf::Refusal,
+        network::{encryption::bpf::Refusal, limits},
     },
     pki,
 };
@@ -69,7 +69,7 @@ impl Machine {
         if poll.is_multiple_of(READ_EVERY) {
             let options = sources.options;
             let dirs = [options.state_dir.clone(), options.raft_dir(), options.volumes_dir()];
-            let read = move || disks(&dirs).into_iter().chain(conntrack()).collect();
+            let read = move || disks(&dirs).into_iter().chain(host_tables()).collect();
             self.read = tokio::task::spawn_blocking(read).await.unwrap_or_default();
         }
         self.check_routes(sources, records);
@@ -89,7 +89,7 @@ impl Machine {
         );
         found.extend(self.certificates(sources));
         let (flows, max) = *sources.dataplane.flows().borrow();
-        let limit = "`conntrack_entries` in meshd.toml, and reboot the node";
+        let limit = "`conntrack_entries` in meshd.toml, and restart meshd";
         found.extend(table("flow table", flows, max, limit));
         for (at, why) in sources.dataplane.policy_failures.borrow().iter().enumerate() {
             found.push(Finding::new(Kind::TableFull, 2, format!("policy {at}"), why));
@@ -229,14 +229,12 @@ fn check_disk(dir: &Path, (free, size): (u64, u64), inodes: (u64, u64)) -> Optio
     Some(Finding::new(Kind::Disk, 2, dir.display(), &text))
 }
 
-/// Checks the host's conntrack table, which the tasks' outbound connections use.
-fn conntrack() -> Option<Finding> {
-    let read = |name: &str| {
-        let path = format!("/proc/sys/net/netfilter/nf_conntrack_{name}");
-        std::fs::read_to_string(path).ok()?.trim().parse::<u64>().ok()
-    };
-    let limit = "the sysctl net.netfilter.nf_conntrack_max";
-    table("host's conntrack table", read("count")?, read("max")?, limit)
+/// Checks the kernel's tables that the tasks share with the host.
+fn host_tables() -> impl Iterator<Item = Finding> {
+    limits::usage(Path::new("/proc")).into_iter().filter_map(|it| {
+        let (name, limit) = (format!("host's {}", it.table), format!("the sysctl {}", it.sysctl));
+        table(&name, it.used, it.max, &limit)
+    })
 }
 
 fn table(name: &str, used: u64, max: u64, limit: &str) -> Option<Finding> {

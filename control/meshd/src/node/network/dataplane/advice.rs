@@ -115,7 +115,8 @@ impl Adviser {
 
     /// Publishes the current advice, and logs each item that is new.
     pub(super) fn advise(&self, engine: &mut Engine, found: Vec<Missing>) {
-        let found = found.iter().map(|Missing { what: item, remedy }| format!("{item}: {remedy}"));
+        let found = found.into_iter().chain(engine.conflicts());
+        let found = found.map(|Missing { what: item, remedy }| format!("{item}: {remedy}"));
         let one_link = self.publish_on == PublishOn::Uplink && engine.could_publish_on_more();
         let unguarded = engine.unguarded().map(|why| format!("{UNGUARDED}: {why}"));
         let unseen = engine.port_check_error().map(|why| format!("{OWNERS_UNKNOWN}: {why}"));

@@ -1,0 +1,88 @@
+//! How large the maps are.
+
+use mesh_ebpf_abi::{AFFINITY_CAPACITY, ENDPOINTS_CAPACITY, map, policy};
+
+/// The capacity of each map, in entries. Each one limits what the node can hold.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub struct MapSizes {
+    /// The capacity of `ENDPOINTS`, which holds the endpoints of all networks that have tasks on
+    /// this node. `ADDRESSES` gets the same capacity. `LOADS` and `EXPIRED`, which count each
+    /// backend's flows, get half as much. The larger maps that have no field here shrink with it,
+    /// to no less than a sixteenth.
+    pub endpoints: u32,
+    /// The capacity of `SERVICES` (services with VIPs or published ports) and of `PUBLISHED` (the
+    /// ports).
+    pub services: u32,
+    /// The total number of slots in all services' Maglev tables. For example, a service with 3 to
+    /// 10 backends takes 1021 slots. If there is no room for those, it gets only one slot per
+    /// backend.
+    pub maglev: u32,
+    /// The capacity of the table of established flows. Each flow takes two entries, and a million
+    /// entries take 160 MiB.
+    pub flows: u32,
+    /// Half-open and closing flows.
+    pub flows_new: u32,
+    /// The capacity of `POLICY_RULES`, which all network policy rules on the node share.
+    pub policy_rules: u32,
+}
+
+impl Default for MapSizes {
+    fn default() -> Self {
+        Self {
+            endpoints: ENDPOINTS_CAPACITY,
+            services: 32_768,
+            maglev: mesh_dataplane::tables::CAPACITY,
+            flows: 1 << 20,
+            flows_new: 1 << 18,
+            policy_rules: policy::RULES_CAPACITY,
+        }
+    }
+}
+
+impl MapSizes {
+    /// The sizes for a machine with this many bytes of memory. From about 4 GiB on they are the
+    /// default. The balancing tables never shrink, because all nodes must choose the same backends.
+    #[must_use]
+    pub fn for_memory(bytes: u64) -> Self {
+        // The kernel keeps some memory for itself, so a machine reports less than it has.
+        let (flows, records) = match bytes >> 20 {
+            3072.. => (1, 1),
+            1536.. => (4, 1),
+            768.. => (16, 4),
+            _ => (64, 16),
+        };
+        let full = Self::default();
+        Self {
+            endpoints: full.endpoints / records,
+            services: full.services / records,
+            flows: full.flows / flows,
+            flows_new: full.flows_new / flows,
+            ..full
+        }
+    }
+
+    /// The capacity of each map that these sizes decide.
+    pub(super) fn capacities(&self) -> impl Iterator<Item = (&'static str, u32)> {
+        let divisor = (ENDPOINTS_CAPACITY / self.endpoints.max(1)).clamp(1, 16);
+        let records = [map::PORTS, map::NODES, map::VTEPS, map::BINDINGS, map::LOCAL_ADDRS];
+        let recent = [
+            (map::AFFINITY, AFFINITY_CAPACITY),
+            (policy::RESOLVED, policy::RESOLVED_CAPACITY),
+            (policy::STREAMS, policy::STREAMS_CAPACITY),
+            (policy::DATAGRAMS, policy::DATAGRAMS_CAPACITY),
+        ];
+        let others = records.map(|name| (name, 1 << 16)).into_iter().chain(recent);
+        others.map(move |(name, full)| (name, full / divisor)).chain([
+            (map::ADDRESSES, self.endpoints),
+            (map::ENDPOINTS, self.endpoints),
+            (map::LOADS, self.endpoints / 2),
+            (map::EXPIRED, self.endpoints / 2),
+            (map::SERVICES, self.services),
+            (map::PUBLISHED, self.services),
+            (map::MAGLEV, self.maglev),
+            (map::FLOWS, self.flows),
+            (map::FLOWS_NEW, self.flows_new),
+            (policy::RULES, self.policy_rules),
+        ])
+    }
+}
