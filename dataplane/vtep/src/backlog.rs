@@ -49,6 +49,10 @@ pub(crate) struct Backlog {
     limit: usize,
     /// When the limit was set.
     limited: Instant,
+    /// How long the last measured packet has waited.
+    wait: Duration,
+    /// When the latest period of `wait` began, and the bytes that were admitted since.
+    recent: (Instant, usize),
     sample: Option<Sample>,
     looked: Instant,
 }
@@ -56,19 +60,34 @@ pub(crate) struct Backlog {
 impl Backlog {
     pub(crate) fn new() -> Self {
         let now = Instant::now();
-        Self { bytes: 0, limit: INITIAL, limited: now, sample: None, looked: now }
+        Self {
+            bytes: 0,
+            limit: INITIAL,
+            limited: now,
+            wait: TARGET,
+            recent: (now, 0),
+            sample: None,
+            looked: now,
+        }
     }
 
     /// Whether a frame of `len` bytes may join the queue.
     pub(crate) fn admits(&mut self, socket: &OwnedFd, len: usize) -> bool {
         if self.bytes > self.limit {
             self.look(socket);
+            if self.recent.0.elapsed() > self.wait {
+                self.recent = (Instant::now(), 0);
+            }
             if self.bytes > self.limit && self.limited.elapsed() > DOUBLE_AFTER {
                 self.set_limit(self.limit.saturating_mul(2));
             }
         }
-        let fits = self.bytes <= self.limit;
-        self.bytes += if fits { len } else { 0 };
+        // The socket's backlog also has relayed packets, and those for a dead neighbour.
+        let fits = self.bytes <= self.limit || self.recent.1 < FLOOR;
+        if fits {
+            self.bytes += len;
+            self.recent.1 = self.recent.1.saturating_add(len);
+        }
         fits
     }
 
@@ -84,15 +103,8 @@ impl Backlog {
         if behind <= FLOOR || self.sample.is_some() {
             return send(sends);
         }
-        // `SOF_TIMESTAMPING_OPT_TSONLY` keeps the packet itself out of the report.
-        let report = TimestampingFlag::SOF_TIMESTAMPING_SOFTWARE
-            | TimestampingFlag::SOF_TIMESTAMPING_OPT_TSONLY;
-        // A failure shows as a missing report.
-        let set = |flags| setsockopt(socket, sockopt::Timestamping, &flags).unwrap_or_default();
-        set(report | TimestampingFlag::SOF_TIMESTAMPING_TX_SOFTWARE);
         self.sample = Some(Sample { sent: SystemTime::now(), behind });
-        send(first);
-        set(report);
+        with_flag(socket, TimestampingFlag::SOF_TIMESTAMPING_TX_SOFTWARE, || send(first));
         send(rest);
     }
 
@@ -101,7 +113,10 @@ impl Backlog {
         self.bytes = socket::unsent(socket);
         let Some(Sample { sent, behind }) = self.sample else { return };
         let departures = std::iter::from_fn(|| departure(socket));
-        if let Some(wait) = departures.filter_map(|left| left.duration_since(sent).ok()).max() {
+        let longest = || departures.filter_map(|left| left.duration_since(sent).ok()).max();
+        if let Some(wait) = with_flag(socket, TimestampingFlag::SOF_TIMESTAMPING_SOFTWARE, longest)
+        {
+            self.wait = wait;
             self.set_limit((behind as f64 * TARGET.div_duration_f64(wait)) as usize);
         } else if sent.elapsed().is_ok_and(|it| it < SAMPLE_TIMEOUT) {
             return;
@@ -112,6 +127,17 @@ impl Backlog {
     fn set_limit(&mut self, limit: usize) {
         (self.limit, self.limited) = (limit.max(FLOOR), Instant::now());
     }
+}
+
+/// Runs `work` with a flag of `SO_TIMESTAMPING`. No flag may stay, because the one that reads
+/// reports also adds timestamps to received packets. A failure shows as a missing report.
+fn with_flag<T>(socket: &OwnedFd, flag: TimestampingFlag, work: impl FnOnce() -> T) -> T {
+    // This flag only keeps the packet itself out of its report.
+    let always = TimestampingFlag::SOF_TIMESTAMPING_OPT_TSONLY;
+    let _ = setsockopt(socket, sockopt::Timestamping, &(always | flag));
+    let result = work();
+    let _ = setsockopt(socket, sockopt::Timestamping, &always);
+    result
 }
 
 /// When the driver took the next packet that the kernel has reported.

@@ -234,10 +234,11 @@ fn from_sockaddr(storage: &libc::sockaddr_storage) -> Option<SocketAddr> {
 #[derive(Clone, Copy)]
 union Control {
     header: libc::cmsghdr,
-    bytes: [u8; 64],
+    /// There is room for a timestamp, which comes first while [`crate::backlog`] reads its reports.
+    bytes: [u8; 128],
 }
 
-const NO_CONTROL: Control = Control { bytes: [0; 64] };
+const NO_CONTROL: Control = Control { bytes: [0; 128] };
 
 /// One datagram to send, or several consecutive datagrams of equal length (the last may be
 /// shorter).

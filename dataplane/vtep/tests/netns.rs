@@ -316,5 +316,11 @@ fn a_slow_link_keeps_a_short_queue() {
         });
         println!("{mbits} Mbit/s: {:.1} Mbit/s pass, and a ping takes {mean_ms} ms", bits / 1e6);
         assert!(mean_ms < longest_ms && bits > 0.7e6 * f64::from(mbits));
+        // A ping turns on the timestamps of all received packets, merged ones included.
+        std::thread::scope(|scope| {
+            scope.spawn(|| testbed.sh(0, "ping -q -w 1 192.0.2.2"));
+            testbed.iperf(&["-t", "1", "-R"]);
+        });
+        assert!(testbed.nodes[0].vtep.stats().peers.values().all(|it| it.auth_drops == 0));
     }
 }
