@@ -100,10 +100,10 @@ pub(crate) struct Inputs {
 }
 
 impl Inputs {
-    /// Builds the inputs for a node outside a cluster, which has no peers to probe and no encrypted
-    /// networks.
+    /// Builds the inputs for a node without a membership, which has no tunnels. So all peers that
+    /// its records name are withdrawn.
     pub(crate) fn without_peers(records: AllRecords) -> Self {
-        let withdrawn = watch::channel(BTreeSet::new()).1;
+        let withdrawn = watch::channel(records.peers()).1;
         let encryptor = ForEngine {
             link: watch::channel(None).1,
             withdrawn: withdrawn.clone(),

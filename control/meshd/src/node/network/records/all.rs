@@ -111,6 +111,11 @@ impl AllRecords {
         Self { node, cluster, history: None, local, merged: Arc::default() }
     }
 
+    /// The other nodes of the cluster.
+    pub(crate) fn peers(&self) -> BTreeSet<NodeNumber> {
+        self.cluster.borrow().nodes.keys().copied().filter(|it| *it != self.node).collect()
+    }
+
     /// Watches the cluster's records alone.
     pub(crate) fn cluster(&self) -> &watch::Receiver<Arc<RecordSet>> {
         &self.cluster

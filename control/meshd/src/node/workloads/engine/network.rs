@@ -230,13 +230,12 @@ impl Network {
         let dir = &self.options.state_dir;
         let (settings, records) = (persist::settings(dir).ok(), Arc::new(persist::records(dir)));
         let stranded = if dataplane::serves_cluster(&self.options) {
-            let is_gone = |vtep| host_addresses().is_ok_and(|own| !is_own(&own, vtep));
             let facts = number.zip(settings.as_ref()).map(|(number, it)| Facts::new(number, it));
             let Some(facts) = facts.filter(|it| is_gone(it.vtep) && !records.nodes.is_empty())
             else {
                 return;
             };
-            Some(Facts { vtep: Ipv4Addr::LOCALHOST.into(), ..facts })
+            Some(facts)
         } else {
             None
         };
@@ -321,7 +320,12 @@ impl Network {
     async fn start_standalone(&self, resolver: &mut ResolverSlot) -> Result<dataplane::Handle> {
         mesh_linux::leave_free_ports(&self.options.pin_dir);
         let stranded = self.awaited.borrow().as_ref().and_then(|it| it.stranded);
-        let mut loaded = dataplane::load(&self.options, stranded).await?;
+        // The address may have returned, and the pinned tunnels with it.
+        anyhow::ensure!(stranded.is_none_or(|it| is_gone(it.vtep)), HELD);
+        let facts = stranded.map(|it| Facts { vtep: Ipv4Addr::LOCALHOST.into(), ..it });
+        let mut options = self.options.clone();
+        options.uplink.take_if(|_| stranded.is_some());
+        let mut loaded = dataplane::load(&options, facts).await?;
         if let Some(awaited) = self.awaited.borrow().as_ref().filter(|_| stranded.is_none()) {
             loaded.await_cluster(awaited.vxlan_port);
         }
@@ -429,4 +433,9 @@ impl Network {
             }
         }
     }
+}
+
+/// Whether this host no longer has an address.
+fn is_gone(address: IpAddr) -> bool {
+    host_addresses().is_ok_and(|own| !is_own(&own, address))
 }
