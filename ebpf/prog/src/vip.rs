@@ -65,7 +65,7 @@ pub fn from_client<A: Family>(
                 {
                     // The backend has ignored a SYN. It may be gone, which a node without its
                     // daemon does not learn.
-                    silent = id;
+                    silent = if endpoint.flags & EP_WITHDRAWN == 0 { id } else { 0 };
                     entry.forget(key);
                 } else {
                     ip.target.client_port_be = client_port_be;
@@ -134,7 +134,12 @@ fn try_balance<A: Family>(_: &TcContext, key: &FlowKey, choice: &mut Choice, has
         choice.idle = get!(SERVICES, &found.service).is_some_and(|s| s.flags & SERVICE_IDLE != 0);
         return 0;
     };
-    choice.endpoint = if id == avoided { another(found.service, id, hash) } else { id };
+    choice.endpoint = id;
+    if avoided != 0 {
+        // Several backends may be gone, so each retry must make another choice.
+        let other = another(found.service, avoided, hash ^ flows::now() as u32);
+        choice.endpoint = if other == avoided { id } else { other };
+    }
     1
 }
 

@@ -69,6 +69,8 @@ impl Source {
         if !is_ours || capacity == flows.max(1) || Self::find(pin_dir).is_some() {
             return Ok(());
         }
+        // A crash at the end of the last migration may have left its flag.
+        bpf_sys::prepare_pin_path(&pins::path_at(pin_dir, TARGET, map::version(map::FLOWS)))?;
         // The pin of `FLOWS` moves last, because the next daemon continues from what that shows.
         for name in [map::FLOWS_NEW, map::FLOWS] {
             let (from, to) = (pins::path(pin_dir, name), pins::path_at(pin_dir, name, RESIZED));
