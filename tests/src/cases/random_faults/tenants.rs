@@ -79,3 +79,12 @@ impl<'a> Tenants<'a> {
         })
     }
 }
+
+impl Drop for Tenants<'_> {
+    fn drop(&mut self) {
+        // A container that remains shows when its network cannot be removed.
+        for node in HOSTS {
+            let _ = self.c.docker(node, "rm --force guest");
+        }
+    }
+}
