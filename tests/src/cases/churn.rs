@@ -147,7 +147,10 @@ pub fn check_unique_owners(c: &Cluster) -> Result<usize> {
             }
         }
         for (what, holder) in found {
-            if let Some(other) = owner.insert(what.clone(), holder.clone()) {
+            // bpftool lists an entry twice if the map changes meanwhile.
+            if let Some(other) = owner.insert(what.clone(), holder.clone())
+                && other != holder
+            {
                 bail!("{what} belongs to both {other} and {holder}");
             }
         }
