@@ -77,7 +77,9 @@ impl From<MembershipError> for ApiError {
             MembershipError::NotLocked => Self::not_locked(),
             MembershipError::NotAMember => Self::not_part_of_swarm(),
             MembershipError::NotAManager => Self::worker(),
-            MembershipError::NotResumed(_) => Self::unavailable(error.to_string()),
+            MembershipError::NotResumed(_) | MembershipError::NoManagerThere(_) => {
+                Self::unavailable(error.to_string())
+            }
         }
     }
 }

@@ -34,6 +34,13 @@ pub(crate) enum MembershipError {
     NotAManager,
     #[error("this node cannot resume its membership: {0}. It keeps retrying")]
     NotResumed(String),
+    /// A member was told to join at an address where none of its own managers answers.
+    #[error(
+        "This node is already part of a swarm, and none of its managers answers there: {0}. If \
+         they have moved, check the address. Use \"docker swarm leave\" only to join another \
+         swarm, because it ends this node's tasks."
+    )]
+    NoManagerThere(String),
 }
 
 /// Reports a failure with all its causes.

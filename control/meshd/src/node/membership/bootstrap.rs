@@ -186,7 +186,7 @@ pub(crate) async fn init(
 pub(crate) async fn follow_recovery(
     member: &Member,
     request: &JoinRequest,
-) -> Result<bool, mesh_server::ApiError> {
+) -> Result<bool, MembershipError> {
     let tracker = &member.manager_tracker;
     let is_lost = tracker.manager().is_none() && !member.settings.borrow().removed;
     if !is_lost
@@ -199,13 +199,8 @@ pub(crate) async fn follow_recovery(
     for remote in &request.remotes {
         addresses.extend(tokio::net::lookup_host(with_port(remote)).await.into_iter().flatten());
     }
-    tracker.follow(&member.client, addresses).await.map_err(|error| {
-        mesh_server::ApiError::unavailable(format!(
-            "This node is already part of a swarm, and none of its managers answers there: \
-             {error}. If they have moved, check the address. Use \"docker swarm leave\" only to \
-             join another swarm, because it ends this node's tasks."
-        ))
-    })
+    let followed = tracker.follow(&member.client, addresses).await;
+    followed.map_err(|error| MembershipError::NoManagerThere(error.to_string()))
 }
 
 /// Joins a cluster.
