@@ -39,28 +39,6 @@ pub fn pick<A: Address>(index: u32, hash: u32, key: &FlowKey) -> Option<u64> {
     Some(id)
 }
 
-/// Returns a backend of the service other than `id`, or `id` if none is found, or if the service
-/// keeps its clients on their backends. It is a [global](crate::global) BPF function, so the
-/// verifier checks it only once.
-#[inline(never)]
-#[unsafe(export_name = "another_backend")]
-pub extern "C" fn another(index: u32, id: u64, hash: u32) -> u64 {
-    const SLOTS_TRIED: u32 = 16;
-    let is_free =
-        |it: &&Service| it.affinity_secs == 0 && it.flags & SERVICE_ALGORITHM != SERVICE_BY_SOURCE;
-    let Some(service) = get!(SERVICES, &index).filter(is_free) else { return id };
-    let first = hash::slot(hash, service.maglev_len);
-    for step in 0..SLOTS_TRIED {
-        let at = first.wrapping_add(step).checked_rem(service.maglev_len).unwrap_or(0);
-        let slot = MAGLEV.get(service.maglev_offset.wrapping_add(at));
-        let other = slot.map_or(0, |slot| balance::endpoint(*slot));
-        if other != 0 && other != id {
-            return other;
-        }
-    }
-    id
-}
-
 /// Whether a service has no backend, not even a draining one. Returns `false` if `SERVICES` has no
 /// entry for it, because the map is then damaged and the daemon will repair it.
 #[inline(always)]

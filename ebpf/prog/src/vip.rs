@@ -15,7 +15,7 @@ use mesh_ebpf_core::{
 };
 
 use crate::{
-    balance::{another, is_empty, pick},
+    balance::{is_empty, pick},
     encap::Way,
     flows,
     global::{self, global},
@@ -45,9 +45,7 @@ pub fn from_client<A: Family>(
     }
     let now = flows::now();
     let (flags, hash) = (ip.tcp_flags, ip.tuple.hash());
-    let is_syn = !flow::may_answer(flags);
     let key = ip.key(FLOW_VIP, port.vni);
-    let mut silent = zero();
     if let Some(entry) = flows::find(key, now) {
         let value = entry.value();
         let (id, hairpin) = (value.endpoint, value.state & FLOW_STATE_HAIRPIN != 0);
@@ -59,13 +57,7 @@ pub fn from_client<A: Family>(
             Some(endpoint) => {
                 if !entry.advance(key, reply, flags, now) {
                     // The packet starts a new flow, which is balanced below.
-                } else if (endpoint.flags & EP_WITHDRAWN != 0
-                    || is_syn && A::narrow(value.addr) != A::narrow(key.dst))
-                    && entry.is_half_open(key)
-                {
-                    // The backend has ignored a SYN. It may be gone, which a node without its
-                    // daemon does not learn.
-                    silent = if endpoint.flags & EP_WITHDRAWN == 0 { id } else { 0 };
+                } else if endpoint.flags & EP_WITHDRAWN != 0 && entry.is_half_open(key) {
                     entry.forget(key);
                 } else {
                     ip.target.client_port_be = client_port_be;
@@ -76,7 +68,7 @@ pub fn from_client<A: Family>(
     }
     let error = Counter::DropNoBackend;
     let mut chosen =
-        Choice { endpoint: silent, empty: false, idle: false, unused: [true; 2], error };
+        Choice { endpoint: zero(), empty: false, idle: false, unused: [true; 2], error };
     balance::<A>(ctx, key, &mut chosen, hash);
     if chosen.endpoint == 0 {
         interface::refused_at_vip(ctx, ip, port);
@@ -102,7 +94,7 @@ pub fn from_client<A: Family>(
 
 #[repr(C)]
 struct Choice {
-    /// The backend's endpoint id, or 0 if there is none. The caller may name a backend to avoid.
+    /// The backend's endpoint id, or 0 if there is none.
     endpoint: u64,
     /// The service has no backend now, or has been removed.
     empty: bool,
@@ -121,7 +113,7 @@ global! {
 
 #[inline(always)]
 fn try_balance<A: Family>(_: &TcContext, key: &FlowKey, choice: &mut Choice, hash: u32) -> u32 {
-    let (key, avoided) = (&global::copy(key), core::mem::replace(&mut choice.endpoint, 0));
+    let key = &global::copy(key);
     let found = get!(ADDRESSES, &AddrKey { vni: key.vni, addr: A::narrow(key.dst).wide() });
     let Some(found) = found.filter(|found| found.kind == ADDR_VIP) else {
         // The service was removed, or has another VIP now.
@@ -135,11 +127,6 @@ fn try_balance<A: Family>(_: &TcContext, key: &FlowKey, choice: &mut Choice, has
         return 0;
     };
     choice.endpoint = id;
-    if avoided != 0 {
-        // Several backends may be gone, so each retry must make another choice.
-        let other = another(found.service, avoided, hash ^ flows::now() as u32);
-        choice.endpoint = if other == avoided { id } else { other };
-    }
     1
 }
 
