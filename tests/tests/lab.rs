@@ -97,6 +97,7 @@ fn main() -> ExitCode {
                 cases::affinity::GROUP,
                 cases::no_ipvs::GROUP,
                 cases::encryption::GROUP,
+                cases::source_ports::GROUP,
                 cases::path_mtu::GROUP,
                 cases::doctor::GROUP,
                 cases::dns::GROUP,

@@ -144,6 +144,7 @@ impl SyntheticNode {
             vxlan_port: 4789,
             esp_port: NodeRecord::ESP_PORT,
             via_device: false,
+            copy_dscp: false,
             encrypt_in_bpf: false,
             force_clsact: false,
             gateway_range: "10.59.0.0/16".parse()?,

@@ -7,7 +7,7 @@ use std::{
 
 use anyhow::{Result, bail};
 use clap::Args;
-use mesh_api::{Network, NetworkPath, NetworkPaths};
+use mesh_api::{Network, NetworkPath, NetworkPaths, NetworkPathsAndPorts};
 use mesh_types::path::BpfState;
 use serde_json::json;
 
@@ -55,6 +55,7 @@ pub(crate) const COLUMNS: &[(&str, &str)] = &[
     ("BPF OUT", "BPFSentPackets"),
     ("BPF IN", "BPFReceivedPackets"),
     ("LOSS", "Loss"),
+    ("PORTS", "Ports"),
 ];
 pub(crate) const EXTRA_FIELDS: &[(&str, &str)] = &[
     ("REASON", "Reason"),
@@ -66,6 +67,7 @@ pub(crate) const EXTRA_FIELDS: &[(&str, &str)] = &[
     ("FORWARDED BYTES", "ForwardedBytes"),
     ("PROBES", "Probes"),
     ("LOST PROBES", "LostProbes"),
+    ("PACKETS BY PORT", "PacketsByPort"),
 ];
 
 /// The ids of a path's source and destination nodes.
@@ -83,17 +85,16 @@ async fn fetch_paths(client: &Client) -> Result<NetworkPaths> {
 }
 
 pub(crate) async fn stats(client: &Client, args: StatsArgs) -> Result<()> {
-    let before = fetch_paths(client).await?;
+    let before: NetworkPathsAndPorts = client.get("/mesh/network-paths").await?;
     let started = Instant::now();
     let measured = args.interval > 0;
-    let now = if measured {
+    if measured {
         tokio::time::sleep(Duration::from_nanos(args.interval)).await;
-        fetch_paths(client).await?
-    } else {
-        before.clone()
-    };
+    }
+    let NetworkPathsAndPorts { paths: now, source_ports, .. } =
+        if measured { client.get("/mesh/network-paths").await? } else { before.clone() };
     let seconds = started.elapsed().as_secs_f64();
-    let previous: BTreeMap<Pair, &NetworkPath> = pairs(&before).collect();
+    let previous: BTreeMap<Pair, &NetworkPath> = pairs(&before.paths).collect();
     let unknown = BpfState::OldRelease.name();
     let mut table = Table::with_extra(COLUMNS, EXTRA_FIELDS);
     for node in &now.nodes {
@@ -109,6 +110,11 @@ pub(crate) async fn stats(client: &Client, args: StatsArgs) -> Result<()> {
                 }
                 _ => String::new(),
             };
+            let ports = source_ports.get(&node.node_id).and_then(|it| it.get(&path.node_id));
+            let ports = ports.map_or(&[][..], Vec::as_slice);
+            let in_use = ports.iter().filter(|port| port.in_use).count();
+            let by_port: Vec<_> =
+                ports.iter().map(|it| format!("{}:{}", it.port, it.packets)).collect();
             table.values(vec![
                 json!(node.name),
                 json!(path.name),
@@ -135,6 +141,7 @@ pub(crate) async fn stats(client: &Client, args: StatsArgs) -> Result<()> {
                 json!(path.bpf_sent_packets),
                 json!(path.bpf_received_packets),
                 json!(path.loss.map_or("unknown".into(), |loss| format!("{:.1}%", loss.percent()))),
+                json!(format!("{}/{}", in_use.max(1), ports.len().max(1))),
                 json!(path.reason),
                 json!(node.backend),
                 json!(path.backend),
@@ -144,6 +151,7 @@ pub(crate) async fn stats(client: &Client, args: StatsArgs) -> Result<()> {
                 json!(path.forwarded_bytes),
                 json!(path.loss.map(|loss| loss.probes)),
                 json!(path.loss.map(|loss| loss.lost)),
+                json!(by_port.join(" ")),
             ]);
         }
     }

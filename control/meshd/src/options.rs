@@ -195,6 +195,20 @@ pub struct Options {
         value_name = "BOOL"
     )]
     pub vxlan_via_device: bool,
+    /// Copy each packet's DSCP to the tunnel's outer header, so that the underlay can give it
+    /// priority. Every task can then choose its class, which is visible even if it is encrypted.
+    #[arg(
+        long,
+        env = "MESH_COPY_DSCP",
+        action = ArgAction::Set,
+        num_args = 0..=1,
+        require_equals = true,
+        default_missing_value = "true",
+        default_value_t = false,
+        value_parser = BoolishValueParser::new(),
+        value_name = "BOOL"
+    )]
+    pub copy_dscp: bool,
     /// The UDP port for encrypted networks (ESP in UDP, RFC 3948). Other nodes learn it in the key
     /// exchange.
     #[arg(

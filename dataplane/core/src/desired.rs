@@ -183,6 +183,8 @@ pub struct Options {
     /// Whether the kernel's VXLAN device encapsulates and decapsulates packets, instead of the BPF
     /// programs.
     pub via_device: bool,
+    /// Whether a packet's DSCP is copied to the tunnel's outer header.
+    pub copy_dscp: bool,
     /// Whether the BPF programs encrypt isolated packets themselves, to lower latency. Bulk traffic
     /// always goes to the packet process.
     pub encrypt_in_bpf: bool,
@@ -378,6 +380,7 @@ impl<'a> Builder<'a> {
                 esp_port: options.esp_port,
                 uplink_mac: underlay.mac,
                 via_device: options.via_device,
+                copy_dscp: options.copy_dscp,
                 change_type: options.change_type,
                 gateway_ranges: [0, 1].map(|at| ranges.get(at).copied().map(canonical)),
                 own: own_address(underlay).or_else(|| stand_in_address(underlay, self.input.node)),

@@ -1,14 +1,16 @@
 //! Echo requests and replies between two packet processes. They keep NAT mappings open, and test
-//! the nodes that relay packets. They work even while both nodes' daemons are down.
+//! relays and source ports. They work even while both nodes' daemons are down.
 //!
 //! An echo is an Ethernet frame in an ordinary ESP packet with VNI 0:
 //!
 //! | bytes | content |
 //! |---|---|
 //! | 12, 2 | zeros instead of MACs; EtherType `88b6` (IEEE 802 local experimental 2) |
-//! | 1, 1 | version 1; 1: request, 2: reply |
+//! | 1, 1 | version 1; 1: request, 2: reply, 3 and 4: the same for a source port |
 //! | 8 | the number of the node that relays the request and its reply, or 0 for none |
 //! | 8 | when the request was sent, in microseconds by its sender's clock |
+//!
+//! The probe of a source port has a serial number times 16, plus the queue, in place of the time.
 
 use std::time::Duration;
 
@@ -28,6 +30,11 @@ pub enum Kind {
     Request = 1,
     /// The receiver sends nothing.
     Reply = 2,
+    /// A request from the source port of a queue. The receiver replies only if no router has
+    /// changed that port.
+    PortRequest = 3,
+    /// The reply to a [`Kind::PortRequest`].
+    PortReply = 4,
 }
 
 /// An echo request or reply. A reply copies `relay` and `sent` from its request.
@@ -58,7 +65,9 @@ impl Echo {
     pub fn parse(frame: &[u8]) -> Option<Self> {
         let (kind, rest) = frame.strip_prefix(&PREFIX)?.split_first()?;
         let (relay, sent) = rest.split_first_chunk()?;
-        let kind = [Kind::Request, Kind::Reply].into_iter().find(|it| *it as u8 == *kind)?;
+        let kind = [Kind::Request, Kind::Reply, Kind::PortRequest, Kind::PortReply]
+            .into_iter()
+            .find(|it| *it as u8 == *kind)?;
         let relay = match u64::from_be_bytes(*relay) {
             0 => None,
             number => Some(NodeNumber::new(number).ok()?),

@@ -67,6 +67,16 @@ pub struct Routes {
 }
 
 impl Routes {
+    /// Whether packets reach a peer with the source port that this node gave them.
+    #[must_use]
+    pub fn keeps_ports(&self, peer: NodeNumber) -> bool {
+        match self.to(peer) {
+            Route::Neighbour => true,
+            Route::Announced => !self.outbound_only,
+            Route::Learned | Route::Relayed => false,
+        }
+    }
+
     /// The route to a peer.
     #[must_use]
     pub fn to(&self, peer: NodeNumber) -> Route {

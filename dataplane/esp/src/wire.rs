@@ -49,8 +49,8 @@ const TRAILER: usize = 2;
 const UDP: u8 = 17;
 /// The VXLAN flag that marks the VNI as valid (RFC 7348 section 5).
 const VNI_FLAG: u8 = 0x08;
-/// The flag for a packet that was sent through a relay. It is stored in VXLAN's reserved byte after
-/// the VNI.
+/// The flag for a packet that does not come from its sender's ESP port, but through a relay or from
+/// the source port of a queue. It is stored in VXLAN's reserved byte after the VNI.
 const RELAYED: u32 = 0x01;
 
 /// Why a packet could not be encrypted.
@@ -101,8 +101,8 @@ pub struct Opened {
     pub vni: u32,
     /// The position of the inner Ethernet frame in the datagram.
     pub frame: Range<usize>,
-    /// Whether the packet came through a relay. If so, the datagram's source address does not
-    /// belong to the sender.
+    /// Whether the packet came through a relay, or from the source port of a queue. If so, the
+    /// datagram's source is not where the sender receives.
     pub relayed: bool,
 }
 
@@ -132,8 +132,9 @@ pub fn seal(
     encrypt(key, spi, sequence, vni << 8, packet, inner_len)
 }
 
-/// Like [`seal`], but marks the packet as sent through a relay. The mark is in the encrypted part,
-/// so it survives even if someone strips the relay header and delivers the packet directly.
+/// Like [`seal`], but marks the packet as sent through a relay or from the source port of a queue.
+/// The mark is in the encrypted part, so it survives even if someone strips the relay header and
+/// delivers the packet directly.
 ///
 /// # Errors
 /// As for [`seal`].

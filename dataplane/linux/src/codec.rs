@@ -320,6 +320,7 @@ fn encode_config(config: &Config, links: &LinkTable) -> Option<abi::Config> {
         vxlan_port_be: config.vxlan_port.to_be(),
         uplink_mac: config.uplink_mac.0,
         flags: flag(config.via_device, abi::CONFIG_VIA_DEVICE)
+            | flag(config.copy_dscp, abi::CONFIG_COPY_DSCP)
             | flag(config.change_type, abi::CONFIG_CHANGE_TYPE)
             | flag(device, abi::CONFIG_ENCRYPTED_DEVICE)
             | flag(config.uplink_closed, abi::CONFIG_UPLINK_CLOSED)
@@ -538,6 +539,7 @@ fn decode_value(map: MapId, key: &[u8], value: &[u8], links: &LinkTable) -> Opti
                 esp_port: u16::from_be(value.esp_port_be),
                 uplink_mac: Mac(value.uplink_mac),
                 via_device: value.flags & abi::CONFIG_VIA_DEVICE != 0,
+                copy_dscp: value.flags & abi::CONFIG_COPY_DSCP != 0,
                 change_type: value.flags & abi::CONFIG_CHANGE_TYPE != 0,
                 gateway_ranges: [
                     range_of(&value.gateway_subnets[0]),
@@ -685,6 +687,7 @@ mod tests {
             esp_port: 4500,
             uplink_mac: Mac([2, 3, 4, 5, 6, 7]),
             via_device: true,
+            copy_dscp: true,
             change_type: false,
             own: Some("192.0.2.1".parse().unwrap()),
             uplink_closed: true,

@@ -86,6 +86,8 @@ pub struct EngineConfig {
     pub esp_port: u16,
     /// Encapsulate and decapsulate in the kernel's VXLAN device instead of in BPF.
     pub via_device: bool,
+    /// Copy a packet's DSCP to the tunnel's outer header.
+    pub copy_dscp: bool,
     /// Load the BPF programs that encrypt and decrypt single packets. See [`Engine::bpf_path`].
     pub encrypt_in_bpf: bool,
     /// Attach with clsact filters even if tcx works, to test the code path for older kernels.
@@ -568,6 +570,7 @@ impl Engine {
                 // underlay, so let the VXLAN device encapsulate meanwhile.
                 via_device: self.config.via_device
                     || (self.config.vtep.is_ipv6() && self.is_migrating()),
+                copy_dscp: self.config.copy_dscp,
                 encrypt_in_bpf: *self.bpf.path() == BpfPath::On,
                 change_type: self.features.change_type,
                 policy_routing: self.policy_routing.clone(),

@@ -12,6 +12,8 @@
 //!
 //! No verdict is given until a probe has succeeded or failed. So a restarted daemon leaves the
 //! verdicts of the previous daemon in place.
+//!
+//! The packet process proves its source ports in the same way, with a peer and a port as the key.
 
 use std::{
     collections::{BTreeMap, BTreeSet},
@@ -67,20 +69,26 @@ struct Trial {
 
 /// Tracks which peers are known to receive the packets that the BPF programs encrypt. Time is a
 /// [`Duration`] since any fixed moment.
-#[derive(Debug, Default)]
-pub struct Proofs {
-    peers: BTreeMap<NodeNumber, Peer>,
-    trials: BTreeMap<NodeNumber, Trial>,
+#[derive(Debug)]
+pub struct Proofs<K = NodeNumber> {
+    peers: BTreeMap<K, Peer>,
+    trials: BTreeMap<K, Trial>,
     /// The verdicts that [`Proofs::take_verdicts`] has not returned yet.
-    verdicts: BTreeMap<NodeNumber, Verdict>,
+    verdicts: BTreeMap<K, Verdict>,
 }
 
-impl Proofs {
+impl<K> Default for Proofs<K> {
+    fn default() -> Self {
+        Self { peers: BTreeMap::new(), trials: BTreeMap::new(), verdicts: BTreeMap::new() }
+    }
+}
+
+impl<K: Ord + Copy> Proofs<K> {
     /// Sets the peers for which the BPF programs can encrypt, each with the generation of its keys.
     ///
     /// Returns the peers that are new or have new keys. The caller should send them a liveness
     /// probe at once, because only its answer starts the test of the BPF path.
-    pub fn set_peers(&mut self, peers: &BTreeMap<NodeNumber, Epoch>) -> Vec<NodeNumber> {
+    pub fn set_peers(&mut self, peers: &BTreeMap<K, Epoch>) -> Vec<K> {
         for (number, _) in self.peers.extract_if(.., |number, _| !peers.contains_key(number)) {
             self.trials.remove(&number);
             self.verdicts.insert(number, Verdict::Unverified);
@@ -102,7 +110,7 @@ impl Proofs {
     }
 
     /// Sets the peers whose liveness probes fail. Their BPF paths become unverified.
-    pub fn set_failing(&mut self, failing: &BTreeSet<NodeNumber>) {
+    pub fn set_failing(&mut self, failing: &BTreeSet<K>) {
         for number in failing {
             let Some(peer) = self.peers.get_mut(number) else { continue };
             (peer.next, peer.backoff) = (Duration::ZERO, Duration::ZERO);
@@ -118,7 +126,7 @@ impl Proofs {
     pub fn reached(
         &mut self,
         now: Duration,
-        number: NodeNumber,
+        number: K,
         distance: Duration,
         nonce: &mut dyn FnMut() -> u64,
     ) {
@@ -130,7 +138,7 @@ impl Proofs {
     }
 
     /// Records the answer to a probe. Returns whether that probe was testing the BPF path.
-    pub fn answered(&mut self, now: Duration, number: NodeNumber, nonce: u64) -> bool {
+    pub fn answered(&mut self, now: Duration, number: K, nonce: u64) -> bool {
         if self.trials.get(&number).is_none_or(|trial| trial.nonce != nonce) {
             return false;
         }
@@ -153,7 +161,7 @@ impl Proofs {
 
     /// Marks a BPF path as unverified once all its probes have gone unanswered. Returns the probes
     /// to send now, each as peer and nonce.
-    pub fn tick(&mut self, now: Duration) -> Vec<(NodeNumber, u64)> {
+    pub fn tick(&mut self, now: Duration) -> Vec<(K, u64)> {
         let failed = self.trials.extract_if(.., |_, trial| trial.due <= now && trial.sent == TRIES);
         for (number, _) in failed {
             let Some(peer) = self.peers.get_mut(&number) else { continue };
@@ -172,7 +180,7 @@ impl Proofs {
     }
 
     /// Takes the verdicts that were reached since the last call.
-    pub fn take_verdicts(&mut self) -> BTreeMap<NodeNumber, Verdict> {
+    pub fn take_verdicts(&mut self) -> BTreeMap<K, Verdict> {
         std::mem::take(&mut self.verdicts)
     }
 }

@@ -86,6 +86,21 @@ pub struct PathReport {
     /// report it.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub loss: Option<Loss>,
+    /// The source port of each queue. It is empty if all packets to the peer leave from one port.
+    #[serde(default, skip_serializing_if = "Vec::is_empty")]
+    pub source_ports: Vec<SourcePort>,
+}
+
+/// A UDP port from which one queue of a node sends encrypted packets to a peer.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, Default, Serialize, Deserialize)]
+#[serde(rename_all = "PascalCase", default)]
+pub struct SourcePort {
+    /// The port's number.
+    pub port: u16,
+    /// Whether probes from the port are answered. Otherwise its queue sends from the ESP port.
+    pub in_use: bool,
+    /// The tasks' packets that the packet process has sent from the port.
+    pub packets: u64,
 }
 
 /// The packet loss among the latest probes of a path. A probe can be lost in either direction.

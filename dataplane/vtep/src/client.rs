@@ -23,7 +23,7 @@ use std::{
 };
 
 use mesh_esp::{Peer, Queue, SaId, Tables};
-use mesh_types::{NodeNumber, net::Mtu};
+use mesh_types::{NodeNumber, net::Mtu, path::SourcePort};
 
 use crate::{
     bpf::{
@@ -31,6 +31,7 @@ use crate::{
         writer::{Programs, Writer},
     },
     control::{Reply, Request, Setup, pack, unpack},
+    lookup::takes_ports,
     process::SOCKET,
     running::{Running, TIMEOUT, wait},
     socket as udp,
@@ -214,6 +215,31 @@ impl Vtep {
     /// Limits what this node relays for each peer to this many Mbit/s. 0 lifts the limit.
     pub fn limit_relaying(&self, megabits: u32) {
         self.0.state.relay_limit().store(megabits.into(), Ordering::Relaxed);
+    }
+
+    /// Sets whether each packet's DSCP is copied to its outer header.
+    pub fn copy_dscp(&self, copies: bool) {
+        self.0.state.copies_dscp().store(copies, Ordering::Relaxed);
+    }
+
+    /// Returns the state of each queue's source port, for the peers that take several.
+    #[must_use]
+    pub fn source_ports(&self) -> BTreeMap<NodeNumber, Vec<SourcePort>> {
+        let Inner { config, state, queues, .. } = &*self.0;
+        let link = self.0.link();
+        let Some((_, tables)) = &link.tables else { return BTreeMap::new() };
+        let of_peer = |peer: &Peer| {
+            let ports = state.ports(peer.node);
+            let port = |queue: usize| {
+                Some(SourcePort {
+                    port: config.local.port().checked_add(queue as u16)?,
+                    in_use: queue == 0 || ports.proven.load(Ordering::Relaxed) >> queue & 1 != 0,
+                    packets: ports.packets.get(queue)?.load(Ordering::Relaxed),
+                })
+            };
+            (peer.node, (0..*queues).filter_map(port).collect())
+        };
+        tables.peers.iter().filter(|peer| takes_ports(tables, peer)).map(of_peer).collect()
     }
 
     /// Installs new tables (peers, keys and endpoints) in the packet process. When this returns,

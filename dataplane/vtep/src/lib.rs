@@ -11,6 +11,8 @@
 //! windows are in shared memory that outlives the process ([`state`]). In the steady state, no
 //! packet causes an allocation or waits for a lock.
 //!
+//! Each queue sends from a UDP port of its own, once probes have proven it (`source_ports`).
+//!
 //! A packet that exceeds the path MTU leaves in IP fragments (`oversized`).
 //!
 //! On a node that relays for peers behind NAT, the receiving threads also forward those peers'
@@ -36,6 +38,7 @@ mod running;
 mod rx;
 mod shared;
 mod socket;
+mod source_ports;
 mod spare_port;
 pub mod state;
 mod tap;

@@ -12,12 +12,12 @@ use std::{
 };
 
 use mesh_esp::{
-    Route, SaId, Slot, Tables,
+    Peer, Route, SaId, Slot, Tables,
     aead::{OpeningKey, SealingKey},
     keys::BackendKind,
     replay::Window,
 };
-use mesh_types::{NodeNumber, Spi};
+use mesh_types::{Epoch, NodeNumber, Spi};
 
 use crate::{
     bpf::{self, Maps},
@@ -113,6 +113,7 @@ pub(crate) struct TxEntry {
     pub(crate) key: Arc<SealingKey>,
     pub(crate) slot: Slot,
     pub(crate) id: SaId,
+    pub(crate) epoch: Epoch,
 }
 
 /// An inbound SA.
@@ -179,6 +180,10 @@ pub(crate) struct PeerEntry {
     /// Whether the peer answers echo requests, which serve as keepalives and test relays. Only a
     /// packet process answers them, so a peer that uses the kernel's ESP does not.
     pub(crate) echoes: bool,
+    /// Whether the queues may send to the peer from ports of their own.
+    pub(crate) takes_ports: bool,
+    /// Whether a congestion mark on the way to the peer reaches the inner packet.
+    pub(crate) takes_ecn: bool,
     pub(crate) address: Arc<Address>,
     /// The SAs with which the packet process encrypts. It never uses the BPF programs' outbound SA.
     pub(crate) tx: Vec<TxEntry>,
@@ -186,6 +191,15 @@ pub(crate) struct PeerEntry {
     in_map: Option<u32>,
     /// What this node may still relay for the peer.
     pub(crate) allowance: Allowance,
+}
+
+fn accepts_variation(peer: &Peer) -> bool {
+    peer.made.peer.is_some_and(|it| it.accepts_variation)
+}
+
+/// Whether the queues may send to a peer from ports of their own.
+pub(crate) fn takes_ports(tables: &Tables, peer: &Peer) -> bool {
+    accepts_variation(peer) && tables.routes.keeps_ports(peer.node)
 }
 
 /// The peers, SAs and endpoints of one `Tables` value, indexed for the packet threads.
@@ -266,14 +280,27 @@ impl Lookup {
                     |key| Arc::clone(key),
                 );
                 state.claim_tx(sa.slot, sa.id);
-                TxEntry { spi: sa.spi, key, slot: sa.slot, id: sa.id }
+                TxEntry { spi: sa.spi, key, slot: sa.slot, id: sa.id, epoch: sa.epoch }
             });
             let tx = tx.collect();
             new.nodes.insert(peer.node.get(), index);
             let echoes = peer.made.peer.is_none_or(|it| it.backend == BackendKind::User);
             let in_map = maps.and_then(|maps| maps.find_peer(peer.node));
             let (node, allowance) = (peer.node, Allowance::default());
-            new.peers.push(PeerEntry { node, route, echoes, address, tx, in_map, allowance });
+            let takes_ports = takes_ports(tables, peer);
+            // The kernel's VXLAN device copies marks in every release. A relay would lose them.
+            let takes_ecn = route != Route::Relayed && (accepts_variation(peer) || !echoes);
+            new.peers.push(PeerEntry {
+                node,
+                route,
+                echoes,
+                takes_ports,
+                takes_ecn,
+                address,
+                tx,
+                in_map,
+                allowance,
+            });
             for sa in peer.rx.iter().chain(&peer.bpf_rx) {
                 let slot = Slot::of(sa.spi);
                 let in_map = if state.rx_location(slot, sa.id) == Some(WindowLocation::Map) {

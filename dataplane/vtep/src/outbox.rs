@@ -1,8 +1,9 @@
 //! A thread's outgoing packets. The outbox encrypts them, adds a relay header (the envelope) where
 //! needed, and sends them in batches.
 
-use std::os::fd::OwnedFd;
+use std::{os::fd::OwnedFd, sync::atomic::Ordering};
 
+use mesh_ebpf_core::ecn;
 use mesh_esp::{
     echo::{self, Echo},
     envelope,
@@ -16,7 +17,7 @@ use crate::{
     lookup::{Lookup, PeerEntry, TxEntry},
     oversized::Oversized,
     shared::Shared,
-    socket::{BYTES_MAX, SEGMENTS_MAX, Send, Sender, WhenFull, to_sockaddr},
+    socket::{BYTES_MAX, Outer, SEGMENTS_MAX, Send, Sender, WhenFull, to_sockaddr},
     state::Drop,
 };
 
@@ -39,9 +40,11 @@ pub(crate) struct Outbox<'a> {
     shared: &'a Shared,
     socket: &'a OwnedFd,
     sender: Sender,
-    backlog: Backlog,
+    /// The backlogs of the ESP port's socket and of the queue's own.
+    backlogs: [Backlog; 2],
     oversized: Oversized,
-    /// The thread's queue number, which selects the outbound SA that it uses for each peer.
+    /// The thread's queue number, which selects the outbound SA that it uses for each peer, and
+    /// its source port.
     queue: usize,
     packets: Vec<u8>,
     used: usize,
@@ -62,7 +65,7 @@ impl<'a> Outbox<'a> {
             shared,
             socket,
             sender: Sender::new(when_full),
-            backlog: Backlog::new(),
+            backlogs: [Backlog::new(), Backlog::new()],
             oversized: Oversized::default(),
             queue,
             packets: vec![0; BUFFER_LEN],
@@ -77,9 +80,30 @@ impl<'a> Outbox<'a> {
         self.addresses.clear();
     }
 
+    /// Chooses the outer headers of a task's frame to a peer, and counts its packets for its port.
+    pub(crate) fn outer(&self, peer: &PeerEntry, frame: &[u8], packets: usize) -> Outer {
+        let state = &self.shared.state;
+        let own_port = peer.takes_ports && {
+            let ports = state.ports(peer.node);
+            ports.note_use(self.queue);
+            let own_port = self.shared.usable_ports(ports) >> self.queue & 1 != 0;
+            ports.count(if own_port { self.queue } else { 0 }, packets);
+            own_port
+        };
+        let inner = frame.first_chunk().and_then(ecn::tos).unwrap_or(0);
+        let copies_dscp = state.copies_dscp().load(Ordering::Relaxed);
+        Outer { own_port, tos: ecn::outer(inner, peer.takes_ecn, copies_dscp) }
+    }
+
+    fn socket(&self, own_port: bool) -> &'a OwnedFd {
+        let own = self.shared.source_port(self.queue).filter(|_| own_port);
+        own.or_else(|| self.shared.spare_port.in_use()).unwrap_or(self.socket)
+    }
+
     /// Whether the uplink's queue has room for a frame of `len` bytes.
-    pub(crate) fn admits(&mut self, len: usize) -> bool {
-        self.backlog.admits(self.shared.spare_port.in_use().unwrap_or(self.socket), len)
+    pub(crate) fn admits(&mut self, outer: Outer, len: usize) -> bool {
+        let socket = self.socket(outer.own_port);
+        self.backlogs[usize::from(outer.own_port)].admits(socket, len)
     }
 
     pub(crate) fn is_full(&self) -> bool {
@@ -95,7 +119,7 @@ impl<'a> Outbox<'a> {
         (peer, relay): (usize, Option<usize>),
         vni: u32,
         segments: &Segmenter<'_>,
-        limit: usize,
+        (outer, limit): (Outer, usize),
     ) -> Result<u64, Drop> {
         let entry = lookup.peers.get(peer).ok_or(Drop::NoPeer)?;
         let (hop, start) = relay.map_or((peer, 0), |relay| (relay, envelope::LEN));
@@ -103,28 +127,31 @@ impl<'a> Outbox<'a> {
         let count = segments.count();
         self.reserve(count * (start + wire::packet_len(segments.full_len()) + TAILROOM))?;
         let (sa, first) = self.reserve_sequences(entry, count)?;
-        let outer = relay.map(|_| self.reserve_sequences(hop_entry, count)).transpose()?;
+        let envelopes = relay.map(|_| self.reserve_sequences(hop_entry, count)).transpose()?;
         let mut bytes = 0;
         for index in 0..count {
             let datagram = self.packets.get_mut(self.used..).unwrap_or_default();
             let packet = datagram.get_mut(start..).unwrap_or_default();
             let inner = segments.write(index, packet.get_mut(HEADROOM..).unwrap_or_default());
             let sequence = first + index as u64;
-            let length = match outer {
+            let length = match envelopes {
+                None if outer.own_port => {
+                    wire::seal_relayed(&sa.key, sa.spi, sequence, vni, packet, inner)
+                }
                 None => wire::seal(&sa.key, sa.spi, sequence, vni, packet, inner),
-                Some((outer, first)) => {
+                Some((hop, first)) => {
                     let length = wire::seal_relayed(&sa.key, sa.spi, sequence, vni, packet, inner);
                     length.and_then(|length| {
                         let datagram = datagram.get_mut(..start + length).unwrap_or_default();
                         let sequence = first + index as u64;
                         let fits = datagram.len() <= limit;
                         let wrap = if fits { envelope::wrap } else { envelope::wrap_oversized };
-                        wrap(&outer.key, outer.spi, sequence, entry.node, datagram)?;
+                        wrap(&hop.key, hop.spi, sequence, entry.node, datagram)?;
                         Ok(datagram.len())
                     })
                 }
             };
-            self.add((hop, hop_entry), length.map_err(|_| Drop::TooBig)?, limit);
+            self.add((hop, hop_entry), length.map_err(|_| Drop::TooBig)?, (outer, limit));
             bytes += inner as u64;
         }
         Ok(bytes)
@@ -133,13 +160,31 @@ impl<'a> Outbox<'a> {
     /// Queues an echo (a keepalive or a relay test) for `peer`, through the relay that the echo
     /// names. A failure is not counted as a drop, because it already shows as a missing reply.
     pub(crate) fn echo(&mut self, lookup: &Lookup, peer: usize, echo: Echo) {
+        self.echo_with(lookup, (peer, Outer::default()), echo);
+    }
+
+    /// Sends an echo to a peer from the source port of any queue.
+    pub(crate) fn echo_from_queue(
+        &mut self,
+        lookup: &Lookup,
+        (peer, queue): (usize, usize),
+        echo: Echo,
+    ) {
+        let own = std::mem::replace(&mut self.queue, queue);
+        self.echo_with(lookup, (peer, Outer { own_port: true, tos: 0 }), echo);
+        self.flush();
+        self.queue = own;
+    }
+
+    fn echo_with(&mut self, lookup: &Lookup, (peer, outer): (usize, Outer), echo: Echo) {
         let relay = match echo.relay.map(|relay| lookup.relay(relay.get())) {
             Some(None) => return,
             relay => relay.flatten(),
         };
         let frame = echo.encode();
         if let Ok(segments) = Segmenter::new(&VnetHdr::default(), &frame) {
-            let _ = self.encrypt(lookup, (peer, relay), echo::VNI, &segments, NO_FRAGMENTS);
+            let _ =
+                self.encrypt(lookup, (peer, relay), echo::VNI, &segments, (outer, NO_FRAGMENTS));
         }
         if self.is_full() {
             self.flush();
@@ -162,7 +207,7 @@ impl<'a> Outbox<'a> {
         self.reserve(packet.len())?;
         let space = self.packets.get_mut(self.used..self.used + packet.len());
         space.ok_or(Drop::TooBig)?.copy_from_slice(packet);
-        self.add((peer, entry), packet.len(), limit);
+        self.add((peer, entry), packet.len(), (Outer::default(), limit));
         Ok(())
     }
 
@@ -208,10 +253,17 @@ impl<'a> Outbox<'a> {
 
     /// Queues the packet that was just written to the buffer. If it exceeds `limit`, it is sent at
     /// once in fragments.
-    fn add(&mut self, (peer, entry): (usize, &PeerEntry), len: usize, limit: usize) {
+    fn add(
+        &mut self,
+        (peer, entry): (usize, &PeerEntry),
+        len: usize,
+        (outer, limit): (Outer, usize),
+    ) {
         if len <= limit {
-            self.append(peer, len);
-        } else if let Err(drop) = self.send_in_fragments(entry, len, limit) {
+            self.append(peer, outer, len);
+        } else if let Err(drop) =
+            self.send_in_fragments(entry, self.socket(outer.own_port), len, limit)
+        {
             self.shared.state.count(drop, 1);
         }
     }
@@ -224,13 +276,13 @@ impl<'a> Outbox<'a> {
     fn send_in_fragments(
         &mut self,
         peer: &PeerEntry,
+        socket: &OwnedFd,
         len: usize,
         limit: usize,
     ) -> Result<(), Drop> {
         self.send_pending();
         let start = self.used;
         self.used += len;
-        let socket = self.shared.spare_port.in_use().unwrap_or(self.socket);
         let to = peer.address.get().ok_or(Drop::NoAddress)?;
         let datagram = self.packets.get(start..start + len).ok_or(Drop::TooBig)?;
         self.oversized.send(&mut self.sender, (socket, to), datagram, limit)
@@ -238,11 +290,11 @@ impl<'a> Outbox<'a> {
 
     /// Queues the packet that was just written to the buffer. It joins the previous `Send` if both
     /// fit in one UDP GSO message. Otherwise it starts a new `Send`.
-    fn append(&mut self, peer: usize, len: usize) {
+    fn append(&mut self, peer: usize, outer: Outer, len: usize) {
         let start = self.used;
         self.used += len;
         if let Some(last) = self.sends.last_mut()
-            && last.peer == peer
+            && (last.peer, last.outer) == (peer, outer)
             && last.start + last.len == start
             && last.len == last.count * last.segment
             && len <= last.segment
@@ -252,7 +304,7 @@ impl<'a> Outbox<'a> {
             last.len += len;
             last.count += 1;
         } else {
-            self.sends.push(Send { start, len, segment: len, count: 1, peer });
+            self.sends.push(Send { start, len, segment: len, count: 1, peer, outer });
         }
     }
 
@@ -263,19 +315,22 @@ impl<'a> Outbox<'a> {
     }
 
     fn send_pending(&mut self) {
-        let Self { shared, socket, sender, backlog, packets, sends, addresses, .. } = self;
-        if sends.is_empty() {
+        if self.sends.is_empty() {
             return;
         }
-        let socket = shared.spare_port.in_use().unwrap_or(*socket);
+        let sockets = [false, true].map(|own_port| self.socket(own_port));
+        let Self { shared, sender, backlogs, packets, sends, addresses, .. } = self;
         let unspecified = to_sockaddr(([0, 0, 0, 0], 0).into());
         let to =
             |peer: usize| addresses.get(peer).and_then(|(_, a)| a.as_ref()).unwrap_or(&unspecified);
-        backlog.send(socket, sends, |sends| {
-            sender.send(socket, packets, sends, to, |send, error| {
-                shared.state.count(Drop::of_send(&error), send.count as u64);
+        for sends in sends.chunk_by(|a, b| a.outer.own_port == b.outer.own_port) {
+            let which = usize::from(sends.first().is_some_and(|send| send.outer.own_port));
+            backlogs[which].send(sockets[which], sends, |sends| {
+                sender.send(sockets[which], packets, sends, to, |send, error| {
+                    shared.state.count(Drop::of_send(&error), send.count as u64);
+                });
             });
-        });
+        }
         sends.clear();
     }
 }

@@ -9,7 +9,7 @@ use std::{io, net::SocketAddr, os::fd::OwnedFd};
 use mesh_esp::fragment;
 
 use crate::{
-    socket::{self, Send, Sender, to_sockaddr},
+    socket::{self, Outer, Send, Sender, to_sockaddr},
     state::Drop,
 };
 
@@ -43,7 +43,14 @@ impl Oversized {
         }
         let raw = self.raw.as_ref().ok_or(Drop::NotSent)?;
         let len = self.packets.len();
-        let all = Send { start: 0, len, segment, count: len.div_ceil(segment), peer: 0 };
+        let all = Send {
+            start: 0,
+            len,
+            segment,
+            count: len.div_ceil(segment),
+            peer: 0,
+            outer: Outer::default(),
+        };
         self.sends.clear();
         self.sends.extend(all.pieces());
         // A raw socket would interpret the port as a protocol number.

@@ -27,6 +27,7 @@ use crate::{
     lookup::Lookup,
     rx,
     shared::Shared,
+    source_ports,
     state::State,
     timers::{self, Event},
     tx,
@@ -226,7 +227,8 @@ fn adopt(setup: Setup, fds: Vec<OwnedFd>) -> io::Result<Work> {
     let tables = if setup.tables { fds.next() } else { None };
     let taps: Arc<Vec<OwnedFd>> = Arc::new(fds.by_ref().take(setup.queues).collect());
     let sockets: Arc<Vec<OwnedFd>> = Arc::new(fds.by_ref().take(setup.queues).collect());
-    let (shared, events) = Shared::new(state, setup.local.port());
+    let (shared, events) =
+        Shared::new(state, setup.local.port(), source_ports::open(setup.local, setup.queues));
     let mut work = Work { setup, shared: Arc::new(shared), tables, taps, sockets, writer: None };
     work.use_maps(fds.collect())?;
     let Work { setup, shared, taps, sockets, .. } = &work;

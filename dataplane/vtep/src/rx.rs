@@ -8,6 +8,7 @@ use std::{
     time::Instant,
 };
 
+use mesh_ebpf_core::ecn;
 use mesh_esp::{
     Route,
     echo::{self, Echo},
@@ -24,6 +25,7 @@ use crate::{
     relay,
     shared::{Shared, View},
     socket::{Received, Receiver, WhenFull},
+    source_ports,
     state::{Drop, State},
     tap,
     timers::Event,
@@ -109,8 +111,8 @@ pub(crate) struct Run {
     replayed: u64,
     forged: u64,
     refused: u64,
-    /// Whether one of these packets arrived without a relay and had the highest sequence number so
-    /// far. Only such a packet may update the peer's address.
+    /// Whether one of these packets came from the peer's ESP port, and had the highest sequence
+    /// number so far. Only such a packet may update the peer's address.
     pub(crate) newest: bool,
 }
 
@@ -211,7 +213,7 @@ impl Batch<'_> {
                     if let (true, Some(from)) = (run.newest, received.from) {
                         update_peer_address(self.shared, lookup, sa, from, addresses);
                     }
-                    self.handle_echoes(lookup, sa.peer);
+                    self.handle_echoes(lookup, sa.peer, received.from);
                 }
                 Err(drop) => {
                     self.state.count(drop, 1);
@@ -222,7 +224,7 @@ impl Batch<'_> {
     }
 
     /// Answers a peer's echo requests, and passes the peer's echo replies to the timer thread.
-    fn handle_echoes(&mut self, lookup: &Lookup, peer: usize) {
+    fn handle_echoes(&mut self, lookup: &Lookup, peer: usize, source: Option<SocketAddr>) {
         for echo in self.echoes.drain(..) {
             match (echo.kind, lookup.peers.get(peer)) {
                 (echo::Kind::Request, _) => {
@@ -231,7 +233,15 @@ impl Batch<'_> {
                 (echo::Kind::Reply, Some(from)) if lookup.outbound_only => {
                     self.shared.notify(Event::Reply(from.node, echo, Instant::now()));
                 }
-                (echo::Kind::Reply, _) => {}
+                (echo::Kind::PortRequest, Some(from))
+                    if source_ports::is_unchanged(echo, from, source) =>
+                {
+                    self.outbox.echo(lookup, peer, Echo { kind: echo::Kind::PortReply, ..echo });
+                }
+                (echo::Kind::PortReply, Some(from)) => {
+                    self.shared.notify(Event::Reply(from.node, echo, Instant::now()));
+                }
+                (echo::Kind::Reply | echo::Kind::PortRequest | echo::Kind::PortReply, _) => {}
             }
         }
     }
@@ -292,6 +302,11 @@ impl Batch<'_> {
                     return Ok(None);
                 }
                 frame::admit(lookup, sa.peer, opened.vni, frame)?;
+                if ecn::is_congested(received.tos)
+                    && !frame.first_chunk_mut().is_some_and(ecn::mark)
+                {
+                    return Err(Drop::Congested);
+                }
                 run.packets += 1;
                 run.bytes += opened.frame.len() as u64;
                 Ok(Some(Place {

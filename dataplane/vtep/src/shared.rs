@@ -1,18 +1,22 @@
 //! The state that the packet process's threads share. It holds the current tables of peers, SAs and
 //! endpoints (`Lookup`), and tracks which generation of them each thread is using.
 
-use std::sync::{
-    Arc, Mutex, PoisonError,
-    atomic::{AtomicU16, AtomicU64, Ordering},
-    mpsc::{Receiver, SyncSender, sync_channel},
+use std::{
+    os::fd::OwnedFd,
+    sync::{
+        Arc, Mutex, PoisonError,
+        atomic::{AtomicU16, AtomicU64, Ordering},
+        mpsc::{Receiver, SyncSender, sync_channel},
+    },
 };
 
+use mesh_ebpf_abi::esp::Variation;
 use mesh_esp::{Queue, Route};
 
 use crate::{
     lookup::{Lookup, PeerEntry},
     spare_port::SparePort,
-    state::State,
+    state::{PeerPorts, State},
     timers::Event,
 };
 
@@ -31,9 +35,13 @@ const IDLE: u64 = 0;
 pub(crate) struct Shared {
     pub(crate) state: State,
     pub(crate) spare_port: SparePort,
+    /// Each queue's own socket, if it has one.
+    source_ports: Vec<Option<OwnedFd>>,
+    /// Bit `q` is set if queue `q` has its own socket.
+    open_ports: u16,
     /// The port from which the BPF programs send. It is 0 after a switch to a new random source
     /// port, until the kernel has assigned that port.
-    source_port: AtomicU16,
+    bpf_port: AtomicU16,
     events: SyncSender<Event>,
     generation: AtomicU64,
     lookup: Mutex<Arc<Lookup>>,
@@ -42,12 +50,20 @@ pub(crate) struct Shared {
 
 impl Shared {
     /// Creates the shared state, and the receiver from which the timer thread reads its events.
-    pub(crate) fn new(state: State, esp_port: u16) -> (Self, Receiver<Event>) {
+    pub(crate) fn new(
+        state: State,
+        esp_port: u16,
+        source_ports: Vec<Option<OwnedFd>>,
+    ) -> (Self, Receiver<Event>) {
         let (events, received) = sync_channel(EVENTS_MAX);
         let shared = Self {
             state,
             spare_port: SparePort::default(),
-            source_port: AtomicU16::new(esp_port),
+            open_ports: source_ports
+                .iter()
+                .rfold(0, |bits, it| bits << 1 | u16::from(it.is_some())),
+            source_ports,
+            bpf_port: AtomicU16::new(esp_port),
             events,
             generation: AtomicU64::new(1),
             lookup: Mutex::new(Arc::new(Lookup::empty())),
@@ -60,6 +76,15 @@ impl Shared {
     /// dropped, but the thread is then awake anyway.
     pub(crate) fn notify(&self, event: Event) {
         let _ = self.events.try_send(event);
+    }
+
+    pub(crate) fn source_port(&self, queue: usize) -> Option<&OwnedFd> {
+        self.source_ports.get(queue)?.as_ref()
+    }
+
+    /// The queues whose ports are proven, and belong to this process.
+    pub(crate) fn usable_ports(&self, ports: &PeerPorts) -> u16 {
+        ports.proven.load(Ordering::Relaxed) as u16 & self.open_ports
     }
 
     pub(crate) fn lookup(&self) -> Arc<Lookup> {
@@ -86,7 +111,7 @@ impl Shared {
 
     /// Makes the BPF programs send from this port.
     pub(crate) fn set_source_port(&self, lookup: &Lookup, port: u16) {
-        if self.source_port.swap(port, Ordering::SeqCst) != port {
+        if self.bpf_port.swap(port, Ordering::SeqCst) != port {
             self.update_destinations(lookup);
         }
     }
@@ -95,14 +120,18 @@ impl Shared {
         lookup.peers.iter().for_each(|peer| self.update_destination(lookup, peer));
     }
 
-    /// Passes a peer's current address on to the BPF programs.
+    /// Passes a peer's current address and its proven source ports on to the BPF programs.
     pub(crate) fn update_destination(&self, lookup: &Lookup, peer: &PeerEntry) {
         let Some(entry) = lookup.bpf_peer(peer) else { return };
         // Read the source port while holding the address's lock. If several threads race, the last
         // one then writes both the newest address and the newest port.
         peer.address.with(|address| {
             let address = address.filter(|_| peer.route != Route::Relayed);
-            entry.set_destination(address, self.source_port.load(Ordering::SeqCst));
+            entry.set_destination(address, self.bpf_port.load(Ordering::SeqCst));
+            let ports =
+                if peer.takes_ports { self.usable_ports(self.state.ports(peer.node)) } else { 0 };
+            let queues = self.source_ports.len() as u8;
+            entry.set_variation(Variation { ports, queues, ecn: peer.takes_ecn });
         });
     }
 }

@@ -19,6 +19,9 @@ const BUFFER: libc::c_int = 7 << 20;
 const SO_MEMINFO: libc::c_int = 55;
 const UDP_SEGMENT: libc::c_int = 103;
 const UDP_GRO: libc::c_int = 104;
+/// The level and the type of the control message that carries the type of service.
+const TOS_V4: (libc::c_int, libc::c_int) = (libc::IPPROTO_IP, libc::IP_TOS);
+const TOS_V6: (libc::c_int, libc::c_int) = (libc::IPPROTO_IPV6, libc::IPV6_TCLASS);
 /// The maximum number of segments in one UDP GSO send. This is the kernel's `UDP_MAX_SEGMENTS`
 /// (include/linux/udp.h) before Linux 6.9.
 pub(crate) const SEGMENTS_MAX: usize = 64;
@@ -77,6 +80,17 @@ pub(crate) fn bind(local: SocketAddr) -> io::Result<OwnedFd> {
     }
     set(&fd, libc::IPPROTO_UDP, UDP_GRO, &1)?;
     bound(fd, local)
+}
+
+/// Creates a socket that only sends. It is connected to its own address, so it receives nothing,
+/// and does not count as a listener that holds a published port. `SO_REUSEADDR` lets a program of
+/// the host bind the port too.
+pub(crate) fn for_sending(local: SocketAddr) -> io::Result<OwnedFd> {
+    let fd = open(local.is_ipv6(), libc::SOCK_DGRAM, 0)?;
+    set(&fd, libc::SOL_SOCKET, libc::SO_REUSEADDR, &1)?;
+    let socket = UdpSocket::from(bound(fd, local)?);
+    socket.connect(local)?;
+    Ok(socket.into())
 }
 
 /// Creates a raw socket that sends whole IP packets. It is bound to `local`, so the routes for that
@@ -253,6 +267,16 @@ pub(crate) struct Send {
     pub(crate) count: usize,
     /// The peer's index.
     pub(crate) peer: usize,
+    pub(crate) outer: Outer,
+}
+
+/// What varies between the outer headers of the packets to one peer.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, Default)]
+pub(crate) struct Outer {
+    /// Whether the packet leaves from its queue's source port, instead of the ESP port.
+    pub(crate) own_port: bool,
+    /// The type of service, or the traffic class.
+    pub(crate) tos: u8,
 }
 
 impl Send {
@@ -389,7 +413,7 @@ impl Sender {
                 iov_base: bytes.as_ptr().cast_mut().cast(),
                 iov_len: bytes.len(),
             });
-            controls.push(gso_control(send));
+            controls.push(NO_CONTROL);
         }
         if parts.is_empty() {
             return (0, Some(io::Error::from_raw_os_error(libc::EFAULT)));
@@ -403,11 +427,8 @@ impl Sender {
             header.msg_hdr.msg_namelen = *length;
             header.msg_hdr.msg_iov = part;
             header.msg_hdr.msg_iovlen = 1;
-            if send.count > 1 {
-                header.msg_hdr.msg_control = (&raw mut *control).cast();
-                // SAFETY: the macro only computes with an integer.
-                header.msg_hdr.msg_controllen = unsafe { libc::CMSG_SPACE(2) } as usize;
-            }
+            header.msg_hdr.msg_controllen = control.describe(send, address.ss_family);
+            header.msg_hdr.msg_control = (&raw mut *control).cast();
             headers.push(header);
         }
         let count = headers.len() as libc::c_uint;
@@ -421,19 +442,34 @@ impl Sender {
     }
 }
 
-fn gso_control(send: &Send) -> Control {
-    let mut control = NO_CONTROL;
-    // SAFETY: the union is large enough for a header and a u16, and aligned for the header.
-    unsafe {
-        control.header = libc::cmsghdr {
-            cmsg_len: libc::CMSG_LEN(2) as usize,
-            cmsg_level: libc::IPPROTO_UDP,
-            cmsg_type: UDP_SEGMENT,
-        };
-        let data = libc::CMSG_DATA(&raw const control.header);
-        data.cast::<u16>().write_unaligned(send.segment as u16);
+impl Control {
+    /// Writes the control messages of a send, and returns their length.
+    fn describe(&mut self, send: &Send, family: libc::sa_family_t) -> usize {
+        let mut len = 0;
+        if send.count > 1 {
+            len += self.put(len, (libc::IPPROTO_UDP, UDP_SEGMENT), send.segment as u16);
+        }
+        if send.outer.tos != 0 {
+            let kind = if i32::from(family) == libc::AF_INET { TOS_V4 } else { TOS_V6 };
+            len += self.put(len, kind, libc::c_int::from(send.outer.tos));
+        }
+        len
     }
-    control
+
+    /// Writes a message with one integer after the `at` bytes of at most one other such message.
+    /// Returns the space that it takes.
+    fn put<T>(&mut self, at: usize, (cmsg_level, cmsg_type): (i32, i32), value: T) -> usize {
+        let size = size_of::<T>() as u32;
+        // SAFETY: the union has room for two such messages. It is aligned for a header, and
+        // `CMSG_SPACE` keeps the next header aligned.
+        unsafe {
+            let header = (&raw mut *self).byte_add(at).cast::<libc::cmsghdr>();
+            let cmsg_len = libc::CMSG_LEN(size) as usize;
+            header.write(libc::cmsghdr { cmsg_len, cmsg_level, cmsg_type });
+            libc::CMSG_DATA(header).cast::<T>().write_unaligned(value);
+            libc::CMSG_SPACE(size) as usize
+        }
+    }
 }
 
 /// The content of one receive buffer: one datagram, or several of equal length (the last may be
@@ -443,6 +479,8 @@ pub(crate) struct Received {
     pub(crate) len: usize,
     pub(crate) segment: usize,
     pub(crate) from: Option<SocketAddr>,
+    /// The type of service, or the traffic class.
+    pub(crate) tos: u8,
 }
 
 /// Receives into buffers that are allocated once.
@@ -461,6 +499,9 @@ pub(crate) struct Receiver {
 
 impl Receiver {
     pub(crate) fn new(socket: &OwnedFd, buffers: usize) -> Self {
+        // An earlier release may have created the socket. Only the option of its family applies.
+        let _ = set(socket, libc::IPPROTO_IP, libc::IP_RECVTOS, &1);
+        let _ = set(socket, libc::IPPROTO_IPV6, libc::IPV6_RECVTCLASS, &1);
         // SAFETY: all zeros are valid for both types.
         let (header, name) = unsafe {
             (
@@ -548,20 +589,27 @@ impl Receiver {
     pub(crate) fn received(&self, at: usize) -> Received {
         let header = &self.headers[at];
         let len = (header.msg_len as usize).min(DATAGRAM_MAX);
-        let mut segment = len;
+        let (mut segment, mut tos) = (len, 0);
         // SAFETY: the kernel wrote control messages of the length that the header gives, into
         // memory that `self` owns.
         unsafe {
             let mut control = libc::CMSG_FIRSTHDR(&raw const header.msg_hdr);
             while !control.is_null() {
-                if (*control).cmsg_level == libc::IPPROTO_UDP && (*control).cmsg_type == UDP_GRO {
-                    let size = libc::CMSG_DATA(control).cast::<libc::c_int>().read_unaligned();
-                    segment = usize::try_from(size).ok().filter(|size| *size > 0).unwrap_or(len);
+                let data = libc::CMSG_DATA(control);
+                let integer = || data.cast::<libc::c_int>().read_unaligned();
+                match ((*control).cmsg_level, (*control).cmsg_type) {
+                    (libc::IPPROTO_UDP, UDP_GRO) => {
+                        segment =
+                            usize::try_from(integer()).ok().filter(|it| *it > 0).unwrap_or(len);
+                    }
+                    TOS_V4 => tos = data.read(),
+                    TOS_V6 => tos = integer() as u8,
+                    _ => {}
                 }
                 control = libc::CMSG_NXTHDR(&raw const header.msg_hdr, control);
             }
         }
-        Received { len, segment, from: from_sockaddr(&self.names[at]) }
+        Received { len, segment, tos, from: from_sockaddr(&self.names[at]) }
     }
 }
 

@@ -16,10 +16,10 @@ use std::{
     num::NonZeroUsize,
     os::fd::{AsFd, OwnedFd},
     ptr::NonNull,
-    sync::atomic::{AtomicU64, Ordering},
+    sync::atomic::{AtomicBool, AtomicU32, AtomicU64, Ordering},
 };
 
-use mesh_esp::{SaId, Slot, replay::Window};
+use mesh_esp::{Queue, SaId, Slot, replay::Window};
 use mesh_types::NodeNumber;
 use nix::{
     sys::{
@@ -90,11 +90,13 @@ pub enum Drop {
     RelayRate,
     /// The uplink is slower than the tasks, and its queue is long enough.
     Backlog,
+    /// The underlay marked the packet as congested, and the inner packet cannot carry the mark.
+    Congested,
 }
 
 impl Drop {
     /// All reasons, in the order of their declaration.
-    pub const ALL: [Self; 19] = [
+    pub const ALL: [Self; 20] = [
         Self::Malformed,
         Self::NoPeer,
         Self::NoKeys,
@@ -114,6 +116,7 @@ impl Drop {
         Self::NotRelayed,
         Self::RelayRate,
         Self::Backlog,
+        Self::Congested,
     ];
 
     /// Returns the drop reason under which to count a packet whose send failed with `error`.
@@ -132,6 +135,7 @@ impl Drop {
             Self::TooBig => "esp_too_big",
             Self::NotSent => "esp_not_sent",
             Self::Backlog => "esp_backlog",
+            Self::Congested => "congested",
             Self::NotEsp => "esp_not_esp",
             Self::UnknownSpi => "esp_unknown_spi",
             Self::Replay => "esp_replay",
@@ -186,6 +190,38 @@ const fn placed(id: SaId) -> u64 {
 /// Each holds the highest value read so far.
 #[repr(C)]
 struct SavedCounts([AtomicU64; 7]);
+
+/// The state of the [source ports](crate::source_ports) for one peer. Bit `q` stands for queue `q`.
+#[repr(C)]
+pub(crate) struct PeerPorts {
+    pub(crate) proven: AtomicU32,
+    /// The queues that have had traffic since the timer thread last looked.
+    pub(crate) used: AtomicU32,
+    /// The tasks' packets that the packet process has sent from each port.
+    pub(crate) packets: [AtomicU64; Queue::MAX],
+}
+
+impl PeerPorts {
+    pub(crate) fn set_proven(&self, queue: usize, proven: bool) {
+        let others = self.proven.load(Ordering::Relaxed) & !(1 << queue);
+        self.proven.store(others | u32::from(proven) << queue, Ordering::Relaxed);
+    }
+
+    pub(crate) fn note_use(&self, queue: usize) {
+        if self.used.load(Ordering::Relaxed) >> queue & 1 == 0 {
+            self.used.fetch_or(1 << queue, Ordering::Relaxed);
+        }
+    }
+
+    pub(crate) fn count(&self, port: usize, packets: usize) {
+        self.packets[port % Queue::MAX].fetch_add(packets as u64, Ordering::Relaxed);
+    }
+
+    fn clear(&self) {
+        self.proven.store(0, Ordering::Relaxed);
+        self.packets.iter().for_each(|count| count.store(0, Ordering::Relaxed));
+    }
+}
 
 /// The counters of one peer, its learned address, its relay and its path MTU.
 #[repr(C, align(64))]
@@ -311,6 +347,10 @@ struct Memory {
     /// Each peer's saved BPF counters, at the same index as in `peers`. Shared memory that release
     /// 2 created ends before this field, so `State::open` extends it.
     bpf: [SavedCounts; PEERS],
+    /// Each peer's source ports, at the same index as in `peers`.
+    ports: [PeerPorts; PEERS],
+    /// Whether a packet's DSCP is copied to the outer header. Only meshd writes it.
+    copies_dscp: AtomicBool,
 }
 
 /// The mapped shared memory. Pages that were never touched use no RAM.
@@ -388,6 +428,10 @@ impl State {
         &self.memory().relay_limit
     }
 
+    pub(crate) fn copies_dscp(&self) -> &AtomicBool {
+        &self.memory().copies_dscp
+    }
+
     /// Returns how many packets were dropped for this reason.
     #[must_use]
     pub fn dropped(&self, drop: Drop) -> u64 {
@@ -427,13 +471,20 @@ impl State {
         })
     }
 
+    fn index(&self, node: NodeNumber) -> usize {
+        let offset = (&raw const *self.peer(node)).addr() - self.memory().peers.as_ptr().addr();
+        offset / size_of::<PeerCounters>()
+    }
+
+    pub(crate) fn ports(&self, node: NodeNumber) -> &PeerPorts {
+        &self.memory().ports[self.index(node)]
+    }
+
     /// Returns the BPF programs' counters for a peer. `now` holds the values in the peer's BPF map
     /// entry, if it has one. The highest values so far are saved in the shared memory and returned,
     /// so the counts survive when the map is replaced.
     pub(crate) fn bpf_counts(&self, node: NodeNumber, now: Option<Counts>) -> Counts {
-        let memory = self.memory();
-        let offset = (&raw const *self.peer(node)).addr() - memory.peers.as_ptr().addr();
-        let saved = &memory.bpf[offset / size_of::<PeerCounters>()].0;
+        let saved = &self.memory().bpf[self.index(node)].0;
         let now = now.unwrap_or_default();
         std::array::from_fn(|at| saved[at].fetch_max(now[at], Ordering::Relaxed).max(now[at]))
     }
@@ -461,12 +512,14 @@ impl State {
                 ),
             ));
         }
-        for (counters, saved) in self.memory().peers.iter().zip(&self.memory().bpf) {
+        let memory = self.memory();
+        for ((counters, saved), ports) in memory.peers.iter().zip(&memory.bpf).zip(&memory.ports) {
             let owner = counters.owner.load(Ordering::Relaxed);
             let is_retained = NodeNumber::new(owner)
                 .is_ok_and(|node| peers.contains(&node) || before.contains(&node));
             if owner != UNOWNED && owner != TOMBSTONE && !is_retained {
                 counters.clear();
+                ports.clear();
                 saved.0.iter().for_each(|count| count.store(0, Ordering::Relaxed));
                 counters.owner.store(TOMBSTONE, Ordering::Relaxed);
             }

@@ -1,8 +1,8 @@
-//! The timer thread, for nodes that accept no inbound connections (outbound-only nodes).
+//! The timer thread, which probes the queues' [source ports](crate::source_ports).
 //!
-//! It keeps the NAT router's mappings open, and chooses a relay for each peer that needs one. It
-//! runs in the packet process, because traffic must keep flowing while meshd is down. On any other
-//! node it sleeps until the configuration changes.
+//! On a node that accepts no inbound connections (an outbound-only node), it also keeps the NAT
+//! router's mappings open, and chooses a relay for each peer that needs one. It runs in the packet
+//! process, because traffic must keep flowing while meshd is down.
 
 use std::{
     collections::BTreeMap,
@@ -31,6 +31,7 @@ use crate::{
     priority::Priority,
     shared::{Shared, View},
     socket::WhenFull,
+    source_ports::Prover,
 };
 
 /// What wakes the thread, apart from its timer.
@@ -38,7 +39,7 @@ use crate::{
 pub(crate) enum Event {
     /// meshd has installed a new configuration of peers and keys.
     Tables,
-    /// A peer's reply to a keepalive or a relay test arrived at this time.
+    /// A peer's reply to an echo arrived at this time.
     Reply(NodeNumber, Echo, Instant),
 }
 
@@ -55,6 +56,7 @@ struct Timers<'a> {
     outbox: Outbox<'a>,
     start: Instant,
     keepalives: Keepalives,
+    ports: Prover,
     relayed: BTreeMap<NodeNumber, Relayed>,
 }
 
@@ -73,6 +75,7 @@ pub(crate) fn run<'a>(
         outbox: Outbox::new(shared, socket, 0, WhenFull::Drop),
         start: Instant::now(),
         keepalives: Keepalives::default(),
+        ports: Prover::default(),
         relayed: BTreeMap::new(),
     };
     let mut priority = Priority::new();
@@ -81,9 +84,11 @@ pub(crate) fn run<'a>(
         if new {
             timers.tables_changed(&lookup);
         }
-        let pause = if lookup.outbound_only { TICK } else { Duration::MAX };
+        let now = timers.time(Instant::now());
+        let due = timers.ports.run(now, (shared, &lookup), &mut timers.outbox);
+        let mut pause = due.map_or(Duration::MAX, |due| due.saturating_sub(now));
         if lookup.outbound_only {
-            let now = timers.time(Instant::now());
+            pause = pause.min(TICK);
             if let Some(socket) = timers.keep_alive(&lookup, now, local.ip())
                 && let Err(error) = receive(socket)
             {
@@ -104,6 +109,10 @@ pub(crate) fn run<'a>(
             match events.recv_timeout(pause.saturating_sub(ticked.elapsed())) {
                 Ok(Event::Reply(peer, echo, at)) => {
                     timers.answered(peer, echo, at);
+                    if echo.kind == Kind::PortReply {
+                        // Apply the verdict as soon as the queued replies are handled.
+                        pause = Duration::ZERO;
+                    }
                     // A stream of replies must not keep the timers from running.
                     if at.saturating_duration_since(ticked) >= TICK {
                         break;
@@ -125,6 +134,7 @@ impl<'a> Timers<'a> {
 
     fn tables_changed(&mut self, lookup: &Lookup) {
         self.outbox.tables_changed();
+        self.ports.tables_changed(self.shared, lookup);
         let mut before = std::mem::take(&mut self.relayed);
         for peer in &lookup.peers {
             let counters = self.shared.state.peer(peer.node);
@@ -191,6 +201,7 @@ impl<'a> Timers<'a> {
     fn answered(&mut self, peer: NodeNumber, echo: Echo, at: Instant) {
         let now = self.time(at);
         match (echo.relay, self.relayed.get_mut(&peer)) {
+            (None, _) if echo.kind == Kind::PortReply => self.ports.answered(now, peer, echo),
             (None, _) => self.keepalives.answered(now),
             (Some(relay), Some(Relayed { choice, .. })) => {
                 choice.answered(now, relay, echo.sent);

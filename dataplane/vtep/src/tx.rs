@@ -14,7 +14,7 @@ use crate::{
     outbox::{NO_FRAGMENTS, Outbox},
     priority::{Priority, SMALL},
     shared::{Shared, View},
-    socket::WhenFull,
+    socket::{Outer, WhenFull},
     state::{Drop, State},
     tap,
 };
@@ -99,16 +99,18 @@ fn add(state: &State, lookup: &Lookup, outbox: &mut Outbox<'_>, read: &[u8]) -> 
             Some(relay.ok_or(Drop::NoRelay)?)
         }
     };
-    // Only probes may not be fragmented, and they pass however long the queue is.
-    let limit = if frame::may_fragment(segments.ethernet()) {
-        if !outbox.admits(frame.len()) {
+    // Only probes may not be fragmented. They pass however long the queue is, and leave from the
+    // ESP port, so that the peer follows this node's address.
+    let treatment = if frame::may_fragment(segments.ethernet()) {
+        let outer = outbox.outer(entry, frame, segments.count());
+        if !outbox.admits(outer, frame.len()) {
             return Err(Drop::Backlog);
         }
-        counters.datagram_max()
+        (outer, counters.datagram_max())
     } else {
-        NO_FRAGMENTS
+        (Outer::default(), NO_FRAGMENTS)
     };
-    let bytes = outbox.encrypt(lookup, (peer, relay), vni, &segments, limit)?;
+    let bytes = outbox.encrypt(lookup, (peer, relay), vni, &segments, treatment)?;
     counters.tx_packets.fetch_add(segments.count() as u64, Ordering::Relaxed);
     counters.tx_bytes.fetch_add(bytes, Ordering::Relaxed);
     Ok(())

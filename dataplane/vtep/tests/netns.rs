@@ -2,6 +2,8 @@
 //! serves as the packet process, when it is run as `netns vtep --dir DIR`.
 #![expect(clippy::unwrap_used, reason = "a test")]
 
+#[path = "netns/outer.rs"]
+mod outer;
 mod testbed;
 
 use std::{
@@ -26,6 +28,8 @@ const CASES: &[Case] = &[
         oversized_packets_cross_a_path_with_a_low_mtu,
     ),
     ("a_flow_keeps_its_queue", a_flow_keeps_its_queue),
+    ("flows_spread_over_proven_ports", outer::flows_spread_over_proven_ports),
+    ("ecn_and_dscp_cross_the_tunnel", outer::ecn_and_dscp_cross_the_tunnel),
     ("a_link_without_checksum_offload", a_link_without_checksum_offload),
     ("a_slow_link_keeps_a_short_queue", a_slow_link_keeps_a_short_queue),
     ("a_killed_process_is_replaced", a_killed_process_is_replaced),

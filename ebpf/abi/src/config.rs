@@ -74,5 +74,7 @@ pub const CONFIG_SHARED_ADDRESSES: u32 = 32;
 /// Set if any task's IPv6 address is routed to and from outside the cluster without NAT. See
 /// [`PORT_ROUTED`].
 pub const CONFIG_ROUTED: u32 = 64;
+/// Copy a packet's DSCP to the tunnel's outer header.
+pub const CONFIG_COPY_DSCP: u32 = 128;
 
 const _: () = assert!(size_of::<Config>() == 136);

@@ -175,6 +175,9 @@ counters! {
     DropPolicyOutbound = 66, "policy_outbound";
     /// A packet was due to be answered with an ICMP error, but its sender has had too many.
     DropErrorRate = 67, "icmp_rate";
+    /// The underlay marked a tunnel packet as congested, and the inner packet cannot carry the
+    /// mark.
+    DropCongested = 68, "congested";
 }
 
 impl Counter {

@@ -99,8 +99,13 @@ pub struct Peer {
     pub tx_packets: u64,
     /// Bytes in the inner frames of the packets counted in `tx_packets`.
     pub tx_bytes: u64,
+    /// How the outer headers of this peer's packets may vary, encoded as a [`Variation`].
+    pub variation: u32,
+    /// Bit `q` is set when a task's packet belongs to queue `q`. The packet process clears the
+    /// bits, and probes the source ports of those queues.
+    pub used_queues: u32,
     /// Must be zero.
-    pub pad: [u64; 3],
+    pub pad: [u64; 2],
     /// Packets that the BPF programs decrypted and accepted.
     pub rx_packets: u64,
     /// Bytes in the inner frames of the packets counted in `rx_packets`.
@@ -145,6 +150,41 @@ impl Destination {
             address_be: word as u32,
             port_be: (word >> 32) as u16,
             local_port_be: (word >> 48) as u16,
+        }
+    }
+}
+
+/// How the outer headers of the packets to a peer may vary. With all zeros, every packet leaves
+/// from one port and without ECN, which is what a peer of any release accepts.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, Default)]
+pub struct Variation {
+    /// Bit `q` is set if the packets of queue `q` leave from the ESP port plus `q`.
+    pub ports: u16,
+    /// The number of this node's queues.
+    pub queues: u8,
+    /// Whether the peer copies congestion marks to the inner packet.
+    pub ecn: bool,
+}
+
+impl Variation {
+    /// Encodes the value of [`Peer::variation`].
+    #[must_use]
+    pub const fn encode(self) -> u32 {
+        self.ports as u32 | (self.queues as u32) << 16 | (self.ecn as u32) << 24
+    }
+
+    /// Decodes the value of [`Peer::variation`].
+    #[must_use]
+    pub const fn decode(word: u32) -> Self {
+        Self { ports: word as u16, queues: (word >> 16) as u8, ecn: word >> 24 & 1 != 0 }
+    }
+
+    /// The queue of a flow. The TAP chooses the same one: it takes the low 16 bits of the hash.
+    #[must_use]
+    pub const fn queue(self, hash: u32) -> u32 {
+        match (hash & 0xffff).checked_rem(self.queues as u32) {
+            Some(queue) => queue & 15,
+            None => 0,
         }
     }
 }

@@ -51,15 +51,15 @@ pub const fn packet_len(text_len: usize) -> usize {
     text_len.wrapping_add(HEADERS + TAG)
 }
 
-/// Builds the outer IPv4 and UDP headers. DF is set and the TOS is 0, to match the packets that the
-/// packet process sends. The UDP checksum is 0 (RFC 3948 section 2.1).
+/// Builds the outer IPv4 and UDP headers. DF is set, to match the packets that the packet process
+/// sends. The UDP checksum is 0 (RFC 3948 section 2.1).
 #[inline(always)]
 #[must_use]
-pub const fn outer(src: u32, to: Destination, text_len: usize) -> (Ipv4Header, UdpHeader) {
+pub const fn outer(src: u32, to: Destination, tos: u8, text_len: usize) -> (Ipv4Header, UdpHeader) {
     let len = packet_len(text_len) as u16;
     let mut ip = Ipv4Header {
         version_ihl: 0x45,
-        tos: 0,
+        tos,
         total_len_be: len.to_be(),
         id_be: 0,
         frag_be: IPV4_DF.to_be(),
@@ -76,7 +76,7 @@ pub const fn outer(src: u32, to: Destination, text_len: usize) -> (Ipv4Header, U
 
 /// The length of a received packet's ciphertext, if the BPF programs can decrypt it.
 ///
-/// They can if the packet comes from the peer's known address and port, its headers are valid, and
+/// They can if the packet comes from the peer's known address, its headers are valid, and
 /// its frame is not too long. `present` is the number of bytes from the IP header on, including
 /// link-layer padding.
 ///
@@ -99,14 +99,14 @@ pub const fn received(
         && !ip.has_options()
         && !ip.is_fragment()
         && ip.checksum == checksum::ipv4(ip);
-    if is_valid && is_from(ip, udp, peer) { Some(text) } else { None }
+    if is_valid && is_from(ip, peer) { Some(text) } else { None }
 }
 
-/// Whether a packet comes from the peer's known address and port.
+/// Whether a packet comes from the peer's known address.
 #[inline(always)]
 #[must_use]
-pub const fn is_from(ip: &Ipv4Header, udp: &UdpHeader, peer: Destination) -> bool {
-    peer.address_be != 0 && ip.src == peer.address_be && udp.sport_be == peer.port_be
+pub const fn is_from(ip: &Ipv4Header, peer: Destination) -> bool {
+    peer.address_be != 0 && ip.src == peer.address_be
 }
 
 /// The headers at the start of ESP's encrypted payload.
@@ -120,14 +120,27 @@ pub struct Tunnel {
 }
 
 impl Tunnel {
+    /// The flag in the VXLAN header of a packet that does not come from its sender's ESP port.
+    const ELSEWHERE_BE: u32 = 1_u32.to_be();
+
+    /// Whether the packet's source is not its sender's ESP port, and so says nothing about where
+    /// the sender receives.
+    #[inline(always)]
+    #[must_use]
+    pub const fn is_from_elsewhere(&self) -> bool {
+        self.vxlan.vni_be & Self::ELSEWHERE_BE != 0
+    }
+
     /// The headers for a frame.
     #[inline(always)]
     #[must_use]
-    pub const fn new(vni: u32, frame_len: usize) -> Self {
+    pub const fn new(vni: u32, frame_len: usize, from_elsewhere: bool) -> Self {
         let port = ENCRYPTED_VXLAN_PORT.to_be();
         let len_be = (frame_len.wrapping_add(TUNNEL) as u16).to_be();
         let udp = UdpHeader { sport_be: port, dport_be: port, len_be, checksum: 0 };
-        Self { udp, vxlan: tunnel::vxlan(vni) }
+        let mut vxlan = tunnel::vxlan(vni);
+        vxlan.vni_be |= if from_elsewhere { Self::ELSEWHERE_BE } else { 0 };
+        Self { udp, vxlan }
     }
 }
 

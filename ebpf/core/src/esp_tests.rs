@@ -32,7 +32,7 @@ fn parse(text: &[u8]) -> Content {
 fn every_length_matches_the_rfc_and_round_trips() {
     for len in EthHeader::LEN..=FRAME_MAX {
         let model = (0..4).map(|pad| text(4096, len, pad)).find(|it| it.len() % 4 == 0).unwrap();
-        let head = Tunnel::new(4096, len);
+        let head = Tunnel::new(4096, len, false);
         let mut written = [head.udp.to_bytes(), head.vxlan.to_bytes()].concat();
         written.resize(TUNNEL + len, 0xee);
         written.extend(trailer(len).to_le_bytes());
@@ -40,7 +40,7 @@ fn every_length_matches_the_rfc_and_round_trips() {
         assert_eq!(written, model);
         assert_eq!(parse(&written), Content::Frame { vni: 4096, len });
 
-        let (ip, udp) = outer(SENDER.address_be, PEER, model.len());
+        let (ip, udp) = outer(SENDER.address_be, PEER, 0, model.len());
         assert_eq!(received(&ip, &udp, 60 + model.len(), SENDER), Some(model.len()));
         assert_eq!(received(&ip, &udp, 64 + model.len(), SENDER), Some(model.len()));
         assert_eq!(received(&ip, &udp, 59 + model.len(), SENDER), None);
@@ -64,11 +64,10 @@ fn a_wrong_text_is_refused_and_long_padding_is_left_to_the_process() {
 #[test]
 fn packets_from_elsewhere_or_of_odd_lengths_are_left_to_the_process() {
     let accepted = |text_len, peer| {
-        let (ip, udp) = outer(SENDER.address_be, PEER, text_len);
+        let (ip, udp) = outer(SENDER.address_be, PEER, 0, text_len);
         received(&ip, &udp, 9000, peer).is_some()
     };
     assert!(accepted(100, SENDER));
-    assert!(!accepted(100, Destination { port_be: 1, ..SENDER }));
     assert!(!accepted(100, Destination { address_be: 1, ..SENDER }));
     assert!([0, 28, 101, 102, text_len(FRAME_MAX) + 4].iter().all(|len| !accepted(*len, SENDER)));
 }
@@ -76,7 +75,7 @@ fn packets_from_elsewhere_or_of_odd_lengths_are_left_to_the_process() {
 proptest! {
     #[test]
     fn a_damaged_ip_header_is_left_to_the_stack(bit in 0..160_usize) {
-        let (ip, udp) = outer(SENDER.address_be, PEER, 100);
+        let (ip, udp) = outer(SENDER.address_be, PEER, 0, 100);
         let mut bytes = ip.to_bytes();
         bytes[bit / 8] ^= 1 << (bit % 8);
         let ip = Ipv4Header::from_bytes(&bytes).unwrap();
@@ -85,7 +84,7 @@ proptest! {
 
     #[test]
     fn a_frame_lies_within_its_text(head: [u8; 4], last: u64, words in 8..384_usize) {
-        let mut tunnel = Tunnel::new(1, 0);
+        let mut tunnel = Tunnel::new(1, 0, false);
         tunnel.udp.len_be = (words as u16 * 4).wrapping_sub(u16::from(head[0] % 8)).to_be();
         let last = last >> 16 | u64::from(head[1] % 5) << 48 | 17 << 56;
         if let Content::Frame { len, .. } = content(&tunnel, last, words * 4) {

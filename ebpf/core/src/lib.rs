@@ -27,6 +27,7 @@ pub mod addr;
 pub mod arp;
 pub mod balance;
 pub mod checksum;
+pub mod ecn;
 pub mod error_rate;
 pub mod esp;
 pub mod family;

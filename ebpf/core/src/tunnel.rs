@@ -28,8 +28,8 @@ pub struct Encap {
     pub hash: u32,
     /// The inner packet's length including its IP header, before any GSO segmentation.
     pub inner_len: u16,
-    /// The inner packet's DSCP and ECN; ECN is copied (RFC 6040 section 4.1).
-    pub inner_tos: u8,
+    /// The outer header's DSCP and ECN, from [`ecn::outer`](crate::ecn::outer).
+    pub tos: u8,
 }
 
 /// The outer IP, UDP and VXLAN headers.
@@ -43,7 +43,7 @@ pub const fn outer(encap: &Encap) -> (Ipv4Header, UdpHeader, VxlanHeader) {
     let udp_len = encap.inner_len.saturating_add(INNER);
     let mut ip = Ipv4Header {
         version_ihl: 0x45,
-        tos: encap.inner_tos & ECN_MASK,
+        tos: encap.tos,
         total_len_be: udp_len.saturating_add(20).to_be(),
         id_be: 0,
         frag_be: IPV4_DF.to_be(),
@@ -69,11 +69,11 @@ pub const fn udp(hash: u32, port_be: u16, inner_len: u16) -> UdpHeader {
     }
 }
 
-/// The first word of an outer IPv6 header: the inner ECN, and a flow label for ECMP (RFC 6438).
+/// The first word of an outer IPv6 header: its traffic class, and a flow label for ECMP (RFC 6438).
 #[inline(always)]
 #[must_use]
-pub const fn class_and_label_be(hash: u32, inner_tos: u8) -> u32 {
-    (6 << 28 | ((inner_tos & ECN_MASK) as u32) << 20 | hash >> 12).to_be()
+pub const fn class_and_label_be(hash: u32, tos: u8) -> u32 {
+    (6 << 28 | (tos as u32) << 20 | hash >> 12).to_be()
 }
 
 /// The VXLAN header of a network.
@@ -100,31 +100,6 @@ pub const fn vni(header: &VxlanHeader) -> Option<u32> {
     Some(u32::from_be(header.vni_be) >> 8)
 }
 
-const ECN_MASK: u8 = 0b11;
-const ECN_CE: u8 = 0b11;
-
-/// Whether decapsulation must copy a congestion mark to the inner header. It must if the outer
-/// header has the mark, and the inner header is ECN-capable but unmarked.
-#[inline(always)]
-#[must_use]
-pub const fn passes_congestion(outer_tos: u8, inner_tos: u8) -> bool {
-    outer_tos & ECN_MASK == ECN_CE && matches!(inner_tos & ECN_MASK, 1 | 2)
-}
-
-/// Returns the inner header's new TOS and checksum if decapsulation must change them. A congestion
-/// mark from the underlay is copied to an ECN-capable inner packet (RFC 6040 section 4.2).
-#[inline(always)]
-#[must_use]
-pub const fn congestion(outer_tos: u8, inner: &Ipv4Header) -> Option<(u8, u16)> {
-    if !passes_congestion(outer_tos, inner.tos) {
-        return None;
-    }
-    let tos = inner.tos | ECN_CE;
-    let from = u16::from_ne_bytes([inner.version_ihl, inner.tos]);
-    let to = u16::from_ne_bytes([inner.version_ihl, tos]);
-    Some((tos, checksum::update16(inner.checksum, from, to)))
-}
-
 #[cfg(test)]
 mod tests {
     use proptest::prelude::*;
@@ -139,15 +114,15 @@ mod tests {
             network in 0u32..1 << 24,
             hash: u32,
             inner_len in 20u16..65_000,
-            inner_tos: u8,
+            tos: u8,
         ) {
             let port_be = 4789_u16.to_be();
             let (ip, udp, vxlan) =
-                outer(&Encap { src, dst, vni: network, port_be, hash, inner_len, inner_tos });
+                outer(&Encap { src, dst, vni: network, port_be, hash, inner_len, tos });
             prop_assert_eq!(vni(&vxlan), Some(network));
             prop_assert!(ip.is_valid() && ip.dont_fragment() && !ip.is_fragment());
             prop_assert_eq!(ip.checksum, checksum::ipv4(&ip));
-            prop_assert_eq!(ip.tos, inner_tos & 3);
+            prop_assert_eq!(ip.tos, tos);
             let len = u16::from_be(ip.total_len_be);
             prop_assert_eq!(u32::from(len), u32::from(inner_len) + 50);
             prop_assert_eq!(u16::from_be(udp.len_be), len - 20);
@@ -161,21 +136,6 @@ mod tests {
             let header = VxlanHeader::from_bytes(&bytes).unwrap();
             let expected = u32::from_be_bytes([0, bytes[4], bytes[5], bytes[6]]);
             prop_assert_eq!(vni(&header), (bytes[0] & 8 != 0).then_some(expected));
-        }
-
-        #[test]
-        fn congestion_marks_survive(bytes: [u8; 20], outer_tos: u8) {
-            let mut inner = Ipv4Header::from_bytes(&bytes).unwrap();
-            inner.checksum = checksum::ipv4(&inner);
-            let before = inner.tos;
-            if let Some((tos, sum)) = congestion(outer_tos, &inner) {
-                inner.tos = tos;
-                inner.checksum = sum;
-            }
-            let marked = outer_tos & 3 == 3 && before & 3 != 0;
-            prop_assert_eq!(inner.tos, if marked { before | 3 } else { before });
-            // Compare modulo 0xffff, because 0 and 0xffff are equal in one's complement.
-            prop_assert_eq!(inner.checksum % 0xffff, checksum::ipv4(&inner) % 0xffff);
         }
     }
 }

@@ -3,12 +3,12 @@
 use core::mem::MaybeUninit;
 
 use aya_ebpf::{bindings::BPF_F_ZERO_CSUM_TX, helpers::generated as bpf, programs::TcContext};
-use mesh_ebpf_abi::{Addr, Config, Counter};
-use mesh_ebpf_core::{addr, family::Address, guard};
+use mesh_ebpf_abi::{Addr, CONFIG_COPY_DSCP, Config, Counter};
+use mesh_ebpf_core::{addr, ecn, family::Address, guard};
 
 use crate::{
-    maps::{VTEPS, get},
-    packet::skb,
+    maps::{VTEPS, config, get},
+    packet::{skb, tos},
     tunnel::Frame,
 };
 
@@ -91,12 +91,21 @@ pub fn source(ctx: &TcContext, config: &Config, frame: &mut Frame, resolve: u32)
     Source::Known
 }
 
+/// The outer header's DSCP. The VXLAN device adds the ECN bits by itself.
+#[inline(always)]
+fn dscp(ctx: &TcContext) -> u8 {
+    if !config().is_ok_and(|config| config.flags & CONFIG_COPY_DSCP != 0) {
+        return 0;
+    }
+    ecn::outer(tos(ctx), false, true)
+}
+
 /// Sets the tunnel key for a VXLAN device over IPv4. Returns 0 on failure.
 #[inline(never)]
 pub fn set_tunnel_key(ctx: &TcContext, vni: u32, vtep: u32, local: u32, flags: u64) -> u32 {
     let mut key = MaybeUninit::<TunnelKey>::uninit();
     let at: *mut u32 = key.as_mut_ptr().cast();
-    let ttl = u32::from_ne_bytes([0, 64, 0, 0]);
+    let ttl = u32::from_ne_bytes([dscp(ctx), 64, 0, 0]);
     // SAFETY: the writes fill the key's eleven words. The key outlives the call, which is given its
     // size. The writes are volatile so that LLVM does not merge the zeros into a `memset` call.
     let result = unsafe {
@@ -126,7 +135,7 @@ pub fn set_tunnel_key(ctx: &TcContext, vni: u32, vtep: u32, local: u32, flags: u
 fn set_tunnel_key_v6(ctx: &TcContext, vni: u32, vtep: &Addr, local: &Addr) -> u32 {
     let mut key = MaybeUninit::<TunnelKey>::uninit();
     let at: *mut u32 = key.as_mut_ptr().cast();
-    let ttl = u32::from_ne_bytes([0, 64, 0, 0]);
+    let ttl = u32::from_ne_bytes([dscp(ctx), 64, 0, 0]);
     // SAFETY: both addresses are in BPF map values, aligned to eight bytes, so they can be read as
     // `u32`s. Reading them byte by byte would cost a word of the small BPF stack for each byte.
     let [[a, b, c, d], [e, f, g, h]] =

@@ -2,19 +2,20 @@
 
 use aya_ebpf::{
     bindings::{
-        BPF_F_ADJ_ROOM_ENCAP_L2_ETH, BPF_F_ADJ_ROOM_ENCAP_L3_IPV4, BPF_F_ADJ_ROOM_ENCAP_L3_IPV6,
-        BPF_F_ADJ_ROOM_ENCAP_L4_UDP, BPF_F_ADJ_ROOM_FIXED_GSO, bpf_adj_room_mode::BPF_ADJ_ROOM_MAC,
+        __sk_buff, BPF_F_ADJ_ROOM_ENCAP_L2_ETH, BPF_F_ADJ_ROOM_ENCAP_L3_IPV4,
+        BPF_F_ADJ_ROOM_ENCAP_L3_IPV6, BPF_F_ADJ_ROOM_ENCAP_L4_UDP, BPF_F_ADJ_ROOM_FIXED_GSO,
+        bpf_adj_room_mode::BPF_ADJ_ROOM_MAC,
     },
     bpf_f_adj_room_encap_l2,
     helpers::generated as bpf,
     programs::TcContext,
 };
 use mesh_ebpf_abi::{
-    Addr, CONFIG_ENCRYPTED_DEVICE, CONFIG_VIA_DEVICE, Config, Counter, ENCAP_LEN_V4, ENCAP_LEN_V6,
-    EP_ENCRYPTED, Endpoint, Node,
+    Addr, CONFIG_COPY_DSCP, CONFIG_ENCRYPTED_DEVICE, CONFIG_VIA_DEVICE, Config, Counter,
+    ENCAP_LEN_V4, ENCAP_LEN_V6, EP_ENCRYPTED, Endpoint, Node,
 };
 use mesh_ebpf_core::{
-    addr,
+    addr, checksum, ecn,
     family::{Address, V6},
     guard,
     mac::{self, Mac},
@@ -27,11 +28,11 @@ use crate::{
     fib::NextHop,
     host,
     ip::{Family, Ip},
-    ipv6::Header,
+    ipv6::{Header, add_to_sum},
     maps::{ENDPOINTS, NODES, count, get},
     packet::{
-        BY_FRAGMENTS, L3, L4, L4_V6, REDIRECT, SPLIT, TUNNEL, Verdict, ethernet, segment, to_link,
-        write,
+        BY_FRAGMENTS, L3, L4, L4_V6, REDIRECT, SPLIT, TUNNEL, Verdict, ethernet, header, segment,
+        to_link, write,
     },
     tunnel::Frame,
 };
@@ -264,13 +265,18 @@ pub fn encapsulate(ctx: &TcContext, config: &Config, way: &Way) -> Verdict {
         port_be: config.vxlan_port_be,
         hash: way.hash,
         inner_len,
-        inner_tos: way.tos,
+        tos: outer_tos(config, way),
     });
     write(ctx, ENCAP, way.ethernet())?;
     write(ctx, L3, outer)?;
     write(ctx, L4, udp)?;
     write(ctx, L4 + UdpHeader::LEN, vxlan)?;
     to_neighbour(ctx, config, way.next_hop)
+}
+
+#[inline(always)]
+fn outer_tos(config: &Config, way: &Way) -> u8 {
+    ecn::outer(way.tos, true, config.flags & CONFIG_COPY_DSCP != 0)
 }
 
 /// Makes room for `len` bytes of outer headers. Returns `false` if the VXLAN device must add them.
@@ -350,7 +356,7 @@ pub fn write_v6(
     write(ctx, at + INNER - L3, way.ethernet())?;
     write(ctx, at + UdpHeader::LEN, tunnel::vxlan(way.vni))?;
     write(ctx, at, udp)?;
-    let class_and_label_be = tunnel::class_and_label_be(way.hash, way.tos);
+    let class_and_label_be = tunnel::class_and_label_be(way.hash, outer_tos(config, way));
     let ip = Header::new(V6::narrow(config.vtep), vtep, PROTOCOL_UDP, u16::from_be(udp.len_be));
     write(ctx, L3, Header { class_and_label_be, ..ip })
 }
@@ -409,8 +415,29 @@ pub fn strip<A: Family>(ctx: &TcContext, frame: &Frame) -> Result<bool, Counter>
         return if is_for_device { Ok(false) } else { Err(Counter::DropHelper) };
     }
     write(ctx, 0, frame.eth)?;
-    if frame.tos & 3 == 3 {
-        A::mark_congestion(ctx, frame.tos).ok_or(Counter::DropHelper)?;
+    if ecn::is_congested(frame.tos) && mark_congestion(ctx.skb.skb) == 0 {
+        return Err(Counter::DropCongested);
     }
     Ok(true)
+}
+
+/// Gives the frame the congestion mark. Returns 0 if it must be dropped instead.
+#[inline(never)]
+#[unsafe(no_mangle)]
+extern "C" fn mark_congestion(skb: *mut __sk_buff) -> u32 {
+    let ctx = &TcContext::new(skb);
+    // SAFETY: `header` checks the packet's bounds.
+    let Some(head) = header::<ecn::Head>(ctx, 0).map(|head| unsafe { &mut *head }) else {
+        return 0;
+    };
+    let before = u16::from_ne_bytes([head[L3], head[L3 + 1]]);
+    if !ecn::mark(head) {
+        return 0;
+    }
+    // The sum of an IPv4 header stays the same, because its checksum changes too.
+    if head[L3] >> 4 == 6 {
+        let after = u16::from_ne_bytes([head[L3], head[L3 + 1]]);
+        add_to_sum(ctx, checksum::difference(u32::from(before), u32::from(after)));
+    }
+    1
 }

@@ -260,8 +260,4 @@ pub trait Family: Address {
 
     /// Turns an ICMP echo request into a reply. The caller must swap the IP addresses.
     fn write_echo_reply(ctx: &TcContext) -> Option<()>;
-
-    /// Copies an ECN congestion mark from the tunnel's outer header, if the inner packet is
-    /// ECN-capable.
-    fn mark_congestion(ctx: &TcContext, outer_tos: u8) -> Option<()>;
 }

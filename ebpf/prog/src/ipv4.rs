@@ -8,7 +8,7 @@ use mesh_ebpf_abi::Counter;
 use mesh_ebpf_core::{
     checksum,
     hash::Tuple,
-    icmp, reset, tunnel,
+    icmp, reset,
     wire::{IPV4_MORE, IcmpHeader, Ipv4Header, Ports, UdpHeader},
 };
 
@@ -149,15 +149,6 @@ impl Family for u32 {
         let request: IcmpHeader = read(ctx, L4)?;
         let checksum = icmp::echo_reply_checksum(&request);
         write(ctx, L4, IcmpHeader { kind: icmp::ECHO_REPLY, checksum, ..request }).ok()
-    }
-
-    #[inline(always)]
-    fn mark_congestion(ctx: &TcContext, outer_tos: u8) -> Option<()> {
-        let ip = ip_header(ctx, L3)?;
-        if let Some(marked) = tunnel::congestion(outer_tos, ip) {
-            (ip.tos, ip.checksum) = marked;
-        }
-        Some(())
     }
 }
 

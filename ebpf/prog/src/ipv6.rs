@@ -251,17 +251,6 @@ impl Family for V6 {
         message.kind = icmp6::ECHO_REPLY;
         Some(())
     }
-
-    #[inline(always)]
-    fn mark_congestion(ctx: &TcContext, outer_tos: u8) -> Option<()> {
-        let ip = ip_header(ctx, L3)?;
-        if tunnel::passes_congestion(outer_tos, ip.class()) {
-            let before = ip.class_and_label_be;
-            ip.class_and_label_be |= (3_u32 << 20).to_be();
-            add_to_sum(ctx, checksum::difference(before, ip.class_and_label_be));
-        }
-        Some(())
-    }
 }
 
 /// Implements [`Family::translate`] as a [global](crate::global) function. Returns 0 on failure.

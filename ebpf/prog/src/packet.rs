@@ -10,6 +10,7 @@ use aya_ebpf::{
 };
 use mesh_ebpf_abi::{CONFIG_CHANGE_TYPE, Config, Counter};
 use mesh_ebpf_core::{
+    ecn,
     family::Address,
     mac::{self, Mac},
     wire::{
@@ -350,4 +351,11 @@ pub fn turn_ethernet(ctx: &TcContext) -> Option<()> {
 pub struct Outer {
     pub ip: Ipv4Header,
     pub udp: UdpHeader,
+}
+
+/// The frame's type of service or traffic class. It is 0 if the frame is not IP.
+#[inline(always)]
+pub fn tos(ctx: &TcContext) -> u8 {
+    // SAFETY: `header` checks the packet's bounds.
+    header::<ecn::Head>(ctx, 0).and_then(|head| ecn::tos(unsafe { &*head })).unwrap_or(0)
 }

@@ -81,6 +81,7 @@ pub mod security;
 pub mod service;
 pub mod shapes;
 pub mod shutdown;
+pub mod source_ports;
 pub mod standalone;
 pub mod swarm;
 pub mod team;

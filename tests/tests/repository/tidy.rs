@@ -35,7 +35,7 @@ const ARROWS: &[(&str, &[&str])] = &[
     ),
     ("mesh-files", &[]),
     ("mesh-esp", &["mesh-types"]),
-    ("mesh-vtep", &["mesh-types", "mesh-ebpf-abi", "mesh-esp"]),
+    ("mesh-vtep", &["mesh-types", "mesh-ebpf-abi", "mesh-ebpf-core", "mesh-esp", "mesh-paths"]),
     ("mesh-paths", &["mesh-types"]),
     // `mesh-gossip` needs `mesh-paths` only to re-export its modules, so that import paths of
     // earlier releases keep working.

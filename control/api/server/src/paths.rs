@@ -31,7 +31,7 @@ pub(super) async fn list(
     State(node_api): State<Shared>,
     access: Access,
     params: Params,
-) -> Result<Json<api::NetworkPaths>, ApiError> {
+) -> Result<Json<api::NetworkPathsAndPorts>, ApiError> {
     let probe = params.flag("probe");
     if probe {
         access.check_admin("probe all paths")?;
@@ -63,10 +63,19 @@ pub(super) async fn list(
             answer
                 .iter_mut()
                 .for_each(|response| response.paths.retain(|path| !left.contains(&path.node)));
-            node_paths(id, name, answer)
+            (id, name, answer)
         }
     });
-    Ok(Json(api::NetworkPaths { nodes: queries.buffered(CONCURRENCY).collect().await }))
+    let mut report = api::NetworkPathsAndPorts::default();
+    for (id, name, answer) in queries.buffered(CONCURRENCY).collect::<Vec<_>>().await {
+        let paths = answer.iter().flat_map(|response| &response.paths);
+        for path in paths.filter(|path| !path.source_ports.is_empty()) {
+            let of_node = report.source_ports.entry(id.to_string()).or_default();
+            of_node.insert(path.node.to_string(), path.source_ports.clone());
+        }
+        report.paths.nodes.push(node_paths(id, name, answer));
+    }
+    Ok(Json(report))
 }
 
 fn describe_down(node: &Node) -> String {
@@ -207,6 +216,7 @@ mod tests {
             forwarded_bytes: 0,
             bpf: BpfReport::default(),
             loss: None,
+            source_ports: Vec::new(),
         }
     }
 

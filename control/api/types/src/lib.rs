@@ -90,7 +90,7 @@ pub use node::{
     BalancerInfo, EngineDescription, ManagerStatus, NatInfo, Node, NodeDescription, NodeSpec,
     NodeStatus, Platform, Resources, TlsInfo,
 };
-pub use paths::{EncryptionInfo, NetworkPath, NetworkPaths, NodePaths};
+pub use paths::{EncryptionInfo, NetworkPath, NetworkPaths, NetworkPathsAndPorts, NodePaths};
 pub use policy::{
     PolicyCheck, PolicyEnd, PolicyResult, PolicyRule, PolicySuggestion, SuggestedPolicy,
     WorkloadPolicy,

@@ -1,5 +1,8 @@
 //! `/mesh/network-paths`: the encrypted paths between nodes.
 
+use std::collections::BTreeMap;
+
+use mesh_types::path::SourcePort;
 use serde::{Deserialize, Serialize};
 
 /// `GET /mesh/network-paths[?probe=true]`: the encrypted paths between all nodes.
@@ -8,6 +11,20 @@ use serde::{Deserialize, Serialize};
 pub struct NetworkPaths {
     /// All nodes of the cluster, ordered by node number.
     pub nodes: Vec<NodePaths>,
+}
+
+/// The whole answer to `GET /mesh/network-paths`: [`NetworkPaths`], and each path's source ports.
+#[derive(Debug, Clone, PartialEq, Eq, Default, Serialize, Deserialize)]
+#[serde(rename_all = "PascalCase", default)]
+#[non_exhaustive]
+pub struct NetworkPathsAndPorts {
+    /// The paths.
+    #[serde(flatten)]
+    pub paths: NetworkPaths,
+    /// The source ports, by the ids of the sending and the receiving node. A path that is missing
+    /// here uses one port.
+    #[serde(skip_serializing_if = "BTreeMap::is_empty")]
+    pub source_ports: BTreeMap<String, BTreeMap<String, Vec<SourcePort>>>,
 }
 
 /// One node's report of its encrypted paths.

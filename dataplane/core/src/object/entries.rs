@@ -184,6 +184,8 @@ pub struct Config {
     pub uplink_mac: Mac,
     /// Whether the kernel's VXLAN device encapsulates packets, instead of the BPF programs.
     pub via_device: bool,
+    /// Whether a packet's DSCP is copied to the tunnel's outer header.
+    pub copy_dscp: bool,
     /// Whether the BPF programs must call `bpf_skb_change_type` before `redirect_peer`. Kernels
     /// before 6.15 keep the type `PACKET_OTHERHOST`, so the receiver would drop the packet.
     pub change_type: bool,

@@ -237,6 +237,7 @@ impl World {
                 awaited_vxlan_port: None,
                 esp_port: 4500,
                 via_device: false,
+                copy_dscp: false,
                 encrypt_in_bpf: true,
                 change_type: true,
                 policy_routing: Family::ALL.into(),

@@ -28,6 +28,7 @@ impl Bytes<'_> {
         let spi = |byte| Slot(u16::from(byte)).spi(Queue(byte), u16::from(byte) + 1);
         let count = self.byte() % 20;
         let mut half = Half {
+            accepts_variation: true,
             public: [self.byte(); 32],
             boot: [self.byte(); 16],
             spis: (0..count).filter_map(|_| spi(self.byte())).collect(),
@@ -78,7 +79,12 @@ pub fn keyring(data: &[u8]) {
                     let id = id.unwrap_or(SaId(0));
                     let bpf =
                         keyring.peers().first().and_then(|p| p.bpf_tx.as_ref().map(|tx| tx.id));
-                    Body::Confirm(Confirm { epoch: bytes.epoch(), id, bpf })
+                    Body::Confirm(Confirm {
+                        epoch: bytes.epoch(),
+                        id,
+                        bpf,
+                        accepts_variation: bpf.is_some(),
+                    })
                 };
                 token += 1;
                 let request = Request { from: number(1), to: number(2), body };

@@ -97,6 +97,9 @@ pub struct Half {
     /// receive such packets.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub bpf_spi: Option<Spi>,
+    /// See [`Abilities::accepts_variation`].
+    #[serde(default, skip_serializing_if = "std::ops::Not::not")]
+    pub accepts_variation: bool,
 }
 
 /// The encryption capabilities that a node announces.
@@ -108,6 +111,10 @@ pub struct Abilities {
     pub aes: bool,
     /// The number of queues on which the node processes packets in parallel.
     pub queues: u8,
+    /// Whether the node's packet process accepts outer headers that vary: it answers the probes of
+    /// further source ports, and copies congestion marks to the inner packet.
+    #[serde(default)]
+    pub accepts_variation: bool,
 }
 
 /// An offer of keys.
@@ -149,6 +156,10 @@ pub struct Confirm {
     /// ids match.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub bpf: Option<SaId>,
+    /// See [`Abilities::accepts_variation`]. It is repeated here, because an upgrade or a downgrade
+    /// keeps the keys.
+    #[serde(default, skip_serializing_if = "std::ops::Not::not")]
+    pub accepts_variation: bool,
 }
 
 /// The answer to a [`Request`].
@@ -199,7 +210,8 @@ fn check_epoch(epoch: Epoch) -> Result<(), Invalid> {
 
 impl Half {
     pub(super) fn abilities(&self) -> Abilities {
-        Abilities { backend: self.backend, aes: self.aes, queues: self.queues }
+        let Self { backend, aes, queues, accepts_variation, .. } = *self;
+        Abilities { backend, aes, queues, accepts_variation }
     }
 
     pub(super) fn bpf_ability(&self) -> BpfAbility {
@@ -312,7 +324,18 @@ mod tests {
             let (queues, user, aes, revision) = rest;
             let revision = Revision::new(revision).unwrap();
             let backend = if user { BackendKind::User } else { BackendKind::Kernel };
-            Half { public, boot, spis, queues, backend, aes, revision, bpf_sends, bpf_spi }
+            Half {
+                public,
+                boot,
+                spis,
+                queues,
+                backend,
+                aes,
+                revision,
+                bpf_sends,
+                bpf_spi,
+                accepts_variation: user,
+            }
         })
     }
 
@@ -323,7 +346,12 @@ mod tests {
                 Body::Offer(Offer { epoch, half, suite, sends })
             }),
             (epoch(), any::<(u64, Option<u64>)>()).prop_map(|(epoch, (id, bpf))| {
-                Body::Confirm(Confirm { epoch, id: SaId(id), bpf: bpf.map(SaId) })
+                Body::Confirm(Confirm {
+                    epoch,
+                    id: SaId(id),
+                    bpf: bpf.map(SaId),
+                    accepts_variation: id % 2 == 0,
+                })
             }),
         ]
     }
@@ -357,6 +385,7 @@ mod tests {
             revision: Revision::MIN,
             bpf_sends: false,
             bpf_spi: None,
+            accepts_variation: false,
         }
     }
 
@@ -376,7 +405,8 @@ mod tests {
         }
         for wrong in [0, EPOCH_MAX + 1] {
             let epoch = Epoch::new(wrong).unwrap();
-            let body = Body::Confirm(Confirm { epoch, id: SaId(1), bpf: None });
+            let body =
+                Body::Confirm(Confirm { epoch, id: SaId(1), bpf: None, accepts_variation: false });
             let request = Request { from: node(1), to: node(2), body };
             assert_eq!(request.check(), Err(Invalid::Epoch(epoch)));
             assert_eq!(Answer::Confirmed(epoch).check(), Err(Invalid::Epoch(epoch)));
@@ -410,9 +440,14 @@ mod tests {
     fn earlier_releases_skip_the_bpf_fields_and_announce_nothing() {
         let half = Half { bpf_sends: true, bpf_spi: Slot(8).spi(Queue(0), 9), ..good(2) };
         assert_eq!(recode::<Half>(&recode::<OldHalf>(&half)), good(2));
-        let confirm = Confirm { epoch: Epoch::new(1).unwrap(), id: SaId(1), bpf: Some(SaId(2)) };
+        let confirm = Confirm {
+            epoch: Epoch::new(1).unwrap(),
+            id: SaId(1),
+            bpf: Some(SaId(2)),
+            accepts_variation: true,
+        };
         let back: Confirm = recode(&recode::<OldConfirm>(&confirm));
-        assert_eq!(back, Confirm { bpf: None, ..confirm });
+        assert_eq!(back, Confirm { bpf: None, accepts_variation: false, ..confirm });
     }
 
     proptest! {

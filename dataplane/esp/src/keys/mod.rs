@@ -186,7 +186,9 @@ pub struct Current {
 
 /// The part of the keyring's state that is not specific to one peer.
 struct LocalNode {
+    /// `facts.queues` is the number of queues that get SAs, which may be below `all_queues`.
     facts: Facts,
+    all_queues: u8,
     settings: Settings,
     /// Whether this node can send and receive packets that BPF programs encrypt. `None` until
     /// [`Keyring::set_bpf`] is called.
@@ -243,6 +245,10 @@ impl LocalNode {
         self.bpf.map(|bpf| BpfAbility { sends: bpf.sends && has_tap, ..bpf })
     }
 
+    fn accepts_variation(&self) -> bool {
+        self.facts.backend == BackendKind::User
+    }
+
     /// Builds this node's half of a key agreement. Returns `None` if too few replay window slots
     /// are free.
     ///
@@ -278,6 +284,7 @@ impl LocalNode {
             revision: self.revision,
             bpf_sends: bpf.sends,
             bpf_spi,
+            accepts_variation: self.accepts_variation(),
         })
     }
 
@@ -371,6 +378,7 @@ impl Keyring {
             facts,
             settings,
             bpf: None,
+            all_queues: facts.queues,
             boot,
             entropy,
             rx_slots: Slots::new(),
@@ -421,6 +429,9 @@ impl Keyring {
     ) {
         let own = &mut self.own;
         own.revision = revision;
+        // Leave each peer slots for three generations, each of which has a BPF SA too.
+        let affordable = (Slot::COUNT / 3 / wanted.len().max(1)).clamp(2, Queue::MAX + 1) - 1;
+        own.facts.queues = own.all_queues.min(affordable as u8);
         for (_, pair) in self.pairs.extract_if(.., |node, _| !wanted.contains_key(node)) {
             own.change();
             pair.end(own, now);
@@ -467,6 +478,11 @@ impl Keyring {
     /// call, new keys include no such SAs, but restored keys keep theirs.
     pub fn set_bpf(&mut self, ability: BpfAbility) {
         self.own.bpf = Some(ability);
+    }
+
+    /// Replaces the keys with all peers, because their sequence numbers may have been used before.
+    pub fn renew(&mut self) {
+        self.pairs.values_mut().for_each(Pair::renew);
     }
 
     /// Sets the peers that do not answer through the encrypted tunnel. Their keys are replaced, in

@@ -190,6 +190,51 @@ fn a_node_that_lost_its_keys_learns_the_highest_epoch() {
     assert_eq!(tables(&b).tx[0].epoch, epoch(2));
 }
 
+/// The node that is upgraded last has skipped what its peer announced.
+#[test]
+fn nodes_learn_of_an_upgrade_and_a_downgrade_without_new_keys() {
+    let (mut a, mut b) = (node(1, 2, 2), node(2, 2, 1));
+    agree(&mut a, &mut b, NOW);
+    let accepts = |keyring: &Keyring| tables(keyring).made.peer.unwrap().accepts_variation;
+    assert!(accepts(&a) && accepts(&b));
+    let mut peers = a.peers();
+    peers[0].made.peer.as_mut().unwrap().accepts_variation = false;
+    let routes = crate::Routes::default();
+    let saved = Tables { node: number(1), ingress: None, peers, endpoints: Vec::new(), routes };
+    let mut a = Keyring::restore(facts(1, 2), Settings::default(), entropy(9), NOW, saved);
+    let (id, confirm) = call(&mut a, NOW);
+    let Body::Confirm(body) = confirm.body else { panic!("{confirm:?}") };
+    let body = Body::Confirm(Confirm { accepts_variation: false, ..body });
+    ask(&mut b, NOW, &Request { body, ..confirm });
+    assert!(!accepts(&a) && !accepts(&b));
+
+    a.answered(NOW, id, Ok(ask(&mut b, NOW, &confirm).unwrap()));
+    let (_, reminder) = call(&mut b, NOW);
+    assert_eq!(ask(&mut a, NOW, &reminder), Some(Answer::Confirmed(epoch(1))));
+    assert!(accepts(&a) && accepts(&b));
+}
+
+#[test]
+fn many_peers_share_the_slots() {
+    let sas_with = |peers: u64| {
+        let mut keyring = node(1, 16, 2);
+        keyring.set_wanted(NOW, Revision::MIN, &(2..peers + 2).flat_map(wanted).collect());
+        let Body::Offer(offer) = call(&mut keyring, NOW + SEC).1.body else { panic!("no offer") };
+        offer.half.check().unwrap();
+        offer.half.spis.len()
+    };
+    assert_eq!([1000, 4096].map(sas_with), [16, 4]);
+}
+
+#[test]
+fn keys_are_renewed_on_demand() {
+    let (mut a, mut b) = (node(1, 1, 2), node(2, 1, 1));
+    agree(&mut a, &mut b, NOW);
+    a.renew();
+    agree(&mut a, &mut b, NOW + SEC);
+    assert_eq!(tables(&a).tx[0].epoch, epoch(2));
+}
+
 #[test]
 fn restored_keys_are_confirmed_with_the_peer() {
     let (mut a, mut b) = (node(1, 2, 2), node(2, 2, 1));
@@ -254,7 +299,7 @@ fn invalid_messages_are_refused() {
     let accept = Accept { half, suite: Suite::Aes256Gcm };
     a.answered(NOW + SEC, id, Ok(Answer::Accept(Box::new(accept))));
     assert!(tables(&a).tx.is_empty());
-    let confirm = Confirm { epoch: epoch(1), id: SaId(1), bpf: None };
+    let confirm = Confirm { epoch: epoch(1), id: SaId(1), bpf: None, accepts_variation: true };
     let request = Request { from: number(1), to: number(2), body: Body::Confirm(confirm) };
     assert_eq!(ask(&mut b, NOW, &request), Some(Answer::Unknown(Epoch::MIN)));
 }
@@ -331,12 +376,13 @@ fn unreachable_peers_do_not_delay_the_others() {
 #[test]
 fn there_are_no_more_peers_than_slots() {
     let mut a = Keyring::new(facts(1, 16), Settings::default(), entropy(1));
-    let all: BTreeMap<_, _> = (2..5000).flat_map(wanted).collect();
+    let all: BTreeMap<_, _> = (2..50).flat_map(wanted).collect();
     a.set_wanted(NOW, Revision::MIN, &all);
     a.set_reached(NOW, &all.keys().copied().collect());
+    // Earlier generations have left 100 slots, and each peer takes some even while it is
+    // unreachable.
+    a.own.rx_slots.take(NOW, Slot::COUNT - 100).unwrap();
     let mut now = NOW;
-    // Each peer takes 16 of the 65,536 inbound SA slots, even while it is unreachable. So only
-    // 4,096 peers fit, and the rest must fail.
     let mut reasons = BTreeSet::new();
     for _ in 0..200 {
         now += Duration::from_millis(1);

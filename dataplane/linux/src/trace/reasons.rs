@@ -115,6 +115,10 @@ fn cause_and_remedy(counter: Counter) -> Option<(&'static str, &'static str)> {
             "it is an encrypted packet that failed authentication",
             "look for a device in the underlay that changes packets, or for a forger",
         ),
+        Counter::DropCongested => (
+            "the underlay marked it as congested, and its sender does not use ECN",
+            "look for a device in the underlay that overwrites the ECN bits",
+        ),
         Counter::DropEspInner => (
             "it is authentic, but holds no VXLAN frame",
             "check which release the sending node runs: `meshctl node ls`",

@@ -360,6 +360,7 @@ impl Cluster {
             vxlan_port: 4789,
             esp_port: 4500,
             via_device: mode.via_device,
+            copy_dscp: false,
             // The verifier takes long to check the BPF cipher, so load it only where it can be
             // used: on nodes with a TAP.
             encrypt_in_bpf: matches!(mode.encryption, Encryption::Tap),
@@ -406,6 +407,12 @@ impl Cluster {
     /// Restarts a node with another capacity for established flows.
     pub(crate) fn resize(&mut self, number: u64, flows: u32) {
         self.members[number as usize - 1].config.maps.flows = flows;
+        self.restart(number);
+    }
+
+    /// Restarts a node with `copy_dscp`.
+    pub(crate) fn copy_dscp(&mut self, number: u64) {
+        self.members[number as usize - 1].config.copy_dscp = true;
         self.restart(number);
     }
 

@@ -32,6 +32,7 @@ mod places;
 mod ports;
 mod random;
 mod stack;
+mod tos;
 mod trace;
 mod tun_link;
 mod udp_pair;

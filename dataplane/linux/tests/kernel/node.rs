@@ -105,6 +105,7 @@ impl Node {
             vxlan_port: 4789,
             esp_port: 4500,
             via_device: false,
+            copy_dscp: false,
             // Leave out the BPF cipher in a virtual machine: verifying it takes a minute under
             // emulation.
             encrypt_in_bpf: !crate::host::in_vm(),

@@ -10,7 +10,7 @@ use std::{
     sync::atomic::{AtomicU32, AtomicU64, Ordering},
 };
 
-use mesh_ebpf_abi::esp::{self, Destination, window};
+use mesh_ebpf_abi::esp::{self, Destination, Variation, window};
 
 /// See [`esp::Secret`].
 #[repr(C)]
@@ -39,7 +39,9 @@ pub(crate) struct Peer {
     pub(super) verified: AtomicU32,
     tx_packets: AtomicU64,
     tx_bytes: AtomicU64,
-    pad: [AtomicU64; 3],
+    pub(super) variation: AtomicU32,
+    pub(super) used_queues: AtomicU32,
+    pad: [AtomicU64; 2],
     rx_packets: AtomicU64,
     rx_bytes: AtomicU64,
     replayed: AtomicU64,
@@ -73,6 +75,7 @@ same_layout!(Secret: key, salt, pad);
 same_layout!(Outbound: id, sequence, secret, spi_be, pad);
 same_layout!(Peer: node, destination, active, verified, tx_packets, tx_bytes, pad, outbound);
 same_layout!(Peer: rx_packets, rx_bytes, replayed, forged, refused, more_pad);
+same_layout!(Peer: variation, used_queues);
 same_layout!(Inbound: spi_be, peer, id, secret, held_until_ns, window);
 
 /// The BPF programs' counters for one peer. In order: packets sent, bytes sent, packets received,
@@ -110,6 +113,15 @@ impl Peer {
 
     pub(crate) fn set_verified(&self, verified: bool) {
         self.verified.store(verified.into(), Ordering::Relaxed);
+    }
+
+    pub(crate) fn set_variation(&self, variation: Variation) {
+        self.variation.store(variation.encode(), Ordering::Relaxed);
+    }
+
+    /// Returns the queues for which the BPF programs have encrypted since the last call, as bits.
+    pub(crate) fn take_used_queues(&self) -> u32 {
+        self.used_queues.swap(0, Ordering::Relaxed)
     }
 
     /// Makes the BPF programs send to this address from this port. If the address is unknown or

@@ -299,7 +299,9 @@ impl<R: Readers> Writer<R> {
             }
             Entry::Peer(at) => {
                 let peer = self.maps.peer_at(at);
-                self.store_half(&peer.verified, 0);
+                for word in [&peer.verified, &peer.variation, &peer.used_queues] {
+                    self.store_half(word, 0);
+                }
                 for word in peer.counters().into_iter().chain([&peer.destination]) {
                     self.store(word, 0);
                 }

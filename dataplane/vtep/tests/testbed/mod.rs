@@ -74,6 +74,11 @@ pub(crate) fn number(node: usize) -> NodeNumber {
 
 impl Testbed {
     pub(crate) fn new(family: Family) -> Self {
+        Self::with_queues(family, QUEUES)
+    }
+
+    /// Each direction has two SAs, however many queues share them.
+    pub(crate) fn with_queues(family: Family, queues: usize) -> Self {
         static BEDS: AtomicU32 = AtomicU32::new(0);
         let testbed = BEDS.fetch_add(1, Ordering::Relaxed);
         let name = |node: usize| format!("mvt-{}-{testbed}-{node}", std::process::id());
@@ -100,7 +105,8 @@ impl Testbed {
             run("ip", &["-n", &netns, "link", "set", "up0", "up"]);
             let local = SocketAddr::new(address.parse().unwrap(), 4500);
             let dir = env::temp_dir().join(&netns);
-            let vtep = Self::open(node, &netns, local, dir.clone(), env::current_exe().unwrap());
+            let vtep =
+                Self::open(node, &netns, (local, queues), dir.clone(), env::current_exe().unwrap());
             Node { netns, vtep, local, dir }
         });
         let testbed = Self { nodes: nodes.into(), inner: Family::V4 };
@@ -145,17 +151,23 @@ impl Testbed {
     pub(crate) fn reopen(&mut self, node: usize, exe: PathBuf) {
         let Node { netns, vtep, local, dir } = self.nodes.remove(node);
         drop(vtep);
-        let vtep = Self::open(node, &netns, local, dir.clone(), exe);
+        let vtep = Self::open(node, &netns, (local, QUEUES), dir.clone(), exe);
         self.nodes.insert(node, Node { netns, vtep, local, dir });
     }
 
-    fn open(node: usize, netns: &str, local: SocketAddr, dir: PathBuf, exe: PathBuf) -> Vtep {
+    fn open(
+        node: usize,
+        netns: &str,
+        (local, queues): (SocketAddr, usize),
+        dir: PathBuf,
+        exe: PathBuf,
+    ) -> Vtep {
         let config = Config {
             node: number(node),
             link: "mesh-vtep".into(),
             local,
             mtu: Mtu::ETHERNET.inside_esp(local.is_ipv6()),
-            queues: QUEUES,
+            queues,
             exe,
             dir,
         };

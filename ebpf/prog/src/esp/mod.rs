@@ -70,8 +70,8 @@ struct Buffer {
     checksum_at: u32,
     /// Sending: the offset in the frame of the first byte that the unfinished checksum covers.
     transport_at: u32,
-    /// Padding that aligns `headers` to eight bytes.
-    unused: u32,
+    /// Sending: how far the packet's source port is above the ESP port.
+    port_offset: u32,
     /// Sending: the link by which the packet leaves.
     link: u32,
     /// Sending: the next hop on the outgoing link.

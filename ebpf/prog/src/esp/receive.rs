@@ -16,6 +16,7 @@ use mesh_ebpf_abi::{
     esp::{Destination, Inbound, PLACES, Peer, inbound_index, window},
 };
 use mesh_ebpf_core::{
+    ecn,
     esp::{self, Content, TAG, TUNNEL, Tunnel},
     guard,
     path::{self, BULK_HOLD_NS, SMALL_HOLD_NS},
@@ -148,7 +149,7 @@ fn try_copy(ctx: &TcContext, at: usize, buffer: &mut Buffer) -> Verdict {
     // packet process handles. So pass this packet on. Do not call `hold`, which would divert the
     // SA's later packets too: this packet is not authenticated, so anyone who knows the SPI could
     // turn off decryption in BPF.
-    if !esp::is_from(&buffer.headers.ip, &buffer.headers.udp, from) {
+    if !esp::is_from(&buffer.headers.ip, from) {
         return Ok(PASS);
     }
     let present = (ctx.len() as usize).wrapping_sub(at);
@@ -246,6 +247,11 @@ fn try_accept(buffer: &mut Buffer) -> Verdict {
         Content::Invalid => (0, 0),
     };
     let (config, peer) = (config()?, sender(buffer)?);
+    // The packet process must follow a peer whose ESP port has changed, as behind a NAT router.
+    let port_be = Destination::decode(load!((*peer).destination)).port_be;
+    if load!(buffer.headers.udp.sport_be) != port_be && !head.is_from_elsewhere() {
+        return Ok(PASS);
+    }
     // Record every authentic packet in the replay window, even if its content is refused below.
     if record(buffer) == 0 {
         add!((*peer).replayed, 1);
@@ -306,7 +312,12 @@ fn try_deliver(ctx: &TcContext, at: usize, buffer: &mut Buffer) -> Verdict {
     if offload::is_pending(skb) != 0 && offload::cancel(skb, u32::PAST_CHECKSUM) == 0 {
         return Err(Counter::DropHelper);
     }
-    let frame = buffer.text.start().wrapping_add(TUNNEL).cast();
+    let frame = buffer.text.start().wrapping_add(TUNNEL);
+    // SAFETY: `buffer.text` is longer than the tunnel's headers and the start of a frame.
+    if ecn::is_congested(buffer.headers.ip.tos) && !ecn::mark(unsafe { &mut *frame.cast() }) {
+        return Err(Counter::DropCongested);
+    }
+    let frame = frame.cast();
     let len = helper_len(load!(buffer.frame_len));
     // The NIC's checksum status and hash describe the outer packet, so clear them. The receiving
     // stack then verifies the inner checksum itself. `bpf_skb_change_tail` clears

@@ -14,11 +14,11 @@ use aya_ebpf::{
     programs::TcContext,
 };
 use mesh_ebpf_abi::{
-    Counter,
-    esp::{Destination, Outbound, PLACES, PROBE_MARK, Peer, SEQUENCE_MAX, peer_index},
+    CONFIG_COPY_DSCP, Counter,
+    esp::{Destination, Outbound, PLACES, PROBE_MARK, Peer, SEQUENCE_MAX, Variation, peer_index},
 };
 use mesh_ebpf_core::{
-    addr,
+    addr, ecn,
     esp::{self, TUNNEL, Tunnel},
     family::V6,
     mac::Mac,
@@ -38,7 +38,7 @@ use crate::{
     ip::Family,
     ipv6,
     maps::{ENDPOINTS, config, count, get},
-    packet::{L3, L4, L4_V6, PASS, Verdict, carries, header, read, retype, segment, vlan},
+    packet::{L3, L4, L4_V6, PASS, Verdict, carries, header, read, retype, segment, tos, vlan},
     scratch,
     translate::{TCP_CHECKSUM, UDP_CHECKSUM},
 };
@@ -245,14 +245,36 @@ fn try_address(ctx: &TcContext, buffer: &mut Buffer) -> Option<()> {
     }
     buffer.frame_len = ctx.len() as usize;
     buffer.cipher.len = esp::text_len(buffer.frame_len);
+    let variation = Variation::decode(load!((*peer).variation));
+    let mut to = Destination::decode(destination);
+    // A probe must take the ESP port, because it proves the path that every flow falls back to.
+    buffer.port_offset = if vni == probe::VNI { 0 } else { port_offset(ctx, peer, variation) };
+    if buffer.port_offset != 0 {
+        let port = u16::from_be(config.esp_port_be).wrapping_add(buffer.port_offset as u16);
+        to.local_port_be = port.to_be();
+    }
+    let tos = ecn::outer(tos(ctx), variation.ecn, config.flags & CONFIG_COPY_DSCP != 0);
     let headers = &mut buffer.headers;
     headers.spi_be = load!((*sa).spi_be);
-    (headers.ip, headers.udp) =
-        esp::outer(addr::low(&config.vtep), Destination::decode(destination), buffer.cipher.len);
+    (headers.ip, headers.udp) = esp::outer(addr::low(&config.vtep), to, tos, buffer.cipher.len);
     // These MACs are placeholders. The kernel replaces the Ethernet header, or removes it if the
     // outgoing link has none.
     headers.eth = tunnel::ethernet(Mac::GATEWAY, Mac::GATEWAY);
     Some(())
+}
+
+/// Returns how far the source port of the frame's flow is above the ESP port, and tells the packet
+/// process that the flow's queue is in use.
+#[inline(always)]
+fn port_offset(ctx: &TcContext, peer: *mut Peer, variation: Variation) -> u32 {
+    // SAFETY: the context is valid for the program's run. `encap::seal` has set the hash.
+    let queue = variation.queue(unsafe { (*ctx.skb.skb).hash });
+    let used = load!((*peer).used_queues);
+    if used >> queue & 1 == 0 {
+        // SAFETY: the field is aligned and alive. If a race loses a bit, the next packet sets it.
+        unsafe { (&raw mut (*peer).used_queues).write_volatile(used | 1 << queue) };
+    }
+    if variation.ports >> queue & 1 == 0 { 0 } else { queue }
 }
 
 /// The outbound SA that [`address`] chose for this packet. It stays valid until this BPF program
@@ -362,8 +384,9 @@ fn prepare(skb: *mut __sk_buff, buffer: &mut Buffer) -> u32 {
         unsafe { field.cast::<u16>().write(checksum) };
     }
     let len = load!(buffer.frame_len);
+    let tunnel = Tunnel::new(buffer.vni, len, load!(buffer.port_offset) != 0);
     // SAFETY: `buffer.text` is aligned, and longer than these headers.
-    unsafe { buffer.text.start().cast::<Tunnel>().write(Tunnel::new(buffer.vni, len)) };
+    unsafe { buffer.text.start().cast::<Tunnel>().write(tunnel) };
     buffer.text.write(TUNNEL + len, [esp::trailer(len).to_le()]);
     1
 }

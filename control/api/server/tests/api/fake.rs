@@ -708,6 +708,7 @@ impl NodeApi for Fake {
             route: PathRoute::Relayed { number: NodeNumber::MAX, name: "m9".into() },
             forwarded_packets: 4,
             bpf: mesh_types::path::BpfReport::default(),
+            source_ports: Vec::new(),
             forwarded_bytes: 400,
         };
         let (backend, mtu) = ("user".to_owned(), Mtu::new(1408).ok());

@@ -343,6 +343,7 @@ fn engine_config(options: &Options, facts: Option<Facts>) -> EngineConfig {
         vxlan_port: facts.vxlan_port,
         esp_port: options.esp_port,
         via_device: options.vxlan_via_device,
+        copy_dscp: options.copy_dscp,
         encrypt_in_bpf: super::encryption::bpf::is_wanted(options, facts.vtep),
         force_clsact: false,
         gateway_range: facts.gateway_range.subnet(),

@@ -26,7 +26,7 @@ use tokio::{
 
 use crate::{
     gossip::update,
-    node::base::persist,
+    node::base::{clock, persist},
     rpc::{CallError, Route, RpcClient},
     tls::Expect,
 };
@@ -53,6 +53,9 @@ const RETRY_DELAY: Duration = Duration::from_millis(500);
 /// An SA cannot run out of sequence numbers between polls. A BPF SA becomes due for rotation with
 /// 2^31 numbers left, which last for minutes even at the highest packet rate.
 const POLL_INTERVAL: Duration = Duration::from_secs(5);
+/// If the wall clock moves this far against the monotonic clock at once, the machine may
+/// have been resumed from a snapshot of its memory, whose sequence numbers have been used since.
+const CLOCK_JUMP_MS: u64 = 2000;
 /// The maximum number of queued requests from other nodes.
 const REQUESTS_MAX: usize = 256;
 
@@ -252,7 +255,17 @@ impl Driver {
         inputs.reached.mark_changed();
         let mut usage_poll = interval(POLL_INTERVAL);
         usage_poll.set_missed_tick_behavior(MissedTickBehavior::Delay);
+        let offset_ms = || i128::from(clock::wall_ms()) - clock::monotonic().as_millis() as i128;
+        let mut last_offset_ms = offset_ms();
         loop {
+            let jump_ms =
+                std::mem::replace(&mut last_offset_ms, offset_ms()).abs_diff(last_offset_ms);
+            if jump_ms > CLOCK_JUMP_MS.into() {
+                tracing::info!(
+                    "the clock has jumped, as after a snapshot, so all keys are replaced"
+                );
+                self.keyring.renew();
+            }
             if let Some(ability) = *inputs.bpf.borrow_and_update() {
                 self.keyring.set_bpf(ability);
             }

@@ -96,6 +96,19 @@ impl Pair {
         self.responder = Responder::Installing { generation: own.change(), token, accept, tx };
     }
 
+    /// Notes what a peer accepts after it has changed its release.
+    fn follow_release(&mut self, own: &mut LocalNode, now: Duration, accepts: bool) {
+        let Some(peer) = self.peer.as_mut().filter(|it| it.accepts_variation != accepts) else {
+            return;
+        };
+        peer.accepts_variation = accepts;
+        own.change();
+        // The peer's earlier release skipped what this node announced, so announce it again.
+        if accepts && self.is_idle() && self.tx.is_some() {
+            self.initiator = Initiator::Confirming { call: None, next: now };
+        }
+    }
+
     /// Handles the peer's `Confirm`, which says that the peer sends with new keys.
     pub(in crate::keys) fn confirmed(
         &mut self,
@@ -109,6 +122,7 @@ impl Pair {
             return own.answer(token, Answer::Unknown(self.highest));
         }
         self.retire_before(now, confirm.epoch);
+        self.follow_release(own, now, confirm.accepts_variation);
         if let Some(tx) = &mut self.tx {
             tx.check_bpf(own, now, confirm);
         }

@@ -53,6 +53,10 @@ impl Pair {
         }
     }
 
+    pub(in crate::keys) fn renew(&mut self) {
+        self.rekey = self.rekey.or(Some(RekeyReason::Requested));
+    }
+
     pub(in crate::keys) fn set_silent(&mut self, now: Duration, silent: bool) {
         match (&self.silent, silent) {
             (None, true) => {
@@ -209,7 +213,12 @@ impl Pair {
             Initiator::Confirming { call: call @ None, next } if *next <= now => {
                 let Some(tx) = &self.tx else { return };
                 let Some(sa) = tx.sas.first() else { return };
-                let confirm = Confirm { epoch: tx.epoch, id: sa.id, bpf };
+                let confirm = Confirm {
+                    epoch: tx.epoch,
+                    id: sa.id,
+                    bpf,
+                    accepts_variation: own.accepts_variation(),
+                };
                 *call = Some(own.call(node, self.reached, Body::Confirm(confirm)));
             }
             Initiator::Idle => {

@@ -188,6 +188,7 @@ fn the_programs_speak_esp_like_the_packet_process() {
         every_kind_of_frame(&rig);
         frames_for_the_process(&rig);
         packets_for_the_process(&mut rig);
+        outer_headers_that_vary(&mut rig);
         forgeries(&mut rig);
         replays(&mut rig);
         guards(&mut rig);
@@ -291,6 +292,33 @@ fn packets_for_the_process(rig: &mut Rig) {
     rig.assert_passes("a packet of a held SA", &arriving(PEER, &packet));
     rig.keys.inbound.write(held_until, &0u64.to_ne_bytes());
     rig.assert_decrypts(&packet, &inner);
+}
+
+/// Gives a frame's IPv4 header this type of service.
+fn with_tos(mut frame: Vec<u8>, tos: u8) -> Vec<u8> {
+    (frame[15], frame[24], frame[25]) = (tos, 0, 0);
+    let sum = checksum(&frame[14..34]);
+    frame[24..26].copy_from_slice(&sum.to_be_bytes());
+    frame
+}
+
+fn outer_headers_that_vary(rig: &mut Rig) {
+    // The inner type of service has a DSCP and ECT(0).
+    let sent = with_tos(frame(LOCAL, REMOTE, 90), 0xba);
+    for (ecn, tos) in [(true, 2), (false, 0)] {
+        let variation = esp::Variation { ecn, ..esp::Variation::default() }.encode();
+        rig.keys.peer.write(offset_of!(Peer, variation), &variation.to_ne_bytes());
+        eventually("the outer header has ECN only for a peer that reads it", || {
+            rig.send(&sent).is_some_and(|it| it[15] == tos && checksum(&it[14..34]) == 0)
+        });
+    }
+    let inner = frame(REMOTE, LOCAL, 90);
+    let packet = rig.packet(OVERLAY_VNI, &with_tos(inner.clone(), 0xba));
+    let marked = rig.receive(&with_tos(arriving(PEER, &packet), 3));
+    assert_eq!(marked, (REDIRECT, with_tos(inner.clone(), 0xbb)));
+    let packet = rig.packet(OVERLAY_VNI, &inner);
+    assert_eq!(rig.receive(&with_tos(arriving(PEER, &packet), 3)).0, SHOT);
+    assert_eq!(rig.counted(Counter::DropCongested), 1);
 }
 
 fn forgeries(rig: &mut Rig) {

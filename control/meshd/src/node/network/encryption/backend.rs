@@ -11,10 +11,10 @@ use std::{
 
 use anyhow::{Context, Result, bail};
 use mesh_dataplane::{EncryptedLink, EncryptedLinkKind, object::ENCRYPTED_LINK_NAME};
-use mesh_esp::{SaId, Tables, keys};
+use mesh_esp::{Queue, SaId, Tables, keys};
 use mesh_linux::{Installed, KernelConfig, KernelEncryptor, PeerUsage};
 use mesh_metrics::list;
-use mesh_types::{NodeNumber, error_chain, net::Mtu};
+use mesh_types::{NodeNumber, error_chain, net::Mtu, path::SourcePort};
 use mesh_vtep::Vtep;
 use tokio::task::spawn_blocking;
 
@@ -23,8 +23,6 @@ use crate::options::{BackendChoice, Options};
 
 /// The TAP's name.
 const LINK: &str = mesh_linux::TAP_NAME;
-/// The maximum number of TAP queues. More queues were no faster in benchmarks.
-const QUEUES_MAX: usize = 4;
 
 /// This node's number and address.
 #[derive(Debug, Clone, Copy)]
@@ -214,6 +212,12 @@ impl Backend {
         blocking(move || Ok(vtep.stats().drops)).await.unwrap_or_default()
     }
 
+    /// Returns the source ports of the peers that take several.
+    pub(super) async fn source_ports(&self) -> BTreeMap<NodeNumber, Vec<SourcePort>> {
+        let Kind::User(vtep) = self.kind.clone() else { return BTreeMap::new() };
+        blocking(move || Ok(vtep.source_ports())).await.unwrap_or_default()
+    }
+
     /// Returns the traffic to and from each peer.
     pub(super) async fn usage(&self) -> BTreeMap<NodeNumber, Usage> {
         let kind = self.kind.clone();
@@ -336,7 +340,7 @@ fn user(options: &Options, facts: Facts, mtu: Mtu, bpf: &bpf::Local) -> Result<K
         link: LINK.to_owned(),
         local: facts.esp,
         mtu,
-        queues: available_parallelism().map_or(1, usize::from).min(QUEUES_MAX),
+        queues: available_parallelism().map_or(1, usize::from).min(Queue::MAX),
         exe: exe()?,
         dir: dir(options),
     };
@@ -349,6 +353,7 @@ fn user(options: &Options, facts: Facts, mtu: Mtu, bpf: &bpf::Local) -> Result<K
     });
     let vtep = opened?;
     vtep.limit_relaying(options.relay_rate_limit);
+    vtep.copy_dscp(options.copy_dscp);
     // Give the packet process the BPF encryption maps. If this daemon was restarted with BPF
     // encryption turned off, it has no such maps, and the process keeps the ones from the previous
     // daemon. The process still needs the replay windows in them, because peers keep sending on

@@ -301,9 +301,9 @@ impl Encryptor {
     ) -> PathsResponse {
         let measurements = self.probes.measurements(search).await;
         let backend = self.backend();
-        let (name, usage) = match &backend {
-            Ok(backend) => (backend.ability().0.name(), backend.usage().await),
-            Err(_) => ("none", BTreeMap::new()),
+        let (name, usage, source_ports) = match &backend {
+            Ok(it) => (it.ability().0.name(), it.usage().await, it.source_ports().await),
+            Err(_) => ("none", BTreeMap::new(), BTreeMap::new()),
         };
         let mtu = self.links.link.borrow().as_ref().map(|link| link.mtu);
         let view = Arc::clone(&self.view.borrow());
@@ -317,6 +317,7 @@ impl Encryptor {
             keyed: &self.keyed.borrow().clone(),
             negotiations: &negotiations,
             usage: &usage,
+            source_ports: &source_ports,
             measurements: &measurements,
             withdrawn: &self.probes.withdrawn.borrow().clone(),
             answering: &self.probes.reached.borrow().clone(),

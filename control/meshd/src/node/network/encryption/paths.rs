@@ -13,7 +13,7 @@ use mesh_esp::{
 use mesh_types::{
     Epoch, NodeNumber,
     net::Mtu,
-    path::{BpfReport, BpfState, PathRoute},
+    path::{BpfReport, BpfState, PathRoute, SourcePort},
     record::{NodeRecord, RecordSet},
 };
 use mesh_vtep::BpfStats;
@@ -85,6 +85,7 @@ pub(super) struct PathFacts<'a> {
     pub(super) keyed: &'a BTreeMap<NodeNumber, KeyInfo>,
     pub(super) negotiations: &'a BTreeMap<NodeNumber, Negotiation>,
     pub(super) usage: &'a BTreeMap<NodeNumber, Usage>,
+    pub(super) source_ports: &'a BTreeMap<NodeNumber, Vec<SourcePort>>,
     pub(super) measurements: &'a BTreeMap<NodeNumber, Measurement>,
     /// The peers whose tasks are left out of load balancing, because they do not answer encrypted
     /// probes or have no keys with this node.
@@ -164,6 +165,7 @@ impl PathFacts<'_> {
             probed: self.mtu.map(|mtu| route.mtu(mtu)),
             rtt_us: measured.round_trip.and_then(|rtt| u64::try_from(rtt.as_micros()).ok()),
             loss,
+            source_ports: self.source_ports.get(&number).cloned().unwrap_or_default(),
             state,
             route: match (route, relay) {
                 (Route::Relayed, Some(relay)) => {
@@ -260,6 +262,7 @@ mod tests {
             keyed: &keys,
             negotiations: &BTreeMap::new(),
             usage: &BTreeMap::new(),
+            source_ports: &BTreeMap::new(),
             measurements: &measured,
             withdrawn: &nobody,
             answering: &nobody,

@@ -1,0 +1,79 @@
+//! The source ports over which encrypted traffic spreads.
+
+use std::{collections::BTreeSet, net::UdpSocket, thread};
+
+use anyhow::{Context, Result, ensure};
+use mesh_lab::Lab;
+use mesh_linux::PacketSocket;
+use nix::net::if_::if_nametoindex;
+use serde_json::Value;
+
+use super::{encryption::pair, group, restart::netns};
+use crate::cluster::{Cluster, SOON, WHOAMI, eventually};
+
+group!("source_ports": a_flow_keeps_its_port_on_both_paths);
+
+/// The length of the test's datagrams, and of the ESP packets that carry them.
+const DATAGRAM: usize = 700;
+const ENCRYPTED: usize = 792;
+/// The length of the Ethernet, IPv4 and UDP headers.
+const HEADERS: usize = 42;
+/// So many datagrams in a row leave the BPF path for the packet process.
+const BURST: u8 = 60;
+
+/// The line of `network stats` for a path.
+fn stats(c: &Cluster, from: &str, to: &str) -> Result<Value> {
+    let report = c.meshctl("m1", "network stats --interval 0s --format json")?.ok()?;
+    let rows = report.lines().map(serde_json::from_str).collect::<Result<Vec<Value>, _>>()?;
+    let row = rows.into_iter().find(|row| row["Node"] == from && row["Peer"] == to);
+    row.with_context(|| format!("no such path in {report}"))
+}
+
+fn a_flow_keeps_its_port_on_both_paths(c: &Cluster) -> Result<()> {
+    let (from, to, address) = pair(c, "")?;
+    // The second queue's port is published too, which must disturb neither.
+    c.service("--name rival --publish 4501:80/udp", WHOAMI)?;
+    c.wait_running("rival", 1)?;
+    let status = c.meshctl("m1", "status")?.ok()?;
+    ensure!(!status.contains("4501/udp"), "{status}");
+    let queues = thread::available_parallelism()?.get().min(16);
+    eventually("all ports to be proven", SOON, || {
+        let row = stats(c, &from.node, &to.node)?;
+        ensure!(row["Ports"] == format!("{queues}/{queues}") && row["BPFPath"] == "on", "{row}");
+        Ok(())
+    })?;
+    let replays = stats(c, &to.node, &from.node)?["ReplayDrops"].clone();
+    let wire = c.lab.inside(&to.node, || Ok(PacketSocket::open(if_nametoindex("eth0")?, 3)?))?;
+    wire.ignore_outgoing()?;
+    let receiver = Lab::inside_netns(&netns(c, &to)?, || Ok(UdpSocket::bind("0.0.0.0:9")?))?;
+    receiver.set_read_timeout(Some(SOON))?;
+    let (mut ports, mut on_both_paths) = (BTreeSet::new(), 0);
+    for _ in 0..32 {
+        let sender = Lab::inside_netns(&netns(c, &from)?, || Ok(UdpSocket::bind("0.0.0.0:0")?))?;
+        let (mut own_ports, mut spis, mut frame) =
+            (BTreeSet::new(), BTreeSet::new(), vec![0; 1 << 16]);
+        while wire.receive(&mut frame).is_ok() {}
+        for number in 0..BURST {
+            sender.send_to(&[number; DATAGRAM], (&*address, 9))?;
+        }
+        for number in 0..BURST {
+            receiver.recv(&mut frame)?;
+            ensure!(frame[0] == number, "datagram {} came in place of {number}", frame[0]);
+        }
+        while let Ok(length) = wire.receive(&mut frame) {
+            let is_esp = frame[23] == 17 && frame[36..38] == 4500_u16.to_be_bytes();
+            if is_esp && length > HEADERS && (length - HEADERS).is_multiple_of(ENCRYPTED) {
+                own_ports.insert(u16::from_be_bytes([frame[34], frame[35]]));
+                spis.insert(frame[HEADERS..HEADERS + 4].to_vec());
+            }
+        }
+        ensure!(own_ports.len() == 1, "one flow came from the ports {own_ports:?}");
+        on_both_paths += usize::from(spis.len() > 1);
+        ports.extend(own_ports);
+    }
+    ensure!(on_both_paths > 0, "no flow took both the BPF path and the packet process");
+    ensure!(ports.len() >= queues.min(2), "all flows came from {ports:?}");
+    let row = stats(c, &to.node, &from.node)?;
+    ensure!(row["ReplayDrops"] == replays, "{replays} replays before: {row}");
+    Ok(())
+}
