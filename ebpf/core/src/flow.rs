@@ -497,6 +497,14 @@ pub const fn answers_another(state: u16, flags: u8) -> bool {
     flags & (TCP_SYN | TCP_ACK | TCP_RST) == TCP_SYN | TCP_ACK && state & ENDING != 0
 }
 
+/// Whether a flow's SYN has waited for so long that the next is a retransmission, and no duplicate.
+/// TCP first retransmits after a second (RFC 6298), and the coarse clock may show a little less.
+#[inline(always)]
+#[must_use]
+pub const fn is_overdue(now_ns: u64, value: &FlowValue) -> bool {
+    now_ns.saturating_sub(value.last_ns) >= SECOND / 10 * 9
+}
+
 /// Whether the entry's timestamp should be set to `now`.
 #[inline(always)]
 #[must_use]

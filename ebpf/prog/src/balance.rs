@@ -39,6 +39,26 @@ pub fn pick<A: Address>(index: u32, hash: u32, key: &FlowKey) -> Option<u64> {
     Some(id)
 }
 
+/// Returns a hash for which [`pick`] avoids the backend `id`. Returns 0 if none is found, or if the
+/// service keeps its clients on their backends. It is a [global](crate::global) BPF function, so
+/// the verifier checks it only once.
+#[inline(never)]
+#[unsafe(no_mangle)]
+pub extern "C" fn hash_avoiding(index: u32, id: u64, mut hash: u32) -> u32 {
+    const TRIES: u32 = 16;
+    let is_free =
+        |it: &&Service| it.affinity_secs == 0 && it.flags & SERVICE_ALGORITHM != SERVICE_BY_SOURCE;
+    let Some(service) = get!(SERVICES, &index).filter(is_free) else { return 0 };
+    for _ in 0..TRIES {
+        hash = hash.wrapping_add(0x9e37_79b9);
+        let at = service.maglev_offset.wrapping_add(hash::slot(hash, service.maglev_len));
+        if MAGLEV.get(at).is_some_and(|slot| *slot != 0 && balance::endpoint(*slot) != id) {
+            return hash;
+        }
+    }
+    0
+}
+
 /// Whether a service has no backend, not even a draining one. Returns `false` if `SERVICES` has no
 /// entry for it, because the map is then damaged and the daemon will repair it.
 #[inline(always)]

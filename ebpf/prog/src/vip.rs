@@ -15,7 +15,7 @@ use mesh_ebpf_core::{
 };
 
 use crate::{
-    balance::{is_empty, pick},
+    balance::{hash_avoiding, is_empty, pick},
     encap::Way,
     flows,
     global::{self, global},
@@ -44,7 +44,7 @@ pub fn from_client<A: Family>(
         return if is_echo { answer_echo(ctx, port, ip) } else { Err(Counter::DropProtocol) };
     }
     let now = flows::now();
-    let (flags, hash) = (ip.tcp_flags, ip.tuple.hash());
+    let (flags, mut hash) = (ip.tcp_flags, ip.tuple.hash());
     let key = ip.key(FLOW_VIP, port.vni);
     if let Some(entry) = flows::find(key, now) {
         let value = entry.value();
@@ -55,7 +55,12 @@ pub fn from_client<A: Family>(
             // datagram, or reset a TCP connection.
             None => entry.forget(key),
             Some(endpoint) => {
-                if !entry.advance(key, reply, flags, now) {
+                if !flow::may_answer(flags)
+                    && let other @ 1.. = after_silence::<A>(ctx, key, hash)
+                {
+                    hash = other;
+                    entry.forget(key);
+                } else if !entry.advance(key, reply, flags, now) {
                     // The packet starts a new flow, which is balanced below.
                 } else if endpoint.flags & EP_WITHDRAWN != 0 && entry.is_half_open(key) {
                     entry.forget(key);
@@ -90,6 +95,34 @@ pub fn from_client<A: Family>(
         return Err(Counter::DropFlowTable);
     }
     forward(ctx, config, port, ip, way, id, endpoint, hairpin)
+}
+
+global! {
+    /// Returns a hash that leads to another backend, if the flow's own has ignored its SYN. That
+    /// backend may be gone, which a node without its daemon does not learn. Returns 0 if the flow
+    /// stays.
+    fn after_silence(ctx, key: &mut FlowKey; hash: u32)
+    = try_after_silence as vip_after_silence4, vip_after_silence6
+}
+
+#[inline(always)]
+fn try_after_silence<A: Family>(_: &TcContext, key: &FlowKey, hash: u32) -> u32 {
+    let (key, now) = (&global::copy(key), flows::now());
+    let Some(entry) = flows::find(key, now).filter(|entry| entry.is_half_open(key)) else {
+        return 0;
+    };
+    let value = entry.value();
+    // The client's own entry learns of a reply only from the client's next packet.
+    let mut reply = global::copy(key);
+    let is_answered = flow::write_partner_of(FLOW_VIP, key, value, &mut reply)
+        && flows::find(&reply, now).is_some_and(|reply| flow::is_answered(reply.value().state));
+    if is_answered || !flow::is_overdue(now, value) {
+        return 0;
+    }
+    let found = get!(ADDRESSES, &AddrKey { vni: key.vni, addr: A::narrow(key.dst).wide() });
+    // Several backends may be gone, so each retransmission starts from another hash.
+    let vip = found.filter(|found| found.kind == ADDR_VIP);
+    vip.map_or(0, |vip| hash_avoiding(vip.service, value.endpoint, hash ^ now as u32))
 }
 
 #[repr(C)]

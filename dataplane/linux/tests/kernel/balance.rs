@@ -9,6 +9,7 @@ use std::{
     collections::BTreeMap,
     net::{Ipv4Addr, SocketAddrV4},
     sync::Arc,
+    time::{Duration, Instant},
 };
 
 use mesh_dataplane::{Hook, Key, LinkRef, Program, Value, host_name, maglev};
@@ -46,6 +47,8 @@ const TASKS: [u8; 6] = [CLIENT, 11, 12, 13, 14, 15];
 const REDIRECT: i32 = 7;
 /// The capacity of the table of unestablished flows (`FLOWS_NEW`).
 const LRU: u32 = 1 << 16;
+/// A SYN that is repeated within this time stays with its backend, even on a slow machine.
+const DUPLICATES_WITHIN: Duration = Duration::from_millis(200);
 
 #[test]
 fn the_programs_balance_as_the_model_does() {
@@ -224,6 +227,8 @@ struct Run {
     turns: [usize; 2],
     totals: BTreeMap<u8, u64>,
     last_port: u16,
+    /// When each client sent its first packet.
+    opened: BTreeMap<SocketAddrV4, Instant>,
 }
 
 impl Run {
@@ -296,7 +301,10 @@ impl Run {
             flow.entrance = Entrance::Ipvs(100 + TASKS[self.below(TASKS.len())]);
         }
         match (flow.stage, self.below(4)) {
-            (Stage::Requested, 0) => flow.send_request(engine, TCP_SYN),
+            // A later SYN counts as a retransmission, which goes to another backend.
+            (Stage::Requested, 0) if self.opened[&flow.client].elapsed() < DUPLICATES_WITHIN => {
+                flow.send_request(engine, TCP_SYN)
+            }
             (Stage::Requested, _) => {
                 flow.send_reply(engine, TCP_SYN | TCP_ACK);
                 self.flows[at].stage = Stage::Answered;
@@ -361,6 +369,7 @@ impl Run {
     /// Sends a flow's first packet, and returns its backend.
     fn open_flow(&mut self, engine: &Engine, mut flow: Flow) -> u8 {
         flow.backend = if let Entrance::Ipvs(id) = flow.entrance { id } else { self.choose(&flow) };
+        self.opened.insert(flow.client, Instant::now());
         flow.send_request(engine, TCP_SYN);
         *self.totals.entry(flow.backend).or_default() += 1;
         self.flows.push(flow);

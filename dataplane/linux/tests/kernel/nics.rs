@@ -9,7 +9,7 @@ use mesh_ebpf_abi::Counter;
 use mesh_linux::{Engine, EngineConfig, MapSizes};
 
 use crate::{
-    cluster::{CLIENT, Cluster, Encryption, Mode, vtep},
+    cluster::{CLIENT, Cluster, Encryption, Mode, VIP, vtep},
     family::Family,
     host::{in_vm, inside, ip, sh, timeout},
     net::{Connection, Forged, Server, receive_within, request_tcp, send_frame},
@@ -173,5 +173,23 @@ fn a_small_machine_has_small_maps() {
         assert!(engine.teardown().await.is_converged());
         // The maps that are not pinned take 2.5 MiB, nearly all for fragments.
         assert!((10 << 20..21 << 20).contains(&pinned));
+    });
+}
+
+/// A node whose daemon is dead keeps a backend that is gone. Its callers wait a second for their
+/// retransmission, and then reach another backend.
+#[test]
+fn an_ignored_syn_goes_to_another_backend() {
+    let mut cluster = Cluster::new("ignored", &[Mode::default(); 2]);
+    cluster.add_task("c", 1, 1, false);
+    cluster.add_task("a", 2, 2, true);
+    cluster.add_task("b", 2, 3, true);
+    cluster.settle();
+    let (_server, caller) = (Server::start("a", &cluster.netns("a"), 80), cluster.netns("c"));
+    ip(&format!("-n {} link set eth0 down", cluster.netns("b")));
+    std::thread::scope(|scope| {
+        for _ in 0..16 {
+            scope.spawn(|| Connection::open(&caller, VIP, 80).unwrap().exchange(100).unwrap());
+        }
     });
 }
