@@ -10,7 +10,8 @@
 //! | 8 | the number of the node that relays the request and its reply, or 0 for none |
 //! | 8 | when the request was sent, in microseconds by its sender's clock |
 //!
-//! The probe of a source port has a serial number times 16, plus the queue, in place of the time.
+//! The probe of a source port has a serial number times 16, plus the port's distance from the ESP
+//! port, in place of the time. It is padded with zeros to the path MTU.
 
 use std::time::Duration;
 

@@ -112,6 +112,12 @@ pub const fn packet_len(inner_len: usize) -> usize {
     TEXT + (TUNNEL + inner_len + TRAILER).next_multiple_of(4) + TAG_LEN
 }
 
+/// The length of the longest inner frame that a packet of at most `packet_len` bytes carries.
+#[must_use]
+pub const fn inner_len(packet_len: usize) -> usize {
+    (packet_len & !3).saturating_sub(TEXT + TUNNEL + TRAILER + TAG_LEN)
+}
+
 /// Encrypts the inner frame at `packet[HEADROOM..][..inner_len]` in place, and returns the length
 /// of the resulting packet, [`packet_len`]. Only the low 24 bits of `vni` are used.
 ///

@@ -23,10 +23,12 @@ use crate::socket::{self, Send};
 
 /// How long a packet may wait in the uplink's queue.
 const TARGET: Duration = Duration::from_millis(20);
-/// This many bytes may always wait.
-const FLOOR: usize = 32 << 10;
-/// The limit before the first measurement.
-const INITIAL: usize = 1 << 20;
+/// This many bytes of all queues together may always wait.
+const FLOOR: usize = 128 << 10;
+/// The limit of all queues together before the first measurement.
+const INITIAL: usize = 4 << 20;
+/// A queue gets at most this share of those, however few there are.
+const SHARES_MIN: usize = 4;
 /// The least time between two looks for a measurement.
 const LOOK_EVERY: Duration = Duration::from_millis(2);
 /// A limit that no measurement has renewed for this long is doubled when a frame meets it. The link
@@ -47,6 +49,8 @@ pub(crate) struct Backlog {
     /// The bytes that wait, at most.
     bytes: usize,
     limit: usize,
+    /// This queue's share of [`FLOOR`].
+    floor: usize,
     /// When the limit was set.
     limited: Instant,
     /// How long the last measured packet has waited.
@@ -58,11 +62,12 @@ pub(crate) struct Backlog {
 }
 
 impl Backlog {
-    pub(crate) fn new() -> Self {
-        let now = Instant::now();
+    pub(crate) fn new(queues: usize) -> Self {
+        let (now, shares) = (Instant::now(), queues.max(SHARES_MIN));
         Self {
             bytes: 0,
-            limit: INITIAL,
+            limit: INITIAL / shares,
+            floor: FLOOR / shares,
             limited: now,
             wait: TARGET,
             recent: (now, 0),
@@ -83,7 +88,7 @@ impl Backlog {
             }
         }
         // The socket's backlog also has relayed packets, and those for a dead neighbour.
-        let fits = self.bytes <= self.limit || self.recent.1 < FLOOR;
+        let fits = self.bytes <= self.limit || self.recent.1 < self.floor;
         if fits {
             self.bytes += len;
             self.recent.1 = self.recent.1.saturating_add(len);
@@ -93,14 +98,14 @@ impl Backlog {
 
     /// Passes `sends` to `send`, and measures the first if a measurement is due.
     pub(crate) fn send(&mut self, socket: &OwnedFd, sends: &[Send], mut send: impl FnMut(&[Send])) {
-        if self.bytes <= FLOOR || self.looked.elapsed() < LOOK_EVERY {
+        if self.bytes <= self.floor || self.looked.elapsed() < LOOK_EVERY {
             return send(sends);
         }
         self.looked = Instant::now();
         self.look(socket);
         let (behind, (first, rest)) = (self.bytes, sends.split_at(sends.len().min(1)));
         self.bytes += sends.iter().map(|it| it.len).sum::<usize>();
-        if behind <= FLOOR || self.sample.is_some() {
+        if behind <= self.floor || self.sample.is_some() {
             return send(sends);
         }
         self.sample = Some(Sample { sent: SystemTime::now(), behind });
@@ -125,7 +130,7 @@ impl Backlog {
     }
 
     fn set_limit(&mut self, limit: usize) {
-        (self.limit, self.limited) = (limit.max(FLOOR), Instant::now());
+        (self.limit, self.limited) = (limit.max(self.floor), Instant::now());
     }
 }
 

@@ -31,7 +31,7 @@ use crate::{
         writer::{Programs, Writer},
     },
     control::{Reply, Request, Setup, pack, unpack},
-    lookup::takes_ports,
+    lookup::ports_for,
     process::SOCKET,
     running::{Running, TIMEOUT, wait},
     socket as udp,
@@ -67,6 +67,8 @@ pub struct Config {
     pub mtu: Mtu,
     /// The number of threads per direction, from 1 to [`Queue::MAX`].
     pub queues: usize,
+    /// The node's other UDP ports, which must not become source ports of the queues.
+    pub reserved_ports: Vec<u16>,
     /// The program to run, as `PROGRAM vtep --dir DIR`.
     pub exe: PathBuf,
     /// The directory for the control socket and the log. It is created if it is missing.
@@ -219,27 +221,27 @@ impl Vtep {
 
     /// Sets whether each packet's DSCP is copied to its outer header.
     pub fn copy_dscp(&self, copies: bool) {
-        self.0.state.copies_dscp().store(copies, Ordering::Relaxed);
+        self.0.state.copies_dscp().store(copies.into(), Ordering::Relaxed);
     }
 
-    /// Returns the state of each queue's source port, for the peers that take several.
+    /// Returns the state of each source port, for the peers that take several.
     #[must_use]
     pub fn source_ports(&self) -> BTreeMap<NodeNumber, Vec<SourcePort>> {
-        let Inner { config, state, queues, .. } = &*self.0;
+        let Inner { config, state, .. } = &*self.0;
         let link = self.0.link();
         let Some((_, tables)) = &link.tables else { return BTreeMap::new() };
         let of_peer = |peer: &Peer| {
             let ports = state.ports(peer.node);
-            let port = |queue: usize| {
+            let port = |offset: usize| {
                 Some(SourcePort {
-                    port: config.local.port().checked_add(queue as u16)?,
-                    in_use: queue == 0 || ports.proven.load(Ordering::Relaxed) >> queue & 1 != 0,
-                    packets: ports.packets.get(queue)?.load(Ordering::Relaxed),
+                    port: config.local.port().checked_add(offset as u16)?,
+                    in_use: offset == 0 || ports.proven.load(Ordering::Relaxed) >> offset & 1 != 0,
+                    packets: ports.packets.get(offset)?.load(Ordering::Relaxed),
                 })
             };
-            (peer.node, (0..*queues).filter_map(port).collect())
+            (peer.node, (0..ports_for(tables, peer)).filter_map(port).collect())
         };
-        tables.peers.iter().filter(|peer| takes_ports(tables, peer)).map(of_peer).collect()
+        tables.peers.iter().filter(|peer| ports_for(tables, peer) > 1).map(of_peer).collect()
     }
 
     /// Installs new tables (peers, keys and endpoints) in the packet process. When this returns,
@@ -588,6 +590,7 @@ impl Inner {
             link: self.config.link.clone(),
             local: self.config.local,
             queues: self.queues,
+            reserved_ports: self.config.reserved_ports.clone(),
             tables: link.tables.is_some(),
             maps: link.maps.is_some(),
         };

@@ -45,6 +45,8 @@ pub(crate) struct Setup {
     /// that they would misread.
     #[serde(default)]
     pub(crate) maps: bool,
+    #[serde(default)]
+    pub(crate) reserved_ports: Vec<u16>,
 }
 
 /// A message from meshd to the packet process.

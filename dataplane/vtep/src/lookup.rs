@@ -12,7 +12,7 @@ use std::{
 };
 
 use mesh_esp::{
-    Peer, Route, SaId, Slot, Tables,
+    Peer, Queue, Route, SaId, Slot, Tables,
     aead::{OpeningKey, SealingKey},
     keys::BackendKind,
     replay::Window,
@@ -180,8 +180,8 @@ pub(crate) struct PeerEntry {
     /// Whether the peer answers echo requests, which serve as keepalives and test relays. Only a
     /// packet process answers them, so a peer that uses the kernel's ESP does not.
     pub(crate) echoes: bool,
-    /// Whether the queues may send to the peer from ports of their own.
-    pub(crate) takes_ports: bool,
+    /// The number of source ports for the peer, the ESP port included.
+    pub(crate) ports: usize,
     /// Whether a congestion mark on the way to the peer reaches the inner packet.
     pub(crate) takes_ecn: bool,
     pub(crate) address: Arc<Address>,
@@ -197,9 +197,10 @@ fn accepts_variation(peer: &Peer) -> bool {
     peer.made.peer.is_some_and(|it| it.accepts_variation)
 }
 
-/// Whether the queues may send to a peer from ports of their own.
-pub(crate) fn takes_ports(tables: &Tables, peer: &Peer) -> bool {
-    accepts_variation(peer) && tables.routes.keeps_ports(peer.node)
+/// The number of source ports for a peer: one for each SA, if the peer takes several.
+pub(crate) fn ports_for(tables: &Tables, peer: &Peer) -> usize {
+    let takes_several = accepts_variation(peer) && tables.routes.keeps_ports(peer.node);
+    if takes_several { peer.tx.len().clamp(1, Queue::MAX) } else { 1 }
 }
 
 /// The peers, SAs and endpoints of one `Tables` value, indexed for the packet threads.
@@ -287,14 +288,14 @@ impl Lookup {
             let echoes = peer.made.peer.is_none_or(|it| it.backend == BackendKind::User);
             let in_map = maps.and_then(|maps| maps.find_peer(peer.node));
             let (node, allowance) = (peer.node, Allowance::default());
-            let takes_ports = takes_ports(tables, peer);
+            let ports = ports_for(tables, peer);
             // The kernel's VXLAN device copies marks in every release. A relay would lose them.
             let takes_ecn = route != Route::Relayed && (accepts_variation(peer) || !echoes);
             new.peers.push(PeerEntry {
                 node,
                 route,
                 echoes,
-                takes_ports,
+                ports,
                 takes_ecn,
                 address,
                 tx,

@@ -5,6 +5,7 @@ use std::{os::fd::OwnedFd, sync::atomic::Ordering};
 
 use mesh_ebpf_core::ecn;
 use mesh_esp::{
+    Queue,
     echo::{self, Echo},
     envelope,
     gso::Segmenter,
@@ -40,8 +41,8 @@ pub(crate) struct Outbox<'a> {
     shared: &'a Shared,
     socket: &'a OwnedFd,
     sender: Sender,
-    /// The backlogs of the ESP port's socket and of the queue's own.
-    backlogs: [Backlog; 2],
+    /// The backlog of each source port's socket.
+    backlogs: [Backlog; Queue::MAX],
     oversized: Oversized,
     /// The thread's queue number, which selects the outbound SA that it uses for each peer, and
     /// its source port.
@@ -65,7 +66,7 @@ impl<'a> Outbox<'a> {
             shared,
             socket,
             sender: Sender::new(when_full),
-            backlogs: [Backlog::new(), Backlog::new()],
+            backlogs: std::array::from_fn(|_| Backlog::new(shared.queues())),
             oversized: Oversized::default(),
             queue,
             packets: vec![0; BUFFER_LEN],
@@ -80,30 +81,37 @@ impl<'a> Outbox<'a> {
         self.addresses.clear();
     }
 
-    /// Chooses the outer headers of a task's frame to a peer, and counts its packets for its port.
-    pub(crate) fn outer(&self, peer: &PeerEntry, frame: &[u8], packets: usize) -> Outer {
+    /// Chooses the outer headers of a task's frame to a peer.
+    pub(crate) fn outer(&self, peer: &PeerEntry, frame: &[u8]) -> Outer {
         let state = &self.shared.state;
-        let own_port = peer.takes_ports && {
+        // Each SA has one port. Otherwise its packets would take different paths, and those of the
+        // slower path would fall out of the replay window.
+        let mut port = self.queue % peer.ports.max(1);
+        if port != 0 {
             let ports = state.ports(peer.node);
-            ports.note_use(self.queue);
-            let own_port = self.shared.usable_ports(ports) >> self.queue & 1 != 0;
-            ports.count(if own_port { self.queue } else { 0 }, packets);
-            own_port
-        };
+            ports.want(port);
+            port *= usize::from(self.shared.usable_ports(ports) >> port & 1);
+        }
         let inner = frame.first_chunk().and_then(ecn::tos).unwrap_or(0);
-        let copies_dscp = state.copies_dscp().load(Ordering::Relaxed);
-        Outer { own_port, tos: ecn::outer(inner, peer.takes_ecn, copies_dscp) }
+        let copies_dscp = state.copies_dscp().load(Ordering::Relaxed) != 0;
+        Outer { port: port as u8, tos: ecn::outer(inner, peer.takes_ecn, copies_dscp) }
     }
 
-    fn socket(&self, own_port: bool) -> &'a OwnedFd {
-        let own = self.shared.source_port(self.queue).filter(|_| own_port);
-        own.or_else(|| self.shared.spare_port.in_use()).unwrap_or(self.socket)
+    /// The socket of a source port, and its backlog.
+    fn exit<'b>(
+        (shared, esp): (&'a Shared, &'a OwnedFd),
+        backlogs: &'b mut [Backlog; Queue::MAX],
+        port: u8,
+    ) -> (&'a OwnedFd, &'b mut Backlog) {
+        let socket = shared.source_port(port.into()).or_else(|| shared.spare_port.in_use());
+        (socket.unwrap_or(esp), &mut backlogs[usize::from(port) % Queue::MAX])
     }
 
     /// Whether the uplink's queue has room for a frame of `len` bytes.
     pub(crate) fn admits(&mut self, outer: Outer, len: usize) -> bool {
-        let socket = self.socket(outer.own_port);
-        self.backlogs[usize::from(outer.own_port)].admits(socket, len)
+        let (socket, backlog) =
+            Self::exit((self.shared, self.socket), &mut self.backlogs, outer.port);
+        backlog.admits(socket, len)
     }
 
     pub(crate) fn is_full(&self) -> bool {
@@ -135,7 +143,7 @@ impl<'a> Outbox<'a> {
             let inner = segments.write(index, packet.get_mut(HEADROOM..).unwrap_or_default());
             let sequence = first + index as u64;
             let length = match envelopes {
-                None if outer.own_port => {
+                None if outer.port != 0 => {
                     wire::seal_relayed(&sa.key, sa.spi, sequence, vni, packet, inner)
                 }
                 None => wire::seal(&sa.key, sa.spi, sequence, vni, packet, inner),
@@ -160,31 +168,39 @@ impl<'a> Outbox<'a> {
     /// Queues an echo (a keepalive or a relay test) for `peer`, through the relay that the echo
     /// names. A failure is not counted as a drop, because it already shows as a missing reply.
     pub(crate) fn echo(&mut self, lookup: &Lookup, peer: usize, echo: Echo) {
-        self.echo_with(lookup, (peer, Outer::default()), echo);
-    }
-
-    /// Sends an echo to a peer from the source port of any queue.
-    pub(crate) fn echo_from_queue(
-        &mut self,
-        lookup: &Lookup,
-        (peer, queue): (usize, usize),
-        echo: Echo,
-    ) {
-        let own = std::mem::replace(&mut self.queue, queue);
-        self.echo_with(lookup, (peer, Outer { own_port: true, tos: 0 }), echo);
-        self.flush();
-        self.queue = own;
-    }
-
-    fn echo_with(&mut self, lookup: &Lookup, (peer, outer): (usize, Outer), echo: Echo) {
         let relay = match echo.relay.map(|relay| lookup.relay(relay.get())) {
             Some(None) => return,
             relay => relay.flatten(),
         };
-        let frame = echo.encode();
-        if let Ok(segments) = Segmenter::new(&VnetHdr::default(), &frame) {
-            let _ =
-                self.encrypt(lookup, (peer, relay), echo::VNI, &segments, (outer, NO_FRAGMENTS));
+        self.add_echo(lookup, (peer, relay), &echo.encode(), Outer::default());
+    }
+
+    /// Queues the probe of a source port. It is as large as the path allows, because the port's
+    /// packets may take a route with a lower MTU than those of the ESP port.
+    pub(crate) fn probe_port(
+        &mut self,
+        lookup: &Lookup,
+        (peer, port): (usize, usize),
+        probe: Echo,
+    ) {
+        let Some(entry) = lookup.peers.get(peer) else { return };
+        let datagram = self.shared.state.peer(entry.node).datagram_max();
+        let mut frame = probe.encode().to_vec();
+        if datagram <= wire::DATAGRAM_MAX {
+            frame.resize(wire::inner_len(datagram).max(echo::LEN), 0);
+        }
+        self.add_echo(lookup, (peer, None), &frame, Outer { port: port as u8, tos: 0 });
+    }
+
+    fn add_echo(
+        &mut self,
+        lookup: &Lookup,
+        to: (usize, Option<usize>),
+        frame: &[u8],
+        outer: Outer,
+    ) {
+        if let Ok(segments) = Segmenter::new(&VnetHdr::default(), frame) {
+            let _ = self.encrypt(lookup, to, echo::VNI, &segments, (outer, NO_FRAGMENTS));
         }
         if self.is_full() {
             self.flush();
@@ -261,9 +277,7 @@ impl<'a> Outbox<'a> {
     ) {
         if len <= limit {
             self.append(peer, outer, len);
-        } else if let Err(drop) =
-            self.send_in_fragments(entry, self.socket(outer.own_port), len, limit)
-        {
+        } else if let Err(drop) = self.send_in_fragments(entry, outer.port, len, limit) {
             self.shared.state.count(drop, 1);
         }
     }
@@ -276,13 +290,14 @@ impl<'a> Outbox<'a> {
     fn send_in_fragments(
         &mut self,
         peer: &PeerEntry,
-        socket: &OwnedFd,
+        port: u8,
         len: usize,
         limit: usize,
     ) -> Result<(), Drop> {
         self.send_pending();
         let start = self.used;
         self.used += len;
+        let (socket, _) = Self::exit((self.shared, self.socket), &mut self.backlogs, port);
         let to = peer.address.get().ok_or(Drop::NoAddress)?;
         let datagram = self.packets.get(start..start + len).ok_or(Drop::TooBig)?;
         self.oversized.send(&mut self.sender, (socket, to), datagram, limit)
@@ -318,15 +333,15 @@ impl<'a> Outbox<'a> {
         if self.sends.is_empty() {
             return;
         }
-        let sockets = [false, true].map(|own_port| self.socket(own_port));
-        let Self { shared, sender, backlogs, packets, sends, addresses, .. } = self;
+        let Self { shared, socket, sender, backlogs, packets, sends, addresses, .. } = self;
         let unspecified = to_sockaddr(([0, 0, 0, 0], 0).into());
         let to =
             |peer: usize| addresses.get(peer).and_then(|(_, a)| a.as_ref()).unwrap_or(&unspecified);
-        for sends in sends.chunk_by(|a, b| a.outer.own_port == b.outer.own_port) {
-            let which = usize::from(sends.first().is_some_and(|send| send.outer.own_port));
-            backlogs[which].send(sockets[which], sends, |sends| {
-                sender.send(sockets[which], packets, sends, to, |send, error| {
+        for sends in sends.chunk_by(|a, b| a.outer.port == b.outer.port) {
+            let port = sends.first().map_or(0, |send| send.outer.port);
+            let (socket, backlog) = Self::exit((shared, socket), backlogs, port);
+            backlog.send(socket, sends, |sends| {
+                sender.send(socket, packets, sends, to, |send, error| {
                     shared.state.count(Drop::of_send(&error), send.count as u64);
                 });
             });

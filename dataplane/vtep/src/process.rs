@@ -227,8 +227,7 @@ fn adopt(setup: Setup, fds: Vec<OwnedFd>) -> io::Result<Work> {
     let tables = if setup.tables { fds.next() } else { None };
     let taps: Arc<Vec<OwnedFd>> = Arc::new(fds.by_ref().take(setup.queues).collect());
     let sockets: Arc<Vec<OwnedFd>> = Arc::new(fds.by_ref().take(setup.queues).collect());
-    let (shared, events) =
-        Shared::new(state, setup.local.port(), source_ports::open(setup.local, setup.queues));
+    let (shared, events) = Shared::new(state, setup.local.port(), source_ports::open(&setup));
     let mut work = Work { setup, shared: Arc::new(shared), tables, taps, sockets, writer: None };
     work.use_maps(fds.collect())?;
     let Work { setup, shared, taps, sockets, .. } = &work;

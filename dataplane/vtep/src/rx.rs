@@ -296,7 +296,7 @@ impl Batch<'_> {
                 }
                 let frame = datagram.get_mut(opened.frame.clone()).unwrap_or_default();
                 if opened.vni == echo::VNI
-                    && let Some(echo) = Echo::parse(frame)
+                    && let Some(echo) = frame.get(..echo::LEN).and_then(Echo::parse)
                 {
                     self.echoes.push(echo);
                     return Ok(None);

@@ -35,9 +35,9 @@ const IDLE: u64 = 0;
 pub(crate) struct Shared {
     pub(crate) state: State,
     pub(crate) spare_port: SparePort,
-    /// Each queue's own socket, if it has one.
+    /// The socket of the ESP port plus `n`, if there is one, for as many `n` as there are queues.
     source_ports: Vec<Option<OwnedFd>>,
-    /// Bit `q` is set if queue `q` has its own socket.
+    /// Bit `n` is set if that socket exists.
     open_ports: u16,
     /// The port from which the BPF programs send. It is 0 after a switch to a new random source
     /// port, until the kernel has assigned that port.
@@ -78,11 +78,15 @@ impl Shared {
         let _ = self.events.try_send(event);
     }
 
-    pub(crate) fn source_port(&self, queue: usize) -> Option<&OwnedFd> {
-        self.source_ports.get(queue)?.as_ref()
+    pub(crate) fn queues(&self) -> usize {
+        self.source_ports.len()
     }
 
-    /// The queues whose ports are proven, and belong to this process.
+    pub(crate) fn source_port(&self, port: usize) -> Option<&OwnedFd> {
+        self.source_ports.get(port)?.as_ref()
+    }
+
+    /// The ports that are proven, and belong to this process.
     pub(crate) fn usable_ports(&self, ports: &PeerPorts) -> u16 {
         ports.proven.load(Ordering::Relaxed) as u16 & self.open_ports
     }
@@ -128,10 +132,12 @@ impl Shared {
         peer.address.with(|address| {
             let address = address.filter(|_| peer.route != Route::Relayed);
             entry.set_destination(address, self.bpf_port.load(Ordering::SeqCst));
-            let ports =
-                if peer.takes_ports { self.usable_ports(self.state.ports(peer.node)) } else { 0 };
-            let queues = self.source_ports.len() as u8;
-            entry.set_variation(Variation { ports, queues, ecn: peer.takes_ecn });
+            entry.set_variation(Variation {
+                proven: self.usable_ports(self.state.ports(peer.node)),
+                queues: self.queues() as u8,
+                ports: peer.ports as u8,
+                ecn: peer.takes_ecn,
+            });
         });
     }
 }

@@ -273,8 +273,8 @@ pub(crate) struct Send {
 /// What varies between the outer headers of the packets to one peer.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Default)]
 pub(crate) struct Outer {
-    /// Whether the packet leaves from its queue's source port, instead of the ESP port.
-    pub(crate) own_port: bool,
+    /// How far the source port is above the ESP port.
+    pub(crate) port: u8,
     /// The type of service, or the traffic class.
     pub(crate) tos: u8,
 }

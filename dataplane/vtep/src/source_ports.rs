@@ -1,8 +1,8 @@
-//! A UDP source port for each queue, so that NICs, bonds and routers spread the traffic between two
-//! nodes. Queue `q` sends from the ESP port plus `q`. All packets still go to the peer's ESP port.
+//! Several UDP source ports, so that NICs, bonds and routers spread the traffic between two nodes.
+//! The packets of a peer's SA number `n` leave from the ESP port plus `n`, and go to its ESP port.
 //!
-//! A firewall may pass only the ESP port, so a queue uses its port only while probes prove it. Each
-//! port is probed once for new keys, and after that only while its queue has traffic to the peer.
+//! A firewall may pass only the ESP port, so another port is used only while probes prove it. Each
+//! is probed once for new keys, and after that only while it has traffic to the peer.
 
 use std::{
     collections::BTreeMap, net::SocketAddr, os::fd::OwnedFd, sync::atomic::Ordering, time::Duration,
@@ -13,79 +13,111 @@ use mesh_esp::{
     echo::{Echo, Kind},
 };
 use mesh_paths::proof::{Proofs, Verdict};
-use mesh_types::NodeNumber;
+use mesh_types::{Epoch, NodeNumber};
 
 use crate::{
+    control::Setup,
     lookup::{Lookup, PeerEntry},
     outbox::Outbox,
     shared::Shared,
     socket,
 };
 
-/// How often the timer thread looks for queues that have had traffic.
+/// How often the timer thread looks for ports that have had traffic.
 const SCAN_INTERVAL: Duration = Duration::from_millis(500);
-/// The most ports that get their first probe at once, so that a large cluster gets no burst.
-const FIRST_PROBES_MAX: usize = 256;
-/// The pause between two batches of first probes.
-const FIRST_PROBES_PAUSE: Duration = Duration::from_millis(50);
+/// The most trials that start at once, and the pause before the next ones. This bounds the probes
+/// of a large cluster, whose ports are then tested less often.
+const BATCH: (usize, Duration) = (64, Duration::from_millis(100));
 
-/// A peer, and one of this node's queues.
+/// A peer, and how far a port is above the ESP port.
 type Port = (NodeNumber, usize);
 
-/// Opens the socket of each queue. Queue 0 has none, because its port is the ESP port. Neither has
-/// a queue whose port belongs to another program.
-pub(crate) fn open(esp: SocketAddr, queues: usize) -> Vec<Option<OwnedFd>> {
-    let open = |queue: usize| {
-        let local = address(esp, queue).filter(|_| queue > 0)?;
+/// Opens a socket for each queue. The first has none, because its port is the ESP port. Neither has
+/// a port that belongs to another program, or to another part of mesh.
+pub(crate) fn open(setup: &Setup) -> Vec<Option<OwnedFd>> {
+    let open = |port: usize| {
+        let is_free = |it: &SocketAddr| port > 0 && !setup.reserved_ports.contains(&it.port());
+        let local = address(setup.local, port).filter(is_free)?;
         socket::for_sending(local)
-            .inspect_err(|error| tracing::warn!(%error, "a queue cannot send from UDP {local}"))
+            .inspect_err(|error| tracing::warn!(%error, "cannot send from UDP {local}"))
             .ok()
     };
-    (0..queues).map(open).collect()
+    (0..setup.queues).map(open).collect()
 }
 
-fn address(esp: SocketAddr, queue: usize) -> Option<SocketAddr> {
-    Some(SocketAddr::new(esp.ip(), esp.port().checked_add(queue as u16)?))
+fn address(esp: SocketAddr, port: usize) -> Option<SocketAddr> {
+    Some(SocketAddr::new(esp.ip(), esp.port().checked_add(port as u16)?))
 }
 
-/// The queue whose port a probe tests.
-fn queue_of(probe: Echo) -> usize {
+/// The port that a probe tests.
+fn port_of(probe: Echo) -> usize {
     probe.sent.as_micros() as usize % Queue::MAX
 }
 
 /// Whether a probe has arrived `from` the address and the port that its sender gave it.
 pub(crate) fn is_unchanged(probe: Echo, sender: &PeerEntry, from: Option<SocketAddr>) -> bool {
-    from.is_some() && from == sender.address.get().and_then(|esp| address(esp, queue_of(probe)))
+    from.is_some() && from == sender.address.get().and_then(|esp| address(esp, port_of(probe)))
 }
 
 /// Probes the ports, and passes the verdicts to the sending threads and the BPF programs.
 #[derive(Default)]
 pub(crate) struct Prover {
     proofs: Proofs<Port>,
-    /// The ports that wait for their first probe with the current keys.
-    unprobed: Vec<Port>,
+    /// The peers that take several ports, each with its keys and its number of ports.
+    peers: Vec<(NodeNumber, Epoch, usize)>,
+    /// The ports whose trials have yet to start.
+    waiting: Vec<Port>,
     serial: u64,
-    /// When queues with traffic are next looked for. It is `None` if no peer takes further ports.
-    next_scan: Option<Duration>,
+    /// When the latest trials started.
+    started: Option<Duration>,
 }
 
 impl Prover {
     pub(crate) fn tables_changed(&mut self, shared: &Shared, lookup: &Lookup) {
-        let queues = || (0..Queue::MAX).filter(|queue| shared.source_port(*queue).is_some());
-        let peers = lookup.peers.iter().filter(|peer| peer.takes_ports);
-        let keyed = peers.filter_map(|peer| Some((peer.node, peer.tx.first()?.epoch)));
-        let ports: BTreeMap<Port, _> =
-            keyed.flat_map(|(node, keys)| queues().map(move |it| ((node, it), keys))).collect();
-        // An earlier process may have proven a port that this one could not open.
-        for ports in lookup.peers.iter().map(|peer| shared.state.ports(peer.node)) {
-            ports.proven.store(shared.usable_ports(ports).into(), Ordering::Relaxed);
+        let peers = lookup.peers.iter().filter(|peer| peer.ports > 1);
+        let peers =
+            peers.filter_map(|it| Some((it.node, it.tx.first()?.epoch, it.ports))).collect();
+        // Most changes are of endpoints.
+        if self.peers == peers {
+            return;
         }
-        self.unprobed.extend(self.proofs.set_peers(&ports));
-        self.next_scan = (!ports.is_empty()).then(|| self.next_scan.unwrap_or_default());
+        self.peers = peers;
+        let mut all = BTreeMap::new();
+        for &(node, keys, count) in &self.peers {
+            // An earlier process may have proven a port that this one could not open.
+            let ports = shared.state.ports(node);
+            ports.proven.store(shared.usable_ports(ports).into(), Ordering::Relaxed);
+            let open = (0..count).filter(|port| shared.source_port(*port).is_some());
+            all.extend(open.map(|port| ((node, port), keys)));
+        }
+        self.waiting.extend(self.proofs.set_peers(&all));
+    }
+
+    /// Starts the next trials. If none waits, looks for the ports that have had traffic.
+    fn start_trials(&mut self, now: Duration, shared: &Shared, lookup: &Lookup) {
+        if self.waiting.is_empty() {
+            for peer in lookup.peers.iter().filter(|peer| peer.ports > 1) {
+                let wanted = shared.state.ports(peer.node).wanted.swap(0, Ordering::Relaxed)
+                    | lookup.bpf_peer(peer).map_or(0, |entry| entry.take_wanted_ports());
+                let wanted = (1..peer.ports).filter(|port| wanted >> port & 1 != 0);
+                self.waiting.extend(wanted.map(|port| (peer.node, port)));
+            }
+        }
+        for port in self.waiting.drain(self.waiting.len().saturating_sub(BATCH.0)..) {
+            self.serial += Queue::MAX as u64;
+            self.proofs.reached(now, port, Duration::ZERO, &mut || self.serial + port.1 as u64);
+        }
+        self.started = Some(now);
+    }
+
+    /// When the next trials start. It is `None` if no peer takes several ports.
+    fn next_start(&self) -> Option<Duration> {
+        let pause = if self.waiting.is_empty() { SCAN_INTERVAL } else { BATCH.1 };
+        (!self.peers.is_empty()).then(|| self.started.map_or(Duration::ZERO, |at| at + pause))
     }
 
     pub(crate) fn answered(&mut self, now: Duration, peer: NodeNumber, reply: Echo) {
-        self.proofs.answered(now, (peer, queue_of(reply)), reply.sent.as_micros() as u64);
+        self.proofs.answered(now, (peer, port_of(reply)), reply.sent.as_micros() as u64);
     }
 
     /// Sends the probes that are due, and applies the verdicts. Returns when to call it again.
@@ -95,34 +127,24 @@ impl Prover {
         (shared, lookup): (&Shared, &Lookup),
         outbox: &mut Outbox<'_>,
     ) -> Option<Duration> {
-        let mut due = self.unprobed.split_off(self.unprobed.len().saturating_sub(FIRST_PROBES_MAX));
-        if self.next_scan.is_some_and(|at| at <= now) {
-            self.next_scan = Some(now + SCAN_INTERVAL);
-            for peer in lookup.peers.iter().filter(|peer| peer.takes_ports) {
-                let used = shared.state.ports(peer.node).used.swap(0, Ordering::Relaxed)
-                    | lookup.bpf_peer(peer).map_or(0, |entry| entry.take_used_queues());
-                due.extend((1..Queue::MAX).filter(|q| used >> q & 1 != 0).map(|q| (peer.node, q)));
-            }
+        if self.next_start().is_some_and(|at| at <= now) {
+            self.start_trials(now, shared, lookup);
         }
-        for port in due {
-            self.serial += Queue::MAX as u64;
-            self.proofs.reached(now, port, Duration::ZERO, &mut || self.serial + port.1 as u64);
-        }
-        for ((node, queue), nonce) in self.proofs.tick(now) {
+        for ((node, port), nonce) in self.proofs.tick(now) {
             let sent = Duration::from_micros(nonce);
             if let Some(peer) = lookup.node(node.get()) {
                 let probe = Echo { kind: Kind::PortRequest, relay: None, sent };
-                outbox.echo_from_queue(lookup, (peer, queue), probe);
+                outbox.probe_port(lookup, (peer, port), probe);
             }
         }
-        for ((node, queue), verdict) in self.proofs.take_verdicts() {
+        outbox.flush();
+        for ((node, port), verdict) in self.proofs.take_verdicts() {
             let Some(peer) = lookup.node(node.get()).and_then(|at| lookup.peers.get(at)) else {
                 continue;
             };
-            shared.state.ports(node).set_proven(queue, verdict == Verdict::Verified);
+            shared.state.ports(node).set_proven(port, verdict == Verdict::Verified);
             shared.update_destination(lookup, peer);
         }
-        let first_probes = (!self.unprobed.is_empty()).then_some(now + FIRST_PROBES_PAUSE);
-        [self.proofs.wake(), self.next_scan, first_probes].into_iter().flatten().min()
+        self.proofs.wake().into_iter().chain(self.next_start()).min()
     }
 }

@@ -16,7 +16,7 @@ use std::{
     num::NonZeroUsize,
     os::fd::{AsFd, OwnedFd},
     ptr::NonNull,
-    sync::atomic::{AtomicBool, AtomicU32, AtomicU64, Ordering},
+    sync::atomic::{AtomicU32, AtomicU64, Ordering},
 };
 
 use mesh_esp::{Queue, SaId, Slot, replay::Window};
@@ -191,25 +191,26 @@ const fn placed(id: SaId) -> u64 {
 #[repr(C)]
 struct SavedCounts([AtomicU64; 7]);
 
-/// The state of the [source ports](crate::source_ports) for one peer. Bit `q` stands for queue `q`.
+/// The state of the [source ports](crate::source_ports) for one peer. Bit `n` stands for the ESP
+/// port plus `n`.
 #[repr(C)]
 pub(crate) struct PeerPorts {
     pub(crate) proven: AtomicU32,
-    /// The queues that have had traffic since the timer thread last looked.
-    pub(crate) used: AtomicU32,
+    /// The ports that packets have belonged to since the timer thread last looked.
+    pub(crate) wanted: AtomicU32,
     /// The tasks' packets that the packet process has sent from each port.
     pub(crate) packets: [AtomicU64; Queue::MAX],
 }
 
 impl PeerPorts {
-    pub(crate) fn set_proven(&self, queue: usize, proven: bool) {
-        let others = self.proven.load(Ordering::Relaxed) & !(1 << queue);
-        self.proven.store(others | u32::from(proven) << queue, Ordering::Relaxed);
+    pub(crate) fn set_proven(&self, port: usize, proven: bool) {
+        let others = self.proven.load(Ordering::Relaxed) & !(1 << port);
+        self.proven.store(others | u32::from(proven) << port, Ordering::Relaxed);
     }
 
-    pub(crate) fn note_use(&self, queue: usize) {
-        if self.used.load(Ordering::Relaxed) >> queue & 1 == 0 {
-            self.used.fetch_or(1 << queue, Ordering::Relaxed);
+    pub(crate) fn want(&self, port: usize) {
+        if self.wanted.load(Ordering::Relaxed) >> port & 1 == 0 {
+            self.wanted.fetch_or(1 << port, Ordering::Relaxed);
         }
     }
 
@@ -350,7 +351,7 @@ struct Memory {
     /// Each peer's source ports, at the same index as in `peers`.
     ports: [PeerPorts; PEERS],
     /// Whether a packet's DSCP is copied to the outer header. Only meshd writes it.
-    copies_dscp: AtomicBool,
+    copies_dscp: AtomicU32,
 }
 
 /// The mapped shared memory. Pages that were never touched use no RAM.
@@ -428,7 +429,7 @@ impl State {
         &self.memory().relay_limit
     }
 
-    pub(crate) fn copies_dscp(&self) -> &AtomicBool {
+    pub(crate) fn copies_dscp(&self) -> &AtomicU32 {
         &self.memory().copies_dscp
     }
 

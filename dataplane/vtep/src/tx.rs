@@ -101,8 +101,9 @@ fn add(state: &State, lookup: &Lookup, outbox: &mut Outbox<'_>, read: &[u8]) -> 
     };
     // Only probes may not be fragmented. They pass however long the queue is, and leave from the
     // ESP port, so that the peer follows this node's address.
-    let treatment = if frame::may_fragment(segments.ethernet()) {
-        let outer = outbox.outer(entry, frame, segments.count());
+    let is_task = frame::may_fragment(segments.ethernet());
+    let treatment @ (outer, _) = if is_task {
+        let outer = outbox.outer(entry, frame);
         if !outbox.admits(outer, frame.len()) {
             return Err(Drop::Backlog);
         }
@@ -111,6 +112,9 @@ fn add(state: &State, lookup: &Lookup, outbox: &mut Outbox<'_>, read: &[u8]) -> 
         (Outer::default(), NO_FRAGMENTS)
     };
     let bytes = outbox.encrypt(lookup, (peer, relay), vni, &segments, treatment)?;
+    if entry.ports > 1 && is_task {
+        state.ports(entry.node).count(outer.port.into(), segments.count());
+    }
     counters.tx_packets.fetch_add(segments.count() as u64, Ordering::Relaxed);
     counters.tx_bytes.fetch_add(bytes, Ordering::Relaxed);
     Ok(())

@@ -265,6 +265,7 @@ impl Test {
         unshare(CloneFlags::CLONE_NEWNET).expect("root");
         assert!(Command::new("ip").args(["link", "set", "lo", "up"]).status().unwrap().success());
         let config = Config {
+            reserved_ports: Vec::new(),
             node: number(1),
             link: "mesh-vtep".to_owned(),
             local: NODE,

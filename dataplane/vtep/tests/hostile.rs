@@ -193,6 +193,7 @@ fn hostile_datagrams_are_dropped() {
 fn hostile(suite: Suite) {
     let dir = env::temp_dir().join(format!("mesh-hostile-{}-{suite}", std::process::id()));
     let config = Config {
+        reserved_ports: Vec::new(),
         node: NodeNumber::new(1).unwrap(),
         link: LINK.to_owned(),
         local: NODE,

@@ -146,6 +146,7 @@ impl Test {
         let dir = env::temp_dir().join(format!("mesh-nat-{}-{v6}", std::process::id()));
         let node = at(v6, 2, 4500);
         let config = Config {
+            reserved_ports: Vec::new(),
             node: number(1),
             link: LINK.to_owned(),
             local: node,

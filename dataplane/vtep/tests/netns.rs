@@ -307,15 +307,16 @@ fn numbers_end() {
 
 /// The link's FIFO could hold seconds of packets. A ping outside the tunnel shows how much it does.
 fn a_slow_link_keeps_a_short_queue() {
-    for (mbits, longest_ms) in [(100, 80.0), (10, 250.0)] {
-        let testbed = Testbed::new(Family::V4);
+    for (mbits, queues, longest_ms) in [(100, 2, 80.0), (10, 2, 250.0), (100, 16, 120.0)] {
+        let testbed = Testbed::with_queues(Family::V4, queues);
         testbed.install(1, Suite::Aes256Gcm);
+        outer::accept_variation(&testbed);
         testbed
             .sh(0, &format!("tc qdisc add dev up0 root tbf rate {mbits}mbit burst 32k limit 30m"));
         let ping = "ping -q -i 0.05 -w 3 192.0.2.2 | awk -F/ '/^rtt/ { print $5 }'";
         let (bits, mean_ms) = std::thread::scope(|scope| {
             let pings = scope.spawn(|| testbed.sh(0, ping));
-            let bits = testbed.iperf(&["-t", "3", "-P", "4", "-C", "cubic"]);
+            let bits = testbed.iperf(&["-t", "3", "-P", &(2 * queues).to_string(), "-C", "cubic"]);
             (bits, pings.join().unwrap().trim().parse::<f64>().unwrap())
         });
         println!("{mbits} Mbit/s: {:.1} Mbit/s pass, and a ping takes {mean_ms} ms", bits / 1e6);

@@ -56,6 +56,9 @@ pub const SEQUENCE_MAX: u64 = u32::MAX as u64;
 /// mark go to the packet process.
 pub const PROBE_MARK: u32 = 0x6d00_0000;
 
+/// The most source ports from which a node sends, counted from its ESP port.
+pub const PORTS_MAX: u16 = 16;
+
 /// An SA's key and salt, as raw bytes from the key derivation, without any byte swapping.
 #[repr(C, align(8))]
 pub struct Secret {
@@ -101,9 +104,9 @@ pub struct Peer {
     pub tx_bytes: u64,
     /// How the outer headers of this peer's packets may vary, encoded as a [`Variation`].
     pub variation: u32,
-    /// Bit `q` is set when a task's packet belongs to queue `q`. The packet process clears the
-    /// bits, and probes the source ports of those queues.
-    pub used_queues: u32,
+    /// Bit `n` is set when a task's packet belongs to the ESP port plus `n`. The packet process
+    /// clears the bits, and probes those ports.
+    pub wanted_ports: u32,
     /// Must be zero.
     pub pad: [u64; 2],
     /// Packets that the BPF programs decrypted and accepted.
@@ -158,10 +161,12 @@ impl Destination {
 /// from one port and without ECN, which is what a peer of any release accepts.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Default)]
 pub struct Variation {
-    /// Bit `q` is set if the packets of queue `q` leave from the ESP port plus `q`.
-    pub ports: u16,
+    /// Bit `n` is set if packets may leave from the ESP port plus `n`.
+    pub proven: u16,
     /// The number of this node's queues.
     pub queues: u8,
+    /// The number of ports, which is that of the packet process's SAs for the peer.
+    pub ports: u8,
     /// Whether the peer copies congestion marks to the inner packet.
     pub ecn: bool,
 }
@@ -170,20 +175,26 @@ impl Variation {
     /// Encodes the value of [`Peer::variation`].
     #[must_use]
     pub const fn encode(self) -> u32 {
-        self.ports as u32 | (self.queues as u32) << 16 | (self.ecn as u32) << 24
+        self.proven as u32
+            | (self.queues as u32) << 16
+            | (self.ports as u32 & 31) << 24
+            | (self.ecn as u32) << 31
     }
 
     /// Decodes the value of [`Peer::variation`].
     #[must_use]
     pub const fn decode(word: u32) -> Self {
-        Self { ports: word as u16, queues: (word >> 16) as u8, ecn: word >> 24 & 1 != 0 }
+        let (queues, ports) = ((word >> 16) as u8, (word >> 24) as u8 & 31);
+        Self { proven: word as u16, queues, ports, ecn: word >> 31 != 0 }
     }
 
-    /// The queue of a flow. The TAP chooses the same one: it takes the low 16 bits of the hash.
+    /// How far a flow's port is above the ESP port. The packet process gets the same result: the
+    /// TAP chooses a queue by the low 16 bits of the hash, and the queues take the SAs in turn.
     #[must_use]
-    pub const fn queue(self, hash: u32) -> u32 {
-        match (hash & 0xffff).checked_rem(self.queues as u32) {
-            Some(queue) => queue & 15,
+    pub const fn port(self, hash: u32) -> u32 {
+        let Some(queue) = (hash & 0xffff).checked_rem(self.queues as u32) else { return 0 };
+        match queue.checked_rem(self.ports as u32) {
+            Some(port) => port % PORTS_MAX as u32,
             None => 0,
         }
     }

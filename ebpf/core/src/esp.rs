@@ -13,7 +13,7 @@
 
 use mesh_ebpf_abi::{
     Config, Counter, ENCRYPTED_VXLAN_PORT, EP_ENCRYPTED, Endpoint,
-    esp::{Destination, FRAME_MAX},
+    esp::{Destination, FRAME_MAX, PORTS_MAX},
 };
 
 use crate::{
@@ -76,7 +76,7 @@ pub const fn outer(src: u32, to: Destination, tos: u8, text_len: usize) -> (Ipv4
 
 /// The length of a received packet's ciphertext, if the BPF programs can decrypt it.
 ///
-/// They can if the packet comes from the peer's known address, its headers are valid, and
+/// They can if the packet comes from the peer's known address and ports, its headers are valid, and
 /// its frame is not too long. `present` is the number of bytes from the IP header on, including
 /// link-layer padding.
 ///
@@ -99,14 +99,15 @@ pub const fn received(
         && !ip.has_options()
         && !ip.is_fragment()
         && ip.checksum == checksum::ipv4(ip);
-    if is_valid && is_from(ip, peer) { Some(text) } else { None }
+    if is_valid && is_from(ip, udp, peer) { Some(text) } else { None }
 }
 
-/// Whether a packet comes from the peer's known address.
+/// Whether a packet comes from the peer's known address, and from one of its source ports.
 #[inline(always)]
 #[must_use]
-pub const fn is_from(ip: &Ipv4Header, peer: Destination) -> bool {
-    peer.address_be != 0 && ip.src == peer.address_be
+pub const fn is_from(ip: &Ipv4Header, udp: &UdpHeader, peer: Destination) -> bool {
+    let offset = u16::from_be(udp.sport_be).wrapping_sub(u16::from_be(peer.port_be));
+    peer.address_be != 0 && ip.src == peer.address_be && offset < PORTS_MAX
 }
 
 /// The headers at the start of ESP's encrypted payload.

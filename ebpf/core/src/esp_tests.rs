@@ -68,6 +68,10 @@ fn packets_from_elsewhere_or_of_odd_lengths_are_left_to_the_process() {
         received(&ip, &udp, 9000, peer).is_some()
     };
     assert!(accepted(100, SENDER));
+    for (below, is_accepted) in [(15, true), (16, false), (u16::MAX, false)] {
+        let port_be = u16::from_be(SENDER.port_be).wrapping_sub(below).to_be();
+        assert_eq!(accepted(100, Destination { port_be, ..SENDER }), is_accepted);
+    }
     assert!(!accepted(100, Destination { address_be: 1, ..SENDER }));
     assert!([0, 28, 101, 102, text_len(FRAME_MAX) + 4].iter().all(|len| !accepted(*len, SENDER)));
 }

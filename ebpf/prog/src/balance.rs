@@ -31,32 +31,40 @@ pub fn pick<A: Address>(index: u32, hash: u32, key: &FlowKey) -> Option<u64> {
         SERVICE_LEAST_LOADED => least_loaded(service, turn(index, len)),
         _ => hash::slot(hash, len),
     };
-    let slot = MAGLEV.get(service.maglev_offset.wrapping_add(slot))?;
-    let id = Some(balance::endpoint(*slot)).filter(|id| *id != 0)?;
+    let id = backend_in(service.maglev_offset.wrapping_add(slot))?;
     if service.affinity_secs != 0 {
         affinity::remember(service, key, id);
     }
     Some(id)
 }
 
-/// Returns a hash for which [`pick`] avoids the backend `id`. Returns 0 if none is found, or if the
-/// service keeps its clients on their backends. It is a [global](crate::global) BPF function, so
-/// the verifier checks it only once.
+/// Returns the index in `MAGLEV`, plus one, of another backend than `id`. Returns 0 if none is
+/// found, or if the service keeps its clients on their backends. It is a [global](crate::global)
+/// BPF function, so the verifier checks it only once.
 #[inline(never)]
 #[unsafe(no_mangle)]
-pub extern "C" fn hash_avoiding(index: u32, id: u64, mut hash: u32) -> u32 {
+pub extern "C" fn slot_avoiding(index: u32, id: u64, mut hash: u32) -> u32 {
     const TRIES: u32 = 16;
     let is_free =
         |it: &&Service| it.affinity_secs == 0 && it.flags & SERVICE_ALGORITHM != SERVICE_BY_SOURCE;
-    let Some(service) = get!(SERVICES, &index).filter(is_free) else { return 0 };
+    let Some(service) = get!(SERVICES, &index).filter(|it| is_free(it) && it.maglev_len != 0)
+    else {
+        return 0;
+    };
     for _ in 0..TRIES {
         hash = hash.wrapping_add(0x9e37_79b9);
         let at = service.maglev_offset.wrapping_add(hash::slot(hash, service.maglev_len));
-        if MAGLEV.get(at).is_some_and(|slot| *slot != 0 && balance::endpoint(*slot) != id) {
-            return hash;
+        if backend_in(at).is_some_and(|other| other != id) {
+            return at.wrapping_add(1);
         }
     }
     0
+}
+
+/// The backend at an index of `MAGLEV`.
+#[inline(always)]
+pub fn backend_in(slot: u32) -> Option<u64> {
+    Some(balance::endpoint(*MAGLEV.get(slot)?)).filter(|id| *id != 0)
 }
 
 /// Whether a service has no backend, not even a draining one. Returns `false` if `SERVICES` has no

@@ -15,7 +15,7 @@ use mesh_ebpf_core::{
 };
 
 use crate::{
-    balance::{hash_avoiding, is_empty, pick},
+    balance::{backend_in, is_empty, pick, slot_avoiding},
     encap::Way,
     flows,
     global::{self, global},
@@ -44,7 +44,9 @@ pub fn from_client<A: Family>(
         return if is_echo { answer_echo(ctx, port, ip) } else { Err(Counter::DropProtocol) };
     }
     let now = flows::now();
-    let (flags, mut hash) = (ip.tcp_flags, ip.tuple.hash());
+    // The flow's hash shares a word with the result of `after_silence`, because the stack is
+    // scarce.
+    let (flags, mut basis) = (ip.tcp_flags, u64::from(ip.tuple.hash()));
     let key = ip.key(FLOW_VIP, port.vni);
     if let Some(entry) = flows::find(key, now) {
         let value = entry.value();
@@ -56,9 +58,9 @@ pub fn from_client<A: Family>(
             None => entry.forget(key),
             Some(endpoint) => {
                 if !flow::may_answer(flags)
-                    && let other @ 1.. = after_silence::<A>(ctx, key, hash)
+                    && let slot @ 1.. = after_silence::<A>(ctx, key, basis as u32)
                 {
-                    hash = other;
+                    basis = u64::from(slot) << 32;
                     entry.forget(key);
                 } else if !entry.advance(key, reply, flags, now) {
                     // The packet starts a new flow, which is balanced below.
@@ -74,7 +76,7 @@ pub fn from_client<A: Family>(
     let error = Counter::DropNoBackend;
     let mut chosen =
         Choice { endpoint: zero(), empty: false, idle: false, unused: [true; 2], error };
-    balance::<A>(ctx, key, &mut chosen, hash);
+    balance::<A>(ctx, key, &mut chosen, basis);
     if chosen.endpoint == 0 {
         interface::refused_at_vip(ctx, ip, port);
         if chosen.empty && is_midstream(flags) {
@@ -98,9 +100,9 @@ pub fn from_client<A: Family>(
 }
 
 global! {
-    /// Returns a hash that leads to another backend, if the flow's own has ignored its SYN. That
-    /// backend may be gone, which a node without its daemon does not learn. Returns 0 if the flow
-    /// stays.
+    /// Returns the [slot](slot_avoiding) of another backend, if the flow's own has ignored its SYN.
+    /// That backend may be gone, which a node without its daemon does not learn. Returns 0 if the
+    /// flow stays.
     fn after_silence(ctx, key: &mut FlowKey; hash: u32)
     = try_after_silence as vip_after_silence4, vip_after_silence6
 }
@@ -122,7 +124,7 @@ fn try_after_silence<A: Family>(_: &TcContext, key: &FlowKey, hash: u32) -> u32 
     let found = get!(ADDRESSES, &AddrKey { vni: key.vni, addr: A::narrow(key.dst).wide() });
     // Several backends may be gone, so each retransmission starts from another hash.
     let vip = found.filter(|found| found.kind == ADDR_VIP);
-    vip.map_or(0, |vip| hash_avoiding(vip.service, value.endpoint, hash ^ now as u32))
+    vip.map_or(0, |vip| slot_avoiding(vip.service, value.endpoint, hash ^ now as u32))
 }
 
 #[repr(C)]
@@ -139,13 +141,14 @@ struct Choice {
 }
 
 global! {
-    /// Chooses the backend of a new flow.
-    fn balance(ctx, key: &mut FlowKey, choice: &mut Choice; hash: u32)
+    /// Chooses the backend of a new flow. The low half of `basis` is the flow's hash. The high half
+    /// is 0, or the result of [`after_silence`].
+    fn balance(ctx, key: &mut FlowKey, choice: &mut Choice; basis: u64)
     = try_balance as vip_balance4, vip_balance6
 }
 
 #[inline(always)]
-fn try_balance<A: Family>(_: &TcContext, key: &FlowKey, choice: &mut Choice, hash: u32) -> u32 {
+fn try_balance<A: Family>(_: &TcContext, key: &FlowKey, choice: &mut Choice, basis: u64) -> u32 {
     let key = &global::copy(key);
     let found = get!(ADDRESSES, &AddrKey { vni: key.vni, addr: A::narrow(key.dst).wide() });
     let Some(found) = found.filter(|found| found.kind == ADDR_VIP) else {
@@ -154,7 +157,11 @@ fn try_balance<A: Family>(_: &TcContext, key: &FlowKey, choice: &mut Choice, has
         choice.error = Counter::DropNoEndpoint;
         return 0;
     };
-    let Some(id) = pick::<A>(found.service, hash, key) else {
+    let id = match (basis >> 32) as u32 {
+        0 => pick::<A>(found.service, basis as u32, key),
+        slot => backend_in(slot - 1),
+    };
+    let Some(id) = id else {
         choice.empty = is_empty(found.service);
         choice.idle = get!(SERVICES, &found.service).is_some_and(|s| s.flags & SERVICE_IDLE != 0);
         return 0;

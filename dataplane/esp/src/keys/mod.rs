@@ -186,9 +186,9 @@ pub struct Current {
 
 /// The part of the keyring's state that is not specific to one peer.
 struct LocalNode {
-    /// `facts.queues` is the number of queues that get SAs, which may be below `all_queues`.
     facts: Facts,
-    all_queues: u8,
+    /// The most bulk SAs that a peer gets in each direction.
+    sas_max: u8,
     settings: Settings,
     /// Whether this node can send and receive packets that BPF programs encrypt. `None` until
     /// [`Keyring::set_bpf`] is called.
@@ -266,7 +266,7 @@ impl LocalNode {
         spare: Vec<Spi>,
     ) -> Option<message::Half> {
         let bpf = self.bpf_ability().unwrap_or_default();
-        let count = bulk + u8::from(bpf.receives);
+        let count = bulk.min(self.sas_max) + u8::from(bpf.receives);
         let mut spis = if spare.len() == usize::from(count) {
             spare
         } else {
@@ -378,7 +378,7 @@ impl Keyring {
             facts,
             settings,
             bpf: None,
-            all_queues: facts.queues,
+            sas_max: Queue::MAX as u8,
             boot,
             entropy,
             rx_slots: Slots::new(),
@@ -429,9 +429,9 @@ impl Keyring {
     ) {
         let own = &mut self.own;
         own.revision = revision;
-        // Leave each peer slots for three generations, each of which has a BPF SA too.
-        let affordable = (Slot::COUNT / 3 / wanted.len().max(1)).clamp(2, Queue::MAX + 1) - 1;
-        own.facts.queues = own.all_queues.min(affordable as u8);
+        // A silent peer gets new keys several times in a row, so leave room for eight generations,
+        // each with a BPF SA. Four SAs fit three times even with the most peers.
+        own.sas_max = (Slot::COUNT / 8 / wanted.len().max(1)).clamp(5, Queue::MAX + 1) as u8 - 1;
         for (_, pair) in self.pairs.extract_if(.., |node, _| !wanted.contains_key(node)) {
             own.change();
             pair.end(own, now);

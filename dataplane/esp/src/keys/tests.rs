@@ -223,7 +223,7 @@ fn many_peers_share_the_slots() {
         offer.half.check().unwrap();
         offer.half.spis.len()
     };
-    assert_eq!([1000, 4096].map(sas_with), [16, 4]);
+    assert_eq!([400, 1000, 4096].map(sas_with), [16, 7, 4]);
 }
 
 #[test]

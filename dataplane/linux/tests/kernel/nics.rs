@@ -7,6 +7,7 @@ use std::{
 
 use mesh_ebpf_abi::Counter;
 use mesh_linux::{Engine, EngineConfig, MapSizes};
+use mesh_types::balance::Algorithm;
 
 use crate::{
     cluster::{CLIENT, Cluster, Encryption, Mode, VIP, vtep},
@@ -187,9 +188,19 @@ fn an_ignored_syn_goes_to_another_backend() {
     cluster.settle();
     let (_server, caller) = (Server::start("a", &cluster.netns("a"), 80), cluster.netns("c"));
     ip(&format!("-n {} link set eth0 down", cluster.netns("b")));
-    std::thread::scope(|scope| {
-        for _ in 0..16 {
-            scope.spawn(|| Connection::open(&caller, VIP, 80).unwrap().exchange(100).unwrap());
-        }
-    });
+    let connect = || Connection::open(&caller, VIP, 80).unwrap();
+    // These stay open, so the backend that is gone is always the least loaded one.
+    let mut open = Vec::new();
+    for algorithm in [Algorithm::Maglev, Algorithm::LeastConnections] {
+        cluster
+            .records_mut()
+            .services
+            .values_mut()
+            .for_each(|it| it.balancing.algorithm = algorithm);
+        cluster.settle();
+        std::thread::scope(|scope| {
+            open.extend([(); 16].map(|()| scope.spawn(connect)).map(|it| it.join().unwrap()));
+        });
+    }
+    open.into_iter().for_each(|connection| connection.exchange(100).unwrap());
 }

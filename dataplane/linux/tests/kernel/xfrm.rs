@@ -228,6 +228,7 @@ impl Pair {
     fn user(&self, number: u64) -> End {
         let dir = self.directory.join(number.to_string());
         let config = Config {
+            reserved_ports: Vec::new(),
             node: node(number),
             link: "mesh-vtep".to_owned(),
             local: self.local(number),

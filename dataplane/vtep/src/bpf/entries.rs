@@ -40,7 +40,7 @@ pub(crate) struct Peer {
     tx_packets: AtomicU64,
     tx_bytes: AtomicU64,
     pub(super) variation: AtomicU32,
-    pub(super) used_queues: AtomicU32,
+    pub(super) wanted_ports: AtomicU32,
     pad: [AtomicU64; 2],
     rx_packets: AtomicU64,
     rx_bytes: AtomicU64,
@@ -75,7 +75,7 @@ same_layout!(Secret: key, salt, pad);
 same_layout!(Outbound: id, sequence, secret, spi_be, pad);
 same_layout!(Peer: node, destination, active, verified, tx_packets, tx_bytes, pad, outbound);
 same_layout!(Peer: rx_packets, rx_bytes, replayed, forged, refused, more_pad);
-same_layout!(Peer: variation, used_queues);
+same_layout!(Peer: variation, wanted_ports);
 same_layout!(Inbound: spi_be, peer, id, secret, held_until_ns, window);
 
 /// The BPF programs' counters for one peer. In order: packets sent, bytes sent, packets received,
@@ -119,9 +119,9 @@ impl Peer {
         self.variation.store(variation.encode(), Ordering::Relaxed);
     }
 
-    /// Returns the queues for which the BPF programs have encrypted since the last call, as bits.
-    pub(crate) fn take_used_queues(&self) -> u32 {
-        self.used_queues.swap(0, Ordering::Relaxed)
+    /// Returns the source ports that the BPF programs have wanted since the last call, as bits.
+    pub(crate) fn take_wanted_ports(&self) -> u32 {
+        self.wanted_ports.swap(0, Ordering::Relaxed)
     }
 
     /// Makes the BPF programs send to this address from this port. If the address is unknown or

@@ -299,7 +299,7 @@ impl<R: Readers> Writer<R> {
             }
             Entry::Peer(at) => {
                 let peer = self.maps.peer_at(at);
-                for word in [&peer.verified, &peer.variation, &peer.used_queues] {
+                for word in [&peer.verified, &peer.variation, &peer.wanted_ports] {
                     self.store_half(word, 0);
                 }
                 for word in peer.counters().into_iter().chain([&peer.destination]) {

@@ -16,7 +16,7 @@ use crate::testbed::{Family, Testbed, inside, number};
 const TIMEOUT: Duration = Duration::from_secs(20);
 
 /// Makes node 0 believe that its peer is of this release.
-fn accept_variation(testbed: &Testbed) {
+pub(crate) fn accept_variation(testbed: &Testbed) {
     let vtep = &testbed.nodes[0].vtep;
     let mut tables = vtep.tables().unwrap();
     let backend = BackendKind::User;

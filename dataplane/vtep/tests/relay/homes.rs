@@ -143,6 +143,7 @@ impl Homes {
         );
         self.sh(node, &uplink);
         let config = Config {
+            reserved_ports: Vec::new(),
             node: number(node),
             link: "tap".into(),
             local: address(node),

@@ -77,7 +77,6 @@ impl Testbed {
         Self::with_queues(family, QUEUES)
     }
 
-    /// Each direction has two SAs, however many queues share them.
     pub(crate) fn with_queues(family: Family, queues: usize) -> Self {
         static BEDS: AtomicU32 = AtomicU32::new(0);
         let testbed = BEDS.fetch_add(1, Ordering::Relaxed);
@@ -163,6 +162,7 @@ impl Testbed {
         exe: PathBuf,
     ) -> Vtep {
         let config = Config {
+            reserved_ports: Vec::new(),
             node: number(node),
             link: "mesh-vtep".into(),
             local,
@@ -178,7 +178,7 @@ impl Testbed {
     /// The nodes still accept packets with the previous generation's keys.
     pub(crate) fn install(&self, generation: u64, suite: Suite) {
         let key = |from: usize, queue: usize, generation: u64| KeyMaterial {
-            key: [(from as u64 * 128 + queue as u64 * 64 + generation) as u8; 32],
+            key: [(from as u64 * 128 + queue as u64 * 8 + generation) as u8; 32],
             salt: [generation as u8; 4],
         };
         let id = |from: usize, queue: usize, generation: u64| {
@@ -191,6 +191,7 @@ impl Testbed {
             let random = u16::try_from(generation).unwrap() + 1;
             slot(queue, generation).spi(Queue(queue as u8), random).unwrap()
         };
+        let queues = self.nodes[0].vtep.queues();
         let epoch = |generation| Epoch::new(generation).unwrap();
         let tables = |node: usize, sends: u64, receives: &[u64]| Tables {
             node: number(node),
@@ -198,7 +199,7 @@ impl Testbed {
             peers: vec![Peer {
                 node: number(1 - node),
                 address: self.nodes[1 - node].local,
-                tx: (0..QUEUES)
+                tx: (0..queues)
                     .map(|queue| TxSa {
                         spi: spi(queue, sends),
                         id: id(node, queue, sends),
@@ -210,7 +211,7 @@ impl Testbed {
                     .collect(),
                 rx: receives
                     .iter()
-                    .flat_map(|&generation| (0..QUEUES).map(move |queue| (generation, queue)))
+                    .flat_map(|&generation| (0..queues).map(move |queue| (generation, queue)))
                     .map(|(generation, queue)| RxSa {
                         spi: spi(queue, generation),
                         id: id(1 - node, queue, generation),

@@ -149,7 +149,7 @@ fn try_copy(ctx: &TcContext, at: usize, buffer: &mut Buffer) -> Verdict {
     // packet process handles. So pass this packet on. Do not call `hold`, which would divert the
     // SA's later packets too: this packet is not authenticated, so anyone who knows the SPI could
     // turn off decryption in BPF.
-    if !esp::is_from(&buffer.headers.ip, from) {
+    if !esp::is_from(&buffer.headers.ip, &buffer.headers.udp, from) {
         return Ok(PASS);
     }
     let present = (ctx.len() as usize).wrapping_sub(at);

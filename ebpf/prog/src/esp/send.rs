@@ -264,17 +264,17 @@ fn try_address(ctx: &TcContext, buffer: &mut Buffer) -> Option<()> {
 }
 
 /// Returns how far the source port of the frame's flow is above the ESP port, and tells the packet
-/// process that the flow's queue is in use.
+/// process that the port is wanted.
 #[inline(always)]
 fn port_offset(ctx: &TcContext, peer: *mut Peer, variation: Variation) -> u32 {
     // SAFETY: the context is valid for the program's run. `encap::seal` has set the hash.
-    let queue = variation.queue(unsafe { (*ctx.skb.skb).hash });
-    let used = load!((*peer).used_queues);
-    if used >> queue & 1 == 0 {
+    let port = variation.port(unsafe { (*ctx.skb.skb).hash });
+    let wanted = load!((*peer).wanted_ports);
+    if wanted >> port & 1 == 0 {
         // SAFETY: the field is aligned and alive. If a race loses a bit, the next packet sets it.
-        unsafe { (&raw mut (*peer).used_queues).write_volatile(used | 1 << queue) };
+        unsafe { (&raw mut (*peer).wanted_ports).write_volatile(wanted | 1 << port) };
     }
-    if variation.ports >> queue & 1 == 0 { 0 } else { queue }
+    if variation.proven >> port & 1 == 0 { 0 } else { port }
 }
 
 /// The outbound SA that [`address`] chose for this packet. It stays valid until this BPF program

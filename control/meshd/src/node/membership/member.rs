@@ -505,6 +505,7 @@ fn encryption_facts(
     encryption::Facts {
         node: facts.node,
         esp: SocketAddr::new(facts.vtep, options.esp_port),
+        data_path_port: settings.data_path_port,
         outbound_only: settings.nat.is_some_and(|nat| nat.outbound_only),
     }
 }

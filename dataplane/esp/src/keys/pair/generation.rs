@@ -97,7 +97,7 @@ impl Derived<'_> {
         let Self { agreement, epoch, suite, half, peer } = *self;
         // Use no more of the peer's SPIs than this node has send queues. Each queue sends with a
         // single SA (queue `q` with `sas[q % sas.len()]`), so further SAs would never be used.
-        let spis = &peer.spis[..peer.spis.len().min(half.queues.into())];
+        let spis = &peer.spis[..peer.spis.len().min(half.queues.min(own.sas_max).into())];
         let bpf_spi = half.bpf_spi_to(peer);
         let slots = own.tx_slots.take(now, spis.len() + usize::from(bpf_spi.is_some()))?;
         let sas = spis.iter().zip(&slots).map(|(spi, slot)| {

@@ -277,6 +277,7 @@ fn packets_for_the_process(rig: &mut Rig) {
     let packet = rig.packet(OVERLAY_VNI, &inner);
     let moved = |address, port| arriving(SocketAddrV4::new(address, port), &packet);
     rig.assert_passes("another source port", &moved(*PEER.ip(), PORT));
+    rig.assert_passes("a nearby port, unmarked", &moved(*PEER.ip(), PEER.port() + 1));
     rig.assert_passes("another source address", &moved(Ipv4Addr::new(192, 0, 2, 3), PEER.port()));
     let held_until = offset_of!(Inbound, held_until_ns);
     assert_eq!(rig.keys.inbound.word(held_until), 0, "a stranger's packet holds the SA");

@@ -11,10 +11,10 @@ use std::{
 
 use anyhow::{Context, Result, bail};
 use mesh_dataplane::{EncryptedLink, EncryptedLinkKind, object::ENCRYPTED_LINK_NAME};
-use mesh_esp::{Queue, SaId, Tables, keys};
+use mesh_esp::{Queue, SaId, Tables, keys, wire};
 use mesh_linux::{Installed, KernelConfig, KernelEncryptor, PeerUsage};
 use mesh_metrics::list;
-use mesh_types::{NodeNumber, error_chain, net::Mtu, path::SourcePort};
+use mesh_types::{NodeNumber, error_chain, net::Mtu, path::SourcePort, record::NodeRecord};
 use mesh_vtep::Vtep;
 use tokio::task::spawn_blocking;
 
@@ -31,6 +31,8 @@ pub(crate) struct Facts {
     pub(crate) node: NodeNumber,
     /// The node's tunnel endpoint, with its ESP port.
     pub(crate) esp: SocketAddr,
+    /// The UDP port of clear networks.
+    pub(crate) data_path_port: u16,
     /// Whether the node is outbound-only (accepts no connections). Such a node cannot use the
     /// kernel backend (XFRM).
     pub(crate) outbound_only: bool,
@@ -341,6 +343,7 @@ fn user(options: &Options, facts: Facts, mtu: Mtu, bpf: &bpf::Local) -> Result<K
         local: facts.esp,
         mtu,
         queues: available_parallelism().map_or(1, usize::from).min(Queue::MAX),
+        reserved_ports: vec![facts.data_path_port, NodeRecord::GOSSIP_PORT, wire::INNER_PORT],
         exe: exe()?,
         dir: dir(options),
     };

@@ -290,7 +290,13 @@ impl Surroundings for Host<'_> {
         }
         let error = match protocol {
             Protocol::Tcp => TcpListener::bind(at).err(),
-            Protocol::Udp => UdpSocket::bind(at).err(),
+            // A connected socket, such as a source port of encryption, takes nobody's packets.
+            Protocol::Udp => UdpSocket::bind(at).err().filter(|_| {
+                let is_rival = |(kind, bound): &(_, SocketAddr)| {
+                    (*kind, bound.port()) == (protocol, at.port())
+                };
+                mesh_linux::listeners().map_or(true, |all| all.iter().any(is_rival))
+            }),
             Protocol::Sctp => None,
         };
         error.is_some_and(|error| error.kind() == io::ErrorKind::AddrInUse)
