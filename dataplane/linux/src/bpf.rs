@@ -514,8 +514,9 @@ impl Bpf {
         hook: Hook,
         ifindex: u32,
         frame: &[u8],
+        flags: u32,
     ) -> io::Result<(i32, Vec<u8>)> {
-        bpf_sys::test_run(self.program(hook)?, ifindex, frame)
+        bpf_sys::test_run(self.program(hook)?, ifindex, frame, flags)
     }
 
     /// Whether the hook's program is attached by a pinned tcx link.

@@ -371,12 +371,16 @@ pub(crate) fn load_trivial() -> io::Result<OwnedFd> {
     unsafe { attr.call_fd(BPF_PROG_LOAD) }
 }
 
+/// The flag of [`test_run`] that marks the frame as `CHECKSUM_COMPLETE`.
+pub(crate) const TEST_CHECKSUM_COMPLETE: u32 = 1 << 2;
+
 /// Runs a tc program on a copy of `frame`, as if it had arrived on the interface `ifindex` in the
 /// calling thread's namespace. Returns the program's action and the resulting frame.
 pub(crate) fn test_run(
     program: BorrowedFd,
     ifindex: u32,
     frame: &[u8],
+    flags: u32,
 ) -> io::Result<(i32, Vec<u8>)> {
     // `struct __sk_buff` up to its ifindex.
     let mut context = [0u32; 11];
@@ -391,7 +395,8 @@ pub(crate) fn test_run(
         .u64(24, out.as_mut_ptr() as u64)
         .u32(32, 1)
         .u32(40, size_of_val(&context) as u32)
-        .u64(48, context.as_ptr() as u64);
+        .u64(48, context.as_ptr() as u64)
+        .u32(64, flags);
     // SAFETY: `frame`, `out` and `context` have the lengths given in `attr`, and outlive the call.
     unsafe { attr.call_in_place(BPF_PROG_TEST_RUN)? };
     out.truncate(attr.read_u32(12) as usize);

@@ -626,7 +626,21 @@ impl Engine {
         ifindex: u32,
         frame: &[u8],
     ) -> io::Result<(i32, Vec<u8>)> {
-        self.bpf.test_run(hook, ifindex, frame)
+        self.bpf.test_run(hook, ifindex, frame, 0)
+    }
+
+    /// Like [`Engine::test_rewrite`], for a frame whose NIC has summed its bytes
+    /// (`CHECKSUM_COMPLETE`).
+    ///
+    /// # Errors
+    /// Fails with `EBADMSG` if the program leaves a wrong sum, and with `EINVAL` before Linux 6.11.
+    pub fn test_rewrite_summed(
+        &self,
+        hook: Hook,
+        ifindex: u32,
+        frame: &[u8],
+    ) -> io::Result<(i32, Vec<u8>)> {
+        self.bpf.test_run(hook, ifindex, frame, crate::bpf_sys::TEST_CHECKSUM_COMPLETE)
     }
 
     /// Removes everything that the data plane created: interfaces, routes, attached BPF programs,

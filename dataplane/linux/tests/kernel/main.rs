@@ -9,6 +9,7 @@
 
 mod audit;
 mod balance;
+mod bare;
 mod bpf_path;
 mod cluster;
 mod coexistence;
@@ -32,6 +33,7 @@ mod places;
 mod ports;
 mod random;
 mod stack;
+mod summed;
 mod tos;
 mod trace;
 mod tun_link;

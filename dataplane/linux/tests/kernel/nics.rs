@@ -2,7 +2,7 @@
 
 use std::{
     net::UdpSocket,
-    os::fd::{AsRawFd, FromRawFd, OwnedFd},
+    os::fd::{AsRawFd, OwnedFd},
 };
 
 use mesh_ebpf_abi::Counter;
@@ -10,6 +10,7 @@ use mesh_linux::{Engine, EngineConfig, MapSizes};
 use mesh_types::balance::Algorithm;
 
 use crate::{
+    bare::{self, pair},
     cluster::{CLIENT, Cluster, Encryption, Mode, VIP, vtep},
     family::Family,
     host::{in_vm, inside, ip, sh, timeout},
@@ -135,23 +136,13 @@ fn a_foreign_tcx_program_is_overtaken_or_named() {
 }
 
 /// Puts a program that returns `TCX_PASS` first on the uplink, and returns its link.
-#[expect(unsafe_code, reason = "no library loads a program from bare instructions")]
 fn attach_first(name: &str) -> Option<OwnedFd> {
-    let bpf = |command: libc::c_int, attr: &[u64]| {
-        // SAFETY: the attribute has this length, and its pointers outlive the call.
-        let fd = unsafe { libc::syscall(libc::SYS_bpf, command, attr.as_ptr(), size_of_val(attr)) };
-        // SAFETY: the descriptor is new.
-        (fd >= 0).then(|| unsafe { OwnedFd::from_raw_fd(fd as i32) })
-    };
-    let pair = |low: u32, high: u32| u64::from(low) | u64::from(high) << 32;
     // r0 = 0; exit
-    let code: [u64; 2] = [0xb7, 0x95];
-    let name = name.bytes().rev().fold(0, |word, byte| word << 8 | u64::from(byte));
-    let (prog_load, sched_cls, link_create, tcx_ingress, before) = (5, 3, 28, 46, 8);
-    let load = [pair(sched_cls, 2), code.as_ptr() as u64, c"GPL".as_ptr() as u64, 0, 0, 0, name, 0];
-    let program = bpf(prog_load, &load).unwrap();
+    let program = bare::load(name, &[0xb7, 0x95]);
     let uplink = nix::net::if_::if_nametoindex("up0").unwrap();
-    bpf(link_create, &[pair(program.as_raw_fd() as u32, uplink), pair(tcx_ingress, before)])
+    let (link_create, tcx_ingress, before) = (28, 46, 8);
+    let attr = &mut [pair(program.as_raw_fd() as u32, uplink), pair(tcx_ingress, before)];
+    bare::create(link_create, attr).ok()
 }
 
 #[test]

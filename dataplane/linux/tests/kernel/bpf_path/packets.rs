@@ -29,6 +29,7 @@ use crate::{
     host::{eventually, in_vm, ip},
     net::{ENDPOINT, MESH_FORWARD, MESH_RELAYED, MESH_RETURN},
     node::{INGRESS, Node, OVERLAY, endpoint, node},
+    summed,
 };
 
 const OWN_MAC: [u8; 6] = [0x52, 0, 0, 0, 0, 1];
@@ -194,6 +195,23 @@ fn the_programs_speak_esp_like_the_packet_process() {
         guards(&mut rig);
         races(&mut rig);
         the_last_sequence_number(&rig);
+    });
+}
+
+/// The NIC's sum is that of the ciphertext, so the program must withdraw it.
+#[test]
+fn decryption_leaves_no_stale_checksum_complete() {
+    if !summed::is_checked() || !summed::may_be_withdrawn() {
+        return;
+    }
+    Node::new("esp-sum").inside(async |net| {
+        let mut rig = Rig::new(net).await;
+        for len in [HEADERS, 61, 62, 63, 64, esp::FRAME_MAX] {
+            let inner = frame(REMOTE, LOCAL, len);
+            let outer = arriving(PEER, &rig.packet(OVERLAY_VNI, &inner));
+            let result = rig.engine.test_rewrite_summed(Hook::FromUplink, rig.uplink, &outer);
+            assert_eq!(result.unwrap(), (REDIRECT, inner), "{len} bytes");
+        }
     });
 }
 
