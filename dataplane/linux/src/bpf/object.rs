@@ -143,7 +143,11 @@ impl Variant {
         if let Some(source) = &self.migration {
             source.configure(&mut loader, sizes);
         }
-        for (name, size) in sizes.capacities() {
+        let cpus = aya::util::nr_cpus().map_err(|(what, source)| OpenError::Io {
+            what: format!("cannot read {what}"),
+            source,
+        })?;
+        for (name, size) in sizes.capacities(cpus as u32) {
             loader.map_max_entries(name, size.max(1));
         }
         loader.load(OBJECT).map_err(|error| OpenError::Load(with_sources(&error)))

@@ -2,6 +2,13 @@
 
 use mesh_ebpf_abi::{AFFINITY_CAPACITY, ENDPOINTS_CAPACITY, map, policy};
 
+/// The map of fragmented datagrams and its usual capacity. It is not pinned.
+const FRAGMENTS: (&str, u32) = ("FRAGMENTS", 4096);
+/// The least capacity of an LRU map, for each possible CPU. Older kernels, such as Linux 6.1, hand
+/// each CPU 128 free entries at a time, and evict live ones to find them. Newer ones keep half of a
+/// map out of those reserves, and so does this.
+const LRU_ENTRIES_PER_CPU: u32 = 256;
+
 /// The capacity of each map, in entries. Each one limits what the node can hold.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct MapSizes {
@@ -61,18 +68,21 @@ impl MapSizes {
         }
     }
 
-    /// The capacity of each map that these sizes decide.
-    pub(super) fn capacities(&self) -> impl Iterator<Item = (&'static str, u32)> {
+    /// The capacity of each map that these sizes decide, on a machine with `cpus` possible CPUs. A
+    /// map that is pinned already keeps its own.
+    pub(super) fn capacities(&self, cpus: u32) -> impl Iterator<Item = (&'static str, u32)> {
         let divisor = (ENDPOINTS_CAPACITY / self.endpoints.max(1)).clamp(1, 16);
         let records = [map::PORTS, map::NODES, map::VTEPS, map::BINDINGS, map::LOCAL_ADDRS];
-        let recent = [
+        let lru = [
             (map::AFFINITY, AFFINITY_CAPACITY),
             (policy::RESOLVED, policy::RESOLVED_CAPACITY),
             (policy::STREAMS, policy::STREAMS_CAPACITY),
             (policy::DATAGRAMS, policy::DATAGRAMS_CAPACITY),
         ];
-        let others = records.map(|name| (name, 1 << 16)).into_iter().chain(recent);
-        others.map(move |(name, full)| (name, full / divisor)).chain([
+        let lru = lru.map(|(name, full)| (name, full / divisor)).into_iter();
+        let lru = lru.chain([FRAGMENTS, (map::FLOWS_NEW, self.flows_new)]);
+        let lru = lru.map(move |(name, size)| (name, size.max(cpus * LRU_ENTRIES_PER_CPU)));
+        lru.chain(records.map(|name| (name, (1 << 16) / divisor))).chain([
             (map::ADDRESSES, self.endpoints),
             (map::ENDPOINTS, self.endpoints),
             (map::LOADS, self.endpoints / 2),
@@ -81,8 +91,24 @@ impl MapSizes {
             (map::PUBLISHED, self.services),
             (map::MAGLEV, self.maglev),
             (map::FLOWS, self.flows),
-            (map::FLOWS_NEW, self.flows_new),
             (policy::RULES, self.policy_rules),
         ])
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn only_small_lru_maps_grow_with_the_cpus() {
+        let grown = |mib: u64, cpus| {
+            let sizes = MapSizes::for_memory(mib << 20);
+            let both = sizes.capacities(cpus).zip(sizes.capacities(1));
+            Vec::from_iter(both.filter(|(many, one)| many != one).map(|(many, _)| many))
+        };
+        assert_eq!((grown(470, 4), grown(8000, 16)), (vec![], vec![]));
+        assert_eq!(grown(470, 8), [(policy::RESOLVED, 2048)]);
+        assert_eq!(grown(8000, 128), [(policy::RESOLVED, 32_768), (FRAGMENTS.0, 32_768)]);
     }
 }
