@@ -1,4 +1,4 @@
-//! The kernel's limits for the whole machine that a node with many tasks reaches.
+//! The kernel's limits that a node with many tasks reaches.
 //!
 //! The sysctls of the neighbour tables exist only in the first network namespace. A daemon in any
 //! other neither raises nor watches them.
@@ -19,8 +19,8 @@ pub(crate) struct Usage {
     pub(crate) table: &'static str,
     pub(crate) used: u64,
     pub(crate) max: u64,
-    /// The sysctl that sets `max`.
-    pub(crate) sysctl: String,
+    /// What sets `max`, as a warning names it.
+    pub(crate) limit: String,
 }
 
 fn sysctl(proc: &Path, name: &str) -> Option<u64> {
@@ -64,9 +64,24 @@ pub(crate) fn usage(proc: &Path) -> Vec<Usage> {
     let all =
         neighbours.into_iter().chain(others.map(|(table, used, name)| (table, used, name.into())));
     all.filter_map(|(table, used, name)| {
-        Some(Usage { table, used: used?, max: sysctl(proc, &name)?, sysctl: name })
+        let limit = format!("the sysctl {name}");
+        Some(Usage { table, used: used?, max: sysctl(proc, &name)?, limit })
     })
+    .chain(descriptors(proc))
     .collect()
+}
+
+/// The daemon needs about six descriptors for each task. Our unit allows plenty, but other init
+/// systems may pass on the kernel's limit of 4,096.
+fn descriptors(proc: &Path) -> Option<Usage> {
+    let limits = fs::read_to_string(proc.join("self/limits")).ok()?;
+    let (_, soft) = limits.split_once("Max open files")?;
+    Some(Usage {
+        table: "table of meshd's descriptors",
+        used: fs::read_dir(proc.join("self/fd")).ok()?.count() as u64,
+        max: soft.split_whitespace().next()?.parse().ok()?,
+        limit: "its hard limit (`ulimit -Hn`, or `LimitNOFILE`), and restart meshd".to_owned(),
+    })
 }
 
 #[cfg(test)]
@@ -80,6 +95,8 @@ mod tests {
             ("sys/net/ipv4/neigh/default/gc_thresh2", "100000\n"),
             ("sys/net/ipv4/neigh/default/gc_thresh3", "1024\n"),
             ("sys/kernel/pid_max", "32768\n"),
+            ("self/limits", "Max processes  7  8  processes\nMax open files  4096  9000  files\n"),
+            ("self/fd/0", ""),
             ("loadavg", "0.10 0.20 0.30 2/456 7890\n"),
             ("net/stat/arp_cache", "entries  allocs\n000003ff 0000661c\n000003ff 00006771\n"),
         ] {
@@ -89,7 +106,7 @@ mod tests {
         }
         raise(proc.path());
         let found = usage(proc.path()).into_iter().map(|it| (it.used, it.max));
-        assert_eq!(Vec::from_iter(found), [(1023, 65_536), (456, 32_768)]);
+        assert_eq!(Vec::from_iter(found), [(1023, 65_536), (456, 32_768), (1, 4096)]);
         assert_eq!(sysctl(proc.path(), "net.ipv4.neigh.default.gc_thresh2"), Some(100_000));
         assert!(!proc.path().join("sys/net/ipv4/neigh/default/gc_thresh1").exists());
     }

@@ -231,10 +231,9 @@ fn check_disk(dir: &Path, (free, size): (u64, u64), inodes: (u64, u64)) -> Optio
 
 /// Checks the kernel's tables that the tasks share with the host.
 fn host_tables() -> impl Iterator<Item = Finding> {
-    limits::usage(Path::new("/proc")).into_iter().filter_map(|it| {
-        let (name, limit) = (format!("host's {}", it.table), format!("the sysctl {}", it.sysctl));
-        table(&name, it.used, it.max, &limit)
-    })
+    limits::usage(Path::new("/proc"))
+        .into_iter()
+        .filter_map(|it| table(&format!("host's {}", it.table), it.used, it.max, &it.limit))
 }
 
 fn table(name: &str, used: u64, max: u64, limit: &str) -> Option<Finding> {
