@@ -3,7 +3,8 @@
 //! tools, and the test executables with their libraries.
 //!
 //! The [`systemd`] module boots a machine that is set up like an operator's. The [`lab`] module
-//! runs whole clusters in a guest, for the tests that need IPVS.
+//! runs whole clusters in a guest, for the tests that need IPVS. The [`stock`] module boots
+//! machines with NICs and little memory.
 
 use std::{
     fs,
@@ -16,16 +17,18 @@ use std::{
 use anyhow::{Context, Result, anyhow, ensure};
 use xtask::notes::Notes;
 
-use self::{guest::Guest, initramfs::initramfs, kernel::Kernel};
+use self::{guest::Guest, hardware::Hardware, initramfs::initramfs, kernel::Kernel};
 use crate::{shell::executables, test::patterns};
 
 pub(crate) mod arm64;
 pub(crate) mod bench;
 mod guest;
+mod hardware;
 mod initramfs;
 mod kernel;
 pub(crate) mod lab;
 mod machine;
+pub(crate) mod stock;
 mod systemd;
 
 /// Each kernel series, as its display name and the name prefix of its Debian packages. The newest
@@ -124,11 +127,9 @@ fn costs(dir: &Path, kernel: &Kernel, programs: &[PathBuf]) -> Result<Vec<String
     println!("vm {series}: counting instructions");
     let test = programs.first().and_then(|it| it.file_name()).context("no kernel test is built")?;
     let text = &format!("{} --ignored --nocapture --exact {COSTS}", test.display());
-    let script = lab::Script { name: "costs", kernel, programs, text, timeout: DEADLINE };
-    let passes =
-        || script.run(dir, |line| println!("  {series}: {line}")).map(|status| status == 0);
-    let is_stable = passes()?;
-    ensure!(is_stable || passes()?, "{COSTS} failed; see target/vm/costs-{series}.log");
+    let (hardware, timeout) = (Hardware::PLAIN, DEADLINE);
+    let script = lab::Script { name: "costs", kernel, hardware, programs, text, timeout };
+    let is_stable = script.passes_at_once(dir, series)?;
     println!("vm {series}: {} s", start.elapsed().as_secs());
     Ok(Vec::from_iter((!is_stable).then(|| format!("{series}: {COSTS}"))))
 }

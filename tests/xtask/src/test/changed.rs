@@ -76,6 +76,9 @@ const VMS: &[(&str, Part)] = &[
     ("tests/xtask/src/vm/initramfs.rs", Part::OldestKernel),
     ("tests/xtask/src/vm/kernel.rs", Part::OldestKernel),
     ("tests/xtask/src/vm/machine.rs", Part::OldestKernel),
+    ("control/meshd/src/node/network/limits.rs", Part::Nics),
+    ("tests/xtask/src/vm/hardware.rs", Part::Nics),
+    ("tests/xtask/src/vm/stock", Part::Nics),
     ("dist/mesh", Part::Systemd),
     ("tests/xtask/src/vm/systemd", Part::Systemd),
 ];

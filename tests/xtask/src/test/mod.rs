@@ -375,6 +375,7 @@ impl Run<'_> {
                 Some(filter) => vm::ipvs_clusters(&[filter], &labs.binaries, notes),
             }
         });
+        self.vms(Part::Nics, "machines with NICs", |notes| vm::stock::run(&labs.binaries, notes));
         self.part(Part::Fuzz, "fuzzers", || fuzz::build()?.run(None, FUZZING));
     }
 }

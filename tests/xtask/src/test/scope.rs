@@ -28,6 +28,8 @@ pub(crate) enum Part {
     Kernels,
     /// Clusters of IPVS nodes in virtual machines (--all)
     Ipvs,
+    /// Nodes with emulated NICs, little memory and the kernel's default limits (--all)
+    Nics,
     /// Installing the Debian package and the tarball on fresh Debian systems (--all)
     Packages,
     /// The unit tests and a lab of one packaged node in an arm64 virtual machine (--all)
@@ -62,7 +64,12 @@ impl Part {
     fn boots_a_vm(self) -> bool {
         matches!(
             self,
-            Self::OldestKernel | Self::Systemd | Self::Kernels | Self::Ipvs | Self::Arm64
+            Self::OldestKernel
+                | Self::Systemd
+                | Self::Kernels
+                | Self::Ipvs
+                | Self::Nics
+                | Self::Arm64
         )
     }
 }

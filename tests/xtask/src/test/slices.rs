@@ -36,11 +36,11 @@ const fn labs(plans: &'static [&'static str]) -> Slice {
 
 /// The slices in their order. Each long plan is in one, and each part of `--all` has one.
 pub(super) const SLICES: &[Slice] = &[
-    labs(&["long-fallback/", "long-ipv6-only/", "long-ipv6-only-clear/", "long-ipv4-only/"]),
     kernels(0),
     labs(&["long-manual/", "long-guides/"]),
     slice(Part::Fuzz, &[]),
     kernels(1),
+    slice(Part::Nics, &[]),
     labs(&["long-routed/", "long-vpn/", "long-nat/", "long-underlay/"]),
     slice(Part::Packages, &[]),
     kernels(2),
@@ -61,6 +61,7 @@ pub(super) const SLICES: &[Slice] = &[
     kernels(6),
     slice(Part::Demo, &[]),
     kernels(7),
+    labs(&["long-fallback/", "long-ipv6-only/", "long-ipv6-only-clear/", "long-ipv4-only/"]),
 ];
 
 impl Slice {

@@ -15,6 +15,7 @@ use anyhow::{Context as _, Result, ensure};
 
 use super::{
     Kernel, directory,
+    hardware::Hardware,
     lab::{Script, products},
     quiet,
 };
@@ -135,8 +136,8 @@ pub(crate) fn run(patterns: &[&str]) -> Result<()> {
     text += "echo \"failed:${failed:- nothing}\"; [ -z \"$failed\" ]\n";
     println!("vm {NAME}: booting {}", kernel.release);
     let start = Instant::now();
-    let script =
-        Script { name: "tests", kernel, programs: &programs, text: &text, timeout: TIMEOUT };
+    let (hardware, programs, text) = (Hardware::PLAIN, &programs, &text);
+    let script = Script { name: "tests", kernel, hardware, programs, text, timeout: TIMEOUT };
     let status = script.run(&dir, |line| println!("  {NAME}: {line}"));
     println!("vm {NAME}: {} s", start.elapsed().as_secs());
     ensure!(status? == 0, "tests failed on arm64; see target/vm/tests-{NAME}.log");

@@ -10,6 +10,7 @@ use serde_json::Value;
 
 use super::{
     Kernel, directory,
+    hardware::Hardware,
     lab::{Script, products},
 };
 use crate::{
@@ -62,7 +63,9 @@ pub(crate) fn run(arguments: &[String]) -> Result<()> {
     let text = &format!("ROUNDS={rounds} SECS={SECONDS}\n{SCRIPT}");
     let timeout = Duration::from_secs(900 + 300 * rounds);
     let mut output = String::new();
-    let status = Script { name: "bench", kernel, programs, text, timeout }.run(&dir, |line| {
+    let script =
+        Script { name: "bench", kernel, hardware: Hardware::PLAIN, programs, text, timeout };
+    let status = script.run(&dir, |line| {
         println!("{line}");
         output.extend([line, "\n"]);
     })?;

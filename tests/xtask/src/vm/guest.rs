@@ -11,6 +11,7 @@ use xtask::notes::UNSTABLE_MAX;
 
 use super::{
     DEADLINE,
+    hardware::Hardware,
     kernel::Kernel,
     machine::{Clock, Machine},
 };
@@ -52,7 +53,8 @@ impl Guest<'_> {
     /// Boots the guest, and shows what it prints. `name` names the log file.
     fn boot(&self, name: &str, initrd: &Path) -> Result<Console> {
         let mut console = Console::default();
-        let machine = Machine { kernel: self.kernel, initrd, clock: Clock::Host };
+        let machine =
+            Machine { kernel: self.kernel, initrd, clock: Clock::Host, hardware: Hardware::PLAIN };
         console.timed_out = machine.run(&self.log(name), DEADLINE, |line| {
             if console.line(line) {
                 println!("  {name}: {line}");

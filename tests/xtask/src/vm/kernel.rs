@@ -72,9 +72,10 @@ impl Kernel {
         let args = ["-d", &root, "-S", &self.release, "--show-depends", module];
         // A module that is built in, or unknown to this kernel, has no file to load.
         let Ok(out) = text("modprobe", &args) else { return Ok(Vec::new()) };
+        // The host's options for a module follow its path.
         Ok(out
             .lines()
-            .filter_map(|line| Some(line.strip_prefix("insmod ")?.trim().into()))
+            .filter_map(|line| Some(line.strip_prefix("insmod ")?.split(' ').next()?.into()))
             .collect())
     }
 }

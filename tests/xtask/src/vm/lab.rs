@@ -17,6 +17,7 @@ use xtask::{IN_VM, notes::NOTES};
 
 use super::{
     DEADLINE, Kernel, arm64, directory,
+    hardware::Hardware,
     initramfs::{copy, copy_with_libraries, init_script, lay_out, load_modules, pack, which},
     machine::{Clock, Machine},
     quiet,
@@ -56,6 +57,7 @@ pub(super) struct Script<'a> {
     /// The base name of the machine's files in `target/vm`.
     pub(super) name: &'a str,
     pub(super) kernel: &'a Kernel,
+    pub(super) hardware: Hardware,
     /// Programs to copy into the guest and put on the script's `PATH`, in addition to `TOOLS`.
     pub(super) programs: &'a [PathBuf],
     pub(super) text: &'a str,
@@ -66,12 +68,12 @@ impl Script<'_> {
     /// Boots the machine, passes each line that the script prints to `on_line`, and returns the
     /// script's exit status.
     pub(super) fn run(&self, dir: &Path, mut on_line: impl FnMut(&str)) -> Result<i32> {
-        let Self { kernel, timeout, .. } = *self;
+        let Self { kernel, hardware, timeout, .. } = *self;
         let name = format!("{}-{}", self.name, kernel.series);
         let log = dir.join(format!("{name}.log"));
         let initrd = self.image(dir, &name).with_context(|| format!("lay out machine {name}"))?;
         let mut script_output = ScriptOutput::default();
-        let machine = Machine { kernel, initrd: &initrd, clock: Clock::Instructions };
+        let machine = Machine { kernel, initrd: &initrd, clock: Clock::Instructions, hardware };
         let late = machine
             .run(&log, timeout, |line| script_output.line(line).into_iter().for_each(&mut on_line));
         let _ = fs::remove_file(initrd);
@@ -81,6 +83,15 @@ impl Script<'_> {
             (true, _) => bail!("{name} was killed after {} s; see {log}", timeout.as_secs()),
             (false, _) => bail!("{name} went down before its work was done; see {log}"),
         }
+    }
+
+    /// Runs the script, shows its lines after `label`, and gives a failure a second boot. Returns
+    /// whether the first one passed.
+    pub(super) fn passes_at_once(&self, dir: &Path, label: &str) -> Result<bool> {
+        let passes = || self.run(dir, |line| println!("  {label}: {line}")).map(|it| it == 0);
+        let (name, series, is_stable) = (self.name, self.kernel.series, passes()?);
+        ensure!(is_stable || passes()?, "{name} failed twice; see target/vm/{name}-{series}.log");
+        Ok(is_stable)
     }
 
     fn image(&self, dir: &Path, name: &str) -> Result<PathBuf> {
@@ -108,10 +119,9 @@ impl Script<'_> {
             fs::write(root.join(file), text)?;
         }
         fs::write(root.join("script"), self.text)?;
-        fs::write(
-            root.join("init"),
-            init_script(&load_modules(self.kernel, MODULES, &root)?, WORK),
-        )?;
+        let modules =
+            load_modules(self.kernel, &[MODULES, self.hardware.modules()].concat(), &root)?;
+        fs::write(root.join("init"), init_script(&modules, WORK))?;
         quiet(Command::new("chmod").args(["-R", "a+rx"]).arg(&root))?;
         // Leave the initramfs uncompressed, because decompressing it would take the guest longer
         // than booting.
@@ -167,7 +177,8 @@ pub(crate) fn script(series: &str, path: &Path) -> Result<i32> {
         &if series == arm64::NAME { arm64::fetch(&dir)? } else { Kernel::of(&dir, series)? };
     let programs = &build_products(kernel.architecture)?;
     println!("vm {series}: booting {}", kernel.release);
-    let script = Script { name: "script", kernel, programs, text: &text, timeout: SCRIPT_MAX };
+    let (hardware, text) = (Hardware::PLAIN, &text);
+    let script = Script { name: "script", kernel, hardware, programs, text, timeout: SCRIPT_MAX };
     script.run(&dir, |line| println!("{line}"))
 }
 
@@ -205,7 +216,8 @@ impl Cases {
         let Self { programs, script: text } = self;
         // Allow twice the usual time: several virtual machines share the host, and a failed test
         // case may be run a second time.
-        let script = Script { name: "labs", kernel, programs, text, timeout: DEADLINE * 2 };
+        let (hardware, timeout) = (Hardware::PLAIN, DEADLINE * 2);
+        let script = Script { name: "labs", kernel, hardware, programs, text, timeout };
         let status = script.run(dir, |line| match line.strip_prefix(UNSTABLE) {
             Some(case) => unstable.push(format!("{series}: {case}")),
             None => println!("  {series} labs: {line}"),

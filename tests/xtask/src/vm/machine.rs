@@ -4,7 +4,7 @@ use std::{
     fs,
     io::{BufRead, BufReader, Write},
     path::Path,
-    process::{Command, Stdio},
+    process::Stdio,
     sync::mpsc::{self, RecvTimeoutError},
     thread,
     time::{Duration, Instant},
@@ -12,7 +12,7 @@ use std::{
 
 use anyhow::{Context, Result};
 
-use super::{KERNELS, kernel::Kernel};
+use super::{KERNELS, hardware::Hardware, kernel::Kernel};
 use crate::architecture::Architecture;
 
 /// The guest's kernel command line. Without KVM on a busy host the guest's timer may be late, and
@@ -34,15 +34,17 @@ pub(super) enum Clock {
     Host,
     /// Each executed instruction advances the guest's clock by one nanosecond. While the guest is
     /// idle, time jumps to its next timer. The guest thus sees one 1 GHz processor whatever the
-    /// host's load is, and timeouts need no adjustment.
+    /// host's load is, and timeouts need no adjustment. Several processors take turns, and share
+    /// that speed.
     Instructions,
 }
 
-/// A QEMU virtual machine: its kernel, its initramfs and its clock source.
+/// A QEMU virtual machine: its kernel, its initramfs, its clock source and its hardware.
 pub(super) struct Machine<'a> {
     pub(super) kernel: &'a Kernel,
     pub(super) initrd: &'a Path,
     pub(super) clock: Clock,
+    pub(super) hardware: Hardware,
 }
 
 impl Machine<'_> {
@@ -55,11 +57,9 @@ impl Machine<'_> {
         mut on_line: impl FnMut(&str),
     ) -> Result<bool> {
         let mut log = fs::File::create(log).with_context(|| format!("make {}", log.display()))?;
-        let processors = match self.clock {
-            Clock::Host => ["-accel", "tcg,thread=multi", "-smp", &cpus()].map(str::to_owned),
-            Clock::Instructions => {
-                ["-accel", "tcg", "-icount", "shift=0,sleep=off"].map(str::to_owned)
-            }
+        let (accelerator, processors): (&[&str], _) = match self.clock {
+            Clock::Host => (&["-accel", "tcg,thread=multi"], cpus()),
+            Clock::Instructions => (&["-accel", "tcg", "-icount", "shift=0,sleep=off"], "1".into()),
         };
         let qemu = format!("qemu-system-{}", self.kernel.architecture.machine());
         let (board, processor, console) = match self.kernel.architecture {
@@ -67,15 +67,19 @@ impl Machine<'_> {
             // The processor of a Raspberry Pi 4.
             Architecture::Arm64 => ("virt", "cortex-a72", "ttyAMA0"),
         };
-        let mut child = Command::new(&qemu)
+        let mut child = self
+            .hardware
+            .command(&qemu)
             .args(["-M", board, "-cpu", processor])
-            .args(processors)
-            .args(["-m", "3072", "-nographic", "-no-reboot", "-nic", "none"])
+            .args(accelerator)
+            .args(["-smp", self.hardware.processors.unwrap_or(&processors)])
+            .args(["-nographic", "-no-reboot"])
             .arg("-kernel")
             .arg(self.kernel.root.join(format!("boot/vmlinuz-{}", self.kernel.release)))
             .arg("-initrd")
             .arg(self.initrd)
-            .args(["-append", &format!("console={console} {COMMAND_LINE}")])
+            .arg("-append")
+            .arg(format!("console={console} {COMMAND_LINE} {}", self.hardware.kernel_options()))
             .stdin(Stdio::null())
             .stdout(Stdio::piped())
             .stderr(Stdio::inherit())
