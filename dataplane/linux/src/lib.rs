@@ -25,6 +25,7 @@ mod error;
 mod firewall;
 mod forwarding6;
 mod ipvs;
+pub mod measure;
 mod netlink;
 pub mod netns;
 mod netns_cache;

@@ -5,7 +5,10 @@ use std::net::{IpAddr, Ipv4Addr, Ipv6Addr, SocketAddr};
 
 use serde::{Deserialize, Serialize};
 
-use crate::{Mtu, NodeId, Protocol, TaskId};
+use crate::{
+    Mtu, NodeId, Protocol, TaskId,
+    measure::{MeasureRequest, MeasureResponse},
+};
 
 /// The maximum number of checks that a node runs for one request.
 pub const TRIES_MAX: usize = 512;
@@ -27,6 +30,9 @@ pub struct DoctorRequest {
     /// out of its flow history.
     #[serde(default)]
     pub expect_probes: bool,
+    /// A step of test traffic. A request with one runs no other checks.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub measure: Option<MeasureRequest>,
 }
 
 /// One check.
@@ -111,6 +117,9 @@ pub struct DoctorResponse {
     /// over several readings. Nodes of release 2 report none.
     #[serde(default)]
     pub queues: Vec<(TaskId, AcceptQueue)>,
+    /// The answer to [`DoctorRequest::measure`]. Nodes of 0.3 and earlier give none.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub measured: Option<MeasureResponse>,
 }
 
 /// The connections that the kernel has established for a listening TCP socket, and that the program

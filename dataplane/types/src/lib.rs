@@ -28,6 +28,7 @@ pub mod ipv6;
 pub mod load;
 pub mod logging;
 pub mod mac;
+pub mod measure;
 pub mod nat;
 pub mod net;
 pub mod output;

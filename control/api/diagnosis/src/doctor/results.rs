@@ -57,7 +57,7 @@ impl PlanResults {
             steps.sort_by_key(|step| step.tolerance);
             let tries = steps.iter().map(|step| step.tried.clone()).collect();
             let (node, addresses) = (managers.clone(), managers.is_some());
-            let request = DoctorRequest { node, tries, addresses, expect_probes: false };
+            let request = DoctorRequest { node, tries, addresses, ..DoctorRequest::default() };
             (Share { node: id, name, steps }, request)
         });
         (Self { findings, ..Self::default() }, requests.collect())

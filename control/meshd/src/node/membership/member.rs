@@ -287,6 +287,11 @@ impl Member {
                 reached: probes.reached.clone(),
                 mtu_discovery: mtu_discovery.clone(),
                 upstreams,
+                stations: doctor::Stations::new(
+                    watched.clone(),
+                    dataplane.clone(),
+                    attached.clone(),
+                ),
             },
             flows,
             manager_tracker: Arc::clone(&manager_tracker),

@@ -1,10 +1,11 @@
 //! The checks that a node runs for `meshctl doctor`. It tests its data [`paths`], the managers, its
-//! name servers and its gateways, and runs the [`checks`] in the request. It contacts no
-//! third-party hosts of its own choosing.
+//! name servers and its gateways, and runs the [`checks`] in the request. Its [`stations`] send
+//! and receive test traffic. It contacts no third-party hosts of its own choosing.
 
 mod checks;
 mod paths;
 mod sources;
+mod stations;
 
 use std::{
     collections::{BTreeMap, BTreeSet},
@@ -31,7 +32,7 @@ use nix::{
 };
 use tokio::task::spawn_blocking;
 
-pub(crate) use self::sources::Sources;
+pub(crate) use self::{sources::Sources, stations::Stations};
 use super::traffic;
 use crate::{
     node::{
@@ -58,6 +59,10 @@ pub(crate) async fn answer(
     sources: &Sources,
     request: DoctorRequest,
 ) -> Result<DoctorResponse, RpcError> {
+    if let Some(step) = request.measure {
+        let measured = Some(sources.stations.serve(step).await);
+        return Ok(DoctorResponse { measured, ..DoctorResponse::default() });
+    }
     let began = clock::wall_ms();
     if request.expect_probes {
         traffic::expect_probes(&sources.dataplane).await;
@@ -121,7 +126,15 @@ pub(crate) async fn answer(
         None => Vec::new(),
     };
     let clock_ms = (began, clock::wall_ms());
-    Ok(DoctorResponse { clock_ms, node: node?, outcomes, publishes_elsewhere, addresses, queues })
+    Ok(DoctorResponse {
+        clock_ms,
+        node: node?,
+        outcomes,
+        publishes_elsewhere,
+        addresses,
+        queues,
+        measured: None,
+    })
 }
 
 /// The workloads whose outbound network policy rules are enforced, rather than only audited.

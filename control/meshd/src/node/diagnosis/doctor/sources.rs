@@ -6,6 +6,7 @@ use mesh_agent::AgentHandle;
 use mesh_types::{NodeNumber, record::RecordSet};
 use tokio::sync::watch;
 
+use super::stations::Stations;
 use crate::{
     identity::Identity,
     node::network::{dataplane, encryption::Encryptor, path_mtu::MtuDiscovery},
@@ -28,6 +29,7 @@ pub(crate) struct Sources {
     pub(crate) mtu_discovery: MtuDiscovery,
     /// The upstream name servers to which the resolver forwards queries.
     pub(crate) upstreams: Vec<SocketAddr>,
+    pub(crate) stations: Arc<Stations>,
 }
 
 impl Sources {
