@@ -180,6 +180,7 @@ fn main() -> ExitCode {
                 cases::path_mtu::GROUP,
                 cases::security::GROUP,
                 cases::gateway::TUNNEL,
+                cases::offload::GROUP,
                 cases::trace_cleanup::GROUP,
             ],
             ..DEFAULT

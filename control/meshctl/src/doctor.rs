@@ -20,9 +20,9 @@ use crate::{
 /// Check the cluster with live probes
 ///
 /// Without a subcommand, every node checks what it depends on: the path to each other node in both
-/// directions, its MTU, the managers' ports, its clock, its name servers and gateway, and each
-/// published port. Failures are listed with their causes, and the exit status is 1. On a worker,
-/// only that node's checks run.
+/// directions, its MTU, TCP in large frames between tasks, the managers' ports, its clock, its name
+/// servers and gateway, and each published port. Failures are listed with their causes, and the
+/// exit status is 1. On a worker, only that node's checks run.
 #[derive(Debug, Args)]
 #[command(after_help = fields(&[], &[checks::COLUMNS, checks::EXTRA_FIELDS]))]
 pub(crate) struct DoctorArgs {

@@ -42,7 +42,11 @@ pub(super) fn check_rows(rows: &[String], wanted: &[(&str, &str)]) -> Result<()>
 }
 
 /// Waits until `doctor` reports all rows in `wanted` and no other failure or warning.
-fn wait_failures(c: &Cluster, args: &str, wanted: &[(&str, &str)]) -> Result<Vec<String>> {
+pub(super) fn wait_failures(
+    c: &Cluster,
+    args: &str,
+    wanted: &[(&str, &str)],
+) -> Result<Vec<String>> {
     eventually(&format!("`doctor {args}` to find {} faults", wanted.len()), SOON, || {
         let (rows, status) = doctor(c, "m1", args)?;
         check_rows(&rows, wanted)?;

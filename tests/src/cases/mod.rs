@@ -62,6 +62,7 @@ pub mod no_ipvs;
 pub mod node;
 pub mod node_containers;
 pub mod node_recovery;
+pub mod offload;
 pub mod one_way;
 pub mod oracle;
 pub mod packet_order;

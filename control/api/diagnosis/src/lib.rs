@@ -6,6 +6,7 @@
 pub mod addresses;
 pub mod doctor;
 pub mod exposure;
+pub mod frames;
 mod listed;
 pub mod policy;
 mod query_error;

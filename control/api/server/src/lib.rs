@@ -33,6 +33,7 @@ mod json_case;
 mod key_rotation;
 mod listen;
 mod logs;
+mod measure;
 pub mod metrics;
 pub mod networks;
 pub mod node_api;

@@ -134,6 +134,16 @@ impl Params {
         self.0.get(name).map_or("", String::as_str)
     }
 
+    /// Parses a port's number, if the parameter is present.
+    pub(super) fn port(&self, name: &str) -> Result<Option<u16>, ApiError> {
+        match self.text(name) {
+            "" => Ok(None),
+            text => text.parse().ok().filter(|port| *port > 0).map(Some).ok_or_else(|| {
+                ApiError::bad_request(format!("{name} {text:?} is not a number from 1 to 65535"))
+            }),
+        }
+    }
+
     /// Reads a boolean as Docker does: anything but empty, 0, no, false and none is true.
     pub(super) fn flag(&self, name: &str) -> bool {
         !matches!(

@@ -59,7 +59,7 @@ fn merge(problems: &[&Finding]) -> Vec<Finding> {
         // These checks test a pair of nodes or servers, so only rows with the same target are
         // merged. A row with several sources and several targets would suggest that every
         // combination failed.
-        let to = matches!(&*it.check, "manager" | "path" | "mtu" | "dns").then_some(&it.to);
+        let to = matches!(&*it.check, "manager" | "path" | "mtu" | "tcp" | "dns").then_some(&it.to);
         let key = (&it.check, it.result, &it.detail, to);
         groups.entry(key).or_insert((index, *it, Vec::new())).2.push(*it);
     }

@@ -4,9 +4,9 @@ use mesh_api::{Finding, Verdict};
 
 /// The order of the checks in the response. Basic checks come first, because their failures often
 /// explain later ones.
-const ORDER: [&str; 17] = [
-    "node", "manager", "clock", "path", "loss", "mtu", "dns", "way out", "host", "alias", "task",
-    "cpu", "listen", "name", "policy", "call", "port",
+const ORDER: [&str; 18] = [
+    "node", "manager", "clock", "path", "loss", "mtu", "tcp", "dns", "way out", "host", "alias",
+    "task", "cpu", "listen", "name", "policy", "call", "port",
 ];
 
 pub(super) fn finding(

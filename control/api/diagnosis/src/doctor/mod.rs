@@ -19,3 +19,4 @@ mod routed;
 pub mod service;
 pub mod state;
 pub mod tasks;
+pub mod tcp;

@@ -15,7 +15,7 @@ use crate::listed::listed;
 
 /// The tolerance when comparing path MTUs, in bytes. ESP pads packets to a multiple of four bytes,
 /// so encrypted probes may underestimate a path MTU by this much.
-const PADDING: u32 = 3;
+pub(super) const PADDING: u32 = 3;
 /// The message for two outbound-only nodes that cannot reach each other. Opening a port would not
 /// help, because neither accepts inbound traffic.
 const NO_RELAY: &str = "get no answer. Two outbound-only nodes need a relay unless they share a \

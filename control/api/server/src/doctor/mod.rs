@@ -2,6 +2,7 @@
 //! evaluates their results.
 
 pub(crate) mod calls;
+mod tcp;
 
 use std::collections::BTreeSet;
 
@@ -63,6 +64,7 @@ async fn whole_cluster(node_api: &Shared) -> Result<Vec<Finding>, ApiError> {
     let mut causes = Causes::default();
     let mut findings =
         faults_behind_ports(node_api, &results, &addresses, &mut causes).await.unwrap_or_default();
+    findings.extend(tcp::check(node_api, &results).await);
     let facts = read_stale(node_api, |store| StoreFacts::new(store, &results)).unwrap_or_default();
     let managers: Vec<_> =
         managers.iter().map(|it| (it.node, it.name.as_str(), it.address)).collect();
@@ -92,12 +94,7 @@ async fn faults_behind_ports(
 /// Checks the services that have a name or alias.
 async fn services(node_api: &Shared, params: &Params) -> Result<Vec<Finding>, ApiError> {
     let (name, from) = (params.text("service"), params.text("from"));
-    let port = match params.text("port") {
-        "" => None,
-        text => Some(text.parse::<u16>().ok().filter(|port| *port > 0).ok_or_else(|| {
-            ApiError::bad_request(format!("port {text:?} is not a number from 1 to 65535"))
-        })?),
-    };
+    let port = params.port("port")?;
     let caller = read_stale(node_api, |store| {
         let owners = if from.is_empty() {
             Vec::new()
