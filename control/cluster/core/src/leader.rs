@@ -121,7 +121,15 @@ pub fn decide(
     commands.extend(level::next(store, &memory.members).map(Command::RaiseLevel));
     let mut tokens_wake_ms = store.next_token_expiry_ms();
     commands.extend(tokens_wake_ms.take_if(|it| *it <= now_ms).map(|_| Command::ExpireJoinTokens));
-    let wakes = [memory.work_queue.wake_at_ms(), keys_wake_ms, plans_wake_ms, tokens_wake_ms];
+    let (removals, benches_wake_ms) = store.abandoned_benches(now_ms);
+    commands.extend(removals);
+    let wakes = [
+        memory.work_queue.wake_at_ms(),
+        keys_wake_ms,
+        plans_wake_ms,
+        tokens_wake_ms,
+        benches_wake_ms,
+    ];
     Decision { commands, wake_at_ms: wakes.into_iter().flatten().min() }
 }
 

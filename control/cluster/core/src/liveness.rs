@@ -414,8 +414,11 @@ fn merge_reports(a: &Missed, b: &Missed) -> Missed {
 ///
 /// The check covers the whole cluster on purpose. If it were made per node, such a node would count
 /// as healthy once its tasks had moved away, and would receive new tasks.
+///
+/// A benchmark's network does not count, or a measurement could move the tasks of a node whose
+/// VXLAN port is closed on purpose.
 fn clear_networks_are_used(store: &Store) -> bool {
-    let mut clear = store.networks.values().filter(|network| !network.spec.encrypted);
+    let mut clear = store.networks.values().filter(|it| !it.spec.encrypted && !it.is_for_bench());
     clear
         .any(|network| network.leases.values().any(|holder| matches!(holder, Holder::Endpoint(..))))
 }

@@ -257,22 +257,11 @@ fn others(all: &[NodeId], node: NodeId) -> BTreeSet<NodeId> {
 
 /// Creates an unencrypted network with a task on it.
 fn use_a_clear_network(store: &mut Store) {
+    use_network(store, NetworkSpec { encrypted: false, ..fixtures::network("clear", None) });
+}
+
+fn use_network(store: &mut Store, spec: NetworkSpec) {
     let network = NetworkId::from_bits(5);
-    let spec = NetworkSpec {
-        name: "clear".into(),
-        labels: BTreeMap::new(),
-        subnet: None,
-        gateway: None,
-        ip_range: None,
-        ipv6: None,
-        aux_addresses: Default::default(),
-        mtu: None,
-        attachable: false,
-        internal: false,
-        ingress: false,
-        encrypted: false,
-        options: BTreeMap::new(),
-    };
     apply(store, Command::CreateNetwork { id: network, spec });
     let networks = vec![NetworkAttachment { network, aliases: Vec::new() }];
     let (service, task) = (ServiceId::from_bits(1), TaskId::from_bits(1));
@@ -289,6 +278,13 @@ fn use_a_clear_network(store: &mut Store) {
         replaces: None,
     };
     apply(store, Command::ChangeTasks(vec![create, TaskChange::Allocate { id: task }]));
+}
+
+#[test]
+fn a_benchmark_does_not_put_clear_networks_in_use() {
+    let (mut store, _) = three_nodes();
+    use_network(&mut store, crate::store::bench_network(NetworkId::from_bits(1), false));
+    assert!(!clear_networks_are_used(&store));
 }
 
 /// A node answers only encrypted probes, for example because a firewall drops VXLAN's UDP port

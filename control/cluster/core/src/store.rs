@@ -8,6 +8,7 @@ mod addresses;
 mod attachments;
 mod autoscaling;
 mod aux_addresses;
+mod bench_networks;
 mod bindings;
 mod changes;
 mod cluster;
@@ -63,6 +64,7 @@ pub(crate) use self::{
     tasks::first_task,
 };
 
+pub use bench_networks::bench_network;
 pub use changes::ObjectId;
 pub use mesh_types::subnets::{self, NODE_LOCAL_GATEWAY, NODE_LOCAL_RANGE};
 pub use recovery::{Marks, Survivor};

@@ -114,6 +114,19 @@ impl Store {
                 "network {name} carries the published ports and cannot be removed"
             )));
         }
+        let users = self.network_users(id);
+        if !users.is_empty() {
+            return Err(Rejection::Precondition(format!(
+                "network {name} is in use by {}",
+                list_some(&users)
+            )));
+        }
+        self.networks.remove(&id);
+        Ok(Outcome::Done)
+    }
+
+    /// Names the services, tasks and containers that keep a network from being removed.
+    pub(super) fn network_users(&self, id: NetworkId) -> Vec<String> {
         let services = self
             .services
             .values()
@@ -127,15 +140,7 @@ impl Store {
                 self.node_name(attachment.node)
             )
         });
-        let users: Vec<String> = services.chain(tasks).chain(attached).collect();
-        if !users.is_empty() {
-            return Err(Rejection::Precondition(format!(
-                "network {name} is in use by {}",
-                list_some(&users)
-            )));
-        }
-        self.networks.remove(&id);
-        Ok(Outcome::Done)
+        services.chain(tasks).chain(attached).collect()
     }
 
     /// The tasks that still use a network although their service has left it or was removed.
