@@ -181,6 +181,7 @@ fn main() -> ExitCode {
                 cases::security::GROUP,
                 cases::gateway::TUNNEL,
                 cases::offload::GROUP,
+                cases::bench::GROUP,
                 cases::trace_cleanup::GROUP,
             ],
             ..DEFAULT

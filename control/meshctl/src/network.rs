@@ -13,7 +13,7 @@ use mesh_api::{
 };
 
 use crate::{
-    Usage,
+    Usage, bench,
     client::{Client, NO_BODY, escape, filter_query, is_missing},
     flags::key_values,
     inspect::inspect_all,
@@ -67,6 +67,13 @@ pub(crate) enum Command {
     /// Show the encrypted paths between nodes: packets, keys, drops, MTU, round-trip time, loss
     #[command(after_help = fields(&[], &[paths::COLUMNS, paths::EXTRA_FIELDS]))]
     Stats(paths::StatsArgs),
+    /// Measure the network between two nodes, and name what limits it
+    ///
+    /// Measures the round trip, bulk TCP and small packets from one node to another: over an
+    /// encrypted network, over a clear one, and without mesh. The tests fill the link and compete
+    /// with the nodes' tasks. If a path cannot be measured, the exit status is 1.
+    #[command(after_help = fields(&[], &[bench::COLUMNS, bench::EXTRA_FIELDS]))]
+    Bench(bench::BenchArgs),
     /// Replace the keys of encrypted networks
     ///
     /// No packets are lost during the rotation. A node that is down gets new keys when it returns.
@@ -200,6 +207,7 @@ pub(crate) async fn run(client: &Client, command: Command) -> Result<()> {
         }
         Command::Prune { filter, force } => prune(client, &filter, force).await,
         Command::Stats(args) => paths::stats(client, args).await,
+        Command::Bench(args) => bench::run(client, args).await,
         Command::RotateKeys { network, detach } => {
             paths::rotate_keys(client, network.as_deref(), detach).await
         }

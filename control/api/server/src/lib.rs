@@ -11,6 +11,7 @@ pub mod audit;
 mod autolock;
 mod backup;
 mod balancing;
+mod bench;
 pub mod containers;
 mod convert;
 mod deprecated;

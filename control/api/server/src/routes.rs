@@ -15,7 +15,7 @@ use mesh_control::model::UserRole;
 pub use super::rule::{Needs, Rule};
 use super::{
     access::Access,
-    attachments, audit, autolock, backup, containers, distribution, doctor,
+    attachments, audit, autolock, backup, bench, containers, distribution, doctor,
     error::ApiError,
     events, images, join_tokens, key_rotation, logs, metrics, networks, nodes, paths, rebalance,
     request::BodyLimit,
@@ -202,6 +202,7 @@ fn table() -> Vec<Row> {
         row(GET, "/mesh/audit", Admin, (Nothing, 0), audit::list),
         row(GET, "/mesh/doctor", Admin, (Nothing, 0), doctor::diagnose),
         row(GET, "/mesh/trace", Admin, (Nothing, 0), trace::run),
+        row(POST, "/mesh/networks/bench", Admin, (Manager, 0), bench::run),
         row(POST, "/mesh/network-keys/rotate", Admin, (Manager, 0), key_rotation::rotate_keys),
         row(GET, "/mesh/users", Admin, (Manager, 0), users::list),
         row(POST, "/mesh/users", Admin, (Manager, JSON), users::create),

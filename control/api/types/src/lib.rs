@@ -16,6 +16,7 @@ mod attachment;
 mod audit;
 mod autoscale;
 mod balancing;
+mod bench;
 mod container;
 mod container_create;
 mod container_spec;
@@ -49,6 +50,7 @@ pub use attachment::{Attach, Attached, AttachmentKey, pending_detaches};
 pub use audit::Audit;
 pub use autoscale::{AutoscaleDecision, AutoscaleStatus};
 pub use balancing::{Backend, ServiceBalancing, UncountedNode};
+pub use bench::{BenchEvent, BenchLimit, BenchPath};
 pub use container::{
     Container, ContainerConfig, ContainerEnd, ContainerHealth, ContainerPort, ContainerState,
     ContainerSummary, ContainerTop, ContainersPruned, EndpointSettings, Exec, ExecCreate,

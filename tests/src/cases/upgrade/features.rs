@@ -39,6 +39,7 @@ const FEATURES: &[Feature] = &[
         ports: &[Port::Everywhere(8100), Port::Only(WORKER, 8101)],
     },
     Feature { name: "doctor", check: the_doctor_includes_the_old_worker, ports: &[] },
+    Feature { name: "network bench", check: a_benchmark_names_the_old_worker, ports: &[] },
 ];
 
 /// Flags of `service create`, with sample values, that need upgraded managers. While any manager
@@ -106,4 +107,8 @@ fn the_doctor_includes_the_old_worker(c: &Cluster) -> Result<()> {
         ensure!(status == 0, "{rows:#?}");
         check_rows(&rows, &[("node ok  -> w1", ""), ("path ok w1", "")])
     })
+}
+
+fn a_benchmark_names_the_old_worker(c: &Cluster) -> Result<()> {
+    c.meshctl("m1", &format!("network bench m1 {WORKER}"))?.refused(&[WORKER, "too old"])
 }

@@ -128,6 +128,7 @@ fn parameters(action: &str) -> &'static [&'static str] {
     match action {
         "service update" => &["rollback"],
         "service rebalance" => &["dry-run"],
+        "network bench" => &["from", "to", "duration", "port"],
         "swarm update" => &["rotateWorkerToken", "rotateManagerToken", "rotateManagerUnlockKey"],
         "swarm leave" | "node remove" => &["force"],
         "user issue" => &["revoke"],

@@ -92,6 +92,7 @@ async fn every_route_enforces_its_rule() {
         "/mesh/service/{id}/rebalance",
         "/mesh/rebalance",
         "/mesh/gossip-key/rotate",
+        "/mesh/networks/bench",
         "/mesh/network-keys/rotate",
         "/mesh/swarm/restore",
     ];
