@@ -200,7 +200,10 @@ impl<'a> Outbox<'a> {
         outer: Outer,
     ) {
         if let Ok(segments) = Segmenter::new(&VnetHdr::default(), frame) {
+            // Take the SA of the echo's port, whichever thread sends it.
+            let own = std::mem::replace(&mut self.queue, outer.port.into());
             let _ = self.encrypt(lookup, to, echo::VNI, &segments, (outer, NO_FRAGMENTS));
+            self.queue = own;
         }
         if self.is_full() {
             self.flush();

@@ -27,7 +27,7 @@ use crate::{
 const SCAN_INTERVAL: Duration = Duration::from_millis(500);
 /// The most trials that start at once, and the pause before the next ones. This bounds the probes
 /// of a large cluster, whose ports are then tested less often.
-const BATCH: (usize, Duration) = (64, Duration::from_millis(100));
+const BATCH: (usize, Duration) = (32, Duration::from_millis(100));
 
 /// A peer, and how far a port is above the ESP port.
 type Port = (NodeNumber, usize);
@@ -65,8 +65,10 @@ pub(crate) struct Prover {
     proofs: Proofs<Port>,
     /// The peers that take several ports, each with its keys and its number of ports.
     peers: Vec<(NodeNumber, Epoch, usize)>,
-    /// The ports whose trials have yet to start.
-    waiting: Vec<Port>,
+    /// The ports that have had traffic, and whose trials have yet to start.
+    busy: Vec<Port>,
+    /// The ports that wait for their first trial with the current keys. The busy ones go first.
+    unprobed: Vec<Port>,
     serial: u64,
     /// When the latest trials started.
     started: Option<Duration>,
@@ -90,20 +92,24 @@ impl Prover {
             let open = (0..count).filter(|port| shared.source_port(*port).is_some());
             all.extend(open.map(|port| ((node, port), keys)));
         }
-        self.waiting.extend(self.proofs.set_peers(&all));
+        self.unprobed.extend(self.proofs.set_peers(&all));
+        self.unprobed.sort_unstable();
+        self.unprobed.dedup();
     }
 
-    /// Starts the next trials. If none waits, looks for the ports that have had traffic.
+    /// Starts the next trials. If no busy port waits, looks for those that have had traffic.
     fn start_trials(&mut self, now: Duration, shared: &Shared, lookup: &Lookup) {
-        if self.waiting.is_empty() {
+        if self.busy.is_empty() {
             for peer in lookup.peers.iter().filter(|peer| peer.ports > 1) {
                 let wanted = shared.state.ports(peer.node).wanted.swap(0, Ordering::Relaxed)
                     | lookup.bpf_peer(peer).map_or(0, |entry| entry.take_wanted_ports());
                 let wanted = (1..peer.ports).filter(|port| wanted >> port & 1 != 0);
-                self.waiting.extend(wanted.map(|port| (peer.node, port)));
+                self.busy.extend(wanted.map(|port| (peer.node, port)));
             }
         }
-        for port in self.waiting.drain(self.waiting.len().saturating_sub(BATCH.0)..) {
+        for port in
+            std::iter::from_fn(|| self.busy.pop().or_else(|| self.unprobed.pop())).take(BATCH.0)
+        {
             self.serial += Queue::MAX as u64;
             self.proofs.reached(now, port, Duration::ZERO, &mut || self.serial + port.1 as u64);
         }
@@ -112,7 +118,8 @@ impl Prover {
 
     /// When the next trials start. It is `None` if no peer takes several ports.
     fn next_start(&self) -> Option<Duration> {
-        let pause = if self.waiting.is_empty() { SCAN_INTERVAL } else { BATCH.1 };
+        let pause =
+            if self.busy.is_empty() && self.unprobed.is_empty() { SCAN_INTERVAL } else { BATCH.1 };
         (!self.peers.is_empty()).then(|| self.started.map_or(Duration::ZERO, |at| at + pause))
     }
 

@@ -47,7 +47,7 @@ fn a_flow_keeps_its_port_on_both_paths(c: &Cluster) -> Result<()> {
     wire.ignore_outgoing()?;
     let receiver = Lab::inside_netns(&netns(c, &to)?, || Ok(UdpSocket::bind("0.0.0.0:9")?))?;
     receiver.set_read_timeout(Some(SOON))?;
-    let (mut ports, mut on_both_paths) = (BTreeSet::new(), 0);
+    let (mut ports, mut on_both_paths, mut reordered) = (BTreeSet::new(), 0, 0);
     for _ in 0..32 {
         let sender = Lab::inside_netns(&netns(c, &from)?, || Ok(UdpSocket::bind("0.0.0.0:0")?))?;
         let (mut own_ports, mut spis, mut frame) =
@@ -56,10 +56,8 @@ fn a_flow_keeps_its_port_on_both_paths(c: &Cluster) -> Result<()> {
         for number in 0..BURST {
             sender.send_to(&[number; DATAGRAM], (&*address, 9))?;
         }
-        for number in 0..BURST {
-            receiver.recv(&mut frame)?;
-            ensure!(frame[0] == number, "datagram {} came in place of {number}", frame[0]);
-        }
+        let order = (0..BURST).map(|_| receiver.recv(&mut frame).map(|_| frame[0]));
+        reordered += usize::from(!order.collect::<Result<Vec<_>, _>>()?.is_sorted());
         while let Ok(length) = wire.receive(&mut frame) {
             let is_esp = frame[23] == 17 && frame[36..38] == 4500_u16.to_be_bytes();
             if is_esp && length > HEADERS && (length - HEADERS).is_multiple_of(ENCRYPTED) {
@@ -71,6 +69,9 @@ fn a_flow_keeps_its_port_on_both_paths(c: &Cluster) -> Result<()> {
         on_both_paths += usize::from(spis.len() > 1);
         ports.extend(own_ports);
     }
+    // A flow returns to the BPF path after a pause. If a busy machine stalls the packet process for
+    // longer than that, a datagram overtakes those that wait there.
+    ensure!(reordered <= 4, "{reordered} of 32 flows were reordered");
     ensure!(on_both_paths > 0, "no flow took both the BPF path and the packet process");
     ensure!(ports.len() >= queues.min(2), "all flows came from {ports:?}");
     let row = stats(c, &to.node, &from.node)?;

@@ -178,7 +178,6 @@ fn an_ignored_syn_goes_to_another_backend() {
     cluster.add_task("b", 2, 3, true);
     cluster.settle();
     let (_server, caller) = (Server::start("a", &cluster.netns("a"), 80), cluster.netns("c"));
-    ip(&format!("-n {} link set eth0 down", cluster.netns("b")));
     let connect = || Connection::open(&caller, VIP, 80).unwrap();
     // These stay open, so the backend that is gone is always the least loaded one.
     let mut open = Vec::new();
@@ -189,6 +188,7 @@ fn an_ignored_syn_goes_to_another_backend() {
             .values_mut()
             .for_each(|it| it.balancing.algorithm = algorithm);
         cluster.settle();
+        ip(&format!("-n {} link set eth0 down", cluster.netns("b")));
         std::thread::scope(|scope| {
             open.extend([(); 16].map(|()| scope.spawn(connect)).map(|it| it.join().unwrap()));
         });

@@ -114,12 +114,32 @@ carries_echoes() {
   done
 }
 
+# The interrupts of each receive queue of the host's first NIC.
+receive_queues() {
+  awk -v name="$(basename "$(readlink /sys/class/net/nic0/device)")-input" \
+    'index($NF, name) == 1 { print $2 + $3 + $4 + $5 }' /proc/interrupts
+}
+
 uses_all_it_has() {
-  local queues
   holds "$(sent_bytes m1 nic1) > $ECHO_BYTES && $(sent_bytes host nic1) > $ECHO_BYTES"
-  queues=$(awk -v name="$(basename "$(readlink /sys/class/net/nic0/device)")-input" \
-    'index($NF, name) == 1 && $2 + $3 + $4 + $5 > 0' /proc/interrupts | wc -l)
-  holds "$queues == 4 && $(nproc) == 4"
+  holds "$(receive_queues | grep -cv '^0$') == 4 && $(nproc) == 4"
+}
+
+uses_all_ports() {
+  api /mesh/network-paths |
+    jq '[.SourcePorts[][][] | select(.InUse)] | select(length != 8) | halt_error'
+}
+
+# The switch hashes the four source ports with a random key, so a few share a queue.
+encrypted_flows_spread() {
+  local before
+  eventually uses_all_ports
+  before=$(receive_queues)
+  for _ in {1..24}; do echoes "$LOCAL" "${REMOTE[0]}" 7 m1 300000; done
+  paste <(echo "$before") <(receive_queues) |
+    awk '{ print "interrupts:", all[NR] = $2 - $1; sum += $2 - $1 }
+      END { for (queue in all) if (all[queue] > 0.9 * sum) exit 1 }'
+  both_paths '.ReplayDrops == 0'
 }
 
 # neighbours COLUMN: a number about the table of all namespaces, one line for each CPU.
@@ -174,6 +194,7 @@ mapfile -t REMOTE < <(addresses on-m1 encrypted; addresses on-m1 clear)
 holds "${#REMOTE[@]} == 4"
 
 check echoes_pass_bare_nics carries_echoes
+check encrypted_flows_spread_over_receive_queues encrypted_flows_spread
 check echoes_pass_a_vlan carries_echoes vlan
 check echoes_pass_a_bond carries_echoes bond
 check echoes_pass_a_vlan_on_a_bond carries_echoes bond vlan
