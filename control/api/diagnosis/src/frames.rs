@@ -120,7 +120,7 @@ pub fn evaluate(path: Path, from: End<'_>, to: End<'_>, frames: &Frames) -> Conc
     };
     Conclusion::Broken(format!(
         "{name} TCP passes in single segments, but large frames are lost. Most likely the \
-         {suspect} them wrongly: run {fix}"
+         {suspect} them wrongly: run {fix}. A rate limit that allows no bursts looks the same"
     ))
 }
 

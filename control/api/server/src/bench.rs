@@ -13,7 +13,7 @@ use axum::{
 };
 use futures::{
     StreamExt as _,
-    future::{join, join_all, try_join},
+    future::{join, try_join},
 };
 use mesh_api::{BenchEvent, BenchPath};
 use mesh_control::{
@@ -32,7 +32,7 @@ use mesh_types::{
 };
 use tokio::{
     sync::{mpsc, oneshot},
-    time::{sleep, timeout},
+    time::sleep,
 };
 use tokio_stream::wrappers::ReceiverStream;
 
@@ -47,8 +47,6 @@ use super::{
 /// How long one test may take.
 const DURATIONS: RangeInclusive<Duration> = Duration::from_millis(100)..=DURATION_MAX;
 const DEFAULT_DURATION: Duration = Duration::from_secs(2);
-/// How long to wait for another manager to show its release.
-const MANAGER_TIMEOUT: Duration = Duration::from_secs(2);
 /// How long the CPUs are watched without test traffic.
 const REST: Duration = Duration::from_millis(300);
 const PATHS: [Path; 3] = [Path::Encrypted, Path::Clear, Path::Host];
@@ -78,19 +76,15 @@ pub(super) async fn run(
         node: node.id,
         name: node.name().to_owned(),
     };
-    let (ends, managers) = read(&node_api, |store| {
-        let managers =
-            store.nodes.values().filter(|it| it.spec.role == Role::Manager && !it.is_down());
-        let managers = Vec::from_iter(managers.map(party));
-        choose(store, own, &params).map(|ends| (ends.map(party), managers))
+    let ends = read(&node_api, |store| {
+        // An older manager may become the leader. It would leave an abandoned network in place, and
+        // would count the clear one as a reason to declare nodes down whose VXLAN port is closed.
+        let mut managers = store.nodes.values().filter(|it| it.spec.role == Role::Manager);
+        if let Some(old) = managers.find(|it| !it.description.level.sends_test_traffic()) {
+            return Err(party(old).too_old());
+        }
+        choose(store, own, &params).map(|ends| ends.map(party))
     })??;
-    // An older manager may become the leader. It would leave an abandoned network in place, and
-    // would count the clear one as a reason to declare nodes down whose VXLAN port is closed.
-    let asked = managers.iter().map(|it| timeout(MANAGER_TIMEOUT, it.call(Step::Sample)));
-    let mut answers = managers.iter().zip(join_all(asked).await);
-    if let Some((old, _)) = answers.find(|(_, answer)| matches!(answer, Ok(Ok(None)))) {
-        return Err(old.too_old());
-    }
     let (events, received) = mpsc::channel(16);
     let (started, start) = oneshot::channel();
     // The run is spawned, so that it cleans up even if the client leaves.

@@ -24,7 +24,7 @@ pub(crate) struct Party {
 
 impl Party {
     /// Sends a step to the node. Returns `None` if its release does not know test traffic.
-    pub(crate) async fn call(&self, step: Step) -> Result<Option<MeasureResponse>, ApiError> {
+    async fn call(&self, step: Step) -> Result<Option<MeasureResponse>, ApiError> {
         let measure = Some(MeasureRequest { run: self.run, step });
         let request = DoctorRequest { measure, ..DoctorRequest::default() };
         Ok(self.node_api.doctor(self.node, request).await?.and_then(|it| it.measured))

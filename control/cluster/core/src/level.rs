@@ -97,6 +97,12 @@ impl Level {
         self >= Self(4)
     }
 
+    /// Whether a node sends test traffic, and as the leader knows the networks of benchmarks.
+    #[must_use]
+    pub fn sends_test_traffic(self) -> bool {
+        self >= Self(4)
+    }
+
     /// Whether the store keeps what jobs and join tokens need to survive a wrong clock.
     pub(crate) fn distrusts_clocks(self) -> bool {
         self >= Self(4)

@@ -94,7 +94,12 @@ fn spawn(
 
 fn accept(shared: &Arc<Shared>) {
     let mut open: Vec<thread::JoinHandle<()>> = Vec::new();
-    while let Ok((stream, _)) = shared.tcp.accept() {
+    while shared.is_running() {
+        let Ok((stream, _)) = shared.tcp.accept() else {
+            // The server has stopped, or the cause will pass, as a lack of descriptors does.
+            thread::sleep(Duration::from_millis(10));
+            continue;
+        };
         open.retain(|thread| !thread.is_finished());
         if open.len() < CONNECTIONS_MAX {
             // An error ends only this connection, and its client reports that.

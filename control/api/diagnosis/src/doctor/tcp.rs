@@ -23,6 +23,10 @@ use crate::{
     policy::workloads::Workloads,
 };
 
+/// How many partners are considered for a node. In a large cluster whose paths are all faulty,
+/// trying every pair would take long.
+const CANDIDATES_MAX: usize = 16;
+
 /// Two tasks on one network, between which TCP is sent in both directions.
 #[derive(Debug, Clone)]
 #[non_exhaustive]
@@ -55,7 +59,10 @@ pub fn plan(store: &Store, results: &PlanResults) -> Vec<Pair> {
     };
     let mut networks: BTreeMap<(Path, NetworkId), BTreeMap<NodeId, TaskEnd>> = BTreeMap::new();
     for task in store.tasks.values().filter(|task| runs(task)).filter(is_open) {
-        let Some(node) = task.node else { continue };
+        let is_able = |node: &NodeId| {
+            store.nodes.get(node).is_some_and(|it| it.description.level.sends_test_traffic())
+        };
+        let Some(node) = task.node.filter(is_able) else { continue };
         for lease in &task.leases {
             let InterfaceKind::Overlay { network, .. } = lease.kind else { continue };
             let Some(found) = store.networks.get(&network) else { continue };
@@ -80,13 +87,14 @@ fn pair_up(
 ) -> Vec<Pair> {
     let (mut pairs, mut covered) = (Vec::new(), BTreeSet::new());
     for (path, ends) in networks {
-        for one in &ends {
+        for (at, one) in ends.iter().enumerate() {
             if covered.contains(&(path, one.node)) {
                 continue;
             }
             let fits = |it: &&TaskEnd| it.node != one.node && is_usable(path, one.node, it.node);
-            let fresh = ends.iter().filter(|it| !covered.contains(&(path, it.node))).find(fits);
-            if let Some(other) = fresh.or_else(|| ends.iter().find(fits)) {
+            let next = || ends.iter().cycle().skip(at + 1).take(ends.len().min(CANDIDATES_MAX));
+            let fresh = next().filter(|it| !covered.contains(&(path, it.node))).find(fits);
+            if let Some(other) = fresh.or_else(|| next().find(fits)) {
                 covered.extend([(path, one.node), (path, other.node)]);
                 pairs.push(Pair { path, ends: [one.clone(), other.clone()] });
             }

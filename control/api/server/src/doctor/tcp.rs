@@ -1,13 +1,13 @@
 //! Runs the doctor's test of TCP in large frames between tasks.
 
-use std::time::Duration;
+use std::{collections::BTreeMap, time::Duration};
 
 use futures::{
     StreamExt as _,
     future::{join, try_join},
     stream,
 };
-use mesh_api::Finding;
+use mesh_api::{Finding, Verdict};
 use mesh_diagnosis::{
     doctor::{
         results::PlanResults,
@@ -16,7 +16,7 @@ use mesh_diagnosis::{
     frames::Frames,
 };
 use mesh_types::measure::Nic;
-use tokio::time::Instant;
+use tokio::time::{Instant, timeout};
 
 use crate::{
     error::ApiError,
@@ -28,21 +28,44 @@ use crate::{
 const CONCURRENCY: usize = 32;
 /// No test begins after this time. A broken path takes seconds, and a cluster may have hundreds.
 const START_TIMEOUT: Duration = Duration::from_secs(10);
+/// How long the test of one pair may take.
+const PAIR_TIMEOUT: Duration = Duration::from_secs(12);
 
 /// Tests the paths on which `results` show no fault. A worker knows no tasks, and tests none.
 pub(super) async fn check(node_api: &Shared, results: &PlanResults) -> Vec<Finding> {
     let pairs = read_stale(node_api, |store| tcp::plan(store, results)).unwrap_or_default();
     let began = Instant::now();
-    let tests = pairs.into_iter().map(|pair| async move {
+    // Begin elsewhere each time, so that repeated runs do not skip the same pairs.
+    let first = node_api.fresh_id() as usize % pairs.len().max(1);
+    let (before, after) = pairs.split_at(first);
+    let order = (first..).zip(after).chain((0..).zip(before));
+    let tests = order.map(|(at, pair)| async move {
         if began.elapsed() > START_TIMEOUT {
-            return pair.evaluate(Err("the tests of other nodes took all the time".to_owned()));
+            return (
+                at,
+                pair.evaluate(Err("the tests of other nodes took all the time".to_owned())),
+            );
         }
-        let sent = send(node_api, &pair).await.map_err(|error| error.message);
-        let runs = read_stale(node_api, |store| pair.runs(store)).unwrap_or(false);
-        pair.evaluate(if runs { sent } else { Err("a task ended during the test".to_owned()) })
+        let findings = test(node_api, pair).await;
+        // A burst of loss or a stalled daemon looks like a broken path too, but does not last.
+        let has_failed = findings.iter().any(|it| it.result == Verdict::Failed);
+        (at, if has_failed { test(node_api, pair).await } else { findings })
     });
     let tests: Vec<_> = tests.collect();
-    stream::iter(tests).buffered(CONCURRENCY).concat().await
+    let found: BTreeMap<_, _> = stream::iter(tests).buffer_unordered(CONCURRENCY).collect().await;
+    found.into_values().flatten().collect()
+}
+
+async fn test(node_api: &Shared, pair: &Pair) -> Vec<Finding> {
+    // The test is spawned, so that it closes its listeners even if nobody waits for it any more.
+    let (api, own) = (node_api.clone(), pair.clone());
+    let sent =
+        match timeout(PAIR_TIMEOUT, tokio::spawn(async move { send(&api, &own).await })).await {
+            Ok(Ok(sent)) => sent.map_err(|error| error.message),
+            _ => Err("a node did not finish the test".to_owned()),
+        };
+    let runs = read_stale(node_api, |store| pair.runs(store)).unwrap_or(false);
+    pair.evaluate(if runs { sent } else { Err("a task ended during the test".to_owned()) })
 }
 
 async fn send(node_api: &Shared, pair: &Pair) -> Result<[(Nic, Frames); 2], ApiError> {
