@@ -1,5 +1,6 @@
 //! Choosing the backend of a new flow, and counting each backend's flows.
 
+use aya_ebpf::{macros::map, maps::Array};
 use mesh_ebpf_abi::{
     FlowKey, Load, SERVICE_ALGORITHM, SERVICE_BY_SOURCE, SERVICE_DRAINING, SERVICE_IN_TURN,
     SERVICE_LEAST_LOADED, Service, TURNS_CAPACITY,
@@ -7,9 +8,15 @@ use mesh_ebpf_abi::{
 use mesh_ebpf_core::{balance, family::Address, hash};
 
 use crate::{
-    affinity,
+    affinity, flows,
     maps::{EXPIRED, LOADS, MAGLEV, NO_EXIST, SERVICES, TURNS, add, get},
 };
+
+const SILENT_CAPACITY: u32 = 1024;
+/// The backends that have recently ignored a SYN, each as a [`silence`], at its id modulo the
+/// capacity. Several may be gone, and a retransmission should not try them all.
+#[map]
+static SILENT: Array<u64> = Array::with_max_entries(SILENT_CAPACITY, 0);
 
 /// Picks a service's backend for the new flow with this hash and key.
 #[inline(always)]
@@ -38,23 +45,44 @@ pub fn pick<A: Address>(index: u32, hash: u32, key: &FlowKey) -> Option<u64> {
     Some(id)
 }
 
-/// Returns the index in `MAGLEV`, plus one, of another backend than `id`. Returns 0 if none is
-/// found, or if the service keeps its clients on their backends. It is a [global](crate::global)
-/// BPF function, so the verifier checks it only once.
+/// An endpoint's id, below the number of the period in which it was silent. A period has 69 s.
+#[inline(always)]
+fn silence(id: u64, period: u64) -> u64 {
+    period << 40 | id
+}
+
+/// Notes that the backend `id` has ignored a SYN. Returns the index in `MAGLEV`, plus one, of
+/// another backend, if possible of one that has not done so. Returns 0 if none is found, or if the
+/// service keeps its clients on their backends. It is a [global](crate::global) BPF function, so
+/// the verifier checks it only once.
 #[inline(never)]
 #[unsafe(no_mangle)]
 pub extern "C" fn slot_avoiding(index: u32, id: u64, mut hash: u32) -> u32 {
-    const TRIES: u32 = 16;
+    const TRIES: u32 = 64;
+    /// The last tries accept a silent backend, which may only have been busy.
+    const CHOOSY_TRIES: u32 = 56;
     let is_free =
         |it: &&Service| it.affinity_secs == 0 && it.flags & SERVICE_ALGORITHM != SERVICE_BY_SOURCE;
     let Some(service) = get!(SERVICES, &index).filter(|it| is_free(it) && it.maglev_len != 0)
     else {
         return 0;
     };
-    for _ in 0..TRIES {
+    let period = flows::now() >> 36;
+    if let Some(at) = SILENT.get_ptr_mut(id as u32 % SILENT_CAPACITY) {
+        // SAFETY: the entry is aligned, and lives as long as the map. Any writer may win.
+        unsafe { at.write_volatile(silence(id, period)) };
+    }
+    let is_silent = |other: u64| {
+        let noted = SILENT.get(other as u32 % SILENT_CAPACITY).map_or(0, |noted| *noted);
+        // The note is of this period or of the one before.
+        silence(other, period).wrapping_sub(noted) & !silence(0, 1) == 0
+    };
+    for tries in 0..TRIES {
         hash = hash.wrapping_add(0x9e37_79b9);
         let at = service.maglev_offset.wrapping_add(hash::slot(hash, service.maglev_len));
-        if backend_in(at).is_some_and(|other| other != id) {
+        if backend_in(at)
+            .is_some_and(|other| other != id && (tries >= CHOOSY_TRIES || !is_silent(other)))
+        {
             return at.wrapping_add(1);
         }
     }

@@ -175,11 +175,12 @@ fn an_ignored_syn_goes_to_another_backend() {
     let mut cluster = Cluster::new("ignored", &[Mode::default(); 2]);
     cluster.add_task("c", 1, 1, false);
     cluster.add_task("a", 2, 2, true);
-    cluster.add_task("b", 2, 3, true);
+    let gone = ["b", "d", "e", "f"];
+    (3..).zip(gone).for_each(|(id, name)| cluster.add_task(name, 2, id, true));
     cluster.settle();
     let (_server, caller) = (Server::start("a", &cluster.netns("a"), 80), cluster.netns("c"));
     let connect = || Connection::open(&caller, VIP, 80).unwrap();
-    // These stay open, so the backend that is gone is always the least loaded one.
+    // These stay open, so the backends that are gone are always the least loaded ones.
     let mut open = Vec::new();
     for algorithm in [Algorithm::Maglev, Algorithm::LeastConnections] {
         cluster
@@ -188,10 +189,14 @@ fn an_ignored_syn_goes_to_another_backend() {
             .values_mut()
             .for_each(|it| it.balancing.algorithm = algorithm);
         cluster.settle();
-        ip(&format!("-n {} link set eth0 down", cluster.netns("b")));
+        for name in gone {
+            ip(&format!("-n {} link set eth0 down", cluster.netns(name)));
+        }
         std::thread::scope(|scope| {
             open.extend([(); 16].map(|()| scope.spawn(connect)).map(|it| it.join().unwrap()));
         });
     }
+    // The node remembers who is silent. Blind retries would take five flows for each connection.
+    assert!(cluster.counted(1, Counter::FlowNew) <= 3 * open.len() as u64);
     open.into_iter().for_each(|connection| connection.exchange(100).unwrap());
 }
