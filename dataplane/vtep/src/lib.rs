@@ -11,7 +11,7 @@
 //! windows are in shared memory that outlives the process ([`state`]). In the steady state, no
 //! packet causes an allocation or waits for a lock.
 //!
-//! Each queue sends from a UDP port of its own, once probes have proven it (`source_ports`).
+//! Each SA of a peer has its own UDP source port, once probes have proven it (`source_ports`).
 //!
 //! A packet that exceeds the path MTU leaves in IP fragments (`oversized`).
 //!
