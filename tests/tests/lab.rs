@@ -169,6 +169,7 @@ fn main() -> ExitCode {
         },
         Plan {
             name: "clear",
+            wire: true,
             clear: true,
             ipv6: true,
             groups: &[

@@ -311,6 +311,7 @@ fn a_slow_link_keeps_a_short_queue() {
         let testbed = Testbed::with_queues(Family::V4, queues);
         testbed.install(1, Suite::Aes256Gcm);
         outer::accept_variation(&testbed);
+        testbed.use_wire();
         testbed
             .sh(0, &format!("tc qdisc add dev up0 root tbf rate {mbits}mbit burst 32k limit 30m"));
         let ping = "ping -q -i 0.05 -w 3 192.0.2.2 | awk -F/ '/^rtt/ { print $5 }'";

@@ -20,7 +20,7 @@ use crate::{
 };
 
 /// Makes the switch segment, and the nodes receive with GRO.
-fn use_wires(cluster: &Cluster, nodes: u64) {
+pub(crate) fn use_wires(cluster: &Cluster, nodes: u64) {
     for number in 1..=nodes {
         let [router, node] = ["router", &format!("n{number}")].map(|it| cluster.netns(it));
         ip(&format!("netns exec {router} ethtool -K p{number} tx off"));
@@ -63,6 +63,7 @@ fn a_priority_tagged_client_reaches_a_remote_backend() {
         let mut cluster = Cluster::new(name, &[Mode { encryption, ..Mode::default() }; 2]);
         cluster.add_task("a", 2, 2, true);
         cluster.settle();
+        use_wires(&cluster, 2);
         let backend = inside(&cluster.netns("a"), || UdpSocket::bind("0.0.0.0:80").unwrap());
         let mac = ip(&format!("netns exec {} cat /sys/class/net/up0/address", cluster.netns("n1")));
         let mac =
@@ -94,6 +95,7 @@ fn a_peer_is_behind_an_ipv6_next_hop() {
     cluster.add_task("c", 1, 1, false);
     cluster.add_task("a", 2, 2, true);
     cluster.settle();
+    use_wires(&cluster, 2);
     let (a, c) = (cluster.task("a"), cluster.task("c"));
     let _web = Server::start("a", &a.netns, 80);
     Connection::open(&c.netns, a.address, 80).unwrap().exchange(200_000).unwrap();
@@ -128,6 +130,7 @@ fn a_foreign_tcx_program_is_overtaken_or_named() {
     let Some(_earlier) = inside(&node, || attach_first("earlier")) else { return };
     cluster.add_task("a", 1, 2, true);
     cluster.settle();
+    use_wires(&cluster, 1);
     let _web = Server::start("a", &cluster.netns("a"), 80);
     request_tcp(&cluster.netns("client"), vtep(1), 8080);
     assert_eq!(conflicts(&mut cluster), "");

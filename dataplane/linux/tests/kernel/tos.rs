@@ -5,6 +5,7 @@ use mesh_ebpf_abi::Counter;
 use crate::{
     cluster::{Cluster, Encryption, Mode},
     host::{eventually, sh, timeout},
+    nics::use_wires,
 };
 
 /// Replaces a namespace's rules with these, for the packets that arrive at a link.
@@ -33,6 +34,7 @@ fn congestion_marks_come_in_and_dscp_goes_out_on_request() {
         cluster.add_task("c", 1, 1, false);
         cluster.add_task("a", 2, 2, false);
         cluster.settle();
+        use_wires(&cluster, 2);
         let (a, c, router) = (cluster.task("a"), cluster.task("c"), cluster.netns("router"));
         let ping = format!("ip netns exec {} ping -c1 {}", c.netns, a.address);
         for copies in [false, true] {

@@ -120,6 +120,7 @@ pub(crate) fn ecn_and_dscp_cross_the_tunnel() {
     for (family, ip, mark) in families {
         let testbed = Testbed::with_queues(family, 1);
         testbed.install(1, Suite::Aes256Gcm);
+        testbed.use_wire();
         let congest = format!(
             "udp dport 4500 {ip} dscp ef counter; udp dport 4500 {ip} ecn ect0 {mark}; \
              iifname mesh-vtep ip ecn ce ip dscp ef counter"

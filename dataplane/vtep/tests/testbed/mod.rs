@@ -345,6 +345,13 @@ impl Testbed {
         run("ip", &["netns", "exec", netns, "ethtool", "-K", "up0", "tx", "off"]);
     }
 
+    /// Makes the link behave like a wire: packets cross it one by one, and GRO merges them again.
+    pub(crate) fn use_wire(&self) {
+        for node in 0..2 {
+            self.sh(node, "ethtool -K up0 tx off gro on");
+        }
+    }
+
     /// Removes the directory with a node's control socket, so that its packet process keeps running
     /// but can no longer be reached.
     pub(crate) fn remove_dir(&self, node: usize) {
