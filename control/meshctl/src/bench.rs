@@ -56,6 +56,8 @@ pub(crate) struct BenchArgs {
 }
 
 pub(crate) async fn run(client: &Client, args: BenchArgs) -> Result<()> {
+    let mut table = Table::with_extra(COLUMNS, EXTRA_FIELDS);
+    table.check(&args.format)?;
     let [from, to] = [&args.from, &args.to].map(|node| escape(node.as_deref().unwrap_or("")));
     let port = args.port.map(|port| port.to_string()).unwrap_or_default();
     let duration = escape(&args.duration);
@@ -78,7 +80,6 @@ pub(crate) async fn run(client: &Client, args: BenchArgs) -> Result<()> {
     })
     .await?;
     ensure!(is_done, "the daemon ended the benchmark early: see its log, and try again");
-    let mut table = Table::with_extra(COLUMNS, EXTRA_FIELDS);
     rows.iter().for_each(|row| table.values(cells(row)));
     table.print(&args.format)?;
     if args.format == Format::Table {

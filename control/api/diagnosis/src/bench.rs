@@ -142,7 +142,7 @@ pub fn evaluate(path: Path, from: End<'_>, to: End<'_>, measured: &Measured) -> 
         let speed = u64::from(end.nic.speed) * 1_000_000;
         speed > 0 && (speed * LINK_FULL / 100..=speed).contains(&row.many_flows_bits)
     };
-    let link = [from, to].into_iter().find(is_full).map(|End { node, nic }| {
+    let mut link = [from, to].into_iter().find(is_full).map(|End { node, nic }| {
         let detail =
             format!("{} of {node} is close to its speed of {} Mbit/s", nic.name, nic.speed);
         BenchLimit::new("link", detail)
@@ -154,8 +154,10 @@ pub fn evaluate(path: Path, from: End<'_>, to: End<'_>, measured: &Measured) -> 
     let mut cpus = Vec::new();
     for (index, end) in [(1, to), (0, from)] {
         let load = Usage::between(&measured.cpus_at_rest[index]).mean();
+        // Other programs do not hold back a test that leaves time on every CPU.
+        let Some(limit) = usage[index].limit(end) else { continue };
         if load < LOADED {
-            cpus.extend(usage[index].limit(end));
+            cpus.push(limit);
             continue;
         }
         let detail = format!(
@@ -175,6 +177,8 @@ pub fn evaluate(path: Path, from: End<'_>, to: End<'_>, measured: &Measured) -> 
         );
         row.limits.push(BenchLimit::new("network", detail));
     }
+    // A full link is the likelier limit if only other programs keep the CPUs busy.
+    row.limits.splice(..0, link.take_if(|_| cpus.is_empty()));
     row.limits.extend(offloads(path, from, to));
     row.limits.extend(mtu(path, from, to, bulk.mss));
     row.limits.extend(cpus.into_iter().chain(link));
@@ -257,6 +261,12 @@ mod tests {
         let end = End { node: "m1", nic: &nic() };
         let limits = evaluate(Path::Host, end, end, &measured).limits;
         assert_eq!(Vec::from_iter(limits.iter().map(|it| &it.kind)), ["load"]);
+        // With time to spare during the test, the load does not hide a slow link.
+        let busy = CpuTime { busy: 60, ..full };
+        let cpus = [Default::default(), [vec![CpuTime::default()], vec![busy]]];
+        let measured = Measured { cpus_at_rest: cpus.clone(), cpus, ..measured };
+        let limits = evaluate(Path::Host, end, end, &measured).limits;
+        assert_eq!(Vec::from_iter(limits.iter().map(|it| &it.kind)), ["network"]);
     }
 
     #[test]

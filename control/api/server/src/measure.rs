@@ -2,6 +2,7 @@
 
 use std::{net::SocketAddr, time::Duration};
 
+use axum::http::StatusCode;
 use mesh_diagnosis::frames::{self, Frames};
 use mesh_types::{
     NodeId,
@@ -38,7 +39,14 @@ impl Party {
     /// Has the node take a step. An error names the node.
     pub(crate) async fn ask(&self, step: Step) -> Result<MeasureResponse, ApiError> {
         let name = &self.name;
-        match self.call(step).await? {
+        let explain = |error: ApiError| match error.status {
+            StatusCode::SERVICE_UNAVAILABLE => ApiError::unavailable(format!(
+                "meshd on node {name} does not answer: see `meshctl status` and that node's log, \
+                 and try again"
+            )),
+            _ => error,
+        };
+        match self.call(step).await.map_err(explain)? {
             None => Err(self.too_old()),
             Some(MeasureResponse::Busy) => Err(ApiError::conflict(format!(
                 "node {name} is in another benchmark, and takes one at a time: try again when \

@@ -58,6 +58,11 @@ impl Table {
         }
     }
 
+    /// Refuses a template that does not fit the columns. A slow command calls this first.
+    pub(crate) fn check(&self, format: &Format) -> Result<()> {
+        self.lines(format, false).map(drop)
+    }
+
     pub(crate) fn print(&self, format: &Format) -> Result<()> {
         self.lines(format, on_stdout())?.iter().try_for_each(verbatim)
     }
