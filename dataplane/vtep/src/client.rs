@@ -5,7 +5,7 @@
 //! descriptor, so the TAP, the sockets, the keys and the counters survive in either case.
 
 use std::{
-    collections::BTreeMap,
+    collections::{BTreeMap, BTreeSet},
     fs, io,
     net::SocketAddr,
     os::{
@@ -35,6 +35,7 @@ use crate::{
     process::SOCKET,
     running::{Running, TIMEOUT, wait},
     socket as udp,
+    source_ports::address,
     state::{Drop as Dropped, State},
     tap,
     usage::{self, PeerStats},
@@ -119,6 +120,8 @@ struct Link {
     maps: Option<Arc<Maps>>,
     /// The path MTUs that probes have found.
     path_mtus: BTreeMap<NodeNumber, Mtu>,
+    /// The UDP ports from which no queue sends.
+    reserved_ports: BTreeSet<u16>,
     /// The number of calls to `Vtep::install`. The packet process is up to date when `acknowledged`
     /// has reached this number.
     requested: u64,
@@ -144,12 +147,13 @@ impl Vtep {
             Some((found, running)) => (found, Some(running)),
             None => (Resources::create(&config)?, None),
         };
-        let Resources { state, tables, maps, taps, sockets } = found;
+        let Resources { state, tables, maps, taps, sockets, reserved_ports } = found;
+        let reserved_ports = reserved_ports.iter().chain(&config.reserved_ports).copied().collect();
         tap::heal(&config.link, config.mtu)?;
         let mtu = AtomicU32::new(config.mtu.get());
         let ifindex = nix::net::if_::if_nametoindex(config.link.as_str())?;
         let queues = taps.len();
-        let link = Link { taps, running, tables, maps, ..Link::default() };
+        let link = Link { taps, running, tables, maps, reserved_ports, ..Link::default() };
         let inner = Arc::new(Inner {
             config,
             state,
@@ -224,6 +228,22 @@ impl Vtep {
         self.0.state.copies_dscp().store(copies.into(), Ordering::Relaxed);
     }
 
+    /// Gives up those of `ports` from which a queue sends, so that another program can bind them.
+    /// The process is replaced for that, as at an upgrade, and no later one takes them again.
+    ///
+    /// # Errors
+    /// Fails if the new process does not start.
+    pub fn release_ports(&self, ports: &[u16]) -> io::Result<()> {
+        let mut link = self.0.link();
+        let own = (1..self.0.queues).filter_map(|it| address(self.0.config.local, it));
+        let before = link.reserved_ports.clone();
+        link.reserved_ports.extend(own.map(|it| it.port()).filter(|port| ports.contains(port)));
+        if link.reserved_ports == before || link.is_shut_down {
+            return Ok(());
+        }
+        self.0.start(&mut link).inspect_err(|_| link.reserved_ports = before)
+    }
+
     /// Returns the state of each source port, for the peers that take several.
     #[must_use]
     pub fn source_ports(&self) -> BTreeMap<NodeNumber, Vec<SourcePort>> {
@@ -234,7 +254,7 @@ impl Vtep {
             let ports = state.ports(peer.node);
             let port = |offset: usize| {
                 Some(SourcePort {
-                    port: config.local.port().checked_add(offset as u16)?,
+                    port: address(config.local, offset)?.port(),
                     in_use: offset == 0 || ports.proven.load(Ordering::Relaxed) >> offset & 1 != 0,
                     packets: ports.packets.get(offset)?.load(Ordering::Relaxed),
                 })
@@ -486,6 +506,7 @@ struct Resources {
     maps: Option<Arc<Maps>>,
     taps: Vec<OwnedFd>,
     sockets: Vec<OwnedFd>,
+    reserved_ports: Vec<u16>,
 }
 
 impl Resources {
@@ -530,7 +551,8 @@ impl Resources {
         // A TAP that an earlier version created may lack the BPF program that keeps each flow on
         // one queue.
         tap::steer(&taps)?;
-        Ok(Self { state, tables, maps: maps_of(running, &setup)?, taps, sockets: fds.collect() })
+        let (maps, sockets) = (maps_of(running, &setup)?, fds.collect());
+        Ok(Self { state, tables, maps, taps, sockets, reserved_ports: setup.reserved_ports })
     }
 
     fn create(config: &Config) -> io::Result<Self> {
@@ -545,6 +567,7 @@ impl Resources {
                 .map_err(what(format!("cannot create the TAP {}", config.link)))?,
             sockets: udp::create(config.local, config.queues)
                 .map_err(what(format!("cannot listen on UDP {}", config.local)))?,
+            reserved_ports: Vec::new(),
         })
     }
 }
@@ -590,7 +613,7 @@ impl Inner {
             link: self.config.link.clone(),
             local: self.config.local,
             queues: self.queues,
-            reserved_ports: self.config.reserved_ports.clone(),
+            reserved_ports: link.reserved_ports.iter().copied().collect(),
             tables: link.tables.is_some(),
             maps: link.maps.is_some(),
         };
@@ -677,6 +700,11 @@ impl Inner {
         let mut link = self.link();
         if link.is_shut_down {
             return false;
+        }
+        // The process that has exited may have been replaced on purpose.
+        let process = link.running.as_ref().and_then(|running| running.process().ok());
+        if process.is_some_and(|process| !wait(&process, Duration::ZERO)) {
+            return true;
         }
         tracing::warn!("the packet process exited; restarting it");
         if link.started.is_some_and(|at| at.elapsed() < UPTIME_MIN) {

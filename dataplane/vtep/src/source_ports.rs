@@ -45,7 +45,8 @@ pub(crate) fn open(setup: &Setup) -> Vec<Option<OwnedFd>> {
     (0..setup.queues).map(open).collect()
 }
 
-fn address(esp: SocketAddr, port: usize) -> Option<SocketAddr> {
+/// The address that is `port` ports above the ESP port.
+pub(crate) fn address(esp: SocketAddr, port: usize) -> Option<SocketAddr> {
     Some(SocketAddr::new(esp.ip(), esp.port().checked_add(port as u16)?))
 }
 

@@ -1,6 +1,6 @@
 //! The source ports over which encrypted traffic spreads.
 
-use std::{collections::BTreeSet, net::UdpSocket, thread};
+use std::{collections::BTreeSet, fs::read_to_string, net::UdpSocket, thread};
 
 use anyhow::{Context, Result, ensure};
 use mesh_lab::Lab;
@@ -11,7 +11,7 @@ use serde_json::Value;
 use super::{encryption::pair, group, restart::netns};
 use crate::cluster::{Cluster, SOON, WHOAMI, eventually};
 
-group!("source_ports": a_flow_keeps_its_port_on_both_paths);
+group!("source_ports": a_flow_keeps_its_port_on_both_paths, a_declared_port_is_given_up);
 
 /// The length of the test's datagrams, and of the ESP packets that carry them.
 const DATAGRAM: usize = 700;
@@ -76,5 +76,27 @@ fn a_flow_keeps_its_port_on_both_paths(c: &Cluster) -> Result<()> {
     ensure!(ports.len() >= queues.min(2), "all flows came from {ports:?}");
     let row = stats(c, &to.node, &from.node)?;
     ensure!(row["ReplayDrops"] == replays, "{replays} replays before: {row}");
+    Ok(())
+}
+
+/// The node keeps the port free afterwards, so this is the last case of its group.
+fn a_declared_port_is_given_up(c: &Cluster) -> Result<()> {
+    let log = c.lab.places().log("m3");
+    let crashes = || read_to_string(&log).map(|it| it.matches("packet process exited").count());
+    let before = crashes()?;
+    let options = "--name bare --constraint node.hostname==m3 --network host --restart-condition \
+                   none --publish mode=host,target=4501,protocol=udp";
+    c.service(options, "meshctl whoami --udp 4501")?;
+    let task = c.wait_running("bare", 1)?.remove(0);
+    let ask = "exec 3<>/dev/udp/192.0.2.13/4501; echo >&3; timeout 1 dd count=1 <&3";
+    let answer = eventually("an answer", SOON, || c.on("client", &["bash", "-c", ask])?.ok())?;
+    ensure!(answer.contains(&task.id), "{answer}");
+    let queues = thread::available_parallelism()?.get().min(16);
+    eventually("the other ports to stay in use", SOON, || {
+        let row = stats(c, "m3", "m1")?;
+        ensure!(row["Ports"] == format!("{}/{queues}", (queues - 1).max(1)), "{row}");
+        Ok(())
+    })?;
+    ensure!(crashes()? == before, "the replacement of the packet process counts as a crash");
     Ok(())
 }

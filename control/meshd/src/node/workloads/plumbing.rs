@@ -14,7 +14,7 @@ use async_trait::async_trait;
 use mesh_agent::{Plumber, Sockets};
 use mesh_linux::netns::Netns;
 use mesh_types::{
-    TaskId,
+    Protocol, TaskId,
     record::{NetworkRecord, RecordSet},
     task::{InterfaceKind, TaskAssignment},
 };
@@ -46,6 +46,18 @@ pub(crate) struct Plumbing {
 impl Plumbing {
     pub(super) fn new(options: &Options, network: Arc<Network>) -> Self {
         Self { network, hooks: Hooks::from_options(options) }
+    }
+
+    /// Frees the UDP ports that a task on the host's network declares, and so binds itself.
+    async fn release_ports(&self, task: &TaskAssignment) -> Result<()> {
+        let udp = task.spec.host_ports.iter().filter(|port| port.protocol == Protocol::Udp);
+        let ports: Vec<u16> = udp.map(|port| port.target).collect();
+        let running = self.network.current().filter(|_| !ports.is_empty());
+        let Some(cluster) = running.as_ref().and_then(|it| it.cluster.as_ref()) else {
+            return Ok(());
+        };
+        let released = cluster.encryptor.release_ports(ports).await;
+        released.context("cannot free the task's UDP ports")
     }
 }
 
@@ -158,6 +170,7 @@ impl Plumber for Plumbing {
 
     async fn attach(&self, task: &TaskAssignment, netns: &Path) -> Result<()> {
         if !has_interfaces(task) {
+            self.release_ports(task).await?;
             // A running container may have been disconnected from its last network. In that case,
             // remove its old interfaces.
             return if self.network.names.has(task.id) {

@@ -214,6 +214,12 @@ impl Backend {
         blocking(move || Ok(vtep.stats().drops)).await.unwrap_or_default()
     }
 
+    /// Stops sending from these UDP ports, so that a task can bind them.
+    pub(super) async fn release_ports(&self, ports: Vec<u16>) -> Result<()> {
+        let Kind::User(vtep) = self.kind.clone() else { return Ok(()) };
+        blocking(move || vtep.release_ports(&ports).context("replacing the packet process")).await
+    }
+
     /// Returns the source ports of the peers that take several.
     pub(super) async fn source_ports(&self) -> BTreeMap<NodeNumber, Vec<SourcePort>> {
         let Kind::User(vtep) = self.kind.clone() else { return BTreeMap::new() };

@@ -393,6 +393,12 @@ impl Encryptor {
         self.backend().err()
     }
 
+    /// Frees those of these UDP ports from which encrypted packets leave.
+    pub(crate) async fn release_ports(&self, ports: Vec<u16>) -> Result<()> {
+        let Ok(backend) = self.backend() else { return Ok(()) };
+        backend.release_ports(ports).await
+    }
+
     /// Returns the handle to key negotiation, if this node can encrypt.
     pub(crate) fn keys(&self) -> Option<keys::Handle> {
         self.keys.borrow().clone()
