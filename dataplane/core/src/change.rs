@@ -4,7 +4,7 @@
 //! service and of its endpoints. So [`desired`] runs on only the changed groups, once with the old
 //! input and once with the new. Both results also contain all objects of the node and of its tasks.
 //!
-//! Some differences, such as a changed node or network, may affect every group. They yield no
+//! Some differences, such as a change of this node or of the ingress network, may affect every group. They yield no
 //! [`Change`], and the caller recomputes the full state.
 
 use std::{
@@ -14,14 +14,16 @@ use std::{
 };
 
 use mesh_types::{
-    record::{EndpointRecord, RecordKey, RecordSet},
+    EndpointId, NetworkId, NodeNumber, ServiceId,
+    record::{EndpointRecord, NodeRecord, RecordKey, RecordSet},
     traffic::Identity,
 };
 
 use crate::{
-    desired::{Desired, Input, desired},
+    desired::{Desired, Input, Underlay, desired},
     index::{EndpointKey, Group},
     object::{AddressUse, Key, MapId, Value},
+    peers::Peers,
     plan::{self, Observed, Op, Plan},
     service::Service,
     table_alloc,
@@ -69,7 +71,19 @@ impl Change {
             return None;
         }
         let (old_records, new_records) = (old.records, new.records);
-        let (endpoints, mut groups) = differing_records(old_records, new_records, changed);
+        let (mut endpoints, mut groups) = differing_records(old_records, new_records, changed);
+        let peers = changed_peers(old, new)?;
+        if !peers.is_empty() {
+            let on_peers = new_records.endpoints.iter().filter(|(_, it)| peers.contains(&it.node));
+            endpoints.extend(on_peers.map(|(key, _)| *key));
+        }
+        let networks = changed_networks(old_records, new_records)?;
+        for &network in &networks {
+            let services = new_records.services.range((network, ServiceId::from_bits(0))..);
+            groups.extend(services.map(|(key, _)| *key).take_while(|key| key.0 == network));
+            let members = new_records.endpoints.range((network, EndpointId::MIN)..);
+            endpoints.extend(members.map(|(key, _)| *key).take_while(|key| key.0 == network));
+        }
         groups.extend(groups_with_changed_reachability(old, new));
         for key in endpoints.iter().copied().chain(changed_interfaces(old, new)) {
             groups.extend(
@@ -95,6 +109,8 @@ impl Change {
         copy(&mut records.services, &old_records.services, &groups);
         copy(&mut records.endpoints, &old_records.endpoints, &endpoints);
         copy_local_policies(&mut records, old);
+        copy(&mut records.nodes, &old_records.nodes, &peers);
+        copy(&mut records.networks, &old_records.networks, &networks);
         let before = desired(&Input { records: &records, ..*old });
         let change = Self { before, after, forms: Vec::new() };
         change.is_independent_of(full).then_some(change)
@@ -228,8 +244,7 @@ impl Change {
     }
 }
 
-/// Whether the inputs differ only in services, endpoints, policies, attachments, published ports
-/// and the sets of unreachable peers.
+/// Whether the inputs differ only in records, attachments, published ports and the paths to peers.
 fn differ_only_incrementally(old: &Input, new: &Input) -> bool {
     // Destructure without `..`, so that a new field does not compile until it is handled here.
     let Input {
@@ -237,30 +252,63 @@ fn differ_only_incrementally(old: &Input, new: &Input) -> bool {
         records,
         underlay,
         sealed: encrypted_link,
-        path_mtu,
-        clear_path_mtu,
         options,
         ipvs,
+        path_mtu: _,
+        clear_path_mtu: _,
         attachments: _,
         ports: _,
         withdrawn: _,
         withdrawn_sealed: _,
     } = *old;
     let RecordSet {
-        nodes,
-        networks,
         neighbours,
+        nodes: _,
+        networks: _,
         revision: _,
         scopes: _,
         services: _,
         endpoints: _,
         policies: _,
     } = records;
-    (node, underlay, options, ipvs) == (new.node, new.underlay, new.options, new.ipvs)
-        && (encrypted_link, path_mtu, clear_path_mtu)
-            == (new.sealed, new.path_mtu, new.clear_path_mtu)
-        && (nodes, networks) == (&new.records.nodes, &new.records.networks)
+    let without_peers = |it: &Underlay| Underlay {
+        next_hops: BTreeMap::new(),
+        detours: BTreeMap::new(),
+        ..it.clone()
+    };
+    (node, options, ipvs, encrypted_link) == (new.node, new.options, new.ipvs, new.sealed)
+        && (underlay == new.underlay || without_peers(underlay) == without_peers(new.underlay))
         && *neighbours == new.records.neighbours
+}
+
+/// The peers whose records or paths differ. `None` if this node's own record does.
+fn changed_peers(old: &Input, new: &Input) -> Option<BTreeSet<NodeNumber>> {
+    let mut peers = BTreeSet::from_iter(differing(&old.records.nodes, &new.records.nodes));
+    if peers.contains(&new.node) {
+        return None;
+    }
+    let has_same_paths = (old.underlay, old.path_mtu, old.clear_path_mtu)
+        == (new.underlay, new.path_mtu, new.clear_path_mtu);
+    if !(peers.is_empty() && has_same_paths) {
+        let [before, after] = [old, new].map(Peers::new);
+        let differs = |node: &&NodeRecord| {
+            let path = |it: &Peers| (it.clear(node), [false, true].map(|e| it.path_mtu(node, e)));
+            path(&before) != path(&after)
+        };
+        peers.extend(new.records.nodes.values().filter(differs).map(|node| node.number));
+    }
+    Some(peers)
+}
+
+/// The networks whose records differ. `None` if one of them carries published ports, as the ingress
+/// network and the local networks do.
+fn changed_networks(old: &RecordSet, new: &RecordSet) -> Option<Vec<NetworkId>> {
+    let changed = differing(&old.networks, &new.networks);
+    let has_ports = changed
+        .iter()
+        .flat_map(|id| [old, new].map(|records| records.networks.get(id)))
+        .any(|network| network.is_some_and(|it| it.ingress || it.is_local()));
+    (!has_ports).then_some(changed)
 }
 
 /// The endpoints and the services whose records differ.

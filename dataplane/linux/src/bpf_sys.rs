@@ -451,6 +451,18 @@ impl RawMap {
         self.fd.as_fd()
     }
 
+    /// The map's memory in bytes, if that follows its number of entries. It does from Linux 6.4 on,
+    /// for a map that is not preallocated. Earlier kernels report a fixed number of whole pages.
+    pub(crate) fn memory(&self) -> Option<u64> {
+        const NO_PREALLOC: u64 = 1;
+        let info = format!("/proc/thread-self/fdinfo/{}", self.fd.as_raw_fd());
+        let info = fs::read_to_string(info).ok()?;
+        let field = |name| info.lines().find_map(|line| Some(line.strip_prefix(name)?.trim()));
+        let flags = u64::from_str_radix(field("map_flags:")?.trim_start_matches("0x"), 16).ok()?;
+        let bytes: u64 = field("memlock:")?.parse().ok()?;
+        (flags & NO_PREALLOC != 0 && !bytes.is_multiple_of(4096)).then_some(bytes)
+    }
+
     fn attr(&self, key: &[u8]) -> Attr {
         assert_eq!(key.len(), self.key, "wrong key size for this map");
         Attr::new().fd(0, self.fd.as_fd()).u64(8, key.as_ptr() as u64)

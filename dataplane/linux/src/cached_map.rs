@@ -2,7 +2,8 @@
 //!
 //! To list a hash map the kernel walks every bucket, however few entries there are. That takes
 //! about 2 ms for all our maps. So a reconciliation that someone is waiting for, as when a task
-//! starts, reads the cached copies instead.
+//! starts, reads the cached copies instead. An audit looks up the entries of a small copy, and walks
+//! the map only if they, or the kernel's count of them, differ.
 
 use std::{
     collections::BTreeMap,
@@ -18,6 +19,9 @@ const ENTRIES_MAX: usize = 1 << 20;
 
 /// How many cached entries one call of [`CachedMap::compare`] looks up in the kernel.
 const LOOKUPS: usize = 1024;
+
+/// Looking up more entries than this takes longer than a walk of the map.
+const FEW: usize = 128;
 
 type Entries = BTreeMap<Vec<u8>, Vec<u8>>;
 
@@ -44,16 +48,30 @@ pub(crate) struct CachedMap {
     /// The entries as last read from the kernel, plus our writes since then. If this is `None`, the
     /// next read fetches the whole map again.
     copy: Mutex<Option<Entries>>,
+    /// The number of entries at the last walk, and the map's [memory](RawMap::memory) then.
+    walked: Mutex<Option<(usize, u64)>>,
 }
 
 impl CachedMap {
     pub(crate) fn new(map: RawMap) -> Self {
-        Self { map, copy: Mutex::new(None) }
+        Self { map, copy: Mutex::new(None), walked: Mutex::new(None) }
     }
 
-    /// Drops the cached copy, so that the next read sees changes by other processes.
+    /// Makes the next read see changes by other processes.
     pub(crate) fn forget(&self) {
-        *self.copy() = None;
+        let is_held = |(key, value): (&Vec<u8>, &Vec<u8>)| {
+            self.map.get(key).is_ok_and(|held| held.as_ref() == Some(value))
+        };
+        let walked = *self.walked();
+        self.copy().take_if(|copy| {
+            let has_same_count =
+                |(len, memory)| len == copy.len() && self.map.memory() == Some(memory);
+            !(copy.len() <= FEW && walked.is_some_and(has_same_count) && copy.iter().all(is_held))
+        });
+    }
+
+    fn walked(&self) -> MutexGuard<'_, Option<(usize, u64)>> {
+        self.walked.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
     /// Calls `visit` with each key and value.
@@ -61,7 +79,11 @@ impl CachedMap {
         let mut copy = self.copy();
         let entries = match copy.take() {
             Some(entries) => entries,
-            None => self.map.dump(ENTRIES_MAX)?.into_iter().collect(),
+            None => {
+                let (memory, entries) = (self.map.memory(), self.map.dump(ENTRIES_MAX)?);
+                *self.walked() = memory.map(|memory| (entries.len(), memory));
+                entries.into_iter().collect()
+            }
         };
         copy.insert(entries).iter().for_each(|(key, value)| visit(key, value));
         Ok(())

@@ -52,7 +52,7 @@ use crate::{
     reserved_ports::ReservedPorts,
     rtnl::{self, rules},
     traffic::Traffic,
-    underlay::{self, HostRoutes},
+    underlay::{self, HostRoutes, PeerRoutes},
 };
 
 use self::{attach::open_netns, ports::answered};
@@ -176,6 +176,7 @@ pub struct Engine {
     audit: audit::Audit,
     /// The cached links, addresses and routes of the node's namespace, and when they were read.
     host: Option<(Instant, Arc<Tables>)>,
+    peer_routes: PeerRoutes,
     /// The cached state of the tasks' namespaces.
     task_cache: TaskCache,
     /// For each published port, whether the mesh or a host program owns it.
@@ -252,7 +253,7 @@ impl Engine {
     /// changed. Any other error names the step that failed.
     pub fn open(config: EngineConfig) -> Result<Self, OpenError> {
         let uplink = config.uplink.as_deref();
-        let no_peers = std::iter::empty();
+        let no_peers = &PeerRoutes::default();
         let mut socket = Socket::route().map_err(io("cannot open rtnetlink"))?;
         let host = Tables::read(&mut socket);
         let host = host.map_err(|error| OpenError::Uplink(error.to_string()))?;
@@ -315,6 +316,7 @@ impl Engine {
             settled: false,
             audit: audit::Audit::new(),
             host: None,
+            peer_routes: PeerRoutes::default(),
             task_cache: TaskCache::new(),
             ports: Arc::new(ports),
             ports_followed: None,
@@ -449,8 +451,10 @@ impl Engine {
         let reachable = self.records.nodes.values().filter(|node| !node.is_outbound_only());
         let vteps = reachable.map(|node| node.vtep).filter(|vtep| *vtep != self.config.vtep);
         let EngineConfig { publish_on, uplink, vtep, .. } = &self.config;
+        self.peer_routes.update((&mut self.socket, &host), *vtep, vteps);
+        let (uplink, peers) = (uplink.as_deref(), &self.peer_routes);
         let mut underlay =
-            underlay::read(&mut self.socket, &host, publish_on, uplink.as_deref(), *vtep, vteps)?;
+            underlay::read(&mut self.socket, &host, publish_on, uplink, *vtep, peers)?;
         let subnets = self.records.local_networks().flat_map(|network| network.subnets());
         underlay.gateways =
             subnets.map(|it| (it.gateway, publish_on.names_gateway(it.gateway))).collect();
@@ -507,7 +511,7 @@ impl Engine {
     pub fn could_publish_on_more(&mut self) -> bool {
         let Ok(host) = self.host() else { return false };
         let EngineConfig { uplink, vtep, .. } = &self.config;
-        let (uplink, no_peers) = (uplink.as_deref(), std::iter::empty());
+        let (uplink, no_peers) = (uplink.as_deref(), &PeerRoutes::default());
         let all =
             underlay::read(&mut self.socket, &host, &PublishOn::Assigned, uplink, *vtep, no_peers);
         all.is_ok_and(|underlay| !underlay.entrances.is_empty())

@@ -30,7 +30,7 @@ pub(crate) fn read(
     publish: &PublishOn,
     name: Option<&str>,
     vtep: IpAddr,
-    vteps: impl Iterator<Item = IpAddr>,
+    peers: &PeerRoutes,
 ) -> Result<Underlay, String> {
     let Tables { links, addresses, routes, .. } = host;
     let uplink = match name {
@@ -49,7 +49,7 @@ pub(crate) fn read(
     };
     let mut places = Places::find(host, publish, uplink);
     let (mut next_hops, mut detours) = (BTreeMap::new(), BTreeMap::new());
-    for (peer, route) in routes_to(socket, vtep, vteps) {
+    for (peer, route) in peers.known.iter().map(|(peer, route)| (*peer, route)) {
         next_hops.insert(peer, route.gateway.unwrap_or(peer));
         if !route.is_plain {
             detours.insert(peer, Mtu::MAX);
@@ -177,7 +177,7 @@ pub fn uplink_mtu(name: Option<&str>, vtep: IpAddr) -> Result<Mtu, String> {
     let read_error = |error: &dyn std::fmt::Display| format!("cannot read the underlay: {error}");
     let mut socket = Socket::route().map_err(|error| read_error(&error))?;
     let host = Tables::read(&mut socket).map_err(|error| read_error(&error))?;
-    Ok(read(&mut socket, &host, &PublishOn::All, name, vtep, std::iter::empty())?.mtu)
+    Ok(read(&mut socket, &host, &PublishOn::All, name, vtep, &PeerRoutes::default())?.mtu)
 }
 
 pub(crate) fn is_link_local(ip: IpAddr) -> bool {
@@ -187,17 +187,46 @@ pub(crate) fn is_link_local(ip: IpAddr) -> bool {
     }
 }
 
-/// Finds the route from this node's tunnel address (VTEP) to each peer's.
+/// The route from this node's tunnel address (VTEP) to each peer's.
 ///
 /// A peer without a route is omitted, and is later treated as a direct neighbour. That is harmless:
 /// ARP or neighbour discovery fails for it, so it stays unreachable.
-fn routes_to(
-    socket: &mut Socket,
-    own: IpAddr,
-    vteps: impl Iterator<Item = IpAddr>,
-) -> BTreeMap<IpAddr, Route> {
-    let vteps = vteps.filter(|vtep| vtep.is_ipv4() == own.is_ipv4());
-    vteps.filter_map(|vtep| Some((vtep, rtnl::route_to(socket, own, vtep).ok()??))).collect()
+#[derive(Debug, Default)]
+pub(crate) struct PeerRoutes {
+    known: BTreeMap<IpAddr, Route>,
+    /// The host's routes at the last update.
+    host: Vec<Route>,
+    /// The position of the next peer whose route is looked up again.
+    turn: usize,
+}
+
+impl PeerRoutes {
+    /// So many routes are looked up again in each update. They can change while the host's routes
+    /// stay the same, for example by a routing rule.
+    const TURN: usize = 32;
+
+    /// Looks up the routes to new peers, or to all if a route has changed.
+    pub(crate) fn update(
+        &mut self,
+        (socket, host): (&mut Socket, &Tables),
+        own: IpAddr,
+        vteps: impl Iterator<Item = IpAddr>,
+    ) {
+        let foreign = host.routes.iter().filter(|route| route.protocol != rtnl::ROUTE_PROTOCOL);
+        let before = std::mem::replace(&mut self.host, foreign.copied().collect());
+        let vteps = Vec::from_iter(vteps.filter(|vtep| vtep.is_ipv4() == own.is_ipv4()));
+        let mut look_up = |vtep| rtnl::route_to(socket, own, vtep).ok().flatten();
+        self.turn = if self.turn + Self::TURN < vteps.len() { self.turn + Self::TURN } else { 0 };
+        let mut known = std::mem::take(&mut self.known);
+        let mut due = vteps.iter().skip(self.turn).take(Self::TURN);
+        if before != self.host
+            || due.any(|vtep| known.get(vtep).is_some_and(|old| look_up(*vtep) != Some(*old)))
+        {
+            known.clear();
+        }
+        let route = |vtep| Some((vtep, known.remove(&vtep).or_else(|| look_up(vtep))?));
+        self.known = vteps.into_iter().filter_map(route).collect();
+    }
 }
 
 /// The subnets that the host uses for its own networking, excluding the mesh's subnets and the
@@ -246,4 +275,35 @@ pub(crate) fn host_routes(Tables { links, addresses, routes, .. }: &Tables) -> H
         found.extra.extend(route.gateway.and_then(single));
     }
     found
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn remembered_routes_follow_the_host() {
+        let work = || {
+            let (mut socket, mut routes) = (Socket::route()?, PeerRoutes::default());
+            let peers = (1..=100).map(|last| IpAddr::from([10, 9, 0, last]));
+            let mut gateways_after = |script: &str| {
+                let status = std::process::Command::new("sh").args(["-ec", script]).status();
+                assert!(status.unwrap().success(), "{script}");
+                let host = Tables::read(&mut socket).unwrap();
+                routes.update((&mut socket, &host), [192, 0, 2, 1].into(), peers.clone());
+                let gateways = routes.known.values().map(|it| it.gateway.unwrap().to_string());
+                Vec::from_iter(BTreeSet::from_iter(gateways))
+            };
+            let start = "ip link add a up type veth peer b; ip link set b up; ip link set lo up
+                ip addr add 192.0.2.1/24 dev a
+                ip route add default via 192.0.2.2; ip route add default via 192.0.2.3 table 7";
+            assert_eq!(gateways_after(start), ["192.0.2.2"]);
+            assert_eq!(gateways_after("ip rule add to 10.9.0.0/24 table 7"), ["192.0.2.3"]);
+            // The first peer's turn does not come in this update.
+            let first = "ip route add 10.9.0.1 via 192.0.2.4 table 7";
+            assert_eq!(gateways_after(first), ["192.0.2.3", "192.0.2.4"]);
+            Ok(())
+        };
+        crate::netns::scratch(work).unwrap();
+    }
 }

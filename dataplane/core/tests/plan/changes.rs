@@ -128,16 +128,30 @@ fn state(world: &World, variants: &BTreeMap<u64, u8>) -> State {
     (world.clone(), records)
 }
 
+/// Changes the record of the overlay or of a peer, in the way that `number` selects.
+fn edit(records: &mut RecordSet, number: u64) {
+    let (overlay, peer) = (records.networks.get_mut(&OVERLAY), records.nodes.values_mut().nth(1));
+    match (number, overlay, peer) {
+        (0, Some(overlay), _) => overlay.encrypted ^= true,
+        (1, Some(overlay), _) => overlay.internal ^= true,
+        (2, _, Some(peer)) => peer.lost ^= true,
+        (3, _, Some(peer)) => peer.vtep = "192.0.2.99".parse().unwrap(),
+        (4, _, Some(peer)) => peer.name.push('x'),
+        (5, ..) => _ = records.networks.remove(&OVERLAY),
+        _ => {}
+    }
+}
+
 #[test]
 fn incremental_plans_match_full_plans_and_are_safe_at_every_step() {
     use proptest::{strategy::ValueTree, test_runner::TestRunner};
     let mut runner = TestRunner::deterministic();
-    let steps = prop::collection::vec((0u8..12, 1u64..16, 1u64..4, 1u64..4, 0u8..4), 10);
+    let steps = prop::collection::vec((0u8..16, 1u64..16, 1u64..4, 1u64..4, 0u8..4), 10);
     let (runs, mut incremental) = ((worlds(), steps), 0);
     for _ in 0..40 {
         let (mut world, steps) = runs.new_tree(&mut runner).unwrap().current();
         world.nodes = [1, 2, 3].into();
-        let mut variants = BTreeMap::new();
+        let (mut variants, mut edits) = (BTreeMap::new(), BTreeSet::new());
         let mut node = Node::new(state(&world, &variants), 1 << 17);
         for (kind, id, at, service, variant) in steps {
             let toggle = |set: &mut BTreeSet<u64>, it: u64| set.remove(&it) || set.insert(it);
@@ -150,13 +164,17 @@ fn incremental_plans_match_full_plans_and_are_safe_at_every_step() {
                 7 => _ = toggle(&mut world.withdrawn, at),
                 8 => _ = toggle(&mut world.withdrawn_encrypted, at),
                 9 | 10 => _ = toggle(&mut world.with_rules, service),
+                12 => _ = toggle(&mut world.nodes, 2 + at % 2),
+                13..=15 => _ = toggle(&mut edits, u64::from(variant) + 4 * (id % 2)),
                 _ => variants
                     .extend(world.endpoints.keys().skip(id as usize / 2).map(|it| (*it, variant))),
             }
             // An endpoint is attached to one namespace at most.
             let mut attached = BTreeSet::new();
             world.attached.values_mut().for_each(|ids| ids.retain(|id| attached.insert(*id)));
-            if node.follow(state(&world, &variants), true).is_some() {
+            let mut next = state(&world, &variants);
+            edits.iter().for_each(|number| edit(&mut next.1, *number));
+            if node.follow(next, true).is_some() {
                 incremental += 1;
                 assert_eq!(node.remaining_ops(), []);
             }
@@ -190,4 +208,6 @@ fn a_change_touches_its_own_entries_and_the_tables_that_it_displaces() {
     follow(&world);
     world.withdrawn.insert(3);
     assert_eq!(follow(&world), (8, 1), "a silent peer concerns only its own endpoint");
+    world.nodes.insert(4);
+    assert_eq!(follow(&world), (2, 2), "a new node concerns no service");
 }

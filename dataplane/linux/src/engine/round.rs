@@ -24,6 +24,8 @@ use crate::{
 /// Every `TASKS_PER_SECOND` tasks on the node add one second to the pause between periodic
 /// reconciliations. See [`Engine::is_round_due`].
 const TASKS_PER_SECOND: usize = 50;
+/// So many nodes of the cluster cost a reconciliation as much as one task does.
+const NODES_PER_TASK: usize = 4;
 /// The longest pause between periodic reconciliations, however many tasks there are.
 const PAUSE_MAX: Duration = Duration::from_secs(8);
 /// Planning is incremental only from this many records on. With fewer, recomputing the whole
@@ -70,7 +72,8 @@ impl Engine {
     /// idle node's CPU use about the same for any number of tasks.
     #[must_use]
     pub fn is_round_due(&self) -> bool {
-        let pause = Duration::from_secs((self.leases.len() / TASKS_PER_SECOND) as u64);
+        let tasks = self.leases.len() + self.records.nodes.len() / NODES_PER_TASK;
+        let pause = Duration::from_secs((tasks / TASKS_PER_SECOND) as u64);
         self.task_cache.age() >= pause.min(PAUSE_MAX)
             || self.task_cache.has_notifications()
             || self.is_migrating()

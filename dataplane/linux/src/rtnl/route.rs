@@ -1,6 +1,9 @@
 //! Reads, adds and deletes routes.
 
-use std::net::IpAddr;
+use std::{
+    hash::{BuildHasher as _, BuildHasherDefault, DefaultHasher},
+    net::IpAddr,
+};
 
 use ipnetwork::IpNetwork;
 use mesh_dataplane::Family;
@@ -81,7 +84,7 @@ impl Metrics {
 }
 
 /// An IPv4 or IPv6 route. A multipath route has neither `oif` nor `gateway`.
-#[derive(Debug, Clone, Copy)]
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(crate) struct Route {
     pub(crate) table: u32,
     kind: RouteType,
@@ -99,6 +102,8 @@ pub(crate) struct Route {
     /// Whether `oif` and `gateway` say all about how to send. They do not if the next hop is of the
     /// other family, the route adds a header, or it has any attribute that we do not know.
     pub(crate) is_plain: bool,
+    /// A hash of the next hops of a multipath route, so that a change of them makes routes differ.
+    hops: u64,
 }
 
 impl Route {
@@ -195,6 +200,9 @@ fn parse_route(body: &[u8]) -> Option<Route> {
         is_cached: header.flags.contains(RouteFlags::Cloned),
         is_plain: attributes_after(&header, body)
             .all(|it| NEEDED.contains(&it.kind()) || HARMLESS.contains(&it.kind())),
+        hops: attributes_after(&header, body)
+            .find(|it| it.kind() == libc::RTA_MULTIPATH)
+            .map_or(0, |it| BuildHasherDefault::<DefaultHasher>::new().hash_one(it.value())),
     };
     let context = (family, header.kind, RouteLwEnCapType::None);
     let needed = attributes_after(&header, body).filter(|found| NEEDED.contains(&found.kind()));
