@@ -1,5 +1,5 @@
-//! The configuration of a node's packet process: peers, SAs, endpoints and routes. Each update
-//! replaces all of it.
+//! The configuration of a node's packet process: peers, SAs, endpoints and routes. An update
+//! replaces all of it, or some endpoints.
 
 use std::{net::SocketAddr, time::Duration};
 
@@ -161,6 +161,36 @@ pub struct Endpoint {
     /// The node that hosts the endpoint.
     pub node: NodeNumber,
 }
+
+impl Endpoint {
+    /// Replaces or removes these endpoints in a list that is sorted by id.
+    pub fn apply(sorted: &mut Vec<Self>, changes: impl IntoIterator<Item = EndpointChange>) {
+        for (id, new) in changes {
+            let at = sorted.partition_point(|it| it.id < id);
+            let old = sorted.get(at).filter(|it| it.id == id).map_or(0, |_| 1);
+            sorted.splice(at..at + old, new);
+        }
+    }
+
+    /// Lists what [`Self::apply`] must change in `old` to make it `new`. Both are sorted by id.
+    #[must_use]
+    pub fn changes<'a>(mut old: &'a [Self], mut new: &'a [Self]) -> Vec<EndpointChange> {
+        let mut changes = Vec::new();
+        while let Some(id) = old.first().into_iter().chain(new.first()).map(|it| it.id).min() {
+            let [before, after] = [&mut old, &mut new].map(|list| {
+                let first = list.first().copied().filter(|it| it.id == id)?;
+                list.split_off_first().map(|_| first)
+            });
+            if before != after {
+                changes.push((id, after));
+            }
+        }
+        changes
+    }
+}
+
+/// An endpoint's new state, which is `None` if it is gone.
+pub type EndpointChange = (EndpointId, Option<Endpoint>);
 
 /// The complete configuration of a packet process.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]

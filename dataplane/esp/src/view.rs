@@ -5,7 +5,7 @@ use std::net::SocketAddr;
 
 use mesh_types::{
     NetworkId, NodeId, NodeNumber, Revision, Vni,
-    record::{NodeRecord, RecordSet},
+    record::{NodeRecord, RecordKey, RecordSet},
 };
 
 use crate::{Endpoint, Peer, Routes, Tables, keys::BackendKind, routes::RELAYS_MAX};
@@ -88,6 +88,36 @@ impl View {
         let routes = routes(own, records, &wanted);
         let ingress = ingress.map(|network| network.vni);
         Self { revision: records.revision, ingress, endpoints, wanted, routes }
+    }
+
+    /// Like [`Self::new`], for `records` that differ from this view's only at the keys `changed`.
+    /// Returns `None` if the peers may differ too, and the view must be built anew.
+    pub fn updated(&self, records: &RecordSet, changed: &BTreeSet<RecordKey>) -> Option<Self> {
+        let mut endpoints = BTreeMap::new();
+        for key in changed {
+            match *key {
+                RecordKey::Node(_) | RecordKey::Network(_) => return None,
+                RecordKey::Service(..) | RecordKey::Policy(_) => {}
+                RecordKey::Endpoint(network, id) => {
+                    let record = records.endpoints.get(&(network, id));
+                    let network = records.networks.get(&network).filter(|it| it.encrypted);
+                    let both = record.zip(network);
+                    let new = both.map(|(it, on)| Endpoint { id, vni: on.vni, node: it.node });
+                    let at = self.endpoints.binary_search_by_key(&id, |it| it.id).ok();
+                    if at.and_then(|at| self.endpoints.get(at)) == new.as_ref() {
+                        continue;
+                    }
+                    // Without an encrypted ingress network, endpoints decide who the peers are. On
+                    // a network whose keys were rotated, they decide who needs new ones.
+                    let is_rotated = network.is_some_and(|it| it.rotated.is_some() && !it.ingress);
+                    self.ingress.filter(|_| !is_rotated)?;
+                    endpoints.insert(id, new);
+                }
+            }
+        }
+        let mut view = Self { revision: records.revision, ..self.clone() };
+        Endpoint::apply(&mut view.endpoints, endpoints);
+        Some(view)
     }
 
     /// Builds the encryption backend's configuration from this view and the keyring's `peers`. A
@@ -306,5 +336,36 @@ mod tests {
     fn an_endpoint_of_an_unknown_node_is_listed_but_needs_no_keys_yet() {
         let view = View::new(number(1), &records(&[network(2, true, false)], &[endpoint(9, 2, 8)]));
         assert_eq!((view.endpoints.len(), view.wanted.len()), (1, 0));
+    }
+
+    proptest::proptest! {
+        /// A step puts an endpoint on a node, or removes it if the node is 0.
+        #[test]
+        fn an_updated_view_equals_a_new_one(
+            is_ingress_encrypted: bool,
+            steps in proptest::collection::vec((1..9u64, 0..5u64), 1..30),
+        ) {
+            let unrotated = NetworkRecord { rotated: None, ..network(2, true, false) };
+            let ingress = network(1, is_ingress_encrypted, true);
+            let networks = [ingress, unrotated, network(3, true, false), network(4, false, false)];
+            let mut set = records(&networks, &[]);
+            for (id, node) in steps {
+                let old = View::new(number(1), &set);
+                let record = endpoint(id, u128::from(id % 4 + 1), node.max(1));
+                let key = (record.network, record.id);
+                set.endpoints.remove(&key);
+                set.endpoints.extend((node > 0).then_some((key, record)));
+                let new = View::new(number(1), &set);
+                match old.updated(&set, &[RecordKey::Endpoint(key.0, key.1)].into()) {
+                    Some(updated) => assert_eq!(updated, new),
+                    None => assert!(!is_ingress_encrypted || key.0 == networks[2].id),
+                }
+                let changes = Endpoint::changes(&old.endpoints, &new.endpoints);
+                assert_eq!(changes.len(), usize::from(old.endpoints != new.endpoints));
+                let mut endpoints = old.endpoints;
+                Endpoint::apply(&mut endpoints, changes);
+                assert_eq!(endpoints, new.endpoints);
+            }
+        }
     }
 }

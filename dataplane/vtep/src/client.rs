@@ -22,7 +22,7 @@ use std::{
     time::{Duration, Instant},
 };
 
-use mesh_esp::{Peer, Queue, SaId, Tables};
+use mesh_esp::{Endpoint, Peer, Queue, SaId, Tables, tables::EndpointChange};
 use mesh_types::{NodeNumber, net::Mtu, path::SourcePort};
 
 use crate::{
@@ -30,7 +30,7 @@ use crate::{
         Maps,
         writer::{Programs, Writer},
     },
-    control::{Reply, Request, Setup, pack, unpack},
+    control::{CHANGES_MAX, Reply, Request, Setup, pack, unpack},
     lookup::ports_for,
     process::SOCKET,
     running::{Running, TIMEOUT, wait},
@@ -113,7 +113,7 @@ struct Link {
     taps: Vec<OwnedFd>,
     /// The connection to the most recent packet process, which may have exited since.
     running: Option<Running>,
-    tables: Option<(OwnedFd, Arc<Tables>)>,
+    tables: Option<Arc<Tables>>,
     /// The BPF maps of peers and SAs. Entries are added and removed only under the mutex around
     /// this struct. So code that holds the mutex can use a peer's entry without it being reassigned
     /// to another peer.
@@ -126,6 +126,9 @@ struct Link {
     /// has reached this number.
     requested: u64,
     acknowledged: u64,
+    /// Whether a process has failed on a change of endpoints. It may be of an earlier release, if
+    /// the binary was replaced for a downgrade.
+    needs_whole: bool,
     is_shut_down: bool,
     /// When the process was last started.
     started: Option<Instant>,
@@ -249,7 +252,7 @@ impl Vtep {
     pub fn source_ports(&self) -> BTreeMap<NodeNumber, Vec<SourcePort>> {
         let Inner { config, state, .. } = &*self.0;
         let link = self.0.link();
-        let Some((_, tables)) = &link.tables else { return BTreeMap::new() };
+        let Some(tables) = &link.tables else { return BTreeMap::new() };
         let of_peer = |peer: &Peer| {
             let ports = state.ports(peer.node);
             let port = |offset: usize| {
@@ -271,21 +274,23 @@ impl Vtep {
     /// Fails if there are too many peers, if the process rejects the tables, or if the process died
     /// and no replacement started in time.
     pub fn install(&self, tables: &Tables) -> io::Result<()> {
-        let memory = pack(tables)?;
         let mut link = self.0.link();
+        let changes = link.tables.as_ref().and_then(|old| changed_endpoints(old, tables));
+        let changes = changes.filter(|_| link.acknowledged == link.requested && !link.needs_whole);
+        let memory = changes.is_none().then(|| pack(tables)).transpose()?;
         let nodes = |tables: &Tables| tables.peers.iter().map(|peer| peer.node).collect();
-        let before = link.tables.as_ref().map(|(_, tables)| nodes(tables)).unwrap_or_default();
+        let before = link.tables.as_deref().map(nodes).unwrap_or_default();
         self.0.state.set_peers(&nodes(tables), &before)?;
-        link.tables = Some((memory, Arc::new(tables.clone())));
+        link.tables = Some(Arc::new(tables.clone()));
         self.0.share_mtus(&link);
         link.requested += 1;
         let requested = link.requested;
-        let result = match (&link.running, &link.tables) {
-            (Some(running), Some((memory, _))) => {
-                running.execute(&Request::Install, &[memory.as_fd()])
-            }
-            _ => Err(io::ErrorKind::NotConnected.into()),
+        let request = changes.map_or(Request::Install, Request::Endpoints);
+        let result = match &link.running {
+            Some(running) => running.execute(&request, memory.as_ref().map(AsFd::as_fd).as_slice()),
+            None => Err(io::ErrorKind::NotConnected.into()),
         };
+        link.needs_whole |= result.is_err() && memory.is_none();
         match result {
             Ok(()) => {
                 link.acknowledged = requested;
@@ -361,7 +366,7 @@ impl Vtep {
     /// that was before meshd restarted.
     #[must_use]
     pub fn tables(&self) -> Option<Tables> {
-        let tables = self.0.link().tables.as_ref().map(|(_, tables)| Arc::clone(tables));
+        let tables = self.0.link().tables.clone();
         tables.map(|tables| (*tables).clone())
     }
 
@@ -464,13 +469,24 @@ impl Vtep {
 
 impl Link {
     fn peers(&self) -> &[Peer] {
-        self.tables.as_ref().map_or(&[], |(_, tables)| &tables.peers)
+        self.tables.as_ref().map_or(&[], |tables| &tables.peers)
     }
 
     fn peer_stats(&self, state: &State) -> BTreeMap<NodeNumber, PeerStats> {
         let stats_of = |peer: &Peer| (peer.node, usage::stats(state, self.maps.as_deref(), peer));
         self.peers().iter().map(stats_of).collect()
     }
+}
+
+/// The endpoints that differ, if they are few and nothing else does.
+fn changed_endpoints(old: &Tables, new: &Tables) -> Option<Vec<EndpointChange>> {
+    let Tables { node, ingress, peers, endpoints, routes } = old;
+    let is_sorted = |list: &Vec<Endpoint>| list.is_sorted_by(|a, b| a.id < b.id);
+    let is_same =
+        (node, ingress, routes, peers) == (&new.node, &new.ingress, &new.routes, &new.peers);
+    (is_same && is_sorted(endpoints) && is_sorted(&new.endpoints))
+        .then(|| Endpoint::changes(endpoints, &new.endpoints))
+        .filter(|changes| (1..=CHANGES_MAX).contains(&changes.len()))
 }
 
 /// Erases BPF maps that no process uses any more.
@@ -502,7 +518,7 @@ fn kill_and_erase(running: &Running) -> io::Result<()> {
 /// The shared state and the descriptors that a packet process needs.
 struct Resources {
     state: State,
-    tables: Option<(OwnedFd, Arc<Tables>)>,
+    tables: Option<Arc<Tables>>,
     maps: Option<Arc<Maps>>,
     taps: Vec<OwnedFd>,
     sockets: Vec<OwnedFd>,
@@ -541,10 +557,8 @@ impl Resources {
         let mut fds = fds.into_iter();
         let state = State::open(fds.next().ok_or_else(|| mismatch("the counters are missing"))?)?;
         let tables = if setup.tables { fds.next() } else { None };
-        let tables = tables
-            .map(|memory| unpack(&memory).map(|tables| (memory, Arc::new(tables))))
-            .transpose()?;
-        if tables.as_ref().is_some_and(|(_, tables)| tables.node != config.node) {
+        let tables = tables.as_ref().map(unpack).transpose()?.map(Arc::new);
+        if tables.as_ref().is_some_and(|tables| tables.node != config.node) {
             return Err(mismatch("the process belongs to another node"));
         }
         let taps: Vec<_> = fds.by_ref().take(setup.queues).collect();
@@ -580,7 +594,7 @@ impl Inner {
     /// Writes each peer's path MTU to the shared memory. Unlike a control request, this works while
     /// no packet process runs, and a process of release 1 or 2 simply ignores the values.
     fn share_mtus(&self, link: &Link) {
-        let Some((_, tables)) = &link.tables else { return };
+        let Some(tables) = &link.tables else { return };
         let Ok(direct) = Mtu::new(self.mtu.load(Ordering::Relaxed)) else { return };
         for peer in &tables.peers {
             let route = tables.routes.to(peer.node);
@@ -601,10 +615,12 @@ impl Inner {
         }
         link.running = Some(next);
         link.acknowledged = link.requested;
+        self.tables_installed.notify_all();
         Ok(())
     }
 
     fn hand_over(&self, link: &Link, next: &Running) -> io::Result<()> {
+        let tables = link.tables.as_deref().map(pack).transpose()?;
         // The old process must exit first, or both would write to the same replay windows.
         if let Some(before) = &link.running {
             before.end()?;
@@ -619,7 +635,7 @@ impl Inner {
         };
         let state = self.state.fd();
         let mut fds = vec![state.as_fd()];
-        fds.extend(link.tables.iter().map(|(memory, _)| memory.as_fd()));
+        fds.extend(tables.iter().map(AsFd::as_fd));
         fds.extend(link.taps.iter().chain(&self.sockets).map(AsFd::as_fd));
         fds.extend(link.maps.iter().flat_map(|maps| maps.fds()));
         next.execute(&Request::Adopt(setup), &fds)
@@ -729,8 +745,6 @@ impl Inner {
             }
         }
         self.restarts.fetch_add(1, Ordering::Relaxed);
-        drop(link);
-        self.tables_installed.notify_all();
         true
     }
 }

@@ -18,7 +18,7 @@ use std::{
     os::fd::{AsFd, AsRawFd, BorrowedFd, FromRawFd, OwnedFd, RawFd},
 };
 
-use mesh_esp::{Peer, Queue, Tables};
+use mesh_esp::{Peer, Queue, Tables, tables::EndpointChange};
 use nix::sys::{
     memfd::{MFdFlags, memfd_create},
     socket::{ControlMessage, ControlMessageOwned, MsgFlags, recvmsg, sendmsg},
@@ -26,7 +26,9 @@ use nix::sys::{
 use serde::{Deserialize, Serialize, de::DeserializeOwned};
 
 /// The longest message, in bytes.
-const MESSAGE_MAX: usize = 4096;
+const MESSAGE_MAX: usize = 64 << 10;
+/// The most changes of endpoints that fit into a message.
+pub(crate) const CHANGES_MAX: usize = MESSAGE_MAX / 64;
 /// The maximum number of descriptors in a message. There is one each for the shared memory and the
 /// serialized `Tables`, two for the BPF maps, and a TAP descriptor and a socket for each queue.
 const FDS_MAX: usize = 4 + 2 * Queue::MAX;
@@ -65,6 +67,8 @@ pub(crate) enum Request {
     /// Makes the packet process switch to another pair of BPF encryption maps, whose descriptors
     /// are attached.
     UseMaps,
+    /// Changes these endpoints, at most [`CHANGES_MAX`].
+    Endpoints(Vec<EndpointChange>),
     /// Asks only for [`Reply::Done`].
     Ping,
 }

@@ -13,7 +13,7 @@ use std::{
     thread,
 };
 
-use mesh_esp::Tables;
+use mesh_esp::{Endpoint, Tables, tables::EndpointChange};
 use nix::sys::socket::{
     AddressFamily, Backlog, SockFlag, SockType, UnixAddr, accept4, bind, listen, socket,
 };
@@ -23,7 +23,7 @@ use crate::{
         Maps,
         writer::{Programs, Readers as _, Writer},
     },
-    control::{Reply, Request, Setup, receive, send, unpack},
+    control::{Reply, Request, Setup, pack, receive, send, unpack},
     lookup::Lookup,
     rx,
     shared::Shared,
@@ -86,46 +86,55 @@ fn owned(fd: i32) -> OwnedFd {
 struct Work {
     setup: Setup,
     shared: Arc<Shared>,
-    tables: Option<OwnedFd>,
+    tables: Option<Tables>,
     taps: Arc<Vec<OwnedFd>>,
     sockets: Arc<Vec<OwnedFd>>,
     writer: Option<Writer>,
 }
 
 impl Work {
-    /// Applies the peers, keys and endpoints in `tables`, first to the BPF maps and then to the
-    /// packet threads.
+    /// Applies the peers, keys and endpoints, first to the BPF maps and then to the packet threads.
     ///
-    /// `None` means that meshd has sent no tables yet. Any map entries are then leftovers of an
-    /// earlier packet process whose state is lost, so they are all taken out of use.
-    fn apply(&mut self, tables: Option<&Tables>) {
-        let Self { shared, writer, .. } = self;
+    /// If meshd has sent no tables yet, any map entries are leftovers of an earlier packet process
+    /// whose state is lost, so they are all taken out of use.
+    fn apply(&mut self) {
+        let Self { shared, writer, tables, .. } = self;
         if let Some(writer) = writer {
-            writer.apply(tables.map_or(&[], |tables| &tables.peers), &shared.state);
+            writer.apply(tables.as_ref().map_or(&[], |tables| &tables.peers), &shared.state);
         }
-        if let Some(tables) = tables {
-            let maps = writer.as_ref().map(Writer::maps);
-            shared.publish(Lookup::new(tables, &shared.lookup(), &shared.state, maps));
-        }
+        self.publish();
     }
 
-    fn install(&mut self, fds: Vec<OwnedFd>) -> io::Result<()> {
-        let memory =
-            fds.into_iter().next().ok_or_else(|| io::Error::other("the tables are missing"))?;
-        self.apply(Some(&unpack(&memory)?));
-        self.tables = Some(memory);
+    fn publish(&self) {
+        let Self { shared, writer, tables: Some(tables), .. } = self else { return };
+        let maps = writer.as_ref().map(Writer::maps);
+        shared.publish(Lookup::new(tables, &shared.lookup(), &shared.state, maps));
+    }
+
+    fn install(&mut self, fds: &[OwnedFd]) -> io::Result<()> {
+        self.tables = Some(unpack(fds.first().ok_or_else(no_tables)?)?);
+        self.apply();
+        Ok(())
+    }
+
+    fn change(&mut self, changes: Vec<EndpointChange>) -> io::Result<()> {
+        Endpoint::apply(&mut self.tables.as_mut().ok_or_else(no_tables)?.endpoints, changes);
+        self.publish();
         Ok(())
     }
 
     /// Switches to the BPF maps in these descriptors, or stops using maps if `fds` is empty. meshd
     /// erases the previous maps.
     fn use_maps(&mut self, fds: Vec<OwnedFd>) -> io::Result<()> {
-        let tables = self.tables.as_ref().map(unpack).transpose()?;
         let maps = Maps::received(fds.into_iter())?;
         self.writer = maps.map(|maps| Writer::new(Arc::new(maps), Programs));
-        self.apply(tables.as_ref());
+        self.apply();
         Ok(())
     }
+}
+
+fn no_tables() -> io::Error {
+    io::Error::other("the tables are missing")
 }
 
 #[derive(Default)]
@@ -183,10 +192,12 @@ impl Process {
                         ..work.setup.clone()
                     });
                     let state = work.as_ref().map(|work| work.shared.state.fd());
+                    let tables = work.iter().find_map(|work| work.tables.as_ref());
+                    let tables = tables.map(pack).transpose()?;
                     let mut fds = Vec::new();
                     if let (Some(work), Some(state)) = (work.as_ref(), &state) {
                         fds.push(state.as_fd());
-                        fds.extend(work.tables.iter().map(AsFd::as_fd));
+                        fds.extend(tables.iter().map(AsFd::as_fd));
                         fds.extend(work.taps.iter().chain(work.sockets.iter()).map(AsFd::as_fd));
                     }
                     send(connection, &Reply::Hello(setup), &fds)?;
@@ -206,7 +217,10 @@ impl Process {
                     Err(io::Error::other("the packet process is already configured"))
                 }
                 Request::Adopt(setup) => adopt(setup, fds).map(|new| *work = Some(new)),
-                Request::Install => work.as_mut().ok_or_else(idle).and_then(|it| it.install(fds)),
+                Request::Install => work.as_mut().ok_or_else(idle).and_then(|it| it.install(&fds)),
+                Request::Endpoints(changes) => {
+                    work.as_mut().ok_or_else(idle).and_then(|it| it.change(changes))
+                }
                 Request::UseMaps => work.as_mut().ok_or_else(idle).and_then(|it| it.use_maps(fds)),
             };
             drop(work);
@@ -224,7 +238,7 @@ fn adopt(setup: Setup, fds: Vec<OwnedFd>) -> io::Result<Work> {
     }
     let mut fds = fds.into_iter();
     let state = State::open(fds.next().ok_or_else(missing)?)?;
-    let tables = if setup.tables { fds.next() } else { None };
+    let tables = if setup.tables { fds.next().as_ref().map(unpack).transpose()? } else { None };
     let taps: Arc<Vec<OwnedFd>> = Arc::new(fds.by_ref().take(setup.queues).collect());
     let sockets: Arc<Vec<OwnedFd>> = Arc::new(fds.by_ref().take(setup.queues).collect());
     let (shared, events) = Shared::new(state, setup.local.port(), source_ports::open(&setup));

@@ -34,6 +34,7 @@ const CASES: &[Case] = &[
     ("a_slow_link_keeps_a_short_queue", a_slow_link_keeps_a_short_queue),
     ("a_killed_process_is_replaced", a_killed_process_is_replaced),
     ("a_hung_process_is_replaced", a_hung_process_is_replaced),
+    ("endpoints_change_alone", endpoints_change_alone),
     ("an_upgrade_takes_over", an_upgrade_takes_over),
     ("an_unreachable_process_is_replaced", an_unreachable_process_is_replaced),
     ("rotation_loses_nothing", rotation_loses_nothing),
@@ -221,6 +222,22 @@ fn a_hung_process_is_replaced() {
     // It is also replaced if nothing is installed.
     testbed.signal(1, "-STOP");
     testbed.ping(0, &["-c", "1", "-W", "20"]);
+}
+
+/// Such a change travels without the tables, and a daemon that starts later must find it too.
+fn endpoints_change_alone() {
+    let mut testbed = Testbed::new(Family::V4);
+    testbed.install(1, Suite::Aes256Gcm);
+    let (pid, whole) = (testbed.pid(0), testbed.nodes[0].vtep.tables().unwrap());
+    let mut without_peer = whole.clone();
+    without_peer.endpoints.pop();
+    testbed.nodes[0].vtep.install(&without_peer).unwrap();
+    assert_eq!(testbed.ping_in_background(0, &["-c", "1", "-W", "0.2"]).lost(), 1);
+    testbed.reopen(0, std::env::current_exe().unwrap());
+    assert_eq!(testbed.nodes[0].vtep.tables(), Some(without_peer));
+    testbed.nodes[0].vtep.install(&whole).unwrap();
+    testbed.ping(0, &["-c", "1", "-W", "5"]);
+    assert_eq!(testbed.pid(0), pid);
 }
 
 fn an_upgrade_takes_over() {
