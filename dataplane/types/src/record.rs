@@ -429,6 +429,24 @@ impl RecordSet {
         self.revision = self.revision.max(delta.to);
     }
 
+    /// Returns a copy of one record.
+    #[must_use]
+    pub fn get(&self, key: RecordKey) -> Option<Record> {
+        match key {
+            RecordKey::Node(number) => self.nodes.get(&number).cloned().map(Record::Node),
+            RecordKey::Network(id) => self.networks.get(&id).cloned().map(Record::Network),
+            RecordKey::Service(on, id) => {
+                self.services.get(&(on, id)).cloned().map(Record::Service)
+            }
+            RecordKey::Endpoint(on, id) => {
+                self.endpoints.get(&(on, id)).cloned().map(Record::Endpoint)
+            }
+            RecordKey::Policy(workload) => {
+                self.policies.get(&workload).cloned().map(Record::Policy)
+            }
+        }
+    }
+
     /// Inserts or replaces one record.
     pub fn insert(&mut self, record: Record) {
         match record {

@@ -195,7 +195,7 @@ impl AllRecords {
             other => other,
         };
         for key in keys {
-            match get(&local.records, key).map(on_this_node).or_else(|| get(cluster, key)) {
+            match local.records.get(key).map(on_this_node).or_else(|| cluster.get(key)) {
                 Some(record) => delta.upserts.push(record),
                 None => delta.removals.push(key),
             }
@@ -235,16 +235,6 @@ impl AllRecords {
             watched.changed().await;
         }
     }
-}
-
-fn get(records: &RecordSet, key: RecordKey) -> Option<Record> {
-    Some(match key {
-        RecordKey::Node(number) => Record::Node(records.nodes.get(&number)?.clone()),
-        RecordKey::Network(id) => Record::Network(records.networks.get(&id)?.clone()),
-        RecordKey::Service(on, id) => Record::Service(records.services.get(&(on, id))?.clone()),
-        RecordKey::Endpoint(on, id) => Record::Endpoint(records.endpoints.get(&(on, id))?.clone()),
-        RecordKey::Policy(workload) => Record::Policy(Arc::clone(records.policies.get(&workload)?)),
-    })
 }
 
 #[cfg(test)]
@@ -336,7 +326,7 @@ mod tests {
                 known += 1;
                 for (network, id) in old.records.endpoints.keys().chain(expected.endpoints.keys()) {
                     let key = RecordKey::Endpoint(*network, *id);
-                    assert!(get(&old.records, key) == get(&expected, key) || keys.contains(&key));
+                    assert!(old.records.get(key) == expected.get(key) || keys.contains(&key));
                 }
             }
             old = new;
