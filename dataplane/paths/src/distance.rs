@@ -36,11 +36,19 @@ impl Distance {
         samples[0] = round_trip;
     }
 
+    /// Whether any round trip was recorded.
+    pub(crate) fn is_known(&self) -> bool {
+        self.0.is_some()
+    }
+
     /// Returns how much the fastest recent round trip exceeds `LAN`, rounded up to a multiple of
     /// `STEP` and capped at `MAX`. Returns `None` before the first round trip.
     #[must_use]
     pub fn get(&self) -> Option<Duration> {
         let beyond = self.0?.into_iter().min()?.saturating_sub(LAN).min(MAX);
+        if beyond.is_zero() {
+            return Some(beyond);
+        }
         let steps = beyond.as_micros().div_ceil(STEP.as_micros());
         Some(STEP * u32::try_from(steps).ok()?)
     }

@@ -78,6 +78,8 @@ const ACCUSED_MAX: usize = 256;
 /// watchers report when it is back.
 const DEAD_AFTER: Duration = Duration::from_secs(5);
 const DEAD_PERIOD: Duration = Duration::from_secs(1);
+/// See [`Probes::pause`].
+const PAUSE_PER_PEER: Duration = Duration::from_micros(100);
 
 /// Determines how many *watchers* a node has: the nodes that monitor it by probing it every
 /// [`ROUND`]. All nodes of a cluster must use the same limits.
@@ -228,6 +230,21 @@ impl Probes {
         if self.immediate.is_empty() { self.next() } else { Duration::ZERO }
     }
 
+    /// The least time between two ticks. A tick and its results look at every peer, so without a
+    /// pause, many peers that answer late or for the first time would keep a core busy.
+    #[must_use]
+    pub fn pause(&self) -> Duration {
+        PAUSE_PER_PEER.saturating_mul(self.peers.len() as u32).min(PERIOD)
+    }
+
+    /// A peer's distance, if the peer answers and is not withdrawn.
+    #[must_use]
+    pub fn healthy(&self, now: Duration, number: NodeNumber) -> Option<Duration> {
+        let peer =
+            self.peers.get(&number).filter(|peer| !peer.withdrawn && !peer.is_silent(now))?;
+        peer.distance.get()
+    }
+
     fn next(&self) -> Duration {
         self.peers.values().filter_map(Peer::next).fold(self.round + ROUND, Duration::min)
     }
@@ -239,13 +256,13 @@ impl Probes {
         now: Duration,
         nonce: &mut dyn FnMut() -> u64,
     ) -> Vec<(NodeNumber, IpAddr, u64)> {
-        let late = now.saturating_sub(self.next());
+        let (late, stall) = (now.saturating_sub(self.next()), STALL + self.pause());
         let round = now.saturating_sub(self.round) >= ROUND;
         let turn = if round { self.take_turn(now) } else { BTreeSet::new() };
         let immediate = std::mem::take(&mut self.immediate);
         let mut probes = Vec::new();
         for (number, peer) in &mut self.peers {
-            if late > STALL {
+            if late > stall {
                 peer.discount_stall(now, late);
             }
             peer.check_timeout(now);
@@ -390,7 +407,7 @@ impl Peer {
 
     /// Whether the peer has answered at least once.
     fn is_known(&self) -> bool {
-        self.distance.get().is_some()
+        self.distance.is_known()
     }
 
     /// The extra time that a far peer gets to answer. It is normally the peer's distance: its
@@ -490,7 +507,13 @@ fn watched(
     if !limits.is_sharded(nodes.len()) {
         return others.collect();
     }
-    others.filter(|peer| watchers(*peer, nodes, limits).contains(&own)).collect()
+    // This agrees with `watchers`, but stops after a few dozen nodes for most peers.
+    let is_watched = |peer: &NodeNumber| {
+        let rank = |watcher: NodeNumber| (affinity(watcher, *peer), watcher);
+        let better = nodes.keys().filter(|other| *other != peer && rank(**other) < rank(own));
+        better.take(limits.watchers).count() < limits.watchers
+    };
+    others.filter(|peer| nodes.contains_key(&own) && is_watched(peer)).collect()
 }
 
 /// The nodes that are assigned to probe `peer` every [`ROUND`], in a large cluster.

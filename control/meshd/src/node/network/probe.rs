@@ -37,6 +37,8 @@ const SOCKET_TIMEOUT: Duration = Duration::from_secs(3);
 /// leaves the kernel as the previous daemon configured it. Detecting a dead peer normally takes
 /// under a second; the rest is a margin for busy machines.
 pub(super) const VERDICT_TIMEOUT: Duration = Duration::from_secs(4);
+/// The maximum number of replies that are read in one batch.
+pub(super) const REPLIES_MAX: usize = 256;
 
 /// A handle to the running probes, which stop when it is dropped.
 #[derive(Debug)]
@@ -160,25 +162,24 @@ impl Driver {
     async fn run(mut self) {
         let mut buffer = [0; 256];
         self.records.mark_changed();
+        // Whether the results may differ from those that the last tick has published.
+        let (mut is_stale, mut last_tick) = (false, Duration::ZERO);
         loop {
-            let due = self.probes.wake().saturating_sub(clock::monotonic());
+            let wake = if is_stale { Duration::ZERO } else { self.probes.wake() };
+            let due = wake.max(last_tick + self.probes.pause()).saturating_sub(clock::monotonic());
             tokio::select! {
                 // Handle received replies before overdue timers.
                 biased;
-                received = self.socket.recv_from(&mut buffer) => {
-                    // Ignore a receive error. It is an ICMP error for an earlier probe, whose
-                    // missing reply already counts as a loss.
-                    let Ok((length, from)) = received else { continue };
-                    let reply = decode_reply(&buffer[..length]);
-                    if let Some((peer, nonce)) = reply.filter(|_| from.port() == self.port) {
-                        list::PROBES.count(&["in"]);
-                        self.answered = clock::monotonic();
-                        self.probes.answered(self.answered, peer, from.ip(), nonce);
-                        // Most replies come from peers that are already known to be healthy, and
-                        // leave nothing new to publish.
-                        if !self.is_healthy(peer) {
-                            self.publish();
+                mut received = self.socket.recv_from(&mut buffer) => {
+                    // A receive error is an ICMP error for an earlier probe, whose missing reply
+                    // already counts as a loss.
+                    for batch in 1.. {
+                        let Ok((length, from)) = received else { break };
+                        is_stale |= self.answered(&buffer[..length], from);
+                        if batch == REPLIES_MAX {
+                            break;
                         }
+                        received = self.socket.try_recv_from(&mut buffer);
                     }
                 }
                 changed = self.records.changed() => {
@@ -190,11 +191,18 @@ impl Driver {
                         clear_nodes(self.own, &records).map(|n| (n.number, n.vtep)).collect();
                     self.probes.set_nodes(&nodes);
                     self.apply_accusations();
+                    is_stale = true;
                 }
                 // Ignore a closed channel. It closes when gossip stops, which means that the node
                 // is leaving the cluster.
-                Ok(()) = self.accusations.changed() => self.apply_accusations(),
-                () = sleep(due) => self.tick(),
+                Ok(()) = self.accusations.changed() => {
+                    self.apply_accusations();
+                    is_stale = true;
+                }
+                () = sleep(due) => {
+                    self.tick();
+                    (is_stale, last_tick) = (false, clock::monotonic());
+                }
             }
         }
     }
@@ -202,7 +210,16 @@ impl Driver {
     /// Applies the other nodes' reports of silent peers.
     fn apply_accusations(&mut self) {
         self.probes.set_accused(&self.accusations.borrow_and_update());
-        self.publish();
+    }
+
+    /// Records a reply. Returns whether there is news, as there is not from a healthy peer.
+    fn answered(&mut self, datagram: &[u8], from: SocketAddr) -> bool {
+        let reply = decode_reply(datagram).filter(|_| from.port() == self.port);
+        let Some((peer, nonce)) = reply else { return false };
+        list::PROBES.count(&["in"]);
+        self.answered = clock::monotonic();
+        self.probes.answered(self.answered, peer, from.ip(), nonce);
+        !self.is_healthy(peer)
     }
 
     /// Whether the last published results already show the peer as healthy: it answered recently,

@@ -29,15 +29,16 @@ use tokio::{
 use super::{backend::Opened, paths::KeyInfo, proof::Prover};
 use crate::{
     gossip::{Accusations, update},
-    node::{base::clock, network::probe::VERDICT_TIMEOUT},
+    node::{
+        base::clock,
+        network::probe::{REPLIES_MAX, VERDICT_TIMEOUT},
+    },
 };
 
 /// The longest time that a full path MTU search to all responsive peers takes.
 const SEARCH_TIMEOUT: Duration = Duration::from_secs(15);
 /// The delay between attempts to open the socket.
 const OPEN_RETRY: Duration = Duration::from_secs(1);
-/// The maximum number of replies that are read in one batch.
-const REPLIES_MAX: usize = 256;
 /// A placeholder for a peer's underlay address, which is not visible on the encrypted link. Replies
 /// need no check of their source address, because decryption authenticates them.
 const NO_ADDRESS: IpAddr = IpAddr::V4(Ipv4Addr::UNSPECIFIED);
@@ -169,6 +170,8 @@ pub(super) fn start(inputs: Inputs) -> Handle {
         prover: Prover::new(inputs.own, inputs.backend.clone()),
         keyed: BTreeMap::new(),
         last_tick: Duration::ZERO,
+        last_search: Duration::ZERO,
+        is_stale: false,
         inputs,
         socket: None,
         opened: None,
@@ -210,6 +213,10 @@ struct Driver {
     /// The peers for which this node has sending keys.
     keyed: BTreeMap<NodeNumber, KeyInfo>,
     last_tick: Duration,
+    /// When the search for path MTUs has made its last step.
+    last_search: Duration,
+    /// Whether the results may differ from those that the last tick has published.
+    is_stale: bool,
     socket: Option<AsyncFd<PacketSocket>>,
     /// When opening the socket was last attempted.
     opened: Option<Duration>,
@@ -264,7 +271,7 @@ impl Driver {
                     self.probes.start_over(new.copied());
                     self.keyed = keyed;
                     self.choose_bpf_peers();
-                    self.publish();
+                    self.is_stale = true;
                 }
                 Ok(()) = self.inputs.attached.changed() => self.choose_bpf_peers(),
                 Ok(()) = self.inputs.accusations.changed() => self.apply_inputs(),
@@ -282,7 +289,7 @@ impl Driver {
         self.probes.set_nodes(&numbers.map(|number| (number, NO_ADDRESS)).collect());
         self.probes.set_accused(&self.inputs.accusations.borrow_and_update());
         self.choose_bpf_peers();
-        self.publish();
+        self.is_stale = true;
     }
 
     /// Selects the peers whose packets the BPF programs could encrypt. A probe must first prove
@@ -303,8 +310,9 @@ impl Driver {
 
     /// Returns when the next reachability probe or path MTU probe is due.
     fn wake(&self) -> Duration {
-        let search = if self.paths.searching() { self.last_tick + PERIOD } else { Duration::MAX };
-        self.probes.wake().min(search)
+        let search = if self.paths.searching() { self.last_search + PERIOD } else { Duration::MAX };
+        let wake = if self.is_stale { Duration::ZERO } else { self.probes.wake().min(search) };
+        wake.max(self.last_tick + self.probes.pause())
     }
 
     fn answered(&mut self, (peer, nonce): (NodeNumber, u64)) {
@@ -313,17 +321,13 @@ impl Driver {
             return;
         }
         if self.paths.answered(now, peer, nonce) {
-            return self.publish();
+            self.is_stale = true;
+            return;
         }
         self.probes.answered(now, peer, NO_ADDRESS, nonce);
-        let is_healthy = || {
-            self.reached_tx.borrow().contains(&peer) && !self.withdrawn_tx.borrow().contains(&peer)
-        };
-        if !is_healthy() {
-            self.publish();
-        }
-        if is_healthy() {
-            let distance = self.distances_tx.borrow().get(&peer).copied().unwrap_or_default();
+        self.is_stale |=
+            !self.reached_tx.borrow().contains(&peer) || self.withdrawn_tx.borrow().contains(&peer);
+        if let Some(distance) = self.probes.healthy(now, peer) {
             self.prover.proofs.reached(now, peer, distance, &mut rand::random);
         }
     }
@@ -380,13 +384,17 @@ impl Driver {
         // Read the clock only now. Opening the socket may block, and that delay must not count
         // towards a probe's round-trip time.
         let now = clock::monotonic();
-        self.last_tick = now;
+        (self.last_tick, self.is_stale) = (now, false);
         let small = self.probes.tick(now, &mut rand::random);
         let small = small.into_iter().map(|(peer, _, nonce)| (peer, 0, nonce));
         let reached = self.probes.reached(now);
         self.paths.set_peers(&self.inputs.view.borrow().wanted.keys().copied().collect(), &reached);
         self.paths.set_distances(&self.distances_tx.borrow());
-        let large = self.paths.tick(now, &mut rand::random);
+        // Answers bring ticks forward, but must not speed up the large probes.
+        let mut large = Vec::new();
+        if now >= self.last_search + PERIOD {
+            (self.last_search, large) = (now, self.paths.tick(now, &mut rand::random));
+        }
         let view = Arc::clone(&self.inputs.view.borrow());
         let large = large.into_iter().map(|(peer, size, nonce)| {
             (peer, view.routes.to(peer).mtu(size).get() as usize, nonce)

@@ -118,7 +118,8 @@ impl Driver {
         let vtep = self.inputs.records.borrow().nodes.get(&peer).map(|node| node.vtep);
         if vtep == Some(from.ip())
             && self.paths.answered(clock::monotonic(), peer, nonce)
-            && self.paths.settled(peer)
+            // While other searches run, the next tick is near, and publishes all at once.
+            && !self.paths.searching()
         {
             self.publish();
         }
