@@ -231,6 +231,7 @@ impl GossipHandle {
             inbox,
             publish,
             accuse,
+            suspects: BTreeSet::new(),
             events: events.clone(),
             caller: Arc::new(caller),
             calls: JoinSet::new(),
@@ -326,6 +327,8 @@ struct Driver {
     inbox: mpsc::UnboundedReceiver<Command>,
     publish: watch::Sender<BTreeMap<NodeNumber, MemberView>>,
     accuse: watch::Sender<Accusations>,
+    /// The members that were last published as suspect.
+    suspects: BTreeSet<NodeNumber>,
     events: broadcast::Sender<Event>,
     caller: Arc<dyn Compare>,
     calls: JoinSet<(Member, Result<Bytes, String>)>,
@@ -440,11 +443,12 @@ impl Driver {
                 });
             }
         }
-        let mut had_events = false;
+        let (mut had_events, mut changed) = (false, BTreeSet::new());
         while let Some(event) = self.gossip.poll_event() {
             had_events = true;
             let (name, number) = describe_event(&event);
             list::GOSSIP_EVENTS.count(&[name]);
+            changed.extend(number);
             match number {
                 Some(number) => tracing::info!(%number, event = name, "membership"),
                 // Log reports of unresponsive nodes only at debug level. In a large cluster, one
@@ -457,14 +461,21 @@ impl Driver {
         if had_events {
             update(&self.accuse, self.gossip.accusations());
         }
-        let members: BTreeMap<_, _> =
-            self.gossip.members().map(|view| (view.member.number, view)).collect();
-        for (number, _) in members.iter().filter(|(_, view)| view.health == Health::Suspect) {
-            if self.publish.borrow().get(number).is_none_or(|view| view.health != Health::Suspect) {
-                tracing::info!(%number, event = "suspect", "membership");
-            }
+        // Only the members that have changed are published anew, since there may be a thousand.
+        let suspects = self.gossip.members().filter(|view| view.health == Health::Suspect);
+        let suspects: BTreeSet<_> = suspects.map(|view| view.member.number).collect();
+        for number in suspects.difference(&self.suspects) {
+            tracing::info!(%number, event = "suspect", "membership");
         }
-        update(&self.publish, members);
+        changed.extend(suspects.symmetric_difference(&self.suspects));
+        self.suspects = suspects;
+        if !changed.is_empty() {
+            let now = self.gossip.members().filter(|view| changed.contains(&view.member.number));
+            self.publish.send_modify(|members| {
+                changed.iter().for_each(|number| _ = members.remove(number));
+                members.extend(now.map(|view| (view.member.number, view)));
+            });
+        }
     }
 }
 

@@ -491,6 +491,12 @@ impl Gossip {
     /// Sends `Hello` to some of the nodes that should be members but are not.
     fn send_hellos(&mut self) {
         let own = *self.swim.identity();
+        // Only expected nodes are members, so a count shows that none is missing.
+        let others = |all: &BTreeMap<_, _>| all.len() - usize::from(all.contains_key(&own.number));
+        let members = self.swim.num_members();
+        if members > 0 && self.expected.as_ref().is_some_and(|all| others(all) == members) {
+            return;
+        }
         let active: BTreeSet<_> =
             self.swim.iter_members().map(|member| member.id().number).collect();
         let mut missing: Vec<_> = self
