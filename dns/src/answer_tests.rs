@@ -12,7 +12,7 @@ use super::*;
 use crate::forward::Failure;
 use crate::snapshot::{Policy, Snapshot, TaskView};
 
-pub(super) fn network(n: u128, name: &str, subnet: &str) -> NetworkRecord {
+pub(crate) fn network(n: u128, name: &str, subnet: &str) -> NetworkRecord {
     NetworkRecord {
         id: NetworkId::from_bits(n),
         name: name.to_owned(),

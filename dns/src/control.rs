@@ -10,7 +10,10 @@ use mesh_types::{Revision, TaskId};
 use serde::{Deserialize, Serialize, de::DeserializeOwned};
 use tokio::io::{AsyncRead, AsyncReadExt, AsyncWrite, AsyncWriteExt};
 
-use crate::{handover::SocketsOf, snapshot::Snapshot};
+use crate::{
+    handover::SocketsOf,
+    snapshot::{Changes, Snapshot},
+};
 
 /// The maximum size of a frame, in bytes. It fits a snapshot of 100,000 tasks with several
 /// dual-stack endpoints each. Releases 1 and 2 accept only 64 MiB.
@@ -22,6 +25,9 @@ pub(crate) const MAX_FRAME: usize = 256 << 20;
 pub enum Request {
     /// Answer from this snapshot from now on.
     Snapshot(Box<Snapshot>),
+    /// Apply these changes to the last snapshot. Send this only to a resolver that
+    /// [supports](Status::takes_changes) it.
+    Changes(Box<Changes>),
     /// The frame carries these tasks' sockets: serve them instead of opening new sockets. Send this
     /// only to a resolver that [supports](Status::takes_sockets) it.
     Sockets(Vec<SocketsOf>),
@@ -59,6 +65,8 @@ pub struct Status {
     pub takes_journal: bool,
     /// Whether the resolver supports [`Request::Ping`].
     pub takes_pings: bool,
+    /// Whether the resolver supports [`Request::Changes`].
+    pub takes_changes: bool,
     /// Whether the resolver [records](crate::learn) the addresses of the DNS names in network
     /// policy rules. Resolvers of releases 1 and 2 do not.
     pub learns_names: bool,

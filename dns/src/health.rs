@@ -155,6 +155,7 @@ mod tests {
     use tokio::{net::UdpSocket, time::timeout};
 
     use super::*;
+    use crate::{index::Index, snapshot::Snapshot};
 
     /// Builds an A query for a one-letter name.
     fn query(name: u8) -> Vec<u8> {
@@ -180,7 +181,8 @@ mod tests {
     async fn a_server_that_answers_only_private_names_is_healthy() {
         let (server, task) = (private_server().await, TaskId::from_bits(1));
         let shared = Arc::new(Shared::new(None).unwrap());
-        shared.serve(ServingState { upstreams: vec![server], ..ServingState::default() });
+        let snapshot = Snapshot { upstreams: vec![server], ..Snapshot::default() };
+        shared.update(|index| *index = Index::new(&snapshot));
         let failing = || lock(&shared.health).failing().len();
         let (inner, outer) = (query(b'i'), query(b'o'));
         shared.forward(task, &outer, Transport::Udp).await;
@@ -192,7 +194,7 @@ mod tests {
         // A health check repeats the last query that the server answered, which is now `inner`. So
         // the check must pass, although the server still refuses `outer`.
         assert_eq!(check(&shared, (server, None), &outer, Transport::Udp).await, None);
-        shared.serve(ServingState::default());
+        shared.update(std::mem::take);
         assert!(lock(&shared.health).last_answered.is_empty());
     }
 }

@@ -1,4 +1,4 @@
-//! Maps names to addresses. The index is built once per snapshot, so a query costs a few lookups.
+//! Maps names to addresses. A query costs a few lookups, and a change the names of its records.
 //!
 //! These names are internal, and are never forwarded. Names are compared case-insensitively.
 //!
@@ -39,26 +39,32 @@
 //! family comes from the first other network of the task on which the name stands for the same
 //! services or tasks.
 
-mod build;
+mod roles;
 #[cfg(test)]
 mod tests;
+mod update;
+mod zone;
 
 use std::{
-    collections::{BTreeMap, HashMap, HashSet},
+    collections::{BTreeMap, BTreeSet, HashMap, HashSet},
     net::IpAddr,
+    sync::{Arc, OnceLock},
 };
 
 use ipnetwork::IpNetwork;
 use mesh_types::{
-    NetworkId, Protocol, Revision, TaskId,
-    record::{NetworkRecord, wide},
+    NetworkId, Protocol, Revision, ServiceId, TaskId,
+    record::{EndpointRecord, wide},
 };
 
-use self::build::Builder;
+use self::{
+    roles::{Audience, Origin, Table},
+    zone::{Answer, Zone},
+};
 use crate::{
-    names::{NameIndex, Names, Origin, Records, TableIndex},
+    names::{Addresses, Records},
     reverse::ReverseName,
-    snapshot::Snapshot,
+    snapshot::{Snapshot, TaskView},
     wire::{Key, labels, text},
 };
 
@@ -87,74 +93,6 @@ pub enum Reverse {
     Outside,
 }
 
-/// A network's index in `Index::zones`. The same number identifies the table of the names that all
-/// tasks on that network can resolve.
-type ZoneIndex = TableIndex;
-
-/// Identifies one of the name tables in `Names`, and the network that it belongs to.
-#[derive(Debug, Clone, Copy)]
-struct Table {
-    zone: ZoneIndex,
-    number: TableIndex,
-}
-
-/// The DNS data of one network.
-#[derive(Debug)]
-struct Zone {
-    /// The network's name as a [`Key`], or empty if it is not a valid DNS name.
-    name: Box<[u8]>,
-    has_ipv4: bool,
-    has_ipv6: bool,
-    encrypted: bool,
-    addresses: HashMap<IpAddr, NameIndex>,
-    /// Whether there are aliases that begin with `*`.
-    has_wildcards: bool,
-    /// The parent names of all aliases: `b.c` and `c` for the alias `a.b.c`.
-    parents: HashSet<Box<[u8]>>,
-    /// The host names of the network's tasks, if there are any.
-    hosts: Option<Table>,
-}
-
-impl Zone {
-    /// A zone that has no names yet.
-    fn new(network: &NetworkRecord) -> Self {
-        let name = Key::from_text(&network.name);
-        Self {
-            name: name.as_ref().map_or(&[][..], Key::as_bytes).into(),
-            has_ipv4: network.subnets().any(|subnet| subnet.range.is_ipv4()),
-            has_ipv6: network.subnets().any(|subnet| subnet.range.is_ipv6()),
-            encrypted: network.encrypted,
-            addresses: HashMap::new(),
-            has_wildcards: false,
-            parents: HashSet::new(),
-            hosts: None,
-        }
-    }
-
-    /// Whether an answer may add this network's addresses for a name that was already found on the
-    /// network `first`.
-    ///
-    /// This network must have an address family that `first` lacks. It must also be encrypted if
-    /// `first` is, so that a client's choice of family cannot bypass encryption.
-    fn complements(&self, first: &Self) -> bool {
-        let adds_family = (self.has_ipv4 && !first.has_ipv4) || (self.has_ipv6 && !first.has_ipv6);
-        adds_family && (self.encrypted || !first.encrypted)
-    }
-
-    /// Removes this network's name from the end of a name. Returns `None` if it is not there.
-    fn strip<'k>(&self, key: &'k [u8]) -> Option<&'k [u8]> {
-        key.strip_suffix(&*self.name).filter(|_| !self.name.is_empty())
-    }
-}
-
-/// The data for the SRV records of one service on one network.
-#[derive(Debug)]
-struct SrvEntry {
-    ports: Box<[(Protocol, u16)]>,
-    /// The names of the service's ready tasks.
-    tasks: Box<[NameIndex]>,
-}
-
 /// The target of one SRV record.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub(crate) struct Target {
@@ -164,9 +102,12 @@ pub(crate) struct Target {
     pub(crate) addresses: Vec<IpAddr>,
 }
 
+/// A name's meaning, and the network that has it.
+type Found<'a> = (&'a Zone, &'a Answer);
+
 /// The result of searching a task's networks for a name.
-enum Match {
-    Name(ZoneIndex, NameIndex),
+enum Match<'a> {
+    Name(Found<'a>),
     /// The name is qualified with one of the task's networks, but does not exist there.
     Missing,
     Unknown,
@@ -175,10 +116,11 @@ enum Match {
 /// The names that one task can see.
 #[derive(Debug, Clone, Default)]
 pub(crate) struct Client {
-    zones: Vec<ZoneIndex>,
-    /// The name tables that are searched first, in this order. For a task in a stack, they hold the
-    /// stack's names. For a standalone container, they hold its `--link` aliases.
-    own: Vec<Table>,
+    networks: Vec<NetworkId>,
+    /// The task's stack, whose names are searched first.
+    stack: Audience,
+    /// The `--link` aliases of a container without a stack, which are searched first.
+    links: HashMap<NetworkId, HashMap<Box<[u8]>, Answer>>,
     /// Whether the task may resolve external names.
     pub(crate) forward: bool,
     /// The task's DNS search domains. Empty if the task may not resolve external names.
@@ -196,90 +138,27 @@ impl Client {
 }
 
 /// A snapshot, indexed for lookups.
-#[derive(Debug)]
+#[derive(Debug, Default)]
 pub struct Index {
     revision: Revision,
-    names: Names,
-    zones: Vec<Zone>,
-    clients: HashMap<TaskId, Client>,
+    /// This node's tasks and settings, without records.
+    node: Snapshot,
+    zones: BTreeMap<NetworkId, Zone>,
+    /// Each task's place in `node.tasks`, and its view, which its first query after a change makes.
+    clients: HashMap<TaskId, (usize, OnceLock<Client>)>,
     /// Stands in for any task that is not in the snapshot. It is on no network.
     unknown_client: Client,
-    /// The subnets, keyed by their first address. They do not overlap.
-    subnets: BTreeMap<[u8; 16], (IpNetwork, ZoneIndex)>,
-    srv_entries: HashMap<NameIndex, SrvEntry>,
+    /// The subnets, by their first address and their network. They do not overlap.
+    subnets: BTreeMap<([u8; 16], NetworkId), IpNetwork>,
+    /// The records of services that list published ports. They are those for the ingress network.
+    published: BTreeSet<(ServiceId, NetworkId)>,
+    /// The names of the services in `zones`, as [`Key`]s, each with its number of records.
+    service_names: HashMap<Box<[u8]>, usize>,
     /// The names of all services of the cluster, as [`Key`]s.
-    services: HashSet<Box<[u8]>>,
-    ttl: u32,
-}
-
-impl Default for Index {
-    fn default() -> Self {
-        Self::new(&Snapshot::default())
-    }
+    all_services: HashSet<Box<[u8]>>,
 }
 
 impl Index {
-    /// Builds the index.
-    #[must_use]
-    pub fn new(snapshot: &Snapshot) -> Self {
-        let mut zones = Vec::new();
-        let mut numbers: HashMap<NetworkId, ZoneIndex> = HashMap::new();
-        let mut subnets = BTreeMap::new();
-        for (network, number) in snapshot.networks.iter().zip(0..) {
-            zones.push(Zone::new(network));
-            numbers.insert(network.id, number);
-            for subnet in network.subnets() {
-                subnets.insert(wide(subnet.range.network()), (subnet.range, number));
-            }
-        }
-        let ttl = snapshot.policy.ttl;
-        let mut builder = Builder::new(snapshot, &mut zones, &numbers);
-        let own: HashSet<TaskId> = snapshot.tasks.iter().map(|view| view.task).collect();
-        let local_endpoints =
-            snapshot.endpoints.iter().filter(|endpoint| own.contains(&endpoint.task));
-        let service_of: HashMap<_, _> = local_endpoints.map(|it| (it.task, it.service)).collect();
-        let records: HashMap<_, _> = snapshot.services.iter().map(|it| (it.id, it)).collect();
-        let services = snapshot.all_services.iter().filter_map(|name| Key::from_text(name));
-        let services = services.map(|key| key.as_bytes().into()).collect();
-        let mut clients = HashMap::new();
-        for view in &snapshot.tasks {
-            let service = service_of.get(&view.task).and_then(|id| records.get(id).copied());
-            let zones: Vec<_> =
-                view.networks.iter().filter_map(|network| numbers.get(network)).copied().collect();
-            let stack = service.and_then(|service| service.stack.as_deref());
-            // A task with its own DNS servers (`--dns`) may always resolve external names. Those
-            // servers are queried from the task's namespace, so the queries reach only what the
-            // task could reach itself.
-            let forward = view.forward || !view.servers.is_empty();
-            let domains = view.search.iter().filter(|_| forward).take(SEARCH_MAX);
-            let domains = domains.filter_map(|it| Key::from_text(it.trim_end_matches('.')));
-            let client = Client {
-                service: service.map(|service| service.name.clone()),
-                own: match stack {
-                    Some(stack) => builder.stack(stack, &zones),
-                    None => builder.links(view, &snapshot.endpoints),
-                },
-                zones,
-                forward,
-                search: domains.map(|key| key.as_bytes().into()).collect(),
-            };
-            clients.insert(view.task, client);
-        }
-        let (names, srv_entries) = builder.finish();
-        let (revision, unknown_client) = (snapshot.revision, Client::default());
-        Self {
-            revision,
-            names,
-            zones,
-            clients,
-            unknown_client,
-            subnets,
-            srv_entries,
-            services,
-            ttl,
-        }
-    }
-
     /// The revision of the indexed records.
     #[must_use]
     pub fn revision(&self) -> Revision {
@@ -293,20 +172,77 @@ impl Index {
 
     /// How long a client may cache an answer, in seconds.
     pub(crate) fn ttl(&self) -> u32 {
-        self.ttl
+        self.node.policy.ttl
     }
 
     /// Returns a task's view of the names. An unknown task is on no network.
     pub(crate) fn client(&self, task: TaskId) -> &Client {
-        self.clients.get(&task).unwrap_or(&self.unknown_client)
+        let known = self.clients.get(&task).and_then(|(at, client)| {
+            let view = self.node.tasks.get(*at)?;
+            Some(client.get_or_init(|| self.new_client(view)))
+        });
+        known.unwrap_or(&self.unknown_client)
+    }
+
+    fn new_client(&self, view: &TaskView) -> Client {
+        let own = view.networks.iter().filter_map(|id| self.zones.get(id));
+        let service = own.chain(self.zones.values()).find_map(|zone| zone.service_of(view.task));
+        let stack = service.and_then(|service| service.stack.as_deref()).map(Arc::from);
+        // A task with its own DNS servers (`--dns`) may always resolve external names. Those
+        // servers are queried from the task's namespace, so the queries reach only what the task
+        // could reach itself.
+        let forward = view.forward || !view.servers.is_empty();
+        let domains = view.search.iter().filter(|_| forward).take(SEARCH_MAX);
+        let domains = domains.filter_map(|it| Key::from_text(it.trim_end_matches('.')));
+        let linked = view.links.iter().map(|(network, _)| *network).filter(|_| stack.is_none());
+        Client {
+            networks: view.networks.iter().copied().filter(|id| self.zone(*id).is_some()).collect(),
+            links: linked.map(|network| (network, self.links(view, network))).collect(),
+            stack,
+            forward,
+            search: domains.map(|key| key.as_bytes().into()).collect(),
+            service: service.map(|service| service.name.clone()),
+        }
+    }
+
+    /// The names that a container's `--link` options give on one network.
+    fn links(&self, view: &TaskView, network: NetworkId) -> HashMap<Box<[u8]>, Answer> {
+        let mut names: HashMap<Box<[u8]>, Vec<&EndpointRecord>> = HashMap::new();
+        for (_, link) in view.links.iter().filter(|(on, _)| *on == network) {
+            let peers = self.zone(network).into_iter().flat_map(|zone| zone.endpoints.values());
+            for peer in peers.filter(|peer| roles::is_linked_as(peer, &link.container)) {
+                // `--link` makes both the alias and the linked container's own name resolve. On the
+                // default bridge network, container names do not resolve otherwise.
+                let keys = [&link.alias, &peer.task_name].map(|name| Key::from_text(name));
+                for key in keys.iter().flatten() {
+                    names.entry(key.as_bytes().into()).or_default().push(peer);
+                }
+            }
+        }
+        let answer = |peers: Vec<&EndpointRecord>| {
+            let addresses = peers.iter().flat_map(|peer| peer.addresses()).collect();
+            let owners = peers.iter().map(|peer| peer.task.bits()).collect();
+            Answer::new(Origin::Container, owners, Addresses::new(addresses, self.ttl()))
+        };
+        names.into_iter().map(|(key, peers)| (key, answer(peers))).collect()
+    }
+
+    fn zone(&self, network: NetworkId) -> Option<&Zone> {
+        self.zones.get(&network).filter(|zone| zone.network.is_some())
+    }
+
+    fn zones<'a>(&'a self, networks: &[NetworkId]) -> impl Iterator<Item = &'a Zone> + Clone {
+        networks.iter().filter_map(|network| self.zones.get(network))
+    }
+
+    fn all_zones(&self) -> impl Iterator<Item = (&NetworkId, &Zone)> {
+        self.zones.iter().filter(|(_, zone)| zone.network.is_some())
     }
 
     /// Looks up a name for a task.
-    pub(crate) fn lookup(&self, client: &Client, key: &[u8]) -> Lookup<'_> {
+    pub(crate) fn lookup<'a>(&'a self, client: &'a Client, key: &[u8]) -> Lookup<'a> {
         match self.find_match(client, key) {
-            Match::Name(zone, name) => {
-                return Lookup::Addresses(self.records(client, key, zone, name));
-            }
+            Match::Name(found) => return Lookup::Addresses(self.addresses(client, key, found)),
             // An SRV name such as `_80._tcp.web` exists but has no address, so it must not get
             // NXDOMAIN.
             Match::Missing | Match::Unknown if self.srv_entry(client, key).is_some() => {
@@ -329,136 +265,153 @@ impl Index {
         Lookup::Outside
     }
 
-    /// Returns the addresses for the queried name `key`, which matched the entry `name` on the
-    /// network `zone`.
+    /// Returns the addresses of a name that was found on the network `first`.
     ///
     /// If that network lacks IPv4 or IPv6, the task's other networks may supply the missing family.
     /// That does not apply to a qualified name like `web.NETWORK`, which matches on one network
     /// only.
-    fn records(
-        &self,
-        client: &Client,
-        key: &[u8],
-        zone: ZoneIndex,
-        name: NameIndex,
-    ) -> Records<'_> {
-        let mut records = self.names.records(name);
-        let Some(first) = self.zones.get(zone as usize) else { return records };
-        for &other in &client.zones {
-            if self.zones.get(other as usize).is_some_and(|it| it.complements(first))
-                && let Some(Match::Name(_, other_name)) = self.search(client, &[other], key)
-                && self.names.have_same_owners(name, other_name)
+    fn addresses<'a>(&'a self, client: &'a Client, key: &[u8], found: Found<'a>) -> Records<'a> {
+        let (first, answer) = found;
+        let mut records = answer.addresses.records();
+        for &other in &client.networks {
+            if self.zone(other).is_some_and(|zone| zone.complements(first))
+                && let Some((_, more)) = self.search(client, &[other], key)
+                && more.owners == answer.owners
             {
-                records = records.or(self.names.records(other_name));
+                records = records.or(more.addresses.records());
             }
         }
         records
     }
 
-    fn find_match(&self, client: &Client, key: &[u8]) -> Match {
-        if let Some(find_match) = self.search(client, &client.zones, key) {
-            return find_match;
+    fn find_match<'a>(&'a self, client: &'a Client, key: &[u8]) -> Match<'a> {
+        if let Some(found) = self.search(client, &client.networks, key) {
+            return Match::Name(found);
         }
         // Try the longest suffix first, because network names may contain dots.
         for (at, _) in labels(key) {
             let (host, suffix) = key.split_at(at);
-            let named = |zone: &&ZoneIndex| self.zone_name(**zone) == suffix;
-            let Some(&zone) = client.zones.iter().find(named) else { continue };
-            if let Some(find_match) = self.search(client, &[zone], host) {
-                return find_match;
+            let named =
+                |id: &NetworkId| Some((*id, self.zone(*id).filter(|it| *it.name == *suffix)?));
+            let Some((network, zone)) = client.networks.iter().find_map(named) else { continue };
+            if let Some(found) = self.search(client, &[network], host) {
+                return Match::Name(found);
             }
             // The name ends in a network's name, but was not found on that network. Report it as
             // nonexistent only if it has the form of an internal name, such as `web.NETWORK`.
             // Otherwise a network named `test` would hide the external name `www.example.test`.
-            let is_parent =
-                self.zones.get(zone as usize).is_some_and(|it| it.parents.contains(host));
-            if host.is_empty() || has_internal_form(host) || is_parent {
+            if host.is_empty() || has_internal_form(host) || self.is_parent_on(client, zone, host) {
                 return Match::Missing;
             }
         }
         Match::Unknown
     }
 
-    /// Searches the networks `zones` for a name. The names of the task's own stack, or its `--link`
+    /// Searches these networks for a name. The names of the task's own stack, or its `--link`
     /// aliases, come first. Next are the names that all tasks on a network can see, and last the
     /// tasks' host names.
-    fn search(&self, client: &Client, zones: &[ZoneIndex], key: &[u8]) -> Option<Match> {
-        let in_stack = |key: &[u8]| {
-            let mut tables = client.own.iter().filter(|table| zones.contains(&table.zone));
-            tables.find_map(|it| Some(Match::Name(it.zone, self.names.find(it.number, key)?)))
-        };
-        if let Some(own) = in_stack(key) {
+    fn search<'a>(
+        &'a self,
+        client: &'a Client,
+        networks: &[NetworkId],
+        key: &[u8],
+    ) -> Option<Found<'a>> {
+        if let Some(own) = self.search_own(client, networks, key) {
             return Some(own);
         }
-        for (at, &zone) in zones.iter().enumerate() {
-            let Some(name) = self.find(zone, key) else { continue };
-            // An alias must not hide a service on a later network, since any stack can choose it.
-            if self.names.is_from(name, Origin::Alias)
-                && let Some(service) = self.find_service(&zones[at + 1..], key)
-            {
-                return Some(service);
+        let (zones, all) = (self.zones(networks), Table::Names(None));
+        for (at, zone) in zones.clone().enumerate() {
+            if let Some(found @ (_, answer)) = self.find(zone, &all, key) {
+                // An alias must not hide a service on a later network: any stack can choose it.
+                let later = zones.skip(at + 1).take_while(|_| answer.origin == Origin::Alias);
+                let mut later = later.filter_map(|zone| self.find(zone, &all, key));
+                return later.find(|(_, it)| it.origin == Origin::Service).or(Some(found));
             }
-            // Several stacks may define the same wildcard alias on one network. If such an alias
-            // matched, prefer its definition in the querying task's own stack.
-            let matched = self.names.key(name);
-            let own = if matched.starts_with(b"\x01*") { in_stack(matched) } else { None };
-            return own.or(Some(Match::Name(zone, name)));
+            if let Some((wildcard, found)) = self.find_wildcard(zone, &all, key) {
+                let mut later = zones.skip(at + 1).filter_map(|zone| self.find(zone, &all, key));
+                // Several stacks may define the same wildcard alias on one network. The querying
+                // task's own stack then wins.
+                let own = || self.search_own(client, networks, wildcard.as_bytes());
+                return later
+                    .find(|(_, it)| it.origin == Origin::Service)
+                    .or_else(own)
+                    .or(Some(found));
+            }
         }
         // A wildcard alias that is private is only in the tables of its stacks.
-        let mut own = client.own.iter().filter(|table| zones.contains(&table.zone));
-        own.find_map(|it| Some(Match::Name(it.zone, self.find_wildcard(*it, key)?))).or_else(|| {
-            zones.iter().find_map(|&zone| Some(Match::Name(zone, self.find_host(zone, key)?)))
-        })
+        let own = client.stack.as_ref().and_then(|stack| {
+            let table = Table::Names(Some(Arc::clone(stack)));
+            zones.clone().find_map(|zone| Some(self.find_wildcard(zone, &table, key)?.1))
+        });
+        own.or_else(|| zones.clone().find_map(|zone| self.find(zone, &Table::Hosts(None), key)))
     }
 
-    fn find_service(&self, zones: &[ZoneIndex], key: &[u8]) -> Option<Match> {
-        zones.iter().find_map(|&zone| {
-            let name = self.names.find(zone, key)?;
-            self.names.is_from(name, Origin::Service).then_some(Match::Name(zone, name))
-        })
+    /// Searches the names of the task's stack, or its `--link` aliases.
+    fn search_own<'a>(
+        &'a self,
+        client: &'a Client,
+        networks: &[NetworkId],
+        key: &[u8],
+    ) -> Option<Found<'a>> {
+        if client.stack.is_none() {
+            let linked = |id| Some((client.links.get(id)?.get(key)?, self.zone(*id)?));
+            return networks.iter().find_map(linked).map(|(answer, zone)| (zone, answer));
+        }
+        let in_table = |table| self.zones(networks).find_map(|zone| self.find(zone, &table, key));
+        // A host name that equals a service's full name would hide that service.
+        let hosts = || in_table(Table::Hosts(client.stack.clone()));
+        in_table(Table::Names(client.stack.clone()))
+            .or_else(|| hosts().filter(|_| !self.service_names.contains_key(key)))
     }
 
-    fn find_host(&self, zone: ZoneIndex, key: &[u8]) -> Option<NameIndex> {
-        self.names.find(self.zones.get(zone as usize)?.hosts?.number, key)
+    fn find<'a>(&self, zone: &'a Zone, table: &Table, key: &[u8]) -> Option<Found<'a>> {
+        Some((zone, zone.find(table, key, self.ttl())?))
+    }
+
+    /// Finds the closest wildcard alias that matches a name (RFC 4592).
+    fn find_wildcard<'a>(
+        &self,
+        zone: &'a Zone,
+        table: &Table,
+        key: &[u8],
+    ) -> Option<(Key, Found<'a>)> {
+        labels(key).skip(1).take_while(|_| zone.has_wildcards()).find_map(|(at, _)| {
+            let parents = labels(&key[at..]).map(|(_, label)| label);
+            let wildcard = Key::from_labels(std::iter::once(&b"*"[..]).chain(parents))?;
+            let found = self.find(zone, table, wildcard.as_bytes());
+            Some((wildcard, found.filter(|(_, answer)| answer.origin == Origin::Alias)?))
+        })
     }
 
     /// Whether this name resolves on a network, for the tasks that are attached to it.
-    fn has(&self, zone: ZoneIndex, key: &[u8]) -> bool {
-        self.find(zone, key).or_else(|| self.find_host(zone, key)).is_some()
+    fn has(&self, zone: &Zone, key: &[u8]) -> bool {
+        let tables = [Table::Names(None), Table::Hosts(None)];
+        tables.iter().any(|table| self.find(zone, table, key).is_some())
+            || self.find_wildcard(zone, &tables[0], key).is_some()
     }
 
     fn any_network_has(&self, key: &[u8]) -> bool {
-        (0..self.zones.len() as ZoneIndex).any(|zone| self.has(zone, key))
-    }
-
-    /// Finds a name on a network, or else the closest wildcard that matches it (RFC 4592).
-    fn find(&self, zone: ZoneIndex, key: &[u8]) -> Option<NameIndex> {
-        self.names.find(zone, key).or_else(|| self.find_wildcard(Table { zone, number: zone }, key))
-    }
-
-    fn find_wildcard(&self, table: Table, key: &[u8]) -> Option<NameIndex> {
-        if !self.zones.get(table.zone as usize)?.has_wildcards {
-            return None;
-        }
-        labels(key).skip(1).find_map(|(at, _)| {
-            let parents = labels(&key[at..]).map(|(_, label)| label);
-            let wildcard = Key::from_labels(std::iter::once(&b"*"[..]).chain(parents))?;
-            self.names.find(table.number, wildcard.as_bytes())
-        })
+        self.all_zones().any(|(_, zone)| self.has(zone, key))
     }
 
     /// Returns the targets of an SRV name, or `None` if the name does not exist.
     pub(crate) fn targets(&self, client: &Client, key: &[u8]) -> Option<Vec<Target>> {
-        let (zone, port, srv_entry) = self.srv_entry(client, key)?;
-        let targets = srv_entry.tasks.iter().map(|task| Target {
-            name: text(&[self.names.key(*task), self.zone_name(zone)].concat()),
-            port,
-            addresses: self.names.records(*task).addresses().collect(),
-        });
-        Some(targets.collect())
+        let (zone, service, port) = self.srv_entry(client, key)?;
+        let target = |endpoint: &EndpointRecord| {
+            let name = zone.primary_name(endpoint, self.ttl())?;
+            let name = text(&[name.as_bytes(), &zone.name].concat());
+            Some(Target { name, port, addresses: endpoint.addresses().collect() })
+        };
+        Some(zone.ready(service).filter_map(target).collect())
     }
 
-    fn srv_entry(&self, client: &Client, key: &[u8]) -> Option<(ZoneIndex, u16, &SrvEntry)> {
+    /// The service and the port that an SRV name stands for. If several services share an alias,
+    /// it is the first one that publishes any port.
+    fn srv_entry<'a>(
+        &'a self,
+        client: &'a Client,
+        key: &[u8],
+    ) -> Option<(&'a Zone, ServiceId, u16)> {
         let mut parts = labels(key);
         let (_, port) = parts.next()?;
         let (_, protocol) = parts.next()?;
@@ -470,19 +423,34 @@ impl Index {
             _ => return None,
         };
         let port = port_of(port.strip_prefix(b"_")?)?;
-        let Match::Name(zone, name) = self.find_match(client, &key[host_at..]) else { return None };
-        let srv_entry = self.srv_entries.get(&name)?;
-        srv_entry.ports.contains(&(protocol, port)).then_some((zone, port, srv_entry))
+        let Match::Name((zone, answer)) = self.find_match(client, &key[host_at..]) else {
+            return None;
+        };
+        let ports = |service| {
+            let [first, last] = [0, u128::MAX].map(|bits| (service, NetworkId::from_bits(bits)));
+            let records = self.published.range(first..=last);
+            let records = records.filter_map(|(id, on)| self.zones.get(on)?.services.get(id));
+            records.flat_map(|record| &record.ports)
+        };
+        let owners = answer.owners.iter().take_while(|_| answer.origin <= Origin::Alias);
+        let service =
+            owners.map(|id| ServiceId::from_bits(*id)).find(|id| ports(*id).next().is_some())?;
+        let is_published = ports(service).any(|it| (it.protocol, it.target) == (protocol, port));
+        is_published.then_some((zone, service, port))
     }
 
     /// Whether this name is a suffix of names that the task can see. Such a name exists even if it
     /// has no records (RFC 8020).
     pub(crate) fn is_parent_name(&self, client: &Client, key: &[u8]) -> bool {
-        let zones = client.zones.iter().filter_map(|zone| self.zones.get(*zone as usize));
-        zones.into_iter().any(|zone| {
+        self.zones(&client.networks).any(|zone| {
             let inside = key.strip_suffix(&*zone.name).unwrap_or(key);
-            zone.name.ends_with(key) || zone.parents.contains(inside)
+            zone.name.ends_with(key) || self.is_parent_on(client, zone, inside)
         })
+    }
+
+    fn is_parent_on(&self, client: &Client, zone: &Zone, key: &[u8]) -> bool {
+        let mut audiences = std::iter::once(None).chain(client.stack.clone().map(Some));
+        audiences.any(|audience| self.find(zone, &Table::Parents(audience), key).is_some())
     }
 
     /// Whether this may be a top-level domain: a single label that names no service or task.
@@ -496,54 +464,48 @@ impl Index {
         let caller = client.service.as_deref().unwrap_or("this task");
         let key = key.strip_prefix(b"\x05tasks").filter(|rest| !rest.is_empty()).unwrap_or(key);
         let unshared = |host: &[u8]| {
-            let exists = self.services.contains(host) || self.any_network_has(host);
-            (exists && !client.zones.iter().any(|zone| self.has(*zone, host)))
+            let exists = self.all_services.contains(host) || self.any_network_has(host);
+            (exists && !self.zones(&client.networks).any(|zone| self.has(zone, host)))
                 .then(|| format!("{} exists, but shares no network with {caller}", text(host)))
         };
-        let on_network = |(zone, number): (&Zone, ZoneIndex)| {
+        let on_network = |(network, zone): (&NetworkId, &Zone)| {
             let host = zone.strip(key)?;
-            if client.zones.contains(&number) {
+            if client.networks.contains(network) {
                 return unshared(host);
             }
-            self.has(number, host).then(|| {
+            self.has(zone, host).then(|| {
                 format!("{} exists, but {caller} is not on network {}", text(key), text(&zone.name))
             })
         };
-        unshared(key).or_else(|| self.zones.iter().zip(0..).find_map(on_network))
+        unshared(key).or_else(|| self.all_zones().find_map(on_network))
     }
 
     /// Whether `key` has the form `NAME.NETWORK`, where `NAME` exists on that network.
     fn is_qualified(&self, key: &[u8]) -> bool {
-        let mut zones = self.zones.iter().zip(0..);
-        zones.any(|(zone, number)| zone.strip(key).is_some_and(|host| self.has(number, host)))
-    }
-
-    fn zone_name(&self, zone: ZoneIndex) -> &[u8] {
-        self.zones.get(zone as usize).map_or(&[], |zone| &zone.name)
+        self.all_zones().any(|(_, zone)| zone.strip(key).is_some_and(|host| self.has(zone, host)))
     }
 
     /// Performs a reverse lookup for a task. Only addresses on the task's own networks resolve to a
     /// name.
     pub(crate) fn reverse(&self, client: &Client, address: IpAddr) -> Reverse {
-        let Some(number) = self.zone_of(address) else { return Reverse::Outside };
-        let name = self
-            .zones
-            .get(number as usize)
-            .filter(|_| client.zones.contains(&number))
-            .and_then(|zone| Some((zone, zone.addresses.get(&address)?)));
-        let Some((zone, name)) = name else { return Reverse::NoSuchName };
-        Reverse::Name(text(&[self.names.key(*name), &zone.name].concat()))
+        let Some(network) = self.network_of(address) else { return Reverse::Outside };
+        let zone = self.zone(network).filter(|_| client.networks.contains(&network));
+        let name =
+            |it: &Zone| Some([it.name_of(address, self.ttl())?.as_bytes(), &it.name].concat());
+        let name = zone.and_then(name);
+        name.map_or(Reverse::NoSuchName, |name| Reverse::Name(text(&name)))
     }
 
     /// Whether a reverse DNS name covers any address in the cluster's subnets. For example,
     /// `1.0.10.in-addr.arpa` covers 10.0.1.0/24.
     pub(crate) fn has_addresses(&self, range: &ReverseName) -> bool {
-        self.subnets.values().any(|(subnet, _)| range.overlaps(subnet))
+        self.subnets.values().any(|subnet| range.overlaps(subnet))
     }
 
-    fn zone_of(&self, address: IpAddr) -> Option<ZoneIndex> {
-        let (_, (subnet, zone)) = self.subnets.range(..=wide(address)).next_back()?;
-        subnet.contains(address).then_some(*zone)
+    fn network_of(&self, address: IpAddr) -> Option<NetworkId> {
+        let last = (wide(address), NetworkId::from_bits(u128::MAX));
+        let ((_, network), subnet) = self.subnets.range(..=last).next_back()?;
+        subnet.contains(address).then_some(*network)
     }
 }
 

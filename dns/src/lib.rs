@@ -6,7 +6,7 @@
 //!
 //! [`server`] is the IO shell, the process `meshd dns`. It serves sockets inside the tasks'
 //! namespaces in batches, [`forward`]s queries for external names from the node's namespace, and
-//! receives snapshots from meshd on the [`control`] socket. While meshd is down, the resolver
+//! receives snapshots and their changes from meshd on the [`control`] socket. While meshd is down, the resolver
 //! serves its last snapshot. While the resolver is down, meshd holds its sockets open
 //! ([`handover`]).
 //!

@@ -6,11 +6,10 @@ use std::{
     net::SocketAddr,
     os::fd::{AsFd as _, BorrowedFd, OwnedFd},
     path::{Path, PathBuf},
-    sync::{Arc, Mutex, MutexGuard, PoisonError},
+    sync::{Arc, Mutex, MutexGuard, PoisonError, RwLock, RwLockReadGuard},
     time::{Duration, Instant},
 };
 
-use arc_swap::{ArcSwap, Guard};
 use mesh_types::TaskId;
 use rand::{RngExt as _, SeedableRng as _, rngs::SmallRng};
 use tokio::{
@@ -31,7 +30,7 @@ use crate::{
     health::{self, Health},
     index::Index,
     learn::Learner,
-    netns::TaskSockets,
+    netns::{RESOLVER_ADDRESS, TaskSockets},
     server::RETRY,
     wire::HEADER_LEN,
 };
@@ -53,7 +52,7 @@ const IDLE_TIMEOUT: Duration = Duration::from_secs(10);
 
 /// The state that the query loops of all tasks share.
 pub(crate) struct Shared {
-    serving: ArcSwap<ServingState>,
+    serving: RwLock<ServingState>,
     /// Locked once per batch of queries. No mutex in this struct is ever contended, because one
     /// thread handles all queries.
     buffers: Mutex<Buffers>,
@@ -92,6 +91,14 @@ pub(crate) struct ServingState {
 }
 
 impl ServingState {
+    /// The servers for a task's external names. If they are its own, also returns its namespace.
+    fn servers(&self, task: TaskId) -> (Option<PathBuf>, Vec<SocketAddr>) {
+        match self.own_servers.get(&task) {
+            Some((netns, servers)) => (Some(netns.clone()), servers.clone()),
+            None => (None, self.upstreams.clone()),
+        }
+    }
+
     fn cache_key(&self, task: TaskId, query: &[u8], transport: Transport) -> Option<CacheKey> {
         let owner = self.own_servers.contains_key(&task).then_some(task);
         CacheKey::new(owner, transport == Transport::Tcp, query)
@@ -141,7 +148,7 @@ pub(crate) fn start(
 impl Shared {
     pub(crate) fn new(learner: Option<Learner>) -> io::Result<Self> {
         Ok(Self {
-            serving: ArcSwap::default(),
+            serving: RwLock::default(),
             buffers: Mutex::new(Buffers {
                 batch: Batch::private()?,
                 rng: SmallRng::seed_from_u64(rand::rng().random()),
@@ -157,17 +164,29 @@ impl Shared {
         })
     }
 
-    /// Replaces the data from which queries are answered.
-    pub(crate) fn serve(&self, serving: ServingState) {
-        let before = self.serving.swap(Arc::new(serving));
-        let now = self.serving();
+    /// Changes the index from which queries are answered, and takes the settings from it.
+    pub(crate) fn update<T>(&self, change: impl FnOnce(&mut Index) -> T) -> T {
+        let mut now = self.serving.write().unwrap_or_else(PoisonError::into_inner);
+        let result = change(&mut now.index);
+        let node = now.index.node();
+        // A query that the resolver forwarded to itself would never be answered.
+        let not_itself = |server: &SocketAddr| server.ip() != RESOLVER_ADDRESS;
+        let upstreams: Vec<_> = node.upstreams.iter().copied().filter(not_itself).collect();
+        let own_servers = node.tasks.iter().filter(|view| !view.servers.is_empty()).map(|view| {
+            let servers = view.servers.iter().map(|ip| (*ip, 53).into()).filter(not_itself);
+            (view.task, (view.netns.clone(), servers.collect()))
+        });
+        let own_servers: HashMap<_, _> = own_servers.collect();
+        now.rate_limit = node.policy.rate_limit;
         // Clear the cache if the upstream servers changed, because the new ones may answer
         // differently.
-        if before.upstreams != now.upstreams || before.own_servers != now.own_servers {
+        if now.upstreams != upstreams || now.own_servers != own_servers {
+            (now.upstreams, now.own_servers) = (upstreams, own_servers);
             lock(&self.cache).clear();
             lock(&self.health).retain_in_use(&now);
         }
         lock(&self.limited).retain(|task, _| now.index.has_task(*task));
+        result
     }
 
     /// Returns the counters, and the number of rate-limited queries of each task.
@@ -189,8 +208,8 @@ impl Shared {
         Some(result)
     }
 
-    pub(crate) fn serving(&self) -> Guard<Arc<ServingState>> {
-        self.serving.load()
+    pub(crate) fn serving(&self) -> RwLockReadGuard<'_, ServingState> {
+        self.serving.read().unwrap_or_else(PoisonError::into_inner)
     }
 
     /// Moves the receive buffers into `journal`, which is shared memory that outlives this process.
@@ -305,10 +324,9 @@ impl Shared {
         query: &[u8],
         transport: Transport,
     ) -> Option<Vec<u8>> {
-        let serving = self.serving.load_full();
-        let own = serving.own_servers.get(&task);
-        let owner = own.map(|_| task);
-        let key = serving.cache_key(task, query, transport);
+        let (from, servers) = self.serving().servers(task);
+        let owner = from.as_ref().map(|_| task);
+        let key = self.serving().cache_key(task, query, transport);
         let cached =
             key.as_ref().and_then(|key| lock(&self.cache).find(key, query, Instant::now()));
         if let Some(reply) = cached {
@@ -317,21 +335,18 @@ impl Shared {
             return Some(reply);
         }
         lock(&self.counts).forwarded += 1;
-        let (from, servers) = match own {
-            Some((netns, servers)) => (Some(netns.as_path()), servers),
-            None => (None, &serving.upstreams),
-        };
         let on_failure = |server| health::record_failure(self, (server, owner), query, transport);
-        let (server, reply) = match forward(query, servers, transport, from, on_failure).await {
-            Ok(answered) => answered,
-            Err(unanswered) => return failure(query, &unanswered),
-        };
+        let (server, reply) =
+            match forward(query, &servers, transport, from.as_deref(), on_failure).await {
+                Ok(answered) => answered,
+                Err(unanswered) => return failure(query, &unanswered),
+            };
         health::answered(self, (server, owner), query);
         self.learn(|learner| learner.forwarded(task, owner, &reply));
-        // Do not cache the reply if meshd sent a new snapshot during the query. The snapshot may
-        // name other upstream servers, which could answer differently.
+        // Do not cache the reply if the servers have changed during the query, because the new ones
+        // could answer differently.
         if let Some(key) = key
-            && Arc::ptr_eq(&serving, &self.serving())
+            && self.serving().servers(task) == (from, servers)
         {
             lock(&self.cache).insert(key, query, &reply, Instant::now());
         }
@@ -598,11 +613,8 @@ mod tests {
         let (mut snapshot, task) = (sample::snapshot(), sample::client());
         snapshot.tasks[0].search = vec!["a.test".to_owned()];
         let shared = Arc::new(Shared::new(None).unwrap());
-        shared.serve(ServingState {
-            index: Index::new(&snapshot),
-            upstreams,
-            ..ServingState::default()
-        });
+        snapshot.upstreams = upstreams;
+        shared.update(|index| *index = Index::new(&snapshot));
         for (name, decision, code) in
             [("db01", Decision::Search, 3), ("db01.a.test", Decision::Forward, 5)]
         {

@@ -9,7 +9,6 @@ use std::{
     collections::{BTreeMap, HashMap},
     fs,
     io::{self, Write as _},
-    net::SocketAddr,
     os::fd::OwnedFd,
     os::unix::fs::{OpenOptionsExt as _, PermissionsExt as _},
     path::{Path, PathBuf},
@@ -38,7 +37,7 @@ use crate::{
     learn::{Learner, ResolvedMap},
     memory,
     netns::{self, TaskSockets},
-    query_loop::{self, Loops, OpenSockets, ServingState, Shared},
+    query_loop::{self, Loops, OpenSockets, Shared},
     snapshot::Snapshot,
 };
 
@@ -49,6 +48,8 @@ pub(crate) const RETRY: Duration = Duration::from_millis(100);
 const REPORT_DELAY: Duration = Duration::from_millis(500);
 /// Snapshots are saved no more often than this.
 const SAVE_INTERVAL: Duration = Duration::from_millis(500);
+/// The interval is this much longer for each record, because a save copies and encodes them all.
+const SAVE_PER_RECORD: Duration = Duration::from_micros(500);
 /// After SIGTERM, how long the resolver waits for the answers to forwarded queries before it exits.
 const SHUTDOWN_TIMEOUT: Duration = Duration::from_secs(1);
 
@@ -112,7 +113,7 @@ pub async fn serve_with(config: &RunConfig, map: Option<Box<dyn ResolvedMap>>) -
 
     let mut resolver = Resolver::new(config.state_file.clone(), map.map(Learner::new))?;
     if let Some(snapshot) = load(&config.state_file) {
-        resolver.apply(Arc::new(snapshot)).await;
+        resolver.replace(snapshot).await;
     }
     let result = resolver.run(&listener).await;
     let _ = fs::remove_file(path);
@@ -168,7 +169,8 @@ struct Resolver {
     opened: mpsc::UnboundedSender<Opened>,
     openings: mpsc::UnboundedReceiver<Opened>,
     state_file: PathBuf,
-    unsaved: Option<(Instant, Arc<Snapshot>)>,
+    /// When to save the changes that the state file lacks.
+    unsaved: Option<Instant>,
     saving: JoinSet<()>,
 }
 
@@ -205,7 +207,8 @@ impl From<(Arc<OpenSockets>, Loops)> for SocketState {
 
 /// A request from meshd, with any file descriptors that were passed along with it.
 enum Incoming {
-    Plain(Request),
+    /// It comes with the number of its connection.
+    Plain(Request, u64),
     Sockets(Vec<(TaskId, Sockets)>),
     Journal(OwnedFd),
 }
@@ -241,6 +244,7 @@ impl Resolver {
                     takes_sockets: true,
                     takes_journal: true,
                     takes_pings: true,
+                    takes_changes: true,
                     learns_names,
                     ..Status::default()
                 },
@@ -259,12 +263,13 @@ impl Resolver {
         let (request_sender, mut requests) = mpsc::channel(1);
         let mut connections = JoinSet::new();
         let mut report_at = None;
+        // The number of connections so far, and that of the one whose snapshot is served.
+        let (mut accepted, mut source) = (0, 0);
         loop {
             let retry = self.next_retry();
-            let save = self.unsaved.as_ref().filter(|_| self.saving.is_empty());
-            let save = save.map(|(when, _)| *when);
+            let save = self.unsaved.filter(|_| self.saving.is_empty());
             let step = tokio::select! {
-                accepted = listener.accept() => Step::Connected(accepted.map(|(stream, _)| stream)),
+                stream = listener.accept() => Step::Connected(stream.map(|(stream, _)| stream)),
                 Some(request) = requests.recv() => Step::Incoming(request),
                 Some(opened) = self.openings.recv() => Step::Opened(opened),
                 () = sleep_until_some(retry) => Step::Retry,
@@ -280,8 +285,9 @@ impl Resolver {
             while connections.try_join_next().is_some() {}
             match step {
                 Step::Connected(Ok(stream)) => {
+                    accepted += 1;
                     connections.spawn(serve_control(
-                        stream,
+                        (stream, accepted),
                         request_sender.clone(),
                         self.reported.subscribe(),
                     ));
@@ -291,16 +297,27 @@ impl Resolver {
                     sleep(RETRY).await;
                 }
                 Step::Incoming(Incoming::Sockets(sockets)) => self.adopt(sockets),
-                Step::Incoming(Incoming::Plain(Request::Snapshot(snapshot))) => {
-                    let snapshot = Arc::new(*snapshot);
-                    self.apply(Arc::clone(&snapshot)).await;
-                    // `apply` has taken the sockets that this snapshot's tasks need from those
+                // A daemon that has exited may have left requests in its connection. The changes of
+                // its successor do not fit them.
+                Step::Incoming(Incoming::Plain(Request::Snapshot(_), from)) if from < source => {}
+                Step::Incoming(Incoming::Plain(Request::Changes(_), from)) if from != source => {}
+                Step::Incoming(Incoming::Plain(Request::Snapshot(snapshot), from)) => {
+                    source = from;
+                    self.replace(*snapshot).await;
+                    // `replace` has taken the sockets that this snapshot's tasks need from those
                     // inherited from the previous resolver process. Close the rest.
                     self.inherited.clear();
                     self.shared.discard_orphaned_queries(|task| self.tasks.contains_key(&task));
-                    let when = Instant::now() + SAVE_INTERVAL;
-                    let when = self.unsaved.take().map_or(when, |(when, _)| when);
-                    self.unsaved = Some((when, snapshot));
+                    self.save_later();
+                }
+                Step::Incoming(Incoming::Plain(Request::Changes(changes), _)) => {
+                    let is_empty = changes.is_empty();
+                    self.shared.update(|index| index.apply(*changes));
+                    self.follow_index();
+                    self.shared.discard_orphaned_queries(|task| self.tasks.contains_key(&task));
+                    if !is_empty {
+                        self.save_later();
+                    }
                 }
                 Step::Incoming(Incoming::Journal(journal)) => {
                     if let Err(error) = self.shared.take_journal(journal) {
@@ -309,9 +326,11 @@ impl Resolver {
                 }
                 // Ignore these requests if they arrive without the descriptors that they are meant
                 // to pass.
-                Step::Incoming(Incoming::Plain(Request::Sockets(_) | Request::Journal)) => {}
-                Step::Incoming(Incoming::Plain(Request::Ping)) => self.reported.send_modify(|_| {}),
-                Step::Incoming(Incoming::Plain(Request::Shutdown)) => {
+                Step::Incoming(Incoming::Plain(Request::Sockets(_) | Request::Journal, _)) => {}
+                Step::Incoming(Incoming::Plain(Request::Ping, _)) => {
+                    self.reported.send_modify(|_| {})
+                }
+                Step::Incoming(Incoming::Plain(Request::Shutdown, _)) => {
                     while self.saving.join_next().await.is_some() {}
                     let _ = fs::remove_file(&self.state_file);
                     return Ok(());
@@ -339,31 +358,27 @@ impl Resolver {
     }
 
     /// Serves a snapshot from now on.
-    async fn apply(&mut self, snapshot: Arc<Snapshot>) {
-        // Indexing a large snapshot is slow, so do it on another thread. Meanwhile, queries are
-        // answered from the old index.
-        let to_index = Arc::clone(&snapshot);
-        let Ok(index) = spawn_blocking(move || Index::new(&to_index)).await else { return };
-        // Remove the resolver's own address from the upstream servers. A query that it forwarded to
-        // itself would never be answered.
-        let not_itself = |server: &&SocketAddr| server.ip() != netns::RESOLVER_ADDRESS;
-        let upstreams = snapshot.upstreams.iter().filter(not_itself).copied().collect();
-        let own_servers = snapshot.tasks.iter().filter(|view| !view.servers.is_empty());
-        let own_servers = own_servers.map(|view| {
-            let servers: Vec<_> = view.servers.iter().map(|ip| (*ip, 53).into()).collect();
-            let servers = servers.iter().filter(not_itself).copied().collect();
-            (view.task, (view.netns.clone(), servers))
-        });
-        let own_servers = own_servers.collect();
-        let rate_limit = snapshot.policy.rate_limit;
-        self.shared.serve(ServingState { index, upstreams, own_servers, rate_limit });
+    async fn replace(&mut self, snapshot: Snapshot) {
+        // Indexing a large snapshot is slow, and so is freeing an index, so another thread does
+        // both. Meanwhile, queries are answered from the old index.
+        let Ok(new) = spawn_blocking(move || Index::new(&snapshot)).await else { return };
+        let old = self.shared.update(|index| std::mem::replace(index, new));
+        spawn_blocking(move || drop(old));
+        self.follow_index();
+    }
+
+    /// Opens and closes sockets for the tasks that the index now lists, and reports to meshd.
+    fn follow_index(&mut self) {
+        let serving = self.shared.serving();
+        let snapshot = serving.index.node();
         // Network policy rules can allow DNS names, and the resolver writes those names' addresses
         // to a BPF map. Update that map before reporting this revision, because meshd then starts
         // new tasks and enforces the new rules.
-        self.shared.learn(|learner| learner.apply(&snapshot));
+        self.shared.learn(|learner| learner.apply(snapshot));
 
         let desired: HashMap<TaskId, PathBuf> =
             snapshot.tasks.iter().map(|view| (view.task, view.netns.clone())).collect();
+        drop(serving);
         self.tasks.retain(|task, entry| desired.get(task) == Some(&entry.netns));
         for (task, netns) in desired {
             if !self.tasks.contains_key(&task) {
@@ -453,10 +468,18 @@ impl Resolver {
         }
     }
 
-    /// Starts writing the latest snapshot from meshd to the state file. The write runs on another
+    fn save_later(&mut self) {
+        self.unsaved.get_or_insert_with(|| {
+            let records = u32::try_from(self.shared.serving().index.records()).unwrap_or(u32::MAX);
+            Instant::now() + SAVE_INTERVAL + SAVE_PER_RECORD * records
+        });
+    }
+
+    /// Starts writing a snapshot of the index to the state file. The write runs on another
     /// thread, so that a slow disk does not delay replies.
     fn save(&mut self) {
-        let Some((_, snapshot)) = self.unsaved.take() else { return };
+        let Some(_) = self.unsaved.take() else { return };
+        let snapshot = self.shared.serving().index.snapshot();
         let path = self.state_file.clone();
         self.saving.spawn_blocking(move || {
             if let Err(error) = save(&path, &snapshot) {
@@ -466,8 +489,7 @@ impl Resolver {
                 );
             }
             drop(snapshot);
-            // The snapshot that was just dropped took up most of the heap, so return that memory to
-            // the kernel.
+            // The snapshot took up much of the heap, so return that memory to the kernel.
             memory::trim();
         });
     }
@@ -518,7 +540,7 @@ impl Resolver {
 
 /// Serves one control connection until it closes.
 async fn serve_control(
-    stream: UnixStream,
+    (stream, number): (UnixStream, u64),
     requests: mpsc::Sender<Incoming>,
     mut reported: watch::Receiver<Report>,
 ) {
@@ -532,8 +554,8 @@ async fn serve_control(
                 Ok(Some((Request::Journal, fds))) => Ok(fds
                     .into_iter()
                     .next()
-                    .map_or(Incoming::Plain(Request::Journal), Incoming::Journal)),
-                Ok(Some((request, _))) => Ok(Incoming::Plain(request)),
+                    .map_or(Incoming::Plain(Request::Journal, number), Incoming::Journal)),
+                Ok(Some((request, _))) => Ok(Incoming::Plain(request, number)),
                 Ok(None) => return,
                 Err(error) => Err(error),
             };

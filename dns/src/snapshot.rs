@@ -1,7 +1,7 @@
-//! The state that meshd sends to the resolver. It is always sent whole.
+//! The state that meshd sends to the resolver. It is sent whole at first, and then as changes.
 
 use std::{
-    collections::{BTreeMap, BTreeSet, HashMap},
+    collections::{BTreeMap, BTreeSet},
     net::{IpAddr, SocketAddr},
     path::{Path, PathBuf},
 };
@@ -9,7 +9,7 @@ use std::{
 use mesh_types::{
     NetworkId, Protocol, Revision, ServiceId, TaskId,
     policy::{NamePattern, RulePeer},
-    record::{EndpointRecord, NetworkRecord, RecordSet, ServiceRecord},
+    record::{EndpointRecord, NetworkRecord, Record, RecordKey, RecordSet, ServiceRecord},
     standalone::Link,
     traffic::Identity,
 };
@@ -139,42 +139,86 @@ impl Snapshot {
         upstreams: Vec<SocketAddr>,
         policy: Policy,
     ) -> Self {
-        let mut services: Vec<_> = records.services.values().cloned().collect();
+        Self { tasks, upstreams, policy, ..Self::default() }.with_records(records)
+    }
+
+    /// Replaces the snapshot's records.
+    #[must_use]
+    pub fn with_records(self, records: &RecordSet) -> Self {
+        let RecordSet { revision, networks, services, endpoints, .. } = records;
+        Self { revision: *revision, ..self }.with(
+            networks.values(),
+            services.values(),
+            endpoints.values(),
+        )
+    }
+
+    pub(crate) fn with<'a>(
+        self,
+        networks: impl Iterator<Item = &'a NetworkRecord>,
+        services: impl Iterator<Item = &'a ServiceRecord>,
+        endpoints: impl Iterator<Item = &'a EndpointRecord>,
+    ) -> Self {
+        let mut services: Vec<_> = services.cloned().collect();
         let mut sctp_ports = Vec::new();
         for ServiceRecord { id, ports, .. } in &mut services {
             let sctp = ports.extract_if(.., |port| port.protocol == Protocol::Sctp);
             sctp_ports.extend(sctp.map(|port| (*id, port.target)));
         }
-        let mut endpoints: Vec<_> = records.endpoints.values().cloned().collect();
+        let mut endpoints: Vec<_> = endpoints.cloned().collect();
         for endpoint in &mut endpoints {
             endpoint.host_ports.retain(|port| port.protocol != Protocol::Sctp);
         }
-        Self {
-            revision: records.revision,
-            networks: records.networks.values().cloned().collect(),
-            services,
-            endpoints,
-            all_services: Vec::new(),
-            sctp_ports,
-            tasks,
-            upstreams,
-            policy,
-            name_rules: NameRules::default(),
-        }
+        Self { networks: networks.cloned().collect(), services, endpoints, sctp_ports, ..self }
     }
 
-    /// Maps each service to the target ports of its published ports. A service has one record per
-    /// network, but only the record for the ingress network lists the ports.
-    pub(crate) fn target_ports(&self) -> HashMap<ServiceId, Vec<(Protocol, u16)>> {
-        let mut ports: HashMap<_, Vec<_>> = HashMap::new();
-        for service in &self.services {
-            for port in &service.ports {
-                ports.entry(service.id).or_default().push((port.protocol, port.target));
+    /// Copies this node's tasks and settings.
+    pub(crate) fn without_records(&self) -> Self {
+        Self {
+            tasks: self.tasks.clone(),
+            upstreams: self.upstreams.clone(),
+            policy: self.policy,
+            name_rules: self.name_rules.clone(),
+            ..Self::default()
+        }
+    }
+}
+
+/// What has changed since the last snapshot or changes on the same connection.
+#[derive(Debug, Clone, PartialEq, Eq, Default, Serialize, Deserialize)]
+#[serde(default)]
+#[non_exhaustive]
+pub struct Changes {
+    /// The revision of the records.
+    pub revision: Revision,
+    /// New and changed networks, services and endpoints.
+    pub upserts: Vec<Record>,
+    /// The keys of those that were removed.
+    pub removals: Vec<RecordKey>,
+    /// This node's tasks and settings if they have changed, in a snapshot without records. Its TTL
+    /// must be the same as before.
+    pub node: Option<Snapshot>,
+    /// [`Snapshot::all_services`], if it has changed.
+    pub all_services: Option<Vec<String>>,
+}
+
+impl Changes {
+    /// The changes that set each of `keys` to its state in `records`.
+    #[must_use]
+    pub fn new(records: &RecordSet, keys: impl IntoIterator<Item = RecordKey>) -> Self {
+        let mut changes = Self { revision: records.revision, ..Self::default() };
+        for key in keys {
+            match (key, records.get(key)) {
+                (RecordKey::Node(_) | RecordKey::Policy(_), _) => {}
+                (_, Some(record)) => changes.upserts.push(record),
+                (_, None) => changes.removals.push(key),
             }
         }
-        for &(service, port) in &self.sctp_ports {
-            ports.entry(service).or_default().push((Protocol::Sctp, port));
-        }
-        ports
+        changes
+    }
+
+    /// Whether only the revision has changed.
+    pub(crate) fn is_empty(&self) -> bool {
+        *self == Self { revision: self.revision, ..Self::default() }
     }
 }

@@ -1,7 +1,7 @@
 //! Supervises the DNS resolver process, which outlives meshd on purpose.
 //!
 //! meshd starts the resolver or reconnects to a running one, and restarts it if it dies or hangs.
-//! It sends the resolver *snapshots*: complete lists of the names and tasks to serve.
+//! It sends the resolver a *snapshot*, the names and tasks to serve, and from then on the changes.
 //!
 //! meshd holds duplicates of the resolver's sockets, so they stay bound if the resolver dies.
 //! Queries then wait in the sockets until meshd hands them to the next resolver. A restarted meshd
@@ -11,13 +11,13 @@
 //! An upgrade uses the same handover. meshd terminates a resolver of another build once it holds
 //! all the sockets and has a snapshot for the new resolver.
 
+mod feed;
 mod pinned_map;
 mod watchdog;
 
 use std::{
     collections::{BTreeMap, BTreeSet},
     fs, io,
-    net::SocketAddr,
     os::fd::{AsFd as _, OwnedFd},
     os::unix::fs::{MetadataExt as _, OpenOptionsExt as _},
     path::{Path, PathBuf},
@@ -28,13 +28,16 @@ use std::{
 
 use clap::Args;
 use mesh_dns::{
-    control::{Counts, Request, Status, encode, write_frame},
+    control::{Counts, Request, Status, write_frame},
     handover::{self, PER_FRAME, Sockets, SocketsOf},
     server::RunConfig,
-    snapshot::{NameRules, Policy, Snapshot, TaskView},
+    snapshot::Snapshot,
 };
 use mesh_metrics::list;
-use mesh_types::{ServiceId, TaskId, record::RecordSet};
+use mesh_types::{
+    ServiceId, TaskId,
+    record::{RecordKey, RecordSet},
+};
 use nix::{
     sys::signal::{Signal, kill},
     unistd::Pid,
@@ -46,14 +49,14 @@ use tokio::{
     process::{Child, Command},
     sync::watch,
     task::JoinHandle,
-    time::{Instant, sleep, timeout},
+    time::{Instant, sleep, sleep_until, timeout},
 };
 
 use self::{
+    feed::Pushed,
     pinned_map::PinnedMap,
     watchdog::{SILENCE, Watchdog},
 };
-use crate::node::network::records::pass_over;
 
 /// The first delay before a dead resolver is restarted; it doubles up to [`PAUSE_MAX`].
 const PAUSE_MIN: Duration = Duration::from_millis(10);
@@ -64,6 +67,9 @@ const PAUSE_MAX: Duration = Duration::from_secs(2);
 const STABLE_CONNECTION: Duration = Duration::from_millis(500);
 /// The longest interval between attempts to connect to the resolver.
 const POLL_MAX: Duration = Duration::from_millis(100);
+/// How long changes to the cluster's list of service names are batched. The resolver uses the list
+/// only to explain why a service on another network does not resolve, so a delay is harmless.
+const SERVICES_DELAY: Duration = Duration::from_secs(1);
 
 /// The command line arguments of `meshd dns`.
 #[derive(Debug, Clone, Args)]
@@ -109,11 +115,10 @@ pub enum NotReady {
 /// A handle to the resolver process. The process keeps serving when the handle is dropped.
 #[derive(Debug)]
 pub struct Resolver {
-    /// The names of all services in the cluster. They go into the next snapshot that is sent to the
-    /// resolver.
+    /// The names of all services in the cluster.
     pub(crate) services: watch::Sender<BTreeMap<ServiceId, String>>,
     paths: Paths,
-    snapshots: watch::Sender<Option<Arc<Snapshot>>>,
+    snapshots: watch::Sender<Option<Pushed>>,
     stop: watch::Sender<bool>,
     status: watch::Receiver<Option<Status>>,
     supervisor: JoinHandle<()>,
@@ -143,7 +148,7 @@ impl Resolver {
             state: dir.join("last.json"),
             log: dir.join("log"),
         };
-        let (snapshots, pushed) = watch::channel(None);
+        let (snapshots, services) = (watch::Sender::new(None), watch::Sender::default());
         let (publish, status) = watch::channel(None);
         let (stop, stopping) = watch::channel(false);
         let journal = handover::journal()
@@ -151,7 +156,8 @@ impl Resolver {
             .ok();
         let supervisor = Supervisor {
             paths: paths.clone(),
-            pushed,
+            pushed: snapshots.clone(),
+            services: services.subscribe(),
             publish,
             stopping,
             child: None,
@@ -159,35 +165,34 @@ impl Resolver {
             journal,
         };
         let supervisor = tokio::spawn(supervisor.run());
-        Ok(Self { services: watch::Sender::default(), paths, snapshots, stop, status, supervisor })
+        Ok(Self { services, paths, snapshots, stop, status, supervisor })
     }
 
     /// Queues a snapshot of names and tasks for the resolver to serve. It replaces any snapshot
     /// that has not been sent yet.
     pub fn push(&self, snapshot: Snapshot) {
-        self.snapshots.send_replace(Some(Arc::new(snapshot)));
+        self.snapshots
+            .send_replace(Some(Pushed { snapshot: Arc::new(snapshot), ..Pushed::default() }));
     }
 
-    /// Builds a snapshot from these records and the names of all services, and queues it for the
-    /// resolver.
+    /// Queues these records and this node's tasks and settings, which are in a snapshot without
+    /// records. `changed` has the keys at which the records differ from those of the last call.
     pub(crate) fn push_records(
         &self,
-        records: &RecordSet,
-        tasks: Vec<TaskView>,
-        upstreams: Vec<SocketAddr>,
-        policy: Policy,
-        name_rules: NameRules,
+        node: Snapshot,
+        records: Arc<RecordSet>,
+        changed: Option<BTreeSet<RecordKey>>,
     ) {
-        pass_over(records.endpoints.len(), || {
-            let all_services = self.services.borrow().values().cloned().collect();
-            let snapshot = Snapshot::new(records, tasks, upstreams, policy);
-            self.push(Snapshot { all_services, name_rules, ..snapshot });
-        });
+        let new = Pushed { snapshot: Arc::new(node), records: Some(records), changed };
+        self.snapshots.send_modify(|pushed| *pushed = Some(new.after(pushed.take())));
     }
 
     /// Whether any task on this node has an outbound network policy rule that names a DNS name.
     pub(crate) fn has_name_rules(&self) -> bool {
-        self.snapshots.borrow().as_ref().is_some_and(|it| !it.name_rules.patterns.is_empty())
+        self.snapshots
+            .borrow()
+            .as_ref()
+            .is_some_and(|it| !it.snapshot.name_rules.patterns.is_empty())
     }
 
     /// Watches the resolver's status, which is `None` while the resolver is not connected.
@@ -255,7 +260,8 @@ impl Drop for Resolver {
 
 struct Supervisor {
     paths: Paths,
-    pushed: watch::Receiver<Option<Arc<Snapshot>>>,
+    pushed: watch::Sender<Option<Pushed>>,
+    services: watch::Receiver<BTreeMap<ServiceId, String>>,
     publish: watch::Sender<Option<Status>>,
     stopping: watch::Receiver<bool>,
     child: Option<Child>,
@@ -272,8 +278,8 @@ struct HeldSockets(BTreeMap<TaskId, Arc<Sockets>>);
 impl HeldSockets {
     /// Closes the sockets of tasks that `snapshot` no longer lists. A meshd that has just started
     /// has no snapshot and does not know which tasks exist, so it keeps all sockets.
-    fn retain(&mut self, snapshot: Option<&Snapshot>) {
-        let Some(snapshot) = snapshot else { return };
+    fn retain(&mut self, pushed: Option<&Pushed>) {
+        let Some(Pushed { snapshot, .. }) = pushed else { return };
         let namespaces: BTreeMap<_, _> =
             snapshot.tasks.iter().map(|view| (view.task, &view.netns)).collect();
         self.0.retain(|task, sockets| {
@@ -408,15 +414,16 @@ impl Supervisor {
         let (peer, watchdog) = (peer_of(&stream), Watchdog::default());
         let (outdated, mut terminated) = (self.outdated(&stream), false);
         let (mut reader, mut writer) = stream.into_split();
-        let (pushed, stopping, held) = (&mut self.pushed, &mut self.stopping, &self.held);
+        let (source, stopping, held) = (&self.pushed, &mut self.stopping, &self.held);
+        let (mut pushed, services) = (source.subscribe(), &mut self.services);
         let (latest, leaving) = (pushed.clone(), stopping.clone());
         let journal = &self.journal;
-        let (greeted, mut greeting) = watch::channel(None::<(bool, bool)>);
+        let (greeted, mut greeting) = watch::channel(None::<(bool, bool, bool)>);
         let send = async {
             // Pass the tasks' existing DNS sockets to the resolver before sending the first
             // snapshot. Otherwise it would open new sockets for the tasks that the snapshot lists.
             let greeting = greeting.wait_for(Option::is_some).await.ok().and_then(|g| *g);
-            let (takes_sockets, takes_journal) = greeting.unwrap_or_default();
+            let (takes_sockets, takes_journal, takes_changes) = greeting.unwrap_or_default();
             if takes_journal && let Some(journal) = journal {
                 let fds = [journal.as_fd()];
                 if let Err(error) = handover::send(&mut writer, &Request::Journal, &fds).await {
@@ -427,9 +434,16 @@ impl Supervisor {
                 return Ended::Lost(error);
             }
             pushed.mark_changed();
+            let (mut sent, mut services_due) = (None::<Arc<Snapshot>>, None);
             loop {
                 tokio::select! {
                     Ok(()) = pushed.changed() => {}
+                    Ok(()) = services.changed(), if services_due.is_none() => {
+                        services_due = Some(Instant::now() + SERVICES_DELAY);
+                        continue;
+                    }
+                    () = sleep_until(services_due.unwrap_or_else(Instant::now)),
+                        if services_due.is_some() => {}
                     () = watchdog.ping_due() => {
                         match write_frame(&mut writer, &Request::Ping).await {
                             Ok(()) => continue,
@@ -438,12 +452,18 @@ impl Supervisor {
                     }
                     Ok(()) = async { stopping.wait_for(|stop| *stop).await.map(drop) } => break,
                 }
-                let snapshot = pushed.borrow_and_update().clone();
-                lock(held).retain(snapshot.as_deref());
-                if let Some(snapshot) = snapshot {
-                    let frame = pass_over(snapshot.endpoints.len(), || {
-                        encode(&Request::Snapshot(Box::new(Arc::unwrap_or_clone(snapshot))))
-                    });
+                let is_due = services_due.take_if(|due| *due <= Instant::now()).is_some();
+                let mut next = None;
+                pushed.mark_unchanged();
+                source.send_if_modified(|pushed| {
+                    next = pushed.as_mut().map(Pushed::take);
+                    false
+                });
+                lock(held).retain(next.as_ref());
+                if let Some(next) = next {
+                    let before = sent.replace(Arc::clone(&next.snapshot)).filter(|_| takes_changes);
+                    let frame =
+                        next.encode(before.as_deref(), || services.borrow().clone(), is_due);
                     if let Err(error) = async { writer.write_all(&frame?).await }.await {
                         return Ended::Lost(error);
                     }
@@ -475,11 +495,12 @@ impl Supervisor {
                         let mut held = lock(held);
                         held.0.extend(sockets);
                         // A task may have ended since its sockets were sent.
-                        held.retain(latest.borrow().as_deref());
+                        held.retain(latest.borrow().as_ref());
                     }
                     Err(error) => return Ended::Lost(error),
                 }
-                greeted.send_replace(Some((status.takes_sockets, status.takes_journal)));
+                let Status { takes_sockets, takes_journal, takes_changes, .. } = status;
+                greeted.send_replace(Some((takes_sockets, takes_journal, takes_changes)));
                 for (task, dropped) in &status.limited {
                     if warned.insert(*task) {
                         tracing::warn!(
@@ -544,7 +565,7 @@ fn lock(held: &Mutex<HeldSockets>) -> std::sync::MutexGuard<'_, HeldSockets> {
 /// Until the first snapshot exists, meshd's own startup may still fail. Stopping the resolver
 /// earlier could therefore leave the tasks without one.
 async fn wait_until_replaceable(
-    mut pushed: watch::Receiver<Option<Arc<Snapshot>>>,
+    mut pushed: watch::Receiver<Option<Pushed>>,
     mut status: watch::Receiver<Option<Status>>,
     held: &Mutex<HeldSockets>,
 ) -> bool {
@@ -570,6 +591,7 @@ async fn hand_over(writer: &mut OwnedWriteHalf, held: &Mutex<HeldSockets>) -> io
 mod tests {
     use std::{net::Ipv4Addr, os::unix::fs::PermissionsExt as _, process};
 
+    use mesh_dns::snapshot::{Policy, TaskView};
     use mesh_types::NetworkId;
 
     use super::*;
@@ -712,7 +734,7 @@ mod tests {
         let mut waiting =
             Box::pin(wait_until_replaceable(snapshots.subscribe(), status.subscribe(), &held));
         assert!(timeout(Duration::ZERO, &mut waiting).await.is_err());
-        snapshots.send_replace(Some(Arc::new(Snapshot::default())));
+        snapshots.send_replace(Some(Pushed::default()));
         assert!(timeout(LIMIT, waiting).await.unwrap());
     }
 

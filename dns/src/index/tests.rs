@@ -2,12 +2,18 @@
 //! container's host name, or an external name.
 
 use mesh_types::{
-    record::{EndpointRecord, EndpointState, PrivateAliases, ServiceRecord},
+    record::{
+        EndpointRecord, EndpointState, PrivateAliases, Record, RecordKey, RecordSet, ServiceRecord,
+    },
     spec::PortSpec,
 };
+use proptest::prelude::*;
 
 use super::*;
-use crate::answer::tests::{client, endpoint, service, snapshot};
+use crate::{
+    answer::tests::{client, endpoint, network, service, snapshot},
+    snapshot::Changes,
+};
 
 /// Returns the addresses that the client gets, or why it gets none.
 fn resolve(snapshot: &Snapshot, name: &str) -> String {
@@ -176,4 +182,83 @@ fn snapshots_without_stacks_and_host_names_keep_their_released_form() {
     let json = serde_json::to_string(&snapshot()).unwrap();
     assert!(!json.contains("stack") && !json.contains("hostname"), "{json}");
     assert_eq!(serde_json::from_str::<Snapshot>(&json).unwrap(), snapshot());
+}
+
+/// Everything that a task can learn from an index about these names and addresses.
+fn answers(index: &Index, task: TaskId) -> Vec<String> {
+    let client = index.client(task);
+    let names = NAMES.iter().flat_map(|name| {
+        ["", "tasks.", "x.", "_80._tcp."]
+            .map(|prefix| format!("{prefix}{}", name.replace("*.", "")))
+    });
+    let mut all = Vec::new();
+    for key in names.filter_map(|name| Key::from_text(&name)) {
+        let key = key.as_bytes();
+        let (found, targets) = (index.lookup(client, key), index.targets(client, key));
+        let more = (index.is_parent_name(client, key), index.explain_invisible(client, key));
+        all.push(format!("{}: {found:?} {targets:?} {more:?}", text(key)));
+    }
+    let addresses = (0..3).flat_map(|net| (0..16).map(move |host| [10, 0, net, host].into()));
+    all.extend(addresses.map(|address| format!("{:?}", index.reverse(client, address))));
+    all
+}
+
+const NAMES: [&str; 8] = ["s0", "s1", "s2", "db", "a.b.test", "*.b.test", "b.test", "db.n1"];
+
+/// Makes a record or its removal from random numbers. Their ranges are small, so names collide.
+fn change(numbers: [u8; 8]) -> (RecordKey, Option<Record>) {
+    let [kind, net, id, name, other, stack, state, owner] = numbers.map(usize::from);
+    let (net, [name, other]) = (net % 3, [name, other].map(|it| NAMES[it % NAMES.len()]));
+    let stack = [None, Some("a"), Some("b")][stack % 3];
+    let record = match kind % 8 {
+        0 => Record::Network(network(net as u128, &format!("n{net}"), &format!("10.0.{net}.0/24"))),
+        1..=3 => {
+            let (id, vip) = (id % 3, format!("10.0.{net}.{}", id % 3));
+            let vip = (state % 2 == 0).then_some(vip.as_str());
+            let port = PortSpec { protocol: Protocol::Tcp, target: 80, published: 8000 };
+            let private = PrivateAliases::new([other.to_owned()].into(), ["b".to_owned()].into());
+            Record::Service(ServiceRecord {
+                stack: stack.map(str::to_owned),
+                ports: Vec::from_iter((owner % 2 == 0).then_some(port)),
+                private_aliases: (owner % 3 == 0).then(|| Box::new(private)),
+                ..service(net as u128, id as u128, NAMES[id], &[name, other], vip)
+            })
+        }
+        _ => {
+            use EndpointState::{Draining, Ready, Starting};
+            let (id, service) = (1 + id as u64 % 6, owner as u128 % 3);
+            Record::Endpoint(EndpointRecord {
+                state: [Starting, Ready, Ready, Draining][state % 4],
+                hostname: stack.map(|_| name.to_owned()),
+                aliases: Vec::from_iter((kind % 8 == 7).then(|| other.to_owned())),
+                ..endpoint(net as u128, id, service, "t", &format!("10.0.{net}.{}", 3 + id))
+            })
+        }
+    };
+    (record.key(), (kind / 8 % 4 != 0).then_some(record))
+}
+
+proptest! {
+    #![proptest_config(ProptestConfig::with_cases(48))]
+
+    /// Every name is queried between the changes, so that a stale answer would show.
+    #[test]
+    fn changes_lead_to_the_same_answers_as_a_new_snapshot(
+        steps in prop::collection::vec(any::<[u8; 8]>(), 40),
+    ) {
+        let (task, mut node) = (TaskId::from_bits(1), snapshot().without_records());
+        node.tasks.truncate(1);
+        node.tasks[0].task = task;
+        node.tasks[0].networks = [0, 1].map(NetworkId::from_bits).into();
+        let (mut index, mut records) = (Index::new(&node), RecordSet::default());
+        let networks = (0..3).map(|net| [8, net, 0, 0, 0, 0, 0, 0]);
+        for (key, record) in networks.chain(steps).map(change) {
+            records.remove(key);
+            record.into_iter().for_each(|record| records.insert(record));
+            index.apply(Changes::new(&records, [key]));
+            let whole = node.clone().with_records(&records);
+            prop_assert_eq!(answers(&index, task), answers(&Index::new(&whole), task));
+            prop_assert_eq!(index.snapshot(), whole);
+        }
+    }
 }

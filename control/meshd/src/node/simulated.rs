@@ -16,7 +16,7 @@ use std::{
 use anyhow::{Context, Result, ensure};
 use futures::FutureExt as _;
 use mesh_control::model::GatewayRange;
-use mesh_dns::snapshot::{NameRules, Policy};
+use mesh_dns::snapshot::Snapshot;
 use mesh_types::{
     NodeNumber, TaskId,
     record::{Delta, RecordSet},
@@ -33,7 +33,7 @@ use super::{
     network::{
         dataplane::{self, Facts, Inputs},
         encryption::follow_records,
-        records::{AllRecords, LocalRecords, Versions, batch_changes},
+        records::{AllRecords, LocalRecords, Versions},
     },
 };
 use crate::{dns_process::Resolver, options::Options};
@@ -80,12 +80,13 @@ impl SimulatedNode {
         let loaded = dataplane::load(options, Some(facts)).await?;
         let feed = (records.subscribe(), records.history());
         let local = watch::channel(LocalRecords::default()).1;
-        let inputs = Inputs::without_peers(AllRecords::new(node, feed, local));
+        let all = AllRecords::new(node, feed.clone(), local);
+        let inputs = Inputs::without_peers(all.clone());
         let resolver = Arc::new(Resolver::start(meshd, &options.state_dir.join("dns"))?);
         let dataplane = dataplane::start(options, loaded, inputs, resolver.status()).await?;
         let mut consumers = JoinSet::new();
-        consumers.spawn(follow_records(records.subscribe(), node, watch::Sender::default()));
-        consumers.spawn(push_names(records.subscribe(), Arc::clone(&resolver)));
+        consumers.spawn(follow_records(feed, node, Default::default()));
+        consumers.spawn(push_names(all, Arc::clone(&resolver)));
         let persisted = PersistedRecords::new(&options.state_dir);
         Ok(Self { records, persisted, dataplane, resolver, _consumers: consumers })
     }
@@ -132,11 +133,13 @@ impl SimulatedNode {
     }
 }
 
-async fn push_names(mut records: watch::Receiver<Arc<RecordSet>>, resolver: Arc<Resolver>) {
-    while records.changed().await.is_ok() {
-        batch_changes(&records).await;
-        let records = Arc::clone(&records.borrow_and_update());
-        let (policy, rules) = (Policy::default(), NameRules::default());
-        resolver.push_records(&records, Vec::new(), Vec::new(), policy, rules);
+async fn push_names(mut records: AllRecords, resolver: Arc<Resolver>) {
+    let mut pushed = records.version();
+    loop {
+        records.changed().await;
+        let version = records.version();
+        let changed = records.difference(&pushed, &version);
+        resolver.push_records(Snapshot::default(), Arc::clone(&version.records), changed);
+        pushed = version;
     }
 }

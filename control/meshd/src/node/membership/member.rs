@@ -160,7 +160,7 @@ impl Member {
             settings_watched.clone(),
             client.clone(),
         ));
-        let (watched, nat) = (records.subscribe(), records.nat());
+        let (watched, nodes, nat) = (records.subscribe(), records.nodes(), records.nat());
         let finder = Arc::new(Finder::new(identity.number, found, &records, client.clone()));
         let control = Control::start(
             options,
@@ -187,7 +187,7 @@ impl Member {
             &engine,
             identity.number,
             &control,
-            (&watched, records.history()),
+            &records,
             &settings_watched,
             &mut tasks,
         )
@@ -346,7 +346,7 @@ impl Member {
         };
         distances.mark_changed();
         member.follow(distances, |handle, distances| handle.set_distances(distances.clone()));
-        member.follow(watched, move |handle, records| {
+        member.follow(nodes, move |handle, records| {
             handle.set_topology(nat.borrow().topology());
             handle.update_members(expected(records));
         });

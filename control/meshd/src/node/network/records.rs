@@ -14,7 +14,6 @@ use std::{
     panic,
     sync::Arc,
     thread,
-    time::Duration,
 };
 
 use mesh_gossip::Topology;
@@ -119,8 +118,6 @@ impl NatView {
 
 /// The number of endpoints at which iterating over all of them starts to take milliseconds.
 const MANY_ENDPOINTS: usize = 2000;
-/// How long [`batch_changes`] sleeps for each endpoint in the records.
-const BATCH_PER_ENDPOINT: Duration = Duration::from_micros(2);
 
 /// Runs `pass`, a computation over `endpoints` endpoints. With many endpoints, it runs on a
 /// low-priority thread. Otherwise, on a machine with few cores, it would delay receiving record
@@ -140,14 +137,9 @@ pub(crate) fn pass_over<T: Send>(endpoints: usize, pass: impl FnOnce() -> T + Se
     result.unwrap_or_else(|why| panic::resume_unwind(why))
 }
 
-/// Sleeps briefly if there are many endpoints. A consumer calls this before it copies all records
-/// after a change, so that the data plane gets the CPU first, and one copy covers the changes that
-/// arrive meanwhile.
-pub(crate) async fn batch_changes(records: &watch::Receiver<Arc<RecordSet>>) {
-    let endpoints = records.borrow().endpoints.len();
-    if endpoints >= MANY_ENDPOINTS {
-        tokio::time::sleep(BATCH_PER_ENDPOINT * endpoints as u32).await;
-    }
+fn nodes_of(RecordSet { nodes, neighbours, .. }: &RecordSet) -> Arc<RecordSet> {
+    let (nodes, neighbours) = (nodes.clone(), neighbours.clone());
+    Arc::new(RecordSet { nodes, neighbours, ..RecordSet::default() })
 }
 
 /// Publishes the localized records, in which each node has the address at which this node reaches
@@ -157,6 +149,7 @@ pub(crate) struct Records {
     /// The published records. Their lock also serializes all changes to `nat` and to the RPC
     /// client's directory.
     localized: Versions,
+    nodes: watch::Sender<Arc<RecordSet>>,
     nat: watch::Sender<Arc<NatView>>,
     settings: watch::Receiver<Arc<Settings>>,
     client: RpcClient,
@@ -180,9 +173,10 @@ impl Records {
         }
         let nat = NatView::new(&records, found);
         nat.localize(&mut records, own.1);
+        let nodes = watch::Sender::new(nodes_of(&records));
         let localized = Versions::new(records);
         let nat = watch::Sender::new(Arc::new(nat));
-        let this = Self { own, localized, nat, settings, client };
+        let this = Self { own, localized, nodes, nat, settings, client };
         this.settings_changed();
         this
     }
@@ -190,6 +184,11 @@ impl Records {
     /// Watches the localized records.
     pub(crate) fn subscribe(&self) -> watch::Receiver<Arc<RecordSet>> {
         self.localized.subscribe()
+    }
+
+    /// Watches the localized records of the nodes alone, which seldom change.
+    pub(crate) fn nodes(&self) -> watch::Receiver<Arc<RecordSet>> {
+        self.nodes.subscribe()
     }
 
     /// Returns the localized records.
@@ -264,6 +263,7 @@ impl Records {
             // the node's record.
             self.set_directory();
         }
+        update(&self.nodes, nodes_of(records));
     }
 
     fn set_directory(&self) {

@@ -28,7 +28,7 @@ use crate::{
             neighbours::Finder,
             path_mtu::{self, MtuDiscovery},
             probe,
-            records::{AllRecords, History},
+            records::{AllRecords, Records},
         },
         workloads::engine::{
             Engine,
@@ -110,17 +110,18 @@ impl Network {
         engine: &Engine,
         node: NodeNumber,
         Control { client, handler, gossip, .. }: &Control,
-        (records, history): (&watch::Receiver<Arc<RecordSet>>, History),
+        source: &Records,
         settings_rx: &watch::Receiver<Arc<Settings>>,
         tasks: &mut Tasks,
     ) -> Result<Self> {
         let settings = Arc::clone(&settings_rx.borrow());
+        let (records, history) = (source.subscribe(), source.history());
         let facts = dataplane::Facts::new(node, &settings);
         let probes = probe::start(
             facts.node,
             limits(options),
             (facts.vtep, facts.vxlan_port),
-            records.clone(),
+            source.nodes(),
             gossip.accusations(),
         )?;
         engine.network.hold().await;
@@ -131,7 +132,7 @@ impl Network {
         let encryptor = Encryptor::start(
             options,
             (encryption_facts(options, facts, &settings), bpf),
-            records.clone(),
+            (records.clone(), history.clone()),
             settings_rx.clone(),
             client.clone(),
             (limits(options), gossip.accusations()),
@@ -143,12 +144,7 @@ impl Network {
         let distances =
             merged(probes.distances.clone(), encryptor.distances(), tasks, distance::combined);
         let managers = handler.managers_distance.clone();
-        tasks.spawn(distance::publish(
-            distances.clone(),
-            records.clone(),
-            client.clone(),
-            managers,
-        ));
+        tasks.spawn(distance::publish(distances.clone(), source.nodes(), client.clone(), managers));
         tokio::join!(probes.wait_for_verdicts(), encryptor.wait_for_verdicts());
         let withdrawn = probes.withdrawn.clone();
         let with_local = |cluster| {

@@ -35,7 +35,10 @@ use self::{
     backend::{Backend, Opened},
     paths::{KeyInfo, Negotiation, PathFacts, Usage, keyed},
 };
-use super::keys::{self, Install};
+use super::{
+    keys::{self, Install},
+    records::{History, pass_over},
+};
 use crate::{
     gossip::{Accusations, update},
     node::base::persist,
@@ -144,7 +147,7 @@ impl Encryptor {
     pub(crate) async fn start(
         options: &Options,
         (facts, bpf): (Facts, bpf::Local),
-        records: watch::Receiver<Arc<RecordSet>>,
+        records: (watch::Receiver<Arc<RecordSet>>, History),
         settings: watch::Receiver<Arc<persist::Settings>>,
         client: RpcClient,
         (limits, accusations): (Limits, watch::Receiver<Accusations>),
@@ -159,9 +162,10 @@ impl Encryptor {
                 "this node cannot encrypt, so it runs no tasks of encrypted networks"
             );
         }
-        let first = Arc::new(View::new(facts.node, &records.borrow()));
+        let first = Arc::new(View::new(facts.node, &records.0.borrow()));
+        let (peers, peers_view) = watch::channel(Arc::clone(&first));
         let (view, current_view) = watch::channel(first);
-        tasks.spawn(follow_records(records, facts.node, view));
+        tasks.spawn(follow_records(records, facts.node, [view, peers]));
         let links = Links::default();
         let (with_keys, known) = watch::channel(BTreeMap::new());
         let (installed, installed_revision) = watch::channel(Revision::MIN);
@@ -185,7 +189,7 @@ impl Encryptor {
             own: facts.node,
             limits,
             link: links.name_and_mtu.subscribe(),
-            view: current_view.clone(),
+            view: peers_view.clone(),
             keyed: known.clone(),
             accusations,
             backend: backend_state.subscribe(),
@@ -193,7 +197,7 @@ impl Encryptor {
         };
         let probes = Arc::new(probe::start(inputs));
         let (has_keys, keys) = watch::channel(None);
-        let (view, silent) = (current_view.clone(), probes.silent.clone());
+        let (view, silent) = (peers_view, probes.silent.clone());
         let (local, own_settings) = (Arc::clone(&bpf), settings.clone());
         let start_negotiation = move |backend: &Arc<Backend>| {
             let (kind, queues) = backend.ability();
@@ -577,19 +581,28 @@ async fn poll_usage(backend: Arc<Backend>, probes: Arc<probe::Handle>) {
     }
 }
 
-/// Rebuilds the `View`, the part of the records that encryption needs, after every change of the
-/// records.
+/// Keeps the `View`, the part of the records that encryption needs, up to date. `peers` gets a view
+/// only if its peers or routes have changed.
 pub(crate) async fn follow_records(
-    mut records: watch::Receiver<Arc<RecordSet>>,
+    (mut records, history): (watch::Receiver<Arc<RecordSet>>, History),
     own: NodeNumber,
-    view: watch::Sender<Arc<View>>,
+    [view, peers]: [watch::Sender<Arc<View>>; 2],
 ) {
     while records.changed().await.is_ok() {
         // Clone the `Arc`, because borrowing the channel while the view is built would block the
         // next update of the records.
         let records = Arc::clone(&records.borrow_and_update());
-        let new = super::records::pass_over(records.endpoints.len(), || View::new(own, &records));
-        view.send_replace(Arc::new(new));
+        let old = Arc::clone(&view.borrow());
+        let changed = history.since(old.revision);
+        let new =
+            Arc::new(changed.and_then(|keys| old.updated(&records, &keys)).unwrap_or_else(|| {
+                pass_over(records.endpoints.len(), || View::new(own, &records))
+            }));
+        if old.revision == Revision::MIN || (&old.wanted, &old.routes) != (&new.wanted, &new.routes)
+        {
+            peers.send_replace(Arc::clone(&new));
+        }
+        view.send_replace(new);
     }
     // Never return, because that would drop `view`, and its receivers would see a closed channel.
     std::future::pending::<()>().await;

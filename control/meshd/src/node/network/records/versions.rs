@@ -9,8 +9,8 @@ use std::{
 };
 
 use mesh_types::{
-    Revision,
-    record::{Delta, Record, RecordKey, RecordSet},
+    EndpointId, Revision, ServiceId,
+    record::{Delta, Record, RecordKey, RecordSet, Scope},
 };
 use tokio::sync::watch;
 
@@ -50,16 +50,28 @@ impl History {
         (*forgotten < Some(revision)).then(|| later.map(|(_, key)| *key).collect())
     }
 
+    /// Starts over after a change whose keys are unknown.
+    fn forget(&self, before: Revision) {
+        *lock(&self.0) = Keys { keys: VecDeque::new(), forgotten: Some(before) };
+    }
+
     fn add(&self, before: &RecordSet, delta: &Delta) {
-        let Keys { keys, forgotten } = &mut *lock(&self.0);
-        // A delta can reset or drop a whole scope, such as all records of one network. It does not
-        // list the keys that this removes, so the history must start over.
-        if !delta.reset.is_empty() || !before.scopes.is_subset(&delta.scopes) {
-            keys.clear();
-            *forgotten = Some(before.revision);
-            return;
+        // A delta can reset or drop a whole scope, and does not list the keys that this removes.
+        let mut cleared = Vec::new();
+        for scope in delta.reset.iter().chain(before.scopes.difference(&delta.scopes)) {
+            let Scope::Network(id) = *scope else {
+                return self.forget(before.revision);
+            };
+            let services = before.services.range((id, ServiceId::from_bits(0))..);
+            let services = services.map(|((network, id), _)| RecordKey::Service(*network, *id));
+            let endpoints = before.endpoints.range((id, EndpointId::MIN)..);
+            let endpoints = endpoints.map(|((network, id), _)| RecordKey::Endpoint(*network, *id));
+            cleared.extend(services.take_while(|key| key.scope() == *scope));
+            cleared.extend(endpoints.take_while(|key| key.scope() == *scope));
         }
-        for key in delta.upserts.iter().map(Record::key).chain(delta.removals.iter().copied()) {
+        let written = delta.upserts.iter().map(Record::key).chain(delta.removals.iter().copied());
+        let Keys { keys, forgotten } = &mut *lock(&self.0);
+        for key in written.chain(cleared) {
             if keys.len() == KEYS_MAX {
                 *forgotten = keys.pop_front().map(|(revision, _)| revision);
             }
@@ -145,6 +157,9 @@ impl Versions {
                 let records = std::mem::replace(current, Arc::new(next));
                 spares.push(Spare { records, missed: Vec::new() });
             }
+            if delta.is_none() {
+                self.history.forget(current.revision);
+            }
             if let Some(delta) = delta.map(Arc::new) {
                 self.history.add(current, &delta);
                 spares.iter_mut().for_each(|spare| spare.missed.push(Arc::clone(&delta)));
@@ -168,11 +183,7 @@ impl Versions {
 
 #[cfg(test)]
 mod tests {
-    use mesh_types::{
-        NetworkId, ServiceId,
-        record::{Scope, ServiceRecord},
-        spec::EndpointMode,
-    };
+    use mesh_types::{NetworkId, record::ServiceRecord, spec::EndpointMode};
 
     use super::*;
 

@@ -6,7 +6,7 @@ use std::{
     sync::{Arc, Mutex, MutexGuard, PoisonError},
 };
 
-use mesh_dns::snapshot::{NameRules, Policy, TaskView};
+use mesh_dns::snapshot::{NameRules, Policy, Snapshot, TaskView};
 use mesh_types::{
     TaskId,
     record::RecordSet,
@@ -111,8 +111,7 @@ impl Names {
         self.lock().retain(|_, task| task.is_standalone);
     }
 
-    /// Pushes the current state to the resolver. Each snapshot is complete, so the next push makes
-    /// up for any that was missed.
+    /// Pushes the current state to the resolver. A push makes up for any that was missed.
     pub(super) fn push(&self, running: impl FnOnce() -> Option<Arc<Running>>) {
         // Build and send the snapshot under the lock, so that snapshots cannot overtake each other.
         // A stale snapshot would make the resolver close a new task's sockets.
@@ -123,7 +122,8 @@ impl Names {
         if running.records.lack_cluster() && plugged.values().any(|task| task.needs_cluster) {
             return;
         }
-        let records = running.records.current();
+        let version = running.records.version();
+        let records = Arc::clone(&version.records);
         // A machine outside a cluster, such as a laptop, may move between networks. So read the
         // host's DNS servers again: as in Docker, a new container gets the current ones.
         let upstreams = match running.cluster {
@@ -131,7 +131,12 @@ impl Names {
             None => host_networks::upstreams(),
         };
         let tasks: Vec<TaskView> = plugged.values().map(|task| task.view(&records)).collect();
-        let rules = NameRules::new(&records, &tasks, &self.pin_dir);
-        running.resolver.push_records(&records, tasks, upstreams, self.policy, rules);
+        let name_rules = NameRules::new(&records, &tasks, &self.pin_dir);
+        let node =
+            Snapshot { tasks, upstreams, policy: self.policy, name_rules, ..Snapshot::default() };
+        let mut pushed = running.pushed.lock().unwrap_or_else(PoisonError::into_inner);
+        let changed = pushed.as_ref().and_then(|old| running.records.difference(old, &version));
+        *pushed = Some(version);
+        running.resolver.push_records(node, records, changed);
     }
 }

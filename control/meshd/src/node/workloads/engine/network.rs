@@ -21,7 +21,7 @@ use mesh_executor::remove_tree;
 use mesh_types::{NodeNumber, TaskId, error_chain, record::RecordSet};
 use tokio::{
     sync::{RwLock, RwLockReadGuard, watch},
-    time::{sleep, timeout},
+    time::timeout,
 };
 
 use super::names::Names;
@@ -34,7 +34,7 @@ use crate::{
             dataplane::{self, Facts, Inputs, Loaded},
             encryption::Encryptor,
             host_networks,
-            records::{AllRecords, LocalRecords, batch_changes},
+            records::{AllRecords, LocalRecords, Version},
         },
     },
     options::Options,
@@ -45,9 +45,6 @@ use crate::{
 const HELD_TIMEOUT: Duration = Duration::from_secs(30);
 const HELD: &str = "this node's networks wait until it has resumed its membership in the cluster, \
     because the cluster's tasks still use them: `meshctl info` shows the reason, and what to do";
-/// How long changes to the cluster's list of service names are batched. The resolver uses the list
-/// only to explain why a service on another network does not resolve, so a delay is harmless.
-const NAMES_BATCH_DELAY: Duration = Duration::from_secs(1);
 
 /// The node's data plane and resolver.
 pub(in crate::node) struct Network {
@@ -104,6 +101,8 @@ pub(in crate::node) struct Running {
     /// cluster.
     pub(in crate::node) upstreams: Vec<SocketAddr>,
     pub(in crate::node) cluster: Option<Cluster>,
+    /// The version of `records` that was last pushed to the resolver.
+    pub(super) pushed: Mutex<Option<Version>>,
 }
 
 /// The networking state that this node has only while it is a member of a cluster.
@@ -356,7 +355,14 @@ impl Network {
         let (resolver, records) = (self.resolver(resolver)?, inputs.records.clone());
         let dataplane = dataplane::start(&self.options, loaded, inputs, resolver.status()).await?;
         let upstreams = host_networks::upstreams();
-        Ok(Running { records, dataplane, resolver, upstreams, cluster: None })
+        Ok(Running {
+            records,
+            dataplane,
+            resolver,
+            upstreams,
+            cluster: None,
+            pushed: Mutex::default(),
+        })
     }
 
     /// Makes `running` the node's current data plane and resolver. The caller must hold the write
@@ -401,7 +407,7 @@ impl Network {
         self.names.push(|| self.current());
     }
 
-    /// Updates the resolver after every change of the records or of the service names.
+    /// Updates the resolver after every change of the records.
     pub(super) async fn follow_names(self: Arc<Self>) {
         let mut state = self.state.subscribe();
         loop {
@@ -416,21 +422,10 @@ impl Network {
     async fn follow_current_names(&self) {
         let Some(running) = self.current() else { return std::future::pending().await };
         let mut records = running.records.clone();
-        let mut services = running.resolver.services.subscribe();
         loop {
-            batch_changes(records.cluster()).await;
             records.mark_unchanged();
-            services.mark_unchanged();
             self.push_names();
-            let services_changed = async {
-                // This cannot fail, since `running` holds the sender.
-                let _ = services.changed().await;
-                sleep(NAMES_BATCH_DELAY).await;
-            };
-            tokio::select! {
-                () = records.changed() => {}
-                () = services_changed => {}
-            }
+            records.changed().await;
         }
     }
 }
