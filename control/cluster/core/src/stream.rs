@@ -511,16 +511,11 @@ impl NodeTasks {
     /// `None` if nothing changed.
     pub fn update(&mut self, store: &Store) -> Option<TaskSet> {
         let seen = self.seen.replace(store.revision);
-        let changes = seen
-            .and_then(|seen| store.changes(seen))
-            .filter(|changes| !changes.contains(&ObjectId::Node(self.node)));
-        let tasks: BTreeSet<TaskId> = match changes {
-            Some(changes) => changes.into_iter().flat_map(|id| touched(store, id)).collect(),
-            None => {
-                let known = self.assigned.keys().chain(&self.ended);
-                store.tasks.keys().chain(known).copied().collect()
-            }
-        };
+        let tasks = seen.and_then(|seen| self.touched(store, seen)).unwrap_or_else(|| {
+            let own = store.tasks.values().filter(|task| task.node == Some(self.node));
+            let known = self.assigned.keys().chain(&self.ended);
+            own.map(|task| task.id).chain(known.copied()).collect()
+        });
         let mut gone = BTreeSet::new();
         let mut set = TaskSet::default();
         for id in tasks {
@@ -550,6 +545,28 @@ impl NodeTasks {
         let has_changes = !(set.assigned.is_empty() && set.ended.is_empty() && gone.is_empty());
         set.gone = seen.map(|_| gone);
         (has_changes || seen.is_none()).then_some(set)
+    }
+
+    /// The node's tasks whose assignments may have changed after `seen`. `None` if any may have.
+    fn touched(&self, store: &Store, seen: Revision) -> Option<BTreeSet<TaskId>> {
+        let (mut tasks, mut services) = (BTreeSet::new(), BTreeSet::new());
+        let is_known = |id| self.assigned.contains_key(&id) || self.ended.contains(&id);
+        for (id, node) in store.history(seen)? {
+            match id {
+                ObjectId::Node(id) if id == self.node => return None,
+                ObjectId::Task(id) if node.map_or_else(|| is_known(id), |it| it == self.node) => {
+                    tasks.insert(id);
+                }
+                ObjectId::Service(id) => _ = services.insert(id),
+                _ => {}
+            }
+        }
+        if !services.is_empty() {
+            // Assignments depend on the service's labels and ports, and on whether it exists.
+            let of_services = self.assigned.values().filter(|it| services.contains(&it.service));
+            tasks.extend(of_services.map(|task| task.id));
+        }
+        Some(tasks)
     }
 
     /// All of the node's tasks, for a node whose release does not support incremental updates.
@@ -584,19 +601,6 @@ impl NodeTasks {
         let attached = attached.filter_map(|lease| lease.kind.network());
         let networks = self.networks.keys().copied().chain(ingress).chain(attached);
         networks.map(Scope::Network).chain([Scope::Cluster]).collect()
-    }
-}
-
-/// The tasks whose assignments change when an object changes.
-fn touched(store: &Store, id: ObjectId) -> Vec<TaskId> {
-    match id {
-        ObjectId::Task(id) => vec![id],
-        // Assignments depend on the service's labels and ports, and on whether it exists.
-        ObjectId::Service(id) => store.tasks.of(id).map(|task| task.id).collect(),
-        ObjectId::Node(_)
-        | ObjectId::Network(_)
-        | ObjectId::Payload(_)
-        | ObjectId::Attachment(_) => Vec::new(),
     }
 }
 

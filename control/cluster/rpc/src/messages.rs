@@ -229,11 +229,11 @@ impl ServiceNames {
     /// Returns the names of the services that may have changed since `sent`, the revision of the
     /// last update to the node. Advances `sent` to the store's revision.
     pub fn since(store: &Store, sent: &mut Option<Revision>) -> Option<Self> {
-        let changes = sent.replace(store.revision).and_then(|sent| store.changes(sent));
+        let changes = sent.replace(store.revision).and_then(|sent| store.history(sent));
         let is_complete = changes.is_none();
-        let service = |id| if let ObjectId::Service(id) = id { Some(id) } else { None };
-        let ids: Vec<ServiceId> = match changes {
-            Some(changes) => changes.into_iter().filter_map(service).collect(),
+        let service = |(id, _)| if let ObjectId::Service(id) = id { Some(id) } else { None };
+        let ids: BTreeSet<ServiceId> = match changes {
+            Some(changes) => changes.filter_map(service).collect(),
             None => store.services.keys().copied().collect(),
         };
         let name = |id: ServiceId| {

@@ -48,7 +48,8 @@ pub(super) struct Changes {
     /// All changes after this revision are known. `None` if no entry has been applied since the
     /// store was loaded.
     after: Option<Revision>,
-    all: VecDeque<(Revision, ObjectId)>,
+    /// Each change of a task comes with the task's node, unless it has none or was removed.
+    all: VecDeque<(Revision, ObjectId, Option<NodeId>)>,
 }
 
 /// The change history is not part of the replicated state, so comparisons ignore it.
@@ -76,9 +77,11 @@ impl Store {
             .chain(tasks.take_touched().into_iter().map(ObjectId::Task))
             .chain(payloads.take_touched().into_iter().map(ObjectId::Payload))
             .chain(attachments.take_touched().into_iter().map(ObjectId::Attachment));
-        changes.all.extend(touched.map(|id| (*revision, id)));
+        let node = |id| if let ObjectId::Task(id) = id { tasks.get(&id)?.node } else { None };
+        changes.all.extend(touched.map(|id| (*revision, id, node(id))));
         let excess = changes.all.len().saturating_sub(HISTORY_MAX);
-        changes.after = changes.all.drain(..excess).next_back().map(|(at, _)| at).or(changes.after);
+        let forgotten = changes.all.drain(..excess).next_back();
+        changes.after = forgotten.map(|(at, ..)| at).or(changes.after);
     }
 
     /// The objects that were created, changed or removed after a revision, possibly with some
@@ -86,12 +89,21 @@ impl Store {
     /// changed.
     #[must_use]
     pub fn changes(&self, after: Revision) -> Option<BTreeSet<ObjectId>> {
-        if after >= self.revision {
-            return Some(BTreeSet::new());
+        Some(self.history(after)?.map(|(id, _)| id).collect())
+    }
+
+    /// Like [`Self::changes`], but in the order of the log, and with the node of each task that has
+    /// one. A reader who wants few of the changes skips the others at almost no cost.
+    #[must_use]
+    pub fn history(
+        &self,
+        after: Revision,
+    ) -> Option<impl Iterator<Item = (ObjectId, Option<NodeId>)>> {
+        if after < self.revision {
+            self.changes.after.filter(|known| *known <= after)?;
         }
-        self.changes.after.filter(|known| *known <= after)?;
-        let first = self.changes.all.partition_point(|(at, _)| *at <= after);
-        Some(self.changes.all.range(first..).map(|(_, id)| *id).collect())
+        let first = self.changes.all.partition_point(|(at, ..)| *at <= after);
+        Some(self.changes.all.range(first..).map(|(_, id, node)| (*id, *node)))
     }
 
     /// The ids of all objects.

@@ -3,6 +3,7 @@
 //!
 //! - [`admit`] answers a join, [`join_check`] verifies the new node's addresses, and
 //!   [`address_change`] keeps them current in the store.
+//! - [`feed`] sends a node its session's updates.
 //! - [`redirect`] notifies the other nodes of a recovery.
 //! - [`autoscale`] measures the load of services for the leader.
 //! - [`voters`] keeps raft's voters in line with the managers.
@@ -11,6 +12,7 @@
 pub(super) mod address_change;
 pub(super) mod admit;
 pub(super) mod autoscale;
+pub(super) mod feed;
 pub(super) mod join_check;
 pub(super) mod peer;
 pub(super) mod redirect;
@@ -64,6 +66,9 @@ const TICK: Duration = Duration::from_millis(500);
 /// How long the leader waits after a node acknowledges a revision. Other nodes' acknowledgements
 /// tend to follow closely, and are then handled together.
 const BATCH_DELAY: Duration = Duration::from_millis(5);
+/// Two rounds of the leader, or two reports of a follower, are this far apart for each node. Both
+/// look at every node, and would otherwise run without a break while the store changes.
+const PAUSE_PER_NODE: Duration = Duration::from_micros(200);
 /// The number of events that are kept for later queries.
 const EVENTS_MAX: usize = 2048;
 /// How long changes are batched before events are derived from them.
@@ -134,6 +139,12 @@ impl Manager {
             closed: AtomicBool::new(false),
             ahead: Mutex::default(),
         })
+    }
+
+    /// The pause for work whose cost grows with the number of nodes. A small cluster has none.
+    fn pause(&self, per_node: Duration) -> Option<Duration> {
+        let nodes = u32::try_from(self.raft.read(|store| store.nodes.len())).unwrap_or(u32::MAX);
+        Some(per_node.saturating_mul(nodes).min(HEARTBEAT / 2)).filter(|it| *it > BATCH_DELAY)
     }
 
     /// Marks this node as no longer a manager, which ends the sessions that it serves.
@@ -459,6 +470,9 @@ impl Manager {
         let mut wake = Instant::now();
         let mut to_leader = Distance::default();
         loop {
+            if let Some(pause) = self.pause(PAUSE_PER_NODE) {
+                tokio::time::sleep(pause).await;
+            }
             // Both channels close when raft stops, for example on a full disk. Match only `Ok`, or
             // this loop would spin from then on.
             tokio::select! {

@@ -5,7 +5,7 @@ use std::{
     net::IpAddr,
     path::PathBuf,
     sync::{Arc, PoisonError, RwLock, Weak},
-    time::{Duration, Instant},
+    time::Duration,
 };
 
 use async_trait::async_trait;
@@ -13,24 +13,21 @@ use bytes::Bytes;
 use futures::{StreamExt, stream::BoxStream};
 use mesh_agent::AgentHandle;
 use mesh_control::{
-    level::Level,
-    model::{ClusterSpec, Node, Role},
+    model::{Node, Role},
     store::Store,
-    stream::NodeTasks,
-    timing::HEARTBEAT,
 };
 use mesh_esp::keys;
 use mesh_raft::RpcKind;
 use mesh_types::{
-    Encryption, NodeId, NodeNumber, Revision, TaskId,
+    NodeId, NodeNumber, Revision, TaskId,
     audit::{AuditPage, AuditRequest},
-    record::{NodeRecord, RecordSet, Scope},
-    task::{TaskSet, TaskStatus},
+    record::{NodeRecord, RecordSet},
+    task::TaskStatus,
     trace::{TraceRequest, TraceResponse},
     traffic_report::{ConnectionBatch, ConnectionsRequest, TrafficReport, TrafficRequest},
 };
 use mesh_volume::Volumes;
-use tokio::{sync::watch, time::timeout};
+use tokio::sync::watch;
 use tokio_stream::wrappers::ReceiverStream;
 
 use crate::{
@@ -45,9 +42,9 @@ use crate::{
         },
         diagnosis::{doctor, trace::Tracer, traffic},
         manager::{
-            Manager, address_change, addresses,
+            Manager, address_change,
             admit::Admission,
-            catch_up,
+            catch_up, feed,
             redirect::ManagerTracker,
             secret_driver::Drivers,
             signer::sign,
@@ -64,23 +61,18 @@ use crate::{
         Joiner, Refusals, RpcError, RpcErrorKind, RpcHandler, Standing,
         frames::{FrameReader, FrameWriter},
         messages::{
-            AttachmentsRequest, AttachmentsResponse, ClusterKeys, CounterValue, DoctorRequest,
-            DoctorResponse, ExecInput, ExecOutput, ExecRequest, JoinRequest, JoinResponse,
-            LinkRequest, LinkResponse, LoadsRequest, LoadsResponse, LogsOutput, LogsRequest,
-            ManagerAddress, NeighbourRequest, NeighbourResponse, NodeUpdate, PathsRequest,
-            PathsResponse, RecoveryRequest, RecoveryResponse, RenewRequest, RenewResponse,
-            ReportRequest, ReportResponse, SecretRequest, SecretResponse, ServiceNames,
-            SessionRequest, StatsResponse, UsageRequest, UsageResponse, VolumeRequest,
-            VolumeResponse,
+            AttachmentsRequest, AttachmentsResponse, CounterValue, DoctorRequest, DoctorResponse,
+            ExecInput, ExecOutput, ExecRequest, JoinRequest, JoinResponse, LinkRequest,
+            LinkResponse, LoadsRequest, LoadsResponse, LogsOutput, LogsRequest, NeighbourRequest,
+            NeighbourResponse, NodeUpdate, PathsRequest, PathsResponse, RecoveryRequest,
+            RecoveryResponse, RenewRequest, RenewResponse, ReportRequest, ReportResponse,
+            SecretRequest, SecretResponse, SessionRequest, StatsResponse, UsageRequest,
+            UsageResponse, VolumeRequest, VolumeResponse,
         },
         task_api::{TaskApiOutput, TaskApiRequest},
     },
 };
 
-/// Store changes that follow each other within this time are sent to a node as one session update.
-const BATCH_GAP: Duration = Duration::from_millis(1);
-/// The longest that a session update is delayed to batch further store changes.
-const BATCH_DELAY: Duration = Duration::from_millis(5);
 /// The maximum length of each text in a task's status, in bytes.
 const TEXT_MAX: usize = 4096;
 const OLD_COPY: &str = "the node knows a later state of the cluster than the manager. If the \
@@ -402,35 +394,7 @@ impl RpcHandler for Handler {
         // Count the node as alive only after every step that could refuse its session. A node
         // without a session cannot receive tasks.
         manager.record_heartbeats(&[from.node]);
-        let (updates, stream) = tokio::sync::mpsc::channel(4);
-        tokio::spawn(async move {
-            let mut feed = Feed {
-                node: from.node,
-                revision: request.revision,
-                held: request.scopes,
-                tasks: NodeTasks::new(from.node),
-                level,
-                managers: Vec::new(),
-                keys: None,
-                names_revision: None,
-            };
-            let mut revisions = manager.raft.watch();
-            loop {
-                revisions.borrow_and_update();
-                let Some(update) = feed.next_update(&manager) else { return };
-                if updates.send(update).await.is_err() {
-                    return;
-                }
-                if let Ok(Ok(())) = timeout(HEARTBEAT, revisions.changed()).await {
-                    let started = Instant::now();
-                    while started.elapsed() < BATCH_DELAY
-                        && let Ok(Ok(())) = timeout(BATCH_GAP, revisions.changed()).await
-                    {
-                    }
-                }
-            }
-        });
-        Ok(ReceiverStream::new(stream).boxed())
+        Ok(feed::start(manager, from.node, level, request.revision, request.scopes).boxed())
     }
 
     async fn report(
@@ -677,76 +641,6 @@ impl RpcHandler for Handler {
     async fn leave(&self, from: Subject) -> Result<(), RpcError> {
         let manager = self.manager_knowing(from.node).await?;
         manager.record_leave(from.node).await.map_err(|error| proposal_error(&error))
-    }
-}
-
-/// The state of one session: what the node has been sent so far.
-struct Feed {
-    node: NodeId,
-    revision: Revision,
-    held: BTreeSet<Scope>,
-    tasks: NodeTasks,
-    /// The feature level of the node's release, as reported when it opened this session. The level
-    /// in the store may date from before an upgrade or downgrade.
-    level: Level,
-    managers: Vec<ManagerAddress>,
-    keys: Option<(ClusterKeys, SharedSpec)>,
-    /// The store revision up to which the session's node has been told the cluster's service names.
-    names_revision: Option<Revision>,
-}
-
-/// The parts of the cluster's spec that all nodes apply.
-#[derive(Clone, Copy, PartialEq, Eq)]
-struct SharedSpec {
-    data_path_port: u16,
-    encryption: Encryption,
-}
-
-impl SharedSpec {
-    fn from_spec(spec: &ClusterSpec) -> Self {
-        Self { data_path_port: spec.data_path_port, encryption: spec.encryption }
-    }
-}
-
-impl Feed {
-    /// Builds the session's next update, with everything that its node has not been sent yet.
-    /// Returns `None` if that node has left the cluster, or if the local node is no longer a
-    /// manager.
-    fn next_update(&mut self, manager: &Manager) -> Option<NodeUpdate> {
-        if manager.is_closed() {
-            return None;
-        }
-        let view = manager.view(self.node, self.revision, &self.held, &mut self.tasks)?;
-        self.revision = view.delta.to;
-        self.held.clone_from(&view.delta.scopes);
-        let undecided = !manager.raft.leadership().borrow().has_quorum;
-        let delta = self.level.fit_delta(view.delta);
-        let mut update = NodeUpdate { delta, undecided, ..NodeUpdate::default() };
-        if let Some(changes) = view.tasks {
-            // Release 1 does not understand incremental updates of its tasks.
-            let set = if self.level > Level::FIRST { changes } else { self.tasks.full_set() };
-            let TaskSet { assigned, ended, gone } = set;
-            (update.assignments, update.ended, update.gone) = (Some(assigned), ended, gone);
-        }
-        update.services =
-            manager.raft.read(|store| ServiceNames::since(store, &mut self.names_revision));
-        let managers = addresses(manager);
-        if self.managers != managers {
-            update.managers = Some(managers.clone());
-            self.managers = managers;
-        }
-        let keys = manager.raft.read(|store| {
-            let cluster = store.cluster.as_ref()?;
-            Some((ClusterKeys::of(cluster), SharedSpec::from_spec(&cluster.spec)))
-        });
-        if self.keys != keys {
-            let (cluster_keys, spec) = keys.clone().unzip();
-            update.keys = cluster_keys;
-            update.data_path_port = spec.map(|spec: SharedSpec| spec.data_path_port);
-            update.encryption = spec.map(|spec| spec.encryption);
-            self.keys = keys;
-        }
-        Some(update)
     }
 }
 

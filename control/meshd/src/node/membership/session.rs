@@ -23,6 +23,7 @@ use mesh_types::{
     record::{Delta, Record, RecordSet},
     task::TaskSet,
 };
+use rand::seq::IteratorRandom as _;
 use tokio::{sync::watch, time::Instant};
 
 use super::persister::Persister;
@@ -47,6 +48,10 @@ const SILENCE_TIMEOUT: Duration = Duration::from_secs(5);
 const CALL_TIMEOUT: Duration = Duration::from_secs(5);
 /// The maximum number of statuses in one report.
 const STATUSES_MAX: usize = 512;
+/// The most peers that a worker reports as reached. It draws them anew for each report, so the
+/// managers still hear of every node dozens of times a second. A manager reports all, because the
+/// workers' daemons may be down together.
+const REACHED_MAX: usize = 32;
 /// The rate limit for logging that the managers refuse this node.
 const LOG_RATE: Rate = Rate { burst: 1, every: Duration::from_secs(60) };
 const ROOT_MISMATCH: &str =
@@ -215,6 +220,7 @@ impl Session {
         let mut updates = self.client.session(manager, &request, CALL_TIMEOUT).await?;
         let mut reporter = Reporter {
             node: self.node,
+            identity: self.identity.clone(),
             client: self.client.clone(),
             manager,
             contact: Arc::clone(&self.contact),
@@ -387,6 +393,7 @@ pub(super) fn in_ms((node, distance): (NodeId, Duration)) -> Option<(NodeId, u32
 
 struct Reporter {
     node: NodeId,
+    identity: watch::Receiver<Arc<Identity>>,
     client: RpcClient,
     manager: SocketAddr,
     contact: Arc<Contact>,
@@ -452,8 +459,12 @@ impl Reporter {
                 }
                 () = tokio::time::sleep_until(sent + HEARTBEAT) => Vec::new(),
             };
-            let DataPaths { reached, missed, encrypted_only, clear_only } =
+            let DataPaths { mut reached, missed, encrypted_only, clear_only } =
                 self.paths.borrow_and_update().clone();
+            if self.identity.borrow().role == Role::Worker {
+                reached =
+                    reached.into_iter().sample(&mut rand::rng(), REACHED_MAX).into_iter().collect();
+            }
             let request = ReportRequest {
                 statuses,
                 acked: self.acked(),

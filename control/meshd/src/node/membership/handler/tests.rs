@@ -7,6 +7,7 @@ use std::{net::SocketAddr, path::PathBuf, time::SystemTime};
 use mesh_control::{
     admission,
     command::{Command, InitCluster, NewNode, NodeReport, Proposal, TaskChange},
+    level::Level,
     model::{
         Availability, NodeDescription, NodeSpec, NodeState, NodeStatus, SecretSpec, UpdateState,
     },
