@@ -164,6 +164,11 @@ impl Cluster {
         self.ctl(&format!("--host unix://{} {rest}", self.socket.display()))
     }
 
+    /// Returns the namespace of one of the lab's machines.
+    pub(crate) fn netns(&self, member: &str) -> Netns {
+        Netns::named(&format!("{}-{member}", self.lab))
+    }
+
     /// Creates an object through the manager's API.
     pub(crate) fn post(&self, path: &str, body: &Value) -> Result<()> {
         http::call(&self.socket, "POST", path, Some(body)).map(drop)
@@ -223,7 +228,7 @@ impl Cluster {
             Via::Vip => (self.task("client", family)?.0, self.vip("server", family)?),
             Via::PublishedPort => {
                 let node = Member::named(INGRESS).context("a lab has no such node")?;
-                (Netns::named(&format!("{}-client", self.lab)), family.of(&node).to_string())
+                (self.netns("client"), family.of(&node).to_string())
             }
         };
         Ok(Path { name, client, server, to })

@@ -25,6 +25,8 @@ pub(crate) enum Subject {
     Mesh,
     /// mesh with `encrypt_in_bpf = false`
     Process,
+    /// mesh with `encryption_backend = "kernel"`, if the kernel has ESP (`encrypted` benchmark)
+    Kernel,
     /// The mesh release in --baseline, with its default settings
     Baseline,
     /// mesh between two nodes behind NAT, with a third node relaying their packets
@@ -33,6 +35,8 @@ pub(crate) enum Subject {
     Clear,
     /// The mesh release in --baseline, on unencrypted networks
     BaselineClear,
+    /// The kernel's WireGuard from host to host, if it has one (`encrypted` benchmark)
+    KernelWireguard,
     /// wireguard-go from host to host (`encrypted` benchmark)
     Wireguard,
     /// nebula from host to host (`encrypted` benchmark)
@@ -55,6 +59,8 @@ impl Subject {
         match self {
             Self::Mesh => "mesh",
             Self::Process => "mesh, process path",
+            Self::Kernel => "mesh, kernel backend",
+            Self::KernelWireguard => "kernel WireGuard",
             Self::Baseline => "earlier release",
             Self::Relay => "mesh, relayed",
             Self::Clear => "mesh, clear",
@@ -90,6 +96,7 @@ impl Subject {
         Some(match self {
             Self::Mesh => default,
             Self::Process => Setup { meshd_args: &["--encrypt-in-bpf=false"], ..default },
+            Self::Kernel => Setup { meshd_args: &["--encryption-backend=kernel"], ..default },
             Self::Baseline => Setup { programs: baseline, ..default },
             Self::Relay => Setup { relayed: true, ..default },
             Self::Clear => Setup { clear: true, ..default },

@@ -7,6 +7,7 @@ use super::{hosts::Hosts, nftables, tunnels};
 use crate::{
     cluster::{Cluster, Setup, Via},
     peers::Path,
+    shell::sh,
     subject::Subject,
 };
 
@@ -14,8 +15,12 @@ use crate::{
 const LAB: &str = "benche";
 /// The competing tunnels, each with a short name for its pair of hosts. nftables over WireGuard has
 /// a separate pair, so that its connection tracking does not slow plain wireguard-go.
-const PEERS: [(Subject, &str); 3] =
-    [(Subject::Wireguard, "wg"), (Subject::Nebula, "ne"), (Subject::NftablesWireguard, "nw")];
+const PEERS: [(Subject, &str); 4] = [
+    (Subject::KernelWireguard, "kw"),
+    (Subject::Wireguard, "wg"),
+    (Subject::Nebula, "ne"),
+    (Subject::NftablesWireguard, "nw"),
+];
 
 /// The running environment of one benchmarked setup: a mesh lab, or two hosts with a competing
 /// tunnel. Dropping it tears the environment down.
@@ -44,7 +49,7 @@ impl Carrier {
         let mut hosts = Hosts::up(short, mtu)?;
         match subject {
             Subject::Nebula => tunnels::nebula(&mut hosts, mtu)?,
-            _ => tunnels::wireguard(&mut hosts, mtu)?,
+            _ => tunnels::wireguard(&mut hosts, mtu, subject == Subject::KernelWireguard)?,
         }
         if subject != Subject::NftablesWireguard {
             return Ok(Self::Tunnel(hosts));
@@ -69,6 +74,24 @@ impl Carrier {
         }
     }
 
+    /// Sets whether the switch segments packets in software, and the hosts merge them with GRO.
+    pub(super) fn set_segmenting(&self, on: bool) -> Result<()> {
+        let (switch, ends) = match self {
+            Self::Lab(cluster) => {
+                (cluster.netns("router"), ["m1", "w1"].map(|it| (it.to_owned(), cluster.netns(it))))
+            }
+            Self::Tunnel(hosts) | Self::Balanced(hosts) => {
+                (hosts.netns("sw"), [1, 2].map(|it| (format!("h{it}"), hosts.host(it))))
+            }
+        };
+        let (tx, gro) = if on { ("off", "on") } else { ("on", "off") };
+        for (port, host) in ends {
+            switch.sh(&format!("ethtool -K {port} tx {tx}"))?;
+            host.sh(&format!("ethtool -K eth0 gro {gro}"))?;
+        }
+        Ok(())
+    }
+
     /// Returns the PIDs of mesh's packet processes, or of the competing tunnel's daemons.
     pub(super) fn processes(&self) -> Result<Vec<u32>> {
         match self {
@@ -76,6 +99,20 @@ impl Carrier {
             Self::Tunnel(hosts) | Self::Balanced(hosts) => Ok(hosts.daemons()),
         }
     }
+}
+
+/// Whether this machine's kernel has the tunnel of `subject`. Only two subjects need one.
+pub(super) fn is_in_kernel(subject: Subject) -> bool {
+    let probe = match subject {
+        Subject::KernelWireguard => "link add probe type wireguard".to_owned(),
+        Subject::Kernel => format!(
+            "xfrm state add src 192.0.2.1 dst 192.0.2.2 proto esp spi 256 aead rfc4106(gcm(aes)) \
+             0x{} 128",
+            "00".repeat(20)
+        ),
+        _ => return true,
+    };
+    sh(&format!("unshare --net ip {probe}")).is_ok()
 }
 
 /// Removes what a killed run left behind.

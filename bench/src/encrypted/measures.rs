@@ -8,8 +8,8 @@ use crate::{
     subject::{
         AS_BEFORE,
         Subject::{
-            self, Baseline, BaselineClear, Clear, Mesh, Nebula, NftablesWireguard, Process, Relay,
-            Wireguard,
+            self, Baseline, BaselineClear, Clear, Kernel, KernelWireguard, Mesh, Nebula,
+            NftablesWireguard, Process, Relay, Wireguard,
         },
     },
     table::{Figure, Row, Verdict, median},
@@ -36,6 +36,8 @@ pub(super) enum Name {
     Tcp1,
     /// Four TCP streams
     Tcp4,
+    /// One TCP stream that is segmented in software, as on most NICs
+    Segmented,
     /// One TCP stream with MTU 9000
     Jumbo,
 }
@@ -101,7 +103,17 @@ pub(super) const MEASURES: &[Measure] = &[
         name: Name::Rr,
         load: Load::Work("rr"),
         mtu: 1500,
-        subjects: &[Mesh, Process, Baseline, Clear, BaselineClear, Wireguard, Nebula],
+        subjects: &[
+            Mesh,
+            Process,
+            Kernel,
+            Baseline,
+            Clear,
+            BaselineClear,
+            KernelWireguard,
+            Wireguard,
+            Nebula,
+        ],
         figures: &[
             less(
                 "request/response p50",
@@ -143,7 +155,7 @@ pub(super) const MEASURES: &[Measure] = &[
         name: Name::Udp,
         load: Load::Work("udp"),
         mtu: 1500,
-        subjects: &[Mesh, Process, Baseline, Wireguard, Nebula],
+        subjects: &[Mesh, Process, Kernel, Baseline, KernelWireguard, Wireguard, Nebula],
         figures: &[more(
             "UDP, 64 bytes",
             ("kpps received", "received_pps", 1e-3),
@@ -161,7 +173,7 @@ pub(super) const MEASURES: &[Measure] = &[
         name: Name::Tcp1,
         load: Load::Work("bulk"),
         mtu: 1500,
-        subjects: &[Mesh, Process, Baseline, Relay, Wireguard, Nebula],
+        subjects: &[Mesh, Process, Kernel, Baseline, Relay, KernelWireguard, Wireguard, Nebula],
         figures: &[
             more(
                 "TCP x1",
@@ -175,14 +187,24 @@ pub(super) const MEASURES: &[Measure] = &[
         name: Name::Tcp4,
         load: Load::Work("bulk --streams 4"),
         mtu: 1500,
-        subjects: &[Mesh, Process, Baseline, Wireguard],
+        subjects: &[Mesh, Process, Kernel, Baseline, KernelWireguard, Wireguard],
         figures: &[more("TCP x4", GBIT, &[Target::Ratio(Mesh, Wireguard, 3.0)])],
+    },
+    Measure {
+        name: Name::Segmented,
+        load: Load::Work("bulk"),
+        mtu: 1500,
+        subjects: &[Mesh, Kernel, Baseline, KernelWireguard, Wireguard],
+        figures: &[
+            more("TCP x1, segmented in software", GBIT, &[]),
+            less("CPU, both ends, segmented in software", ("s/GB", "cpu_s_per_gb"), &[]),
+        ],
     },
     Measure {
         name: Name::Jumbo,
         load: Load::Work("bulk"),
         mtu: 9000,
-        subjects: &[Mesh, Process, Baseline, Wireguard],
+        subjects: &[Mesh, Process, Kernel, Baseline, KernelWireguard, Wireguard],
         figures: &[more("TCP x1, MTU 9000", GBIT, &[Target::Ratio(Mesh, Wireguard, 2.3)])],
     },
 ];

@@ -51,10 +51,13 @@ pub(crate) fn clean() {
 
 pub(crate) fn run(options: &Encrypted) -> Result<()> {
     let selection = &options.selection;
+    let kernels = selection.paths(&[Subject::Kernel, Subject::KernelWireguard]);
+    let absent = Vec::from_iter(kernels.into_iter().filter(|it| !carrier::is_in_kernel(*it)));
+    let present = |all: Vec<_>| Vec::from_iter(all.into_iter().filter(|it| !absent.contains(it)));
     let plan: Vec<_> = MEASURES
         .iter()
         .filter(|measure| selection.has(&measure.name))
-        .map(|measure| (measure, selection.paths(measure.subjects)))
+        .map(|measure| (measure, present(selection.paths(measure.subjects))))
         .filter(|(_, subjects)| !subjects.is_empty())
         .collect();
     ensure!(!plan.is_empty(), "{}", selection::NOTHING);
@@ -78,8 +81,13 @@ pub(crate) fn run(options: &Encrypted) -> Result<()> {
             subjects.iter().filter_map(|&it| Some((it, up.get(&(it, measure.mtu))?.as_ref()?)));
         rows.extend(interleaved(measure, carriers, options, &mut failed));
     }
-    let details = [format!("samples of {} s", options.secs), tunnels::versions()];
-    let heading = &heading(options, &failed);
+    let mut details = vec![format!("samples of {} s", options.secs), tunnels::versions()];
+    let mut heading = heading(options, &failed);
+    for name in absent.iter().map(|subject| subject.name()) {
+        details.push(format!("*{name}* not measured"));
+        heading += &format!("\nNot measured, because this kernel lacks it: {name}.\n");
+    }
+    let heading = &heading;
     let report =
         Report { stem: "encrypted", heading, details: &details, failures: "stalled / errors" };
     report.write(selection.out(options.rounds), rows)?;
@@ -120,6 +128,7 @@ fn interleaved<'a>(
     for (subject, carrier) in carriers {
         // Warm up, so that no round pays for a server's start, neighbour resolution or new keys.
         let session = Session::start(measure.load, carrier, subject).and_then(|session| {
+            carrier.set_segmenting(measure.name == Name::Segmented)?;
             retry(WARM_UP_TIMEOUT, || session.sample(Size::WARM_UP))?;
             Ok(session)
         });

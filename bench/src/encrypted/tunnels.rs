@@ -1,4 +1,4 @@
-//! The competing user-space tunnels, wireguard-go and nebula. Each gives host N the address
+//! The competing tunnels, WireGuard and nebula. Each gives host N the address
 //! 10.99.0.N.
 
 use std::{env, fs, path::PathBuf, process::Command};
@@ -45,9 +45,9 @@ fn wait_for_packets(hosts: &mut Hosts) -> Result<()> {
         .context("the tunnel carries no packets")
 }
 
-/// Starts wireguard-go, and waits until it carries packets. The allowed IPs of host N include its
+/// Starts wireguard-go or the kernel's WireGuard, and waits until it carries packets. The allowed IPs of host N include its
 /// task subnet, 10.90.N.0/24.
-pub(super) fn wireguard(hosts: &mut Hosts, underlay_mtu: u32) -> Result<()> {
+pub(super) fn wireguard(hosts: &mut Hosts, underlay_mtu: u32, in_kernel: bool) -> Result<()> {
     let dir = hosts.dir.clone();
     let key = |node: u32| dir.join(format!("{node}.key"));
     for node in [1, 2] {
@@ -57,7 +57,11 @@ pub(super) fn wireguard(hosts: &mut Hosts, underlay_mtu: u32) -> Result<()> {
         let public = Command::new("wg").arg("pubkey").stdin(fs::File::open(key(other))?).output();
         let public = String::from_utf8(public.context("running `wg pubkey`")?.stdout)?;
         let link = hosts.tunnel_link(node);
-        hosts.spawn(node, &program("wireguard-go")?, &["-f", &link])?;
+        if in_kernel {
+            hosts.host(node).sh(&format!("ip link add {link} type wireguard"))?;
+        } else {
+            hosts.spawn(node, &program("wireguard-go")?, &["-f", &link])?;
+        }
         let line = format!(
             "wg set {link} listen-port 51820 private-key {} peer {public} \
              allowed-ips 10.99.0.{other}/32,10.90.{other}.0/24 endpoint 192.0.2.{other}:51820",
