@@ -16,7 +16,8 @@ pub(crate) async fn for_each<T: DeserializeOwned>(
     let mut line = Vec::new();
     while let Some(part) = body.frame().await {
         let part = part
-            .context("the stream from the daemon was interrupted")?
+            .ok()
+            .context("the stream from the daemon was interrupted: check that meshd runs")?
             .into_data()
             .unwrap_or_default();
         for piece in part.split_inclusive(|byte| *byte == b'\n') {

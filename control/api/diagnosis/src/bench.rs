@@ -13,6 +13,8 @@ const BUSY: u64 = 85;
 const LOADED: u64 = 50;
 /// The share of a CPU's time, in percent, from which receiving packets counts as its main work.
 const RECEIVING: u64 = 60;
+/// Below this share of each CPU's time in interrupts, in percent, a test has hardly cost any.
+const CHEAP: u64 = 5;
 /// The most that IP and TCP headers take from a packet, in bytes.
 const TCP_HEADERS: u32 = 72;
 /// The most that a tunnel takes from a packet: ESP over IPv6, through a relay.
@@ -169,13 +171,18 @@ pub fn evaluate(path: Path, from: End<'_>, to: End<'_>, measured: &Measured) -> 
     }
     // Offloads and large packets save CPU time. So they come before a busy CPU, which they
     // explain, and after the network if the CPUs have time to spare.
-    if cpus.is_empty() && row.limits.is_empty() {
+    let is_cheap = usage.iter().flat_map(|it| &it.interrupts).all(|percent| *percent < CHEAP);
+    if cpus.is_empty() && (row.limits.is_empty() || is_cheap && link.is_none()) {
+        let spare = match row.limits[..] {
+            [] => "no CPU of either node is busy",
+            _ => "the packets take hardly any CPU time",
+        };
         let lost = bulk.retransmitted as f64 * 100.0 / bulk.segments.max(1) as f64;
         let detail = format!(
-            "no CPU of either node is busy, and TCP retransmits {lost:.1}% of its segments: look \
-             for a slower link, a rate limit or a long round trip between them"
+            "{spare}, and TCP retransmits {lost:.1}% of its segments: look for a slower link, a \
+             rate limit or a long round trip between them"
         );
-        row.limits.push(BenchLimit::new("network", detail));
+        row.limits.insert(0, BenchLimit::new("network", detail));
     }
     // A full link is the likelier limit if only other programs keep the CPUs busy.
     row.limits.splice(..0, link.take_if(|_| cpus.is_empty()));
@@ -253,7 +260,7 @@ mod tests {
 
     #[test]
     fn cpus_that_were_busy_before_the_test_are_not_its_limit() {
-        let full = CpuTime { total: 100, busy: 100, interrupts: 0 };
+        let full = CpuTime { total: 100, busy: 100, interrupts: 30 };
         let cpus = [Default::default(), [vec![CpuTime::default()], vec![full]]];
         let many_flows = Measurement { mss: 1448, ..Measurement::default() };
         let measured =
@@ -267,6 +274,11 @@ mod tests {
         let measured = Measured { cpus_at_rest: cpus.clone(), cpus, ..measured };
         let limits = evaluate(Path::Host, end, end, &measured).limits;
         assert_eq!(Vec::from_iter(limits.iter().map(|it| &it.kind)), ["network"]);
+        // Nor does it if the packets cost next to nothing.
+        let cheap = CpuTime { interrupts: 1, ..full };
+        let cpus = [Default::default(), [vec![CpuTime::default()], vec![cheap]]];
+        let limits = evaluate(Path::Host, end, end, &Measured { cpus, ..measured }).limits;
+        assert_eq!(Vec::from_iter(limits.iter().map(|it| &it.kind)), ["network", "load"]);
     }
 
     #[test]

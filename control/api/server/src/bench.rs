@@ -172,6 +172,11 @@ impl Bench<'_> {
             Path::Host => self.measure(path, &Place::Host, &self.hosts[1]).await,
             Path::Encrypted | Path::Clear => self.on_overlay(path).await,
         };
+        let row = match row {
+            // A daemon that has died looks like a fault of the path, so ask both once more.
+            Err(error) => Err(self.sample().await.err().unwrap_or(error)),
+            row => row,
+        };
         let row = row.unwrap_or_else(|error| {
             let mut row = BenchPath::new(path.name(), &self.ends[0].name, &self.ends[1].name);
             row.error = error.message;
