@@ -6,8 +6,8 @@
 //!
 //! [`server`] is the IO shell, the process `meshd dns`. It serves sockets inside the tasks'
 //! namespaces in batches, [`forward`]s queries for external names from the node's namespace, and
-//! receives snapshots and their changes from meshd on the [`control`] socket. While meshd is down, the resolver
-//! serves its last snapshot. While the resolver is down, meshd holds its sockets open
+//! receives snapshots and their changes from meshd on the [`control`] socket. While meshd is down,
+//! the resolver serves its last snapshot. While the resolver is down, meshd holds its sockets open
 //! ([`handover`]).
 //!
 //! [`index`] defines which names are internal and so never leave the node. [`learn`] gives the

@@ -45,8 +45,8 @@ fn wait_for_packets(hosts: &mut Hosts) -> Result<()> {
         .context("the tunnel carries no packets")
 }
 
-/// Starts wireguard-go or the kernel's WireGuard, and waits until it carries packets. The allowed IPs of host N include its
-/// task subnet, 10.90.N.0/24.
+/// Starts wireguard-go or the kernel's WireGuard, and waits until it carries packets. The allowed
+/// IPs of host N include its task subnet, 10.90.N.0/24.
 pub(super) fn wireguard(hosts: &mut Hosts, underlay_mtu: u32, in_kernel: bool) -> Result<()> {
     let dir = hosts.dir.clone();
     let key = |node: u32| dir.join(format!("{node}.key"));

@@ -4,8 +4,8 @@
 //! service and of its endpoints. So [`desired`] runs on only the changed groups, once with the old
 //! input and once with the new. Both results also contain all objects of the node and of its tasks.
 //!
-//! Some differences, such as a change of this node or of the ingress network, may affect every group. They yield no
-//! [`Change`], and the caller recomputes the full state.
+//! Some differences, such as a change of this node or of the ingress network, may affect every
+//! group. They yield no [`Change`], and the caller recomputes the full state.
 
 use std::{
     cmp::Ordering,

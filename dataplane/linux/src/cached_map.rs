@@ -2,8 +2,8 @@
 //!
 //! To list a hash map the kernel walks every bucket, however few entries there are. That takes
 //! about 2 ms for all our maps. So a reconciliation that someone is waiting for, as when a task
-//! starts, reads the cached copies instead. An audit looks up the entries of a small copy, and walks
-//! the map only if they, or the kernel's count of them, differ.
+//! starts, reads the cached copies instead. An audit looks up the entries of a small copy, and
+//! walks the map only if they, or the kernel's count of them, differ.
 
 use std::{
     collections::BTreeMap,

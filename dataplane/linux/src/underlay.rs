@@ -294,8 +294,8 @@ mod tests {
                 let gateways = routes.known.values().map(|it| it.gateway.unwrap().to_string());
                 Vec::from_iter(BTreeSet::from_iter(gateways))
             };
-            let start = "ip link add a up type veth peer b; ip link set b up; ip link set lo up
-                ip addr add 192.0.2.1/24 dev a
+            let start = "ip link add up0 up type veth peer up1; ip link set up1 up
+                ip addr add 192.0.2.1/24 dev up0; ip link set lo up
                 ip route add default via 192.0.2.2; ip route add default via 192.0.2.3 table 7";
             assert_eq!(gateways_after(start), ["192.0.2.2"]);
             assert_eq!(gateways_after("ip rule add to 10.9.0.0/24 table 7"), ["192.0.2.3"]);
