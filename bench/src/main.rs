@@ -15,6 +15,7 @@ mod overlay;
 mod parent;
 mod peers;
 mod policy;
+mod scale;
 mod selection;
 mod shell;
 mod subject;
@@ -47,8 +48,8 @@ enum Command {
     Containers(containers::Containers),
     /// Compares deployments and rolling updates with Docker Swarm.
     Stacks(containers::Options),
-    /// Measures the cost of many tasks and of many services.
-    Scale(containers::scale::Scale),
+    /// Measures the cost of many tasks and of many services, or of many nodes.
+    Scale(scale::Scale),
     /// Records the responses of Docker's engine, which tests compare with mesh's.
     Record(containers::Record),
     /// Compares raft writes with etcd.
@@ -77,7 +78,7 @@ fn main() -> Result<()> {
         Command::Cni(options) => parent::watch(cni::clean, || cni::run(&options)),
         Command::Containers(options) => containers::run(&options),
         Command::Stacks(options) => containers::stacks::run(&options),
-        Command::Scale(options) => containers::scale::run(&options),
+        Command::Scale(options) => scale::run(&options),
         Command::Record(options) => containers::record(&options),
         Command::Control(options) => control::run(&options),
         Command::ControlPart(part) => control::part(part),

@@ -10,7 +10,6 @@ mod engine;
 mod image;
 mod pair;
 mod record;
-pub(crate) mod scale;
 mod side;
 pub(crate) mod stacks;
 pub(crate) mod standalone;
@@ -26,14 +25,14 @@ pub(crate) use self::record::{Record, record};
 use self::side::Side;
 use crate::table::{self, Figure, Row, Verdict};
 
-const MESH: &str = "mesh";
+pub(crate) const MESH: &str = "mesh";
 const DOCKER: &str = "Docker";
 /// The lab's name.
 const LAB: &str = "benchbox";
 /// The number of tasks that are started at once.
 const MANY: usize = 20;
 /// The timeout for every wait. Anything that takes longer is broken.
-const TIMEOUT: Duration = Duration::from_secs(120);
+pub(crate) const TIMEOUT: Duration = Duration::from_secs(120);
 
 /// Options of the benchmark.
 #[derive(Debug, Args)]
@@ -149,7 +148,7 @@ fn interleave<T: Debug, const N: usize>(
 }
 
 /// A guard that removes its lab when dropped.
-struct Guard(LabName);
+pub(crate) struct Guard(pub(crate) LabName);
 
 impl Drop for Guard {
     fn drop(&mut self) {

@@ -1,4 +1,7 @@
-//! `mesh-bench scale`: measures the cost of many tasks and of many services.
+//! `mesh-bench scale`: measures the cost of many tasks, of many services, and of many nodes.
+
+mod hollow;
+mod large;
 
 use std::{
     fs,
@@ -12,8 +15,10 @@ use clap::Args;
 use mesh_lab::{Lab, LabName, Topology, UpOptions, down};
 use serde_json::{Value, json};
 
-use super::{Guard, MESH, TIMEOUT};
-use crate::table::{self, Figure, Row, Verdict};
+use crate::{
+    containers::{Guard, MESH, TIMEOUT},
+    table::{self, Figure, Row, Verdict},
+};
 
 const HEADING: &str = "# Scale\n\nOne manager and two workers in namespaces of this machine. Tasks \
     are `sleep` as a program of the host, on one encrypted network; each start is measured once. \
@@ -26,30 +31,36 @@ const IDLE: Duration = Duration::from_secs(30);
 /// Options of the benchmark.
 #[derive(Debug, Args)]
 pub(crate) struct Scale {
+    /// Measure clusters of these sizes instead, such as `100,300,1000`. All but five nodes are
+    /// hollow.
+    #[arg(long, value_delimiter = ',', value_name = "SIZES")]
+    #[arg(value_parser = clap::value_parser!(u16).range(i64::from(large::REAL_NODES) + 2..=4096))]
+    nodes: Vec<u16>,
     /// The directory for the result files (Markdown and JSON).
     #[arg(long, default_value = "bench/results")]
     out: PathBuf,
 }
 
 pub(crate) fn run(options: &Scale) -> Result<()> {
-    let mut rows = in_a_lab(tasks)?;
-    rows.push(in_a_lab(services)?);
-    let report = table::Report {
-        stem: "scale",
-        heading: HEADING,
-        details: &[],
-        failures: "stalled / errors",
+    let (stem, heading, rows) = if options.nodes.is_empty() {
+        let topology = Topology { managers: 1, ..Topology::FIVE };
+        let mut rows = in_a_lab(topology, tasks)?;
+        rows.push(in_a_lab(topology, services)?);
+        ("scale", HEADING, rows)
+    } else {
+        ("scale-nodes", large::HEADING, large::rows(&options.nodes)?)
     };
+    let report = table::Report { stem, heading, details: &[], failures: "stalled / errors" };
     report.write(Some(&options.out), rows)
 }
 
-fn in_a_lab<T>(measure: fn(&Lab) -> Result<T>) -> Result<T> {
+fn in_a_lab<T>(topology: Topology, measure: impl FnOnce(&Lab) -> Result<T>) -> Result<T> {
     let name: LabName = "benchscale".parse()?;
     down(&name)?;
     let _guard = Guard(name.clone());
     let up = UpOptions {
         registry: false,
-        topology: Topology { managers: 1, ..Topology::FIVE },
+        topology,
         cluster: true,
         meshctl: std::env::current_exe()?.with_file_name("meshctl"),
         meshd_args: Vec::new(),
@@ -76,7 +87,7 @@ fn services(lab: &Lab) -> Result<Row> {
     network(lab)?;
     let mut times = Vec::new();
     for number in 0..2000 {
-        let spec = spec(&format!("s{number}"), 0);
+        let spec = spec(&format!("s{number}"), 0, "app");
         let begin = Instant::now();
         lab.call("m1", "POST", "/services/create", Some(&spec))?;
         times.push(begin.elapsed().as_secs_f64() * 1000.0);
@@ -93,19 +104,19 @@ fn network(lab: &Lab) -> Result<Value> {
     lab.call("m1", "POST", "/networks/create", Some(&spec))
 }
 
-fn spec(name: &str, replicas: u64) -> Value {
+fn spec(name: &str, replicas: u64, network: &str) -> Value {
     let labels = json!({ "mesh.runtime": "process" });
     let container = json!({ "Image": "host", "Args": ["sleep", "1d"], "Labels": labels });
     json!({
         "Name": name,
-        "TaskTemplate": { "ContainerSpec": container, "Networks": [{ "Target": "app" }] },
+        "TaskTemplate": { "ContainerSpec": container, "Networks": [{ "Target": network }] },
         "Mode": { "Replicated": { "Replicas": replicas } },
     })
 }
 
 /// Creates a service and returns the seconds until all its tasks run.
 fn start(lab: &Lab, name: &str, replicas: u64) -> Result<f64> {
-    let spec = spec(name, replicas);
+    let spec = spec(name, replicas, "app");
     let begin = Instant::now();
     lab.call("m1", "POST", "/services/create", Some(&spec))?;
     loop {
@@ -119,16 +130,17 @@ fn start(lab: &Lab, name: &str, replicas: u64) -> Result<f64> {
     }
 }
 
-/// Returns each idle daemon's CPU use in percent of a core. The kernel counts in hundredths of a
-/// second, so ticks per second are already a percentage.
+/// A process's CPU time in hundredths of a second, so that ticks per second are a percentage.
+fn cpu_ticks(pid: i32) -> Result<f64> {
+    let stat = fs::read_to_string(format!("/proc/{pid}/stat"))?;
+    let (_, fields) = stat.rsplit_once(") ").context("no process's stat")?;
+    Ok(fields.split(' ').skip(11).take(2).map(str::parse::<f64>).sum::<Result<_, _>>()?)
+}
+
+/// Returns each idle daemon's CPU use in percent of a core.
 fn idle(lab: &Lab) -> Result<Vec<f64>> {
-    let ticks = |pid| -> Result<f64> {
-        let stat = fs::read_to_string(format!("/proc/{pid}/stat"))?;
-        let (_, fields) = stat.rsplit_once(") ").context("no process's stat")?;
-        Ok(fields.split(' ').skip(11).take(2).map(str::parse::<f64>).sum::<Result<_, _>>()?)
-    };
     let nodes = || lab.ps().into_iter().filter(|row| lab.node(&row.name).is_ok());
-    let all = || nodes().filter_map(|row| row.pid).map(ticks).collect::<Result<Vec<_>>>();
+    let all = || nodes().filter_map(|row| row.pid).map(cpu_ticks).collect::<Result<Vec<_>>>();
     // Wait for the daemons to finish the work that is left over from starting the tasks.
     thread::sleep(Duration::from_secs(5));
     let before = all()?;
