@@ -67,6 +67,7 @@ fn block(results: &Path, name: &str) -> Result<String> {
         "ipvs" => tables::ipvs(&read(&results.join("ipvs.md"))?),
         BACKENDS_STEM => part("lb --only backends,change"),
         standalone::STEM => part("containers --only standalone"),
+        "scale-nodes" => part("scale --nodes SIZES"),
         policy::LB_STEM => part("lb --only policy"),
         policy::OVERLAY_STEM => part("overlay --only policy"),
         _ => tables::side_by_side(name, &results::load(results, name)?),

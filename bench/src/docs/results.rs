@@ -52,9 +52,8 @@ impl Better {
         Ok(match unit {
             "Gbit/s" | "k/s" | "k queries/s" | "kpps received" | "per second" => Self::More,
             "s" | "ms" | "µs" | "µs p50" | "s/GB" | "MiB" | "%" | "% of a core" => Self::Less,
-            // Unlike the other rates, this one counts an idle process's wake-ups, so less is
-            // better.
-            "per s" => Self::Less,
+            // These count an idle process's wake-ups and traffic, and needless moves of tasks.
+            "per s" | "kB/s" | "tasks" => Self::Less,
             _ => bail!("is more or less of the unit {unit:?} better? Add it to `Better::of`"),
         })
     }
