@@ -23,7 +23,7 @@ use mesh_types::{
     spec::EndpointMode,
 };
 
-use crate::shell::{Netns, sh};
+use crate::shell::{Netns, resident_mib, sh};
 
 const NAMESPACE: &str = "mbench-dns";
 /// How long a server may take to answer for the first time.
@@ -164,15 +164,8 @@ impl Server {
 
     /// Returns the resident memory of all the server's processes, in MiB.
     pub(crate) fn resident_mib(&self) -> Result<f64> {
-        let mut kib = 0.0;
-        for pid in self.pids() {
-            let status = fs::read_to_string(format!("/proc/{pid}/status"))
-                .with_context(|| format!("{} has ended", self.name))?;
-            let line = status.lines().find_map(|line| line.strip_prefix("VmRSS:"));
-            let number = line.and_then(|line| line.split_whitespace().next()).unwrap_or("0");
-            kib += number.parse::<f64>()?;
-        }
-        Ok(kib / 1024.0)
+        let each = self.pids().into_iter().filter_map(|pid| resident_mib(pid).transpose());
+        each.sum::<Result<f64>>().with_context(|| format!("{} has ended", self.name))
     }
 }
 

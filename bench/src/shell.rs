@@ -115,3 +115,11 @@ impl Drop for Server {
         let _ = self.0.wait();
     }
 }
+
+/// Returns a process's resident memory in MiB, or `None` if it has exited and awaits its parent.
+pub(crate) fn resident_mib(pid: impl std::fmt::Display) -> Result<Option<f64>> {
+    let status = std::fs::read_to_string(format!("/proc/{pid}/status"))?;
+    let line = status.lines().find_map(|line| line.strip_prefix("VmRSS:"));
+    let kib = line.and_then(|line| line.split_whitespace().next()).map(str::parse::<f64>);
+    Ok(kib.transpose()?.map(|kib| kib / 1024.0))
+}

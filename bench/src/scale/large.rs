@@ -18,7 +18,10 @@ use super::{
     hollow::{self, Fleet},
     in_a_lab, spec,
 };
-use crate::table::{Figure, Row, Verdict};
+use crate::{
+    shell::resident_mib,
+    table::{Figure, Row, Verdict},
+};
 
 pub(super) const HEADING: &str = "# Many nodes\n\nThree managers and two workers in namespaces of \
     this machine, and hollow workers in one process: they have certificates, sessions and gossip, \
@@ -295,7 +298,8 @@ impl Cluster<'_> {
         };
         let seconds = IDLE.as_secs_f64();
         let memory = |prefix| {
-            self.daemons(prefix).map(resident_mib).try_fold(0.0, |a, b| b.map(|b| b.max(a)))
+            let mut each = self.daemons(prefix).map(|pid| resident_mib(pid)?.context("no VmRSS"));
+            each.try_fold(0.0, |a, b| b.map(|b| b.max(a)))
         };
         Ok([
             (served + called) / seconds / 1000.0,
@@ -323,12 +327,6 @@ impl Cluster<'_> {
         thread::sleep(RESCHEDULING);
         Ok([elapsed.as_secs_f64(), (self.fleet.tally.assigned() - assigned) as f64])
     }
-}
-
-fn resident_mib(pid: i32) -> Result<f64> {
-    let status = fs::read_to_string(format!("/proc/{pid}/status"))?;
-    let line = status.lines().find_map(|line| line.strip_prefix("VmRSS:")).context("no VmRSS")?;
-    Ok(line.trim().trim_end_matches(" kB").parse::<f64>()? / 1024.0)
 }
 
 /// How long all CPUs together have been idle.
