@@ -29,11 +29,20 @@ const BASE36: &[u8; 36] = b"0123456789abcdefghijklmnopqrstuvwxyz";
 /// 36^25 > 2^128 > 36^24, so every 128-bit id has exactly 25 digits when padded, as in Swarm.
 const ID_LEN: usize = 25;
 
+/// So many digits fit into 64 bits. Managers send millions of ids, and arithmetic on 128 bits for
+/// each digit would be several times slower.
+const GROUP_LEN: usize = 12;
+const GROUP: u128 = 36_u128.pow(GROUP_LEN as u32);
+
 fn encode_base36(mut value: u128) -> [u8; ID_LEN] {
     let mut out = [b'0'; ID_LEN];
-    for slot in out.iter_mut().rev() {
-        *slot = BASE36[(value % 36) as usize];
-        value /= 36;
+    for digits in out.rchunks_mut(GROUP_LEN) {
+        let mut group = (value % GROUP) as u64;
+        value /= GROUP;
+        for digit in digits.iter_mut().rev() {
+            *digit = BASE36[(group % 36) as usize];
+            group /= 36;
+        }
     }
     out
 }
@@ -42,14 +51,20 @@ fn decode_base36(text: &str) -> Option<u128> {
     if text.len() != ID_LEN {
         return None;
     }
-    text.bytes().try_fold(0u128, |acc, byte| {
-        let digit = match byte {
-            b'0'..=b'9' => byte - b'0',
-            b'a'..=b'z' => byte - b'a' + 10,
-            _ => return None,
-        };
-        acc.checked_mul(36)?.checked_add(u128::from(digit))
-    })
+    let mut value = 0_u128;
+    for digits in text.as_bytes().rchunks(GROUP_LEN).rev() {
+        let mut group = 0_u64;
+        for byte in digits {
+            let digit = match byte {
+                b'0'..=b'9' => byte - b'0',
+                b'a'..=b'z' => byte - b'a' + 10,
+                _ => return None,
+            };
+            group = group * 36 + u64::from(digit);
+        }
+        value = value.checked_mul(GROUP)?.checked_add(group.into())?;
+    }
+    Some(value)
 }
 
 macro_rules! long_id {
