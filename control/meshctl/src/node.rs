@@ -112,6 +112,9 @@ const COLUMNS: &[(&str, &str)] = &[
 /// How many of [`COLUMNS`] `node ls` shows by default. The next column, `NAT`, is added if any node
 /// is behind NAT.
 const DEFAULT_COLUMN_COUNT: usize = 6;
+/// `node ls` prints at most this many warnings. Each node that is down has one, and in a large
+/// cluster they would push the table off the screen.
+const WARNINGS_MAX: usize = 10;
 const FILTERS: &[&str] = &["id", "label", "membership", "name", "node.label", "role"];
 const COUNTERS: &[(&str, &str)] = &[("COUNTER", "Counter"), ("KIND", "Kind"), ("VALUE", "Value")];
 
@@ -189,7 +192,9 @@ async fn list(client: &Client, args: ListArgs) -> Result<()> {
         table.values(row);
     }
     table.print(&args.format)?;
-    warnings::print(node_warnings.into_iter().map(|warning| warning.text));
+    let more = node_warnings.len().saturating_sub(WARNINGS_MAX);
+    let rest = (more > 0).then(|| format!("and {more} more: `meshctl status` lists them all"));
+    warnings::print(node_warnings.into_iter().take(WARNINGS_MAX).map(|it| it.text).chain(rest));
     Ok(())
 }
 
