@@ -51,6 +51,9 @@ struct State {
 #[derive(Debug)]
 pub(crate) struct Shared {
     state: RwLock<State>,
+    /// Held while a snapshot copies the state, so that `apply` waits here instead of at `state`. A
+    /// waiting writer blocks its thread and all later readers, and so would stop the whole daemon.
+    copying: tokio::sync::Mutex<()>,
     revision: watch::Sender<Revision>,
 }
 
@@ -155,7 +158,8 @@ impl Machine {
             None => State::default(),
         };
         let revision = watch::Sender::new(state.image.store.revision);
-        let shared = Arc::new(Shared { state: RwLock::new(state), revision });
+        let shared =
+            Arc::new(Shared { state: RwLock::new(state), copying: Default::default(), revision });
         Ok(Self { shared, disk, observe })
     }
 
@@ -238,15 +242,18 @@ impl RaftSnapshotBuilder<Types> for Machine {
         let shared = self.shared();
         let began = Instant::now();
         let stored = blocking(&self.disk, move |disk| {
-            let (meta, encoded) = {
+            // Encode a copy, because encoding takes several times as long, and writes must go on.
+            let (meta, image) = {
+                let _copying = shared.copying.blocking_lock();
                 let state = shared.state();
                 let meta = SnapshotMeta {
                     last_log_id: state.applied,
                     last_membership: state.membership.clone(),
                 };
-                (meta, encode(&state.image))
+                (meta, state.image.clone())
             };
-            let data = encoded.map_err(|e| disk.unusable_snapshot(e))?;
+            let data = encode(&image).map_err(|e| disk.unusable_snapshot(e))?;
+            drop(image);
             let stored = StoredSnapshot { meta, data };
             disk.save_snapshot(&stored)?;
             Ok(stored)
@@ -272,8 +279,10 @@ impl RaftStateMachine<Types> for Machine {
     {
         while let Some((entry, responder)) = entries.try_next().await? {
             check_level(&entry)?;
+            let copying = self.shared.copying.lock().await;
             let began = Instant::now();
             let reply = self.shared.state_mut().apply(entry);
+            drop(copying);
             (self.observe)(Timed::Apply, began.elapsed());
             // Publish the new revision before answering the proposer, because the proposer may read
             // the store immediately.
