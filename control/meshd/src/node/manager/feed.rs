@@ -44,8 +44,15 @@ pub(crate) fn start(
         let mut revisions = manager.raft.watch();
         // An update is built only when there is room for it, so a slow node gets fewer of them.
         while let Ok(room) = updates.reserve().await {
+            let turn = manager.feed_turn.lock().await;
+            // The lock alone would never make a session wait, because building does not await.
+            tokio::task::yield_now().await;
+            if updates.is_closed() {
+                return;
+            }
             revisions.borrow_and_update();
             let Some(update) = feed.next_update(&manager) else { return };
+            drop(turn);
             room.send(update);
             let sent = tokio::time::Instant::now();
             if let Ok(Ok(())) = timeout_at(sent + HEARTBEAT, revisions.changed()).await {

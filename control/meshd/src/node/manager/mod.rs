@@ -85,6 +85,9 @@ pub(crate) struct Manager {
     liveness: Mutex<Liveness>,
     copies: Mutex<CloneDetector>,
     log: Mutex<RecordLog>,
+    /// Sessions wait here for their turn to build an update. A write wakes them all, and in the
+    /// runtime's queue they would hold up raft's heartbeats until the followers call an election.
+    feed_turn: tokio::sync::Mutex<()>,
     acked: Mutex<BTreeMap<NodeId, Revision>>,
     /// The feature level that each manager has reported since this manager became the leader.
     levels: Mutex<BTreeMap<NodeNumber, Level>>,
@@ -133,6 +136,7 @@ impl Manager {
             liveness: Mutex::default(),
             copies: Mutex::default(),
             log: Mutex::default(),
+            feed_turn: tokio::sync::Mutex::default(),
             acked: Mutex::default(),
             levels: Mutex::default(),
             wakeup: Notify::new(),
