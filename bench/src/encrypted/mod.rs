@@ -128,7 +128,10 @@ fn interleaved<'a>(
     for (subject, carrier) in carriers {
         // Warm up, so that no round pays for a server's start, neighbour resolution or new keys.
         let session = Session::start(measure.load, carrier, subject).and_then(|session| {
-            carrier.set_segmenting(measure.name == Name::Segmented)?;
+            // Relayed nodes are behind their homes' routers, and have no port on the switch.
+            if subject != Subject::Relay {
+                carrier.set_segmenting(measure.name == Name::Segmented)?;
+            }
             retry(WARM_UP_TIMEOUT, || session.sample(Size::WARM_UP))?;
             Ok(session)
         });
