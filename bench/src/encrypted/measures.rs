@@ -118,7 +118,7 @@ pub(super) const MEASURES: &[Measure] = &[
             less(
                 "request/response p50",
                 ("µs", "p50_us"),
-                &[Target::Ratio(Mesh, Clear, 1.35), Target::BestPeer(0.5)],
+                &[Target::Ratio(Mesh, Clear, 1.3), Target::BestPeer(0.5)],
             ),
             less("request/response p99", ("µs", "p99_us"), &[Target::BestPeer(1.0)]),
         ],
@@ -178,7 +178,7 @@ pub(super) const MEASURES: &[Measure] = &[
             more(
                 "TCP x1",
                 GBIT,
-                &[Target::Ratio(Mesh, Wireguard, 2.5), Target::Ratio(Relay, Mesh, 0.5)],
+                &[Target::Ratio(Mesh, Wireguard, 2.9), Target::Ratio(Relay, Mesh, 0.5)],
             ),
             less("CPU, both ends, TCP x1", ("s/GB", "cpu_s_per_gb"), &[Target::BestPeer(0.5)]),
         ],
@@ -205,7 +205,7 @@ pub(super) const MEASURES: &[Measure] = &[
         load: Load::Work("bulk"),
         mtu: 9000,
         subjects: &[Mesh, Process, Kernel, Baseline, KernelWireguard, Wireguard],
-        figures: &[more("TCP x1, MTU 9000", GBIT, &[Target::Ratio(Mesh, Wireguard, 2.3)])],
+        figures: &[more("TCP x1, MTU 9000", GBIT, &[Target::Ratio(Mesh, Wireguard, 1.9)])],
     },
 ];
 

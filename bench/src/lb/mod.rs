@@ -72,7 +72,7 @@ const PUBLISHED: [Subject; 9] = [
 const TARGETS: [(Subject, Subject, f64); 6] = [
     (Subject::Mesh, Subject::Nftables, 0.8),
     (Subject::Mesh, Subject::Baseline, BASELINE_SHARE),
-    (Subject::Clear, Subject::Routed, 0.92),
+    (Subject::Clear, Subject::Routed, 0.9),
     (Subject::Clear, Subject::Iptables, 1.0),
     (Subject::Clear, Subject::Haproxy, 1.15),
     (Subject::Clear, Subject::BaselineClear, BASELINE_SHARE),

@@ -25,7 +25,7 @@ pub(crate) const LB_STEM: &str = "lb-policy";
 /// The performance targets. `(a, b, ratio)` means that the rate with rule set `a` must be at least
 /// `ratio` times the rate with rule set `b`.
 const TARGETS: [(Rules, Rules, f64); 2] =
-    [(Rules::One, Rules::Open, 0.93), (Rules::Many, Rules::One, 0.97)];
+    [(Rules::One, Rules::Open, 0.95), (Rules::Many, Rules::One, 0.97)];
 const CHANGE_TARGET_MS: f64 = 1000.0;
 /// The maximum number of rounds in which a rule change is timed. Each round is slow, because it
 /// waits for the nodes to delete the replaced rules.

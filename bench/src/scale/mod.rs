@@ -79,7 +79,7 @@ fn tasks(lab: &Lab) -> Result<Vec<Row>> {
     Ok(vec![
         row("from 0 to 200 tasks", "s", 10.0, vec![start(lab, "first", 200)?]),
         row("from 200 to 600 tasks", "s", 40.0, vec![start(lab, "more", 400)?]),
-        row("an idle node with 200 tasks", "% of a core", 3.0, idle(lab)?),
+        row("an idle node with 200 tasks", "% of a core", 1.5, idle(lab)?),
     ])
 }
 

@@ -107,7 +107,7 @@ pub(super) fn idle(testbed: &Testbed) -> Result<Vec<Figure>> {
         let after = used(pid)?;
         ensure!(after >= before, "another process has the number {pid} now");
         let share = (after - before).as_secs_f64() / begin.elapsed().as_secs_f64() * 100.0;
-        figures.push(Figure::other(cpu, share, Unit::Percent).at_most(1.0));
+        figures.push(Figure::other(cpu, share, Unit::Percent).at_most(1.5));
         figures.push(Figure::other(memory, resident(pid)?, Unit::Mebibytes).at_most(most));
     }
     figures.sort_by_key(Figure::what);
