@@ -25,6 +25,13 @@ pub const PEERS: &str = "ESP_PEERS";
 /// mmapable array of [`INBOUND_CAPACITY`] [`Inbound`] entries, searched by SPI (see
 /// [`inbound_index`]).
 pub const INBOUND: &str = "ESP_INBOUND";
+/// Array of the programs to which others jump instead of passing the TAP. It is not pinned, so each
+/// loaded copy of the programs has its own.
+pub const SHORTCUTS: &str = "ESP_SHORTCUTS";
+/// The index of `to_tap` in [`SHORTCUTS`].
+pub const SHORTCUT_TO_TAP: u32 = 0;
+/// The index of `from_sealed` in [`SHORTCUTS`].
+pub const SHORTCUT_FROM_SEALED: u32 = 1;
 
 /// The number of entries in [`PEERS`].
 pub const PEERS_CAPACITY: u32 = 2048;

@@ -25,13 +25,14 @@ use mesh_ebpf_core::{
 
 use crate::{
     device,
+    esp::shortcut,
     fib::NextHop,
     host,
     ip::{Family, Ip},
     ipv6::{Header, add_to_sum},
     maps::{ENDPOINTS, NODES, count, get},
     packet::{
-        BY_FRAGMENTS, L3, L4, L4_V6, REDIRECT, SPLIT, TUNNEL, Verdict, ethernet, header, segment,
+        BY_FRAGMENTS, ENCRYPT, L3, L4, L4_V6, SPLIT, TUNNEL, Verdict, ethernet, header, segment,
         to_link, write,
     },
     tunnel::Frame,
@@ -294,11 +295,7 @@ fn make_room(ctx: &TcContext, config: &Config, way: &Way, len: usize, flags: u64
 fn to_neighbour<A: Family>(ctx: &TcContext, config: &Config, next_hop: A) -> Verdict {
     // The mark lets `to_uplink` skip its look-ups.
     host::mark(ctx);
-    let mut parameters = NextHop::new(next_hop);
-    let (at, size) = ((&raw mut parameters).cast(), size_of::<NextHop>() as i32);
-    // SAFETY: the parameters live across the call, and their size is given.
-    unsafe { bpf::bpf_redirect_neigh(config.uplink_ifindex, at, size, 0) };
-    Ok(REDIRECT)
+    NextHop::new(next_hop).send(config.uplink_ifindex)
 }
 
 /// Looks up the destination node's VTEP and the next hop towards it, on an IPv6 underlay. Do not
@@ -373,14 +370,17 @@ fn seal(ctx: &TcContext, config: &Config, way: &Way, oversized: bool) -> Verdict
     // picks its queue by the hash, and a VXLAN device picks its outer source port.
     // SAFETY: the context is this program's own.
     unsafe { bpf::bpf_set_hash(ctx.skb.skb, way.hash) };
+    let mut code = to_link(config.sealed_ifindex)?;
     if config.flags & CONFIG_ENCRYPTED_DEVICE != 0 {
         to_node(ctx, config, way.vni, way.encrypted, oversized)?;
     } else if oversized {
         // SAFETY: the context is valid for the program's run.
         unsafe { (*ctx.skb.skb).tc_index = OVERSIZED };
+    } else if shortcut::is_open() && segment(ctx) == 0 {
+        code = ENCRYPT;
     }
     count(Counter::ToSealed);
-    to_link(config.sealed_ifindex)
+    Ok(code)
 }
 
 /// Sets the packet's tunnel key, so that the VXLAN device for encrypted traffic sends it to `node`.

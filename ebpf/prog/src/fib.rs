@@ -3,12 +3,17 @@
 use core::mem::MaybeUninit;
 
 use aya_ebpf::{bindings::__sk_buff, helpers::generated as bpf};
+use mesh_ebpf_abi::Config;
 use mesh_ebpf_core::{
     family::{Address, V6},
+    mac::Mac,
     wire::{Ipv4Header, UdpHeader},
 };
 
-use crate::{ip::Family, packet::LOOPBACK};
+use crate::{
+    ip::Family,
+    packet::{LOOPBACK, REDIRECT, Verdict},
+};
 
 /// A route forwards the packet, and its neighbour is known.
 const FOUND: i32 = 0;
@@ -37,6 +42,15 @@ impl NextHop {
     pub fn new<A: Family>(addr: A) -> Self {
         Self { family: A::NUMBER, addr: words(addr) }
     }
+
+    /// Redirects the packet to this neighbour on `link`. The kernel writes the Ethernet header.
+    #[inline(always)]
+    pub fn send(&mut self, link: u32) -> Verdict {
+        let (at, size) = ((&raw mut *self).cast(), size_of::<Self>() as i32);
+        // SAFETY: the parameters live across the call, and their size is given.
+        unsafe { bpf::bpf_redirect_neigh(link, at, size, 0) };
+        Ok(REDIRECT)
+    }
 }
 
 /// Lays an address out for the kernel's IPv4/IPv6 unions: four words, of which IPv4 uses the first.
@@ -60,6 +74,36 @@ pub struct Route {
     pub link: u32,
     /// The route's MTU. It is valid only if `result` is [`TOO_BIG`].
     pub mtu: u16,
+    /// The route's gateway, or the destination if it has none.
+    pub hop: NextHop,
+    /// The link's MAC and the next hop's. They are valid only if `result` is [`FOUND`].
+    macs: [[u16; 3]; 2],
+}
+
+impl Route {
+    /// Whether the route forwards the packet.
+    #[inline(always)]
+    pub fn forwards(&self) -> bool {
+        matches!(self.result, FOUND | NO_NEIGHBOUR)
+    }
+
+    /// The destination and source MACs, if the route leads to a known neighbour on the uplink.
+    #[inline(always)]
+    pub fn macs_on_uplink(&self, config: &Config) -> Option<([u16; 3], [u16; 3])> {
+        let [src, dst] = self.macs;
+        // An uplink without Ethernet headers has a MAC of zeros in `CONFIG`. Early releases of
+        // Linux 6.1 report such a MAC for a neighbour that is still being resolved.
+        let (from, to) = (Mac::from_words(src), Mac::from_words(dst));
+        let is_ethernet = from.0 != 0 && from == own_mac(config) && to.0 != 0;
+        (self.result == FOUND && self.link == config.uplink_ifindex && is_ethernet)
+            .then_some((dst, src))
+    }
+}
+
+#[inline(always)]
+fn own_mac(config: &Config) -> Mac {
+    // SAFETY: the field follows a `u16`, so its six bytes are aligned as three of them are.
+    Mac::from_words(unsafe { *config.uplink_mac.as_ptr().cast() })
 }
 
 /// `struct bpf_fib_lookup` of include/uapi/linux/bpf.h.
@@ -77,7 +121,9 @@ struct Parameters {
     /// On input, the packet's destination. On output, the next hop, whose address family the helper
     /// stores in `family`.
     dst: [u32; 4],
-    link_layer: [u32; 4],
+    vlan: u32,
+    /// On output, the source and destination MACs.
+    macs: [[u16; 3]; 2],
 }
 const _: () = assert!(size_of::<Parameters>() == 64);
 
@@ -106,12 +152,14 @@ impl Parameters {
         this
     }
 
-    /// Returns `BPF_FIB_LKUP_RET_*`.
     #[inline(always)]
-    fn ask(&mut self, skb: *mut __sk_buff) -> i32 {
+    fn ask(&mut self, skb: *mut __sk_buff) -> Route {
         let (at, size) = ((&raw mut *self).cast(), size_of::<Self>() as i32);
         // SAFETY: the parameters live across the call, and their size is given.
-        unsafe { bpf::bpf_fib_lookup(skb.cast(), at, size, 0) as i32 }
+        let result = unsafe { bpf::bpf_fib_lookup(skb.cast(), at, size, 0) as i32 };
+        let [a, b, c, d] = self.dst;
+        let hop = NextHop { family: self.family.into(), addr: [a, b, c, d] };
+        Route { result, link: self.link, mtu: self.len, hop, macs: self.macs }
     }
 }
 
@@ -129,29 +177,15 @@ pub fn lookup<A: Family>(skb: *mut __sk_buff, from: u32, src: A, dst: A, len: u1
     let mut room = MaybeUninit::uninit();
     let parameters =
         Parameters::new(&mut room, if A::IS_V6 { LOOPBACK } else { from }, src, dst, len);
-    let result = parameters.ask(skb);
-    let link = if A::IS_V6 && parameters.link == LOOPBACK { from } else { parameters.link };
-    Route { result, link, mtu: parameters.len }
+    let route = parameters.ask(skb);
+    Route { link: if A::IS_V6 && route.link == LOOPBACK { from } else { route.link }, ..route }
 }
 
-/// Looks up the route of a UDP datagram as if it arrived on the interface `from`. Writes the next
-/// hop to `hop`, and returns the ifindex of the outgoing interface. Returns 0 if no route forwards
-/// the datagram, or if it is too large for the route.
+/// Looks up the route of a UDP datagram as if it arrived on the interface `from`.
 #[inline(always)]
-pub fn next_hop(
-    skb: *mut __sk_buff,
-    from: u32,
-    ip: &Ipv4Header,
-    udp: &UdpHeader,
-    hop: &mut NextHop,
-) -> u32 {
+pub fn of_datagram(skb: *mut __sk_buff, from: u32, ip: &Ipv4Header, udp: &UdpHeader) -> Route {
     let mut room = MaybeUninit::uninit();
     let found = Parameters::new(&mut room, from, ip.src, ip.dst, u16::from_be(ip.total_len_be));
     (found.protocol, found.sport_be, found.dport_be) = (ip.protocol, udp.sport_be, udp.dport_be);
-    if !matches!(found.ask(skb), FOUND | NO_NEIGHBOUR) {
-        return 0;
-    }
-    let [a, b, c, d] = found.dst;
-    *hop = NextHop { family: found.family.into(), addr: [a, b, c, d] };
-    found.link
+    found.ask(skb)
 }

@@ -45,6 +45,7 @@ mod published;
 mod quote;
 mod refuse;
 mod route;
+mod route_cache;
 mod routed;
 mod scope;
 mod scratch;
@@ -68,6 +69,7 @@ use mesh_ebpf_core::family::V6;
 
 use crate::{
     encap::{Way, encapsulate},
+    esp::shortcut,
     fragments::role,
     ip::{Family, Work},
     link::{CLIENT, UNDERLAY},
@@ -96,7 +98,7 @@ macro_rules! step {
 macro_rules! decided_by {
     ($ctx:expr, $decide:expr) => {{
         step!(decide = $decide);
-        act(with_work(
+        let code = with_work(
             &$ctx,
             #[inline(always)]
             |skb, work| {
@@ -108,7 +110,8 @@ macro_rules! decided_by {
                     proceed(skb, work.of::<u32>(), code)
                 }
             },
-        ))
+        );
+        act(shortcut::take(&$ctx, code))
     }};
 }
 
@@ -146,10 +149,10 @@ macro_rules! from_link {
             DECRYPT if esp::is_enabled() => esp::receive::run($ctx.skb.skb, $at),
             code => code,
         };
-        if code == packet::REDIRECT {
+        if matches!(code, packet::REDIRECT | packet::ENCRYPT | packet::DECRYPTED) {
             packet::untag(&$ctx);
         }
-        act(code)
+        act(shortcut::take(&$ctx, code))
     }};
 }
 
@@ -257,7 +260,8 @@ pub fn from_vxlan(ctx: TcContext) -> i32 {
 /// Ingress of the encrypted link.
 #[classifier]
 pub fn from_sealed(ctx: TcContext) -> i32 {
-    traced!(ctx, AT_FROM_SEALED, decided_by!(ctx, tunnel::from_sealed))
+    let action = traced!(ctx, AT_FROM_SEALED, decided_by!(ctx, tunnel::from_sealed));
+    shortcut::confine(&ctx, action)
 }
 
 /// Egress of the encrypted link, if it is a VXLAN device.
@@ -269,7 +273,7 @@ pub fn to_sealed(ctx: TcContext) -> i32 {
 /// Egress of the encrypted link, if it is a TAP.
 #[classifier]
 pub fn to_tap(ctx: TcContext) -> i32 {
-    traced!(ctx, AT_TO_TAP, act(encode(esp::send::to_tap(&ctx))))
+    traced!(ctx, AT_TO_TAP, act(encode(shortcut::to_tap(&ctx))))
 }
 
 /// Never attached: runs the cipher on a test vector.

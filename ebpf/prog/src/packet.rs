@@ -52,6 +52,12 @@ pub const SPLIT: i32 = 0x105;
 /// A verdict that asks the program's next step to send one more fragment of a packet that [`SPLIT`]
 /// has begun to fragment.
 pub const REMAINDER: i32 = 0x106;
+/// A verdict for a frame that is redirected to the TAP, but may [jump](crate::esp::shortcut) to
+/// `to_tap` instead.
+pub const ENCRYPT: i32 = 0x107;
+/// A verdict for a decrypted frame that is redirected to the TAP's ingress, but may
+/// [jump](crate::esp::shortcut) to `from_sealed` instead.
+pub const DECRYPTED: i32 = 0x108;
 
 /// The offset of the IP header on a link without Ethernet headers.
 pub const L3_DEVICE: usize = 0;
@@ -358,4 +364,11 @@ pub struct Outer {
 pub fn tos(ctx: &TcContext) -> u8 {
     // SAFETY: `header` checks the packet's bounds.
     header::<ecn::Head>(ctx, 0).and_then(|head| ecn::tos(unsafe { &*head })).unwrap_or(0)
+}
+
+/// The kernel's tick count, which the verifier turns into a single load.
+#[inline(always)]
+pub fn tick() -> u64 {
+    // SAFETY: the helper takes no arguments.
+    unsafe { bpf::bpf_jiffies64() }
 }

@@ -6,6 +6,7 @@
 
 pub mod connections;
 pub mod deny;
+mod recent;
 mod rules;
 
 use aya_ebpf::programs::TcContext;
@@ -84,10 +85,13 @@ fn try_filter<A: Family>(ctx: &TcContext, ip: &mut Ip<A>, place: u64, own: u64, 
     read_connection(skb(ctx), ip);
     if ip.check.bits & peer::IS_PUBLISHED != 0 {
         decide_at_own_port(ctx, ip);
+    } else if recent::has(ip) != 0 {
+        ip.check.violation = 0;
     } else {
         connections::find(skb(ctx), ip);
         decide(ip);
         connections::remember(ip);
+        recent::note(ip);
     }
     count_violation(ctx, ip);
     if !ip.check.passes() {

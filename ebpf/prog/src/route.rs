@@ -3,20 +3,23 @@
 
 use aya_ebpf::{bindings::__sk_buff, helpers::generated as bpf, programs::TcContext};
 use mesh_ebpf_abi::{Config, Counter};
+use mesh_ebpf_core::wire::EthHeader;
 
 use crate::{
     encap::Way,
     errors, fib, host,
     ip::{Family, Ip},
-    packet::{BY_FRAGMENTS, L3, REDIRECT, Verdict, segment, skb},
+    packet::{BY_FRAGMENTS, L3, REDIRECT, Verdict, header, segment, skb, to_link},
     refuse::{self, Refusal},
+    route_cache::Key,
     routed,
 };
 
-/// Marks a result of [`link_to`] as an MTU. No link index has this bit, since an index is a
-/// positive `int`.
+/// The result of [`redirect`] if the packet is on its way.
+const REDIRECTED: u32 = 0;
+/// Marks a result of [`redirect`] as an MTU.
 const LOW_MTU: u32 = 1 << 31;
-/// The result of [`link_to`] if a task sends from its externally routed IPv6 address, but the host
+/// The result of [`redirect`] if a task sends from its externally routed IPv6 address, but the host
 /// has no route to the destination.
 const UNROUTABLE: u32 = LOW_MTU;
 
@@ -38,21 +41,16 @@ pub fn to_client<A: Family>(
         BY_FRAGMENTS => 0,
         payload => payload.saturating_add(ip.headers.into()),
     };
-    // The route look-up needs an input interface with forwarding enabled, so `link_to` pretends
-    // that the packet came from the uplink. Forwarding is always enabled there, because the host
-    // must pass external hosts' replies on to tasks.
-    let link = link_to(skb(ctx), config, ip, len);
-    if link & LOW_MTU == 0 {
+    let outcome = redirect(skb(ctx), config, ip, len);
+    if outcome == REDIRECTED {
         host::mark(ctx);
-        // SAFETY: the helper accepts a null next hop, and then looks it up itself.
-        unsafe { bpf::bpf_redirect_neigh(link, core::ptr::null_mut(), 0, 0) };
         return Ok(REDIRECT);
     }
-    if A::IS_V6 && link == UNROUTABLE {
+    if A::IS_V6 && outcome == UNROUTABLE {
         // There is no IPv6 route. Refuse at once, so that the task can fall back to IPv4.
         refuse::at_once(ctx, ip, Refusal::NoRoute, Counter::DropIpv6)?;
     } else {
-        refuse::too_big(ctx, ip, link & !LOW_MTU)?;
+        refuse::too_big(ctx, ip, outcome & !LOW_MTU)?;
     }
     if let Some(id) = routed::owner(config, ip.tuple.dst) {
         return routed::deliver(ctx, config, ip, way, id);
@@ -65,18 +63,36 @@ pub fn to_client<A: Family>(
     verdict.unwrap_or(Err(Counter::DropTooBig))
 }
 
-/// Returns the index of the link that the host's routes choose, or of the uplink if there is no
-/// route. If the route's MTU is below `len`, returns that MTU with [`LOW_MTU`] set.
+/// Redirects the packet to the link that the host's routes choose, or to the uplink if there is no
+/// route. If the route's MTU is below `len`, returns that MTU with [`LOW_MTU`] set instead.
 #[inline(never)]
-fn link_to<A: Family>(skb: *mut __sk_buff, config: &Config, ip: &Ip<A>, len: u32) -> u32 {
-    let route = fib::lookup(skb, config.uplink_ifindex, ip.tuple.src, ip.tuple.dst, len as u16);
+fn redirect<A: Family>(skb: *mut __sk_buff, config: &Config, ip: &Ip<A>, len: u32) -> u32 {
+    let key = || Key::new(ip.tuple.src, ip.tuple.dst, 0);
+    // SAFETY: `header` checks the packet's bounds; see `packet::read` about alignment.
+    let eth = header(&TcContext::new(skb), 0).map(|eth: *mut EthHeader| unsafe { &mut *eth });
+    if eth.is_some_and(|eth| key().recall::<A>(len, eth)) {
+        let _ = to_link(config.uplink_ifindex);
+        return REDIRECTED;
+    }
+    // The look-up needs an input interface with forwarding enabled, so pretend that the packet came
+    // from the uplink. Forwarding is always enabled there, because the host must pass external
+    // hosts' replies on to tasks.
+    let mut route = fib::lookup(skb, config.uplink_ifindex, ip.tuple.src, ip.tuple.dst, len as u16);
     if route.result == fib::TOO_BIG && len != 0 {
-        LOW_MTU | u32::from(route.mtu)
-    } else if matches!(route.result, fib::NOT_FORWARDED | fib::UNREACHABLE)
+        return LOW_MTU | u32::from(route.mtu);
+    }
+    if matches!(route.result, fib::NOT_FORWARDED | fib::UNREACHABLE)
         && routed::owner(config, ip.tuple.src).is_some()
     {
-        UNROUTABLE
-    } else {
-        route.link
+        return UNROUTABLE;
     }
+    if key().remember(config, &route, len) {
+        // Name the next hop. The helper's own look-up might choose another of several gateways than
+        // the cache now holds, which would split a flow between them.
+        let _ = route.hop.send(route.link);
+    } else {
+        // SAFETY: the helper accepts a null next hop, and then looks it up itself.
+        unsafe { bpf::bpf_redirect_neigh(route.link, core::ptr::null_mut(), 0, 0) };
+    }
+    REDIRECTED
 }

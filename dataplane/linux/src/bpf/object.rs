@@ -8,6 +8,7 @@ use std::{
 
 use aya::{
     Ebpf, EbpfLoader,
+    maps::ProgramArray,
     programs::{CgroupSockAddr, ProgramError, SchedClassifier},
 };
 use mesh_ebpf_abi::{
@@ -189,7 +190,21 @@ pub(super) fn load_program(ebpf: &mut Ebpf, name: &str) -> Result<u32, LoadError
         program.load()?;
         Ok(program.info()?.id())
     };
-    load().map_err(|error| LoadError::of_program(name, &error))
+    let id = load().map_err(|error| LoadError::of_program(name, &error))?;
+    // A failure is harmless: packets then reach the program through the TAP.
+    let _ = add_shortcut(ebpf, name);
+    Ok(id)
+}
+
+/// Lets the other programs jump to this one, if it is one of the TAP's two.
+fn add_shortcut(ebpf: &mut Ebpf, name: &str) -> Option<()> {
+    let index = match name {
+        prog::TO_TAP => esp::SHORTCUT_TO_TAP,
+        prog::FROM_SEALED => esp::SHORTCUT_FROM_SEALED,
+        _ => return None,
+    };
+    let program = ebpf.program(name)?.fd().ok()?.try_clone().ok()?;
+    ProgramArray::try_from(ebpf.map_mut(esp::SHORTCUTS)?).ok()?.set(index, &program, 0).ok()
 }
 
 fn load_guard(ebpf: &mut Ebpf, name: &str) -> Result<u32, ProgramError> {

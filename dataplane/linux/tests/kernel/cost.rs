@@ -29,16 +29,16 @@ use crate::{
 const BUDGETS: [(&str, [f64; 3]); 12] = [
     ("clear, task", [1.043, 0.991, 1.000]),
     ("clear, VIP", [1.087, 1.027, 1.077]),
-    ("clear, published port", [1.175, 1.114, 1.161]),
-    ("clear with rules, task", [1.203, 1.103, 1.098]),
-    ("clear with rules, VIP", [1.201, 1.121, 1.159]),
-    ("clear with rules, published port", [1.204, 1.128, 1.173]),
-    ("encrypted, task", [2.997, 2.983, 2.303]),
-    ("encrypted, VIP", [3.006, 3.000, 2.359]),
-    ("encrypted, published port", [2.715, 2.741, 2.253]),
-    ("encrypted with rules, task", [3.113, 3.070, 2.385]),
-    ("encrypted with rules, VIP", [3.117, 3.091, 2.442]),
-    ("encrypted with rules, published port", [2.747, 2.763, 2.271]),
+    ("clear, published port", [1.175, 1.076, 1.136]),
+    ("clear with rules, task", [1.148, 1.056, 1.064]),
+    ("clear with rules, VIP", [1.145, 1.075, 1.130]),
+    ("clear with rules, published port", [1.200, 1.093, 1.156]),
+    ("encrypted, task", [2.946, 2.948, 2.272]),
+    ("encrypted, VIP", [2.952, 2.959, 2.327]),
+    ("encrypted, published port", [2.663, 2.672, 2.204]),
+    ("encrypted with rules, task", [3.007, 2.977, 2.310]),
+    ("encrypted with rules, VIP", [3.015, 3.009, 2.371]),
+    ("encrypted with rules, published port", [2.689, 2.693, 2.218]),
 ];
 /// A path fails if it costs more than this multiple of its budget.
 const ABOVE_MAX: f64 = 1.02;

@@ -18,7 +18,7 @@ const BUDGETS: &[(&str, u32)] = &[
     (prog::FROM_SEALED, 140_000),
     (prog::FROM_IPVS, 80_000),
     (prog::HOST_LO, 135_000),
-    (prog::TO_TASK, 20_000),
+    (prog::TO_TASK, 24_000),
     (prog::TO_UPLINK, 12_000),
     (prog::TO_BARE, 12_000),
     (prog::TO_SEALED, 1_000),

@@ -12,6 +12,7 @@ pub mod cipher_test;
 pub mod offload;
 pub mod receive;
 pub mod send;
+pub mod shortcut;
 
 use core::intrinsics::{AtomicOrdering, atomic_xadd};
 
@@ -74,6 +75,8 @@ struct Buffer {
     port_offset: u32,
     /// Sending: the link by which the packet leaves.
     link: u32,
+    /// Sending: not 0 if `headers` has the next hop's MAC, so that `next_hop` is not needed.
+    has_macs: u32,
     /// Sending: the next hop on the outgoing link.
     next_hop: NextHop,
     /// The outer headers. `text` follows them without a gap, so together they form the packet as it
@@ -83,7 +86,7 @@ struct Buffer {
 }
 
 /// The unencrypted headers that precede the ciphertext.
-#[repr(C)]
+#[repr(C, align(8))]
 struct Headers {
     /// Padding that aligns `ip` and the fields after it.
     unused: [u16; 3],

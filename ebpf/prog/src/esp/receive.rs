@@ -7,7 +7,7 @@
 use core::intrinsics::{AtomicOrdering::SeqCst, atomic_cxchg, atomic_xadd};
 
 use aya_ebpf::{
-    bindings::{__sk_buff, BPF_CSUM_LEVEL_RESET, BPF_F_INGRESS, BPF_F_INVALIDATE_HASH},
+    bindings::{__sk_buff, BPF_CSUM_LEVEL_RESET, BPF_F_INVALIDATE_HASH},
     helpers::generated as bpf,
     programs::TcContext,
 };
@@ -25,13 +25,16 @@ use mesh_ebpf_core::{
 
 use super::{
     AAD_LEN, Buffer, ESP_INBOUND, ESP_PEERS, ESP_SCRATCH, add, cipher::helper_len, is_enabled,
-    load, offload,
+    load, offload, shortcut,
 };
 use crate::{
     encode,
     ip::{Family, Head, shape},
     maps::{ENDPOINTS, config, count, get},
-    packet::{DECRYPT, L3_DEVICE, Outer, PASS, REDIRECT, Verdict, add_ethernet, opaque, segment},
+    packet::{
+        DECRYPT, DECRYPTED, L3_DEVICE, Outer, PASS, Verdict, add_ethernet, opaque, segment,
+        to_ingress,
+    },
     scratch, trace,
 };
 
@@ -335,7 +338,7 @@ fn try_deliver(ctx: &TcContext, at: usize, buffer: &mut Buffer) -> Verdict {
     }
     count(Counter::BpfDecrypted);
     trace::mark_decrypted(skb);
-    // SAFETY: the helper takes no pointers.
-    unsafe { bpf::bpf_redirect(config()?.sealed_ifindex, BPF_F_INGRESS.into()) };
-    Ok(REDIRECT)
+    let config = config()?;
+    let redirect = to_ingress(config.sealed_ifindex)?;
+    Ok(if shortcut::may_skip_ingress(ctx, config) { DECRYPTED } else { redirect })
 }

@@ -28,17 +28,19 @@ use mesh_ebpf_core::{
 };
 
 use super::{
-    AAD_LEN, Buffer, ESP_BUCKETS, ESP_PEERS, ESP_SCRATCH, add, cipher::helper_len, is_enabled,
-    load, offload,
+    AAD_LEN, Buffer, ESP_BUCKETS, ESP_PEERS, ESP_SCRATCH, Headers, add, cipher::helper_len,
+    is_enabled, load, offload,
 };
 use crate::{
     encap::OVERSIZED,
-    fib::{self, NextHop},
-    host,
+    fib, host,
     ip::Family,
     ipv6,
     maps::{ENDPOINTS, config, count, get},
-    packet::{L3, L4, L4_V6, PASS, Verdict, carries, header, read, retype, segment, tos, vlan},
+    packet::{
+        L3, L4, L4_V6, PASS, Verdict, carries, header, read, retype, segment, to_link, tos, vlan,
+    },
+    route_cache::Key,
     scratch,
     translate::{TCP_CHECKSUM, UDP_CHECKSUM},
 };
@@ -76,14 +78,13 @@ pub fn to_tap(ctx: &TcContext) -> Verdict {
     count(Counter::BpfEncrypted);
     // The mark lets `to_uplink` skip its look-ups.
     host::mark(ctx);
-    // SAFETY: `skb` is this program's own context. `next_hop` points into `buffer`, which outlives
-    // the call, and the helper is given its size.
-    Ok(unsafe {
-        // Clear the firewall mark, to match the ESP packets that the packet process sends.
-        (*skb).mark = 0;
-        let next_hop = (&raw mut buffer.next_hop).cast();
-        bpf::bpf_redirect_neigh(buffer.link, next_hop, size_of::<NextHop>() as i32, 0)
-    } as i32)
+    // Clear the firewall mark, to match the ESP packets that the packet process sends.
+    ctx.set_mark(0);
+    if load!(buffer.has_macs) != 0 {
+        to_link(buffer.link)
+    } else {
+        buffer.next_hop.send(buffer.link)
+    }
 }
 
 /// Passes a frame to the packet process, because BPF will not encrypt it.
@@ -257,8 +258,8 @@ fn try_address(ctx: &TcContext, buffer: &mut Buffer) -> Option<()> {
     let headers = &mut buffer.headers;
     headers.spi_be = load!((*sa).spi_be);
     (headers.ip, headers.udp) = esp::outer(addr::low(&config.vtep), to, tos, buffer.cipher.len);
-    // These MACs are placeholders. The kernel replaces the Ethernet header, or removes it if the
-    // outgoing link has none.
+    // These MACs are placeholders. `fib_route` or the kernel replaces the Ethernet header, or the
+    // kernel removes it if the outgoing link has none.
     headers.eth = tunnel::ethernet(Mac::GATEWAY, Mac::GATEWAY);
     Some(())
 }
@@ -291,9 +292,18 @@ fn outbound(peer: *mut Peer, buffer: &Buffer) -> *mut Outbound {
 #[inline(never)]
 fn fib_route(skb: *mut __sk_buff, buffer: &mut Buffer) -> u32 {
     let Ok(config) = config() else { return 0 };
-    let Buffer { headers, next_hop, .. } = buffer;
-    buffer.link = fib::next_hop(skb, config.uplink_ifindex, &headers.ip, &headers.udp, next_hop);
-    u32::from(buffer.link != 0)
+    let Headers { eth, ip, udp, .. } = &mut buffer.headers;
+    let key = Key::new(ip.src, ip.dst, u32::from(udp.sport_be) << 16 | u32::from(udp.dport_be));
+    let len = u16::from_be(ip.total_len_be).into();
+    if key.recall::<u32>(len, eth) {
+        (buffer.link, buffer.has_macs) = (config.uplink_ifindex, 1);
+        return 1;
+    }
+    let route = fib::of_datagram(skb, config.uplink_ifindex, ip, udp);
+    key.remember(config, &route, len);
+    let forwards = route.forwards();
+    (buffer.link, buffer.has_macs, buffer.next_hop) = (route.link, 0, route.hop);
+    u32::from(forwards)
 }
 
 /// Copies the frame into `buffer.text`. Returns 0 if the frame has an offloaded checksum that only

@@ -21,7 +21,7 @@ use crate::{
     global::argument,
     local,
     maps::get,
-    packet::{opaque, settle, zero},
+    packet::{opaque, settle, tick, zero},
 };
 
 /// The width of an index into `POLICY_CACHE`. It gives the cache 32 KiB for each CPU.
@@ -31,7 +31,7 @@ const CACHE_BITS: u32 = 10;
 type Prefix = [u8; RuleKey::BITS as usize / 8];
 
 #[map]
-static POLICIES: HashMap<u64, Policy> =
+pub static POLICIES: HashMap<u64, Policy> =
     HashMap::with_max_entries(POLICIES_CAPACITY, BPF_F_NO_PREALLOC);
 #[map]
 static POLICY_RULES: LpmTrie<Prefix, u64> = LpmTrie::with_max_entries(RULES_CAPACITY, 0);
@@ -59,7 +59,7 @@ pub struct Query {
     port: u64,
     /// A copy of the workload's entry in `POLICIES`. [`violation`] sets this field, so callers need
     /// not.
-    policy: Policy,
+    pub policy: Policy,
     /// The direction in which the connection was opened.
     pub direction: u32,
     /// The bits of [`also`].
@@ -175,10 +175,10 @@ extern "C" fn policy_allows(rules: u64, first: u64, second: u64, rest: u64) -> u
     let mix = |hash: u64, word: u64| (hash.rotate_left(32) ^ word).wrapping_mul(ODD);
     let index = mix(mix(mix(rules, first), second), rest) >> (64 - CACHE_BITS);
     let Some(cached) = POLICY_CACHE.get_ptr_mut(index as u32) else { return 0 };
-    // The cache key includes the time in units of 2^30 ns, so an entry stops matching after about a
-    // second. If a rule set in the map was damaged and allowed too much, the cached result
+    // The cache key includes the time in units of 128 ticks, so an entry stops matching after at
+    // most 1.3 s. If a rule set in the map was damaged and allowed too much, the cached result
     // therefore ends soon after the daemon repairs the set.
-    let rules_now = rules ^ flows::now() >> 30;
+    let rules_now = rules ^ tick() >> 7;
     // SAFETY: the entry lives as long as the map, and is this CPU's own.
     let [a, b, c, d] = unsafe { &mut *cached };
     if (*a ^ rules_now) | (*b ^ first) | (*c ^ second) | (*d ^ rest) == 0 {

@@ -8,7 +8,8 @@ use std::{
     thread,
 };
 
-use mesh_dataplane::{EncryptedLink, EncryptedLinkKind, Hook, probe};
+use aya::util::KernelVersion;
+use mesh_dataplane::{EncryptedLink, EncryptedLinkKind, Hook, host_name, probe};
 use mesh_ebpf_abi::{
     Counter,
     esp::{self, Inbound, Peer},
@@ -198,6 +199,49 @@ fn the_programs_speak_esp_like_the_packet_process() {
     });
 }
 
+#[test]
+fn frames_jump_past_the_tap() {
+    Node::new("esp-jump").inside(async |net| {
+        let mut rig = Rig::new(net).await;
+        let veth = if_nametoindex(host_name(endpoint(1)).as_str()).unwrap();
+        let from_task = |rig: &Rig, frame: &[u8]| {
+            rig.engine.test_rewrite(Hook::FromTask(endpoint(1)), veth, frame).unwrap()
+        };
+        let small = frame(LOCAL, REMOTE, 100);
+        let (action, out) = from_task(&rig, &small);
+        assert_eq!(action, REDIRECT);
+        assert_eq!(out.get(HEADERS..), Some(&rig.keys.tx.encrypt(1, OVERLAY_VNI, &small)[..]));
+
+        ip("route add 192.0.2.2/32 dev up0 mtu lock 1000");
+        let large = frame(LOCAL, REMOTE, 1200);
+        assert_eq!(from_task(&rig, &large), (REDIRECT, large), "a declined frame goes to the TAP");
+        assert_eq!(rig.counted(Counter::ToProcess), 1);
+
+        let packet = rig.packet(OVERLAY_VNI, &frame(REMOTE, LOCAL, 100));
+        assert_eq!(rig.receive(&arriving(PEER, &packet)).0, REDIRECT);
+        let may_jump = KernelVersion::current().unwrap() >= KernelVersion::new(6, 15, 0);
+        assert_eq!(rig.counted(Counter::FromSealed), u64::from(may_jump));
+    });
+}
+
+#[test]
+fn a_cached_route_keeps_its_mtu_and_follows_its_neighbour() {
+    Node::new("esp-route").inside(async |net| {
+        let rig = Rig::new(net).await;
+        ip("route add 192.0.2.2/32 dev up0 mtu lock 1000");
+        let send = |len| rig.send(&frame(LOCAL, REMOTE, len));
+        // Only a cached route writes the MACs. Otherwise the kernel does, after the program.
+        let goes_to = |last| send(100).is_some_and(|it| it[..6] == [0x52, 0, 0, 0, 0, last]);
+        eventually("the route is cached", || send(100).is_some() && goes_to(2));
+        for _ in 0..20 {
+            send(100);
+            assert_eq!(send(1200), None, "the frame exceeds the route's MTU");
+        }
+        ip("neigh replace 192.0.2.2 lladdr 52:00:00:00:00:07 dev up0");
+        eventually("the new MAC is used", || send(100).is_some() && goes_to(7));
+    });
+}
+
 /// The NIC's sum is that of the ciphertext, so the program must withdraw it.
 #[test]
 fn decryption_leaves_no_stale_checksum_complete() {
@@ -380,7 +424,13 @@ fn replays(rig: &mut Rig) {
 /// `frame::admit` does in the packet process.
 fn guards(rig: &mut Rig) {
     use Counter::{DropEspInner, DropEspNotHere, DropEspNotPeers};
-    let between = |from, to| frame(from, to, 70);
+    // A UDP frame would go straight on to `from_sealed`, whose own guards would hide these. So the
+    // frames get an experimental IP protocol.
+    let between = |from, to| {
+        let mut frame = frame(from, to, 70);
+        frame[23] = 253;
+        frame
+    };
     let (ingress, backend, own) = ((MESH_RETURN, 2), (MESH_FORWARD, 101), (MESH_RETURN, 1));
     let probe = |from, to| probe::encrypted_request(node(from), node(to), 7, 0);
     for (what, vni, inner) in [
