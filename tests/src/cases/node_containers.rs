@@ -269,8 +269,9 @@ fn unused_objects_are_pruned(c: &Cluster) -> Result<()> {
     let all = |names: &[&str]| names.iter().map(|name| (*name).to_owned()).collect::<BTreeSet<_>>();
     let (networks, images) = ("network ls --format {{.Name}}", "image ls --format {{.Repository}}");
 
-    // Nothing is 24 hours old, so nothing is removed.
-    let none = c.docker("m1", "system prune --all --force --filter until=24h")?.ok()?;
+    // Nothing is ten years old, so nothing is removed. A day would not do: the test images are
+    // cached, and keep the date on which they were made.
+    let none = c.docker("m1", "system prune --all --force --filter until=87600h")?.ok()?;
     ensure!(none == "Total reclaimed space: 0B", "{none}");
     let output = c.docker("m1", "system prune --force")?.ok()?;
     let expected =
