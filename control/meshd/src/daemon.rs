@@ -43,8 +43,8 @@ pub fn run(options: Options, version: &str) -> Result<()> {
         // One worker thread would be enough, and would use a fifth less CPU when idle. The second
         // keeps probes and raft on time if the first stalls briefly.
         .worker_threads(2)
-        // A busy thread looks at sockets and timers after this many tasks. In a large cluster a task
-        // can take milliseconds, and the default of 61 would delay raft's heartbeats.
+        // A busy thread looks at sockets and timers after this many tasks. In a large cluster a
+        // task can take milliseconds, and the default of 61 would delay raft's heartbeats.
         .event_interval(8)
         .thread_keep_alive(memory::THREAD_KEEP_ALIVE)
         .enable_all()

@@ -44,7 +44,7 @@ pub fn is_open() -> bool {
 }
 
 /// Whether `from_sealed` can handle a decrypted frame while it is still on the link that it arrived
-/// by. Only unfragmented TCP and UDP over IPv4 qualify. The kernel takes the frame for IPv4 until it
+/// by. Only unfragmented TCP and UDP over IPv4 qualify. The kernel takes a frame for IPv4 until it
 /// has passed the TAP, and other frames may be answered on their link or passed to the stack.
 #[inline(always)]
 pub fn may_skip_ingress(ctx: &TcContext, config: &Config) -> bool {
