@@ -11,7 +11,7 @@ use std::{
     io,
     os::unix::fs::{DirBuilderExt, FileExt, OpenOptionsExt},
     path::{Path, PathBuf},
-    sync::Arc,
+    sync::{Arc, Mutex, PoisonError},
 };
 
 use openraft::entry::RaftEntry;
@@ -142,6 +142,8 @@ pub(crate) struct Meta {
 pub(crate) struct Disk {
     log: Log,
     committed: File,
+    /// The last entry of the newest snapshot that was saved since the disk was opened.
+    newest_snapshot: Mutex<Option<LogId>>,
     /// This field is dropped last, so that the database's file lock is held until the log's writer
     /// thread has exited.
     meta: Arc<Meta>,
@@ -199,7 +201,7 @@ impl Disk {
         if !has_log {
             meta.put(HAS_LOG, &())?;
         }
-        Ok(Self { meta, log, committed })
+        Ok(Self { meta, log, committed, newest_snapshot: Mutex::default() })
     }
 
     pub(crate) fn log(&self) -> &Log {
@@ -233,8 +235,17 @@ impl Disk {
         self.meta.decrypt(COMMITTED, &ciphertext).ok()
     }
 
+    /// Saves a snapshot, unless a newer one is saved already.
+    ///
+    /// A follower can install the leader's snapshot while it is still building its own. The log is
+    /// then purged up to the leader's snapshot, so the follower could not restart from the older.
     pub(crate) fn save_snapshot(&self, snapshot: &StoredSnapshot) -> Result<(), DiskError> {
+        let mut newest = self.newest_snapshot.lock().unwrap_or_else(PoisonError::into_inner);
+        if snapshot.meta.last_log_id < *newest {
+            return Ok(());
+        }
         self.meta.put(SNAPSHOT, snapshot)?;
+        *newest = snapshot.meta.last_log_id;
         self.log.reset_snapshot_bytes();
         Ok(())
     }

@@ -302,6 +302,7 @@ impl RaftStateMachine<Types> for Machine {
         let stored = StoredSnapshot { meta: meta.clone(), data };
         let state = restore(&stored.meta, &stored.data)?;
         blocking(&self.disk, move |disk| disk.save_snapshot(&stored)).await?;
+        let _copying = self.shared.copying.lock().await;
         *self.shared.state_mut() = state;
         self.shared.notify_watchers();
         Ok(())

@@ -7,5 +7,6 @@ mod levels;
 pub(crate) mod net;
 mod recovery;
 mod reverted;
+mod snapshots;
 mod suite;
 pub(crate) mod time;
