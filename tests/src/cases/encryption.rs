@@ -192,7 +192,8 @@ fn replayed_packets_are_dropped(c: &Cluster) -> Result<()> {
             let path = path(c, &to.node, &from.node)?;
             path["ReplayDrops"].as_u64().with_context(|| format!("no drops in {path}"))
         };
-        let before = dropped()?;
+        // The managers do not ask a node whose daemon has only just returned.
+        let before = eventually("the node's report", SOON, dropped)?;
         c.lab.inside(&from.node, || {
             Ok(UdpSocket::bind("0.0.0.0:0")?.send_to(&packet, (node.address, ESP_PORT))?)
         })?;
