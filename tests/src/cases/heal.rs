@@ -62,8 +62,8 @@ fn sh(c: &Cluster, script: &str) -> Result<String> {
 /// Faults that are injected together.
 struct Wave {
     /// Whether the repair gives interfaces or services new indexes. Some BPF maps store those
-    /// indexes, so the test can then compare only how many entries these maps have, not their
-    /// content.
+    /// indexes, so the test can then compare only how many entries these maps have, and how many of
+    /// them are clobbered.
     recreates: bool,
     /// One shell command per fault. The commands may use the shell variables and functions from
     /// [`FaultInjector::prelude`].
@@ -191,9 +191,6 @@ const WAVES: &[Wave] = &[
         "clobber BINDINGS",
         "clobber CONFIG",
         "clobber LOCAL_RANGES",
-        // Keep this fault last, because the test can see when it is repaired. It compares the
-        // entries of `LOCAL_ADDRS` by content, but only counts the entries of some other maps. With
-        // one of those last, the test could move on before the repair.
         "clobber LOCAL_ADDRS",
     ]),
     in_place(&[
@@ -326,6 +323,7 @@ links() { sed -E 's/^[0-9]+: //; s/@[a-z0-9]+//; s/link-netns[a-z]* [^ ]+//
     s/(mesh-vxlan.*ether) [0-9a-f:]+/\1/' | grep -E "$1" | sort; }
 dump() { bpftool -j map dump pinned $ANY/maps/$1 | sed 's/},{"key"/}\n{"key"/g' |
     tr -d '[]' | sort; }
+count() { awk '/5a","0x5a","0x5a/ { clobbered++ } END { print NR, clobbered }'; }
 ip -o link show | links '^(mv|mesh-|dup|lost)'; n ip -o link show | links .
 ip -o -4 addr show | grep -oE '(mv|mesh-|dup|lost).*' || true
 n ip -o -4 addr show | grep -oE '[a-z]+[0-9]* +inet [^ ]+'
@@ -343,7 +341,7 @@ for m in NODES VTEPS LOCAL_ADDRS LOCAL_RANGES IPVS FIXED_MACS SHARED_PORTS; do
     echo $m; dump $m
 done
 for m in PORTS ENDPOINTS CONFIG ADDRESSES SERVICES PUBLISHED BINDINGS POLICY_NETNS; do
-    if [ "$REMADE" ]; then echo $m $(dump $m | wc -l); else echo $m; dump $m; fi
+    if [ "$REMADE" ]; then echo $m $(dump $m | count); else echo $m; dump $m; fi
 done
 [ "$REMADE" ] || bpftool -j map lookup pinned $ANY/maps/MAGLEV key $(slot)
 for m in $ANY/maps/*; do echo $m $(bpftool -j map show pinned $m | grep -oE '"id":[0-9]+'); done
@@ -434,21 +432,22 @@ impl FaultInjector {
             let elapsed = done.elapsed();
             // The script may fail during the repair, while some objects are missing.
             let now = self.state(c, wave.recreates).unwrap_or_default();
-            if now == *before {
+            // A round that began during the wave repairs and counts only some of its faults.
+            let counted = c.counter("w1", "healed")?.saturating_sub(healed);
+            if now == *before && counted >= wave.faults.len() as u64 {
                 break elapsed;
             }
             let waited = self::waited(c)?.saturating_sub(waited);
             ensure!(
                 elapsed < REPAIR_TIMEOUT + waited,
-                "not healed in {elapsed:?}, of which it waited {waited:?} for a processor:\n{}",
+                "not healed in {elapsed:?}, of which it waited {waited:?} for a processor; \
+                 {counted} repairs were counted:\n{}",
                 difference(before, &now)
             );
         };
         if wave.recreates {
             *all = self.state(c, false)?;
         }
-        let healed = c.counter("w1", "healed")?.saturating_sub(healed);
-        ensure!(healed >= wave.faults.len() as u64, "only {healed} were counted");
         Ok(took)
     }
 }
