@@ -169,6 +169,11 @@ impl Run<'_> {
 
     /// Runs `work` and records its result, if this test run includes `part`.
     fn part<T>(&self, part: Part, name: &str, work: impl FnOnce() -> Result<T>) -> Option<T> {
+        if self.scope.is_too_late_for(part, self.report.elapsed()) {
+            let why = "the other parts left too little time for this slice; run it with --slice";
+            self.report.notes().skipped.push(format!("{name}: {why}"));
+            return None;
+        }
         let result = self.scope.has(part).then(|| self.report.part(name, work))?;
         self.record(part, result.is_some());
         // These parts run alone and have one step, so a later timeout need not lose their result.

@@ -42,6 +42,9 @@ pub(crate) enum Part {
     Demo,
 }
 
+/// A slice begins only if this much of the run's time is left.
+const SLICE_TIME: Duration = Duration::from_secs(20 * 60);
+
 /// How much of a part a run covers.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(super) enum Extent {
@@ -227,6 +230,12 @@ impl Scope {
 
     pub(super) fn has_vms(&self) -> bool {
         self.parts.iter().any(|part| part.boots_a_vm())
+    }
+
+    /// Whether `part` is the slice, and the run's timeout would cut it short if it began after
+    /// `elapsed`. That happens on a slow machine that first had to compile all dependencies.
+    pub(super) fn is_too_late_for(&self, part: Part, elapsed: Duration) -> bool {
+        self.slice.is_some_and(|slice| slice.part == part) && elapsed + SLICE_TIME > self.timeout()
     }
 
     /// The time after which the test run aborts itself. CI kills a job after 90 minutes without
