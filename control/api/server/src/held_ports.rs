@@ -21,7 +21,8 @@ const NODE_TIMEOUT: Duration = Duration::from_secs(3);
 /// The timeout of one RPC. It is shorter than [`NODE_TIMEOUT`], so that an unresponsive node delays
 /// the response less.
 const CALL_TIMEOUT: Duration = Duration::from_secs(1);
-/// The pause between two calls to a node.
+/// The pause before a node is asked again. A node of release 3 or older does not wait for the
+/// revision itself.
 const POLL_INTERVAL: Duration = Duration::from_millis(50);
 
 /// Asks every node that is not down whether a host program already uses one of the service's newly
@@ -48,7 +49,7 @@ pub(crate) async fn query_warnings(node_api: &Shared, id: ServiceId) -> Vec<Stri
 
 async fn ask_node(node_api: &Shared, node: NodeId, since: Revision) -> Option<Held> {
     loop {
-        let stats = timeout(CALL_TIMEOUT, node_api.node_stats(Some(node))).await.ok()?.ok()?;
+        let stats = timeout(CALL_TIMEOUT, node_api.held_ports(node, since)).await.ok()?.ok()?;
         match stats.applied {
             // Wait until the node has applied the service's revision. A node of an earlier release
             // reports no revision and needs no wait: it always takes the port, even from a host

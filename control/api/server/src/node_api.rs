@@ -344,6 +344,20 @@ pub trait NodeApi: Send + Sync + 'static {
         answer.ok_or_else(question::unsupported)
     }
 
+    /// Like [`NodeApi::node_stats`], but the node first waits a short time for the revision
+    /// `since`, and may leave out the counters.
+    ///
+    /// # Errors
+    /// 404 if there is no such node, 503 if it does not answer.
+    async fn held_ports(&self, node: NodeId, since: Revision) -> Result<NodeStats, ApiError> {
+        let mut answer = None;
+        self.ask(Some(node), Question::HeldPorts(since, &mut answer)).await?;
+        match answer {
+            Some(stats) => Ok(stats),
+            None => self.node_stats(Some(node)).await,
+        }
+    }
+
     /// The state of the encrypted paths from a node to its peers. `None` means this node. With
     /// `probe` each path is probed, which takes a while.
     ///

@@ -1,7 +1,7 @@
 //! The requests that the API sends to one node of the cluster, through [`super::NodeApi::ask`].
 
 use mesh_types::{
-    ServiceId,
+    Revision, ServiceId,
     audit::{AuditPage, AuditRequest},
     doctor::{DoctorRequest, DoctorResponse},
     load::LoadsResponse,
@@ -44,6 +44,8 @@ pub enum Question<'a> {
     Trace(TraceRequest, Answer<'a, TraceResponse>),
     /// The data plane's counters.
     Stats(Answer<'a, NodeStats>),
+    /// The published ports that other programs hold, once the node has applied this revision.
+    HeldPorts(Revision, Answer<'a, NodeStats>),
     /// The state of the encrypted paths to the node's peers.
     Paths(PathsRequest, Answer<'a, PathsResponse>),
     /// The results of diagnostic checks.

@@ -136,7 +136,11 @@ async fn member_call(
         }
         Route::Recovery => respond(&handler.recovery(decode(&read(body, route).await?)?)?),
         Route::Managers => respond(&handler.managers()?),
-        Route::Stats => respond(&handler.stats(from).await?),
+        Route::Stats => match decode(&read(body, route).await?) {
+            Ok(revision) => respond(&handler.held_ports(from, revision).await?),
+            // A request for the counters has no fields.
+            Err(_) => respond(&handler.stats(from).await?),
+        },
         Route::Paths => {
             let request = decode(&read(body, route).await?)?;
             respond(&handler.paths(from, request).await?)

@@ -8,6 +8,7 @@ use futures::stream::BoxStream;
 use mesh_pki::{PublicKey, Subject};
 use mesh_raft::RpcKind;
 use mesh_types::{
+    Revision,
     audit::{AuditPage, AuditRequest},
     trace::{TraceRequest, TraceResponse},
     traffic_report::{ConnectionBatch, ConnectionsRequest, TrafficReport, TrafficRequest},
@@ -94,6 +95,12 @@ pub trait RpcHandler: Send + Sync + 'static {
 
     /// The counters of this node's data plane.
     async fn stats(&self, from: Subject) -> Result<StatsResponse, RpcError>;
+
+    /// Answers as soon as this node has applied a revision, and may leave out the counters. The
+    /// caller must check the answer's revision, because a slow or old node answers before that.
+    async fn held_ports(&self, from: Subject, _: Revision) -> Result<StatsResponse, RpcError> {
+        self.stats(from).await
+    }
 
     /// The state of the encrypted paths from this node to its peers.
     async fn paths(&self, from: Subject, request: PathsRequest) -> Result<PathsResponse, RpcError>;

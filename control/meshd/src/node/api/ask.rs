@@ -5,7 +5,7 @@ use mesh_server::{
     ApiError,
     node_api::{Counter, NodeStats, Question},
 };
-use mesh_types::{NodeId, error_chain};
+use mesh_types::{NodeId, Revision, error_chain};
 
 use crate::{
     node::{
@@ -32,9 +32,10 @@ pub(super) async fn ask(
     let member = this.member()?;
     let own = member.identity().node;
     let node = node.unwrap_or(own);
+    let since = awaited_revision(&question);
     match question {
-        Question::Stats(answer) if node == own => {
-            let report = member.handler.node_report().await;
+        Question::Stats(answer) | Question::HeldPorts(_, answer) if node == own => {
+            let report = member.handler.node_report(since).await;
             let report = report.map_err(|error| ApiError::internal(error.message))?;
             *answer = Some(stats(node, &this.machine.facts.hostname, report));
         }
@@ -68,6 +69,7 @@ pub(super) async fn ask(
 async fn ask_peer(node: NodeId, peer: &Peer, question: Question<'_>) -> Result<(), ApiError> {
     let failed = |error: CallError| call_failed(peer, &error);
     let peer_error = |error: CallError| unanswered(peer, &error);
+    let since = awaited_revision(&question);
     match question {
         Question::Logs(request, answer) => {
             let opened = peer.client.logs(peer.address, peer.expect, &request, CALL_TIMEOUT);
@@ -102,8 +104,8 @@ async fn ask_peer(node: NodeId, peer: &Peer, question: Question<'_>) -> Result<(
         Question::Trace(request, answer) => {
             *answer = Some(trace::ask(peer, &request).await.map_err(trace_failed)?);
         }
-        Question::Stats(answer) => {
-            let report = peer.ask(&StatsRequest::default()).await.map_err(failed)?;
+        Question::Stats(answer) | Question::HeldPorts(_, answer) => {
+            let report = peer.ask(&StatsRequest(since)).await.map_err(failed)?;
             *answer = Some(stats(node, &peer.name, report));
         }
         Question::Paths(request, answer) => {
@@ -114,6 +116,10 @@ async fn ask_peer(node: NodeId, peer: &Peer, question: Question<'_>) -> Result<(
         }
     }
     Ok(())
+}
+
+fn awaited_revision(question: &Question<'_>) -> Option<Revision> {
+    if let Question::HeldPorts(revision, _) = question { Some(*revision) } else { None }
 }
 
 fn stats(node: NodeId, hostname: &str, report: StatsResponse) -> NodeStats {

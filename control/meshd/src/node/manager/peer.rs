@@ -5,7 +5,7 @@ use std::{net::SocketAddr, time::Duration};
 
 use mesh_control::level::Level;
 use mesh_types::{
-    NodeId,
+    NodeId, Revision,
     audit::{AuditPage, AuditRequest},
     trace::{TraceRequest, TraceResponse},
     traffic_report::{TrafficReport, TrafficRequest},
@@ -42,10 +42,11 @@ pub(crate) trait Request: Serialize + Sync {
     }
 }
 
-/// Asks for a node's counters. The request has no fields on the wire.
-#[derive(Serialize, Default)]
+/// Asks for a node's counters, or with a revision for its held ports at that revision. Nodes of
+/// release 3 and older ignore the revision.
+#[derive(Serialize)]
 #[serde(transparent)]
-pub(crate) struct StatsRequest(());
+pub(crate) struct StatsRequest(pub(crate) Option<Revision>);
 
 impl Request for StatsRequest {
     const ROUTE: Route = Route::Stats;

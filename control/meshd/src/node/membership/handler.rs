@@ -27,7 +27,7 @@ use mesh_types::{
     traffic_report::{ConnectionBatch, ConnectionsRequest, TrafficReport, TrafficRequest},
 };
 use mesh_volume::Volumes;
-use tokio::sync::watch;
+use tokio::{sync::watch, time::timeout};
 use tokio_stream::wrappers::ReceiverStream;
 
 use crate::{
@@ -75,6 +75,8 @@ use crate::{
 
 /// The maximum length of each text in a task's status, in bytes.
 const TEXT_MAX: usize = 4096;
+/// How long a request for held ports waits for its revision. The caller's timeout is one second.
+const APPLY_WAIT: Duration = Duration::from_millis(500);
 const OLD_COPY: &str = "the node knows a later state of the cluster than the manager. If the \
     manager's state directory was restored from a copy, run `swarm init --force-new-cluster` there";
 const STARTING: &str = "the node is still starting";
@@ -231,14 +233,24 @@ impl Handler {
 
     /// Returns this node's counters, its applied revision, and the published ports that are already
     /// bound by other processes on this host.
-    pub(crate) async fn node_report(&self) -> Result<StatsResponse, RpcError> {
+    ///
+    /// With a revision, this waits a short time for that revision, and leaves out the counters.
+    pub(crate) async fn node_report(
+        &self,
+        since: Option<Revision>,
+    ) -> Result<StatsResponse, RpcError> {
         let dataplane = &self.parts()?.dataplane;
+        if let Some(since) = since {
+            let mut applied = dataplane.applied();
+            let _ = timeout(APPLY_WAIT, applied.wait_for(|applied| *applied >= since)).await;
+        }
         // The reported ports must be at least as new as the reported revision, so read the revision
         // first. The data plane driver writes in the opposite order: `held_ports` first, then the
         // applied revision.
         let applied = Some(*dataplane.applied().borrow());
         let held_ports = dataplane.held_ports().borrow().clone();
-        Ok(StatsResponse { counters: self.counters().await?, applied, held_ports })
+        let counters = if since.is_some() { Vec::new() } else { self.counters().await? };
+        Ok(StatsResponse { counters, applied, held_ports })
     }
 
     /// Collects this node's counters for the data plane, gossip, refused calls and joins, the
@@ -537,7 +549,11 @@ impl RpcHandler for Handler {
     }
 
     async fn stats(&self, _: Subject) -> Result<StatsResponse, RpcError> {
-        self.node_report().await
+        self.node_report(None).await
+    }
+
+    async fn held_ports(&self, _: Subject, since: Revision) -> Result<StatsResponse, RpcError> {
+        self.node_report(Some(since)).await
     }
 
     async fn paths(&self, _: Subject, request: PathsRequest) -> Result<PathsResponse, RpcError> {
