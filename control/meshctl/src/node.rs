@@ -192,6 +192,10 @@ async fn list(client: &Client, args: ListArgs) -> Result<()> {
         table.values(row);
     }
     table.print(&args.format)?;
+    if node_warnings.len() > WARNINGS_MAX {
+        // The table already shows which nodes are away, so those warnings are the first to be cut.
+        node_warnings.sort_by_key(|warning| warning.kind == "node_away");
+    }
     let more = node_warnings.len().saturating_sub(WARNINGS_MAX);
     let rest = (more > 0).then(|| format!("and {more} more: `meshctl status` lists them all"));
     warnings::print(node_warnings.into_iter().take(WARNINGS_MAX).map(|it| it.text).chain(rest));
