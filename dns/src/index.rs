@@ -155,7 +155,7 @@ pub struct Index {
     /// The names of the services in `zones`, as [`Key`]s, each with its number of records.
     service_names: HashMap<Box<[u8]>, usize>,
     /// The names of all services of the cluster, as [`Key`]s.
-    all_services: HashSet<Box<[u8]>>,
+    all_services: Arc<HashSet<Box<[u8]>>>,
 }
 
 impl Index {

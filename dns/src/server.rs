@@ -482,6 +482,7 @@ impl Resolver {
         let snapshot = self.shared.serving().index.snapshot();
         let path = self.state_file.clone();
         self.saving.spawn_blocking(move || {
+            let snapshot = snapshot();
             if let Err(error) = save(&path, &snapshot) {
                 let path = path.display();
                 tracing::warn!(

@@ -1,6 +1,9 @@
 //! Fills the index from a snapshot, keeps it up to date, and turns it into a snapshot again.
 
-use std::{collections::HashMap, sync::OnceLock};
+use std::{
+    collections::HashMap,
+    sync::{Arc, OnceLock},
+};
 
 use mesh_types::{
     NetworkId, Protocol,
@@ -55,7 +58,7 @@ impl Index {
         upserts.into_iter().for_each(|record| self.set(record.key(), Some(record)));
         if let Some(names) = all_services {
             let keys = names.iter().filter_map(|name| Key::from_text(name));
-            self.all_services = keys.map(|key| key.as_bytes().into()).collect();
+            self.all_services = Arc::new(keys.map(|key| key.as_bytes().into()).collect());
         }
         if let Some(node) = node {
             self.node = node;
@@ -122,14 +125,22 @@ impl Index {
         self.zones.values().map(|zone| zone.services.len() + zone.endpoints.len()).sum()
     }
 
-    /// Returns a snapshot from which [`Self::new`] builds the same index.
-    pub(crate) fn snapshot(&self) -> Snapshot {
+    /// Returns a function that makes a snapshot, from which [`Self::new`] builds the same index.
+    /// That function copies the records, which is slow, so the caller can run it on another thread.
+    pub(crate) fn snapshot(&self) -> impl FnOnce() -> Snapshot + use<> {
         let zones = || self.zones.values();
-        let all_services = self.all_services.iter().map(|key| crate::wire::text(key)).collect();
-        Snapshot { revision: self.revision, all_services, ..self.node.clone() }.with(
-            zones().filter_map(|zone| zone.network.as_ref()),
-            zones().flat_map(|zone| zone.services.values()),
-            zones().flat_map(|zone| zone.endpoints.values()),
-        )
+        let networks: Vec<_> = zones().filter_map(|zone| zone.network.clone()).collect();
+        let services: Vec<_> = zones().flat_map(|zone| zone.services.values().cloned()).collect();
+        let endpoints: Vec<_> = zones().flat_map(|zone| zone.endpoints.values().cloned()).collect();
+        let names = Arc::clone(&self.all_services);
+        let node = Snapshot { revision: self.revision, ..self.node.clone() };
+        move || {
+            let all_services = names.iter().map(|key| crate::wire::text(key)).collect();
+            Snapshot { all_services, ..node }.with(
+                networks.iter(),
+                services.iter().map(Arc::as_ref),
+                endpoints.iter().map(Arc::as_ref),
+            )
+        }
     }
 }

@@ -21,8 +21,53 @@ use crate::{names::Addresses, wire::Key};
 /// A record that has a name or an address.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
 enum Claim {
-    Service(ServiceId),
+    Service(PackedId),
     Endpoint(EndpointId),
+}
+
+/// A service's id as bytes in the same order. The alignment of `u128` would enlarge every name.
+#[derive(Debug, Clone, Copy, Default, PartialEq, Eq, PartialOrd, Ord)]
+struct PackedId([u8; 16]);
+
+impl PackedId {
+    fn new(id: ServiceId) -> Self {
+        Self(id.bits().to_be_bytes())
+    }
+
+    fn id(self) -> ServiceId {
+        ServiceId::from_bits(u128::from_be_bytes(self.0))
+    }
+}
+
+/// The sorted claims on a name. Nearly all names have one, which needs no allocation.
+#[derive(Debug)]
+enum Claims {
+    One(Claim),
+    Many(Box<[Claim]>),
+}
+
+impl Claims {
+    fn new(claims: Vec<Claim>) -> Option<Self> {
+        match claims[..] {
+            [] => None,
+            [claim] => Some(Self::One(claim)),
+            _ => Some(Self::Many(claims.into())),
+        }
+    }
+
+    fn all(&self) -> &[Claim] {
+        match self {
+            Self::One(claim) => std::slice::from_ref(claim),
+            Self::Many(claims) => claims,
+        }
+    }
+
+    fn into_vec(self) -> Vec<Claim> {
+        match self {
+            Self::One(claim) => vec![claim],
+            Self::Many(claims) => claims.into(),
+        }
+    }
 }
 
 /// What a name stands for in one table.
@@ -42,10 +87,9 @@ impl Answer {
     }
 }
 
-#[derive(Debug, Default)]
+#[derive(Debug)]
 struct Name {
-    /// Sorted, and never empty.
-    claims: Vec<Claim>,
+    claims: Claims,
     /// Sorted by table.
     answers: OnceLock<Box<[(Table, Answer)]>>,
 }
@@ -56,8 +100,8 @@ pub(super) struct Zone {
     pub(super) network: Option<NetworkRecord>,
     /// The network's name as a [`Key`], or empty if it is not a valid DNS name.
     pub(super) name: Box<[u8]>,
-    pub(super) services: BTreeMap<ServiceId, ServiceRecord>,
-    pub(super) endpoints: BTreeMap<EndpointId, EndpointRecord>,
+    pub(super) services: BTreeMap<ServiceId, Arc<ServiceRecord>>,
+    pub(super) endpoints: BTreeMap<EndpointId, Arc<EndpointRecord>>,
     members: BTreeSet<(ServiceId, EndpointId)>,
     names: HashMap<Box<[u8]>, Name>,
     addresses: BTreeSet<(IpAddr, Claim)>,
@@ -81,11 +125,12 @@ impl Zone {
         &mut self,
         id: ServiceId,
         new: Option<ServiceRecord>,
-    ) -> Option<ServiceRecord> {
-        let old = self.services.remove(&id);
+    ) -> Option<Arc<ServiceRecord>> {
+        let (old, new) = (self.services.remove(&id), new.map(Arc::new));
+        let claim = Claim::Service(PackedId::new(id));
         for (record, is_added) in [(&old, false), (&new, true)] {
             if let Some(it) = record {
-                self.claim(Claim::Service(id), roles::of_service(it), it.vips(), is_added);
+                self.claim(claim, roles::of_service(it), it.vips(), is_added);
             }
         }
         self.services.extend(new.map(|record| (id, record)));
@@ -97,12 +142,13 @@ impl Zone {
 
     /// Replaces or removes an endpoint.
     pub(super) fn set_endpoint(&mut self, id: EndpointId, new: Option<EndpointRecord>) {
-        let old = self.endpoints.remove(&id);
+        let (old, new) = (self.endpoints.remove(&id), new.map(Arc::new));
         for (record, is_added) in [(&old, false), (&new, true)] {
             let Some(it) = record else { continue };
             self.claim(Claim::Endpoint(id), roles::of_endpoint(it, None), it.addresses(), is_added);
             set(&mut self.members, (it.service, id), is_added);
-            let roles = self.services.get(&it.service).into_iter().flat_map(roles::of_service);
+            let roles =
+                self.services.get(&it.service).into_iter().flat_map(|it| roles::of_service(it));
             self.forget(roles.filter(|it| !it.table.is_of_parents()).map(|it| it.key).collect());
         }
         self.endpoints.extend(new.map(|record| (id, record)));
@@ -118,24 +164,23 @@ impl Zone {
     ) {
         addresses.for_each(|address| set(&mut self.addresses, (address, claim), is_added));
         for key in roles.iter().map(|role| role.key.as_bytes()) {
-            let (key, mut name) = match self.names.remove_entry(key) {
-                Some(known) => known,
-                None => (key.into(), Name::default()),
+            let (key, mut claims) = match self.names.remove_entry(key) {
+                Some((key, name)) => (key, name.claims.into_vec()),
+                None => (key.into(), Vec::new()),
             };
             let is_wildcard = usize::from(key.starts_with(roles::WILDCARD));
-            self.wildcards -= is_wildcard * usize::from(!name.claims.is_empty());
-            match (name.claims.binary_search(&claim), is_added) {
-                (Ok(at), false) => _ = name.claims.remove(at),
+            self.wildcards -= is_wildcard * usize::from(!claims.is_empty());
+            match (claims.binary_search(&claim), is_added) {
+                (Ok(at), false) => _ = claims.remove(at),
                 (Err(at), true) => {
-                    // Nearly all names have one claim.
-                    name.claims.reserve_exact(usize::from(name.claims.is_empty()));
-                    name.claims.insert(at, claim);
+                    claims.reserve_exact(1);
+                    claims.insert(at, claim);
                 }
                 (Ok(_), true) | (Err(_), false) => {}
             }
-            if !name.claims.is_empty() {
+            if let Some(claims) = Claims::new(claims) {
                 self.wildcards += is_wildcard;
-                self.names.insert(key, Name { answers: OnceLock::new(), ..name });
+                self.names.insert(key, Name { claims, answers: OnceLock::new() });
             }
         }
     }
@@ -151,7 +196,7 @@ impl Zone {
     /// Finds a name in a table. Answers get this TTL, which must be the same in every call.
     pub(super) fn find(&self, table: &Table, key: &[u8], ttl: u32) -> Option<&Answer> {
         let name = self.names.get(key)?;
-        let answers = name.answers.get_or_init(|| self.answers(key, &name.claims, ttl));
+        let answers = name.answers.get_or_init(|| self.answers(key, name.claims.all(), ttl));
         let at = answers.binary_search_by(|(other, _)| other.cmp(table)).ok()?;
         answers.get(at).map(|(_, answer)| answer)
     }
@@ -180,7 +225,7 @@ impl Zone {
 
     fn roles(&self, claim: Claim) -> Vec<Role> {
         match claim {
-            Claim::Service(id) => self.services.get(&id).map(roles::of_service),
+            Claim::Service(id) => self.services.get(&id.id()).map(|it| roles::of_service(it)),
             Claim::Endpoint(id) => self.endpoints.get(&id).map(|endpoint| {
                 let stack = self.services.get(&endpoint.service).and_then(|it| it.stack.as_deref());
                 roles::of_endpoint(endpoint, stack.map(Arc::from))
@@ -198,6 +243,7 @@ impl Zone {
     ) -> Option<u128> {
         match claim {
             Claim::Service(id) => {
+                let id = id.id();
                 let service = self.services.get(&id)?;
                 if lists_tasks || service.mode == EndpointMode::Dnsrr {
                     addresses.extend(self.ready(id).flat_map(EndpointRecord::addresses));
@@ -216,7 +262,7 @@ impl Zone {
 
     fn members(&self, service: ServiceId) -> impl Iterator<Item = &EndpointRecord> {
         let members = self.members.range((service, EndpointId::MIN)..=(service, EndpointId::MAX));
-        members.filter_map(|(_, id)| self.endpoints.get(id))
+        members.filter_map(|(_, id)| self.endpoints.get(id).map(Arc::as_ref))
     }
 
     /// The endpoints of a service that get new connections.
@@ -227,17 +273,18 @@ impl Zone {
     /// The service of a task or a container that has an endpoint here.
     pub(super) fn service_of(&self, task: TaskId) -> Option<&ServiceRecord> {
         let name = self.names.get(Key::from_text(&task.to_string())?.as_bytes())?;
-        name.claims.iter().find_map(|claim| {
+        name.claims.all().iter().find_map(|claim| {
             let Claim::Endpoint(id) = claim else { return None };
-            self.services.get(&self.endpoints.get(id).filter(|it| it.task == task)?.service)
+            let endpoint = self.endpoints.get(id).filter(|it| it.task == task)?;
+            self.services.get(&endpoint.service).map(Arc::as_ref)
         })
     }
 
     /// The name for a reverse lookup of an address.
     pub(super) fn name_of(&self, address: IpAddr, ttl: u32) -> Option<Key> {
-        let claims = self.addresses.range((address, Claim::Service(ServiceId::from_bits(0)))..);
+        let claims = self.addresses.range((address, Claim::Service(PackedId::default()))..);
         claims.take_while(|(other, _)| *other == address).find_map(|(_, claim)| match claim {
-            Claim::Service(id) => Key::from_text(&self.services.get(id)?.name),
+            Claim::Service(id) => Key::from_text(&self.services.get(&id.id())?.name),
             Claim::Endpoint(id) => self.primary_name(self.endpoints.get(id)?, ttl),
         })
     }
