@@ -172,6 +172,11 @@ async fn list(client: &Client, args: ListArgs) -> Result<()> {
     // the Docker CLI's.
     let columns = &COLUMNS[..DEFAULT_COLUMN_COUNT + usize::from(has_nat)];
     let mut table = Table::with_extra(columns, &COLUMNS[DEFAULT_COLUMN_COUNT + 1..]);
+    if node_warnings.len() > WARNINGS_MAX {
+        // The table shows which nodes are not ready, so their warnings are the first to be cut.
+        let is_ready = |id: &_| nodes.iter().any(|it| it.id == *id && it.status.state == "ready");
+        node_warnings.sort_by_cached_key(|it| !it.node_ids.iter().any(is_ready));
+    }
     for node in nodes {
         let is_self = node.id == info.swarm.node_id;
         let mark = if is_self && args.format == Format::Table { " *" } else { "" };
@@ -192,10 +197,6 @@ async fn list(client: &Client, args: ListArgs) -> Result<()> {
         table.values(row);
     }
     table.print(&args.format)?;
-    if node_warnings.len() > WARNINGS_MAX {
-        // The table already shows which nodes are away, so those warnings are the first to be cut.
-        node_warnings.sort_by_key(|warning| warning.kind == "node_away");
-    }
     let more = node_warnings.len().saturating_sub(WARNINGS_MAX);
     let rest = (more > 0).then(|| format!("and {more} more: `meshctl status` lists them all"));
     warnings::print(node_warnings.into_iter().take(WARNINGS_MAX).map(|it| it.text).chain(rest));

@@ -166,6 +166,10 @@ impl RpcHandler for Echo {
         Ok(StatsResponse::default())
     }
 
+    async fn held_ports(&self, _: Subject, since: Revision) -> Result<StatsResponse, RpcError> {
+        Ok(StatsResponse { applied: Some(since), ..StatsResponse::default() })
+    }
+
     async fn paths(&self, _: Subject, _: PathsRequest) -> Result<PathsResponse, RpcError> {
         self.count();
         Ok(PathsResponse::default())
@@ -642,6 +646,22 @@ async fn sessions_stream_and_commands_talk_both_ways() {
     input.send(&ExecInput::StdinEnd).await.unwrap();
     assert_eq!(output.next().await.unwrap(), Some(ExecOutput::Exit(1)));
     assert_eq!(output.next().await.unwrap(), None);
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn a_request_for_stats_may_name_a_revision() {
+    let cluster = Cluster::new(1);
+    let (server, _) = listen(&cluster.node(1, Role::Manager)).await;
+    let (caller, to) = (client(&cluster.node(2, Role::Manager)), server.address());
+    for since in [None, Some(Revision::MIN)] {
+        let answer: StatsResponse =
+            caller.call(to, Expect::Manager, Route::Stats, &since, TIMEOUT).await.unwrap();
+        assert_eq!(answer.applied, since);
+    }
+    // This is the request of releases 1 to 3.
+    let answer: StatsResponse =
+        caller.call(to, Expect::Manager, Route::Stats, &(), TIMEOUT).await.unwrap();
+    assert_eq!(answer.applied, None);
 }
 
 #[tokio::test(flavor = "multi_thread")]

@@ -232,10 +232,11 @@ impl Scope {
         self.parts.iter().any(|part| part.boots_a_vm())
     }
 
-    /// Whether `part` is the slice, and the run's timeout would cut it short if it began after
-    /// `elapsed`. That happens on a slow machine that first had to compile all dependencies.
+    /// Whether `part` is the slice of a standard run, and the timeout would cut it short if it
+    /// began after `elapsed`. That happens on a slow machine that had to compile all dependencies.
     pub(super) fn is_too_late_for(&self, part: Part, elapsed: Duration) -> bool {
-        self.slice.is_some_and(|slice| slice.part == part) && elapsed + SLICE_TIME > self.timeout()
+        let is_slice = self.has(part) && self.slice.is_some_and(|slice| slice.part == part);
+        is_slice && self.has(Part::Labs) && elapsed + SLICE_TIME > self.timeout()
     }
 
     /// The time after which the test run aborts itself. CI kills a job after 90 minutes without
@@ -245,5 +246,22 @@ impl Scope {
         let is_long = |part: &Part| !Part::STANDARD.contains(part) && self.slice.is_none();
         let is_long = self.builds_releases || self.parts.iter().any(is_long);
         Duration::from_secs(60 * if is_long { 320 } else { 80 })
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn only_the_slice_yields_to_the_timeout() {
+        let slice = Slice::numbered(1).unwrap();
+        let scope = Scope::standard(slice);
+        let minutes = |count: u64| Duration::from_secs(60 * count);
+        assert!(!scope.is_too_late_for(slice.part, minutes(59)));
+        assert!(scope.is_too_late_for(slice.part, minutes(61)));
+        assert!(Part::STANDARD.iter().all(|part| !scope.is_too_late_for(*part, minutes(79))));
+        assert!(!Scope::all().is_too_late_for(slice.part, minutes(319)));
+        assert!(!Scope::of(&[]).with(slice).is_too_late_for(slice.part, minutes(79)));
     }
 }

@@ -76,7 +76,7 @@ use crate::{
 /// The maximum length of each text in a task's status, in bytes.
 const TEXT_MAX: usize = 4096;
 /// How long a request for held ports waits for its revision. The caller's timeout is one second.
-const APPLY_WAIT: Duration = Duration::from_millis(500);
+const APPLY_WAIT: Duration = Duration::from_millis(250);
 const OLD_COPY: &str = "the node knows a later state of the cluster than the manager. If the \
     manager's state directory was restored from a copy, run `swarm init --force-new-cluster` there";
 const STARTING: &str = "the node is still starting";
