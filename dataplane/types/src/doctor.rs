@@ -172,6 +172,7 @@ pub struct NodeFacts {
     /// The upstream name servers of the node's resolver, each with the result of a query.
     pub servers: Vec<(SocketAddr, Outcome)>,
     /// Whether the node's `/etc/resolv.conf` now lists other name servers than the resolver uses.
+    /// Only nodes of release 3 and older report this, because later ones follow the file.
     #[serde(default)]
     pub servers_changed: bool,
     /// The node's IPv4 default route.

@@ -11,7 +11,7 @@ group!("dns": names_of_services_and_tasks, a_name_without_ipv6_has_no_aaaa,
     an_unknown_name_is_nxdomain, other_networks_are_unknown, outside_names_are_forwarded,
     large_answers_go_by_tcp, resolv_conf_and_hosts, changes_show_soon, aliases_and_wildcards,
     ports_ids_and_addresses_have_names, own_servers_search_and_options, a_task_serves_port_53,
-    stacks_host_names_and_the_nodes_search_list);
+    stacks_host_names_and_the_nodes_search_list, the_nodes_servers_are_followed);
 
 fn dig(c: &Cluster, args: &str) -> Result<String> {
     let args: Vec<_> = ["dig", "+time=2", "+tries=1"].into_iter().chain(args.split(' ')).collect();
@@ -82,6 +82,27 @@ fn other_networks_are_unknown(c: &Cluster) -> Result<()> {
         ensure!(answer.is_empty(), "{name} is {answer:?}");
     }
     Ok(())
+}
+
+/// A running task's queries go to the servers that its node has now, and the cache is cleared.
+fn the_nodes_servers_are_followed(c: &Cluster) -> Result<()> {
+    c.network("app")?;
+    c.service("--name shell --network app --constraint node.hostname==w1", "sleep infinity")?;
+    let status_becomes = |status: &str| {
+        eventually(status, SOON, || {
+            let answer = dig(c, "www.example.test")?;
+            ensure!(answer.contains(status), "{answer}");
+            Ok(())
+        })
+    };
+    status_becomes("status: NOERROR")?;
+    let path = c.lab.places().machine_file("w1", "resolv.conf");
+    let usual = fs::read(&path)?;
+    // Nothing listens at this address of the node.
+    fs::write(&path, "nameserver 127.0.0.9\n")?;
+    let failed = status_becomes("status: SERVFAIL");
+    fs::write(&path, usual)?;
+    failed.and(status_becomes("status: NOERROR"))
 }
 
 fn outside_names_are_forwarded(c: &Cluster) -> Result<()> {

@@ -126,7 +126,7 @@ fn clocks<'a>(answers: impl Iterator<Item = &'a NodeResponse>) -> Vec<Finding> {
 }
 
 fn name_server(outcome: &Outcome) -> (Verdict, String) {
-    const REMEDY: &str = "Repair it, or name another in /etc/resolv.conf and restart meshd";
+    const REMEDY: &str = "Repair it, or name another in /etc/resolv.conf";
     match outcome {
         Outcome::Resolved(_) | Outcome::Answered(_) | Outcome::Listeners(_) => {
             (Verdict::Ok, "it answers".to_owned())

@@ -207,7 +207,7 @@ impl Member {
         let Control { client, handler, server, gossip, parts } = control;
         let Network { probes, encryptor, running, mtu_discovery, mut distances } = network;
         let (agent, dataplane) = (engine.agent().clone(), running.dataplane.clone());
-        let (resolver, upstreams) = (Arc::clone(&running.resolver), running.upstreams.clone());
+        let resolver = Arc::clone(&running.resolver);
         let flows = Sources {
             dataplane: dataplane.clone(),
             records: running.records.clone(),
@@ -286,7 +286,7 @@ impl Member {
                 encryptor: Arc::clone(&encryptor),
                 reached: probes.reached.clone(),
                 mtu_discovery: mtu_discovery.clone(),
-                upstreams,
+                upstreams: engine.network.names.upstreams.subscribe(),
                 stations: doctor::Stations::new(
                     watched.clone(),
                     dataplane.clone(),

@@ -21,9 +21,11 @@ const DNS_PORT: u16 = 53;
 const RESOLVED_STUB: IpAddr = IpAddr::V4(Ipv4Addr::new(127, 0, 0, 53));
 const RESOLVED_FILE: &str = "/run/systemd/resolve/resolv.conf";
 
-/// The node's DNS servers (resolv.conf(5)), for names outside the cluster.
-pub(crate) fn upstreams() -> Vec<SocketAddr> {
-    nameservers(&std::fs::read_to_string("/etc/resolv.conf").unwrap_or_default())
+/// The node's DNS servers (resolv.conf(5)), for names outside the cluster. Returns `None` if the
+/// file is missing or empty, as it is for a moment while some programs rewrite it.
+pub(crate) fn upstreams() -> Option<Vec<SocketAddr>> {
+    let text = std::fs::read_to_string("/etc/resolv.conf").ok()?;
+    (!text.is_empty()).then(|| nameservers(&text))
 }
 
 /// The host's DNS servers, except loopback and link-local ones. New subnets must avoid these

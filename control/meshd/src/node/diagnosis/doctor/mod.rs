@@ -37,7 +37,7 @@ use super::traffic;
 use crate::{
     node::{
         base::clock,
-        network::{advertise::ip_of, dataplane, host_networks::upstreams},
+        network::{advertise::ip_of, dataplane},
     },
     rpc::{
         CallError, Route, RpcClient, RpcError,
@@ -194,8 +194,7 @@ async fn facts(
     tasks6: Vec<PathBuf>,
 ) -> Result<NodeFacts, RpcError> {
     let identity = sources.identity.borrow().clone();
-    let used = in_use(&sources.upstreams);
-    let servers_changed = used != in_use(&upstreams());
+    let used = in_use(&sources.upstreams.borrow());
     let servers =
         used.into_iter().map(|server| async move { (server, checks::ask_for_root(server).await) });
     let servers = join_all(servers);
@@ -206,7 +205,7 @@ async fn facts(
         gateway(tasks),
         gateway6(tasks6),
     );
-    Ok(NodeFacts { managers, servers, servers_changed, gateway, gateway6, ..paths? })
+    Ok(NodeFacts { managers, servers, gateway, gateway6, ..paths? })
 }
 
 /// Returns the name servers that the resolver forwards to: the first `MAX_UPSTREAMS` of `servers`,

@@ -28,7 +28,7 @@ pub(crate) struct Sources {
     pub(crate) reached: watch::Receiver<BTreeSet<NodeNumber>>,
     pub(crate) mtu_discovery: MtuDiscovery,
     /// The upstream name servers to which the resolver forwards queries.
-    pub(crate) upstreams: Vec<SocketAddr>,
+    pub(crate) upstreams: watch::Receiver<Vec<SocketAddr>>,
     pub(crate) stations: Arc<Stations>,
 }
 

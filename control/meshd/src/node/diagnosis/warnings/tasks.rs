@@ -110,7 +110,7 @@ impl Tasks {
             let (service, remedy) = match failing.task.map(service_of) {
                 Some(None) => continue,
                 Some(service) => (service, "give the service another --dns"),
-                None => (None, "set another server in /etc/resolv.conf and restart meshd"),
+                None => (None, "set another server in /etc/resolv.conf"),
             };
             let problem = format!("DNS server {} {}", failing.server.ip(), failing.why);
             let text = format!(

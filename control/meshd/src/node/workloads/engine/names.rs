@@ -2,6 +2,8 @@
 
 use std::{
     collections::BTreeMap,
+    mem,
+    net::SocketAddr,
     path::{self, Path, PathBuf},
     sync::{Arc, Mutex, MutexGuard, PoisonError},
 };
@@ -13,6 +15,7 @@ use mesh_types::{
     task::{EndpointLease, InterfaceKind, TaskAssignment},
     traffic::Identity,
 };
+use tokio::sync::watch;
 
 use super::network::Running;
 use crate::{
@@ -31,6 +34,8 @@ pub(in crate::node) struct Names {
     /// a different working directory.
     pin_dir: PathBuf,
     plugged: Mutex<BTreeMap<TaskId, Plugged>>,
+    /// The host's DNS servers, to which the resolver forwards external queries.
+    pub(in crate::node) upstreams: watch::Sender<Vec<SocketAddr>>,
 }
 
 struct Plugged {
@@ -58,7 +63,14 @@ impl Names {
             tasks_dir: options.tasks_dir(),
             pin_dir: path::absolute(&options.pin_dir).unwrap_or_else(|_| options.pin_dir.clone()),
             plugged: Mutex::default(),
+            upstreams: watch::Sender::new(host_networks::upstreams().unwrap_or_default()),
         }
+    }
+
+    /// Reads the host's DNS servers again, and returns whether they have changed.
+    pub(super) fn read_upstreams(&self) -> bool {
+        let Some(new) = host_networks::upstreams() else { return false };
+        self.upstreams.send_if_modified(|known| mem::replace(known, new) != *known)
     }
 
     fn lock(&self) -> MutexGuard<'_, BTreeMap<TaskId, Plugged>> {
@@ -70,6 +82,8 @@ impl Names {
         if !has_interfaces(task) {
             return;
         }
+        // As in Docker, a new container's first query goes to the host's current servers.
+        self.read_upstreams();
         let network_of = |lease: &EndpointLease| match lease.kind {
             InterfaceKind::Overlay { network, .. } | InterfaceKind::Local { network, .. } => {
                 Some(network)
@@ -124,12 +138,7 @@ impl Names {
         }
         let version = running.records.version();
         let records = Arc::clone(&version.records);
-        // A machine outside a cluster, such as a laptop, may move between networks. So read the
-        // host's DNS servers again: as in Docker, a new container gets the current ones.
-        let upstreams = match running.cluster {
-            Some(_) => running.upstreams.clone(),
-            None => host_networks::upstreams(),
-        };
+        let upstreams = self.upstreams.borrow().clone();
         let tasks: Vec<TaskView> = plugged.values().map(|task| task.view(&records)).collect();
         let name_rules = NameRules::new(&records, &tasks, &self.pin_dir);
         let node =

@@ -8,7 +8,7 @@
 use std::{
     collections::BTreeSet,
     mem,
-    net::{IpAddr, Ipv4Addr, SocketAddr},
+    net::{IpAddr, Ipv4Addr},
     path::PathBuf,
     sync::{Arc, Mutex, MutexGuard, PoisonError},
     time::Duration,
@@ -21,7 +21,7 @@ use mesh_executor::remove_tree;
 use mesh_types::{NodeNumber, TaskId, error_chain, record::RecordSet};
 use tokio::{
     sync::{RwLock, RwLockReadGuard, watch},
-    time::timeout,
+    time::{MissedTickBehavior, interval, timeout},
 };
 
 use super::names::Names;
@@ -33,7 +33,6 @@ use crate::{
             advertise::{host_addresses, is_own},
             dataplane::{self, Facts, Inputs, Loaded},
             encryption::Encryptor,
-            host_networks,
             records::{AllRecords, LocalRecords, Version},
         },
     },
@@ -43,6 +42,8 @@ use crate::{
 /// How long plugging in a task waits for the node to finish joining a cluster or resuming its
 /// membership.
 const HELD_TIMEOUT: Duration = Duration::from_secs(30);
+/// How often the host's DNS servers are read. DHCP or a VPN may change them at any time.
+const UPSTREAMS_INTERVAL: Duration = Duration::from_secs(5);
 const HELD: &str = "this node's networks wait until it has resumed its membership in the cluster, \
     because the cluster's tasks still use them: `meshctl info` shows the reason, and what to do";
 
@@ -97,9 +98,6 @@ pub(in crate::node) struct Running {
     pub(in crate::node) records: AllRecords,
     pub(in crate::node) dataplane: dataplane::Handle,
     pub(in crate::node) resolver: Arc<Resolver>,
-    /// The name servers to which the resolver forwards external queries while the node is in a
-    /// cluster.
-    pub(in crate::node) upstreams: Vec<SocketAddr>,
     pub(in crate::node) cluster: Option<Cluster>,
     /// The version of `records` that was last pushed to the resolver.
     pub(super) pushed: Mutex<Option<Version>>,
@@ -354,15 +352,7 @@ impl Network {
     ) -> Result<Running> {
         let (resolver, records) = (self.resolver(resolver)?, inputs.records.clone());
         let dataplane = dataplane::start(&self.options, loaded, inputs, resolver.status()).await?;
-        let upstreams = host_networks::upstreams();
-        Ok(Running {
-            records,
-            dataplane,
-            resolver,
-            upstreams,
-            cluster: None,
-            pushed: Mutex::default(),
-        })
+        Ok(Running { records, dataplane, resolver, cluster: None, pushed: Mutex::default() })
     }
 
     /// Makes `running` the node's current data plane and resolver. The caller must hold the write
@@ -407,7 +397,7 @@ impl Network {
         self.names.push(|| self.current());
     }
 
-    /// Updates the resolver after every change of the records.
+    /// Updates the resolver after every change of the records or of the host's DNS servers.
     pub(super) async fn follow_names(self: Arc<Self>) {
         let mut state = self.state.subscribe();
         loop {
@@ -422,10 +412,26 @@ impl Network {
     async fn follow_current_names(&self) {
         let Some(running) = self.current() else { return std::future::pending().await };
         let mut records = running.records.clone();
-        loop {
-            records.mark_unchanged();
-            self.push_names();
-            records.changed().await;
+        let follow_records = async {
+            loop {
+                records.mark_unchanged();
+                self.push_names();
+                records.changed().await;
+            }
+        };
+        let follow_upstreams = async {
+            let mut ticks = interval(UPSTREAMS_INTERVAL);
+            ticks.set_missed_tick_behavior(MissedTickBehavior::Delay);
+            loop {
+                ticks.tick().await;
+                if self.names.read_upstreams() {
+                    self.push_names();
+                }
+            }
+        };
+        tokio::select! {
+            () = follow_records => {}
+            () = follow_upstreams => {}
         }
     }
 }
