@@ -11,7 +11,8 @@ group!("dns": names_of_services_and_tasks, a_name_without_ipv6_has_no_aaaa,
     an_unknown_name_is_nxdomain, other_networks_are_unknown, outside_names_are_forwarded,
     large_answers_go_by_tcp, resolv_conf_and_hosts, changes_show_soon, aliases_and_wildcards,
     ports_ids_and_addresses_have_names, own_servers_search_and_options, a_task_serves_port_53,
-    stacks_host_names_and_the_nodes_search_list, the_nodes_servers_are_followed);
+    stacks_host_names_and_the_nodes_search_list, the_nodes_servers_are_followed,
+    a_task_is_its_own_server);
 
 fn dig(c: &Cluster, args: &str) -> Result<String> {
     let args: Vec<_> = ["dig", "+time=2", "+tries=1"].into_iter().chain(args.split(' ')).collect();
@@ -248,7 +249,7 @@ fn own_servers_search_and_options(c: &Cluster) -> Result<()> {
     ensure!(stored["Nameservers"][0] == "198.51.100.7", "{stored}");
     let create = "service create --detach --name bad --runtime process";
     for (flags, word) in [
-        ("--dns 127.0.0.53", "loopback"),
+        ("--dns 127.0.0.11", "loopback"),
         ("--dns-option ndots:99", "ndots"),
         ("--dns-search a..b", "a..b"),
     ] {
@@ -312,5 +313,20 @@ fn a_task_serves_port_53(c: &Cluster) -> Result<()> {
     })?;
     let found = c.in_task("own.1", &["dig", "+short", "+time=2", "+tries=1", "shell"])?.ok()?;
     ensure!(found.lines().count() == 1, "its own resolver: {found:?}");
+    Ok(())
+}
+
+/// With `--dns 127.0.0.1`, as Pi-hole is run, external names go to the task's own server.
+fn a_task_is_its_own_server(c: &Cluster) -> Result<()> {
+    c.network("app")?;
+    let server = "dnsmasq --no-daemon --conf-file=/dev/null --no-resolv --no-hosts \
+                  --address=/own.example.test/192.0.2.77";
+    c.service("--name shell --network app --dns 127.0.0.1", server)?;
+    eventually("the answer of the task's server", SOON, || {
+        let address = dig(c, "+short own.example.test")?;
+        ensure!(address == "192.0.2.77", "{address:?}");
+        Ok(())
+    })?;
+    ensure!(dig(c, "+short shell")?.lines().count() == 1, "names of the cluster are found too");
     Ok(())
 }

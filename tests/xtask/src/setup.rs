@@ -42,6 +42,7 @@ pub(crate) const ALL: &[Tool] = &[
     // Only the tests need the tools from here on.
     tool("ethtool", &["ethtool"]),
     tool("jq", &["jq"]),
+    tool("dnsmasq", &["dnsmasq-base"]),
     tool("faketime", &["faketime"]),
     tool("bpftool", &["bpftool"]),
     tool("ipvsadm", &["ipvsadm"]),
@@ -92,12 +93,8 @@ pub(crate) const FUZZ: &[Tool] = &[tool("c++", &["g++"])];
 
 /// The DNS servers that `bench dns` compares mesh with. [`install_peers`] keeps their daemons from
 /// starting.
-const DNS_PEERS: &[Tool] = &[
-    tool("dnsperf", &["dnsperf"]),
-    tool("unbound", &["unbound"]),
-    tool("nsd", &["nsd"]),
-    tool("dnsmasq", &["dnsmasq-base"]),
-];
+const DNS_PEERS: &[Tool] =
+    &[tool("dnsperf", &["dnsperf"]), tool("unbound", &["unbound"]), tool("nsd", &["nsd"])];
 /// The daemon that `bench control` compares mesh with.
 const CONTROL_PEERS: &[Tool] = &[tool("etcd", &["etcd-server"])];
 /// The load balancers that `bench lb` compares mesh with. [`install_peers`] keeps their daemons

@@ -1,13 +1,15 @@
 //! Validates a service's DNS settings: its tasks' servers, search list and options, and its
 //! aliases.
 
-use std::net::IpAddr;
+use std::net::{IpAddr, Ipv4Addr};
 
 use mesh_api as api;
 use mesh_types::spec::DnsSpec;
 
 use crate::error::ApiError;
 
+/// The address of mesh's resolver in every task. Any other loopback address is the task's own.
+const RESOLVER: Ipv4Addr = Ipv4Addr::new(127, 0, 0, 11);
 /// The maximum number of name servers. Resolvers ignore any further ones (resolv.conf(5)).
 const SERVERS_MAX: usize = 3;
 /// The maximum number of search domains. Each adds a query for every name that is not found.
@@ -31,10 +33,8 @@ pub(super) fn config(dns_config: Option<api::DnsConfig>) -> Result<DnsSpec, ApiE
         if ip.is_unspecified() || ip.is_multicast() {
             return Err(bad("is not a valid server address"));
         }
-        // Inside a task, the DNS server on loopback is mesh's own resolver, so it cannot be an
-        // upstream server.
-        if ip.is_loopback() {
-            return Err(bad("is a loopback address: inside a task it refers to the task itself"));
+        if ip.to_canonical() == RESOLVER {
+            return Err(bad("is the loopback address of the resolver, which cannot ask itself"));
         }
         Ok(ip)
     };
@@ -145,7 +145,8 @@ mod tests {
             assert!(error.message.contains(part), "{}", error.message);
         };
         check(dns_config(&["dns.example"], &[], &[]), "`dns.example`");
-        check(dns_config(&["127.0.0.53"], &[], &[]), "loopback");
+        check(dns_config(&["127.0.0.11"], &[], &[]), "loopback");
+        check(dns_config(&["::ffff:127.0.0.11"], &[], &[]), "loopback");
         check(dns_config(&["0.0.0.0"], &[], &[]), "not a valid server address");
         check(dns_config(&["1.1.1.1"; 4], &[], &[]), "--dns");
         check(dns_config(&[], &["a b"], &[]), "`a b`");
