@@ -40,6 +40,11 @@ pub const fn table_of(family: Family) -> (&'static str, &'static str) {
 /// and the ids on local networks begin with the digit 8.
 const LOCAL_LINKS: &str = "\"mv8*\"";
 
+/// The first chain that translates a connection wins, so ours runs after those of the host's owner:
+/// iptables has priority 100, and firewalld 110. At an equal priority the newer chain would run
+/// first, and ours is recreated at each change.
+const NAT_PRIORITY: i32 = 120;
+
 /// Builds the body of our nftables table for IPv4.
 ///
 /// `gateway_ranges` are the address ranges of tasks' `gw0` interfaces: the node-local range first,
@@ -186,7 +191,7 @@ fn body(
     let internal = rule(&exceptions.internal, format!(" iifname {LOCAL_LINKS} drop"));
     format!(
         "\tchain postrouting {{
-\t\ttype nat hook postrouting priority srcnat; policy accept;
+\t\ttype nat hook postrouting priority {NAT_PRIORITY}; policy accept;
 {gateways}{unmasqueraded}\t\tiifname {LOCAL_LINKS}{outbound} masquerade
 \t}}
 \tchain forward {{
@@ -209,7 +214,7 @@ mod tests {
         assert_eq!(
             table(&ranges, &links),
             "\tchain postrouting {
-\t\ttype nat hook postrouting priority srcnat; policy accept;
+\t\ttype nat hook postrouting priority 120; policy accept;
 \t\tip saddr { 10.0.0.0/24, 172.30.0.0/20 } oifname != \"mv*\" masquerade
 \t\tiifname \"mv8*\" oifname != \"mv*\" masquerade
 \t}

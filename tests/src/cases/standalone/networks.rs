@@ -12,7 +12,8 @@ cases!("networks": a_firewall_that_drops_is_reported,
     the_world_sees_the_nodes_address, names_aliases_and_fixed_addresses, ipv6_between_containers,
     networks_are_isolated, connect_and_disconnect_while_running, ports_answer_where_they_are_bound,
     a_taken_port_is_refused, host_none_and_container_modes, bad_networks_are_refused,
-    containers_share_a_port_by_address, a_link_is_a_name_for_one_container);
+    containers_share_a_port_by_address, a_link_is_a_name_for_one_container,
+    the_owners_snat_rule_keeps_its_effect);
 
 /// Installs a firewall that drops forwarded packets, like the one that Docker Engine leaves behind.
 /// `info` and `status` must warn about it.
@@ -57,6 +58,28 @@ fn the_world_sees_the_nodes_address(n: &Node<'_>) -> Result<()> {
         "the source address is {seen}"
     );
     Ok(())
+}
+
+/// The first container of an internal network makes the daemon recreate its table.
+fn the_owners_snat_rule_keeps_its_effect(n: &Node<'_>) -> Result<()> {
+    let seen = || {
+        let answer = n.ok("docker exec one wget -qO- http://www.example.test/")?;
+        let seen = field(&serde_json::from_str(&answer)?, "client")?;
+        ensure!(host_of(&seen)? == "192.0.2.77", "the source address is {seen}");
+        Ok(())
+    };
+    let on_node = |script: &str| n.c.on(NODE, &["sh", "-c", script])?.ok().map(drop);
+    n.serve("one", "")?;
+    let address = n.address("one", "bridge")?;
+    on_node(&format!(
+        "ip address add 192.0.2.77/32 dev eth0 && nft 'table ip own {{ chain out {{ \
+         type nat hook postrouting priority srcnat; ip saddr {address} snat to 192.0.2.77; }}; }}'"
+    ))?;
+    let checked = seen()
+        .and_then(|()| n.ok("docker network create --internal closed"))
+        .and_then(|_| n.serve("two", "--network closed"))
+        .and_then(|()| seen());
+    on_node("nft delete table ip own; ip address del 192.0.2.77/32 dev eth0").and(checked)
 }
 
 fn names_aliases_and_fixed_addresses(n: &Node<'_>) -> Result<()> {
