@@ -5,9 +5,9 @@ use anyhow::{Result, ensure};
 use serde_json::Value;
 
 use super::group;
-use crate::cluster::{Cluster, SOON, eventually, row_of};
+use crate::cluster::{Cluster, SOON, WHOAMI, eventually, row_of};
 
-group!("lb": flags_change_the_balancing_and_no_task);
+group!("lb": flags_change_the_balancing_and_no_task, a_label_chooses_the_vip);
 
 fn flags_change_the_balancing_and_no_task(c: &Cluster) -> Result<()> {
     let ctl = |line: &str| c.meshctl("m1", line);
@@ -55,5 +55,28 @@ fn flags_change_the_balancing_and_no_task(c: &Cluster) -> Result<()> {
         "{output}"
     );
     ensure!(ids()? == before, "tasks were replaced");
+    Ok(())
+}
+
+fn a_label_chooses_the_vip(c: &Cluster) -> Result<()> {
+    c.network_via("meshctl", "--subnet 10.9.0.0/24 --ipv6 --subnet fd00:9::/64 app")?;
+    let web = "--name web --network app --replicas 2 --label mesh.vip=10.9.0.200,fd00:9::200";
+    c.service(web, WHOAMI)?;
+    c.shell()?;
+    let answers_at = |host: &str| {
+        eventually(host, SOON, || c.fetch_in_task("shell.1", &format!("http://{host}/")).map(drop))
+    };
+    answers_at("10.9.0.200")?;
+    answers_at("[fd00:9::200]")?;
+    c.docker("m1", "service update --detach --label-add mesh.vip=10.9.0.200 shell")?
+        .refused(&["10.9.0.200", "taken"])?;
+    c.docker("m1", "service update --detach --label-add mesh.vip=10.9.0.201 web")?.ok()?;
+    answers_at("10.9.0.201")?;
+    eventually("the name to follow", SOON, || {
+        let found = c.in_task("shell.1", &["dig", "+short", "web"])?.ok()?;
+        ensure!(found == "10.9.0.201", "web is {found:?}");
+        Ok(())
+    })?;
+    ensure!(c.fetch_in_task("shell.1", "http://10.9.0.200/").is_err(), "the old VIP answers");
     Ok(())
 }

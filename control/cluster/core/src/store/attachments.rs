@@ -348,7 +348,7 @@ impl Store {
     }
 
     /// The requested address, or any free address if none was requested.
-    fn choose_address(
+    pub(super) fn choose_address(
         &self,
         network: &Network,
         family: Family,

@@ -51,8 +51,9 @@ impl Store {
         self.check_spec(spec)?;
         self.check_nodes(spec, in_effect, None)?;
         let ports = self.choose_ports(id, spec, &[])?;
-        let vips = self.choose_vips(spec, &[])?;
-        self.move_vips(at, id, &[], &vips);
+        let fixed = self.fixed_vips(spec, None)?;
+        let vips = self.choose_vips(spec, &fixed)?;
+        self.move_vips(at, id, &[], &vips, &fixed);
         let mut service = Service {
             id,
             meta: at.new_meta(),
@@ -129,7 +130,8 @@ impl Store {
         self.check_spec(spec)?;
         self.check_nodes(spec, in_effect, Some(old))?;
         let ports = self.choose_ports(id, spec, &old.ports)?;
-        let vips = self.choose_vips(spec, &old.vips)?;
+        let fixed = self.fixed_vips(spec, Some(old))?;
+        let vips = self.choose_vips(spec, &[&fixed[..], &old.vips].concat())?;
         // Tasks must be replaced if their task spec or their interfaces change. The interfaces
         // depend on the networks, and on whether the service publishes any port.
         let outdated = old.spec.task != spec.task
@@ -140,7 +142,7 @@ impl Store {
         let (held, private_aliases) = (old.vips.clone(), self.private_aliases(spec, Some(old)));
         let unselected = self.unselected(spec, Some(old));
         let confinements = self.confinements(spec, Some(old));
-        self.move_vips(at, id, &held, &vips);
+        self.move_vips(at, id, &held, &vips, &fixed);
         self.copy_bindings_to_tasks(at, id, &spec.task.host_ports);
         if let Some(mut service) = self.services.remove(&id) {
             let previous = std::mem::replace(&mut service.spec, spec.clone());
@@ -292,7 +294,7 @@ impl Store {
     ) -> Result<Outcome, Rejection> {
         self.copy_bindings_to_tasks(at, id, &[]);
         let service = self.services.remove(&id).ok_or_else(|| not_found(id))?;
-        self.move_vips(at, id, &service.vips, &[]);
+        self.move_vips(at, id, &service.vips, &[], &[]);
         let tasks: Vec<TaskId> = self.tasks.of(id).map(|task| task.id).collect();
         for task in tasks {
             self.desire(at, task, TaskState::Remove);

@@ -5,14 +5,88 @@ use std::net::IpAddr;
 use mesh_types::{
     NetworkId, ServiceId,
     spec::{EndpointMode, ServiceSpec},
+    template::quoted,
 };
 
-use super::{ApplyContext, Family, Store};
-use crate::{command::Rejection, level::Level, model::Holder};
+use super::{ApplyContext, Family, Store, subnets};
+use crate::{
+    command::Rejection,
+    level::Level,
+    model::{Holder, Network, Service},
+};
+
+/// The label that chooses a service's VIPs: addresses of its networks, with commas between them.
+pub(crate) const VIP_LABEL: &str = "mesh.vip";
+
+fn invalid(reason: &str) -> Rejection {
+    Rejection::Invalid(format!("label {VIP_LABEL}: {reason}"))
+}
 
 impl Store {
+    /// Returns the VIPs that the label [`VIP_LABEL`] gives a service, each with its network.
+    ///
+    /// An unchanged label moves no VIP, and may have entries that fit no network. An older release
+    /// may have stored it without acting on it, or the service may have left a network since.
+    pub(super) fn fixed_vips(
+        &self,
+        spec: &ServiceSpec,
+        old: Option<&Service>,
+    ) -> Result<Vec<(NetworkId, IpAddr)>, Rejection> {
+        let Some(label) = spec.labels.get(VIP_LABEL).filter(|_| self.level.fixes_vips()) else {
+            return Ok(Vec::new());
+        };
+        let is_new = old.is_none_or(|old| old.spec.labels.get(VIP_LABEL) != Some(label));
+        let held = old.map_or(&[][..], |old| &old.vips);
+        let mut fixed = Vec::new();
+        for entry in label.split(',') {
+            let (network, address) = match self.locate_vip(spec, entry.trim()) {
+                Ok(found) => found,
+                Err(rejection) if is_new => return Err(rejection),
+                Err(_) => continue,
+            };
+            let (vip, name) = ((network.id, address), &network.spec.name);
+            let is_rival = |(on, other): &(NetworkId, IpAddr)| {
+                *on == network.id && Family::of(*other) == Family::of(address)
+            };
+            if !is_new && held.iter().chain(&fixed).any(is_rival) {
+                continue;
+            }
+            if fixed.iter().any(is_rival) {
+                return Err(invalid(&format!(
+                    "a service has one VIP of each IP version on network {name}: remove {address}"
+                )));
+            }
+            if !held.contains(&vip) {
+                self.choose_address(network, Family::of(address), Some(address))?;
+            }
+            fixed.push(vip);
+        }
+        Ok(fixed)
+    }
+
+    /// Parses one entry of the label, and finds the service's network that has the address.
+    fn locate_vip(&self, spec: &ServiceSpec, entry: &str) -> Result<(&Network, IpAddr), Rejection> {
+        if spec.endpoint_mode == EndpointMode::Dnsrr {
+            return Err(invalid("a service with endpoint mode dnsrr has no VIP: use mode vip"));
+        }
+        let not_an_address = |_| invalid(&format!("{} is not an IP address", quoted(entry)));
+        let address: IpAddr = entry.parse().map_err(not_an_address)?;
+        let joined = spec.networks.iter().filter_map(|it| self.networks.get(&it.network));
+        let ranges = joined.flat_map(|it| it.subnets().map(move |subnet| (it, subnet.range)));
+        let ranges: Vec<_> = ranges.collect();
+        if let Some((network, _)) = ranges.iter().find(|(_, it)| subnets::is_host(address, *it)) {
+            return Ok((network, address));
+        }
+        let all: Vec<_> = ranges.iter().map(|(_, range)| range.to_string()).collect();
+        let remedy = match all.is_empty() {
+            true => "give the service a --network".to_owned(),
+            false => format!("choose one in {}", all.join(" or ")),
+        };
+        Err(invalid(&format!("{address} is no host address of the service's networks: {remedy}")))
+    }
+
     /// Chooses a service's VIPs: one for each address family of each of its networks. VIPs in `old`
-    /// are kept.
+    /// are kept. If it has several of a family for one network, the first is.
     ///
     /// A service with published ports also gets a VIP on the ingress network, but only because API
     /// clients display it. No traffic to that VIP is balanced.
@@ -53,21 +127,28 @@ impl Store {
         Ok(vips)
     }
 
-    /// Releases the VIPs that are no longer needed, and leases the new ones.
+    /// Releases the VIPs that are no longer needed, and leases the new ones. `fixed` are those of
+    /// them that the user chose.
     pub(super) fn move_vips(
         &mut self,
         at: ApplyContext,
         id: ServiceId,
         old: &[(NetworkId, IpAddr)],
         new: &[(NetworkId, IpAddr)],
+        fixed: &[(NetworkId, IpAddr)],
     ) {
         for (network, vip) in old.iter().filter(|held| !new.contains(held)) {
             if let Some(network) = self.networks.get_mut(network) {
                 network.leases.remove(vip);
             }
         }
-        for (network, vip) in new.iter().filter(|held| !old.contains(held)) {
-            if let Some(network) = self.networks.get_mut(network) {
+        for held @ (network, vip) in new.iter().filter(|held| !old.contains(held)) {
+            let Some(network) = self.networks.get_mut(network) else { continue };
+            if fixed.contains(held) {
+                // Leave the cursor where it is. Otherwise the service's tasks would take the next
+                // addresses, which the user is likely to choose for other services.
+                network.leases.insert(*vip, Holder::Vip(id));
+            } else {
                 network.lease(*vip, Holder::Vip(id));
             }
         }
@@ -76,6 +157,84 @@ impl Store {
         // between a service's IPv4 lease and its IPv6 lease.
         for (network, _) in new {
             self.grow(at, *network);
+        }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::{
+        command::Command,
+        fixtures::{Bench, network, network_id, service, service_id},
+    };
+
+    fn with_vip(name: &str, label: &str) -> ServiceSpec {
+        let mut spec = service(name, 2, &[network_id(1)]);
+        spec.labels.insert(VIP_LABEL.to_owned(), label.to_owned());
+        spec
+    }
+
+    fn cluster() -> Bench {
+        let mut bench = Bench::with_current_nodes(1);
+        bench.create_network(1, network("app", Some("10.9.0.0/24")));
+        bench
+    }
+
+    fn update(bench: &mut Bench, id: ServiceId, spec: ServiceSpec) {
+        let version = bench.version(id);
+        bench.apply(Command::UpdateService { id, version, spec: Box::new(spec) }).unwrap();
+    }
+
+    fn vip(bench: &Bench, id: ServiceId) -> String {
+        bench.store.services[&id].vips[0].1.to_string()
+    }
+
+    #[test]
+    fn the_label_sets_and_moves_a_vip_and_tasks_leave_its_neighbours_free() {
+        let mut bench = cluster();
+        let web = bench.create_service(1, with_vip("web", "10.9.0.200"));
+        bench.run();
+        let db = bench.create_service(2, with_vip("db", "10.9.0.201"));
+        assert_eq!([vip(&bench, web), vip(&bench, db)], ["10.9.0.200", "10.9.0.201"]);
+        update(&mut bench, web, with_vip("web", "10.9.0.202"));
+        update(&mut bench, db, with_vip("db", "10.9.0.200"));
+        // Another spelling of the address that the service has is no conflict.
+        update(&mut bench, db, with_vip("db", " 10.9.0.200"));
+        update(&mut bench, web, service("web", 2, &[network_id(1)]));
+        assert_eq!([vip(&bench, web), vip(&bench, db)], ["10.9.0.202", "10.9.0.200"]);
+    }
+
+    #[test]
+    fn an_address_that_cannot_be_had_is_refused() {
+        let mut bench = cluster();
+        bench.create_service(1, with_vip("web", "10.9.0.200"));
+        let create = |spec| Command::CreateService { id: service_id(2), spec: Box::new(spec) };
+        let dnsrr = EndpointMode::Dnsrr;
+        for (spec, expected) in [
+            (with_vip("db", "10.9.0.200"), "taken by a service's VIP"),
+            (with_vip("db", "10.9.0.1"), "taken by the gateway"),
+            (with_vip("db", "10.9.0.255"), "choose one in 10.9.0.0/24"),
+            (with_vip("db", "fd00::9"), "choose one in 10.9.0.0/24"),
+            (with_vip("db", "10.9.0.7,10.9.0.8"), "remove 10.9.0.8"),
+            (with_vip("db", ""), "not an IP address"),
+            (ServiceSpec { networks: Vec::new(), ..with_vip("db", "10.9.0.7") }, "--network"),
+            (ServiceSpec { endpoint_mode: dnsrr, ..with_vip("db", "10.9.0.7") }, "dnsrr"),
+        ] {
+            let message = bench.apply(create(spec)).unwrap_err().to_string();
+            assert!(message.contains(expected), "{message}");
+        }
+        assert!(create(with_vip("db", "10.9.0.7")).fit(Level::from(3)).is_err());
+    }
+
+    #[test]
+    fn a_label_from_before_the_upgrade_moves_nothing() {
+        for label in ["10.9.0.200", "yes"] {
+            let (mut bench, id) = (cluster(), service_id(1));
+            bench.create_service(1, service("web", 2, &[network_id(1)]));
+            bench.store.services.get_mut(&id).unwrap().spec = with_vip("web", label);
+            update(&mut bench, id, with_vip("web", label));
+            assert_eq!(vip(&bench, id), "10.9.0.2");
         }
     }
 }
