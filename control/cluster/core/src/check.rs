@@ -30,7 +30,7 @@ pub(crate) use self::ports::sctp_error;
 use crate::{
     command::{Command, Rejection},
     model::{REBALANCE_LABEL, Service},
-    store::{Store, asks_for_bindings},
+    store::{Store, asks_for_bindings, asks_for_vips},
 };
 
 /// The kernel's maximum length of a host name (sethostname(2)).
@@ -112,6 +112,11 @@ fn check_service(
     let before = old.and_then(|old| disabled_ipv6::networks_error(store, &old.spec));
     refuse(disabled_ipv6::networks_error(store, spec).filter(|it| before.as_ref() != Some(it)))?;
     policy::check_service(store, spec, old)?;
+    if asks_for_vips(spec, old) && !store.level.fixes_vips() {
+        let message = "the label mesh.vip needs release 0.4 on all managers: upgrade those for \
+                       which `meshctl node ls` shows an earlier version";
+        return Err(Rejection::Precondition(message.to_owned()));
+    }
     if !asks_for_bindings(spec, old) {
         return Ok(());
     }

@@ -55,7 +55,7 @@ use crate::{
         AttachmentSpec, ClusterSpec, InertSettings, Node, NodeDescription, NodeSpec, NodeState,
         NodeStatus, Role,
     },
-    store::{Store, VIP_LABEL, auto_rebalances},
+    store::{Store, auto_rebalances},
 };
 
 /// A numbered set of features, which a release supports or a cluster may use.
@@ -363,13 +363,10 @@ fn service(spec: &ServiceSpec) -> Option<Requirement> {
     let autoscale = Autoscale::from_labels(labels).map(|_| Requirement(Level(3), "--autoscale"));
     let rebalance =
         auto_rebalances(spec).then_some(Requirement(Level(3), "the label mesh.rebalance"));
-    let vip = labels.contains_key(VIP_LABEL).then_some(Requirement(Level(4), "the label mesh.vip"));
     // The labels for port bindings and network policy need a feature level too, but
     // `Command::check` enforces that. Unlike this function it can read the store, so it can allow
     // labels that the service already had under an older release.
-    [task(task_spec), job, deadline, drain, autoscale, rebalance, vip, sctp(ports)]
-        .into_iter()
-        .max()?
+    task(task_spec).max(job).max(deadline).max(drain).max(autoscale).max(rebalance).max(sctp(ports))
 }
 
 pub(crate) fn uses_sctp(ports: &[PortSpec]) -> bool {

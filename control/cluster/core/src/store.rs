@@ -62,7 +62,7 @@ pub(crate) use self::{
     rebalances::auto_rebalances,
     services::MAX_REPLICAS,
     tasks::first_task,
-    vips::VIP_LABEL,
+    vips::asks_for_vips,
 };
 
 pub use bench_networks::bench_network;

@@ -1,15 +1,15 @@
 //! Creates, updates, rolls back and removes services. Their [VIPs](super::vips) and
 //! [published ports](super::ports) are leased in the same transaction.
 
-use std::collections::BTreeSet;
+use std::{collections::BTreeSet, net::IpAddr};
 
 use mesh_types::{
-    Revision, ServiceId, TaskId,
+    NetworkId, Revision, ServiceId, TaskId,
     spec::{EndpointMode, ServiceMode, ServiceSpec},
     task::TaskState,
 };
 
-use super::{ApplyContext, Store, every_node::publishes_sctp, names};
+use super::{ApplyContext, Store, asks_for_vips, every_node::publishes_sctp, names};
 use crate::{
     access::only_scales,
     command::{Outcome, Rejection},
@@ -51,7 +51,7 @@ impl Store {
         self.check_spec(spec)?;
         self.check_nodes(spec, in_effect, None)?;
         let ports = self.choose_ports(id, spec, &[])?;
-        let fixed = self.fixed_vips(spec, None)?;
+        let fixed = self.fixed_vips(spec, None).all()?.vips;
         let vips = self.choose_vips(spec, &fixed)?;
         self.move_vips(at, id, &[], &vips, &fixed);
         let mut service = Service {
@@ -105,7 +105,9 @@ impl Store {
         let ends_confinement = !old.confinements.is_empty()
             && self.deployers(spec).next().is_none()
             && !only_scales(&old.spec, spec);
-        self.replace_spec(at, id, spec, in_effect)?;
+        let fixed = self.fixed_vips(spec, Some(old));
+        let fixed = if asks_for_vips(spec, Some(old)) { fixed.all()? } else { fixed };
+        self.replace_spec(at, id, spec, in_effect, &fixed.vips)?;
         let released = self.services.get_mut(&id).filter(|_| ends_confinement).map(|service| {
             service.confinements.clear();
             format!(
@@ -114,7 +116,8 @@ impl Store {
             )
         });
         let warning = requested.and_then(|mode| self.services.get(&id)?.override_warning(mode));
-        Ok(Outcome::Warnings(warning.into_iter().chain(released).collect()))
+        let unmet = fixed.unmet.iter().map(Rejection::to_string);
+        Ok(Outcome::Warnings(warning.into_iter().chain(released).chain(unmet).collect()))
     }
 
     /// Replaces a service's spec. Tasks that become out of date are replaced according to the
@@ -125,13 +128,13 @@ impl Store {
         id: ServiceId,
         spec: &ServiceSpec,
         in_effect: InEffect,
+        fixed: &[(NetworkId, IpAddr)],
     ) -> Result<(), Rejection> {
         let old = self.services.get(&id).ok_or_else(|| not_found(id))?;
         self.check_spec(spec)?;
         self.check_nodes(spec, in_effect, Some(old))?;
         let ports = self.choose_ports(id, spec, &old.ports)?;
-        let fixed = self.fixed_vips(spec, Some(old))?;
-        let vips = self.choose_vips(spec, &[&fixed[..], &old.vips].concat())?;
+        let vips = self.choose_vips(spec, &[fixed, &old.vips].concat())?;
         // Tasks must be replaced if their task spec or their interfaces change. The interfaces
         // depend on the networks, and on whether the service publishes any port.
         let outdated = old.spec.task != spec.task
@@ -142,7 +145,7 @@ impl Store {
         let (held, private_aliases) = (old.vips.clone(), self.private_aliases(spec, Some(old)));
         let unselected = self.unselected(spec, Some(old));
         let confinements = self.confinements(spec, Some(old));
-        self.move_vips(at, id, &held, &vips, &fixed);
+        self.move_vips(at, id, &held, &vips, fixed);
         self.copy_bindings_to_tasks(at, id, &spec.task.host_ports);
         if let Some(mut service) = self.services.remove(&id) {
             let previous = std::mem::replace(&mut service.spec, spec.clone());
@@ -228,7 +231,7 @@ impl Store {
         let Some(service) = self.services.get_mut(&id) else { return };
         match done {
             // The spec that failed must not become the target of a later rollback.
-            Ok(()) => {
+            Ok(_) => {
                 service.previous_spec = None;
                 (service.previous_binds, service.previous_has_policy) = (false, false);
                 service.opened_by_rollback = opened;
@@ -252,11 +255,10 @@ impl Store {
         if !service.is_current(version) {
             return Err(Rejection::OutOfSequence);
         }
-        self.roll_back(at, id, "manually requested rollback")?;
-        Ok(Outcome::Warnings(Vec::new()))
+        self.roll_back(at, id, "manually requested rollback").map(Outcome::Warnings)
     }
 
-    /// Restores the previous spec, using its rollback policy.
+    /// Restores the previous spec, using its rollback policy. Returns warnings.
     ///
     /// If an automatic rollback fails, the rejection's text is stored in the update's status. So do
     /// not reword the rejections of [`Self::replace_spec`]: managers of different releases would
@@ -266,7 +268,7 @@ impl Store {
         at: ApplyContext,
         id: ServiceId,
         message: &str,
-    ) -> Result<(), Rejection> {
+    ) -> Result<Vec<String>, Rejection> {
         let service = self.services.get(&id).ok_or_else(|| not_found(id))?;
         let previous = service.previous_spec.clone().ok_or_else(|| {
             Rejection::Precondition(format!(
@@ -276,13 +278,15 @@ impl Store {
         })?;
         let in_effect =
             InEffect { bindings: service.previous_binds, policy: service.previous_has_policy };
-        self.replace_spec(at, id, &previous, in_effect)?;
+        // A fixed VIP that can no longer be had must not keep a bad release in place.
+        let fixed = self.fixed_vips(&previous, Some(service));
+        self.replace_spec(at, id, &previous, in_effect, &fixed.vips)?;
         if let Some(service) = self.services.get_mut(&id) {
             service.begin(at, UpdateState::RollbackStarted, message.to_owned());
             // The restored spec may be the deployer's.
             service.abandoned = service.abandoned.map(|_| at.revision);
         }
-        Ok(())
+        Ok(fixed.unmet.iter().map(Rejection::to_string).collect())
     }
 
     /// As in Swarm, the service, its VIPs and its ports are removed at once. Its tasks stay, with

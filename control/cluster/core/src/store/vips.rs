@@ -16,52 +16,64 @@ use crate::{
 };
 
 /// The label that chooses a service's VIPs: addresses of its networks, with commas between them.
-pub(crate) const VIP_LABEL: &str = "mesh.vip";
+const VIP_LABEL: &str = "mesh.vip";
+
+/// Whether a spec adds the label [`VIP_LABEL`] to a service, or changes its value.
+pub(crate) fn asks_for_vips(spec: &ServiceSpec, old: Option<&Service>) -> bool {
+    let label = spec.labels.get(VIP_LABEL);
+    label.is_some() && label != old.and_then(|old| old.spec.labels.get(VIP_LABEL))
+}
 
 fn invalid(reason: &str) -> Rejection {
     Rejection::Invalid(format!("label {VIP_LABEL}: {reason}"))
 }
 
+/// What the label [`VIP_LABEL`] gives a service.
+#[derive(Default)]
+pub(super) struct FixedVips {
+    pub(super) vips: Vec<(NetworkId, IpAddr)>,
+    /// Why each of the label's other entries has no effect.
+    pub(super) unmet: Vec<Rejection>,
+}
+
+impl FixedVips {
+    /// Fails unless every entry of the label has its effect.
+    pub(super) fn all(self) -> Result<Self, Rejection> {
+        self.unmet.first().cloned().map_or(Ok(self), Err)
+    }
+}
+
 impl Store {
-    /// Returns the VIPs that the label [`VIP_LABEL`] gives a service, each with its network.
-    ///
-    /// An unchanged label moves no VIP, and may have entries that fit no network. An older release
-    /// may have stored it without acting on it, or the service may have left a network since.
-    pub(super) fn fixed_vips(
-        &self,
-        spec: &ServiceSpec,
-        old: Option<&Service>,
-    ) -> Result<Vec<(NetworkId, IpAddr)>, Rejection> {
-        let Some(label) = spec.labels.get(VIP_LABEL).filter(|_| self.level.fixes_vips()) else {
-            return Ok(Vec::new());
-        };
-        let is_new = old.is_none_or(|old| old.spec.labels.get(VIP_LABEL) != Some(label));
+    /// Evaluates the label [`VIP_LABEL`]. An unchanged label moves no VIP, because an older release
+    /// may have stored it without acting on it.
+    pub(super) fn fixed_vips(&self, spec: &ServiceSpec, old: Option<&Service>) -> FixedVips {
+        let label = spec.labels.get(VIP_LABEL).filter(|_| self.level.fixes_vips());
         let held = old.map_or(&[][..], |old| &old.vips);
-        let mut fixed = Vec::new();
-        for entry in label.split(',') {
-            let (network, address) = match self.locate_vip(spec, entry.trim()) {
-                Ok(found) => found,
-                Err(rejection) if is_new => return Err(rejection),
-                Err(_) => continue,
-            };
-            let (vip, name) = ((network.id, address), &network.spec.name);
-            let is_rival = |(on, other): &(NetworkId, IpAddr)| {
-                *on == network.id && Family::of(*other) == Family::of(address)
-            };
-            if !is_new && held.iter().chain(&fixed).any(is_rival) {
-                continue;
+        let kept = if asks_for_vips(spec, old) { &[][..] } else { held };
+        let mut fixed = FixedVips::default();
+        for entry in label.into_iter().flat_map(|label| label.split(',')) {
+            let vip = self.locate_vip(spec, entry.trim()).and_then(|(network, address)| {
+                let (vip, family) = ((network.id, address), Family::of(address));
+                let is_rival = |it: &&(_, _)| it.0 == network.id && Family::of(it.1) == family;
+                let kept = kept.iter().filter(|it| **it != vip);
+                if let Some((_, other)) = fixed.vips.iter().chain(kept).find(is_rival) {
+                    return Err(invalid(&format!(
+                        "the service's VIP on network {} is {other}, and it can have only one of \
+                         each IP version there: change or remove {address}",
+                        network.spec.name
+                    )));
+                }
+                if !held.contains(&vip) {
+                    self.choose_address(network, family, Some(address))?;
+                }
+                Ok(vip)
+            });
+            match vip {
+                Ok(vip) => fixed.vips.push(vip),
+                Err(rejection) => fixed.unmet.push(rejection),
             }
-            if fixed.iter().any(is_rival) {
-                return Err(invalid(&format!(
-                    "a service has one VIP of each IP version on network {name}: remove {address}"
-                )));
-            }
-            if !held.contains(&vip) {
-                self.choose_address(network, Family::of(address), Some(address))?;
-            }
-            fixed.push(vip);
         }
-        Ok(fixed)
+        fixed
     }
 
     /// Parses one entry of the label, and finds the service's network that has the address.
@@ -181,9 +193,8 @@ mod tests {
         bench
     }
 
-    fn update(bench: &mut Bench, id: ServiceId, spec: ServiceSpec) {
-        let version = bench.version(id);
-        bench.apply(Command::UpdateService { id, version, spec: Box::new(spec) }).unwrap();
+    fn update(bench: &mut Bench, id: ServiceId, spec: ServiceSpec) -> String {
+        format!("{:?}", bench.update_service(id, |old| *old = spec).unwrap())
     }
 
     fn vip(bench: &Bench, id: ServiceId) -> String {
@@ -224,7 +235,26 @@ mod tests {
             let message = bench.apply(create(spec)).unwrap_err().to_string();
             assert!(message.contains(expected), "{message}");
         }
-        assert!(create(with_vip("db", "10.9.0.7")).fit(Level::from(3)).is_err());
+        let mut old = Bench::with_nodes(1).store;
+        old.level = Level::from(3);
+        let message = create(with_vip("db", "10.9.0.7")).check(&old).unwrap_err().to_string();
+        assert!(message.contains("all managers"), "{message}");
+    }
+
+    #[test]
+    fn a_rollback_restores_the_vip_if_it_is_still_free() {
+        let mut bench = cluster();
+        let id = bench.create_service(1, with_vip("web", "10.9.0.200"));
+        let roll_back = |bench: &mut Bench| {
+            let command = Command::RollBackService { id, version: bench.version(id) };
+            format!("{:?}", bench.apply(command).unwrap())
+        };
+        update(&mut bench, id, with_vip("web", "10.9.0.201"));
+        roll_back(&mut bench);
+        assert_eq!(vip(&bench, id), "10.9.0.200");
+        bench.create_service(2, with_vip("db", "10.9.0.201"));
+        assert!(roll_back(&mut bench).contains("is taken"));
+        assert_eq!(vip(&bench, id), "10.9.0.200");
     }
 
     #[test]
@@ -233,7 +263,7 @@ mod tests {
             let (mut bench, id) = (cluster(), service_id(1));
             bench.create_service(1, service("web", 2, &[network_id(1)]));
             bench.store.services.get_mut(&id).unwrap().spec = with_vip("web", label);
-            update(&mut bench, id, with_vip("web", label));
+            assert!(update(&mut bench, id, with_vip("web", label)).contains(VIP_LABEL));
             assert_eq!(vip(&bench, id), "10.9.0.2");
         }
     }
