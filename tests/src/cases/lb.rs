@@ -63,9 +63,11 @@ fn a_label_chooses_the_vip(c: &Cluster) -> Result<()> {
     let web = "--name web --network app --replicas 2 --label mesh.vip=10.9.0.200,fd00:9::200";
     c.service(web, WHOAMI)?;
     c.shell()?;
-    let answers_at = |host: &str| {
-        eventually(host, SOON, || c.fetch_in_task("shell.1", &format!("http://{host}/")).map(drop))
+    let fetch = |host: &str| {
+        let family = if host.contains(':') { "-6" } else { "-4" };
+        c.fetch_in_task_over(family, "shell.1", &format!("http://{host}/"))
     };
+    let answers_at = |host: &str| eventually(host, SOON, || fetch(host));
     answers_at("10.9.0.200")?;
     answers_at("[fd00:9::200]")?;
     c.docker("m1", "service update --detach --label-add mesh.vip=10.9.0.200 shell")?
@@ -77,6 +79,6 @@ fn a_label_chooses_the_vip(c: &Cluster) -> Result<()> {
         ensure!(found == "10.9.0.201", "web is {found:?}");
         Ok(())
     })?;
-    ensure!(c.fetch_in_task("shell.1", "http://10.9.0.200/").is_err(), "the old VIP answers");
+    ensure!(fetch("10.9.0.200").is_err(), "the old VIP answers");
     Ok(())
 }
