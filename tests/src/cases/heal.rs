@@ -168,13 +168,15 @@ const WAVES: &[Wave] = &[
     in_place(&["invent IPVS", "invent FIXED_MACS", "invent SHARED_PORTS", "erase POLICY_NETNS"]),
     in_place(&["clobber POLICY_NETNS", "invent POLICY_NETNS"]),
     in_place(&["bpftool map update pinned $ANY/maps/MAGLEV key $(slot) value 9 9 0 0 0 0 0 0"]),
+    // These two maps need waves of their own. The next waves can make the node withdraw its peers'
+    // backends, which overwrites the entries of both maps and does not count as a repair.
+    recreates(&["erase ENDPOINTS", "erase SERVICES"]),
+    recreates(&["clobber ENDPOINTS", "clobber SERVICES"]),
     recreates(&[
         "erase ADDRESSES",
-        "erase ENDPOINTS",
         "erase PORTS",
         "erase NODES",
         "erase VTEPS",
-        "erase SERVICES",
         "erase PUBLISHED",
         "erase BINDINGS",
         "erase LOCAL_RANGES",
@@ -182,11 +184,9 @@ const WAVES: &[Wave] = &[
     ]),
     recreates(&[
         "clobber ADDRESSES",
-        "clobber ENDPOINTS",
         "clobber PORTS",
         "clobber NODES",
         "clobber VTEPS",
-        "clobber SERVICES",
         "clobber PUBLISHED",
         "clobber BINDINGS",
         "clobber CONFIG",
