@@ -2,6 +2,7 @@
 //! use real listeners and clients on the loopback interface, with certificates from two clusters.
 
 mod nat;
+mod stats;
 
 use std::{
     net::SocketAddr,
@@ -646,22 +647,6 @@ async fn sessions_stream_and_commands_talk_both_ways() {
     input.send(&ExecInput::StdinEnd).await.unwrap();
     assert_eq!(output.next().await.unwrap(), Some(ExecOutput::Exit(1)));
     assert_eq!(output.next().await.unwrap(), None);
-}
-
-#[tokio::test(flavor = "multi_thread")]
-async fn a_request_for_stats_may_name_a_revision() {
-    let cluster = Cluster::new(1);
-    let (server, _) = listen(&cluster.node(1, Role::Manager)).await;
-    let (caller, to) = (client(&cluster.node(2, Role::Manager)), server.address());
-    for since in [None, Some(Revision::MIN)] {
-        let answer: StatsResponse =
-            caller.call(to, Expect::Manager, Route::Stats, &since, TIMEOUT).await.unwrap();
-        assert_eq!(answer.applied, since);
-    }
-    // This is the request of releases 1 to 3.
-    let answer: StatsResponse =
-        caller.call(to, Expect::Manager, Route::Stats, &(), TIMEOUT).await.unwrap();
-    assert_eq!(answer.applied, None);
 }
 
 #[tokio::test(flavor = "multi_thread")]
