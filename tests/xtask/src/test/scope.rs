@@ -233,7 +233,7 @@ impl Scope {
     }
 
     /// Whether `part` is the slice of a standard run, and the timeout would cut it short if it
-    /// began after `elapsed`. That happens on a slow machine that had to compile all dependencies.
+    /// began after `elapsed`. That happens on a slow machine.
     pub(super) fn is_too_late_for(&self, part: Part, elapsed: Duration) -> bool {
         let is_slice = self.has(part) && self.slice.is_some_and(|slice| slice.part == part);
         is_slice && self.has(Part::Labs) && elapsed + SLICE_TIME > self.timeout()
